@@ -235,7 +235,7 @@ impl RaftCore {
         self.expire_snapshots();
     }
 
-    /// Records that ticks are missing, because the process was frozen.
+    /// Records that ticks are missing, because the process was busy or frozen.
     pub(crate) fn record_pause(&mut self, ticks: u64) {
         self.election_backoff.record_pause(ticks);
     }

@@ -58,6 +58,8 @@ pub(crate) struct RaftThread {
     pub requests: PendingRequests,
     pub disk_health: DiskHealth,
     pub lease_clock: LeaseClock,
+    /// How late the ticks were in total, without the delays that were reported as missed ticks.
+    pub tick_delay: Duration,
     pub metrics: Arc<StoreMetrics>,
 }
 
@@ -141,8 +143,7 @@ impl RaftThread {
         let open = self.handle_commands(*next_tick);
         let now = Instant::now();
         if now >= *next_tick {
-            let missed_ticks = (now - *next_tick).as_millis() / self.tick_interval.as_millis().max(1);
-            self.core.record_pause(u64::try_from(missed_ticks).unwrap_or(u64::MAX));
+            self.report_missed_ticks(now - *next_tick);
             self.on_tick();
             // A late tick delays the next ones. If they caught up, an election timeout could be shorter than
             // the leader lease.
@@ -158,6 +159,18 @@ impl RaftThread {
         }
         self.publish_status();
         open
+    }
+
+    /// On a busy node, each tick is a little late, so the delays are added up.
+    fn report_missed_ticks(&mut self, delay: Duration) {
+        self.tick_delay += delay;
+        let missed_ticks = self.tick_delay.as_nanos() / self.tick_interval.as_nanos().max(1);
+        if let Ok(missed_ticks) = u32::try_from(missed_ticks)
+            && missed_ticks > 0
+        {
+            self.tick_delay -= self.tick_interval * missed_ticks;
+            self.core.record_pause(missed_ticks.into());
+        }
     }
 
     /// Handles the waiting commands. If there are none, waits for one until `deadline`. Returns false when

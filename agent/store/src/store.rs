@@ -200,6 +200,7 @@ impl Store {
                 config.tick_interval,
                 core_config.election_ticks,
             ),
+            tick_delay: Duration::ZERO,
             config: core_config,
             tick_interval: config.tick_interval,
             core,
