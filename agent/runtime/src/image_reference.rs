@@ -7,6 +7,7 @@ use oci_spec::distribution::Reference;
 
 use crate::api::{RegistryAuth, RuntimeError};
 use crate::config::RegistryConfigs;
+use crate::reference_parser::parse_reference;
 
 /// Maximum length of a reference in bytes. Longer references are refused before they are parsed.
 const MAX_REFERENCE_LENGTH: usize = 512;
@@ -20,25 +21,7 @@ pub(crate) fn parse_image_reference(reference: &str) -> Result<Reference, Runtim
     if reference.len() > MAX_REFERENCE_LENGTH {
         return Err(invalid_reference(format!("longer than {MAX_REFERENCE_LENGTH} bytes")));
     }
-    let parse = |text: &str| text.parse::<Reference>().map_err(|e| invalid_reference(e.to_string()));
-    // `oci_spec` cannot parse IPv6 addresses. So the address is replaced by `localhost`, and inserted again
-    // after parsing.
-    let Some((address, rest)) = reference.strip_prefix('[').and_then(|rest| rest.split_once(']')) else {
-        return parse(reference);
-    };
-    if !matches!(address.parse(), Ok(IpAddr::V6(_))) {
-        return Err(invalid_reference(format!("{address:?} is not an IPv6 address")));
-    }
-    let parsed_reference = parse(&format!("localhost{rest}"))?;
-    let Some(port) = parsed_reference.registry().strip_prefix("localhost") else {
-        return Err(invalid_reference("the repository is missing".into()));
-    };
-    let (host, repository) = (format!("[{address}]{port}"), parsed_reference.repository().to_owned());
-    Ok(match (parsed_reference.tag().map(str::to_owned), parsed_reference.digest().map(str::to_owned)) {
-        (Some(tag), Some(digest)) => Reference::with_tag_and_digest(host, repository, tag, digest),
-        (None, Some(digest)) => Reference::with_digest(host, repository, digest),
-        (tag, None) => Reference::with_tag(host, repository, tag.unwrap_or_else(|| "latest".into())),
-    })
+    parse_reference(reference).map_err(|error| invalid_reference(error.to_string()))
 }
 
 /// Returns the registry and the repository of a reference: `docker.io/library/nginx` for `nginx:1.27`.

@@ -65,6 +65,7 @@ mod process_start_error;
 mod process_stdio;
 mod process_streams;
 mod read_ahead;
+mod reference_parser;
 mod registry_auth;
 mod registry_client;
 mod registry_response;
