@@ -11,6 +11,8 @@ from benchmarks.lab import ApiClient, agent_processes, first_match
 from benchmarks.report import Results
 
 IDLE_SECONDS = 60
+# The last events about the start are written a minute later.
+SETTLING_SECONDS = 75
 # Pods that are not measured, because the nodes pull the image for them.
 WARM_UP_PODS = 6
 
@@ -30,7 +32,7 @@ def process_usage(pids: list[int]) -> dict[str, float]:
 def measure_memory(rounds: int) -> Results:
     """Each agent and its service forwarder in a cluster of three nodes with one small workload, during 60 s without requests."""
     results: Results = {"agent RSS, MiB": [], "agent PSS, MiB": [], "idle CPU, % of one core": [], "idle writes, bytes/min": []}
-    time.sleep(10)
+    time.sleep(SETTLING_SECONDS)
     for _ in range(max(1, rounds // 10)):
         before = {node: process_usage(pids) for node, pids in agent_processes().items()}
         time.sleep(IDLE_SECONDS)

@@ -23,6 +23,18 @@ def format_table(results: Results) -> str:
     return "\n".join(lines)
 
 
+def format_limited_table(results: list[tuple[str, list[float], float | None]]) -> tuple[str, list[str]]:
+    """Formats the values of each row next to their limit. Also returns the rows in which a value reaches its limit."""
+    lines = ["| what | min | median | max | n | limit |", "|---|---|---|---|---|---|"]
+    missed: list[str] = []
+    for name, values, limit in results:
+        spread = f"{min(values):.1f} | {statistics.median(values):.1f} | {max(values):.1f}"
+        lines.append(f"| {name} | {spread} | {len(values)} | {limit or ''} |")
+        if limit and max(values) >= limit:
+            missed.append(name)
+    return "\n".join(lines), missed
+
+
 def describe_machine() -> str:
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     total = int(first_match(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())) // (1024 * 1024)
@@ -39,6 +51,7 @@ SECTION_TITLES = {
     "overload": "Overloaded nodes",
     "pressure": "Resource pressure",
     "pull": "Image pulls",
+    "page": "Status page",
     "proxy": "Services",
     "services": "Thousands of services",
     "image": "Card images",

@@ -1,7 +1,6 @@
 """Measures a cluster with thousands of services: the memory of its agents, and how soon all nodes use a changed endpoint."""
 
 import argparse
-import statistics
 import subprocess
 import sys
 import time
@@ -12,6 +11,7 @@ from typing import Any
 from benchmarks import failover, lab
 from benchmarks.cluster import process_usage
 from benchmarks.lab import ApiClient, agent_processes
+from benchmarks.report import format_limited_table
 
 # The default network has only 253 addresses for services.
 SERVICE_CIDR = "10.43.0.0/20"
@@ -19,8 +19,9 @@ ENDPOINTS_PER_SERVICE = 5
 # The endpoints between which the measured service changes: ports of this address in the network of the nodes.
 PROBE_PORTS = (7001, 7002)
 PROBE_NAME = "probe"
-# How long the cluster has to settle after the services are created, in seconds.
-PAUSE = 20
+# How long the cluster has to settle after the services are created, in seconds. Agents return the last unused memory to the
+# system after a minute.
+PAUSE = 75
 MEMORY_LIMIT_MIB = 128
 DELAY_LIMIT_MS = 100
 
@@ -127,17 +128,10 @@ def measure_services(args: argparse.Namespace) -> tuple[str, list[str]]:
         create_services(api, args.services)
         creation_rate = args.services / (time.monotonic() - start_time)
         time.sleep(PAUSE)
-        results = [
+        results: list[tuple[str, list[float], float | None]] = [
             ("memory without services, MiB", memory_before, None),
             ("services created per second", [creation_rate], None),
             (f"memory with {args.services} services, MiB", agent_memory(), MEMORY_LIMIT_MIB),
             ("endpoint changed -> used by all nodes, ms", measure_changes(api, args.rounds), DELAY_LIMIT_MS),
         ]
-    lines = ["| what | min | median | max | n | limit |", "|---|---|---|---|---|---|"]
-    missed: list[str] = []
-    for name, values, limit in results:
-        spread = f"{min(values):.1f} | {statistics.median(values):.1f} | {max(values):.1f}"
-        lines.append(f"| {name} | {spread} | {len(values)} | {limit or ''} |")
-        if limit and max(values) > limit:
-            missed.append(name)
-    return "\n".join(lines), missed
+    return format_limited_table(results)

@@ -59,4 +59,5 @@ function openEventStream() {
 }
 
 setInterval(updateAges, 1000);
-openEventStream();
+// The first events contain all sections again, which would delay the first paint.
+addEventListener('load', openEventStream);

@@ -21,8 +21,9 @@ use tokio::time::{sleep, timeout};
 
 /// Maximum time that a request waits for the first lists.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time that a request also waits for the reports of the machines.
-const FIRST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time that a request also waits for the reports of the machines. A node that is off sends none, and a phone has to
+/// show the page within a second.
+const FIRST_REPORTS_TIMEOUT: Duration = Duration::from_millis(200);
 /// Changes within this time are rendered together.
 const RENDER_DELAY: Duration = Duration::from_millis(500);
 /// Delays before a failed watch starts again. The delay doubles after each failure.

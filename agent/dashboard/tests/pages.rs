@@ -474,6 +474,15 @@ async fn next_viewer_sees_no_old_reports_of_machines() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn page_hardly_waits_for_machines_that_are_off() {
+    let dashboard = test_dashboard();
+    dashboard.api.0.send_modify(|state| state.are_machines_silent = true);
+    let start = Instant::now();
+    assert!(dashboard.get_text("/").await.contains("web-1"));
+    assert!(start.elapsed() <= Duration::from_millis(250), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn page_of_a_large_cluster_is_small() {
     let dashboard = test_dashboard();
     for index in 0..600 {
