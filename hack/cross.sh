@@ -11,6 +11,9 @@ host_target_dir() { echo "${CARGO_TARGET_DIR:-$REPO/target}"; }
 # Cargo's build profile: `image`, or `quick`, which builds larger programs in a fraction of the time.
 PROFILE=image
 
+# Arguments of rustc that link the agent. hack/image adds some.
+agent_link_args=(-C "link-arg=-Wl,-T,hack/no-unwind.ld")
+
 # cross_program_path TARGET PROGRAM
 cross_program_path() { echo "$CROSS/$1/$PROFILE/$2"; }
 
@@ -98,6 +101,6 @@ cross_build() {
   # Run cargo in the workspace's directory, since the current directory would influence the programs.
   step "$board: building the agent for $target (the first time: ten minutes and more)"
   # Both use the same RUSTFLAGS. Otherwise cargo would build their common dependencies again each time.
-  (cd "$REPO" && cross_cargo -p bramble --bin bramble -- -C link-arg=-Wl,-T,hack/no-unwind.ld)
+  (cd "$REPO" && cross_cargo -p bramble --bin bramble -- "${agent_link_args[@]}")
   (cd "$REPO" && cross_cargo -p bramble-init --bin bramble-init -- -C target-feature=+crt-static)
 }

@@ -52,9 +52,9 @@ pub async fn call_agent(
     socket: &Path,
     path: &'static str,
     body: &impl Serialize,
-    on_progress: impl FnMut(&str),
+    mut on_progress: impl FnMut(&str) + Send,
 ) -> Result<Value, AgentRequestError> {
-    send_request(socket, Method::POST, path, body, on_progress).await
+    send_request(socket, Method::POST, path, serde_json::to_vec(body)?, &mut on_progress).await
 }
 
 /// Requests the state of the node.
@@ -62,7 +62,7 @@ pub async fn call_agent(
 /// # Errors
 /// If the agent does not answer.
 pub async fn request_agent_info(socket: &Path) -> Result<AgentInfo, AgentRequestError> {
-    let info = send_request(socket, Method::GET, "/info", &(), |_| {}).await?;
+    let info = send_request(socket, Method::GET, "/info", b"null".into(), &mut |_| {}).await?;
     Ok(serde_json::from_value(info)?)
 }
 
@@ -70,15 +70,15 @@ async fn send_request(
     socket: &Path,
     method: Method,
     path: &'static str,
-    body: &impl Serialize,
-    mut on_progress: impl FnMut(&str),
+    body: Vec<u8>,
+    on_progress: &mut (dyn FnMut(&str) + Send),
 ) -> Result<Value, AgentRequestError> {
     let stream = UnixStream::connect(socket)
         .await
         .map_err(|source| AgentRequestError::Connect { socket: socket.to_owned(), source })?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let driver = tokio::spawn(connection);
-    let mut request = Request::new(Full::new(Bytes::from(serde_json::to_vec(body)?)));
+    let mut request = Request::new(Full::new(Bytes::from(body)));
     *request.method_mut() = method;
     *request.uri_mut() = Uri::from_static(path);
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("agent"));

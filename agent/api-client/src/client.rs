@@ -1,6 +1,7 @@
 //! Sends requests and reads their responses.
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
@@ -44,8 +45,10 @@ impl ApiClient {
     }
 
     /// Sends a request and returns the response body.
-    pub async fn request_bytes(&self, request: Request<Vec<u8>>) -> Result<Bytes, ApiError> {
-        read_body(self.request_stream(request).await?).await
+    ///
+    /// The result is boxed, because the code of an `async fn` is copied into each crate that awaits it.
+    pub fn request_bytes(&self, request: Request<Vec<u8>>) -> BoxFuture<'_, Result<Bytes, ApiError>> {
+        Box::pin(async move { read_body(self.request_stream(request).await?).await })
     }
 
     pub(crate) async fn request_stream(&self, request: Request<Vec<u8>>) -> Result<ResponseBody, ApiError> {

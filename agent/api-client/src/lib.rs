@@ -11,11 +11,14 @@ mod api_event;
 mod client;
 #[cfg(debug_assertions)]
 mod compile_once;
+pub mod endpoint_slice;
 mod error;
 mod event_aggregator;
 mod event_recorder;
+mod json;
 pub mod node;
 pub mod pod;
+mod raw_resource;
 mod resource;
 pub mod selector;
 pub mod taints;
@@ -28,7 +31,10 @@ pub use client::ApiClient;
 pub use compile_once::compile_json_code;
 pub use error::ApiError;
 pub use event_recorder::EventRecorder;
+pub use json::convert_json;
+pub use raw_resource::RawResourceApi;
 pub use resource::ResourceApi;
+pub use watch::{EventLines, decode_watch_event};
 
 #[cfg(test)]
 mod tests;

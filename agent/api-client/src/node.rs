@@ -2,10 +2,28 @@
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
+/// The well-known label that excludes a node from load balancers.
+pub const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
 pub fn node_condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
 }
 
 pub fn is_node_ready(node: &Node) -> bool {
     node_condition(node, "Ready").is_some_and(|condition| condition.status == "True")
+}
+
+/// Returns the addresses of a node, its main one first. There are none while the node is not ready.
+pub fn ready_node_addresses(node: &Node) -> impl Iterator<Item = &str> {
+    let is_ready = is_node_ready(node) && node.metadata.deletion_timestamp.is_none();
+    let status = node.status.iter().filter(move |_| is_ready);
+    let addresses = status.flat_map(|status| status.addresses.iter().flatten());
+    addresses.filter(|address| address.type_ == "InternalIP").map(|address| address.address.as_str())
+}
+
+/// Returns the addresses at which a node accepts clients of load balancers and Ingresses, its main one first.
+pub fn load_balancer_addresses(node: &Node) -> impl Iterator<Item = &str> {
+    let is_excluded =
+        node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_NODE_LABEL));
+    ready_node_addresses(node).filter(move |_| !is_excluded)
 }

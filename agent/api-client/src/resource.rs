@@ -2,16 +2,14 @@
 
 use std::marker::PhantomData;
 
-use futures::Stream;
 use kube_core::object::ObjectList;
-use kube_core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, WatchParams};
+use kube_core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube_core::subresource::EvictParams;
-use kube_core::{NamespaceResourceScope, Request, Resource, WatchEvent, request};
+use kube_core::{NamespaceResourceScope, Request, Resource, request};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::watch::{MAX_EVENT_BYTES, decode_events};
-use crate::{ApiClient, ApiError};
+use crate::{ApiClient, ApiError, RawResourceApi};
 
 /// Reads and writes the objects of kind `K`, in one namespace or in all. For `PartialObjectMeta`, reads
 /// request only metadata from the server.
@@ -71,31 +69,18 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
         }
     }
 
-    pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>, ApiError> {
-        let request = if K::metadata_api() {
-            self.requests.list_metadata(params)?
-        } else {
-            self.requests.list(params)?
-        };
-        self.client.request(request).await
+    /// Accesses the same objects without decoding them.
+    pub fn to_raw(&self) -> RawResourceApi {
+        RawResourceApi {
+            client: self.client.clone(),
+            requests: self.requests.clone(),
+            is_metadata_only: K::metadata_api(),
+        }
     }
 
-    /// Watches changes after a resourceVersion. The stream ends when the server closes the watch or the
-    /// connection breaks.
-    pub async fn watch(
-        &self,
-        params: &WatchParams,
-        resource_version: &str,
-    ) -> Result<impl Stream<Item = Result<WatchEvent<K>, ApiError>> + Send + use<K>, ApiError>
-    where
-        K: Send,
-    {
-        let request = if K::metadata_api() {
-            self.requests.watch_metadata(params, resource_version)?
-        } else {
-            self.requests.watch(params, resource_version)?
-        };
-        Ok(decode_events(self.client.request_stream(request).await?, MAX_EVENT_BYTES))
+    pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>, ApiError> {
+        let body = self.to_raw().list(params).await?;
+        serde_json::from_slice(&body).map_err(ApiError::InvalidResponse)
     }
 
     pub async fn create(&self, object: &K) -> Result<K, ApiError>

@@ -14,7 +14,7 @@ use kube_core::params::{DeleteParams, ListParams, Patch, Preconditions, WatchPar
 use kube_core::{ApiResource, DynamicObject, PartialObjectMeta, WatchEvent};
 use serde_json::{Value, json};
 
-use crate::watch::decode_events;
+use crate::watch::{decode_watch_event, read_events};
 use crate::{ApiClient, ApiError, ResourceApi};
 
 /// Returns a client of a fake server that always sends the same response.
@@ -102,7 +102,7 @@ async fn partial_metadata_is_requested_by_accept_header() {
         ResourceApi::all_with(client, &ApiResource::erase::<Pod>(&()));
     api.list(&ListParams::default()).await.unwrap();
     assert_eq!(last_request().2, "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1");
-    drop(api.watch(&WatchParams::default(), "7").await.unwrap());
+    drop(api.to_raw().watch(&WatchParams::default(), "7").await.unwrap());
     let (line, _, accept, _) = last_request();
     assert_eq!(accept, "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1");
     let query = "watch=true&timeoutSeconds=290&allowWatchBookmarks=true&resourceVersion=7";
@@ -154,7 +154,11 @@ async fn connection_error_is_kept_as_error_source() {
 async fn decode_watch_chunks(chunks: Vec<Result<Bytes, ErrorKind>>, max_bytes: usize) -> Vec<String> {
     let frames =
         chunks.into_iter().map(|chunk| chunk.map(Frame::data).map_err(|kind| io::Error::from(kind).into()));
-    let events = decode_events::<ConfigMap>(StreamBody::new(stream::iter(frames)).boxed_unsync(), max_bytes);
+    let events = read_events(StreamBody::new(stream::iter(frames)).boxed_unsync(), max_bytes);
+    let events = events.filter_map(async |event| match event {
+        Ok(event) => decode_watch_event(&event),
+        Err(error) => Some(Err(error)),
+    });
     let describe = |event: Result<WatchEvent<ConfigMap>, ApiError>| match event {
         Ok(WatchEvent::Added(map)) => map.metadata.name.unwrap_or_default(),
         Ok(WatchEvent::Bookmark(bookmark)) => format!("bookmark {}", bookmark.metadata.resource_version),

@@ -5,7 +5,7 @@ use std::future::ready;
 use std::io::{self, ErrorKind};
 use std::iter::successors;
 
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use http_body_util::BodyExt;
 use kube_core::{Status, WatchEvent};
 use serde::Deserialize;
@@ -23,21 +23,21 @@ use crate::client::ResponseBody;
 pub(crate) const MAX_EVENT_BYTES: usize = 32 << 20;
 const EVENT_TYPES: [&str; 5] = ["ADDED", "MODIFIED", "DELETED", "BOOKMARK", "ERROR"];
 
-pub(crate) fn decode_events<K: DeserializeOwned + Send>(
-    body: ResponseBody,
-    max_bytes: usize,
-) -> impl Stream<Item = Result<WatchEvent<K>, ApiError>> + Send + use<K> {
+/// The events of a watch as JSON text, for [`decode_watch_event`].
+pub type EventLines = BoxStream<'static, Result<String, ApiError>>;
+
+pub(crate) fn read_events(body: ResponseBody, max_bytes: usize) -> EventLines {
     let chunks = StreamReader::new(body.into_data_stream().map_err(to_io_error));
     let lines = FramedRead::new(chunks, LinesCodec::new_with_max_length(max_bytes));
-    lines.filter_map(move |line| {
+    Box::pin(lines.filter_map(move |line| {
         ready(match line {
-            Ok(line) => decode_event(&line),
+            Ok(line) => Some(Ok(line)),
             Err(LinesCodecError::MaxLineLengthExceeded) => Some(Err(ApiError::EventTooLong(max_bytes))),
             // Some servers and proxies close a watch without a proper end of the HTTP body.
             Err(LinesCodecError::Io(error)) if error.kind() == ErrorKind::UnexpectedEof => None,
             Err(LinesCodecError::Io(error)) => Some(Err(ApiError::ReadEvents(error))),
         })
-    })
+    }))
 }
 
 /// A watch event whose object is not decoded yet. Deserializing `WatchEvent` directly would compile the serde
@@ -50,10 +50,10 @@ struct RawWatchEvent<'a> {
     object: &'a RawValue,
 }
 
-fn decode_event<K: DeserializeOwned>(line: &str) -> Option<Result<WatchEvent<K>, ApiError>> {
+/// Decodes an event of a watch. Returns `None` if the connection ended in the middle of the event.
+pub fn decode_watch_event<K: DeserializeOwned>(line: &str) -> Option<Result<WatchEvent<K>, ApiError>> {
     match serde_json::from_str(line).and_then(|event: RawWatchEvent<'_>| decode_object(&event)) {
         Ok(event) => Some(Ok(event)),
-        // The connection ended in the middle of a line.
         Err(error) if error.is_eof() => None,
         Err(error) => Some(Err(match serde_json::from_str::<Status>(line) {
             Ok(status) => ApiError::Status(Box::new(status)),

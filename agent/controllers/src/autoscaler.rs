@@ -6,6 +6,7 @@
 //! [`scaling_behavior`] are pure functions. After a change of the leader, the history begins with the current number of
 //! replicas.
 
+mod api_discovery;
 mod error;
 mod metric_evaluation;
 mod metrics_api;
@@ -18,6 +19,7 @@ mod sync_report;
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use api_client::{ApiClient, EventRecorder, ResourceApi};
+use api_discovery::ApiDiscovery;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use list_watch::{ListWatch, ObjectStore};
@@ -32,12 +34,14 @@ const MAX_CONCURRENT_SYNCS: usize = 8;
 /// Scales the targets of all HorizontalPodAutoscalers. Never returns.
 pub(crate) async fn run_autoscaler(client: ApiClient) {
     let (events, event_writer) = EventRecorder::new(client.clone());
-    let autoscaler = Autoscaler { client, events, states: BTreeMap::new() };
+    let discovery = ApiDiscovery::new(client.clone());
+    let autoscaler = Autoscaler { client, discovery, events, states: BTreeMap::new() };
     tokio::join!(autoscaler.run(), event_writer);
 }
 
 struct Autoscaler {
     client: ApiClient,
+    discovery: ApiDiscovery,
     events: EventRecorder,
     /// By the uid of the HorizontalPodAutoscaler.
     states: BTreeMap<String, AutoscalerState>,
@@ -90,8 +94,9 @@ impl Autoscaler {
         let namespaces = due_states.filter_map(|state| state.object.metadata.namespace.clone());
         let sync = AutoscalerSync {
             client: &self.client,
+            discovery: &self.discovery,
             events: &self.events,
-            metrics: MetricsApi::new(&self.client, namespaces),
+            metrics: MetricsApi::new(&self.client, &self.discovery, namespaces),
             controlled_pods: self.states.values().filter_map(AutoscalerState::controlled_pods).collect(),
         };
         let due_states = self.states.values_mut().filter(|state| state.is_due);

@@ -246,7 +246,7 @@ impl ClusterState {
             name: Some(entry.name.clone()),
             namespace: Some(entry.namespace.clone()).filter(|ns| !ns.is_empty()),
             uid: Some(entry.uid.clone()),
-            owner_references: Some(entry.owners),
+            owner_references: Some(entry.owners.clone()),
             ..ObjectMeta::default()
         };
         let old = self.uncache_object(key.0, &key.1, &key.2);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api_client::endpoint_slice::{SERVICE_NAME_LABEL, service_name};
 use k8s_openapi::{
     api::{
         core::v1::{Endpoints, Service},
@@ -21,7 +22,6 @@ use crate::{
     generated_names::random_name,
     kind::TypedKind,
     reconcile::ReconcileContext,
-    slice_index::SERVICE_NAME_LABEL,
     topology_hints::{services_of_changed_zone, set_topology},
     write::{ApiWrite, ReconcileOutcome, TargetObject},
 };
@@ -39,12 +39,12 @@ const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 
 /// What the slices of a service are created from.
-struct EndpointSliceSource {
+struct EndpointSliceSource<'a> {
     labels: BTreeMap<String, String>,
     owner: OwnerReference,
     backends: Vec<ServiceBackend>,
-    /// The IP families that have at least an empty slice.
-    ip_families: Vec<String>,
+    /// The Service, if the backends are its pods.
+    managed_service: Option<&'a Service>,
 }
 
 pub(crate) static ENDPOINT_SLICE_CONTROLLER: Controller = Controller {
@@ -64,7 +64,7 @@ pub(crate) static ENDPOINT_SLICE_CONTROLLER: Controller = Controller {
 pub(crate) fn service_of_slice(change: &ObjectChange<'_, EndpointSlice>) -> Vec<ObjectName> {
     let service = |slice: &EndpointSlice| {
         let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
-        Some(ObjectName::new(namespace, get_slice_label(slice, SERVICE_NAME_LABEL)?))
+        Some(ObjectName::new(namespace, service_name(slice)?))
     };
     change.versions().filter_map(service).collect()
 }
@@ -91,7 +91,7 @@ fn reconcile_endpoint_slices(namespace: &str, name: &str, cx: &mut ReconcileCont
             labels: slice_labels(service),
             owner: owner_reference(service),
             backends: find_backends(service, cx),
-            ip_families: ip_families(service).into_iter().map(str::to_owned).collect(),
+            managed_service: Some(service),
         }),
         Some(service) => source_from_endpoints(service, cluster.endpoints.get(namespace, name)),
         None => None,
@@ -106,7 +106,10 @@ fn reconcile_endpoint_slices(namespace: &str, name: &str, cx: &mut ReconcileCont
 
 /// Returns the content of Endpoints that a user created for a service without a selector, unless they must
 /// not be copied.
-fn source_from_endpoints(service: &Service, endpoints: Option<&Endpoints>) -> Option<EndpointSliceSource> {
+fn source_from_endpoints<'a>(
+    service: &Service,
+    endpoints: Option<&Endpoints>,
+) -> Option<EndpointSliceSource<'a>> {
     let spec = service.spec.as_ref()?;
     let has_selector = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());
     let endpoints = endpoints.filter(|e| !has_selector && e.metadata.deletion_timestamp.is_none())?;
@@ -126,18 +129,18 @@ fn source_from_endpoints(service: &Service, endpoints: Option<&Endpoints>) -> Op
         labels,
         owner: owner_reference(endpoints),
         backends,
-        ip_families: Vec::new(),
+        managed_service: None,
     })
 }
 
 fn sync_slices(
     namespace: &str,
     name: &str,
-    source: EndpointSliceSource,
+    source: EndpointSliceSource<'_>,
     slices: &[&EndpointSlice],
     cx: &mut ReconcileContext<'_>,
 ) -> Vec<ApiWrite> {
-    let EndpointSliceSource { labels, owner, backends, ip_families } = source;
+    let EndpointSliceSource { labels, owner, backends, managed_service } = source;
     // A slice has addresses of one IP family.
     let mut groups: BTreeMap<(String, Vec<BackendPort>), Vec<Endpoint>> = BTreeMap::new();
     for backend in backends {
@@ -145,16 +148,17 @@ fn sync_slices(
         let key = (ip_family(ip).to_owned(), backend.ports.clone());
         groups.entry(key).or_default().push(to_slice_endpoint(backend));
     }
-    // A service without endpoints still gets an empty slice, which shows that the service has been
-    // reconciled.
-    for family in ip_families {
-        if !groups.keys().any(|(address_type, _)| *address_type == family) {
-            let old_slice = slices.iter().find(|s| s.address_type == family);
-            groups.insert((family, old_slice.map(|s| slice_ports(s)).unwrap_or_default()), Vec::new());
-        }
-    }
     let mut writes = Vec::new();
-    if let Some(service) = cx.cluster.services.get(namespace, name).filter(|s| has_managed_endpoints(s)) {
+    if let Some(service) = managed_service {
+        // A service without endpoints still gets an empty slice for each IP family, which shows that the service has
+        // been reconciled.
+        for family in ip_families(service) {
+            if !groups.keys().any(|(address_type, _)| address_type == family) {
+                let old_slice = slices.iter().find(|s| s.address_type == family);
+                let ports = old_slice.map(|s| slice_ports(s)).unwrap_or_default();
+                groups.insert((family.to_owned(), ports), Vec::new());
+            }
+        }
         let events = set_topology(service, groups.values_mut().flatten(), cx.cluster);
         writes.extend(events.into_iter().map(ApiWrite::RecordEvent));
     }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use api_client::{node::is_node_ready, object_reference};
+use api_client::{node::ready_node_addresses, object_reference};
 use k8s_openapi::{
     api::core::v1::{
         EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, ObjectReference, Pod, Service,
@@ -135,14 +135,6 @@ pub(crate) fn find_backends(service: &Service, cx: &ReconcileContext<'_>) -> Vec
 /// Returns the address at which a node serves the API, if the node is ready.
 fn node_api_address(node: &Node) -> Option<String> {
     ready_node_addresses(node).next().map(str::to_owned)
-}
-
-/// Returns the addresses of a node, its main one first. There are none while the node is not ready.
-pub(crate) fn ready_node_addresses(node: &Node) -> impl Iterator<Item = &str> {
-    let is_ready = is_node_ready(node) && node.metadata.deletion_timestamp.is_none();
-    let status = node.status.iter().filter(move |_| is_ready);
-    let addresses = status.flat_map(|status| status.addresses.iter().flatten());
-    addresses.filter(|address| address.type_ == "InternalIP").map(|address| address.address.as_str())
 }
 
 fn new_api_backend(ip: String, ports: &[BackendPort]) -> ServiceBackend {

@@ -1,6 +1,6 @@
 //! Executes the writes of a reconcile through the API.
 
-use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
+use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, convert_json};
 use futures::{StreamExt, stream};
 use kube_core::{
     DynamicObject,
@@ -63,7 +63,7 @@ impl WriteExecutor {
             }
             ApiWrite::CreateIfAbsent { kind, namespace, object } => {
                 let api = self.resource_api(kind, &namespace)?;
-                let body = serde_json::from_value(object).map_err(ApiWriteError::InvalidJson)?;
+                let body = convert_json(&object).map_err(ApiWriteError::InvalidJson)?;
                 match api.create(&body).await.map_err(ApiWriteError::Api) {
                     Ok(response) => Ok(applied_change(kind, response)),
                     // The object already exists, and the watch delivers it.
@@ -249,8 +249,8 @@ impl WriteExecutor {
     ) -> Result<(ResourceApi<DynamicObject>, String, DynamicObject), ApiWriteError> {
         let meta = object.meta();
         let api = self.resource_api(object.kind(), meta.namespace.as_deref().unwrap_or_default())?;
-        let body = serde_json::from_value(object.to_json().unwrap_or(Value::Null))
-            .map_err(ApiWriteError::InvalidJson)?;
+        let body =
+            convert_json(&object.to_json().unwrap_or(Value::Null)).map_err(ApiWriteError::InvalidJson)?;
         Ok((api, meta.name.clone().unwrap_or_default(), body))
     }
 

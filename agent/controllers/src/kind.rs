@@ -1,13 +1,18 @@
 //! The kinds of objects in the cluster. Some are cached as typed objects, all others by their metadata only.
 
+mod list_capacity;
+
 use std::{collections::BTreeMap, sync::Arc};
 
+use api_client::convert_json;
 use k8s_openapi::{
     ClusterResourceScope, NamespaceResourceScope, apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube_core::{ApiResource, DynamicObject, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use self::list_capacity::shrink_lists;
 
 /// Index into [`Kinds`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -100,7 +105,7 @@ macro_rules! typed_kinds {
                 match self { $(Self::$kind(o) => &o.metadata,)* Self::Meta(_, meta) => meta }
             }
 
-            /// Removes large fields that no controller reads.
+            /// Removes large fields that no controller reads, and unused capacity.
             pub(crate) fn trimmed(mut self) -> Self {
                 match &mut self {
                     $(Self::$kind(o) => Arc::make_mut(o).metadata.managed_fields = None,)*
@@ -109,6 +114,7 @@ macro_rules! typed_kinds {
                 if let Self::Pod(pod) = &mut self {
                     resources::trim_pod_for_cache(Arc::make_mut(pod));
                 }
+                shrink_lists(&mut self);
                 self
             }
 
@@ -121,14 +127,14 @@ macro_rules! typed_kinds {
             /// Converts a response of the API.
             pub(crate) fn parse(kind: KindId, object: DynamicObject) -> Option<Self> {
                 let cached_object = match kind {
-                    $(typed::$kind::KIND => object.try_parse::<typed::$kind>().ok().map(TypedKind::wrap),)*
+                    $(typed::$kind::KIND => convert_json::<typed::$kind>(&object).ok().map(TypedKind::wrap),)*
                     _ => Some(Self::Meta(kind, Box::new(object.metadata))),
                 };
                 cached_object.map(Self::trimmed)
             }
 
-            /// Converts JSON. This takes a third of the time of `parse`, which matters in tests that read
-            /// hundreds of thousands of objects.
+            /// Converts JSON. This is faster than `parse`, which matters in tests that read hundreds of thousands
+            /// of objects.
             #[cfg(test)]
             pub(crate) fn from_json(kind: KindId, value: Value) -> Option<Self> {
                 let cached_object = match kind {

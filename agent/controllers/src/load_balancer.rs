@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_client::ApiEvent;
+use api_client::{ApiEvent, node::load_balancer_addresses};
 use k8s_openapi::{
     api::core::v1::{
         Container, LoadBalancerIngress, LoadBalancerStatus, Node, Pod, PortStatus, Service, ServiceStatus,
@@ -28,8 +28,6 @@ use crate::{
 /// The `ipMode` of addresses that this controller has assigned. It leaves the addresses of other load
 /// balancers alone.
 const NODE_ADDRESS_IP_MODE: &str = "Proxy";
-/// The well-known label that excludes a node from load balancers.
-const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const COMPONENT: &str = "service-controller";
 /// The condition that upstream defines for cloud providers that cannot serve all ports.
 const PORTS_ERROR_CONDITION: &str = "LoadBalancerPortsError";
@@ -230,12 +228,10 @@ fn load_balancer_nodes<'a>(service: &Service, cx: &ReconcileContext<'a>) -> Vec<
     let policy = service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref());
     let backends = (policy == Some("Local")).then(|| endpoints::find_backends(service, cx));
     let is_serving = |node: &&Node| {
-        let is_excluded =
-            node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_NODE_LABEL));
         let has_ready_endpoint = |list: &Vec<endpoints::ServiceBackend>| {
             list.iter().any(|b| b.ready && b.node_name == node.metadata.name)
         };
-        !is_excluded && backends.as_ref().is_none_or(has_ready_endpoint)
+        backends.as_ref().is_none_or(has_ready_endpoint)
     };
     let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
     let is_requested =
@@ -245,7 +241,7 @@ fn load_balancer_nodes<'a>(service: &Service, cx: &ReconcileContext<'a>) -> Vec<
     let has_family = |ip: &&str| ip.parse().is_ok_and(|ip| families.contains(&ip_family(ip)));
     let mut node_addresses: Vec<_> = nodes
         .flat_map(|node| {
-            let addresses = endpoints::ready_node_addresses(node).filter(&has_family);
+            let addresses = load_balancer_addresses(node).filter(&has_family);
             addresses.map(|ip| (node, ip.to_owned())).collect::<Vec<_>>()
         })
         .collect();
@@ -385,6 +381,7 @@ fn update_ports_error_condition(
 
 #[cfg(test)]
 mod tests {
+    use api_client::node::EXCLUDE_NODE_LABEL;
     use serde_json::json;
     use tokio::time::Instant;
 

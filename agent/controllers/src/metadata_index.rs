@@ -5,7 +5,12 @@
 //! one kind are comparable numbers, so an older version never replaces a newer one, and a deleted object does
 //! not come back.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::{
+    borrow::Borrow,
+    collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
+    hash::{Hash, Hasher},
+    sync::Arc,
+};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
@@ -31,12 +36,37 @@ pub(crate) struct MetadataEntry {
 /// Kind, namespace and name of an object.
 pub(crate) type ObjectKey = (KindId, String, String);
 
+/// An entry that is found by its uid.
+struct EntryByUid(Arc<MetadataEntry>);
+
+impl Borrow<str> for EntryByUid {
+    fn borrow(&self) -> &str {
+        &self.0.uid
+    }
+}
+
+// Sets need the same hashes and comparisons as for `str`.
+
+impl Hash for EntryByUid {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.uid.as_str().hash(state);
+    }
+}
+
+impl PartialEq for EntryByUid {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.uid == other.0.uid
+    }
+}
+
+impl Eq for EntryByUid {}
+
 #[derive(Default)]
 pub(crate) struct MetadataIndex {
-    by_key: BTreeMap<ObjectKey, MetadataEntry>,
-    by_uid: HashMap<String, ObjectKey>,
-    dependents: HashMap<String, BTreeSet<String>>,
-    by_namespace: HashMap<String, HashSet<String>>,
+    by_key: BTreeMap<ObjectKey, Arc<MetadataEntry>>,
+    by_uid: HashSet<EntryByUid>,
+    /// The uids of owners, each with the uid of a dependent.
+    dependents: BTreeSet<(Box<str>, Box<str>)>,
     delete_accepted: HashSet<String>,
     deleted_uids: HashSet<String>,
     deleted_uids_order: VecDeque<String>,
@@ -51,17 +81,13 @@ impl MetadataIndex {
         {
             return false;
         }
-        let key = (kind, entry.namespace.clone(), entry.name.clone());
+        let key = object_key(&entry);
         if self.by_key.get(&key).is_some_and(|old| old.revision >= entry.revision) {
             return false;
         }
         self.remove(&key);
-        for owner in &entry.owners {
-            self.dependents.entry(owner.uid.clone()).or_default().insert(entry.uid.clone());
-        }
-        self.by_namespace.entry(entry.namespace.clone()).or_default().insert(entry.uid.clone());
-        self.by_uid.insert(entry.uid.clone(), key.clone());
-        self.by_key.insert(key, entry);
+        self.dependents.extend(entry.owners.iter().map(|owner| dependent_pair(owner, &entry)));
+        self.insert(key, entry);
         true
     }
 
@@ -69,7 +95,7 @@ impl MetadataIndex {
     pub(crate) fn delete(&mut self, kind: KindId, meta: &ObjectMeta) -> bool {
         let Some(uid) = &meta.uid else { return false };
         self.remember_deleted(uid);
-        let Some(key) = self.by_uid.get(uid).cloned() else { return false };
+        let Some(key) = self.get(uid).map(object_key) else { return false };
         key.0 == kind && self.remove(&key).is_some()
     }
 
@@ -92,7 +118,7 @@ impl MetadataIndex {
     }
 
     /// Removes an object that a list did not contain.
-    pub(crate) fn remove_missing(&mut self, key: &ObjectKey) -> Option<MetadataEntry> {
+    pub(crate) fn remove_missing(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
         let entry = self.remove(key)?;
         self.remember_deleted(&entry.uid);
         Some(entry)
@@ -100,28 +126,42 @@ impl MetadataIndex {
 
     /// Marks an object as being deleted, once the API has accepted its deletion.
     pub(crate) fn mark_deleting(&mut self, uid: &str) -> Option<ObjectKey> {
-        let key = self.by_uid.get(uid)?.clone();
-        let entry = self.by_key.get_mut(&key)?;
-        entry.deleting = true;
+        let entry = self.get(uid)?;
+        let (key, entry) = (object_key(entry), MetadataEntry { deleting: true, ..entry.clone() });
+        self.insert(key.clone(), entry);
         self.delete_accepted.insert(uid.to_owned());
         Some(key)
     }
 
     pub(crate) fn get(&self, uid: &str) -> Option<&MetadataEntry> {
-        self.by_uid.get(uid).and_then(|key| self.by_key.get(key))
+        self.by_uid.get(uid).map(|entry| &*entry.0)
     }
 
     pub(crate) fn get_by_name(&self, kind: KindId, namespace: &str, name: &str) -> Option<&MetadataEntry> {
-        self.by_key.get(&(kind, namespace.to_owned(), name.to_owned()))
+        self.by_key.get(&(kind, namespace.to_owned(), name.to_owned())).map(Arc::as_ref)
     }
 
     /// Returns the objects that have this uid in their owner references.
     pub(crate) fn dependents(&self, uid: &str) -> impl Iterator<Item = &MetadataEntry> {
-        self.dependents.get(uid).into_iter().flatten().filter_map(|uid| self.get(uid))
+        let pairs = self.dependents.range((Box::from(uid), Box::default())..);
+        pairs.take_while(move |(owner, _)| **owner == *uid).filter_map(|(_, dependent)| self.get(dependent))
     }
 
     pub(crate) fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &MetadataEntry> {
-        self.by_namespace.get(namespace).into_iter().flatten().filter_map(|uid| self.get(uid))
+        let last_kind = self.by_key.last_key_value().map(|((kind, ..), _)| kind.0);
+        let kinds = (0..=last_kind.unwrap_or_default()).map(KindId);
+        kinds.flat_map(move |kind| {
+            let entries = self.by_key.range((kind, namespace.to_owned(), String::new())..);
+            let entries = entries.take_while(move |(key, _)| key.0 == kind && key.1 == namespace);
+            entries.map(|(_, entry)| entry.as_ref())
+        })
+    }
+
+    /// Inserts an entry, or replaces that with the same uid.
+    fn insert(&mut self, key: ObjectKey, entry: MetadataEntry) {
+        let entry = Arc::new(entry);
+        self.by_uid.replace(EntryByUid(entry.clone()));
+        self.by_key.insert(key, entry);
     }
 
     fn remember_deleted(&mut self, uid: &str) {
@@ -136,29 +176,22 @@ impl MetadataIndex {
         }
     }
 
-    fn remove(&mut self, key: &ObjectKey) -> Option<MetadataEntry> {
+    fn remove(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
         let entry = self.by_key.remove(key)?;
-        self.by_uid.remove(&entry.uid);
+        self.by_uid.remove(entry.uid.as_str());
         for owner in &entry.owners {
-            remove_from_set(&mut self.dependents, &owner.uid, |set| {
-                set.remove(&entry.uid);
-                set.is_empty()
-            });
+            self.dependents.remove(&dependent_pair(owner, &entry));
         }
-        remove_from_set(&mut self.by_namespace, &entry.namespace, |set| {
-            set.remove(&entry.uid);
-            set.is_empty()
-        });
         Some(entry)
     }
 }
 
-/// Calls `remove_member` on the set at `key`. It returns whether the set is empty afterwards. If so, removes
-/// the set from the map.
-fn remove_from_set<T>(map: &mut HashMap<String, T>, key: &str, remove_member: impl FnOnce(&mut T) -> bool) {
-    if map.get_mut(key).is_some_and(remove_member) {
-        map.remove(key);
-    }
+fn object_key(entry: &MetadataEntry) -> ObjectKey {
+    (entry.kind, entry.namespace.clone(), entry.name.clone())
+}
+
+fn dependent_pair(owner: &OwnerReference, dependent: &MetadataEntry) -> (Box<str>, Box<str>) {
+    (owner.uid.as_str().into(), dependent.uid.as_str().into())
 }
 
 fn metadata_entry(kind: KindId, meta: &ObjectMeta) -> Option<MetadataEntry> {

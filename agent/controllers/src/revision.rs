@@ -70,9 +70,7 @@ fn template_patch(template: &PodTemplateSpec) -> Value {
 }
 
 pub(crate) fn revision_template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = revision.data.as_ref()?.0.pointer("/spec/template")?.clone();
-    template.as_object_mut()?.remove("$patch");
-    serde_json::from_value(template).ok()
+    api_client::convert_json(revision.data.as_ref()?.0.pointer("/spec/template")?).ok()
 }
 
 impl<'a, K: TypedKind> RevisionManager<'a, K> {

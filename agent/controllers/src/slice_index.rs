@@ -3,12 +3,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use api_client::endpoint_slice::service_name;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::kind::{Object, TypedKind};
-
-/// EndpointSlices name their service with this label.
-pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// Names of EndpointSlices by the namespace and name of their service.
 #[derive(Default)]
@@ -42,6 +40,6 @@ impl SliceIndex {
 fn index_entry(object: &Object) -> Option<((String, String), String)> {
     let slice = EndpointSlice::from_object(object)?;
     let namespace = slice.metadata.namespace.clone().unwrap_or_default();
-    let service = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?.clone();
+    let service = service_name(slice)?.to_owned();
     Some(((namespace, service), slice.metadata.name.clone()?))
 }

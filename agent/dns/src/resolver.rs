@@ -259,7 +259,7 @@ impl<'a> ServiceLookup<'a, '_> {
 
     fn look_up_own_name(&self) -> NameLookup<'a> {
         match self.target {
-            ServiceTarget::ClusterIps { ips, .. } => NameLookup::Addresses(ips.clone()),
+            ServiceTarget::ClusterIps { ips, .. } => NameLookup::Addresses(ips.to_vec()),
             ServiceTarget::ExternalName(name) => NameLookup::Cname(name),
             // According to the DNS specification of Kubernetes, the name does not exist without ready endpoints.
             ServiceTarget::Headless => collect_addresses(self.entry.endpoints().map(|endpoint| endpoint.ip)),

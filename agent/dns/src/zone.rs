@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
+use api_client::endpoint_slice::service_name;
 use hickory_proto::rr::Name;
 use ipnet::IpNet;
 use k8s_openapi::api::{
@@ -9,8 +10,6 @@ use k8s_openapi::api::{
     discovery::v1::{Endpoint, EndpointSlice},
 };
 
-/// The label of an EndpointSlice that names its Service.
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// Maximum number of endpoints of one Service that get DNS records.
 const MAX_ENDPOINTS_PER_SERVICE: usize = 1000;
 
@@ -18,7 +17,7 @@ const MAX_ENDPOINTS_PER_SERVICE: usize = 1000;
 pub(crate) struct NamedPort {
     pub(crate) name: String,
     /// `tcp`, `udp` or `sctp`.
-    pub(crate) protocol: String,
+    pub(crate) protocol: &'static str,
     pub(crate) number: u16,
 }
 
@@ -50,12 +49,12 @@ impl ServiceEndpoint {
 pub(crate) enum ServiceTarget {
     /// The addresses of both families, if the Service has two.
     ClusterIps {
-        ips: Vec<IpAddr>,
-        ports: Vec<NamedPort>,
+        ips: Box<[IpAddr]>,
+        ports: Box<[NamedPort]>,
     },
     /// The addresses of the ready endpoints.
     Headless,
-    ExternalName(Name),
+    ExternalName(Box<Name>),
 }
 
 /// The data of one Service, from which its DNS records are created.
@@ -63,13 +62,26 @@ pub(crate) enum ServiceTarget {
 pub(crate) struct ServiceEntry {
     /// `None` if only EndpointSlices are known.
     target: Option<ServiceTarget>,
-    /// The ready endpoints by the name of their EndpointSlice.
-    endpoint_slices: BTreeMap<String, Vec<ServiceEndpoint>>,
+    /// The ready endpoints with the name of their EndpointSlice, sorted by it.
+    endpoint_slices: Vec<(Box<str>, Box<[ServiceEndpoint]>)>,
 }
 
 impl ServiceEntry {
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = &ServiceEndpoint> {
-        self.endpoint_slices.values().flatten().take(MAX_ENDPOINTS_PER_SERVICE)
+        self.endpoint_slices.iter().flat_map(|(_, endpoints)| endpoints).take(MAX_ENDPOINTS_PER_SERVICE)
+    }
+
+    fn set_endpoints(&mut self, slice: String, endpoints: Vec<ServiceEndpoint>) {
+        match self.endpoint_slices.binary_search_by(|(name, _)| (**name).cmp(&slice)) {
+            Ok(index) if endpoints.is_empty() => drop(self.endpoint_slices.remove(index)),
+            Ok(index) => self.endpoint_slices[index].1 = endpoints.into(),
+            Err(_) if endpoints.is_empty() => {}
+            Err(index) => {
+                // Nearly all Services have a single slice.
+                self.endpoint_slices.reserve_exact(1);
+                self.endpoint_slices.insert(index, (slice.into(), endpoints.into()));
+            }
+        }
     }
 }
 
@@ -120,12 +132,7 @@ impl ClusterZone {
         let entry = services.entry(change.service.clone()).or_default();
         match change.part {
             ServicePart::Target(target) => entry.target = target,
-            ServicePart::Endpoints { slice, endpoints } if endpoints.is_empty() => {
-                entry.endpoint_slices.remove(&slice);
-            }
-            ServicePart::Endpoints { slice, endpoints } => {
-                entry.endpoint_slices.insert(slice, endpoints);
-            }
+            ServicePart::Endpoints { slice, endpoints } => entry.set_endpoints(slice, endpoints),
         }
         if *entry == ServiceEntry::default() {
             services.remove(&change.service);
@@ -201,7 +208,7 @@ pub(crate) fn parse_service(service: &Service) -> Option<ServiceTarget> {
         }
         let mut name = Name::from_ascii(target).ok()?;
         name.set_fqdn(true);
-        return Some(ServiceTarget::ExternalName(name));
+        return Some(ServiceTarget::ExternalName(Box::new(name)));
     }
     let cluster_ips = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
     if cluster_ips.clone().any(|ip| ip == "None") {
@@ -213,10 +220,10 @@ pub(crate) fn parse_service(service: &Service) -> Option<ServiceTarget> {
             ips.push(ip);
         }
     }
-    (!ips.is_empty()).then(|| ServiceTarget::ClusterIps { ips, ports: parse_service_ports(spec) })
+    (!ips.is_empty()).then(|| ServiceTarget::ClusterIps { ips: ips.into(), ports: parse_service_ports(spec) })
 }
 
-fn parse_service_ports(spec: &ServiceSpec) -> Vec<NamedPort> {
+fn parse_service_ports(spec: &ServiceSpec) -> Box<[NamedPort]> {
     let ports = spec.ports.as_deref().unwrap_or_default();
     ports.iter().filter_map(|p| parse_port(p.name.as_deref(), p.protocol.as_deref(), Some(p.port))).collect()
 }
@@ -224,14 +231,19 @@ fn parse_service_ports(spec: &ServiceSpec) -> Vec<NamedPort> {
 fn parse_port(name: Option<&str>, protocol: Option<&str>, number: Option<i32>) -> Option<NamedPort> {
     Some(NamedPort {
         name: name.unwrap_or_default().to_ascii_lowercase(),
-        protocol: protocol.unwrap_or("TCP").to_ascii_lowercase(),
+        protocol: match protocol.unwrap_or("TCP") {
+            "TCP" => "tcp",
+            "UDP" => "udp",
+            "SCTP" => "sctp",
+            _ => return None,
+        },
         number: u16::try_from(number?).ok()?,
     })
 }
 
 /// Returns the name of the Service and its ready endpoints in the slice. `None` if the slice belongs to no Service.
 pub(crate) fn parse_endpoint_slice(slice: &EndpointSlice) -> Option<(String, Vec<ServiceEndpoint>)> {
-    let service = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?.clone();
+    let service = service_name(slice)?.to_owned();
     let ports = slice.ports.as_deref().unwrap_or_default();
     let ports: Arc<[NamedPort]> =
         ports.iter().filter_map(|p| parse_port(p.name.as_deref(), p.protocol.as_deref(), p.port)).collect();

@@ -64,7 +64,7 @@ async fn record_class_creation(api: &ResourceApi<DynamicObject>, name: &str) -> 
 }
 
 async fn create_class(client: &ApiClient, resource: &ApiResource, class: Value) -> Result<(), ApiError> {
-    let class: DynamicObject = serde_json::from_value(class).map_err(ApiError::InvalidResponse)?;
+    let class: DynamicObject = api_client::convert_json(&class).map_err(ApiError::InvalidResponse)?;
     match dynamic_api(client, resource).create(&class).await {
         // An earlier attempt has created it.
         Err(error) if error.status_code() == Some(409) => Ok(()),

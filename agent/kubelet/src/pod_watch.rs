@@ -6,7 +6,8 @@ use std::sync::Arc;
 use api_client::ResourceApi;
 use api_client::pod::is_mirror_pod;
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Pod, Service, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::ResourceExt;
 use list_watch::{ListWatch, ObjectEvent};
 use tokio_util::sync::CancellationToken;
@@ -37,10 +38,14 @@ pub(crate) async fn run_pods(node: Arc<LocalNode>, shutdown: CancellationToken) 
 
 /// Removes what the environment variables of containers do not need. That is most of a service.
 fn trim_service(service: &mut Service) {
-    service.metadata.managed_fields = None;
-    service.metadata.annotations = None;
-    service.metadata.labels = None;
-    service.status = None;
+    let Service { metadata, spec, .. } = std::mem::take(service);
+    service.metadata =
+        ObjectMeta { namespace: metadata.namespace, name: metadata.name, ..ObjectMeta::default() };
+    service.spec = spec.map(|spec| ServiceSpec {
+        cluster_ip: spec.cluster_ip,
+        ports: spec.ports,
+        ..ServiceSpec::default()
+    });
 }
 
 struct PodWatch {

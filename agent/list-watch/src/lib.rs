@@ -5,6 +5,7 @@
 //! the watch works.
 
 mod event;
+mod event_queue;
 mod health;
 mod store;
 
@@ -12,15 +13,17 @@ use std::collections::{HashMap, VecDeque};
 use std::future::ready;
 use std::time::Duration;
 
-use api_client::{ApiError, ResourceApi};
-use futures::stream::{BoxStream, Stream, StreamExt};
+use api_client::{ApiError, EventLines, RawResourceApi, ResourceApi};
+use futures::future::BoxFuture;
+use futures::stream::{Stream, StreamExt};
+use kube_core::Resource;
 use kube_core::params::{ListParams, WatchParams};
-use kube_core::{Resource, ResourceExt, WatchEvent};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 pub use event::{ListWatchError, ObjectEvent};
+use event_queue::EventQueue;
 pub use health::WatchHealth;
 use health::WatchReporter;
 pub use store::ObjectStore;
@@ -42,31 +45,23 @@ const WATCH_SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECOND
 const WATCH_CONFIRM_DELAY: Duration = Duration::from_secs(1);
 
 /// The next phase, and the error if the current phase failed.
-type PhaseResult<K> = Result<ListWatchPhase<K>, (ListWatchPhase<K>, ListWatchError)>;
-
-type WatchEventStream<K> = BoxStream<'static, Result<WatchEvent<K>, ApiError>>;
+type PhaseResult = Result<ListWatchPhase, (ListWatchPhase, ListWatchError)>;
 
 /// What `ListWatch` does next.
-enum ListWatchPhase<K> {
+enum ListWatchPhase {
     /// Request a page of the list: the first one, or the one that a continue token names.
     List { next_page: Option<String> },
     /// Start a watch at this resourceVersion.
     StartWatch { revision: String },
     /// Read an open watch. `settled` is true once the watch is known to work.
-    ReadWatch { revision: String, changes: WatchEventStream<K>, settled: bool },
+    ReadWatch { revision: String, changes: EventLines, settled: bool },
 }
 
 /// Lists the objects of a kind, then watches them. After a failure it retries, forever.
 pub struct ListWatch<K> {
-    api: ResourceApi<K>,
-    field_selector: Option<String>,
+    requests: RawListWatch,
     transform: fn(&mut K),
-    reporter: Option<WatchReporter>,
-    phase: ListWatchPhase<K>,
     pending_events: VecDeque<ObjectEvent<K>>,
-    list_resource_version: String,
-    consecutive_failures: u32,
-    must_delay_retry: bool,
 }
 
 impl<K> ListWatch<K>
@@ -75,23 +70,22 @@ where
 {
     /// Watches all objects that `api` covers.
     pub fn new(api: ResourceApi<K>) -> Self {
-        Self {
-            api,
+        let requests = RawListWatch {
+            api: api.to_raw(),
             field_selector: None,
-            transform: |_| {},
             reporter: None,
             phase: ListWatchPhase::List { next_page: None },
-            pending_events: VecDeque::new(),
             list_resource_version: String::new(),
             consecutive_failures: 0,
             must_delay_retry: false,
-        }
+        };
+        Self { requests, transform: |_| {}, pending_events: VecDeque::new() }
     }
 
     /// Restricts the watch to objects that match a field selector.
     #[must_use]
     pub fn with_field_selector(mut self, selector: &str) -> Self {
-        self.field_selector = Some(selector.to_owned());
+        self.requests.field_selector = Some(selector.to_owned());
         self
     }
 
@@ -106,7 +100,7 @@ where
     /// example "services (proxy)".
     #[must_use]
     pub fn report_health_to(mut self, health: &WatchHealth, watch_name: &str) -> Self {
-        self.reporter = Some(health.new_reporter(watch_name));
+        self.requests.reporter = Some(health.new_reporter(watch_name));
         self
     }
 
@@ -142,7 +136,7 @@ where
 
     /// The resourceVersion of the last complete list. Valid after `InitDone` was returned.
     pub fn list_resource_version(&self) -> &str {
-        &self.list_resource_version
+        &self.requests.list_resource_version
     }
 
     /// Returns the next event. The future can be dropped at any time without losing events.
@@ -155,20 +149,53 @@ where
                 {
                     (self.transform)(object);
                 }
+                if matches!(event, ObjectEvent::InitDone) {
+                    // The queue has space for a page of the list. Watches add one event at a time.
+                    self.pending_events.shrink_to_fit();
+                }
                 return Ok(event);
             }
+            let kind = std::any::type_name::<K>().rsplit("::").next();
+            self.requests.run_next_phase(kind, &mut self.pending_events).await?;
+        }
+    }
+}
+
+/// Makes the requests of a `ListWatch`. Its code does not depend on the kind of the objects, so the program contains it
+/// only once.
+struct RawListWatch {
+    api: RawResourceApi,
+    field_selector: Option<String>,
+    reporter: Option<WatchReporter>,
+    phase: ListWatchPhase,
+    list_resource_version: String,
+    consecutive_failures: u32,
+    must_delay_retry: bool,
+}
+
+impl RawListWatch {
+    /// Makes one request, or reads one watch event. After a failure it waits first.
+    ///
+    /// The result is boxed, because the code of an `async fn` is copied into each crate that awaits it.
+    fn run_next_phase<'a>(
+        &'a mut self,
+        kind: Option<&'a str>,
+        events: &'a mut dyn EventQueue,
+    ) -> BoxFuture<'a, Result<(), ListWatchError>> {
+        Box::pin(async move {
             if self.must_delay_retry {
                 sleep(retry_delay(self.consecutive_failures)).await;
                 self.must_delay_retry = false;
             }
-            let kind = std::any::type_name::<K>().rsplit("::").next().map(tracing::field::display);
-            if let Err(error) = self.run_phase().instrument(tracing::trace_span!("list_watch", kind)).await {
-                let reason = describe_error(&error);
+            let kind = kind.map(tracing::field::display);
+            let result = self.run_phase(events).instrument(tracing::trace_span!("list_watch", kind)).await;
+            if let Err(error) = &result {
+                let reason = describe_error(error);
                 tracing::debug!(kind, %reason, "watch failed");
                 self.record_failure(reason);
-                return Err(error);
             }
-        }
+            result
+        })
     }
 
     fn record_failure(&mut self, reason: String) {
@@ -186,13 +213,12 @@ where
         }
     }
 
-    /// Makes one request, or reads one watch event. It changes `self.phase` only after the last `await`, so
-    /// dropping the future loses nothing.
-    async fn run_phase(&mut self) -> Result<(), ListWatchError> {
+    /// Changes `self.phase` and `events` only after the last `await`, so dropping the future loses nothing.
+    async fn run_phase(&mut self, events: &mut dyn EventQueue) -> Result<(), ListWatchError> {
         let phase_result = match &mut self.phase {
             ListWatchPhase::List { next_page } => {
                 let page = next_page.clone();
-                self.fetch_list_page(page).await
+                self.fetch_list_page(page, events).await
             }
             ListWatchPhase::StartWatch { revision } => {
                 let revision = revision.clone();
@@ -201,7 +227,7 @@ where
             ListWatchPhase::ReadWatch { changes, settled, .. } => {
                 let limit = if *settled { WATCH_SILENCE_TIMEOUT } else { WATCH_CONFIRM_DELAY };
                 let change = timeout(limit, changes.next()).await;
-                self.handle_watch_event(change.ok())
+                self.handle_watch_event(change.ok(), events)
             }
         };
         let (phase, result) = match phase_result {
@@ -212,7 +238,7 @@ where
         result
     }
 
-    async fn fetch_list_page(&mut self, page: Option<String>) -> PhaseResult<K> {
+    async fn fetch_list_page(&mut self, page: Option<String>, events: &mut dyn EventQueue) -> PhaseResult {
         let restart_list = |error| (ListWatchPhase::List { next_page: None }, error);
         let params = ListParams {
             field_selector: self.field_selector.clone(),
@@ -220,25 +246,22 @@ where
             continue_token: page.clone(),
             ..ListParams::default()
         };
-        let list =
+        let response =
             timeout(LIST_TIMEOUT, self.api.list(&params)).await.unwrap_or_else(|_| Err(no_response_error()));
+        let list = response.and_then(|response| events.add_list_page(page.is_none(), &response));
         let list = list.map_err(|error| restart_list(ListWatchError::InitialListFailed(error)))?;
-        let next_page = list.metadata.continue_.filter(|token| !token.is_empty());
-        if page.is_none() {
-            self.pending_events.push_back(ObjectEvent::Init);
-        }
-        self.pending_events.extend(list.items.into_iter().map(ObjectEvent::InitApply));
+        let next_page = list.continue_.filter(|token| !token.is_empty());
         if next_page.is_some() {
             return Ok(ListWatchPhase::List { next_page });
         }
-        let revision = list.metadata.resource_version.filter(|revision| !revision.is_empty());
+        let revision = list.resource_version.filter(|revision| !revision.is_empty());
         let revision = revision.ok_or_else(|| restart_list(ListWatchError::NoResourceVersion))?;
         self.list_resource_version.clone_from(&revision);
-        self.pending_events.push_back(ObjectEvent::InitDone);
+        events.end_list();
         Ok(ListWatchPhase::StartWatch { revision })
     }
 
-    async fn start_watch(&mut self, revision: String) -> PhaseResult<K> {
+    async fn start_watch(&mut self, revision: String) -> PhaseResult {
         let params = WatchParams {
             field_selector: self.field_selector.clone(),
             timeout: Some(WATCH_TIMEOUT_SECONDS),
@@ -246,9 +269,7 @@ where
         };
         let response = timeout(WATCH_START_TIMEOUT, self.api.watch(&params, &revision)).await;
         match response.unwrap_or_else(|_| Err(no_response_error())) {
-            Ok(changes) => {
-                Ok(ListWatchPhase::ReadWatch { revision, changes: changes.boxed(), settled: false })
-            }
+            Ok(changes) => Ok(ListWatchPhase::ReadWatch { revision, changes, settled: false }),
             Err(error) => Err((phase_after_error(&error, revision), ListWatchError::WatchStartFailed(error))),
         }
     }
@@ -256,30 +277,31 @@ where
     /// Handles the result of reading from a watch. `None` means that the watch was silent until the timeout.
     fn handle_watch_event(
         &mut self,
-        change: Option<Option<Result<WatchEvent<K>, ApiError>>>,
-    ) -> PhaseResult<K> {
+        change: Option<Option<Result<String, ApiError>>>,
+        events: &mut dyn EventQueue,
+    ) -> PhaseResult {
         let list = ListWatchPhase::List { next_page: None };
         let ListWatchPhase::ReadWatch { mut revision, changes, settled } =
             std::mem::replace(&mut self.phase, list)
         else {
             return Ok(ListWatchPhase::List { next_page: None });
         };
-        let event = match change {
+        match change {
             None if settled => return Ok(ListWatchPhase::StartWatch { revision }),
-            None => None,
-            Some(Some(Ok(WatchEvent::Added(object) | WatchEvent::Modified(object)))) => {
-                Some(ObjectEvent::Apply(object))
-            }
-            Some(Some(Ok(WatchEvent::Deleted(object)))) => Some(ObjectEvent::Delete(object)),
-            Some(Some(Ok(WatchEvent::Bookmark(bookmark)))) => {
-                revision = bookmark.metadata.resource_version;
-                None
-            }
-            Some(Some(Ok(WatchEvent::Error(status)))) => {
-                return Err((ListWatchPhase::List { next_page: None }, ListWatchError::WatchError(status)));
-            }
-            Some(Some(Err(error))) => {
-                return Err((phase_after_error(&error, revision), ListWatchError::WatchFailed(error)));
+            None => {}
+            Some(Some(event)) => {
+                let event = event.map_err(ListWatchError::WatchFailed);
+                match event.and_then(|event| events.add_change(&event)) {
+                    Ok(Some(new_revision)) => revision = new_revision,
+                    Ok(None) => return Ok(ListWatchPhase::ReadWatch { revision, changes, settled }),
+                    Err(ListWatchError::WatchFailed(error)) => {
+                        return Err((
+                            phase_after_error(&error, revision),
+                            ListWatchError::WatchFailed(error),
+                        ));
+                    }
+                    Err(error) => return Err((ListWatchPhase::List { next_page: None }, error)),
+                }
             }
             Some(None) => {
                 if !settled {
@@ -287,24 +309,17 @@ where
                 }
                 return Ok(ListWatchPhase::StartWatch { revision });
             }
-        };
-        if let Some(ObjectEvent::Apply(object) | ObjectEvent::Delete(object)) = &event {
-            let Some(new_revision) = object.resource_version().filter(|revision| !revision.is_empty()) else {
-                return Err((ListWatchPhase::List { next_page: None }, ListWatchError::NoResourceVersion));
-            };
-            revision = new_revision;
         }
         if !settled {
             self.record_success();
         }
-        self.pending_events.extend(event);
         Ok(ListWatchPhase::ReadWatch { revision, changes, settled: true })
     }
 }
 
 /// Chooses how to continue after a failed watch. If the server was unreachable or overloaded, the watch
 /// starts again at the same resourceVersion. After any other error only a new list is sure to work.
-fn phase_after_error<K>(error: &ApiError, revision: String) -> ListWatchPhase<K> {
+fn phase_after_error(error: &ApiError, revision: String) -> ListWatchPhase {
     let can_resume = match error {
         ApiError::Status(status) => matches!(status.code, 429 | 503),
         ApiError::Service(_) | ApiError::ReadEvents(_) => true,

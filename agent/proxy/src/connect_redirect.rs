@@ -15,12 +15,12 @@ use endpoint_checks::EndpointChecks;
 use forwarder::RuleChanges;
 use futures::FutureExt;
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -51,48 +51,47 @@ pub trait ConnectMap: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct ConnectRedirect {
     pod_networks: Vec<IpNet>,
-    /// `None` before the first table.
-    services: watch::Sender<Option<DirectServices>>,
+    changes: mpsc::UnboundedSender<CandidateChanges>,
     /// Ends when it is dropped. The map stays in use.
     _task: JoinSet<()>,
 }
 
+/// Changes of the services that pods can connect to directly while all endpoints respond.
+#[derive(Debug)]
+struct CandidateChanges {
+    /// By the address of the service. `None` for one that is no longer a candidate.
+    services: Vec<(SocketAddr, Option<Arc<Backends>>)>,
+    /// Whether all other services are no longer candidates.
+    replaces_all: bool,
+}
+
 impl ConnectRedirect {
     pub(crate) fn start(config: &ProxyConfig) -> Self {
-        let (services, updates) = watch::channel(None);
+        let (changes, receiver) = mpsc::unbounded_channel();
         let mut task = JoinSet::new();
         if let Some(map) = &config.connect_map {
-            task.spawn(maintain_map(map.clone(), updates));
+            task.spawn(maintain_map(map.clone(), receiver));
         }
-        Self { pod_networks: config.cluster_cidrs.clone(), services, _task: task }
+        Self { pod_networks: config.cluster_cidrs.clone(), changes, _task: task }
     }
 
     /// Must be called after each change of the table. Services with an endpoint that no longer is in it are removed from
     /// the map at once.
     pub(crate) fn update(&self, table: &ForwardingTable, changes: &RuleChanges) {
-        if self.services.is_closed() {
+        if self.changes.is_closed() {
             return;
         }
         let changed_frontends = changes.rules.iter().map(|(frontend, _)| frontend).chain(&changes.removed);
-        self.services.send_if_modified(|services| {
-            let is_first_table = services.is_none();
-            let services = services.get_or_insert_default();
-            let mut is_modified = is_first_table;
-            if changes.replaces_all {
-                is_modified |= !services.is_empty();
-                services.clear();
-            }
-            for frontend in changed_frontends.filter(|frontend| frontend.protocol == Protocol::Tcp) {
-                let backends = table.get(frontend);
-                let endpoints = backends.filter(|b| is_direct(frontend, b, &self.pod_networks));
-                let previous_endpoints = match endpoints {
-                    Some(backends) => services.insert(frontend.address, backends.endpoints.clone()),
-                    None => services.remove(&frontend.address),
-                };
-                is_modified |= previous_endpoints.as_ref() != endpoints.map(|backends| &backends.endpoints);
-            }
-            is_modified
-        });
+        let candidate = |frontend: &Frontend| {
+            let backends = table.get(frontend).filter(|b| is_direct(frontend, b, &self.pod_networks));
+            (frontend.address, backends.cloned())
+        };
+        let tcp_frontends = changed_frontends.filter(|frontend| frontend.protocol == Protocol::Tcp);
+        let services: Vec<_> = tcp_frontends.map(candidate).collect();
+        if changes.replaces_all || !services.is_empty() {
+            // This fails if the map cannot be changed.
+            let _ = self.changes.send(CandidateChanges { services, replaces_all: changes.replaces_all });
+        }
     }
 }
 
@@ -136,76 +135,115 @@ fn is_plain_cluster_ip(frontend: &Frontend, backends: &Backends) -> bool {
 }
 
 /// Lists the services in the map whose endpoints all respond.
-async fn maintain_map(map: Arc<dyn ConnectMap>, mut updates: watch::Receiver<Option<DirectServices>>) {
-    if updates.wait_for(Option::is_some).await.is_err() {
-        return;
-    }
-    updates.mark_changed();
+async fn maintain_map(map: Arc<dyn ConnectMap>, mut changes: mpsc::UnboundedReceiver<CandidateChanges>) {
+    let Some(first_services) = changes.recv().await else { return };
+    let mut candidates = Candidates::default();
+    candidates.apply(first_services);
     let mut replacement_deadline = pin!(sleep(MAX_REPLACEMENT_DELAY));
-    let mut services = DirectServices::new();
-    let mut checks = EndpointChecks::default();
-    // The services in the map. `None` while it is that of an earlier agent.
-    let mut listed_services = None;
+    let mut is_map_of_earlier_agent = true;
     loop {
-        tokio::select! {
-            result = updates.changed() => {
-                if result.is_err() {
-                    return;
-                }
-                services = updates.borrow_and_update().clone().unwrap_or_default();
-                checks.set_endpoints(&services.values().flatten().copied().collect());
+        if !is_map_of_earlier_agent {
+            candidates.update_map(&*map);
+        } else if !candidates.checks.are_pending() || replacement_deadline.is_elapsed() {
+            if let Err(error) = candidates.replace_map(map.clone()).await {
+                let error = &*error as &dyn std::error::Error;
+                tracing::warn!(error, "pods cannot connect to endpoints directly, forwarding all services");
+                return;
             }
-            () = checks.wait_for_response() => {}
-            () = &mut replacement_deadline, if listed_services.is_none() => {}
+            is_map_of_earlier_agent = false;
         }
-        while checks.wait_for_response().now_or_never().is_some() {}
-        if listed_services.is_none() && checks.are_pending() && !replacement_deadline.is_elapsed() {
-            continue;
-        }
-        let mut responding_services = services.clone();
-        responding_services.retain(|_, endpoints| endpoints.iter().all(|e| checks.has_responded(e)));
-        match &mut listed_services {
-            Some(listed_services) => update_map(&*map, listed_services, responding_services),
-            None => match replace_map(map.clone(), responding_services).await {
-                Ok(services) => listed_services = Some(services),
-                Err(error) => {
-                    let error = &*error as &dyn std::error::Error;
-                    tracing::warn!(
-                        error,
-                        "pods cannot connect to endpoints directly, forwarding all services"
-                    );
-                    return;
-                }
+        tokio::select! {
+            change = changes.recv() => match change {
+                Some(change) => candidates.apply(change),
+                None => return,
             },
+            () = candidates.checks.wait_for_response() => {}
+            () = &mut replacement_deadline, if is_map_of_earlier_agent => {}
         }
+        while let Ok(change) = changes.try_recv() {
+            candidates.apply(change);
+        }
+        while candidates.checks.wait_for_response().now_or_never().is_some() {}
     }
 }
 
-/// Replaces the map of an earlier agent. Returns the services that are in it now.
-async fn replace_map(
-    map: Arc<dyn ConnectMap>,
-    services: DirectServices,
-) -> Result<DirectServices, ConnectMapError> {
-    // The kernel needs some milliseconds to check new programs.
-    tokio::task::spawn_blocking(move || map.replace_services(&services).map(|()| services)).await?
+/// The services that the kernel can handle while all their endpoints respond.
+#[derive(Debug, Default)]
+struct Candidates {
+    services: BTreeMap<SocketAddr, Candidate>,
+    /// Services in the map that are no longer candidates, or have other endpoints now.
+    outdated_services: BTreeSet<SocketAddr>,
+    checks: EndpointChecks,
 }
 
-fn update_map(map: &dyn ConnectMap, listed_services: &mut DirectServices, services: DirectServices) {
-    let report = |service: SocketAddr, result: Result<(), ConnectMapError>| {
-        result.inspect_err(|error| {
-            let error = &**error as &dyn std::error::Error;
-            tracing::warn!(%service, error, "cannot change how pods connect to a service");
-        })
-    };
-    // If a change fails, the next one tries it again.
-    listed_services.retain(|service, _| {
-        services.contains_key(service) || report(*service, map.remove_service(*service)).is_err()
-    });
-    for (service, endpoints) in services {
-        if listed_services.get(&service) != Some(&endpoints)
-            && report(service, map.set_endpoints(service, &endpoints)).is_ok()
-        {
-            listed_services.insert(service, endpoints);
+#[derive(Debug)]
+struct Candidate {
+    backends: Arc<Backends>,
+    /// Whether the map contains the service with these endpoints.
+    is_listed: bool,
+}
+
+impl Candidate {
+    fn responds(&self, checks: &EndpointChecks) -> bool {
+        self.backends.endpoints.iter().all(|endpoint| checks.has_responded(endpoint))
+    }
+}
+
+impl Candidates {
+    fn apply(&mut self, CandidateChanges { services, replaces_all }: CandidateChanges) {
+        let mut old_services =
+            if replaces_all { std::mem::take(&mut self.services) } else { BTreeMap::new() };
+        for (service, backends) in services {
+            old_services.extend(self.services.remove_entry(&service));
+            let Some(backends) = backends else { continue };
+            // New endpoints are added before old ones are removed, so that those in both are not checked again.
+            backends.endpoints.iter().for_each(|endpoint| self.checks.add_endpoint(*endpoint));
+            self.services.insert(service, Candidate { backends, is_listed: false });
+        }
+        for (service, old) in old_services {
+            old.backends.endpoints.iter().for_each(|endpoint| self.checks.remove_endpoint(*endpoint));
+            match self.services.get_mut(&service) {
+                Some(new) if new.backends.endpoints == old.backends.endpoints => {
+                    new.is_listed = old.is_listed
+                }
+                _ if old.is_listed => drop(self.outdated_services.insert(service)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Replaces the map of an earlier agent.
+    async fn replace_map(&mut self, map: Arc<dyn ConnectMap>) -> Result<(), ConnectMapError> {
+        let mut services = DirectServices::new();
+        for (service, candidate) in &mut self.services {
+            if candidate.responds(&self.checks) {
+                candidate.is_listed = true;
+                services.insert(*service, candidate.backends.endpoints.clone());
+            }
+        }
+        // The kernel needs some milliseconds to check new programs.
+        tokio::task::spawn_blocking(move || map.replace_services(&services)).await?
+    }
+
+    /// Changes the map where it differs. If a change fails, the next call tries it again.
+    fn update_map(&mut self, map: &dyn ConnectMap) {
+        let has_succeeded = |service: &SocketAddr, result: Result<(), ConnectMapError>| {
+            result
+                .inspect_err(|error| {
+                    let error = &**error as &dyn std::error::Error;
+                    tracing::warn!(%service, error, "cannot change how pods connect to a service");
+                })
+                .is_ok()
+        };
+        self.outdated_services.retain(|service| !has_succeeded(service, map.remove_service(*service)));
+        for (service, candidate) in &mut self.services {
+            if !candidate.is_listed && candidate.responds(&self.checks) {
+                let result = map.set_endpoints(*service, &candidate.backends.endpoints);
+                candidate.is_listed = has_succeeded(service, result);
+                if candidate.is_listed {
+                    self.outdated_services.remove(service);
+                }
+            }
         }
     }
 }

@@ -7,6 +7,7 @@ use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -23,7 +24,7 @@ pub(crate) struct BindFailureReporter {
     events: EventRecorder,
     node_name: String,
     /// The frontends that failed in the last report, with the objects they belong to.
-    reported_failures: BTreeSet<(FrontendOwner, Frontend)>,
+    reported_failures: BTreeSet<(Arc<FrontendOwner>, Frontend)>,
     retry_delay: Duration,
     retry_at: Option<Instant>,
     pending_events: JoinSet<()>,
@@ -60,17 +61,18 @@ impl BindFailureReporter {
     pub(crate) fn report_failures<'a>(
         &mut self,
         failures: &'a [BindFailure],
-        conflicts: &[FrontendConflict],
+        conflicts: impl Iterator<Item = &'a FrontendConflict> + Clone,
         table: &ForwardingTable,
     ) {
         while self.pending_events.try_join_next().is_some() {}
         let add_owner =
             |failure: &'a BindFailure| Some((table.get(&failure.frontend)?.owner.clone(), failure));
-        let failures: Vec<(FrontendOwner, &BindFailure)> = failures.iter().filter_map(add_owner).collect();
+        let failures: Vec<(Arc<FrontendOwner>, &BindFailure)> =
+            failures.iter().filter_map(add_owner).collect();
         let failed_frontends = failures.iter().map(|(owner, failure)| (owner.clone(), failure.frontend));
         let rejected_frontends =
-            conflicts.iter().map(|conflict| (conflict.rejected_owner.clone(), conflict.frontend));
-        let current_failures: BTreeSet<(FrontendOwner, Frontend)> =
+            conflicts.clone().map(|conflict| (conflict.rejected_owner.clone(), conflict.frontend));
+        let current_failures: BTreeSet<(Arc<FrontendOwner>, Frontend)> =
             failed_frontends.chain(rejected_frontends).collect();
         self.retry_delay = if current_failures == self.reported_failures {
             (self.retry_delay * 2).min(MAX_RETRY_DELAY)
@@ -93,7 +95,7 @@ impl BindFailureReporter {
         }
         for FrontendConflict { frontend, rejected_owner: owner, current_owner: holder } in conflicts {
             if !previous_failures.contains(&(owner.clone(), *frontend)) {
-                let FrontendOwner { kind, namespace, name, .. } = holder;
+                let FrontendOwner { kind, namespace, name, .. } = &**holder;
                 let reason = format!("used by {} {namespace}/{name}", kind.to_lowercase());
                 let (protocol, address) = (frontend.protocol, frontend.address);
                 self.record_event(owner.clone(), move || format_message(protocol, address, &reason));
@@ -103,7 +105,7 @@ impl BindFailureReporter {
 
     /// Records an event. `message` runs on a thread for blocking work, because it searches the node's
     /// processes.
-    fn record_event(&mut self, owner: FrontendOwner, message: impl FnOnce() -> String + Send + 'static) {
+    fn record_event(&mut self, owner: Arc<FrontendOwner>, message: impl FnOnce() -> String + Send + 'static) {
         if self.pending_events.len() >= MAX_PENDING_EVENTS {
             return;
         }
@@ -111,7 +113,7 @@ impl BindFailureReporter {
         self.pending_events.spawn_blocking(move || {
             let message = message();
             tracing::warn!(kind = owner.kind, namespace = owner.namespace, name = owner.name, "{message}");
-            events.record(port_unavailable_event(owner, message, node));
+            events.record(port_unavailable_event(&owner, message, node));
         });
     }
 }
@@ -120,15 +122,15 @@ fn format_message(protocol: Protocol, address: std::net::SocketAddr, reason: &st
     format!("cannot listen on {address} ({}): {reason}", protocol_name(protocol))
 }
 
-fn port_unavailable_event(owner: FrontendOwner, message: String, node: String) -> ApiEvent {
+fn port_unavailable_event(owner: &FrontendOwner, message: String, node: String) -> ApiEvent {
     ApiEvent {
         source: EventSource { component: Some(COMPONENT_NAME.to_owned()), host: Some(node) },
         involved_object: Box::new(ObjectReference {
             api_version: Some("v1".into()),
             kind: Some(owner.kind.into()),
-            namespace: Some(owner.namespace),
-            name: Some(owner.name),
-            uid: Some(owner.uid),
+            namespace: Some(owner.namespace.clone()),
+            name: Some(owner.name.clone()),
+            uid: Some(owner.uid.clone()),
             ..ObjectReference::default()
         }),
         is_warning: true,
@@ -147,7 +149,7 @@ mod tests {
     use http_body_util::{BodyExt, Full};
     use serde_json::{Value, json};
     use std::convert::Infallible;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
     use tokio::time::sleep;
 
     #[tokio::test(start_paused = true)]
@@ -190,12 +192,12 @@ mod tests {
             uid: "u".into(),
         };
         let conflict =
-            FrontendConflict { frontend, rejected_owner: owner, current_owner: FrontendOwner::default() };
+            FrontendConflict { frontend, rejected_owner: owner.into(), current_owner: Arc::default() };
         for _ in 0..3 {
-            reporter.report_failures(&[], std::slice::from_ref(&conflict), &ForwardingTable::new());
+            reporter.report_failures(&[], std::iter::once(&conflict), &ForwardingTable::new());
             reporter.pending_events.join_next().await.unwrap().unwrap();
             // The port is free again.
-            reporter.report_failures(&[], &[], &ForwardingTable::new());
+            reporter.report_failures(&[], std::iter::empty(), &ForwardingTable::new());
             sleep(Duration::from_secs(300)).await;
         }
         let expected = [("POST", json!(1)), ("PATCH", json!(2)), ("PATCH", json!(3))];

@@ -5,6 +5,7 @@ use forwarder::ForwardingRule;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use forwarder::{Frontend, Protocol};
@@ -22,7 +23,7 @@ pub struct FrontendOwner {
 /// The endpoints of a frontend, and the rules for its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backends {
-    pub owner: FrontendOwner,
+    pub owner: Arc<FrontendOwner>,
     pub endpoints: Vec<SocketAddr>,
     /// Whether some of them are not ready or terminate. They are used if there are no others, or if the Service asks for
     /// them.
@@ -83,16 +84,16 @@ impl Backends {
 }
 
 /// All frontends that this node serves.
-pub type ForwardingTable = BTreeMap<Frontend, Backends>;
+pub type ForwardingTable = BTreeMap<Frontend, Arc<Backends>>;
 
 /// A frontend that two objects claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrontendConflict {
     pub frontend: Frontend,
     /// The object that does not get the frontend.
-    pub rejected_owner: FrontendOwner,
+    pub rejected_owner: Arc<FrontendOwner>,
     /// The object that already has the frontend.
-    pub current_owner: FrontendOwner,
+    pub current_owner: Arc<FrontendOwner>,
 }
 
 #[cfg(test)]

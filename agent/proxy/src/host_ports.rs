@@ -1,11 +1,12 @@
 //! Finds the ports of this node that pods use: host ports, and ports of pods in the host's network namespace.
 
 use crate::forwarding_table::{Backends, Frontend, FrontendOwner};
-use crate::service_frontends::{parse_port_number, parse_protocol};
+use crate::service_info::{parse_port_number, parse_protocol};
 use api_client::pod::is_pod_finished;
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 /// They stand for all addresses of the node, one for each IP version.
 const ALL_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
@@ -19,12 +20,12 @@ pub(crate) fn host_port_frontends(node: &str, pod: &Pod) -> Vec<(Frontend, Backe
     }
     let all_ips = status.pod_ips.iter().flatten().map(|ip| &ip.ip).chain(&status.pod_ip);
     let pod_ips: BTreeSet<IpAddr> = all_ips.filter_map(|ip| ip.parse().ok()).collect();
-    let owner = FrontendOwner {
+    let owner = Arc::new(FrontendOwner {
         kind: "Pod",
         namespace: pod.metadata.namespace.clone().unwrap_or_default(),
         name: pod.metadata.name.clone().unwrap_or_default(),
         uid: pod.metadata.uid.clone().unwrap_or_default(),
-    };
+    });
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let frontends = |port: &ContainerPort| {

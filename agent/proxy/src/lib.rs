@@ -33,6 +33,7 @@ mod metrics;
 mod node_context;
 mod port_holder;
 mod service_frontends;
+mod service_info;
 mod service_report;
 mod service_table;
 mod sync_loop;

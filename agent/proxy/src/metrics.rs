@@ -149,12 +149,12 @@ mod tests {
         assert!(metrics.read_report().await.is_none(), "the proxy does not run");
         let traffic =
             TrafficStatistics { open_connections: 1, connections: 3, ..TrafficStatistics::default() };
-        let owner = FrontendOwner {
+        let owner = Arc::new(FrontendOwner {
             kind: "Service",
             namespace: "default".to_owned(),
             name: "web".to_owned(),
             uid: String::new(),
-        };
+        });
         let frontend = Frontend { protocol: Protocol::Tcp, address: "10.0.0.5:80".parse().unwrap() };
         let frontends =
             vec![FrontendReport { owner, frontend, traffic, endpoints: Vec::new(), problem: None }];

@@ -6,6 +6,7 @@ use forwarder::{
     BindFailure, EndpointStatistics, ForwarderStatistics, FrontendStatistics, TrafficStatistics,
 };
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The frontends of this node, and what the forwarder has done since it was first started.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +21,7 @@ pub struct ServiceReport {
 /// An address that an object claims on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrontendReport {
-    pub owner: FrontendOwner,
+    pub owner: Arc<FrontendOwner>,
     pub frontend: Frontend,
     pub traffic: TrafficStatistics,
     pub endpoints: Vec<EndpointStatistics>,
@@ -55,7 +56,7 @@ pub(crate) fn build_report(
     });
     let mut frontends: Vec<FrontendReport> = served_frontends.collect();
     frontends.extend(table.conflicts().map(|conflict| {
-        let FrontendOwner { kind, namespace, name, .. } = &conflict.current_owner;
+        let FrontendOwner { kind, namespace, name, .. } = &*conflict.current_owner;
         FrontendReport {
             owner: conflict.rejected_owner.clone(),
             frontend: conflict.frontend,

@@ -8,31 +8,32 @@ use crate::forwarding_table::{Backends, ForwardingTable, Frontend, FrontendConfl
 use crate::host_ports::{host_network_frontends, host_port_frontends};
 use crate::node_context::NodeContext;
 use crate::service_frontends::ServiceFrontends;
+use crate::service_info::{EndpointSliceInfo, ServiceInfo};
 use forwarder::RuleChanges;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_core::Resource;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 /// Maximum number of frontends. It limits how many listeners users can open on this node through Services and
 /// Pods.
 const MAX_FRONTENDS: usize = 8192;
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// The namespace and name of an object.
+/// The namespace and name of an object. Copies share the text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ObjectName {
-    pub(crate) namespace: String,
-    pub(crate) name: String,
+    pub(crate) namespace: Arc<str>,
+    pub(crate) name: Arc<str>,
 }
 
 impl ObjectName {
     pub(crate) fn of(object: &impl Resource) -> Self {
         let meta = object.meta();
         Self {
-            namespace: meta.namespace.clone().unwrap_or_default(),
-            name: meta.name.clone().unwrap_or_default(),
+            namespace: meta.namespace.as_deref().unwrap_or_default().into(),
+            name: meta.name.as_deref().unwrap_or_default().into(),
         }
     }
 }
@@ -62,22 +63,24 @@ enum ClaimKind {
 struct Claim {
     kind: ClaimKind,
     claimant: Claimant,
-    backends: Backends,
+    backends: Arc<Backends>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
     node: NodeContext,
-    services: HashMap<ObjectName, Service>,
-    slices: HashMap<ObjectName, EndpointSlice>,
+    /// Without Services that have no frontends.
+    services: HashMap<ObjectName, Box<ServiceInfo>>,
+    slices: HashMap<ObjectName, EndpointSliceInfo>,
     /// The names of the slices of each Service.
-    slices_by_service: HashMap<ObjectName, BTreeSet<String>>,
-    pods: HashMap<ObjectName, Pod>,
+    slices_by_service: HashMap<ObjectName, Vec<Arc<str>>>,
+    /// The ports of this node that each pod uses. Most pods use none.
+    pod_ports: HashMap<ObjectName, Vec<(ClaimKind, Frontend, Backends)>>,
     /// Objects whose frontends have to be computed again.
     outdated_claimants: BTreeSet<Claimant>,
     /// The claims to each frontend, ordered by precedence.
     claims: BTreeMap<Frontend, Vec<Claim>>,
-    frontends_by_claimant: HashMap<Claimant, BTreeSet<Frontend>>,
+    frontends_by_claimant: HashMap<Claimant, Box<[Frontend]>>,
     table: ForwardingTable,
     conflicts: BTreeMap<Frontend, Vec<FrontendConflict>>,
     /// Frontends with endpoints that are not pods. Only these can lead back to the service proxy.
@@ -119,30 +122,39 @@ impl ServiceTable {
 
     fn outdate_all(&mut self) {
         self.outdated_claimants.extend(self.services.keys().cloned().map(Claimant::Service));
-        self.outdated_claimants.extend(self.pods.keys().cloned().map(Claimant::Pod));
+        self.outdated_claimants.extend(self.pod_ports.keys().cloned().map(Claimant::Pod));
     }
 
     /// Sets a Service, or removes it.
     pub(crate) fn set_service(&mut self, name: ObjectName, service: Option<Service>) {
-        set_object(&mut self.services, name.clone(), service);
-        self.outdated_claimants.insert(Claimant::Service(name));
+        let service = service.and_then(|service| ServiceInfo::new(&service, &self.node)).map(Box::new);
+        if self.services.get(&name) != service.as_ref() {
+            set_object(&mut self.services, name.clone(), service);
+            self.outdated_claimants.insert(Claimant::Service(name));
+        }
     }
 
     /// Sets an EndpointSlice, or removes it.
     pub(crate) fn set_slice(&mut self, name: ObjectName, slice: Option<EndpointSlice>) {
-        let new_service = slice.as_ref().and_then(service_of_slice);
-        let old_service = self.slices.get(&name).and_then(service_of_slice);
-        if let Some(service) = old_service {
+        let slice = slice.and_then(|slice| EndpointSliceInfo::new(&slice, &self.node.node_name));
+        if self.slices.get(&name) == slice.as_ref() {
+            return;
+        }
+        let service_of = |slice: &EndpointSliceInfo| ObjectName {
+            namespace: name.namespace.clone(),
+            name: slice.service.clone(),
+        };
+        if let Some(service) = self.slices.get(&name).map(service_of) {
             if let Some(slices) = self.slices_by_service.get_mut(&service) {
-                slices.remove(&name.name);
+                slices.retain(|slice| *slice != name.name);
                 if slices.is_empty() {
                     self.slices_by_service.remove(&service);
                 }
             }
             self.outdated_claimants.insert(Claimant::Service(service));
         }
-        if let Some(service) = new_service {
-            self.slices_by_service.entry(service.clone()).or_default().insert(name.name.clone());
+        if let Some(service) = slice.as_ref().map(service_of) {
+            self.slices_by_service.entry(service.clone()).or_default().push(name.name.clone());
             self.outdated_claimants.insert(Claimant::Service(service));
         }
         set_object(&mut self.slices, name, slice);
@@ -150,14 +162,30 @@ impl ServiceTable {
 
     /// Sets a Pod of this node, or removes it.
     pub(crate) fn set_pod(&mut self, name: ObjectName, pod: Option<Pod>) {
-        set_object(&mut self.pods, name.clone(), pod);
-        self.outdated_claimants.insert(Claimant::Pod(name));
+        let ports = pod.map(|pod| ports_of_pod(&self.node.node_name, &pod)).filter(|ports| !ports.is_empty());
+        if self.pod_ports.get(&name) != ports.as_ref() {
+            set_object(&mut self.pod_ports, name.clone(), ports);
+            self.outdated_claimants.insert(Claimant::Pod(name));
+        }
+    }
+
+    pub(crate) fn service_names(&self) -> Vec<ObjectName> {
+        self.services.keys().cloned().collect()
+    }
+
+    pub(crate) fn slice_names(&self) -> Vec<ObjectName> {
+        self.slices.keys().cloned().collect()
+    }
+
+    pub(crate) fn pod_names(&self) -> Vec<ObjectName> {
+        self.pod_ports.keys().cloned().collect()
     }
 
     /// Recomputes the frontends of one object that has changed. Returns whether there was one.
     pub(crate) fn update_next_owner(&mut self) -> bool {
         let Some(claimant) = self.outdated_claimants.pop_first() else { return false };
-        let mut affected_frontends = self.frontends_by_claimant.remove(&claimant).unwrap_or_default();
+        let old_frontends = self.frontends_by_claimant.remove(&claimant).unwrap_or_default();
+        let mut affected_frontends: BTreeSet<Frontend> = old_frontends.into_iter().collect();
         for frontend in &affected_frontends {
             if let Some(claims) = self.claims.get_mut(frontend) {
                 claims.retain(|claim| claim.claimant != claimant);
@@ -174,14 +202,16 @@ impl ServiceTable {
             backends.prefer_ip_version_of(frontend.address.ip());
             claimed_frontends.insert(frontend);
             let claims = self.claims.entry(frontend).or_default();
-            let claim = Claim { kind, claimant: claimant.clone(), backends };
+            let claim = Claim { kind, claimant: claimant.clone(), backends: Arc::new(backends) };
             let position = claims
                 .partition_point(|other| (other.kind, &other.claimant) <= (claim.kind, &claim.claimant));
+            // Nearly all frontends have a single claim.
+            claims.reserve_exact(1);
             claims.insert(position, claim);
         }
         affected_frontends.extend(&claimed_frontends);
         if !claimed_frontends.is_empty() {
-            self.frontends_by_claimant.insert(claimant, claimed_frontends);
+            self.frontends_by_claimant.insert(claimant, claimed_frontends.into_iter().collect());
         }
         affected_frontends.into_iter().for_each(|frontend| self.assign_frontend(frontend));
         while self.table.len() < MAX_FRONTENDS
@@ -193,34 +223,23 @@ impl ServiceTable {
     }
 
     fn claims_of(&self, claimant: &Claimant) -> Vec<(ClaimKind, Frontend, Backends)> {
+        let name = match claimant {
+            Claimant::Service(name) => name,
+            Claimant::Pod(name) => return self.pod_ports.get(name).cloned().unwrap_or_default(),
+        };
+        let Some(service) = self.services.get(name) else { return Vec::new() };
+        let slices: Vec<&EndpointSliceInfo> = self.slices_of_service(name).collect();
+        let frontends = ServiceFrontends::new(&self.node, service, &slices);
         let with_kind = |kind| move |(frontend, backends)| (kind, frontend, backends);
-        match claimant {
-            Claimant::Service(name) => {
-                let slices: Vec<&EndpointSlice> = self.slices_of_service(name).collect();
-                let service = self.services.get(name);
-                let frontends =
-                    service.and_then(|service| ServiceFrontends::new(&self.node, service, &slices));
-                let Some(frontends) = frontends else { return Vec::new() };
-                let dedicated_frontends = frontends.dedicated_frontends().into_iter();
-                let node_ip_frontends = frontends.node_ip_frontends().into_iter();
-                dedicated_frontends
-                    .map(with_kind(ClaimKind::Service))
-                    .chain(node_ip_frontends.map(with_kind(ClaimKind::NodeAddress)))
-                    .collect()
-            }
-            Claimant::Pod(name) => {
-                let Some(pod) = self.pods.get(name) else { return Vec::new() };
-                let host_ports = host_port_frontends(&self.node.node_name, pod).into_iter();
-                let own_ports = host_network_frontends(&self.node.node_name, pod).into_iter();
-                host_ports
-                    .map(with_kind(ClaimKind::HostPort))
-                    .chain(own_ports.map(|frontend| (ClaimKind::HostNetwork, frontend, Backends::default())))
-                    .collect()
-            }
-        }
+        let dedicated_frontends = frontends.dedicated_frontends().into_iter();
+        let node_ip_frontends = frontends.node_ip_frontends().into_iter();
+        dedicated_frontends
+            .map(with_kind(ClaimKind::Service))
+            .chain(node_ip_frontends.map(with_kind(ClaimKind::NodeAddress)))
+            .collect()
     }
 
-    fn slices_of_service(&self, service: &ObjectName) -> impl Iterator<Item = &EndpointSlice> {
+    fn slices_of_service(&self, service: &ObjectName) -> impl Iterator<Item = &EndpointSliceInfo> {
         let names = self.slices_by_service.get(service).into_iter().flatten();
         names.filter_map(|name| {
             let name = ObjectName { namespace: service.namespace.clone(), name: name.clone() };
@@ -246,7 +265,7 @@ impl ServiceTable {
         });
         let is_other_host = |endpoint: &SocketAddr| !self.node.is_pod_ip(endpoint.ip());
         let has_other_hosts = winner.is_some_and(|winner| winner.backends.all_endpoints().any(is_other_host));
-        let backends = winner.map(|winner| self.without_loops(&frontend, winner.backends.clone()));
+        let backends = winner.map(|winner| self.without_loops(&frontend, &winner.backends));
         if has_other_hosts {
             self.frontends_with_other_hosts.insert(frontend);
         } else {
@@ -264,8 +283,8 @@ impl ServiceTable {
                 return;
             }
             Some(backends) => {
-                if self.table.get(&frontend) != Some(&backends) {
-                    self.table.insert(frontend, backends);
+                let old_backends = self.table.insert(frontend, Arc::clone(&backends));
+                if old_backends != Some(backends) {
                     self.changed_frontends.insert(frontend);
                 }
                 if existed {
@@ -283,11 +302,15 @@ impl ServiceTable {
 
     /// Removes endpoints that lead back to the service proxy. Users can name any address as an endpoint, and a
     /// connection that the proxy forwards to itself would multiply until the connection limit is reached.
-    fn without_loops(&self, frontend: &Frontend, mut backends: Backends) -> Backends {
+    fn without_loops(&self, frontend: &Frontend, backends: &Arc<Backends>) -> Arc<Backends> {
         let is_loop_free = |endpoint: &SocketAddr| !self.leads_back(frontend.protocol, *endpoint);
+        if backends.all_endpoints().all(is_loop_free) {
+            return Arc::clone(backends);
+        }
+        let mut backends = Backends::clone(backends);
         backends.endpoints.retain(is_loop_free);
         backends.cluster_endpoints.iter_mut().for_each(|endpoints| endpoints.retain(is_loop_free));
-        backends
+        Arc::new(backends)
     }
 
     fn leads_back(&self, protocol: Protocol, endpoint: SocketAddr) -> bool {
@@ -325,7 +348,7 @@ impl ServiceTable {
             if let Some(winner) = winner_of(other)
                 && winner.backends.all_endpoints().any(is_affected)
             {
-                changes.push((*other, self.without_loops(other, winner.backends.clone())));
+                changes.push((*other, self.without_loops(other, &winner.backends)));
             }
         }
         for (other, backends) in changes {
@@ -342,7 +365,7 @@ impl ServiceTable {
         &self.table
     }
 
-    pub(crate) fn conflicts(&self) -> impl Iterator<Item = &FrontendConflict> {
+    pub(crate) fn conflicts(&self) -> impl Iterator<Item = &FrontendConflict> + Clone {
         self.conflicts.values().flatten()
     }
 
@@ -375,9 +398,14 @@ fn set_object<K>(objects: &mut HashMap<ObjectName, K>, name: ObjectName, object:
     }
 }
 
-fn service_of_slice(slice: &EndpointSlice) -> Option<ObjectName> {
-    let name = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?;
-    Some(ObjectName { namespace: slice.metadata.namespace.clone()?, name: name.clone() })
+/// Returns the ports of this node that a pod uses: its host ports, and those on which it listens itself.
+fn ports_of_pod(node_name: &str, pod: &Pod) -> Vec<(ClaimKind, Frontend, Backends)> {
+    let host_ports = host_port_frontends(node_name, pod).into_iter();
+    let own_ports = host_network_frontends(node_name, pod).into_iter();
+    host_ports
+        .map(|(frontend, backends)| (ClaimKind::HostPort, frontend, backends))
+        .chain(own_ports.map(|frontend| (ClaimKind::HostNetwork, frontend, Backends::default())))
+        .collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use crate::forwarder_session::ForwarderSession;
 use crate::service_report::{ServiceReport, build_report};
 use crate::service_table::ServiceTable;
 use crate::watched_objects::{ObjectChange, WatchedObjects, watch_objects};
-use crate::{BindNamespace, Frontend, FrontendConflict, ProxyConfig, ProxyError};
+use crate::{BindNamespace, Frontend, ProxyConfig, ProxyError};
 use api_client::{ApiClient, EventRecorder};
 use forwarder::{BindFailure, ForwarderError, ForwarderSettings, ForwarderStatistics, RuleChanges};
 use futures::stream::BoxStream;
@@ -69,8 +69,7 @@ pub(crate) async fn run_sync_loop(
         sync.update_table().await;
         match sync.update_forwarder().await {
             Ok(()) => {
-                let conflicts: Vec<FrontendConflict> = sync.table.conflicts().cloned().collect();
-                reporter.report_failures(&sync.failures, &conflicts, sync.table.table());
+                reporter.report_failures(&sync.failures, sync.table.conflicts(), sync.table.table());
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;

@@ -21,7 +21,8 @@ pub(crate) fn build_forwarding_table<S: Borrow<Service>, E: Borrow<EndpointSlice
     for (index, slice) in slices.iter().map(E::borrow).enumerate() {
         // Slices of one test often have the same name.
         let ObjectName { namespace, name } = ObjectName::of(slice);
-        table.set_slice(ObjectName { namespace, name: format!("{name}-{index}") }, Some(slice.clone()));
+        let name = format!("{name}-{index}").into();
+        table.set_slice(ObjectName { namespace, name }, Some(slice.clone()));
     }
     for pod in pods.iter().map(P::borrow) {
         table.set_pod(ObjectName::of(pod), Some(pod.clone()));

@@ -27,14 +27,12 @@ pub(crate) enum ObjectChange {
 /// Watches all objects that the service proxy needs. The stream never ends.
 pub(crate) fn watch_objects(config: &ProxyConfig, client: &ApiClient) -> BoxStream<'static, ObjectChange> {
     let node_name = &config.node_name;
-    let services = ListWatch::new(ResourceApi::all(client.clone())).with_transform(strip_service);
-    let slices = ListWatch::new(ResourceApi::all(client.clone())).with_transform(strip_slice);
+    let services = ListWatch::new(ResourceApi::all(client.clone()));
+    let slices = ListWatch::new(ResourceApi::all(client.clone()));
     let pods = ListWatch::new(ResourceApi::all(client.clone()))
-        .with_field_selector(&format!("spec.nodeName={node_name}"))
-        .with_transform(strip_pod);
+        .with_field_selector(&format!("spec.nodeName={node_name}"));
     let node = ListWatch::new(ResourceApi::all(client.clone()))
-        .with_field_selector(&format!("metadata.name={node_name}"))
-        .with_transform(strip_managed_fields);
+        .with_field_selector(&format!("metadata.name={node_name}"));
     select_all([
         start_watch(config, services, "services (proxy)", ObjectChange::Service),
         start_watch(config, slices, "endpointslices (proxy)", ObjectChange::Slice),
@@ -58,83 +56,40 @@ where
     events.filter_map(move |event| std::future::ready(event.ok().map(Box::new).map(new_change))).boxed()
 }
 
-/// Removes fields that the service proxy does not read. They make up most of an object.
-fn strip_managed_fields<K: Resource>(object: &mut K) {
-    object.meta_mut().managed_fields = None;
-}
-
-fn strip_service(service: &mut Service) {
-    strip_managed_fields(service);
-    service.metadata.labels = None;
-    if let Some(annotations) = &mut service.metadata.annotations {
-        // kubectl saves the whole object in one of them.
-        annotations.retain(|_, value| value.len() < 64);
-    }
-}
-
-fn strip_slice(slice: &mut EndpointSlice) {
-    strip_managed_fields(slice);
-    slice.metadata.annotations = None;
-    slice.metadata.owner_references = None;
-    for endpoint in slice.endpoints.iter_mut().flatten() {
-        endpoint.hostname = None;
-        if let Some(pod) = &mut endpoint.target_ref {
-            let name = pod.name.take();
-            *pod = k8s_openapi::api::core::v1::ObjectReference { name, ..Default::default() };
-        }
-    }
-}
-
-fn strip_pod(pod: &mut Pod) {
-    strip_managed_fields(pod);
-    pod.metadata.labels = None;
-    pod.metadata.annotations = None;
-    if let Some(spec) = &mut pod.spec {
-        spec.volumes = None;
-        for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-            container.env = None;
-            container.volume_mounts = None;
-        }
-    }
-}
-
-/// The names of the objects of one kind.
+/// The names in the list of one kind.
 #[derive(Debug, Default)]
-struct KnownNames {
+struct ObjectList {
+    /// Only while the list is not complete.
     names: HashSet<ObjectName>,
-    /// The names in a list that is not complete yet.
-    listed_names: HashSet<ObjectName>,
-    has_list: bool,
+    has_been_complete: bool,
 }
 
-impl KnownNames {
+impl ObjectList {
     /// Passes each changed object to `set`, with `None` if it was deleted. After a new list, these are also the objects
-    /// that are not in it.
-    fn apply<K: Resource>(&mut self, event: ObjectEvent<K>, mut set: impl FnMut(ObjectName, Option<K>)) {
+    /// in `known_names` that are not in it.
+    fn apply<K: Resource>(
+        &mut self,
+        event: ObjectEvent<K>,
+        table: &mut ServiceTable,
+        set: fn(&mut ServiceTable, ObjectName, Option<K>),
+        known_names: fn(&ServiceTable) -> Vec<ObjectName>,
+    ) {
         match event {
-            ObjectEvent::Init => self.listed_names.clear(),
+            ObjectEvent::Init => self.names.clear(),
             ObjectEvent::InitApply(object) => {
                 let name = ObjectName::of(&object);
-                self.listed_names.insert(name.clone());
                 self.names.insert(name.clone());
-                set(name, Some(object));
+                set(table, name, Some(object));
             }
             ObjectEvent::InitDone => {
-                let listed_names = std::mem::take(&mut self.listed_names);
-                self.names.difference(&listed_names).for_each(|name| set(name.clone(), None));
-                self.names = listed_names;
-                self.has_list = true;
+                let listed_names = std::mem::take(&mut self.names);
+                let missing_names =
+                    known_names(table).into_iter().filter(|name| !listed_names.contains(name));
+                missing_names.for_each(|name| set(table, name, None));
+                self.has_been_complete = true;
             }
-            ObjectEvent::Apply(object) => {
-                let name = ObjectName::of(&object);
-                self.names.insert(name.clone());
-                set(name, Some(object));
-            }
-            ObjectEvent::Delete(object) => {
-                let name = ObjectName::of(&object);
-                self.names.remove(&name);
-                set(name, None);
-            }
+            ObjectEvent::Apply(object) => set(table, ObjectName::of(&object), Some(object)),
+            ObjectEvent::Delete(object) => set(table, ObjectName::of(&object), None),
         }
     }
 }
@@ -142,21 +97,23 @@ impl KnownNames {
 /// Passes the events of all watches on to a [`ServiceTable`].
 #[derive(Debug, Default)]
 pub(crate) struct WatchedObjects {
-    services: KnownNames,
-    slices: KnownNames,
-    pods: KnownNames,
+    services: ObjectList,
+    slices: ObjectList,
+    pods: ObjectList,
 }
 
 impl WatchedObjects {
     pub(crate) fn apply(&mut self, change: ObjectChange, table: &mut ServiceTable) {
         match change {
             ObjectChange::Service(event) => {
-                self.services.apply(*event, |name, service| table.set_service(name, service));
+                self.services.apply(*event, table, ServiceTable::set_service, ServiceTable::service_names);
             }
             ObjectChange::Slice(event) => {
-                self.slices.apply(*event, |name, slice| table.set_slice(name, slice))
+                self.slices.apply(*event, table, ServiceTable::set_slice, ServiceTable::slice_names);
             }
-            ObjectChange::Pod(event) => self.pods.apply(*event, |name, pod| table.set_pod(name, pod)),
+            ObjectChange::Pod(event) => {
+                self.pods.apply(*event, table, ServiceTable::set_pod, ServiceTable::pod_names);
+            }
             ObjectChange::Node(event) => {
                 if let ObjectEvent::InitApply(node) | ObjectEvent::Apply(node) = *event {
                     table.set_zone(node.metadata.labels.and_then(|mut labels| labels.remove(ZONE_LABEL)));
@@ -167,46 +124,49 @@ impl WatchedObjects {
 
     /// Whether the first list of each kind is complete. The zone of the node only improves the selection of endpoints.
     pub(crate) fn are_complete(&self) -> bool {
-        self.services.has_list && self.slices.has_list && self.pods.has_list
+        self.services.has_been_complete && self.slices.has_been_complete && self.pods.has_been_complete
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn new_list_removes_missing_objects() {
-        let service = |name: &str| {
-            let mut service = Service::default();
-            service.metadata.name = Some(name.to_owned());
-            service
-        };
-        let mut names = KnownNames::default();
-        let mut apply = |event| {
-            let mut changes = Vec::new();
-            names.apply(event, |name, object| {
-                changes.push(format!("{}{}", if object.is_some() { '+' } else { '-' }, name.name));
-            });
-            changes.sort();
-            changes.join(" ")
+        let config = ProxyConfig::new("n1", vec!["10.0.0.0/24".parse().unwrap()], Vec::new());
+        let (mut objects, mut table) = (WatchedObjects::default(), ServiceTable::new(&config));
+        let service = |number: u8| -> Service {
+            serde_json::from_value(json!({
+                "metadata": {"namespace": "default", "name": format!("service{number}")},
+                "spec": {"clusterIP": format!("10.0.0.{number}"), "ports": [{"port": 80}]},
+            }))
+            .unwrap()
         };
         for (event, expected) in [
             (ObjectEvent::Init, ""),
-            (ObjectEvent::InitApply(service("a")), "+a"),
-            (ObjectEvent::InitApply(service("b")), "+b"),
-            (ObjectEvent::InitDone, ""),
-            (ObjectEvent::Apply(service("c")), "+c"),
-            (ObjectEvent::Delete(service("a")), "-a"),
-            (ObjectEvent::Init, ""),
-            (ObjectEvent::InitApply(service("c")), "+c"),
+            (ObjectEvent::InitApply(service(1)), "1"),
+            (ObjectEvent::InitApply(service(2)), "1 2"),
+            (ObjectEvent::InitDone, "1 2"),
+            (ObjectEvent::Apply(service(3)), "1 2 3"),
+            (ObjectEvent::Delete(service(1)), "2 3"),
+            (ObjectEvent::Init, "2 3"),
+            (ObjectEvent::InitApply(service(3)), "2 3"),
             // The list is interrupted and starts again.
-            (ObjectEvent::Init, ""),
-            (ObjectEvent::InitApply(service("d")), "+d"),
-            (ObjectEvent::InitDone, "-b -c"),
+            (ObjectEvent::Init, "2 3"),
+            (ObjectEvent::InitApply(service(4)), "2 3 4"),
+            (ObjectEvent::InitDone, "4"),
         ] {
             let step = format!("{event:?}");
-            assert_eq!(apply(event), expected, "{step}");
+            objects.apply(ObjectChange::Service(Box::new(event)), &mut table);
+            while table.update_next_owner() {}
+            let numbers: Vec<String> = table
+                .table()
+                .keys()
+                .map(|frontend| frontend.address.ip().to_string().replace("10.0.0.", ""))
+                .collect();
+            assert_eq!(numbers.join(" "), expected, "{step}");
         }
     }
 }

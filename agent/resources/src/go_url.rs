@@ -4,6 +4,8 @@
 use std::fmt::Write as _;
 use std::net::Ipv6Addr;
 
+use crate::percent_encoding::decode_escape;
+
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("parse {url:?}: {reason}")]
 pub struct ParseUrlError {
@@ -219,9 +221,7 @@ fn percent_decode_bytes(text: &str, part: UrlPart) -> Result<Vec<u8>, String> {
         }
         let escape = &bytes[index..bytes.len().min(index + 3)];
         let invalid_escape = || format!("invalid URL escape {:?}", String::from_utf8_lossy(escape));
-        let digit = |position: usize| escape.get(position).and_then(|digit| char::from(*digit).to_digit(16));
-        let (Some(high), Some(low)) = (digit(1), digit(2)) else { return Err(invalid_escape()) };
-        let value = u8::try_from(high * 16 + low).unwrap_or_default();
+        let value = decode_escape(escape).ok_or_else(invalid_escape)?;
         // As in Go, only non-ASCII bytes may be percent-encoded in a host. A zone may also encode bytes that
         // are valid in a host.
         let is_allowed = match part {

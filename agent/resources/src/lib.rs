@@ -31,6 +31,7 @@ mod object_references;
 pub mod object_text;
 pub mod openapi;
 pub mod patch;
+mod percent_encoding;
 mod pod_trimming;
 pub mod protobuf;
 pub mod quantity;
@@ -53,6 +54,7 @@ pub use kinds::{
     validate_service_addresses,
 };
 pub use object_references::{ObjectReferenceField, find_object_reference, referenced_plural};
+pub use percent_encoding::percent_decode;
 pub use pod_trimming::trim_pod_for_cache;
 pub use status_causes::{StatusCause, join_field_path, truncate_str};
 pub use subresource::{CowStr, ScalePaths, Subresource};

@@ -19,6 +19,8 @@ static PATH_LOCKS: LazyLock<Mutex<HashMap<PathBuf, Weak<PathLock>>>> = LazyLock:
 
 /// Runs an operation on local files, or another one that blocks for a limited time.
 pub async fn run_blocking<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
+    // Without the box, the program would contain Tokio's code for tasks once for each operation.
+    let operation: Box<dyn FnOnce() -> T + Send> = Box::new(operation);
     match tokio::task::spawn_blocking(operation).await.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

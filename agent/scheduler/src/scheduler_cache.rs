@@ -21,7 +21,7 @@ use crate::{
     object_cache::{ObjectCache, namespaced_name},
     pod_volumes::PodVolumes,
     preemption::pod_priority,
-    snapshot::{ClusterSnapshot, is_not_ready},
+    snapshot::{ClusterSnapshot, ServiceSelector, is_not_ready},
     volume_cache::{PodVolumesError, VolumeCache},
 };
 
@@ -56,7 +56,7 @@ pub(crate) struct SchedulerCache {
     scheduler_name: String,
     pods: BTreeMap<NamespacedName, Arc<Pod>>,
     nodes: BTreeMap<String, Node>,
-    services: ObjectCache<Service>,
+    services: ObjectCache<ServiceSelector>,
     namespaces: ObjectCache<Namespace>,
     budgets: ObjectCache<PodDisruptionBudget>,
     volume_cache: VolumeCache,
@@ -94,7 +94,9 @@ impl SchedulerCache {
         match event {
             ClusterEvent::Pod(event) => self.apply_pod_event(event),
             ClusterEvent::Node(event) => self.apply_node_event(event),
-            ClusterEvent::Service(event) => self.services.apply_event(event),
+            ClusterEvent::Service(event) => {
+                self.services.apply_event_with(event, ServiceSelector::from_service);
+            }
             ClusterEvent::PodDisruptionBudget(event) => self.budgets.apply_event(event),
             ClusterEvent::PersistentVolumeClaim(event) => {
                 self.volume_cache.apply_claim_event(event);

@@ -99,8 +99,8 @@ fn count_sibling_pods(pod: &Pod, node: &NodeInfo, snapshot: &ClusterSnapshot) ->
     let selectors: Vec<_> = snapshot
         .services
         .iter()
-        .filter(|s| s.metadata.namespace == pod.metadata.namespace)
-        .filter_map(|s| s.spec.as_ref()?.selector.as_ref())
+        .filter(|service| Some(&service.namespace) == pod.metadata.namespace.as_ref())
+        .map(|service| &service.labels)
         .filter(|selector| contains_labels(Some(selector), pod.metadata.labels.as_ref()))
         .collect();
     let is_sibling = |p: &Pod| {

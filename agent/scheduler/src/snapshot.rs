@@ -36,12 +36,27 @@ pub(crate) struct NodeInfo {
 /// The labels of all namespaces, by namespace.
 pub(crate) type NamespaceLabels = BTreeMap<String, Labels>;
 
+/// Which pods belong to a service.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceSelector {
+    pub(crate) namespace: String,
+    pub(crate) labels: Labels,
+}
+
+impl ServiceSelector {
+    /// Returns `None` if the service has no selector.
+    pub(crate) fn from_service(service: Service) -> Option<Self> {
+        let labels = service.spec?.selector?;
+        Some(Self { namespace: service.metadata.namespace.unwrap_or_default(), labels })
+    }
+}
+
 /// The state of the cluster on which one scheduling cycle works.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterSnapshot {
     /// All nodes, sorted by name.
     pub(crate) nodes: Vec<NodeInfo>,
-    pub(crate) services: Vec<Arc<Service>>,
+    pub(crate) services: Vec<Arc<ServiceSelector>>,
     pub(crate) namespace_labels: Arc<NamespaceLabels>,
     /// Nodes that the volumes or images of the pod exclude, with the reason.
     pub(crate) excluded_nodes: Arc<BTreeMap<String, String>>,
@@ -53,7 +68,7 @@ impl ClusterSnapshot {
     pub(crate) fn new<'a>(
         nodes: impl Iterator<Item = &'a Node>,
         pods: impl Iterator<Item = (&'a str, Arc<Pod>)>,
-        services: Vec<Arc<Service>>,
+        services: Vec<Arc<ServiceSelector>>,
     ) -> Self {
         let mut nodes: Vec<NodeInfo> = nodes.map(NodeInfo::new).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));

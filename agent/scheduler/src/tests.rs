@@ -13,7 +13,7 @@ use crate::{
     api_writes::with_unschedulable_status,
     scheduler_cache::{ClusterEvent, SchedulerCache},
     scheduling_cycle::{FitError, SchedulingContext, schedule_pod},
-    snapshot::ClusterSnapshot,
+    snapshot::{ClusterSnapshot, ServiceSelector},
 };
 
 pub(crate) fn build_node(name: &str, extra: &Value) -> Node {
@@ -274,13 +274,14 @@ fn pods_of_a_service_are_spread() {
     let service: Service = serde_json::from_value(json!({"metadata": {"name": "s", "namespace": "default"},
         "spec": {"selector": {"app": "web"}}}))
     .unwrap();
+    let selector = ServiceSelector::from_service(service).unwrap();
     let labelled_pod = json!({"metadata": {"labels": {"app": "web"}}});
     let nodes = [build_node("a", &json!({})), build_node("b", &json!({}))];
     let placed_pods = [
         ("a", Arc::new(build_pod("x", &labelled_pod))),
         ("b", Arc::new(build_pod("y", &cpu_request("500m")))),
     ];
-    let snapshot = ClusterSnapshot::new(nodes.iter(), placed_pods.into_iter(), vec![Arc::new(service)]);
+    let snapshot = ClusterSnapshot::new(nodes.iter(), placed_pods.into_iter(), vec![Arc::new(selector)]);
     assert_eq!(
         schedule_pod(&build_pod("p", &labelled_pod), &context_of(&snapshot), &mut StdRng::seed_from_u64(1)),
         Ok("b".into())

@@ -1,6 +1,6 @@
 //! Impersonation: lets users with the permission `impersonate` act as another user (`kubectl --as`).
 
-use super::route::percent_decode;
+use super::route::percent_decode_text;
 use crate::authorization::{
     ANONYMOUS_USER, AuthorizationData, RequestAttributes, UNAUTHENTICATED_GROUP, User, ensure_authorized,
 };
@@ -89,7 +89,7 @@ fn extra_fields(headers: &HeaderMap) -> Result<BTreeMap<String, Vec<String>>> {
     let mut extra: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for header in headers.keys() {
         let Some(key) = header.as_str().strip_prefix(EXTRA_HEADER_PREFIX) else { continue };
-        let key = percent_decode(key).unwrap_or_else(|| key.to_owned());
+        let key = percent_decode_text(key).unwrap_or_else(|| key.to_owned());
         let values = header_values(headers, header.as_str())?;
         extra.entry(key).or_default().extend(values.into_iter().map(str::to_owned));
     }

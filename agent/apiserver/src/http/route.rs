@@ -3,7 +3,7 @@
 use crate::request::ResourceTarget;
 use crate::storage::{REVIEWS, ReviewKind};
 use http::Uri;
-use resources::KindDescriptor;
+use resources::{KindDescriptor, percent_decode};
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -165,44 +165,22 @@ fn resolve_resource(
 /// Decodes a segment of a path. Returns `None` if its percent-encoding is invalid, or if it contains a slash
 /// or NUL, or is `.` or `..`.
 fn decode_path_segment(segment: &str) -> Option<Cow<'_, str>> {
-    let text =
-        if segment.contains('%') { Cow::Owned(percent_decode(segment)?) } else { Cow::Borrowed(segment) };
+    let text = if segment.contains('%') {
+        Cow::Owned(percent_decode_text(segment)?)
+    } else {
+        Cow::Borrowed(segment)
+    };
     (!text.contains(['/', '\0']) && text != "." && text != "..").then_some(text)
 }
 
 /// Decodes percent-encoding. Returns `None` if it is invalid, or if the result is not UTF-8.
-pub(super) fn percent_decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let mut next_digit = || char::from(rest.next()?).to_digit(16);
-        let (high, low) = (next_digit()?, next_digit()?);
-        bytes.push(u8::try_from(high * 16 + low).ok()?);
-    }
-    String::from_utf8(bytes).ok()
+pub(super) fn percent_decode_text(text: &str) -> Option<String> {
+    String::from_utf8(percent_decode(text)?).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn percent_encoding_is_decoded() {
-        for (text, decoded) in [
-            ("a%2Fb%2f%C3%A9", Some("a/b/é")),
-            ("", Some("")),
-            ("100%", None),
-            ("%2", None),
-            ("%+f", None),
-            ("%ff", None),
-        ] {
-            assert_eq!(percent_decode(text).as_deref(), decoded, "{text}");
-        }
-    }
 
     #[test]
     fn deprecated_watch_paths_are_converted() {

@@ -47,6 +47,16 @@ impl ResourceVerbs {
         part: ObjectPart,
         mut make: impl FnMut(&Value) -> Result<Value> + Send,
     ) -> Result<Value> {
+        self.update_until_stored(context, part, &mut make).await
+    }
+
+    /// The part of `guaranteed_update` that does not depend on the type of `make`, so the program contains it once.
+    async fn update_until_stored(
+        &self,
+        context: &RequestContext,
+        part: ObjectPart,
+        make: &mut (dyn FnMut(&Value) -> Result<Value> + Send),
+    ) -> Result<Value> {
         let (target, kind) = (&context.target, &context.target.kind);
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let mut record = self.storage.get_record(kind, target.namespace.as_deref(), target.name())?;

@@ -11,7 +11,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{
         api::resource::Quantity,
-        apis::meta::v1::{APIGroup, LabelSelector, ObjectMeta, Time},
+        apis::meta::v1::{LabelSelector, ObjectMeta, Time},
     },
 };
 use resources::{label_selector::Selector, quantity::ResourceQuantity};
@@ -19,9 +19,9 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::sync::OnceCell;
 
 use super::{
+    api_discovery::ApiDiscovery,
     error::AutoscalerError,
     replica_calculator::{PodMetric, PodMetrics},
-    scale_target::find_resource,
 };
 use crate::discovery::get_json;
 
@@ -70,12 +70,18 @@ type MeasuredPodsResult = Result<Vec<MeasuredPod>, AutoscalerError>;
 /// Reads metrics at one moment. All autoscalers of a namespace share one request for the resource usage of its pods.
 pub(super) struct MetricsApi<'a> {
     client: &'a ApiClient,
+    discovery: &'a ApiDiscovery,
     measured_pods: BTreeMap<String, OnceCell<MeasuredPodsResult>>,
 }
 
 impl<'a> MetricsApi<'a> {
-    pub(super) fn new(client: &'a ApiClient, namespaces: impl Iterator<Item = String>) -> Self {
-        Self { client, measured_pods: namespaces.map(|name| (name, OnceCell::new())).collect() }
+    pub(super) fn new(
+        client: &'a ApiClient,
+        discovery: &'a ApiDiscovery,
+        namespaces: impl Iterator<Item = String>,
+    ) -> Self {
+        let measured_pods = namespaces.map(|name| (name, OnceCell::new())).collect();
+        Self { client, discovery, measured_pods }
     }
 
     /// Returns how much of a resource pods use: the container with this name, or all containers.
@@ -132,7 +138,7 @@ impl<'a> MetricsApi<'a> {
         object: &CrossVersionObjectReference,
         metric: &MetricIdentifier,
     ) -> Result<i64, AutoscalerError> {
-        let resource = find_resource(self.client, object).await?;
+        let resource = self.discovery.find_resource(object).await?;
         let path = if resource.kind == "Namespace" {
             format!("namespaces/{namespace}/metrics/{}", metric.name)
         } else {
@@ -140,7 +146,8 @@ impl<'a> MetricsApi<'a> {
             let resource_name = format!("{}{separator}{}", resource.plural, resource.group);
             format!("namespaces/{namespace}/{resource_name}/{}/{}", object.name, metric.name)
         };
-        let metrics = self.custom_metrics(&path, "", metric.selector.as_ref()).await?;
+        let metrics = self.custom_metrics(&path, "", metric.selector.as_ref()).await;
+        let metrics = metrics.inspect_err(|_| self.discovery.forget_resource(object))?;
         let first_metric = metrics.first().ok_or(AutoscalerError::NoMetrics("custom"))?;
         Ok(milli_value(&first_metric.value))
     }
@@ -151,10 +158,12 @@ impl<'a> MetricsApi<'a> {
         namespace: &str,
         metric: &MetricIdentifier,
     ) -> Result<i64, AutoscalerError> {
-        let version = self.served_version("external", EXTERNAL_METRICS_GROUP).await?;
+        let version = self.discovery.metrics_version("external", EXTERNAL_METRICS_GROUP).await?;
         let path = format!("/apis/{EXTERNAL_METRICS_GROUP}/{version}/namespaces/{namespace}/{}", metric.name);
         let selector = selector_text(metric.selector.as_ref());
-        let metrics: Vec<ExternalMetric> = self.list_metrics("external", &path, &selector).await?;
+        let metrics = self.list_metrics::<ExternalMetric>("external", &path, &selector).await;
+        let metrics =
+            metrics.inspect_err(|_| self.discovery.forget_metrics_version(EXTERNAL_METRICS_GROUP))?;
         Ok(metrics.iter().map(|metric| milli_value(&metric.value)).fold(0, i64::saturating_add))
     }
 
@@ -164,12 +173,13 @@ impl<'a> MetricsApi<'a> {
         object_selector: &str,
         metric_selector: Option<&LabelSelector>,
     ) -> Result<Vec<CustomMetric>, AutoscalerError> {
-        let version = self.served_version("custom", CUSTOM_METRICS_GROUP).await?;
+        let version = self.discovery.metrics_version("custom", CUSTOM_METRICS_GROUP).await?;
         let mut path = format!("/apis/{CUSTOM_METRICS_GROUP}/{version}/{path}");
         if metric_selector.is_some() {
             path += &format!("?metricLabelSelector={}", encode_query_value(&selector_text(metric_selector)));
         }
-        self.list_metrics("custom", &path, object_selector).await
+        let metrics = self.list_metrics("custom", &path, object_selector).await;
+        metrics.inspect_err(|_| self.discovery.forget_metrics_version(CUSTOM_METRICS_GROUP))
     }
 
     async fn list_metrics<T: DeserializeOwned>(
@@ -187,22 +197,6 @@ impl<'a> MetricsApi<'a> {
             return Err(AutoscalerError::NoMetrics(api));
         }
         Ok(metrics.items)
-    }
-
-    /// Returns the preferred version of a metrics API.
-    async fn served_version(
-        &self,
-        name: &'static str,
-        group: &'static str,
-    ) -> Result<String, AutoscalerError> {
-        let api_group = match get_json::<APIGroup>(self.client, &format!("/apis/{group}")).await {
-            Err(error) if error.status_code() != Some(404) => return Err(error.into()),
-            result => result.ok(),
-        };
-        let version =
-            api_group.and_then(|group| group.preferred_version.or(group.versions.into_iter().next()));
-        let version = version.ok_or(AutoscalerError::MetricsApiNotRegistered { name, group })?;
-        Ok(version.version)
     }
 }
 

@@ -1,21 +1,17 @@
 //! Reads and sets the size of a workload through its subresource `scale`.
 
 use api_client::{ApiClient, ApiError, ResourceApi};
-use k8s_openapi::{
-    api::{
-        autoscaling::{v1::Scale, v2::CrossVersionObjectReference},
-        core::v1::Pod,
-    },
-    apimachinery::pkg::apis::meta::v1::{APIGroup, APIResourceList},
+use k8s_openapi::api::{
+    autoscaling::{v1::Scale, v2::CrossVersionObjectReference},
+    core::v1::Pod,
 };
 use kube_core::{
-    ApiResource, DynamicObject, GroupVersionKind, Request, Resource,
+    DynamicObject, Request, Resource,
     params::{ListParams, Patch, PatchParams},
 };
 use serde_json::json;
 
-use super::error::AutoscalerError;
-use crate::discovery::get_json;
+use super::{api_discovery::ApiDiscovery, error::AutoscalerError};
 
 const SCALE: &str = "scale";
 
@@ -35,13 +31,15 @@ pub(super) struct ScaleTarget {
 impl ScaleTarget {
     pub(super) async fn read(
         client: &ApiClient,
+        discovery: &ApiDiscovery,
         namespace: &str,
         reference: &CrossVersionObjectReference,
     ) -> Result<Self, AutoscalerError> {
-        let resource = find_resource(client, reference).await?;
+        let resource = discovery.find_resource(reference).await?;
         let requests = Request::new(DynamicObject::url_path(&resource, Some(namespace)));
         let request = requests.get_subresource(SCALE, &reference.name).map_err(ApiError::from)?;
-        let scale: Scale = client.request(request).await?;
+        let scale = client.request::<Scale>(request).await;
+        let scale = scale.inspect_err(|_| discovery.forget_resource(reference))?;
         let status = scale.status.unwrap_or_default();
         Ok(Self {
             requests,
@@ -72,36 +70,4 @@ impl ScaleTarget {
         let pods = ResourceApi::<Pod>::namespaced(client.clone(), namespace);
         Ok(pods.list(&ListParams::default().labels(&self.selector)).await?.items)
     }
-}
-
-/// Finds out how the API serves the kind of an object. The reference may name a version that is no longer served.
-pub(super) async fn find_resource(
-    client: &ApiClient,
-    reference: &CrossVersionObjectReference,
-) -> Result<ApiResource, AutoscalerError> {
-    let api_version = reference.api_version.as_deref().unwrap_or("v1");
-    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let unknown_kind =
-        || AutoscalerError::UnknownKind { group: group.to_owned(), kind: reference.kind.clone() };
-    let (path, mut versions) = if group.is_empty() {
-        ("/api".to_owned(), vec!["v1".to_owned()])
-    } else {
-        let path = format!("/apis/{group}");
-        match get_json::<APIGroup>(client, &path).await {
-            Ok(group) => (path, group.versions.into_iter().map(|served| served.version).collect()),
-            Err(error) if error.status_code() == Some(404) => return Err(unknown_kind()),
-            Err(error) => return Err(error.into()),
-        }
-    };
-    versions.sort_by_key(|served| served != version);
-    for version in versions {
-        let list: APIResourceList = get_json(client, &format!("{path}/{version}")).await?;
-        let is_kind = |name: &str, kind: &str| kind == reference.kind && !name.contains('/');
-        if let Some(resource) = list.resources.iter().find(|resource| is_kind(&resource.name, &resource.kind))
-        {
-            let kind = GroupVersionKind::gvk(group, &version, &reference.kind);
-            return Ok(ApiResource::from_gvk_with_plural(&kind, &resource.name));
-        }
-    }
-    Err(unknown_kind())
 }

@@ -19,6 +19,7 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
 use super::{
+    api_discovery::ApiDiscovery,
     error::AutoscalerError,
     metric_evaluation::{MetricEvaluator, select_metric},
     metrics_api::MetricsApi,
@@ -89,6 +90,7 @@ impl AutoscalerState {
 /// What all autoscalers that are synced at the same time share.
 pub(super) struct AutoscalerSync<'a> {
     pub(super) client: &'a ApiClient,
+    pub(super) discovery: &'a ApiDiscovery,
     pub(super) events: &'a EventRecorder,
     pub(super) metrics: MetricsApi<'a>,
     pub(super) controlled_pods: Vec<ControlledPods>,
@@ -108,7 +110,7 @@ impl AutoscalerSync<'_> {
         let mut report = SyncReport::new(&autoscaler, state.status.clone(), Time(Timestamp::now()));
         let (namespace, spec) =
             (autoscaler.metadata.namespace.as_deref().unwrap_or_default(), &autoscaler.spec);
-        match ScaleTarget::read(self.client, namespace, &spec.scale_target_ref).await {
+        match ScaleTarget::read(self.client, self.discovery, namespace, &spec.scale_target_ref).await {
             Ok(target) => {
                 let message = "the HPA controller was able to get the target's current scale";
                 report.set_condition(ABLE_TO_SCALE, true, "SucceededGetScale", message);

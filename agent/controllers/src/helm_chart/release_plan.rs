@@ -101,7 +101,7 @@ impl ReleasePlan {
         if sources.is_managed_elsewhere() {
             return Ok(Self::default());
         }
-        let metadata: ObjectMeta = serde_json::from_value(sources.chart["metadata"].clone())?;
+        let metadata: ObjectMeta = api_client::convert_json(&sources.chart["metadata"])?;
         let has_finalizer = metadata.finalizers.iter().flatten().any(|name| name == UNINSTALL_FINALIZER);
         let is_deleting = metadata.deletion_timestamp.is_some();
         let set_finalizers = |finalizers: Vec<&String>| {
@@ -198,7 +198,7 @@ impl ReleasePlan {
         set_owner(&mut job, chart);
         job["metadata"]["namespace"] = json!(chart.namespace);
         job["metadata"]["annotations"] = json!({(CONFIG_HASH_ANNOTATION): sources.config_hash()});
-        let job: Job = serde_json::from_value(job)?;
+        let job: Job = api_client::convert_json(&job)?;
         let job_name = job.metadata.name.clone().unwrap_or_default();
         let message = applying_message(chart, &job_name);
         let next_write = ApiWrite::Create {

@@ -33,11 +33,11 @@ fn cached_answers_fit_each_query_and_follow_changes() {
     assert_eq!(handler.prepared_answers.borrow().len(), 1);
     let web = "web.default.svc.cluster.local.";
     assert_eq!(resolve(&handler, web, RecordType::A).answers.len(), 1);
-    let ips = vec!["10.0.0.7".parse().unwrap(), "10.0.0.8".parse().unwrap()];
+    let ips = ["10.0.0.7".parse().unwrap(), "10.0.0.8".parse().unwrap()].into();
     handler.apply_update(NameUpdate::Zone(ZoneChange {
         namespace: "default".to_owned(),
         service: "web".to_owned(),
-        part: ServicePart::Target(Some(ServiceTarget::ClusterIps { ips, ports: Vec::new() })),
+        part: ServicePart::Target(Some(ServiceTarget::ClusterIps { ips, ports: Box::default() })),
     }));
     assert_eq!(resolve(&handler, web, RecordType::A).answers.len(), 2);
 }

@@ -84,7 +84,7 @@ fn parse_pod(text: &str, node_name: &str, now: Timestamp) -> Result<PodFile, Pod
             causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect();
         return Err(PodFileError::Invalid(causes.join("; ")));
     }
-    let pod = serde_json::from_value(object).map_err(PodFileError::Json)?;
+    let pod = api_client::convert_json(&object).map_err(PodFileError::Json)?;
     Ok(PodFile { pod, unknown_fields: violations.unknown_fields })
 }
 

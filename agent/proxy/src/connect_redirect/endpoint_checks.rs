@@ -4,12 +4,10 @@ use rustix::net::sockopt;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpSocket;
-use tokio::sync::Semaphore;
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// Maximum number of connections that are opened at the same time. When the agent starts, all endpoints are new.
 const MAX_OPEN_CHECKS: usize = 64;
@@ -18,80 +16,125 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
-/// The endpoints that have responded, and the running checks of the others.
-#[derive(Debug)]
+/// The endpoints of all services that pods could connect to directly, and the checks of those that have not responded.
+#[derive(Debug, Default)]
 pub(super) struct EndpointChecks {
-    /// `None` if the endpoint has responded.
-    checks: HashMap<SocketAddr, Option<AbortHandle>>,
-    tasks: JoinSet<SocketAddr>,
-    permits: Arc<Semaphore>,
+    endpoints: HashMap<SocketAddr, CheckedEndpoint>,
+    /// The next checks, with their times.
+    scheduled_checks: BTreeSet<(Instant, SocketAddr)>,
+    running_checks: JoinSet<CheckResult>,
 }
 
-impl Default for EndpointChecks {
-    fn default() -> Self {
-        let permits = Arc::new(Semaphore::new(MAX_OPEN_CHECKS));
-        Self { checks: HashMap::new(), tasks: JoinSet::new(), permits }
-    }
+/// An endpoint, and whether it has accepted a connection.
+type CheckResult = (SocketAddr, bool);
+
+#[derive(Debug)]
+struct CheckedEndpoint {
+    state: CheckState,
+    failed_checks: u8,
+    /// The number of services with this endpoint.
+    service_count: u32,
+}
+
+#[derive(Debug)]
+enum CheckState {
+    Scheduled(Instant),
+    Running(AbortHandle),
+    Responded,
 }
 
 impl EndpointChecks {
-    /// Starts to check new endpoints. An endpoint that disappears and returns is new.
-    pub(super) fn set_endpoints(&mut self, endpoints: &BTreeSet<SocketAddr>) {
-        self.checks.retain(|endpoint, check| {
-            let is_current = endpoints.contains(endpoint);
-            if let Some(check) = check.as_ref().filter(|_| !is_current) {
-                check.abort();
-            }
-            is_current
+    /// Adds an endpoint of a service. It is checked unless another service has it, too.
+    pub(super) fn add_endpoint(&mut self, endpoint: SocketAddr) {
+        let checked_endpoint = self.endpoints.entry(endpoint).or_insert_with(|| {
+            let now = Instant::now();
+            self.scheduled_checks.insert((now, endpoint));
+            CheckedEndpoint { state: CheckState::Scheduled(now), failed_checks: 0, service_count: 0 }
         });
-        for endpoint in endpoints {
-            self.checks.entry(*endpoint).or_insert_with(|| {
-                Some(self.tasks.spawn(wait_until_responding(*endpoint, self.permits.clone())))
-            });
-        }
+        checked_endpoint.service_count += 1;
     }
 
-    /// Waits until another endpoint has responded. Never completes if no check is running.
+    /// Removes an endpoint of a service. When no service has it, its result is forgotten.
+    pub(super) fn remove_endpoint(&mut self, endpoint: SocketAddr) {
+        let Some(checked_endpoint) = self.endpoints.get_mut(&endpoint) else { return };
+        checked_endpoint.service_count -= 1;
+        if checked_endpoint.service_count > 0 {
+            return;
+        }
+        match &checked_endpoint.state {
+            CheckState::Scheduled(time) => drop(self.scheduled_checks.remove(&(*time, endpoint))),
+            CheckState::Running(check) => check.abort(),
+            CheckState::Responded => {}
+        }
+        self.endpoints.remove(&endpoint);
+    }
+
+    /// Checks endpoints until another one has responded. Never completes if there is nothing to check. The future can be
+    /// dropped at any time.
     pub(super) async fn wait_for_response(&mut self) {
         loop {
-            match self.tasks.join_next_with_id().await {
-                Some(Ok((id, endpoint))) => {
-                    let check = self.checks.get(&endpoint);
-                    if matches!(check, Some(Some(current_check)) if current_check.id() == id) {
-                        self.checks.insert(endpoint, None);
+            self.start_due_checks();
+            let has_capacity = self.running_checks.len() < MAX_OPEN_CHECKS;
+            let next_check = self.scheduled_checks.first().filter(|_| has_capacity).map(|(time, _)| *time);
+            tokio::select! {
+                Some(result) = self.running_checks.join_next_with_id() => {
+                    if self.record_result(result) {
                         return;
                     }
                 }
-                // The endpoint was removed.
-                Some(Err(_)) => {}
-                None => std::future::pending().await,
+                () = sleep_until(next_check.unwrap_or_else(Instant::now)), if next_check.is_some() => {}
+                else => return std::future::pending().await,
             }
         }
     }
 
+    fn start_due_checks(&mut self) {
+        let now = Instant::now();
+        while self.running_checks.len() < MAX_OPEN_CHECKS
+            && let Some((time, endpoint)) = self.scheduled_checks.first().copied()
+            && time <= now
+        {
+            self.scheduled_checks.remove(&(time, endpoint));
+            let check = self.running_checks.spawn(async move {
+                let result = timeout(CHECK_TIMEOUT, check_endpoint(endpoint)).await;
+                (endpoint, matches!(result, Ok(Ok(()))))
+            });
+            if let Some(checked_endpoint) = self.endpoints.get_mut(&endpoint) {
+                checked_endpoint.state = CheckState::Running(check);
+            }
+        }
+    }
+
+    /// Returns whether an endpoint has responded.
+    fn record_result(&mut self, result: Result<(Id, CheckResult), JoinError>) -> bool {
+        // The checks of removed endpoints were aborted, also if the endpoint has returned meanwhile.
+        let Ok((id, (endpoint, has_responded))) = result else { return false };
+        let Some(checked_endpoint) = self.endpoints.get_mut(&endpoint) else { return false };
+        if !matches!(&checked_endpoint.state, CheckState::Running(check) if check.id() == id) {
+            return false;
+        }
+        if has_responded {
+            checked_endpoint.state = CheckState::Responded;
+            return true;
+        }
+        let delay = MIN_RETRY_DELAY.saturating_mul(1 << checked_endpoint.failed_checks).min(MAX_RETRY_DELAY);
+        if delay < MAX_RETRY_DELAY {
+            checked_endpoint.failed_checks += 1;
+        }
+        tracing::debug!(%endpoint, "endpoint does not accept connections, checking it again in {delay:?}");
+        let time = Instant::now() + delay;
+        checked_endpoint.state = CheckState::Scheduled(time);
+        self.scheduled_checks.insert((time, endpoint));
+        false
+    }
+
     pub(super) fn has_responded(&self, endpoint: &SocketAddr) -> bool {
-        matches!(self.checks.get(endpoint), Some(None))
+        self.endpoints.get(endpoint).is_some_and(|endpoint| matches!(endpoint.state, CheckState::Responded))
     }
 
     /// Whether any endpoint has not responded yet.
     pub(super) fn are_pending(&self) -> bool {
-        self.checks.values().any(Option::is_some)
-    }
-}
-
-async fn wait_until_responding(endpoint: SocketAddr, permits: Arc<Semaphore>) -> SocketAddr {
-    let mut retry_delay = MIN_RETRY_DELAY;
-    loop {
-        let permit = permits.acquire().await;
-        let result = timeout(CHECK_TIMEOUT, check_endpoint(endpoint)).await;
-        drop(permit);
-        match result {
-            Ok(Ok(())) => return endpoint,
-            Ok(Err(error)) => tracing::debug!(%endpoint, %error, "endpoint refuses connections"),
-            Err(_) => tracing::debug!(%endpoint, "endpoint does not answer"),
-        }
-        sleep(retry_delay).await;
-        retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+        self.endpoints.values().any(|endpoint| !matches!(endpoint.state, CheckState::Responded))
     }
 }
 
@@ -119,5 +162,23 @@ mod tests {
         assert_eq!(first_client, client.local_addr().unwrap());
         drop(listener);
         assert!(check_endpoint(endpoint).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn endpoint_is_new_after_its_last_service_was_removed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap();
+        let mut checks = EndpointChecks::default();
+        checks.add_endpoint(endpoint);
+        checks.add_endpoint(endpoint);
+        assert!(checks.are_pending());
+        checks.wait_for_response().await;
+        assert!(checks.has_responded(&endpoint) && !checks.are_pending());
+        checks.remove_endpoint(endpoint);
+        assert!(checks.has_responded(&endpoint), "another service has it");
+        checks.remove_endpoint(endpoint);
+        assert!(!checks.has_responded(&endpoint));
+        checks.add_endpoint(endpoint);
+        assert!(!checks.has_responded(&endpoint));
     }
 }

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 const SERVICE: &str = "10.0.0.5:80";
@@ -15,7 +16,7 @@ fn parse_address(text: &str) -> SocketAddr {
 
 fn backends(endpoints: &[&str]) -> Backends {
     Backends {
-        owner: FrontendOwner { kind: "Service", ..FrontendOwner::default() },
+        owner: Arc::new(FrontendOwner { kind: "Service", ..FrontendOwner::default() }),
         endpoints: endpoints.iter().map(|text| parse_address(text)).collect(),
         ..Backends::default()
     }
@@ -45,7 +46,7 @@ fn only_plain_cluster_ips_are_direct() {
     assert!(!is_direct_service(Backends { is_external: true, ..pods() }));
     assert!(!is_direct_service(Backends { uses_least_connections: true, ..pods() }));
     assert!(!is_direct_service(Backends { sends_proxy_protocol: true, ..pods() }));
-    assert!(!is_direct_service(Backends { owner: FrontendOwner::default(), ..pods() }), "host port");
+    assert!(!is_direct_service(Backends { owner: Arc::default(), ..pods() }), "host port");
     assert!(!is_direct_service(Backends {
         session_affinity_timeout: Some(Duration::from_secs(9)),
         ..pods()
@@ -125,18 +126,23 @@ impl Fixture {
         Self { redirect: ConnectRedirect::start(&config), map: receiver }
     }
 
+    /// Replaces all services.
     fn update(&self, services: &[(&str, &[SocketAddr])]) {
+        self.apply(services, RuleChanges { replaces_all: true, ..RuleChanges::default() });
+    }
+
+    /// Adds these services, or replaces their endpoints. `other_changes` has no rules.
+    fn apply(&self, services: &[(&str, &[SocketAddr])], other_changes: RuleChanges) {
         let frontend = |(service, endpoints): &(&str, &[SocketAddr])| {
             let frontend = Frontend { protocol: Protocol::Tcp, address: parse_address(service) };
-            (frontend, Backends { endpoints: endpoints.to_vec(), ..backends(&[]) })
+            (frontend, Arc::new(Backends { endpoints: endpoints.to_vec(), ..backends(&[]) }))
         };
         let table: ForwardingTable = services.iter().map(frontend).collect();
-        let rule = |(frontend, backends): (&Frontend, &Backends)| {
+        let rule = |(frontend, backends): (&Frontend, &Arc<Backends>)| {
             (*frontend, backends.to_rule(Protocol::Tcp).unwrap())
         };
         let rules = table.iter().map(rule).collect();
-        let changes = RuleChanges { rules, replaces_all: true, ..RuleChanges::default() };
-        self.redirect.update(&table, &changes);
+        self.redirect.update(&table, &RuleChanges { rules, ..other_changes });
     }
 
     async fn wait_for_services(&self, expected: &[(&str, &[SocketAddr])]) {
@@ -174,6 +180,20 @@ async fn service_is_listed_while_all_endpoints_respond() {
     fixture.wait_for_services(&[("10.0.0.5:80", &[second])]).await;
     fixture.update(&[]);
     fixture.wait_for_services(&[]).await;
+}
+
+#[tokio::test]
+async fn change_of_one_service_leaves_others_in_the_map() {
+    let fixture = Fixture::start();
+    let (_first_listener, first) = bind_endpoint().await;
+    let (_second_listener, second) = bind_endpoint().await;
+    fixture.update(&[("10.0.0.5:80", &[first]), ("10.0.0.6:80", &[first])]);
+    fixture.wait_for_services(&[("10.0.0.5:80", &[first]), ("10.0.0.6:80", &[first])]).await;
+    fixture.apply(&[("10.0.0.5:80", &[second])], RuleChanges::default());
+    fixture.wait_for_services(&[("10.0.0.5:80", &[second]), ("10.0.0.6:80", &[first])]).await;
+    let removed = vec![Frontend { protocol: Protocol::Tcp, address: parse_address("10.0.0.6:80") }];
+    fixture.apply(&[], RuleChanges { removed, ..RuleChanges::default() });
+    fixture.wait_for_services(&[("10.0.0.5:80", &[second])]).await;
 }
 
 #[tokio::test]

@@ -1,11 +1,10 @@
 use super::*;
 use crate::ProxyConfig;
 use crate::testing::build_forwarding_table;
+use api_client::endpoint_slice::SERVICE_NAME_LABEL;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
-
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 fn test_config() -> ProxyConfig {
     ProxyConfig {

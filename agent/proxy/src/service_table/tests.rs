@@ -1,5 +1,6 @@
 use super::*;
 use crate::testing::build_forwarding_table;
+use api_client::endpoint_slice::SERVICE_NAME_LABEL;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -41,7 +42,7 @@ fn test_config(node_ips: u8) -> ProxyConfig {
 }
 
 fn object_name(kind: &str, name: u8) -> ObjectName {
-    ObjectName { namespace: "default".to_owned(), name: format!("{kind}{name}") }
+    ObjectName { namespace: "default".into(), name: format!("{kind}{name}").into() }
 }
 
 fn new_service(name: u8, ip: u8, external_ip: Option<u8>, node_port: Option<u8>) -> Service {
@@ -89,21 +90,34 @@ proptest! {
         let mut table = ServiceTable::new(&test_config(1));
         let mut node_ip_count = 1;
         let mut rules = BTreeMap::new();
+        let (mut services, mut slices, mut pods) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for batch in batches {
             for change in batch {
                 match change {
                     Change::Service { name, ip, external_ip, node_port } => {
-                        table.set_service(object_name("service", name), Some(new_service(name, ip, external_ip, node_port)));
+                        services.insert(name, new_service(name, ip, external_ip, node_port));
+                        table.set_service(object_name("service", name), services.get(&name).cloned());
                     }
                     Change::Slice { name, service, endpoints } => {
-                        table.set_slice(object_name("slice", name), Some(new_slice(name, service, &endpoints)));
+                        slices.insert(name, new_slice(name, service, &endpoints));
+                        table.set_slice(object_name("slice", name), slices.get(&name).cloned());
                     }
                     Change::Pod { name, host_port, host_network } => {
-                        table.set_pod(object_name("pod", name), Some(new_pod(name, host_port, host_network)));
+                        pods.insert(name, new_pod(name, host_port, host_network));
+                        table.set_pod(object_name("pod", name), pods.get(&name).cloned());
                     }
-                    Change::Delete { kind: 0, name } => table.set_service(object_name("service", name), None),
-                    Change::Delete { kind: 1, name } => table.set_slice(object_name("slice", name), None),
-                    Change::Delete { name, .. } => table.set_pod(object_name("pod", name), None),
+                    Change::Delete { kind: 0, name } => {
+                        services.remove(&name);
+                        table.set_service(object_name("service", name), None);
+                    }
+                    Change::Delete { kind: 1, name } => {
+                        slices.remove(&name);
+                        table.set_slice(object_name("slice", name), None);
+                    }
+                    Change::Delete { name, .. } => {
+                        pods.remove(&name);
+                        table.set_pod(object_name("pod", name), None);
+                    }
                     Change::NodeIps(count) => {
                         node_ip_count = count;
                         table.set_node_ips(&test_config(count).node_ips.into_iter().collect());
@@ -115,9 +129,9 @@ proptest! {
             changes.removed.iter().for_each(|frontend| drop(rules.remove(frontend)));
             rules.extend(changes.rules);
         }
-        let services: Vec<&Service> = table.services.values().collect();
-        let slices: Vec<&EndpointSlice> = table.slices.values().collect();
-        let pods: Vec<&Pod> = table.pods.values().collect();
+        let services: Vec<&Service> = services.values().collect();
+        let slices: Vec<&EndpointSlice> = slices.values().collect();
+        let pods: Vec<&Pod> = pods.values().collect();
         let (expected_table, expected_conflicts) =
             build_forwarding_table(&test_config(node_ip_count), &services, &slices, &pods);
         prop_assert_eq!(table.table(), &expected_table);
