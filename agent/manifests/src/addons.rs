@@ -6,7 +6,7 @@ use api_client::{ApiClient, ApiError};
 use kube_core::DynamicObject;
 
 use crate::file::{FileContent, ManifestFile, ManifestProblem};
-use crate::kind_resolver::{KindResolver, ObjectError};
+use crate::kind_resolver::KindResolver;
 use crate::object::ObjectId;
 use crate::source::ManifestSource;
 
@@ -59,7 +59,13 @@ impl AddonError {
     }
 }
 
-pub static ADDONS: [Addon; 3] = [
+pub static ADDONS: [Addon; 4] = [
+    Addon {
+        name: "gateway-api",
+        description: "The kinds Gateway and HTTPRoute",
+        next_step: "Create a Gateway with gatewayClassName: bramble",
+        manifests: |_| vec![embedded_file("gateway-api.yaml", include_str!("addons/gateway-api.yaml"))],
+    },
     Addon {
         name: "monitoring",
         description: "Metrics of nodes and pods for two weeks, with dashboards in Grafana",
@@ -90,9 +96,21 @@ impl Addon {
         AddonError::from_problems(self.source(client).apply_all((self.manifests)(settings)).await?)
     }
 
-    /// Deletes everything that belongs to the add-on, including its data.
-    pub async fn disable(&self, client: &ApiClient) -> Result<(), AddonError> {
-        AddonError::from_problems(self.source(client).synchronize(Vec::new()).await?)
+    /// Deletes everything that belongs to the add-on, including its data. Returns the objects that it keeps, because
+    /// they existed before or are also in a manifest.
+    pub async fn disable(&self, client: &ApiClient) -> Result<Vec<String>, AddonError> {
+        let source = self.source(client);
+        let objects = source.applied_objects().await?;
+        AddonError::from_problems(source.synchronize(Vec::new()).await?)?;
+        let mut kinds = KindResolver::new(client.clone());
+        let mut kept_objects = Vec::new();
+        for id in objects.into_iter().flatten() {
+            let object = kinds.find_object(&id).await?;
+            if object.is_some_and(|object| object.metadata.deletion_timestamp.is_none()) {
+                kept_objects.push(id.to_string());
+            }
+        }
+        Ok(kept_objects)
     }
 
     pub async fn status(&self, client: &ApiClient) -> Result<AddonStatus, ApiError> {
@@ -125,11 +143,7 @@ pub async fn update_enabled_addons(client: &ApiClient, settings: AddonSettings) 
 }
 
 async fn read_workload_status(kinds: &mut KindResolver, id: ObjectId) -> Result<WorkloadStatus, ApiError> {
-    let object = match kinds.find_kind(&id).await {
-        Ok(kind) => kinds.object_api(&kind, &id).get_opt(&id.name).await?,
-        Err(ObjectError::UnknownKind { .. }) => None,
-        Err(ObjectError::Api(error)) => return Err(error),
-    };
+    let object = kinds.find_object(&id).await?;
     let (ready_pods, desired_pods) = object.as_ref().map_or((0, 1), count_pods);
     let namespace = id.namespace_or_default().to_owned();
     Ok(WorkloadStatus { kind: id.kind, namespace, name: id.name, ready_pods, desired_pods })

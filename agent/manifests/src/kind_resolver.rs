@@ -67,6 +67,15 @@ impl KindResolver {
         })
     }
 
+    /// Returns `None` if the object or its kind does not exist.
+    pub(crate) async fn find_object(&mut self, id: &ObjectId) -> Result<Option<DynamicObject>, ApiError> {
+        match self.find_kind(id).await {
+            Ok(kind) => self.object_api(&kind, id).get_opt(&id.name).await,
+            Err(ObjectError::UnknownKind { .. }) => Ok(None),
+            Err(ObjectError::Api(error)) => Err(error),
+        }
+    }
+
     pub(crate) fn object_api(&self, kind: &ServedKind, id: &ObjectId) -> ResourceApi<DynamicObject> {
         self.api(kind, id)
     }

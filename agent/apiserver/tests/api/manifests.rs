@@ -153,11 +153,55 @@ async fn addons_are_enabled_updated_and_disabled() {
     server.delete(path, json!({})).await.expect_code(200);
     addon.enable(&client, AddonSettings { status_port: 8081 }).await.unwrap();
     server.get(path).await.expect_code(200);
-    addon.disable(&client).await.unwrap();
+    assert!(addon.disable(&client).await.unwrap().is_empty());
     assert!(!addon.status(&client).await.unwrap().is_enabled);
     server.get(path).await.expect_failure(404);
     let sleep = Addon::find("sleep").unwrap();
     sleep.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
+}
+
+#[tokio::test]
+async fn gateway_api_addon_defines_its_kinds() {
+    let server = TestApiServer::new().await;
+    let client = server.api.in_process_client(User::admin());
+    let addon = Addon::find("gateway-api").unwrap();
+    addon.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
+    let create = async |plural: &str, kind: &str, spec: Value| {
+        let path = format!("/apis/gateway.networking.k8s.io/v1/namespaces/default/{plural}");
+        let object = json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": kind,
+            "metadata": {"name": "web"}, "spec": spec});
+        server.post(&path, object).await
+    };
+    let gateway = |port: u32| {
+        let listeners = json!([{"name": "http", "protocol": "HTTP", "port": port}]);
+        json!({"gatewayClassName": "bramble", "listeners": listeners})
+    };
+    create("gateways", "Gateway", gateway(0)).await.expect_failure(422);
+    let created = create("gateways", "Gateway", gateway(80)).await.expect_code(201);
+    assert_eq!(created["spec"]["listeners"][0]["allowedRoutes"]["namespaces"]["from"], "Same");
+    let mirror = json!({"type": "RequestMirror", "requestMirror": {"backendRef": {"name": "copy"}}});
+    let route = |backend: Value| json!({"parentRefs": [{"name": "web"}], "rules": [{"backendRefs": [backend], "filters": [mirror]}]});
+    create("httproutes", "HTTPRoute", route(json!({"name": "web"}))).await.expect_failure(422);
+    let created = create("httproutes", "HTTPRoute", route(json!({"name": "web", "port": 80})));
+    let spec = &created.await.expect_code(201)["spec"];
+    assert_eq!(spec["parentRefs"][0]["kind"], "Gateway");
+    let rule = &spec["rules"][0];
+    assert_eq!(rule["matches"], json!([{"path": {"type": "PathPrefix", "value": "/"}}]));
+    assert_eq!(rule["filters"][0], mirror, "filters that are not supported are kept");
+    server.get("/apis/gateway.networking.k8s.io/v1beta1/httproutes").await.expect_code(200);
+}
+
+#[tokio::test]
+async fn disabled_addon_names_the_objects_that_it_keeps() {
+    let server = TestApiServer::new().await;
+    let client = server.api.in_process_client(User::admin());
+    let settings = json!({"metadata": {"name": "bramble-registry"}, "data": {"enabled": "true"}});
+    let path = "/api/v1/namespaces/kube-system/configmaps";
+    server.create_object(path, settings).await;
+    let addon = Addon::find("registry").unwrap();
+    addon.enable(&client, AddonSettings { status_port: 8080 }).await.unwrap();
+    assert_eq!(addon.disable(&client).await.unwrap(), ["ConfigMap kube-system/bramble-registry"]);
+    server.get(&format!("{path}/bramble-registry")).await.expect_code(200);
 }
 
 #[tokio::test]

@@ -33,8 +33,14 @@ impl NodeAgent {
             AddonRequest::Disable { names } => {
                 for addon in find_addons(&names, false)? {
                     let result = addon.disable(&client).await;
-                    result.with_context(|| format!("cannot stop the addon {}", addon.name))?;
+                    let kept_objects =
+                        result.with_context(|| format!("cannot stop the addon {}", addon.name))?;
                     progress.report(format!("Stopped addon: {}", addon.name));
+                    for object in kept_objects {
+                        progress.report(format!(
+                            "Kept {object}, which does not only belong to the addon. kubectl can delete it"
+                        ));
+                    }
                 }
             }
         }
@@ -96,6 +102,9 @@ mod tests {
         assert_eq!(find(&["sleep", "dns", "monitoring"], true).unwrap(), ["sleep", "monitoring"]);
         assert!(find(&["dns"], false).unwrap_err().to_string().contains("cannot be stopped"));
         let error = find(&["sleep", "slep"], true).unwrap_err().to_string();
-        assert_eq!(error, "this addon doesn't exist: slep (there are monitoring, registry, sleep)");
+        assert_eq!(
+            error,
+            "this addon doesn't exist: slep (there are gateway-api, monitoring, registry, sleep)"
+        );
     }
 }
