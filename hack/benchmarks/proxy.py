@@ -27,8 +27,12 @@ IDLE_CONNECTIONS = 1000
 IDLE_STEPS = 4
 
 POD_NETWORK, SERVICE_NETWORK = "10.1.0.0/16", "10.0.0.0/24"
-# Ports for HTTP and for iperf3: of the endpoint, of its service on the node, and of the other ways on the node.
-ENDPOINT_PORTS, NODE_PORTS = (80, 5201), (30080, 30521)
+# Ports of the endpoint. Each way has its own for HTTP. Otherwise, a connection could have the same addresses and ports as one
+# of another way that has just ended (TIME_WAIT), and the endpoint would answer it a second later.
+DIRECT_HTTP, NFTABLES_HTTP, HAPROXY_HTTP, CLUSTER_IP_HTTP, NODE_PORT_HTTP = HTTP_PORTS = range(80, 85)
+IPERF_PORT = 5201
+# Ports for HTTP and for iperf3 to which clients of the cluster IP and of the node connect.
+CLUSTER_IP_PORTS, NODE_PORTS = (80, 5201), (30080, 30521)
 NFTABLES_PORTS, HAPROXY_PORTS = (20080, 20521), (21080, 21521)
 
 NGINX_CONFIG = """
@@ -40,7 +44,7 @@ events { worker_connections 10000; }
 http {
     access_log off;
     keepalive_requests 1000000000;
-    server { listen 80 backlog=4096; return 200 "%s"; }
+    server { %s return 200 "%s"; }
 }
 """
 HAPROXY_CONFIG = """
@@ -102,6 +106,7 @@ class ServiceBenchmark:
         self.start_endpoint()
         self.endpoint = self.wait_for_endpoint()
         node = lab.node_address(1)
+        self.reuse_client_ports()
         for network in (POD_NETWORK, SERVICE_NETWORK):
             run_command("ip", "-n", f"{lab.CLUSTER.name}-lan", "route", "replace", network, "via", node)
         cluster_ip = self.api.request("GET", "/api/v1/namespaces/default/services/endpoint")["spec"]["clusterIP"]
@@ -109,9 +114,9 @@ class ServiceBenchmark:
         self.start_haproxy(node)
         self.haproxy = Way("HAProxy", node, HAPROXY_PORTS, has_udp=False)
         self.nftables = Way("nftables", node, NFTABLES_PORTS)
-        self.from_pod = Way("Bramble, from a pod", cluster_ip, ENDPOINT_PORTS, is_pod=True)
+        self.from_pod = Way("Bramble, from a pod", cluster_ip, CLUSTER_IP_PORTS, is_pod=True)
         self.from_outside = Way("Bramble, from outside", node, NODE_PORTS)
-        direct = Way("direct", self.endpoint, ENDPOINT_PORTS)
+        direct = Way("direct", self.endpoint, (DIRECT_HTTP, IPERF_PORT))
         self.ways = [direct, self.nftables, self.haproxy, self.from_pod, self.from_outside]
         for way in self.ways:
             self.wait_until_reachable(way)
@@ -122,6 +127,11 @@ class ServiceBenchmark:
         cgroup = mount / f"bramble-lab/{lab.CLUSTER.name}/n1/kubepods/client"
         cgroup.mkdir(parents=True, exist_ok=True)
         return cgroup
+
+    def reuse_client_ports(self) -> None:
+        """Lets the client use the port of a closed connection again after a second instead of a minute, as nodes do."""
+        setting = "/proc/sys/net/ipv4/tcp_tw_reuse"
+        run_command("hack/node", "--name", lab.CLUSTER.name, "lan", "sh", "-c", f"echo 1 >{setting}")
 
     def start_endpoint(self) -> None:
         programs = Path("/programs")
@@ -137,16 +147,15 @@ class ServiceBenchmark:
             {"name": "config", "configMap": {"name": "endpoint"}},
             {"name": "programs", "hostPath": {"path": str(self.programs.path)}},
         ]
-        ports = [
-            {"name": name, "protocol": protocol, "port": port, "nodePort": node_port}
-            for name, protocol, port, node_port in (
-                ("http", "TCP", ENDPOINT_PORTS[0], NODE_PORTS[0]),
-                ("tcp", "TCP", ENDPOINT_PORTS[1], NODE_PORTS[1]),
-                ("udp", "UDP", ENDPOINT_PORTS[1], NODE_PORTS[1]),
-            )
+        ports: list[dict[str, Any]] = [
+            {"name": "http", "port": CLUSTER_IP_PORTS[0], "targetPort": CLUSTER_IP_HTTP},
+            {"name": "node-http", "port": NODE_PORT_HTTP, "nodePort": NODE_PORTS[0]},
+            {"name": "tcp", "port": CLUSTER_IP_PORTS[1], "targetPort": IPERF_PORT, "nodePort": NODE_PORTS[1]},
         ]
+        ports.append(ports[-1] | {"name": "udp", "protocol": "UDP"})
+        listeners = " ".join(f"listen {port} backlog=4096;" for port in HTTP_PORTS)
         objects: dict[str, dict[str, Any]] = {
-            "configmaps": {"data": {"nginx.conf": NGINX_CONFIG % ("x" * 100)}},
+            "configmaps": {"data": {"nginx.conf": NGINX_CONFIG % (listeners, "x" * 100)}},
             "pods": {"spec": {"containers": [nginx, iperf], "volumes": volumes}},
             "services": {"spec": {"type": "NodePort", "selector": {"app": "endpoint"}, "ports": ports}},
         }
@@ -167,7 +176,7 @@ class ServiceBenchmark:
         """Rules such as those of kube-proxy: the first packet of a connection selects the endpoint."""
         rules = "".join(
             f"ip daddr {node} {protocol} dport {port} dnat to {self.endpoint}:{endpoint_port}\n"
-            for port, endpoint_port in zip(NFTABLES_PORTS, ENDPOINT_PORTS, strict=True)
+            for port, endpoint_port in zip(NFTABLES_PORTS, (NFTABLES_HTTP, IPERF_PORT), strict=True)
             for protocol in ("tcp", "udp")
         )
         chain = f"chain prerouting {{\ntype nat hook prerouting priority dstnat;\n{rules}}}"
@@ -177,7 +186,7 @@ class ServiceBenchmark:
         """Runs on the node until the end of the cluster."""
         config = HAPROXY_CONFIG + "".join(
             f"listen port{port}\n    bind {node}:{port}\n    server endpoint {self.endpoint}:{endpoint_port}\n"
-            for port, endpoint_port in zip(HAPROXY_PORTS, ENDPOINT_PORTS, strict=True)
+            for port, endpoint_port in zip(HAPROXY_PORTS, (HAPROXY_HTTP, IPERF_PORT), strict=True)
         )
         (lab.CLUSTER.directory / "n1/disk/root/haproxy.cfg").write_text(config)
         command = ["hack/node", "--name", lab.CLUSTER.name, "1", *self.programs.command("usr/sbin/haproxy")]

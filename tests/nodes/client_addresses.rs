@@ -2,6 +2,8 @@
 
 use tests::TestCluster;
 
+use crate::dual_stack::{IPV6_SETTINGS, add_lan_addresses, addresses};
+
 /// Each pod answers with the address of the client, over TCP and UDP. They use Python of their node.
 const POD_MANIFEST: &str = r#"
 apiVersion: v1
@@ -20,10 +22,13 @@ spec:
 ---
 "#;
 
-const SERVER_SCRIPT: &str = "import socket, threading; t = socket.create_server(('', 80)); \
-     u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.bind(('', 80)); \
-     threading.Thread(target=lambda: [u.sendto(c[0].encode(), c) for _, c in iter(lambda: u.recvfrom(99), 0)]).start(); \
-     [(s.recv(9), s.sendall(c[0].encode()), s.close()) for s, c in iter(t.accept, 0)]";
+/// The sockets accept clients of both IP versions.
+const SERVER_SCRIPT: &str = "import socket, threading; \
+     t = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True); \
+     u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0); u.bind(('', 80)); \
+     text = lambda c: c[0].replace('::ffff:', '').encode(); \
+     threading.Thread(target=lambda: [u.sendto(text(c), c) for _, c in iter(lambda: u.recvfrom(99), 0)]).start(); \
+     [(s.recv(9), s.sendall(text(c)), s.close()) for s, c in iter(t.accept, 0)]";
 
 const SERVICE_MANIFEST: &str = "
 apiVersion: v1
@@ -31,6 +36,7 @@ kind: Service
 metadata: {name: who}
 spec:
   type: LoadBalancer
+  ipFamilyPolicy: RequireDualStack
   selector: {app: server}
   ports: [{name: tcp, port: 8098, targetPort: 80, nodePort: 30098}, {name: udp, port: 8098, targetPort: 80, nodePort: 30098, protocol: UDP}]
 ";
@@ -38,8 +44,9 @@ spec:
 /// Prints the client's own address and the one that the pod has seen.
 fn request_address(protocol: &str, address: &str, port: u16) -> String {
     format!(
-        "python3 -c \"import socket; s = socket.socket(2, socket.SOCK_{}); s.settimeout(5); \
+        "python3 -c \"import socket; s = socket.socket(socket.AF_{}, socket.SOCK_{}); s.settimeout(5); \
          s.connect(('{address}', {port})); s.send(b'x'); print(s.getsockname()[0], s.recv(99).decode())\"",
+        if address.contains(':') { "INET6" } else { "INET" },
         if protocol == "tcp" { "STREAM" } else { "DGRAM" }
     )
 }
@@ -63,7 +70,7 @@ fn assert_client_is_seen(
 
 #[test]
 fn pods_see_the_addresses_of_their_clients() {
-    let cluster = &TestCluster::start("clients", "--nodes 2");
+    let cluster = &TestCluster::start_with_settings("clients", "--nodes 2", IPV6_SETTINGS);
     let pod = |name: &str, node: &str, host_port: &str| {
         let manifest =
             POD_MANIFEST.replace("NAME", name).replace("NODE", node).replace("HOST_PORT", host_port);
@@ -74,29 +81,35 @@ fn pods_see_the_addresses_of_their_clients() {
     cluster.write_file("pods.yaml", &(manifests.concat() + SERVICE_MANIFEST));
     cluster
         .run(1, "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s");
-    let (node1, node2) = (cluster.node_address(1), cluster.node_address(2));
-    let cluster_ip = cluster.cluster_ip("who");
+    let ipv4_nodes = [1, 2].map(|node| cluster.node_address(node));
+    let ipv6_nodes = add_lan_addresses(cluster, [1, 2]);
+    let cluster_ips = addresses(&cluster.kubectl_get("service who")["spec"]["clusterIPs"]);
+    assert_eq!(cluster_ips.len(), 2);
     let check_all_clients = || {
         // The pod runs on node 2. Node 1 has to send the replies to clients that connect to it.
-        for (address, port) in [(&node1, 30098), (&node2, 30098), (&node1, 8098), (&node2, 8099)] {
-            assert_client_is_seen(cluster, "lan", "", address, port);
+        for [node1, node2] in [&ipv4_nodes, &ipv6_nodes] {
+            for (address, port) in [(node1, 30098), (node2, 30098), (node1, 8098), (node2, 8099)] {
+                assert_client_is_seen(cluster, "lan", "", address, port);
+            }
         }
         for pod in ["remote", "neighbor"] {
             let prefix = format!("kubectl exec {pod} -- chroot /host ");
-            assert_client_is_seen(cluster, "1", &prefix, &cluster_ip, 8098);
+            for cluster_ip in &cluster_ips {
+                assert_client_is_seen(cluster, "1", &prefix, cluster_ip, 8098);
+            }
         }
     };
     check_all_clients();
     // A node cannot receive packets with its own address, and a pod cannot either.
-    let gateway = |node: &str| {
-        let pod_cidr = cluster.run(1, &format!("kubectl get node {node} -o jsonpath='{{.spec.podCIDR}}'"));
-        format!(" {}", pod_cidr.replace(".0/24", ".1"))
-    };
-    cluster.wait_for_output(2, &request_address("tcp", &node1, 30098), &gateway("node1"), 30);
-    let own_service = request_address("tcp", &cluster_ip, 8098);
+    let pod_cidrs = |node: &str| addresses(&cluster.kubectl_get(&format!("node {node}"))["spec"]["podCIDRs"]);
+    for (address, pod_cidr) in [&ipv4_nodes[0], &ipv6_nodes[0]].into_iter().zip(pod_cidrs("node1")) {
+        let gateway = pod_cidr.replace(".0/24", ".1").replace("::/64", "::1");
+        cluster.wait_for_output(2, &request_address("tcp", address, 30098), &format!(" {gateway}\n"), 30);
+    }
+    let own_service = request_address("tcp", &cluster_ips[0], 8098);
     let connect_to_itself = format!("kubectl exec server -- chroot /host {own_service}");
     // The pod sees its own address if the kernel connects it directly, and that of its node otherwise.
-    let node_network = gateway("node2").trim_end_matches('1').to_owned();
+    let node_network = format!(" {}", pod_cidrs("node2")[0].trim_end_matches("0/24"));
     cluster.wait_for_output(1, &connect_to_itself, &node_network, 30);
 
     cluster.run_node_actions(1, "--restart-agent");

@@ -4,7 +4,7 @@ use serde_json::Value;
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest};
 
-const IPV6_SETTINGS: &str =
+pub const IPV6_SETTINGS: &str =
     "cluster_cidr = \"10.1.0.0/16,fd01::/56\"\nservice_cidr = \"10.0.0.0/24,fd02::/112\"\n";
 const IPV6_NODE_PORT: u16 = 30080;
 
@@ -18,13 +18,13 @@ fn web_pod_manifest(node: usize) -> String {
         .replace("hostname: node1", &format!("hostname: node{node}"))
 }
 
-fn addresses(list: &Value) -> Vec<String> {
+pub fn addresses(list: &Value) -> Vec<String> {
     let text = |item: &Value| item.as_str().or_else(|| item["ip"].as_str()).unwrap_or_default().to_owned();
     list.as_array().into_iter().flatten().map(text).collect()
 }
 
 /// The URL of a host that is an IPv4 or IPv6 address.
-fn url(address: &str) -> String {
+pub fn url(address: &str) -> String {
     if address.contains(':') { format!("http://[{address}]") } else { format!("http://{address}") }
 }
 
@@ -91,16 +91,22 @@ fn check_service(cluster: &TestCluster) {
     }
 }
 
-fn check_node_port(cluster: &TestCluster) {
+/// Gives the machine `lan` the address `fd77::1`, and each node another one. Returns those of the nodes.
+pub fn add_lan_addresses<const N: usize>(cluster: &TestCluster, nodes: [usize; N]) -> [String; N] {
     cluster.run("lan", "ip address add fd77::1/64 dev br0 nodad");
-    for node in [1, 2] {
-        cluster.run(node, &format!("ip address add fd77::10{node}/64 dev eth0 nodad"));
-        let node_address = format!("fd77::10{node}");
-        cluster.wait_for_output(1, &format!("kubectl get node node{node} -o yaml"), &node_address, 30);
-        for address in [cluster.node_address(node), node_address] {
-            let command = format!("curl -gsS -m 5 {}:{IPV6_NODE_PORT}/", url(&address));
-            wait_for_both_pods(cluster, "lan", &command);
-        }
+    nodes.map(|node| {
+        let address = format!("fd77::10{node}");
+        cluster.run(node, &format!("ip address add {address}/64 dev eth0 nodad"));
+        cluster.wait_for_output(1, &format!("kubectl get node node{node} -o yaml"), &address, 30);
+        address
+    })
+}
+
+fn check_node_port(cluster: &TestCluster) {
+    let ipv6_addresses = add_lan_addresses(cluster, [1, 2]);
+    for address in [1, 2].map(|node| cluster.node_address(node)).iter().chain(&ipv6_addresses) {
+        let command = format!("curl -gsS -m 5 {}:{IPV6_NODE_PORT}/", url(address));
+        wait_for_both_pods(cluster, "lan", &command);
     }
 }
 

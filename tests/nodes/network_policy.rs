@@ -1,8 +1,10 @@
-//! NetworkPolicies apply within a node, between nodes, and through services.
+//! NetworkPolicies apply within a node, between nodes, and through services, with IPv4 and IPv6.
 
 use tests::TestCluster;
 
-/// All pods run nginx and have curl.
+use crate::dual_stack::{IPV6_SETTINGS, add_lan_addresses, addresses, url};
+
+/// All pods have curl. The server also listens on IPv6, unlike the nginx of the image.
 const MANIFESTS: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -13,6 +15,7 @@ spec:
   containers:
   - name: main
     image: bramble/web
+    command: [httpd, -f, -p, "80", -h, /var/www/html]
     ports: [{name: http, containerPort: 80}]
     readinessProbe: {httpGet: {port: http}, periodSeconds: 1}
 ---
@@ -29,7 +32,7 @@ spec: {nodeName: node2, terminationGracePeriodSeconds: 1, containers: [{name: ma
 apiVersion: v1
 kind: Service
 metadata: {name: server}
-spec: {type: NodePort, selector: {app: server}, ports: [{port: 80, nodePort: 30080}]}
+spec: {type: NodePort, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 80, nodePort: 30080}]}
 "#;
 
 const INGRESS_POLICY: &str = r"
@@ -47,7 +50,7 @@ kind: NetworkPolicy
 metadata: {name: lan}
 spec:
   podSelector: {matchLabels: {app: server}}
-  ingress: [{from: [{ipBlock: {cidr: LAN_CLIENT/32}}]}]
+  ingress: [{from: [{ipBlock: {cidr: LAN_CLIENT/32}}, {ipBlock: {cidr: 'fd77::1/128'}}]}]
 ";
 
 const EGRESS_POLICY: &str = r"
@@ -71,35 +74,67 @@ spec:
 
 struct PolicyTest<'a> {
     cluster: &'a TestCluster,
-    server_ip: String,
-    service_ip: String,
+    /// The addresses of the pod `server` and of its Service, for each IP version.
+    server_addresses: Vec<String>,
+    /// The addresses of the nodes at which clients outside the cluster reach the Service.
+    node_addresses: Vec<String>,
 }
 
-impl PolicyTest<'_> {
-    /// Connects until the result is the expected one.
-    fn expect(&self, client: &str, address: &str, is_allowed: bool) {
-        let curl = format!("curl -s -o /dev/null --max-time 5 http://{address}/");
+impl<'a> PolicyTest<'a> {
+    /// Starts two nodes with the pods of [`MANIFESTS`].
+    fn start(cluster: &'a TestCluster) -> Self {
+        cluster.write_file("pods.yaml", MANIFESTS);
+        cluster.run(
+            1,
+            "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s",
+        );
+        let mut server_addresses = addresses(&cluster.kubectl_get("pod server")["status"]["podIPs"]);
+        server_addresses.extend(addresses(&cluster.kubectl_get("service server")["spec"]["clusterIPs"]));
+        assert_eq!(server_addresses.len(), 4, "{server_addresses:?}");
+        let mut node_addresses: Vec<String> = [1, 2].map(|node| cluster.node_address(node)).into();
+        node_addresses.extend(add_lan_addresses(cluster, [1, 2]));
+        Self { cluster, server_addresses, node_addresses }
+    }
+
+    /// Connects until the result is the expected one for all URLs.
+    fn expect(&self, client: &str, urls: &[String], is_allowed: bool) {
+        let curl = format!(
+            "for url in {}; do curl -gsko /dev/null --max-time 5 $url && echo yes || echo no; done",
+            urls.join(" ")
+        );
         let (machine, script) = match client {
             "lan" | "1" | "2" => (client, curl),
-            pod => ("1", format!("kubectl exec {pod} -- {curl}")),
+            pod => ("1", format!("kubectl exec {pod} -- sh -c '{curl}'")),
         };
+        let expected_output = if is_allowed { "yes\n" } else { "no\n" }.repeat(urls.len());
         let expectation = if is_allowed { "can" } else { "cannot" };
-        self.cluster.wait_until(&format!("{client} {expectation} connect to {address}"), 30, |cluster| {
-            ((cluster.try_run(machine, &script).code == 0) == is_allowed).then_some(())
+        self.cluster.wait_until(&format!("{client} {expectation} connect to {urls:?}"), 30, |cluster| {
+            (cluster.try_run(machine, &script).stdout == expected_output).then_some(())
         });
     }
 
+    fn expect_server(&self, client: &str, is_allowed: bool) {
+        let urls: Vec<String> = self.server_addresses.iter().map(|address| url(address)).collect();
+        self.expect(client, &urls, is_allowed);
+    }
+
     fn expect_from_pods(&self, is_friend_allowed: bool, is_neighbor_allowed: bool) {
-        for address in [&self.server_ip, &self.service_ip] {
-            self.expect("friend", address, is_friend_allowed);
-            self.expect("neighbor", address, is_neighbor_allowed);
-        }
+        self.expect_server("friend", is_friend_allowed);
+        self.expect_server("neighbor", is_neighbor_allowed);
     }
 
     fn expect_from_lan(&self, is_allowed: bool) {
-        for node in [1, 2] {
-            self.expect("lan", &format!("{}:30080", self.cluster.node_address(node)), is_allowed);
-        }
+        let urls: Vec<String> =
+            self.node_addresses.iter().map(|address| format!("{}:30080", url(address))).collect();
+        self.expect("lan", &urls, is_allowed);
+    }
+
+    fn expect_dns(&self, pod: &str, is_allowed: bool) {
+        let resolve = format!("kubectl exec {pod} -- timeout 4 nslookup server.default.svc.cluster.local");
+        let expectation = if is_allowed { "can" } else { "cannot" };
+        self.cluster.wait_until(&format!("{pod} {expectation} resolve names"), 30, |cluster| {
+            ((cluster.try_run(1, &resolve).code == 0) == is_allowed).then_some(())
+        });
     }
 
     fn apply(&self, manifest: &str) {
@@ -111,12 +146,8 @@ impl PolicyTest<'_> {
 
 #[test]
 fn network_policies_are_enforced() {
-    let cluster = &TestCluster::start("netpol", "--nodes 2");
-    cluster.write_file("pods.yaml", MANIFESTS);
-    cluster
-        .run(1, "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s");
-    let server_ip = cluster.run(1, "kubectl get pod server -o jsonpath='{.status.podIP}'");
-    let test = PolicyTest { cluster, server_ip, service_ip: cluster.cluster_ip("server") };
+    let cluster = &TestCluster::start_with_settings("netpol", "--nodes 2", IPV6_SETTINGS);
+    let test = PolicyTest::start(cluster);
     test.expect_from_pods(true, true);
     test.expect_from_lan(true);
 
@@ -124,7 +155,11 @@ fn network_policies_are_enforced() {
     test.expect_from_pods(true, false);
     test.expect_from_lan(false);
     // The node of a pod can always reach it, as its probes do.
-    test.expect("2", &test.server_ip, true);
+    test.expect(
+        "2",
+        &test.server_addresses[..2].iter().map(|address| url(address)).collect::<Vec<_>>(),
+        true,
+    );
     let route = cluster.run("lan", &format!("ip -o route get {}", cluster.node_address(1)));
     let lan_client = route.split(" src ").nth(1).and_then(|text| text.split_whitespace().next());
     test.apply(&LAN_POLICY.replace("LAN_CLIENT", lan_client.expect("a source address")));
@@ -155,8 +190,10 @@ fn network_policies_are_enforced() {
 /// The rules stay while the agent is away, and return if another program removes them.
 fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
     let cluster = test.cluster;
-    let connect =
-        format!("kubectl exec friend -- curl -s -o /dev/null --max-time 5 http://{}/", test.server_ip);
+    let connect = format!(
+        "kubectl exec friend -- curl -s -o /dev/null --max-time 5 {}",
+        url(&test.server_addresses[0])
+    );
     cluster.run_node_actions(2, "--kill-agent");
     for _attempt in 0..10 {
         assert_ne!(cluster.try_run(1, &connect).code, 0, "the pod is reachable during the restart");
@@ -167,4 +204,99 @@ fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
         cluster.run(2, "nft list tables").contains("bramble-policy").then_some(())
     });
     test.expect_from_pods(false, true);
+}
+
+/// A client, a server, and whether they can connect.
+type Expectation = (&'static str, &'static str, bool);
+
+/// Policies like those in the manual of Kubernetes, each with the expected results.
+const EXAMPLES: &[(&str, &[Expectation])] = &[
+    // Deny all ingress.
+    (
+        "{podSelector: {}, policyTypes: [Ingress]}",
+        &[("friend", "server", false), ("-n other stranger", "server", false), ("friend", "dns", true)],
+    ),
+    // Allow all ingress.
+    (
+        "{podSelector: {}, policyTypes: [Ingress], ingress: [{}]}",
+        &[("friend", "server", true), ("-n other stranger", "server", true), ("lan", "server", true)],
+    ),
+    // Allow a namespace by its name.
+    (
+        "{podSelector: {matchLabels: {app: server}}, ingress: [{from: [{namespaceSelector: \
+          {matchLabels: {kubernetes.io/metadata.name: other}}}]}]}",
+        &[("friend", "server", false), ("-n other stranger", "server", true), ("lan", "server", false)],
+    ),
+    // Allow addresses with exceptions.
+    (
+        "{podSelector: {matchLabels: {app: server}}, ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.1.0.0/16]}}, \
+          {ipBlock: {cidr: '::/0', except: ['fd01::/56']}}]}]}",
+        &[("friend", "server", false), ("neighbor", "server", false), ("lan", "server", true)],
+    ),
+    // Deny all egress.
+    (
+        "{podSelector: {}, policyTypes: [Egress]}",
+        &[
+            ("friend", "server", false),
+            ("friend", "dns", false),
+            ("friend", "api", false),
+            ("lan", "server", true),
+        ],
+    ),
+    // Allow all egress.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{}]}",
+        &[("friend", "server", true), ("friend", "dns", true), ("friend", "api", true)],
+    ),
+    // Allow DNS, by the labels of CoreDNS.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{namespaceSelector: {matchLabels: \
+          {kubernetes.io/metadata.name: kube-system}}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], \
+          ports: [{port: 53, protocol: UDP}, {port: 53}]}]}",
+        &[("friend", "dns", true), ("friend", "server", false), ("friend", "api", false)],
+    ),
+    // Allow the pods of a Service, with a range of ports.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{podSelector: {matchLabels: {app: server}}}], \
+          ports: [{port: 79, endPort: 81}]}]}",
+        &[("friend", "server", true), ("neighbor", "server", true), ("friend", "dns", false)],
+    ),
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{ports: [{port: 81, endPort: 6000}]}]}",
+        &[("friend", "server", false), ("friend", "api", false)],
+    ),
+    // Allow a named port, and the API server by its port.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{podSelector: {}}], ports: [{port: http}]}, \
+          {ports: [{port: 6443}]}]}",
+        &[("friend", "server", true), ("friend", "api", true), ("friend", "dns", false)],
+    ),
+];
+
+#[test]
+fn policies_of_the_kubernetes_manual_have_the_documented_effect() {
+    let cluster = &TestCluster::start_with_settings("netpol-examples", "--nodes 2", IPV6_SETTINGS);
+    let test = PolicyTest::start(cluster);
+    cluster.run(
+        1,
+        "kubectl create namespace other && kubectl run stranger -n other --image bramble/web \
+         && kubectl wait -n other pod stranger --for=condition=Ready --timeout=60s",
+    );
+    for (spec, expectations) in EXAMPLES {
+        test.apply(&format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: example}}\nspec: {spec}\n"
+        ));
+        for (client, target, is_allowed) in *expectations {
+            match *target {
+                "server" if *client == "lan" => test.expect_from_lan(*is_allowed),
+                "server" => test.expect_server(client, *is_allowed),
+                "dns" => test.expect_dns(client, *is_allowed),
+                _ => test.expect(
+                    client,
+                    &[format!("https://{}", cluster.cluster_ip("kubernetes"))],
+                    *is_allowed,
+                ),
+            }
+        }
+    }
 }

@@ -54,6 +54,7 @@ mod machine_reports;
 mod manifest_directory;
 mod member_discovery;
 mod member_roster;
+mod member_sync;
 mod membership_api;
 mod membership_loss;
 mod monitored_stream;

@@ -34,6 +34,8 @@ pub(crate) fn open_endpoint_socket(
     let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     if let Some(source) = settings.preserved_client_address(client, endpoint.ip()) {
         bind_to_client_address(&socket, source, settings.client_address_mark)?;
+    } else if let Some(mark) = settings.pod_mark(client, endpoint.ip()) {
+        set_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
     }
     Ok(socket)
 }

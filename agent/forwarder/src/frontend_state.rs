@@ -117,6 +117,11 @@ impl FrontendState {
         clients.health_response.clone().map_or(Admission::Forward, Admission::HealthCheck)
     }
 
+    /// Whether datagrams of a client are forwarded.
+    pub(crate) fn allows_datagrams(&self, client: IpAddr, settings: &ForwarderSettings) -> bool {
+        matches!(self.admit_client(client, settings), Admission::Forward)
+    }
+
     pub(crate) fn sends_proxy_protocol(&self) -> bool {
         self.clients().rule.sends_proxy_protocol
     }

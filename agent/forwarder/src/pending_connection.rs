@@ -50,10 +50,9 @@ impl PendingConnection {
     /// Gives up the current attempt after an error, and does not select its endpoint again.
     pub(crate) fn record_failure(&mut self, settings: &ForwarderSettings, now: Instant) {
         if let Some(ConnectAttempt { endpoint, .. }) = self.attempt.take() {
-            // An endpoint that sees the client's address may refuse only this client, as with a NetworkPolicy.
             let client = self.client_address.ip();
-            let only_client = settings.preserved_client_address(client, endpoint.address.ip());
-            self.reject_endpoint(endpoint, only_client, now);
+            let is_only_client = settings.may_refuse_only(client, endpoint.address.ip());
+            self.reject_endpoint(endpoint, is_only_client.then_some(client), now);
         }
     }
 
@@ -110,6 +109,9 @@ fn start_connecting(
     let socket = client_address::open_endpoint_socket(client.ip(), endpoint, SocketType::STREAM, settings)?;
     // The client has already delayed small packets.
     sockopt::set_tcp_nodelay(&socket, true)?;
+    // The kernel delays the last packet of the handshake, so that it can contain the client's first bytes.
+    // `TcpClients::start_forwarding` sends it if there are none.
+    sockopt::set_tcp_quickack(&socket, false)?;
     match rustix::net::connect(&socket, &endpoint) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
         Err(errno) => Err(errno.into()),

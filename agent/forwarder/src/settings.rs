@@ -19,7 +19,8 @@ pub struct ForwarderSettings {
     /// Networks whose pods can reply to a socket of this node that is bound to a client's address. Endpoints in
     /// these networks see the client's address.
     pub client_address_networks: BTreeSet<IpNet>,
-    /// The firewall mark of sockets that are bound to a client's address. 0: none.
+    /// The firewall mark of sockets that are bound to a client's address. 0: none. Sockets for other connections of pods
+    /// have a mark that is derived from it.
     pub client_address_mark: u32,
     /// Networks whose pods reply to each other directly, past this node. If client and endpoint are both in one of
     /// them, the endpoint sees the node's address.
@@ -80,11 +81,30 @@ impl ForwarderSettings {
         let replies_return = !is_link_local
             && client.is_ipv4() == endpoint.is_ipv4()
             && self.client_address_networks.iter().any(|network| network.contains(&endpoint))
-            && !self
-                .bridged_networks
-                .iter()
-                .any(|bridge| bridge.contains(&client) && bridge.contains(&endpoint));
+            && !self.is_bridged(client, endpoint);
         (replies_return && client != endpoint && !self.is_node_address(client)).then_some(client)
+    }
+
+    /// Returns the firewall mark for a connection of a pod that has the node's address as its source. It contains the
+    /// IPv4 address of the pod, whose network policies also apply to such connections.
+    pub(crate) fn pod_mark(&self, client: IpAddr, endpoint: IpAddr) -> Option<u32> {
+        let IpAddr::V4(address) = client else { return None };
+        let is_checked = self.client_address_mark != 0
+            && contains(&self.cluster_cidrs, client)
+            && client != endpoint
+            && !self.is_bridged(client, endpoint);
+        // The address alone can be the mark of a node.
+        is_checked.then(|| u32::from_ne_bytes(address.octets()) ^ self.client_address_mark)
+    }
+
+    /// Whether a failed connection to the endpoint says nothing about other clients. A network policy may refuse only
+    /// this one.
+    pub(crate) fn may_refuse_only(&self, client: IpAddr, endpoint: IpAddr) -> bool {
+        self.preserved_client_address(client, endpoint).is_some() || self.pod_mark(client, endpoint).is_some()
+    }
+
+    fn is_bridged(&self, client: IpAddr, endpoint: IpAddr) -> bool {
+        self.bridged_networks.iter().any(|bridge| bridge.contains(&client) && bridge.contains(&endpoint))
     }
 }
 
@@ -137,6 +157,19 @@ mod tests {
             let address = settings.preserved_client_address(parse_ip(client), parse_ip(endpoint));
             assert_eq!(address, is_preserved.then(|| parse_ip(client)), "{client} {endpoint}");
         }
+    }
+
+    #[test]
+    fn connections_from_the_node_have_the_mark_of_their_pod() {
+        let settings = ForwarderSettings { client_address_mark: 0x6201, ..test_settings() };
+        let address = |client: &str, endpoint: &str| {
+            let mark = settings.pod_mark(parse_ip(client), parse_ip(endpoint))? ^ 0x6201;
+            Some(IpAddr::from(mark.to_ne_bytes()).to_string())
+        };
+        assert_eq!(address("10.1.1.9", "192.168.1.7").as_deref(), Some("10.1.1.9"));
+        assert_eq!(address("10.1.1.9", "10.1.1.9"), None);
+        assert_eq!(address("192.168.1.50", "192.168.1.7"), None);
+        assert_eq!(test_settings().pod_mark(parse_ip("10.1.1.9"), parse_ip("192.168.1.7")), None);
     }
 
     #[test]

@@ -247,9 +247,18 @@ impl TcpClients {
         let usage = OpenConnection::new(frontend, endpoint);
         let mut connection = ForwardedConnection::new(client, endpoint_socket, usage);
         self.keepalive_time.get_or_insert(now + KEEPALIVE_DELAY);
-        // The endpoint may have sent something already. The client's socket causes an event of its own.
         connection.record_event(ENDPOINT, flags);
-        self.transfer(slot, connection, None)
+        // Most clients have already sent a request.
+        connection.record_event(CLIENT, EventFlags::IN);
+        let byte_count = self.resources.byte_count;
+        let client = self.transfer(slot, connection, None);
+        if let Some(TcpClient::Forwarded(connection)) = &client
+            && self.resources.byte_count == byte_count
+        {
+            // Otherwise, a server that sends first would wait for the end of the handshake.
+            let _ = sockopt::set_tcp_quickack(&connection.sockets[ENDPOINT], true);
+        }
+        client
     }
 
     fn transfer(

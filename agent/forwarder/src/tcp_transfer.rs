@@ -45,8 +45,8 @@ pub(crate) struct Direction {
     /// Whether the source has to be read until it says that nothing is left. Otherwise a read that does not fill
     /// the buffer was the last one.
     must_read_to_end: bool,
-    /// Whether the end of the stream has arrived after the last byte.
-    is_end_near: bool,
+    /// Whether all bytes and the end of the stream have arrived.
+    is_complete: bool,
     /// Whether the last reads were large.
     is_bulk: bool,
     /// Whether the source has sent its last byte.
@@ -110,7 +110,9 @@ impl ForwardedConnection {
         let source = &mut self.directions[socket];
         source.is_readable |= flags.intersects(EventFlags::IN | end_flags);
         source.must_read_to_end |= flags.intersects(end_flags);
-        source.is_end_near |= flags.contains(EventFlags::RDHUP);
+        // After an error, bytes may be missing. At urgent data, a read stops before the last byte.
+        source.is_complete |=
+            flags.contains(EventFlags::RDHUP) && !flags.intersects(EventFlags::ERR | EventFlags::PRI);
     }
 
     /// Transfers what is possible in both directions. `failed_socket` is the one of which epoll reported an error.
@@ -225,12 +227,13 @@ impl Direction {
             return Ok(0);
         }
         self.is_bulk = count == COPY_BUFFER_LEN;
-        if !self.is_bulk && !self.must_read_to_end {
-            self.is_readable = false;
+        if !self.is_bulk {
+            self.has_ended = self.is_complete;
+            self.is_readable = self.must_read_to_end;
         }
         let mut flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         // The kernel sends the last bytes together with the end of the stream.
-        flags.set(SendFlags::MORE, self.is_end_near);
+        flags.set(SendFlags::MORE, self.is_complete);
         let sent_bytes = match send(destination, &buffer[..count], flags) {
             Ok(sent_bytes) => sent_bytes,
             Err(Errno::AGAIN | Errno::INTR) => 0,

@@ -5,7 +5,7 @@ use crate::client_address;
 use crate::counters::TrafficEvent;
 use crate::event_source::{EventSource, watch_socket};
 use crate::forwarder_shared::ForwarderShared;
-use crate::frontend_state::{Admission, FrontendState, OpenConnection};
+use crate::frontend_state::{FrontendState, OpenConnection};
 use crate::slot_table::SlotTable;
 use crate::udp_activity::{FlowActivity, select_evictions};
 use rustix::event::epoll::EventFlags;
@@ -39,8 +39,9 @@ pub(crate) struct UdpFlow {
     pub(crate) listener: u32,
     pub(crate) usage: OpenConnection,
     activity: FlowActivity,
-    /// The revision of the frontend's rule at which the endpoint was valid.
-    revision: u32,
+    /// The revision of the frontend's rule at which client and endpoint were valid. `None` until they are checked: the
+    /// rule can change while a flow is opened or adopted.
+    revision: Option<u32>,
     turn: TurnLength,
 }
 
@@ -118,10 +119,9 @@ impl UdpFlows {
     /// Ends a flow whose endpoint refuses datagrams.
     fn end_failed_flow(&mut self, slot: u32, now: Instant) {
         if let Some(UdpFlow { client, usage, .. }) = self.flows.get_mut(slot) {
-            // An endpoint that sees the client's address may refuse only this client.
-            let only_client =
-                self.shared.settings().preserved_client_address(client.ip(), usage.endpoint.address.ip());
-            usage.frontend.record_failure(&usage.endpoint, only_client, now);
+            let is_only_client =
+                self.shared.settings().may_refuse_only(client.ip(), usage.endpoint.address.ip());
+            usage.frontend.record_failure(&usage.endpoint, is_only_client.then_some(client.ip()), now);
         }
         self.end_flow(slot);
     }
@@ -163,13 +163,10 @@ impl UdpFlows {
         datagram: &[u8],
         now: Instant,
     ) -> io::Result<()> {
-        let settings = self.shared.settings();
-        if !matches!(listener.frontend.admit_client(client.ip(), &settings), Admission::Forward) {
-            return Ok(());
-        }
         let existing_flow = listener.flows_by_client.get(&client).copied();
+        let is_valid = |flow: &mut UdpFlow| flow.is_valid(&self.shared);
         let slot = match existing_flow {
-            Some(slot) if self.flows.get_mut(slot).is_some_and(UdpFlow::has_valid_endpoint) => slot,
+            Some(slot) if self.flows.get_mut(slot).is_some_and(is_valid) => slot,
             old_flow => {
                 if let Some(slot) = old_flow {
                     self.drop_flow(slot);
@@ -202,6 +199,9 @@ impl UdpFlows {
         now: Instant,
     ) -> io::Result<Option<u32>> {
         let (frontend, settings) = (listener.frontend.clone(), self.shared.settings());
+        if !frontend.allows_datagrams(client.ip(), &settings) {
+            return Ok(None);
+        }
         let Some(endpoint) = frontend.choose_endpoint(client.ip(), &[], &settings, now) else {
             frontend.count(TrafficEvent::WithoutEndpoint);
             return Ok(None);
@@ -251,8 +251,8 @@ impl UdpFlows {
             self.flows.release(slot);
             return None;
         }
-        let (activity, revision) = (FlowActivity::new(now), usage.frontend.revision());
-        let flow = UdpFlow { socket, client, listener, usage, activity, revision, turn: TurnLength(1) };
+        let (activity, turn) = (FlowActivity::new(now), TurnLength(1));
+        let flow = UdpFlow { socket, client, listener, usage, activity, revision: None, turn };
         self.flows.restore(slot, flow);
         self.shared.udp_flows.fetch_add(1, Ordering::Relaxed);
         self.next_expiry.get_or_insert(now + EXPIRY_INTERVAL);
@@ -336,11 +336,15 @@ impl UdpFlows {
 }
 
 impl UdpFlow {
-    /// Whether the endpoint still belongs to the frontend. Otherwise the client needs a new flow.
-    fn has_valid_endpoint(&mut self) -> bool {
-        let revision = self.usage.frontend.revision();
+    /// Whether the frontend's rule still allows the client and has the endpoint. Otherwise the client needs a new flow.
+    /// This takes locks only for the first check, and after a change of the rule.
+    fn is_valid(&mut self, shared: &ForwarderShared) -> bool {
+        let frontend = &self.usage.frontend;
+        let revision = Some(frontend.revision());
         if self.revision != revision {
-            if !self.usage.frontend.has_endpoint(&self.usage.endpoint) {
+            if !frontend.has_endpoint(&self.usage.endpoint)
+                || !frontend.allows_datagrams(self.client.ip(), &shared.settings())
+            {
                 return false;
             }
             self.revision = revision;
@@ -352,6 +356,7 @@ impl UdpFlow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::frontend_state::SelectedEndpoint;
     use crate::listening_socket::open_udp_socket;
     use crate::rules::{ForwardingRule, Frontend, Protocol};
     use rustix::event::{PollFd, PollFlags, poll};
@@ -361,21 +366,50 @@ mod tests {
         poll(&mut [PollFd::new(socket, PollFlags::IN)], None).unwrap();
     }
 
-    #[test]
-    fn late_replies_are_forwarded_until_the_flow_expires() {
+    fn new_flows() -> UdpFlows {
         let epoll =
             Arc::new(rustix::event::epoll::create(rustix::event::epoll::CreateFlags::CLOEXEC).unwrap());
-        let mut flows = UdpFlows::new(epoll, Arc::default());
-        let (server, client) =
-            (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        UdpFlows::new(epoll, Arc::default())
+    }
+
+    /// Adds a listener whose only endpoint is the server.
+    fn add_listener_for(server: &UdpSocket, flows: &mut UdpFlows) -> (u32, Arc<FrontendState>) {
         let socket = open_udp_socket("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = SocketAddr::try_from(rustix::net::getsockname(&socket).unwrap()).unwrap();
         let frontend = Frontend { protocol: Protocol::Udp, address };
         let rule =
             ForwardingRule { endpoints: vec![server.local_addr().unwrap()], ..ForwardingRule::default() };
         let state = Arc::new(FrontendState::new(frontend, rule, Arc::default()));
-        let listener = flows.add_listener(socket, state).unwrap();
-        client.connect(address).unwrap();
+        (flows.add_listener(socket, state.clone()).unwrap(), state)
+    }
+
+    #[test]
+    fn adopted_flow_ends_if_its_endpoint_was_removed_meanwhile() {
+        let mut flows = new_flows();
+        let [old_server, server, client] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let (listener, state) = add_listener_for(&server, &mut flows);
+        let (address, now) = (state.frontend.address, Instant::now());
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let endpoint = old_server.local_addr().unwrap();
+        socket.connect(endpoint).unwrap();
+        let usage =
+            OpenConnection::new(state, SelectedEndpoint { address: endpoint, is_cluster_endpoint: false });
+        flows.adopt_flow(socket.into(), client.local_addr().unwrap(), listener, usage, now);
+
+        client.send_to(b"hello", address).unwrap();
+        wait_until_readable(&flows.listeners.get_mut(listener).unwrap().socket);
+        flows.forward_datagrams(listener, &mut [0; 100], now);
+        server.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        assert_eq!(server.recv(&mut [0; 100]).unwrap(), 5);
+    }
+
+    #[test]
+    fn late_replies_are_forwarded_until_the_flow_expires() {
+        let mut flows = new_flows();
+        let (server, client) =
+            (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let (listener, state) = add_listener_for(&server, &mut flows);
+        client.connect(state.frontend.address).unwrap();
         let start = Instant::now();
         let after_seconds = |seconds| start + Duration::from_secs(seconds);
         let mut buffer = [0; 100];

@@ -126,11 +126,11 @@ impl Worker {
         self
     }
 
-    /// Lets another worker accept the next client, unless this one has fewer than the average. Otherwise, one thread would
-    /// serve all long connections that were opened while the forwarder was idle.
+    /// Lets another worker accept the next client if this one has its share. Otherwise, one thread would serve all long
+    /// connections that were opened while the forwarder was idle. Small differences between many clients do not matter.
     fn share_clients(&self, listener: &TcpListener, id: u32) {
         let all_clients = self.shared.tcp_clients.load(Ordering::Relaxed);
-        let has_share = self.tcp.client_count() * self.worker_count >= all_clients;
+        let has_share = self.tcp.client_count() * self.worker_count >= all_clients + all_clients / 4;
         // The control thread may have removed the listener.
         if has_share && epoll::delete(&*self.epoll, &listener.socket).is_ok() {
             watch_tcp_listener(&self.epoll, listener, id);

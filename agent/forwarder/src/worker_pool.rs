@@ -5,6 +5,7 @@ use crate::frontend_state::{FrontendState, OpenConnection};
 use crate::worker::{Worker, WorkerCommand, WorkerInbox, watch_tcp_listener};
 use rustix::event::epoll;
 use rustix::net::{Shutdown, shutdown};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -45,6 +46,22 @@ pub(crate) fn create_workers(shared: &Arc<ForwarderShared>) -> io::Result<Vec<Wo
     (0..count).map(|_| Worker::new(shared.clone(), count)).collect()
 }
 
+/// Binds the calling thread to one of the cores that it may use. Otherwise, the kernel often runs two workers on one core
+/// while others are idle, because each message wakes a thread.
+fn bind_thread_to_core(index: usize) {
+    let bind = |usable_cores: CpuSet| {
+        let Some(core) = (0..CpuSet::MAX_CPU).filter(|core| usable_cores.is_set(*core)).nth(index) else {
+            return Ok(());
+        };
+        let mut cores = CpuSet::new();
+        cores.set(core);
+        sched_setaffinity(None, &cores)
+    };
+    if let Err(errno) = sched_getaffinity(None).and_then(bind) {
+        tracing::debug!(error = %errno, "cannot bind a thread to a core");
+    }
+}
+
 impl WorkerPool {
     /// Starts the threads. They stay in the network namespace of the caller.
     pub(crate) fn start(shared: Arc<ForwarderShared>, workers: Vec<Worker>) -> io::Result<Self> {
@@ -65,7 +82,12 @@ impl WorkerPool {
         for worker in workers {
             let (epoll, inbox) = (worker.epoll.clone(), worker.inbox.clone());
             let builder = std::thread::Builder::new().name("forwarder".into()).stack_size(STACK_SIZE);
-            self.workers.push(RunningWorker { epoll, inbox, thread: builder.spawn(|| worker.run())? });
+            let index = self.workers.len();
+            let run = move || {
+                bind_thread_to_core(index);
+                worker.run()
+            };
+            self.workers.push(RunningWorker { epoll, inbox, thread: builder.spawn(run)? });
         }
         Ok(())
     }

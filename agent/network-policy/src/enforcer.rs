@@ -6,8 +6,9 @@ use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec, PodStatus};
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Namespace, Pod, PodSpec, PodStatus};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::ResourceExt;
 use list_watch::{ListWatch, ListWatchError, ObjectEvent, ObjectStore};
 use network::nft::{RulesetNotifications, wait_for_ruleset_change};
@@ -75,6 +76,9 @@ impl PolicyEnforcerHandle {
 #[derive(Debug)]
 pub struct PolicyEnforcer {
     cluster_cidrs: Vec<IpNet>,
+    cluster_dns: IpAddr,
+    /// Stands for the DNS server.
+    dns_pod: Arc<Pod>,
     state: PolicyState,
     policies: PolicyList,
     requests: mpsc::Receiver<StartingPod>,
@@ -95,12 +99,19 @@ struct PeerWatches {
 }
 
 impl PolicyEnforcer {
-    pub fn new(node_name: &str, cluster_cidrs: Vec<IpNet>) -> (Self, PolicyEnforcerHandle) {
+    /// `cluster_dns` is the address of the cluster's DNS server, which the agent of each node serves.
+    pub fn new(
+        node_name: &str,
+        cluster_cidrs: Vec<IpNet>,
+        cluster_dns: IpAddr,
+    ) -> (Self, PolicyEnforcerHandle) {
         let (request_sender, requests) = mpsc::channel(16);
         let problem = watch::Sender::new(None);
         let handle = PolicyEnforcerHandle { starting_pods: request_sender, problem: problem.subscribe() };
         let enforcer = Self {
             cluster_cidrs,
+            cluster_dns,
+            dns_pod: Arc::new(dns_server_pod(cluster_dns)),
             state: PolicyState::new(node_name),
             policies: PolicyList::default(),
             requests,
@@ -205,7 +216,7 @@ impl PolicyEnforcer {
         let objects = PolicyObjects {
             policies: policies.clone(),
             namespaces: peers.namespaces.state(),
-            pods: pods.clone(),
+            pods: pods.iter().chain([&self.dns_pod]).cloned().collect(),
         };
         let change = self.state.update(objects, &self.local_addresses);
         // After an error, changes of pods do not cause another attempt.
@@ -232,7 +243,9 @@ impl PolicyEnforcer {
             }
         }
         let table = self.state.table();
-        nft_table::replace_rules(&self.cluster_cidrs, table, self.state.elements()).commit().await
+        nft_table::replace_rules(&self.cluster_cidrs, self.cluster_dns, table, self.state.elements())
+            .commit()
+            .await
     }
 
     fn finish(&mut self, result: io::Result<()>, policies: &[Arc<NetworkPolicy>], events: &EventRecorder) {
@@ -295,6 +308,29 @@ async fn wait_until(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
         None => std::future::pending().await,
+    }
+}
+
+/// Policies allow connections to DNS by selecting the pods of CoreDNS. Here, the agent is the DNS server, so it gets the
+/// labels and ports of these pods.
+fn dns_server_pod(address: IpAddr) -> Pod {
+    let port = |name: &str, protocol: &str| ContainerPort {
+        name: Some(name.to_owned()),
+        protocol: Some(protocol.to_owned()),
+        container_port: 53,
+        ..ContainerPort::default()
+    };
+    let container =
+        Container { ports: Some(vec![port("dns", "UDP"), port("dns-tcp", "TCP")]), ..Container::default() };
+    Pod {
+        metadata: ObjectMeta {
+            namespace: Some("kube-system".to_owned()),
+            uid: Some("cluster-dns".to_owned()),
+            labels: Some([("k8s-app".to_owned(), "kube-dns".to_owned())].into()),
+            ..ObjectMeta::default()
+        },
+        spec: Some(PodSpec { containers: vec![container], ..PodSpec::default() }),
+        status: Some(PodStatus { pod_ip: Some(address.to_string()), ..PodStatus::default() }),
     }
 }
 
@@ -372,7 +408,7 @@ mod tests {
 
     #[test]
     fn pods_for_which_the_kubelet_no_longer_waits_are_forgotten() {
-        let (mut enforcer, _handle) = PolicyEnforcer::new("node1", Vec::new());
+        let (mut enforcer, _handle) = PolicyEnforcer::new("node1", Vec::new(), IpAddr::from([10, 0, 0, 10]));
         let mut add_pod = |uid: &str| {
             let (enforced, is_enforced) = oneshot::channel();
             enforcer.add_starting_pod(StartingPod { uid: uid.into(), addresses: Vec::new(), enforced });

@@ -4,13 +4,15 @@
 //! table ip bramble-policy {
 //!     chain forward {                                # packets that the node routes
 //!         type filter hook forward priority filter;
+//!         oifname "bramble.svc" ip daddr CLUSTER_DNS goto connection
 //!         oifname "bramble.svc" accept               # the forwarder connects to the endpoint for the pod
 //!         iifname "bramble.svc" accept
 //!         goto connection
 //!     }
-//!     chain output {                                 # sockets of the forwarder that have a client's address
+//!     chain output {                                 # sockets of the forwarder
 //!         type filter hook output priority filter;
 //!         meta mark CLIENT_ADDRESS_MARK goto connection
+//!         meta mark ^ CLIENT_ADDRESS_MARK @ISOLATED_FOR_EGRESS goto egress-from-node
 //!     }
 //!     chain connection {
 //!         ct state established,related accept
@@ -19,6 +21,11 @@
 //!     }
 //!     chain egress {
 //!         ip saddr @SELECTED_PODS jump egress/NAMESPACE/POLICY
+//!         goto refuse
+//!     }
+//!     chain egress-from-node {                       # the mark contains the pod, since the source is the node
+//!         ct state established,related accept
+//!         meta mark ^ CLIENT_ADDRESS_MARK @SELECTED_PODS jump egress/NAMESPACE/POLICY
 //!         goto refuse
 //!     }
 //!     chain egress/NAMESPACE/POLICY {
@@ -43,6 +50,9 @@
 //!
 //! Connections are refused, so that clients fail at once. Packets from and to unknown pods are dropped instead: such a
 //! pod has just started, and the client repeats the packet after its address has become known.
+//!
+//! If an endpoint of a Service is not a pod, such as the API server, it cannot reply to the address of a pod. So the
+//! forwarder connects from the address of the node, and the mark of its socket contains the IPv4 address of the pod.
 
 use crate::policy_table::{
     Direction, PeerMatch, PolicyChain, PolicyRule, PolicyTable, PortMatch, SetElement,
@@ -61,6 +71,7 @@ const FORWARD_CHAIN: &str = "forward";
 const OUTPUT_CHAIN: &str = "output";
 const CONNECTION_CHAIN: &str = "connection";
 const EGRESS_CHAIN: &str = "egress";
+const EGRESS_FROM_NODE_CHAIN: &str = "egress-from-node";
 const INGRESS_CHAIN: &str = "ingress";
 const REFUSE_CHAIN: &str = "refuse";
 /// The kernel allows 255 bytes.
@@ -97,6 +108,7 @@ pub(crate) async fn are_rules_installed(cluster_cidrs: &[IpNet]) -> io::Result<b
 /// Replaces all rules.
 pub(crate) fn replace_rules<'a>(
     cluster_cidrs: &[IpNet],
+    cluster_dns: IpAddr,
     policies: &PolicyTable,
     elements: impl Iterator<Item = &'a SetElement>,
 ) -> NftBatch {
@@ -105,7 +117,7 @@ pub(crate) fn replace_rules<'a>(
     for family in families_of(cluster_cidrs) {
         let mut writer = TableWriter { batch: &mut batch, table: policy_table(family) };
         writer.add_sets(policies, &elements);
-        writer.add_common_chains(policies, cluster_cidrs);
+        writer.add_common_chains(policies, cluster_cidrs, cluster_dns);
         writer.add_policy_chains(policies);
     }
     batch
@@ -178,17 +190,26 @@ impl TableWriter<'_> {
         }
     }
 
-    fn add_common_chains(&mut self, policies: &PolicyTable, cluster_cidrs: &[IpNet]) {
+    fn add_common_chains(&mut self, policies: &PolicyTable, cluster_cidrs: &[IpNet], cluster_dns: IpAddr) {
         let family = self.table.family;
-        for chain in [INGRESS_CHAIN, EGRESS_CHAIN, REFUSE_CHAIN, CONNECTION_CHAIN] {
+        for chain in [INGRESS_CHAIN, EGRESS_CHAIN, EGRESS_FROM_NODE_CHAIN, REFUSE_CHAIN, CONNECTION_CHAIN] {
             self.batch.add_chain(self.table, chain);
         }
         let hook = |hook| NftHook { chain_type: "filter", hook, priority: NftHook::PRIORITY_FILTER };
         self.batch.add_base_chain(self.table, FORWARD_CHAIN, hook(NftHook::FORWARD));
         self.batch.add_base_chain(self.table, OUTPUT_CHAIN, hook(NftHook::OUTPUT));
+        let match_services =
+            |interface| NftRule::new().match_interface(interface, Operator::Equal, CLUSTER_IP_INTERFACE);
+        if NftFamily::of_address(&cluster_dns) == family {
+            let rule = match_services(MetaField::OutputInterface).match_network(
+                IpField::Destination,
+                Operator::Equal,
+                &cluster_dns.into(),
+            );
+            self.add_rule(FORWARD_CHAIN, rule.go_to(CONNECTION_CHAIN));
+        }
         for interface in [MetaField::OutputInterface, MetaField::InputInterface] {
-            let rule = NftRule::new().match_interface(interface, Operator::Equal, CLUSTER_IP_INTERFACE);
-            self.add_rule(FORWARD_CHAIN, rule.accept());
+            self.add_rule(FORWARD_CHAIN, match_services(interface).accept());
         }
         self.add_rule(FORWARD_CHAIN, NftRule::new().go_to(CONNECTION_CHAIN));
         let has_client_address = NftRule::new()
@@ -199,8 +220,13 @@ impl TableWriter<'_> {
         let match_set = |field, operator, set| {
             NftRule::new().load_address(family, field).look_up(operator, &set_name(set))
         };
-        self.add_rule(CONNECTION_CHAIN, NftRule::new().match_established_connection().accept());
+        for chain in [CONNECTION_CHAIN, EGRESS_FROM_NODE_CHAIN] {
+            self.add_rule(chain, NftRule::new().match_established_connection().accept());
+        }
         if let Some(set) = policies.isolated_pods.get(&Direction::Egress) {
+            if family == NftFamily::Ipv4 {
+                self.add_rule(OUTPUT_CHAIN, match_pod_in_mark(*set).go_to(EGRESS_FROM_NODE_CHAIN));
+            }
             self.add_rule(
                 CONNECTION_CHAIN,
                 match_set(IpField::Source, Operator::Equal, *set).go_to(EGRESS_CHAIN),
@@ -243,8 +269,11 @@ impl TableWriter<'_> {
                 .load_address(family, field)
                 .look_up(Operator::Equal, &set_name(chain.selected_pods));
             self.add_rule(parent, match_pods.jump(&name));
+            if chain.direction == Direction::Egress && family == NftFamily::Ipv4 {
+                self.add_rule(EGRESS_FROM_NODE_CHAIN, match_pod_in_mark(chain.selected_pods).jump(&name));
+            }
         }
-        for chain in [INGRESS_CHAIN, EGRESS_CHAIN] {
+        for chain in [INGRESS_CHAIN, EGRESS_CHAIN, EGRESS_FROM_NODE_CHAIN] {
             self.add_rule(chain, NftRule::new().go_to(REFUSE_CHAIN));
         }
     }
@@ -252,6 +281,14 @@ impl TableWriter<'_> {
     fn add_rule(&mut self, chain: &str, rule: NftRule) {
         self.batch.add_rule(self.table, chain, rule);
     }
+}
+
+/// Matches sockets of the forwarder whose mark contains the address of a pod in the set.
+fn match_pod_in_mark(set: usize) -> NftRule {
+    NftRule::new()
+        .load_meta(MetaField::Mark)
+        .xor(&CLIENT_ADDRESS_MARK.to_ne_bytes())
+        .look_up(Operator::Equal, &set_name(set))
 }
 
 fn policy_chain_name(index: usize, chain: &PolicyChain) -> String {

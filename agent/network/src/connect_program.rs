@@ -111,16 +111,18 @@ pub enum ConnectProgramError {
 #[derive(Debug)]
 pub struct ConnectProgram {
     cgroup: PathBuf,
+    /// The programs that the first call of [`ConnectProgram::replace_services`] attaches.
+    unattached_programs: Mutex<Option<LoadedPrograms>>,
     /// The map of the attached programs. `None` before [`ConnectProgram::replace_services`].
     services: Mutex<Option<ServiceMap>>,
 }
 
 impl ConnectProgram {
-    /// Checks that the kernel supports the programs, and attaches nothing yet. `cgroup` is a directory in the cgroup
-    /// hierarchy of version 2.
+    /// Loads the programs, which shows whether the kernel supports them, and attaches nothing yet. `cgroup` is a
+    /// directory in the cgroup hierarchy of version 2.
     pub fn new(cgroup: PathBuf) -> Result<Self, ConnectProgramError> {
-        LoadedPrograms::load().map_err(ConnectProgramError::Load)?;
-        Ok(Self { cgroup, services: Mutex::new(None) })
+        let programs = LoadedPrograms::load().map_err(ConnectProgramError::Load)?;
+        Ok(Self { cgroup, unattached_programs: Mutex::new(Some(programs)), services: Mutex::new(None) })
     }
 
     /// Attaches new programs, which know exactly these services and their endpoints. They take the place of the
@@ -130,7 +132,12 @@ impl ConnectProgram {
         &self,
         services: &BTreeMap<SocketAddr, Vec<SocketAddr>>,
     ) -> Result<(), ConnectProgramError> {
-        let result = attach_programs(&self.cgroup, services);
+        let unattached_programs =
+            self.unattached_programs.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let result = unattached_programs
+            .map_or_else(LoadedPrograms::load, Ok)
+            .map_err(ConnectProgramError::Load)
+            .and_then(|programs| programs.attach(&self.cgroup, services));
         if result.is_err() {
             // The error that is returned says more.
             let _ = Self::detach(&self.cgroup);
@@ -170,22 +177,6 @@ impl ConnectProgram {
     }
 }
 
-fn attach_programs(
-    cgroup: &Path,
-    services: &BTreeMap<SocketAddr, Vec<SocketAddr>>,
-) -> Result<ServiceMap, ConnectProgramError> {
-    let loaded = LoadedPrograms::load().map_err(ConnectProgramError::Load)?;
-    for (service, endpoints) in services {
-        set_endpoints(&loaded.services, *service, endpoints)?;
-    }
-    for program in &loaded.programs {
-        program
-            .attach(cgroup, AttachMode::Overridable)
-            .map_err(|source| ConnectProgramError::Attach { cgroup: cgroup.to_owned(), source })?;
-    }
-    Ok(loaded.services)
-}
-
 fn set_endpoints(
     map: &ServiceMap,
     service: SocketAddr,
@@ -219,6 +210,7 @@ fn socket_key(address: SocketAddr) -> SocketKey {
 }
 
 /// New programs with empty maps.
+#[derive(Debug)]
 struct LoadedPrograms {
     services: ServiceMap,
     programs: [Program; 3],
@@ -235,6 +227,23 @@ impl LoadedPrograms {
             Program::load(Hook::ConnectIpv6, &connect_program(&services, &failures, AddressFamily::Ipv6))?,
         ];
         Ok(Self { services, programs })
+    }
+
+    /// Returns the map of the services, which contains exactly these.
+    fn attach(
+        self,
+        cgroup: &Path,
+        services: &BTreeMap<SocketAddr, Vec<SocketAddr>>,
+    ) -> Result<ServiceMap, ConnectProgramError> {
+        for (service, endpoints) in services {
+            set_endpoints(&self.services, *service, endpoints)?;
+        }
+        for program in &self.programs {
+            program
+                .attach(cgroup, AttachMode::Overridable)
+                .map_err(|source| ConnectProgramError::Attach { cgroup: cgroup.to_owned(), source })?;
+        }
+        Ok(self.services)
     }
 }
 

@@ -46,13 +46,8 @@ impl ClusterIpNamespace {
             .await?;
         if !external_ports.is_empty() {
             let node_interface = links::get_link(handle, NODE_SIDE_INTERFACE).await?;
-            routes::set_default_route_in_table(
-                handle,
-                EXTERNAL_PORTS_TABLE,
-                SERVICE_SIDE_ADDRESS,
-                node_interface.header.index,
-            )
-            .await?;
+            let (table, interface) = (EXTERNAL_PORTS_TABLE.into(), node_interface.header.index);
+            routes::set_default_route(handle, table, SERVICE_SIDE_ADDRESS.into(), interface).await?;
         }
         set_external_port_rules(handle, external_ports).await
     }

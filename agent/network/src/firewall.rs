@@ -2,17 +2,23 @@
 //! Docker and ufw. The rules are added with the machine's own `iptables`, which knows whether it must use the
 //! legacy tables or nf_tables, and with `ip6tables` for IPv6. Card images have neither.
 
+use crate::links::INTERFACE_PREFIX;
 use std::ffi::OsStr;
 use std::process::Command;
 use std::time::Duration;
 
-/// Accept packets from pods and to pods. The `+` matches any suffix of the interface name.
-const ACCEPT_RULES: [[&str; 4]; 2] = [["-i", "bram+", "-j", "ACCEPT"], ["-o", "bram+", "-j", "ACCEPT"]];
 const FORWARD_CHAIN: &str = "FORWARD";
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
 
 /// How often the firewall is checked, because it can be enabled at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The rules that accept packets from pods and to pods.
+fn accept_rules() -> [[String; 4]; 2] {
+    // The `+` matches any suffix of the name.
+    ["-i", "-o"]
+        .map(|direction| [direction.into(), format!("{INTERFACE_PREFIX}+"), "-j".into(), "ACCEPT".into()])
+}
 
 /// Checks the firewall regularly and never returns.
 pub(crate) async fn keep_forwarding_allowed() {
@@ -41,20 +47,25 @@ async fn allow_forwarding(program: &'static str) -> bool {
         return true;
     }
     let mut is_allowed = true;
-    for rule in ACCEPT_RULES {
-        let exists = run_iptables(program, ["-C", FORWARD_CHAIN].iter().chain(&rule)).await.is_some();
-        is_allowed &=
-            exists || run_iptables(program, ["-I", FORWARD_CHAIN].iter().chain(&rule)).await.is_some();
+    for rule in accept_rules() {
+        let exists = run_on_rule(program, "-C", &rule).await;
+        is_allowed &= exists || run_on_rule(program, "-I", &rule).await;
     }
     is_allowed
 }
 
 pub(crate) async fn remove_accept_rules() {
     for program in PROGRAMS {
-        for rule in ACCEPT_RULES {
-            while run_iptables(program, ["-D", FORWARD_CHAIN].iter().chain(&rule)).await.is_some() {}
+        for rule in accept_rules() {
+            while run_on_rule(program, "-D", &rule).await {}
         }
     }
+}
+
+/// Checks, inserts or deletes a rule for forwarded packets. Returns whether that succeeded.
+async fn run_on_rule(program: &'static str, command: &str, rule: &[String]) -> bool {
+    let arguments = [command, FORWARD_CHAIN].into_iter().chain(rule.iter().map(String::as_str));
+    run_iptables(program, arguments).await.is_some()
 }
 
 /// Returns the output, or `None` if the command fails or is not installed.

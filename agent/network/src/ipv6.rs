@@ -24,9 +24,14 @@ impl Ipv6Config {
     /// Returns the IPv6 address of a pod. It has the same host number as the pod's IPv4 address, so only that one has
     /// to be leased.
     pub(crate) fn pod_address(&self, ipv4_pod_cidr: Ipv4Net, ipv4_address: Ipv4Addr) -> Ipv6Addr {
-        let host_number = ipv4_address.to_bits() & ipv4_pod_cidr.hostmask().to_bits();
-        Ipv6Addr::from_bits(self.pod_cidr.network().to_bits() | u128::from(host_number))
+        pod_address(self.pod_cidr, ipv4_pod_cidr, ipv4_address)
     }
+}
+
+/// Like [`Ipv6Config::pod_address`], for the pod network of any node.
+pub(crate) fn pod_address(pod_cidr: Ipv6Net, ipv4_pod_cidr: Ipv4Net, ipv4_address: Ipv4Addr) -> Ipv6Addr {
+    let host_number = ipv4_address.to_bits() & ipv4_pod_cidr.hostmask().to_bits();
+    Ipv6Addr::from_bits(pod_cidr.network().to_bits() | u128::from(host_number))
 }
 
 /// Returns an error if this node cannot be in a cluster with these IPv6 networks.
@@ -131,7 +136,7 @@ pub(crate) async fn configure_pod_interface(
     set_sysctl(&format!("net/ipv6/conf/{interface}/accept_redirects"), "0")?;
     let index = links::get_link(handle, interface).await?.header.index;
     links::set_only_address(handle, index, address, 128).await?;
-    routes::set_ipv6_default_route(handle, POD_ROUTER, index).await
+    routes::set_default_route(handle, routes::MAIN_TABLE, POD_ROUTER.into(), index).await
 }
 
 #[cfg(test)]

@@ -21,7 +21,8 @@ impl ClusterIpNamespace {
             .run_inside(move |handle| async move {
                 let index =
                     configure_interface(&handle, SERVICE_SIDE_INTERFACE, SERVICE_SIDE_ADDRESS).await?;
-                routes::set_ipv6_default_route(&handle, NODE_SIDE_ADDRESS, index).await?;
+                routes::set_default_route(&handle, routes::MAIN_TABLE, NODE_SIDE_ADDRESS.into(), index)
+                    .await?;
                 // For IPv6, a local route alone does not allow sockets to bind its addresses.
                 links::set_sysctl("net/ipv6/ip_nonlocal_bind", "1")?;
                 routes::make_network_local(&handle, service_cidr).await

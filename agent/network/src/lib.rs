@@ -303,7 +303,7 @@ impl NodeNetwork {
 
     /// Connects this node to others for connections with a client's address. Without this connection, their pods see
     /// the address of this node.
-    async fn update_client_tunnel(&self, peers: &[&PeerNode]) {
+    async fn update_client_tunnel(&self, peers: &[PeerNode]) {
         let Some(rules) = &self.transparent_socket_rules else { return };
         let result = client_tunnel::update_client_tunnel(self, rules, peers).await;
         let had_failed = self.has_client_tunnel_failed.swap(result.is_err(), Ordering::Relaxed);
@@ -321,14 +321,15 @@ impl NodeNetwork {
         let Some(rules) = &self.transparent_socket_rules else { return networks };
         networks.usable.insert(IpNet::V4(self.config.pod_cidr));
         networks.usable.extend(self.config.ipv6.map(|ipv6| IpNet::V6(ipv6.pod_cidr)));
-        let nodes = rules.nodes().await;
-        let gateways = client_tunnel::find_reachable_nodes(&nodes, self.config.node_ip, port).await;
-        for peer in self.peers.lock().await.iter().flatten() {
-            let gateway = ipam::gateway_address(peer.pod_cidr);
-            let is_usable = gateways.contains(&gateway);
-            let group = if is_usable { &mut networks.usable } else { &mut networks.unreachable };
-            group.insert(IpNet::V4(peer.pod_cidr));
-        }
+        let reachable_networks =
+            client_tunnel::find_reachable_networks(&self.config, &rules.peers().await, port).await;
+        networks.usable.extend(reachable_networks);
+        let peers = self.peers.lock().await;
+        let is_unreachable = |network: &IpNet| {
+            (network.addr().is_ipv4() || self.config.ipv6.is_some()) && !networks.usable.contains(network)
+        };
+        networks.unreachable =
+            peers.iter().flatten().flat_map(PeerNode::pod_networks).filter(is_unreachable).collect();
         networks
     }
 

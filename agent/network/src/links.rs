@@ -21,8 +21,8 @@ pub struct NodeIpv6Addresses {
     pub global: Option<Ipv6Addr>,
 }
 
-/// The interfaces of pods on the host have names with this prefix.
-pub(crate) const POD_LINK_PREFIX: &str = "bram";
+/// All interfaces of this crate on the host have names with this prefix. In those of pods, a hash follows.
+pub(crate) const INTERFACE_PREFIX: &str = "bram";
 /// The kernel's limit for interface names, without the terminating zero.
 pub(crate) const INTERFACE_NAME_LEN: usize = 15;
 /// Used if the MTU of the node's interface is unknown.
@@ -167,7 +167,7 @@ pub(crate) fn link_name(link: &LinkMessage) -> Option<&str> {
 
 /// Whether this crate created the link.
 pub(crate) fn is_own_link(link: &LinkMessage) -> bool {
-    link_name(link).is_some_and(|name| name.starts_with("bram"))
+    link_name(link).is_some_and(|name| name.starts_with(INTERFACE_PREFIX))
 }
 
 pub(crate) fn link_alias(link: &LinkMessage) -> Option<&str> {
@@ -240,7 +240,7 @@ pub(crate) fn is_pod_link(link: &LinkMessage) -> bool {
     let is_pod_link_name = |name: &str| {
         name.len() == INTERFACE_NAME_LEN
             && name
-                .strip_prefix(POD_LINK_PREFIX)
+                .strip_prefix(INTERFACE_PREFIX)
                 .is_some_and(|suffix| suffix.bytes().all(|b| b.is_ascii_hexdigit()))
     };
     link_kind(link) == Some(&InfoKind::Veth) && link_name(link).is_some_and(is_pod_link_name)
@@ -359,7 +359,7 @@ pub(crate) async fn configure_namespace_interface(
     let change = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(change).execute().await.with_context(|| format!("bring {name} up"))?;
     set_only_address(handle, index, address, prefix_len).await?;
-    routes::set_default_route(handle, gateway, index).await
+    routes::set_default_route(handle, routes::MAIN_TABLE, gateway.into(), index).await
 }
 
 /// Returns the MTU of the interface that has the node's address.

@@ -10,13 +10,12 @@
 //! ```
 
 use crate::NetworkError;
+use crate::links::INTERFACE_PREFIX;
 use crate::nft::{self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator};
 use ipnet::IpNet;
 
 const TABLE_NAME: &str = "bramble";
 const MASQUERADE_CHAIN: &str = "postrouting";
-/// All interfaces of this crate have names with this prefix.
-const OWN_INTERFACE_PREFIX: &str = "bram";
 
 /// Replaces the whole table of the CIDRs' IP version, so the rule of an earlier configuration disappears.
 pub(crate) async fn replace_masquerade_rule(
@@ -30,7 +29,7 @@ pub(crate) async fn replace_masquerade_rule(
     let rule = NftRule::new()
         .match_network(IpField::Source, Operator::Equal, &pod_cidr)
         .match_network(IpField::Destination, Operator::NotEqual, &cluster_cidr)
-        .match_interface_prefix(MetaField::OutputInterface, Operator::NotEqual, OWN_INTERFACE_PREFIX)
+        .match_interface_prefix(MetaField::OutputInterface, Operator::NotEqual, INTERFACE_PREFIX)
         .masquerade();
     let mut batch = NftBatch::new();
     batch.replace_table(table);

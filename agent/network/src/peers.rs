@@ -6,8 +6,8 @@ use crate::routes::{self, NextHop, Reachability};
 use crate::vxlan::{self, POD_TUNNEL, TunnelEndpoints};
 use crate::{NetworkConfig, NetworkError, NodeNetwork, networks_overlap};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Another node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,12 +20,27 @@ pub struct PeerNode {
     pub ipv6: Option<PeerIpv6>,
 }
 
-/// How the IPv6 addresses of another node's pods are reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The IPv6 addresses of another node and its pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIpv6 {
     pub pod_cidr: Ipv6Net,
-    /// The next hop on a common link. Without it, packets use VXLAN.
+    /// The next hop to the pods on a common link. Without it, packets use VXLAN.
     pub link_local: Option<Ipv6Addr>,
+    /// The other IPv6 addresses of the node. Its pods see the address of this node instead of them.
+    pub node_addresses: BTreeSet<Ipv6Addr>,
+}
+
+impl PeerNode {
+    /// The gateway of the node's pods, which identifies the node.
+    pub(crate) fn gateway(&self) -> Ipv4Addr {
+        gateway_address(self.pod_cidr)
+    }
+
+    /// The networks of the node's pods.
+    pub(crate) fn pod_networks(&self) -> impl Iterator<Item = IpNet> {
+        let ipv6_network = self.ipv6.as_ref().map(|ipv6| IpNet::V6(ipv6.pod_cidr));
+        [IpNet::V4(self.pod_cidr)].into_iter().chain(ipv6_network)
+    }
 }
 
 /// The routes and tunnels that this node needs to reach the pods of other nodes.
@@ -37,8 +52,8 @@ struct PeerRoutes {
 
 /// Leaves out nodes with impossible addresses, so that a wrong Node object cannot redirect the pods of this
 /// node, its LAN or another node's pods. If two nodes claim the same addresses, the first one gets them.
-fn select_valid_peers<'a>(config: &NetworkConfig, peers: &'a [PeerNode]) -> Vec<&'a PeerNode> {
-    let mut valid_peers: Vec<&PeerNode> = Vec::new();
+fn select_valid_peers(config: &NetworkConfig, peers: &[PeerNode]) -> Vec<PeerNode> {
+    let mut valid_peers: Vec<PeerNode> = Vec::new();
     for peer in peers {
         let overlaps_own_pods = networks_overlap(peer.pod_cidr, config.pod_cidr);
         let is_outside_cluster = !config.cluster_cidr.contains(&peer.pod_cidr);
@@ -54,35 +69,34 @@ fn select_valid_peers<'a>(config: &NetworkConfig, peers: &'a [PeerNode]) -> Vec<
             let PeerNode { name, address, pod_cidr, .. } = peer;
             tracing::warn!(node = %name, %address, %pod_cidr, "ignored node with invalid addresses");
         } else {
-            valid_peers.push(peer);
+            valid_peers
+                .push(PeerNode { ipv6: valid_ipv6_of_peer(config, peer, &valid_peers), ..peer.clone() });
         }
     }
     valid_peers
 }
 
-/// Returns how the IPv6 addresses of a peer's pods are reached. Impossible networks are left out, as by
-/// [`select_valid_peers`].
-fn valid_ipv6_of_peer(
-    config: &NetworkConfig,
-    peer: &PeerNode,
-    claimed_networks: &BTreeMap<IpNet, NextHop>,
-) -> Option<PeerIpv6> {
-    let (own, ipv6) = (config.ipv6?, peer.ipv6?);
+/// Returns the IPv6 addresses of a peer, unless they are impossible or this node does not use IPv6.
+fn valid_ipv6_of_peer(config: &NetworkConfig, peer: &PeerNode, valid_peers: &[PeerNode]) -> Option<PeerIpv6> {
+    let (own, ipv6) = (config.ipv6?, peer.ipv6.as_ref()?);
+    let is_claimed = valid_peers
+        .iter()
+        .filter_map(|other| other.ipv6.as_ref())
+        .any(|other| networks_overlap(other.pod_cidr, ipv6.pod_cidr));
     let is_valid = own.cluster_cidr.contains(&ipv6.pod_cidr)
         && !networks_overlap(own.pod_cidr, ipv6.pod_cidr)
-        && !claimed_networks.keys().any(|network| networks_overlap(*network, ipv6.pod_cidr))
+        && !is_claimed
         && ipv6.link_local.is_none_or(|address| address.is_unicast_link_local());
     if !is_valid {
         tracing::warn!(node = %peer.name, pod_cidr = %ipv6.pod_cidr, "ignored invalid IPv6 addresses of node");
     }
-    is_valid.then_some(ipv6)
+    is_valid.then(|| ipv6.clone())
 }
 
 /// Whether a node's pods, or only their IPv6 addresses, are reached by VXLAN. The two ends of a tunnel must have the same
 /// IP version.
 fn needs_tunnel(config: &NetworkConfig, peer: &PeerNode, reach: Reachability) -> bool {
-    let lacks_ipv6_next_hop =
-        config.ipv6.is_some() && peer.ipv6.is_some_and(|ipv6| ipv6.link_local.is_none());
+    let lacks_ipv6_next_hop = peer.ipv6.as_ref().is_some_and(|ipv6| ipv6.link_local.is_none());
     let is_tunnel_possible = peer.address.is_ipv4() == config.node_ip.is_ipv4();
     match reach {
         Reachability::BehindRouter => is_tunnel_possible,
@@ -100,12 +114,12 @@ fn plan_peer_routes(
     for (peer, reach) in peers {
         let tunnel_index = vxlan_index.filter(|_| needs_tunnel(config, peer, *reach));
         if tunnel_index.is_some() {
-            plan.tunnels.insert(gateway_address(peer.pod_cidr), peer.address);
+            plan.tunnels.insert(peer.gateway(), peer.address);
         }
         if let Some(next_hop) = ipv4_next_hop(config, peer, *reach, tunnel_index) {
             plan.routes.insert(peer.pod_cidr.trunc().into(), next_hop);
         }
-        if let Some(ipv6) = valid_ipv6_of_peer(config, peer, &plan.routes)
+        if let Some(ipv6) = &peer.ipv6
             && let Some(next_hop) = ipv6_next_hop(config, peer, ipv6, *reach, tunnel_index)
         {
             plan.routes.insert(ipv6.pod_cidr.trunc().into(), next_hop);
@@ -125,7 +139,7 @@ fn ipv4_next_hop(
             Some(NextHop { gateway: peer.address, interface_index, source: None })
         }
         (_, Some(interface_index)) => Some(NextHop {
-            gateway: gateway_address(peer.pod_cidr).into(),
+            gateway: peer.gateway().into(),
             interface_index,
             source: Some(config.pod_gateway().into()),
         }),
@@ -136,7 +150,7 @@ fn ipv4_next_hop(
 fn ipv6_next_hop(
     config: &NetworkConfig,
     peer: &PeerNode,
-    ipv6: PeerIpv6,
+    ipv6: &PeerIpv6,
     reach: Reachability,
     tunnel_index: Option<u32>,
 ) -> Option<NextHop> {
@@ -147,7 +161,7 @@ fn ipv6_next_hop(
             Some(NextHop { gateway: link_local.into(), interface_index, source })
         }
         (_, _, Some(interface_index)) => {
-            let gateway = vxlan::ipv6_next_hop(gateway_address(peer.pod_cidr)).into();
+            let gateway = vxlan::ipv6_next_hop(peer.gateway()).into();
             Some(NextHop { gateway, interface_index, source })
         }
         _ => None,
@@ -160,7 +174,7 @@ pub(crate) async fn apply_peers(network: &NodeNetwork, peers: &[PeerNode]) -> Re
     let peers = select_valid_peers(config, peers);
     network.update_client_tunnel(&peers).await;
     let mut peer_reachability = Vec::new();
-    for peer in peers {
+    for peer in &peers {
         peer_reachability.push((peer, routes::look_up_reachability(handle, peer.address).await?));
     }
     let mtu_with_vxlan = bridge.pod_mtu_with_vxlan();
@@ -212,7 +226,7 @@ mod tests {
             new_peer("192.168.1.7", "10.1.6.0/24"),    // address of this node
         ];
         let peers: Vec<PeerNode> = [valid.clone()].into_iter().chain(invalid).collect();
-        assert_eq!(select_valid_peers(&test_config(), &peers), [&valid]);
+        assert_eq!(select_valid_peers(&test_config(), &peers), [valid]);
     }
 
     #[test]
@@ -250,24 +264,30 @@ mod tests {
         let config = NetworkConfig { ipv6: ipv6("fd01::/56", "fd01::/64"), ..test_config() };
         let with_ipv6 = |peer: PeerNode, pod_cidr: &str, link_local: Option<&str>| {
             let link_local = link_local.map(|address| address.parse().unwrap());
-            PeerNode { ipv6: Some(PeerIpv6 { pod_cidr: pod_cidr.parse().unwrap(), link_local }), ..peer }
+            let (pod_cidr, node_addresses) = (pod_cidr.parse().unwrap(), BTreeSet::new());
+            PeerNode { ipv6: Some(PeerIpv6 { pod_cidr, link_local, node_addresses }), ..peer }
         };
-        let lan = Reachability::DirectlyConnected(3);
         let peers = [
-            (with_ipv6(new_peer("192.168.1.8", "10.1.1.0/24"), "fd01:0:0:1::/64", Some("fe80::8")), lan),
-            (with_ipv6(new_peer("192.168.1.9", "10.1.2.0/24"), "fd01:0:0:2::/64", None), lan),
-            (
-                with_ipv6(new_peer("172.16.0.9", "10.1.3.0/24"), "fd01:0:0:3::/64", Some("fe80::9")),
-                Reachability::BehindRouter,
-            ),
+            with_ipv6(new_peer("192.168.1.8", "10.1.1.0/24"), "fd01:0:0:1::/64", Some("fe80::8")),
+            with_ipv6(new_peer("192.168.1.9", "10.1.2.0/24"), "fd01:0:0:2::/64", None),
+            with_ipv6(new_peer("172.16.0.9", "10.1.3.0/24"), "fd01:0:0:3::/64", Some("fe80::9")),
             // Invalid: pods of this node, pods of another one, outside the cluster, and no link-local address.
-            (with_ipv6(new_peer("192.168.1.10", "10.1.4.0/24"), "fd01::/64", Some("fe80::10")), lan),
-            (with_ipv6(new_peer("192.168.1.11", "10.1.5.0/24"), "fd01:0:0:1::/64", Some("fe80::11")), lan),
-            (with_ipv6(new_peer("192.168.1.12", "10.1.6.0/24"), "fd02::/64", Some("fe80::12")), lan),
-            (with_ipv6(new_peer("192.168.1.13", "10.1.7.0/24"), "fd01:0:0:7::/64", Some("fd01::1")), lan),
+            with_ipv6(new_peer("192.168.1.10", "10.1.4.0/24"), "fd01::/64", Some("fe80::10")),
+            with_ipv6(new_peer("192.168.1.11", "10.1.5.0/24"), "fd01:0:0:1::/64", Some("fe80::11")),
+            with_ipv6(new_peer("192.168.1.12", "10.1.6.0/24"), "fd02::/64", Some("fe80::12")),
+            with_ipv6(new_peer("192.168.1.13", "10.1.7.0/24"), "fd01:0:0:7::/64", Some("fd01::1")),
         ];
-        let peers: Vec<_> = peers.iter().map(|(peer, reach)| (peer, *reach)).collect();
-        let plan = plan_peer_routes(&config, &peers, Some(9));
+        let plan = |config: &NetworkConfig, vxlan_index: Option<u32>| {
+            let peers = select_valid_peers(config, &peers);
+            let reachability = |peer: &PeerNode| match peer.address {
+                IpAddr::V4(address) if address.octets()[0] == 172 => Reachability::BehindRouter,
+                _ => Reachability::DirectlyConnected(3),
+            };
+            let peers: Vec<_> = peers.iter().map(|peer| (peer, reachability(peer))).collect();
+            plan_peer_routes(config, &peers, vxlan_index)
+        };
+        let ipv4_plan = plan(&test_config(), None);
+        let plan = plan(&config, Some(9));
         let next_hops: Vec<String> = plan
             .routes
             .iter()
@@ -286,7 +306,6 @@ mod tests {
         assert_eq!(tunnel.source, Some("fd01::1".parse().unwrap()));
         assert_eq!(plan.tunnels.len(), 2);
         // Without IPv6 on this node, there are only IPv4 routes.
-        let plan = plan_peer_routes(&test_config(), &peers, None);
-        assert!(plan.routes.keys().all(|network| network.network().is_ipv4()));
+        assert!(ipv4_plan.routes.keys().all(|network| network.network().is_ipv4()));
     }
 }

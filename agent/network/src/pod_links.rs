@@ -3,7 +3,7 @@
 
 use crate::error::NetlinkContext;
 use crate::ipam::PodIpam;
-use crate::links::{self, POD_LINK_PREFIX, is_pod_link, mac_address_for};
+use crate::links::{self, INTERFACE_PREFIX, is_pod_link, mac_address_for};
 use crate::netns::NetworkNamespace;
 use crate::{NetworkError, NodeNetwork, gratuitous_arp, ipv6};
 use ipnet::Ipv4Net;
@@ -31,7 +31,7 @@ fn host_interface_name(pod_id: &str) -> String {
     let hash = pod_id.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
-    format!("{POD_LINK_PREFIX}{:011x}", hash >> 20)
+    format!("{INTERFACE_PREFIX}{:011x}", hash >> 20)
 }
 
 fn format_lease_alias(pod_id: &str, address: Ipv4Addr) -> String {
@@ -201,8 +201,7 @@ async fn create_pod_link(
         .execute()
         .await
         .with_context(|| format!("create the veth pair of {pod_id}"))?;
-    let link = links::find_link(&network.handle, &name).await?.ok_or(NetworkError::InterfaceMissing(name))?;
-    Ok(link.header.index)
+    Ok(links::get_link(&network.handle, &name).await?.header.index)
 }
 
 /// Configures the pod's interface. Must run in the pod's network namespace.

@@ -4,7 +4,7 @@
 use crate::NetworkError;
 use crate::error::{NetlinkContext, has_errno, ignore_missing};
 use futures::TryStreamExt;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
@@ -13,11 +13,13 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::{Handle, RouteMessageBuilder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 /// The protocol number of all routes that this crate adds. No routing daemon uses it.
 pub(crate) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(98);
 const TABLE_LOCAL: u32 = 255;
+/// The routing table for packets to which no rule applies.
+pub(crate) const MAIN_TABLE: u32 = 254;
 /// The metric of a fallback route, which the kernel uses only without a better one.
 const FALLBACK_METRIC: u32 = 4096;
 /// The index of `lo`, which is the same in every network namespace.
@@ -81,7 +83,7 @@ fn parse_reachability(route: &RouteMessage) -> Reachability {
     }
 }
 
-fn parse_gateway_and_interface(route: &RouteMessage) -> (Option<IpAddr>, Option<u32>) {
+pub(crate) fn parse_gateway_and_interface(route: &RouteMessage) -> (Option<IpAddr>, Option<u32>) {
     let mut gateway_and_interface = (None, None);
     for attribute in &route.attributes {
         match attribute {
@@ -101,31 +103,48 @@ fn parse_gateway_and_interface(route: &RouteMessage) -> (Option<IpAddr>, Option<
     gateway_and_interface
 }
 
-pub(crate) async fn set_default_route(
-    handle: &Handle,
-    gateway: Ipv4Addr,
+/// Builds a route to a network through a gateway.
+fn route_via(
+    destination: IpNet,
+    gateway: IpAddr,
     interface: u32,
-) -> Result<(), NetworkError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .protocol(RouteProtocol::Static)
-        .gateway(gateway)
-        .output_interface(interface)
-        .build();
-    handle.route().add(route).replace().execute().await.with_context(|| "set the default route".into())
+) -> Result<RouteMessageBuilder<IpAddr>, NetworkError> {
+    let route = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(destination.network(), destination.prefix_len())
+        .and_then(|route| route.gateway(gateway))
+        .map_err(invalid_route)?;
+    Ok(route.protocol(RouteProtocol::Static).output_interface(interface))
 }
 
-pub(crate) async fn set_ipv6_default_route(
+/// Builds a route to a network through another node, which may be outside the subnet of the interface.
+pub(crate) fn route_via_node(
+    destination: IpNet,
+    gateway: IpAddr,
+    interface: u32,
+) -> Result<RouteMessageBuilder<IpAddr>, NetworkError> {
+    let route = route_via(destination, gateway, interface)?;
+    // An IPv6 gateway is a link-local address, which needs no flag.
+    Ok(if gateway.is_ipv4() { route.onlink() } else { route })
+}
+
+/// All addresses of the same IP version.
+pub(crate) fn default_destination(address: IpAddr) -> IpNet {
+    match address {
+        IpAddr::V4(_) => IpNet::V4(Ipv4Net::default()),
+        IpAddr::V6(_) => IpNet::V6(Ipv6Net::default()),
+    }
+}
+
+/// Sets the default route of a routing table for the IP version of the gateway.
+pub(crate) async fn set_default_route(
     handle: &Handle,
-    gateway: Ipv6Addr,
+    table: u32,
+    gateway: IpAddr,
     interface: u32,
 ) -> Result<(), NetworkError> {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new()
-        .protocol(RouteProtocol::Static)
-        .gateway(gateway)
-        .output_interface(interface)
-        .build();
+    let route = route_via(default_destination(gateway), gateway, interface)?.table_id(table).build();
     let result = handle.route().add(route).replace().execute().await;
-    result.with_context(|| "set the default route for IPv6".into())
+    result.with_context(|| format!("set the default route via {gateway} in table {table}"))
 }
 
 /// Routes packets for the service CIDR to the namespace of the cluster IPs. While that namespace is missing,
@@ -150,11 +169,9 @@ pub(crate) async fn route_service_cidr(
             delete_route(handle, route).await?;
         }
     }
-    let service_route = RouteMessageBuilder::<IpAddr>::new()
+    let fallback = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(service_cidr.network(), service_cidr.prefix_len())
-        .map_err(invalid_route)?;
-    let fallback = service_route
-        .clone()
+        .map_err(invalid_route)?
         .kind(RouteType::Unreachable)
         .protocol(ROUTE_PROTOCOL)
         .priority(FALLBACK_METRIC)
@@ -166,26 +183,8 @@ pub(crate) async fn route_service_cidr(
         .execute()
         .await
         .with_context(|| format!("add the fallback route for {service_cidr}"))?;
-    let route =
-        service_route.protocol(RouteProtocol::Static).gateway(gateway.into()).map_err(invalid_route)?;
-    let route = route.output_interface(interface).build();
+    let route = route_via(service_cidr, gateway.into(), interface)?.build();
     handle.route().add(route).replace().execute().await.with_context(|| format!("route {service_cidr}"))
-}
-
-pub(crate) async fn set_default_route_in_table(
-    handle: &Handle,
-    table: u8,
-    gateway: Ipv4Addr,
-    interface: u32,
-) -> Result<(), NetworkError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .table_id(table.into())
-        .protocol(RouteProtocol::Static)
-        .gateway(gateway)
-        .output_interface(interface)
-        .build();
-    let result = handle.route().add(route).replace().execute().await;
-    result.with_context(|| format!("set the default route of table {table}"))
 }
 
 /// Makes every address of an IP version local to this node in a separate routing table.
@@ -301,15 +300,8 @@ pub(crate) async fn reconcile_node_routes(
 }
 
 async fn set_node_route(handle: &Handle, network: IpNet, next_hop: &NextHop) -> Result<(), NetworkError> {
-    let mut route = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(network.network(), network.prefix_len())
-        .and_then(|route| route.gateway(next_hop.gateway))
-        .map_err(invalid_route)?
-        .protocol(ROUTE_PROTOCOL)
-        .output_interface(next_hop.interface_index);
-    if address_family(&network) == AddressFamily::Inet {
-        route = route.onlink();
-    }
+    let mut route =
+        route_via_node(network, next_hop.gateway, next_hop.interface_index)?.protocol(ROUTE_PROTOCOL);
     if let Some(source) = next_hop.source {
         route = route.pref_source(source).map_err(invalid_route)?;
     }
@@ -328,7 +320,7 @@ fn address_family(network: &IpNet) -> AddressFamily {
     }
 }
 
-async fn delete_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
+pub(crate) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
     ignore_missing(handle.route().del(route).execute().await).with_context(|| "remove a route".into())
 }
 
@@ -341,7 +333,8 @@ fn parse_next_hop(route: &RouteMessage) -> Option<NextHop> {
     Some(NextHop { gateway, interface_index: interface, source })
 }
 
-fn route_destination(route: &RouteMessage) -> Option<IpNet> {
+/// Returns `None` for a default route.
+pub(crate) fn route_destination(route: &RouteMessage) -> Option<IpNet> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Destination(address) => {
             IpNet::new(to_ip_address(address)?, route.header.destination_prefix_length).ok()
@@ -359,13 +352,21 @@ fn to_ip_address(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 async fn list_own_routes(handle: &Handle, family: AddressFamily) -> Result<Vec<RouteMessage>, NetworkError> {
+    let mut routes = list_routes(handle, family).await?;
+    routes.retain(|route| route.header.protocol == ROUTE_PROTOCOL);
+    Ok(routes)
+}
+
+/// Lists the routes of an IP version in all tables.
+pub(crate) async fn list_routes(
+    handle: &Handle,
+    family: AddressFamily,
+) -> Result<Vec<RouteMessage>, NetworkError> {
     let mut query = RouteMessageBuilder::<IpAddr>::new().build();
     (query.header.address_family, query.header.table) = (family, RouteHeader::RT_TABLE_UNSPEC);
-    let routes: Vec<RouteMessage> =
+    let mut routes: Vec<RouteMessage> =
         handle.route().get(query).execute().try_collect().await.with_context(|| "list the routes".into())?;
     // A kernel without IPv6 returns the IPv4 routes instead.
-    let is_own = |route: &RouteMessage| {
-        route.header.protocol == ROUTE_PROTOCOL && route.header.address_family == family
-    };
-    Ok(routes.into_iter().filter(is_own).collect())
+    routes.retain(|route| route.header.address_family == family);
+    Ok(routes)
 }

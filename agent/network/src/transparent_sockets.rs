@@ -9,7 +9,7 @@
 //!                                                             └── bramble.client ──▶ ct mark = sender ──▶ pod
 //!   reply ──▶ mark = ct mark ──▶ routing table of that node: local delivery, or back through bramble.client
 //!
-//! table ip bramble-client {
+//! table ip bramble-client {    # and `table ip6 bramble-client`, if pods have IPv6 addresses
 //!     chain prerouting {
 //!         type filter hook prerouting priority mangle;
 //!         iifname "bramble.client" ct direction original ct mark set NODE_IN_SOURCE_MAC
@@ -23,6 +23,7 @@
 //!     chain postrouting {
 //!         type filter hook postrouting priority mangle;
 //!         oifname "bramble.client" meta mark set 0
+//!         oifname "bramble.vx" meta mark set 0
 //!     }
 //!     chain srcnat {
 //!         type nat hook postrouting priority srcnat;
@@ -31,19 +32,18 @@
 //! }
 //! ```
 //!
-//! The encapsulated packets of a tunnel inherit the mark, with which they would be routed into the tunnel again. A
-//! node drops packets that come from outside with its own address. Therefore other nodes cannot keep their addresses
-//! as clients.
+//! The encapsulated packets of a tunnel inherit the mark, with which they would be routed into the tunnel again, or
+//! refused by the network policies of a pod whose address is in the mark.
 //!
-//! For IPv6, the same rules without the tunnel are in `table ip6 bramble-client`: only pods of this node see the IPv6
-//! addresses of clients.
+//! Other nodes cannot keep their addresses as clients of their own pods. A node drops IPv4 packets that come from
+//! outside with its own address, and does not return replies to its own IPv6 addresses.
 
 use crate::nft::{
     self, ConntrackField, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator,
     PayloadBase,
 };
-use crate::vxlan::{CLIENT_TUNNEL, TunnelEndpoints};
-use crate::{NetworkConfig, NetworkError, routes, routing_rules};
+use crate::vxlan::{CLIENT_TUNNEL, POD_TUNNEL, VxlanDevice};
+use crate::{NetworkConfig, NetworkError, PeerNode, routes, routing_rules};
 use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
@@ -77,7 +77,7 @@ pub(crate) struct TransparentSocketRules {
     has_ipv6: bool,
     /// The other nodes that can use the client tunnel. `None` until they are known: then the routing rules from before
     /// a restart remain.
-    nodes: tokio::sync::Mutex<Option<TunnelEndpoints>>,
+    peers: tokio::sync::Mutex<Option<Vec<PeerNode>>>,
 }
 
 impl TransparentSocketRules {
@@ -90,7 +90,7 @@ impl TransparentSocketRules {
             gateway: config.pod_gateway(),
             cluster_cidr: config.cluster_cidr,
             has_ipv6: config.ipv6.is_some(),
-            nodes: tokio::sync::Mutex::default(),
+            peers: tokio::sync::Mutex::default(),
         };
         rules.replace_packet_rules(None).await?;
         rules.reconcile_routing_rules(handle, None).await?;
@@ -98,73 +98,69 @@ impl TransparentSocketRules {
     }
 
     /// The nodes of the last successful [`TransparentSocketRules::update`].
-    pub(crate) async fn nodes(&self) -> TunnelEndpoints {
-        self.nodes.lock().await.clone().unwrap_or_default()
+    pub(crate) async fn peers(&self) -> Vec<PeerNode> {
+        self.peers.lock().await.clone().unwrap_or_default()
     }
 
-    /// Changes the rules until they match `nodes`. Existing connections continue.
-    pub(crate) async fn update(&self, handle: &Handle, nodes: TunnelEndpoints) -> Result<(), NetworkError> {
-        let mut current_nodes = self.nodes.lock().await;
-        if current_nodes.as_ref() != Some(&nodes) {
-            self.replace_packet_rules(Some(&nodes)).await?;
+    /// Changes the rules until they match `peers`. Existing connections continue.
+    pub(crate) async fn update(&self, handle: &Handle, peers: Vec<PeerNode>) -> Result<(), NetworkError> {
+        let mut current_peers = self.peers.lock().await;
+        if current_peers.as_ref() != Some(&peers) {
+            self.replace_packet_rules(Some(&peers)).await?;
         }
-        self.reconcile_routing_rules(handle, Some(&nodes)).await?;
-        *current_nodes = Some(nodes);
+        self.reconcile_routing_rules(handle, Some(&peers)).await?;
+        *current_peers = Some(peers);
         Ok(())
     }
 
     /// Restores the rules that another program has removed.
     pub(crate) async fn restore(&self, handle: &Handle) -> Result<(), NetworkError> {
-        let nodes = self.nodes.lock().await;
+        let peers = self.peers.lock().await;
         let is_installed = nft::is_chain_installed(CLIENT_TABLE, SOURCE_NAT_CHAIN).await;
         if !is_installed.map_err(NetworkError::TransparentSocketRule)? {
-            self.replace_packet_rules(nodes.as_ref()).await?;
+            self.replace_packet_rules(peers.as_deref()).await?;
         }
-        self.reconcile_routing_rules(handle, nodes.as_ref()).await
+        self.reconcile_routing_rules(handle, peers.as_deref()).await
     }
 
     async fn reconcile_routing_rules(
         &self,
         handle: &Handle,
-        nodes: Option<&TunnelEndpoints>,
+        peers: Option<&[PeerNode]>,
     ) -> Result<(), NetworkError> {
+        self.reconcile_mark_rules(handle, AddressFamily::Inet, IpVersion::V4, peers).await?;
         if self.has_ipv6 {
-            self.reconcile_ipv6_routing_rule(handle).await?;
-        }
-        routes::make_all_addresses_local_in_table(handle, AddressFamily::Inet, LOCAL_DELIVERY_TABLE).await?;
-        let mut missing_rules = self.tables_by_mark(nodes);
-        for ((mark, table), rule) in list_mark_rules(handle, IpVersion::V4).await? {
-            if missing_rules.get(&mark) == Some(&table) {
-                missing_rules.remove(&mark);
-            } else if nodes.is_some() {
-                routing_rules::delete_rule(handle, rule).await?;
-            }
-        }
-        for (mark, table) in missing_rules {
-            add_mark_rule(handle, AddressFamily::Inet, mark, table).await?;
+            self.reconcile_mark_rules(handle, AddressFamily::Inet6, IpVersion::V6, peers).await?;
         }
         Ok(())
     }
 
-    async fn reconcile_ipv6_routing_rule(&self, handle: &Handle) -> Result<(), NetworkError> {
-        let (family, table) = (AddressFamily::Inet6, LOCAL_DELIVERY_TABLE);
-        routes::make_all_addresses_local_in_table(handle, family, table).await?;
-        let mark_and_table = (node_mark(self.gateway), table.into());
-        let mut exists = false;
-        for (existing, rule) in list_mark_rules(handle, IpVersion::V6).await? {
-            if existing == mark_and_table {
-                exists = true;
-            } else {
+    async fn reconcile_mark_rules(
+        &self,
+        handle: &Handle,
+        family: AddressFamily,
+        version: IpVersion,
+        peers: Option<&[PeerNode]>,
+    ) -> Result<(), NetworkError> {
+        routes::make_all_addresses_local_in_table(handle, family, LOCAL_DELIVERY_TABLE).await?;
+        let mut missing_rules = self.tables_by_mark(peers);
+        for ((mark, table), rule) in list_mark_rules(handle, version).await? {
+            if missing_rules.get(&mark) == Some(&table) {
+                missing_rules.remove(&mark);
+            } else if peers.is_some() {
                 routing_rules::delete_rule(handle, rule).await?;
             }
         }
-        if exists { Ok(()) } else { add_mark_rule(handle, family, mark_and_table.0, mark_and_table.1).await }
+        for (mark, table) in missing_rules {
+            add_mark_rule(handle, family, mark, table).await?;
+        }
+        Ok(())
     }
 
     /// The routing table for each mark.
-    fn tables_by_mark(&self, nodes: Option<&TunnelEndpoints>) -> BTreeMap<u32, u32> {
-        let other_nodes =
-            nodes.into_iter().flatten().map(|(gateway, _)| (node_mark(*gateway), node_table(*gateway)));
+    fn tables_by_mark(&self, peers: Option<&[PeerNode]>) -> BTreeMap<u32, u32> {
+        let gateways = peers.into_iter().flatten().map(PeerNode::gateway);
+        let other_nodes = gateways.map(|gateway| (node_mark(gateway), node_table(gateway)));
         let local_rules = [
             (CLIENT_ADDRESS_MARK, CLIENT_CONNECTIONS_TABLE),
             (node_mark(self.gateway), LOCAL_DELIVERY_TABLE.into()),
@@ -172,14 +168,20 @@ impl TransparentSocketRules {
         other_nodes.chain(local_rules).collect()
     }
 
-    async fn replace_packet_rules(&self, nodes: Option<&TunnelEndpoints>) -> Result<(), NetworkError> {
-        let addresses = nodes.into_iter().flatten().map(|(_, address)| *address).collect();
-        let mut batch = packet_rules(self.gateway, self.cluster_cidr, &addresses);
-        if self.has_ipv6 {
-            add_ipv6_packet_rules(&mut batch, self.gateway, self.cluster_cidr);
+    async fn replace_packet_rules(&self, peers: Option<&[PeerNode]>) -> Result<(), NetworkError> {
+        let addresses: BTreeSet<IpAddr> = peers.into_iter().flatten().flat_map(node_addresses).collect();
+        let mut batch = NftBatch::new();
+        let tables = [CLIENT_TABLE].into_iter().chain(self.has_ipv6.then_some(IPV6_CLIENT_TABLE));
+        for table in tables {
+            add_packet_rules(&mut batch, table, self.gateway, self.cluster_cidr, &addresses);
         }
         batch.commit().await.map_err(NetworkError::TransparentSocketRule)
     }
+}
+
+fn node_addresses(peer: &PeerNode) -> impl Iterator<Item = IpAddr> {
+    let ipv6_addresses = peer.ipv6.iter().flat_map(|ipv6| &ipv6.node_addresses);
+    [peer.address].into_iter().chain(ipv6_addresses.map(|address| IpAddr::V6(*address)))
 }
 
 pub(crate) async fn remove_packet_rules() -> Result<(), NetworkError> {
@@ -198,23 +200,30 @@ pub(crate) fn node_table(gateway: Ipv4Addr) -> u32 {
     gateway.into()
 }
 
-fn packet_rules(gateway: Ipv4Addr, cluster_cidr: Ipv4Net, node_addresses: &BTreeSet<IpAddr>) -> NftBatch {
+/// Adds the table of one IP version.
+fn add_packet_rules(
+    batch: &mut NftBatch,
+    table: NftTable,
+    gateway: Ipv4Addr,
+    cluster_cidr: Ipv4Net,
+    node_addresses: &BTreeSet<IpAddr>,
+) {
     let from_tunnel =
         || NftRule::new().match_interface(MetaField::InputInterface, Operator::Equal, CLIENT_TUNNEL.name);
-    let to_tunnel =
-        || NftRule::new().match_interface(MetaField::OutputInterface, Operator::Equal, CLIENT_TUNNEL.name);
+    let to_tunnel = |device: VxlanDevice| {
+        NftRule::new().match_interface(MetaField::OutputInterface, Operator::Equal, device.name)
+    };
     let route_replies = route_replies(cluster_cidr);
     let remember_sender = match_direction(from_tunnel(), DIRECTION_ORIGINAL)
         .load_payload(PayloadBase::LinkLayer, NODE_IN_SOURCE_MAC.0, NODE_IN_SOURCE_MAC.1)
         .set_connection_mark();
 
-    let mut batch = NftBatch::new();
-    batch.replace_table(CLIENT_TABLE);
+    batch.replace_table(table);
     let priority = NftHook::PRIORITY_MANGLE;
     let mut add_chain = |name: &str, hook: NftHook, rules: Vec<NftRule>| {
-        batch.add_base_chain(CLIENT_TABLE, name, hook);
+        batch.add_base_chain(table, name, hook);
         for rule in rules {
-            batch.add_rule(CLIENT_TABLE, name, rule);
+            batch.add_rule(table, name, rule);
         }
     };
     add_chain(
@@ -230,29 +239,22 @@ fn packet_rules(gateway: Ipv4Addr, cluster_cidr: Ipv4Net, node_addresses: &BTree
     add_chain(
         POSTROUTING_CHAIN,
         NftHook { chain_type: "filter", hook: NftHook::POSTROUTING, priority },
-        vec![to_tunnel().load_constant(&[0; 4]).set_mark()],
+        [CLIENT_TUNNEL, POD_TUNNEL].map(|device| to_tunnel(device).load_constant(&[0; 4]).set_mark()).into(),
     );
     let hide_node = |address: &IpAddr| {
-        to_tunnel().match_network(IpField::Source, Operator::Equal, &IpNet::from(*address)).masquerade()
+        to_tunnel(CLIENT_TUNNEL)
+            .match_network(IpField::Source, Operator::Equal, &IpNet::from(*address))
+            .masquerade()
     };
     add_chain(
         SOURCE_NAT_CHAIN,
         NftHook { chain_type: "nat", hook: NftHook::POSTROUTING, priority: NftHook::PRIORITY_SOURCE_NAT },
-        node_addresses.iter().filter(|address| address.is_ipv4()).map(hide_node).collect(),
+        node_addresses
+            .iter()
+            .filter(|address| NftFamily::of_address(address) == table.family)
+            .map(hide_node)
+            .collect(),
     );
-    batch
-}
-
-fn add_ipv6_packet_rules(batch: &mut NftBatch, gateway: Ipv4Addr, cluster_cidr: Ipv4Net) {
-    let (table, priority) = (IPV6_CLIENT_TABLE, NftHook::PRIORITY_MANGLE);
-    batch.replace_table(table);
-    let hook = NftHook { chain_type: "filter", hook: NftHook::PREROUTING, priority };
-    batch.add_base_chain(table, PREROUTING_CHAIN, hook);
-    batch.add_rule(table, PREROUTING_CHAIN, route_replies(cluster_cidr));
-    let hook = NftHook { chain_type: "route", hook: NftHook::OUTPUT, priority };
-    batch.add_base_chain(table, OUTPUT_CHAIN, hook);
-    batch.add_rule(table, OUTPUT_CHAIN, remember_this_node(gateway));
-    batch.add_rule(table, OUTPUT_CHAIN, route_replies(cluster_cidr));
 }
 
 fn match_direction(rule: NftRule, direction: &[u8]) -> NftRule {

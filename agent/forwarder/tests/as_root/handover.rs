@@ -22,7 +22,7 @@ fn clients_notice_nothing_when_the_forwarder_is_replaced() {
         let servers = [EchoServer::start("127.1.0.1:80").await, EchoServer::start("127.1.0.2:80").await];
         let mut forwarder = new_forwarder();
         let endpoints = servers.each_ref().map(|server| server.address);
-        forwarder.apply_without_failures(&single_frontend_table(Protocol::Tcp, FRONTEND_ADDRESS, &endpoints));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &endpoints);
         let mut old_connection = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
         let mut name = vec![0; format!("{}\n", endpoints[0]).len()];
         old_connection.read_exact(&mut name).await.unwrap();
@@ -61,11 +61,7 @@ fn bytes_under_way_are_handed_over() {
         let listener = TcpListener::bind("127.1.0.1:80").await.unwrap();
         let mut forwarder = new_forwarder();
         let endpoint = parse_address("127.1.0.1:80");
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[endpoint],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[endpoint]);
         let data: Vec<u8> =
             (0..64_u32 << 20).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         let mut client = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();

@@ -27,11 +27,7 @@ fn connections_are_distributed_over_all_endpoints() {
             EchoServer::start("127.1.0.3:80").await,
         ];
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &servers.each_ref().map(|server| server.address),
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &servers.each_ref().map(|server| server.address));
         let mut connection_counts: BTreeMap<SocketAddr, usize> = BTreeMap::new();
         for _ in 0..30 {
             *connection_counts
@@ -69,11 +65,7 @@ fn large_transfers_arrive_intact_after_half_close() {
             received_data
         });
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[parse_address("127.1.0.1:80")],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[parse_address("127.1.0.1:80")]);
         let mut client = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
         client.write_all(&upload).await.unwrap();
         client.shutdown().await.unwrap();
@@ -90,11 +82,7 @@ fn both_directions_transfer_at_the_same_time() {
     run_in_network_namespace(|| async {
         let server = EchoServer::start("127.1.0.1:80").await;
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[server.address],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[server.address]);
         let data = pseudo_random_bytes(8 << 20, 3);
         let (mut read, mut write) = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap().into_split();
         let data_to_send = data.clone();
@@ -115,11 +103,8 @@ fn unreachable_endpoints_are_skipped() {
         let server = EchoServer::start("127.1.0.1:80").await;
         let mut forwarder = new_forwarder();
         let unreachable_endpoints = ["127.1.0.2:80", "127.1.0.3:80", "127.1.0.4:80"].map(parse_address);
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[&[server.address][..], &unreachable_endpoints].concat(),
-        ));
+        let endpoints = [&[server.address][..], &unreachable_endpoints].concat();
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &endpoints);
         for _ in 0..20 {
             assert_eq!(request_echo(parse_address(FRONTEND_ADDRESS)).await.unwrap(), server.address);
         }
@@ -137,11 +122,7 @@ fn clients_are_refused_at_once_without_reachable_endpoint() {
             )
         };
         for endpoints in [vec![], vec![parse_address("127.1.0.1:80")]] {
-            forwarder.apply_without_failures(&single_frontend_table(
-                Protocol::Tcp,
-                FRONTEND_ADDRESS,
-                &endpoints,
-            ));
+            forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &endpoints);
             let start = Instant::now();
             assert!(is_refused(request_echo(parse_address(FRONTEND_ADDRESS)).await.unwrap_err()));
             assert!(start.elapsed() < Duration::from_secs(1));
@@ -161,11 +142,7 @@ fn local_ports_are_reused_soon() {
         // The kernel always reuses ports for addresses like 127.0.0.1.
         let server = EchoServer::start("10.0.1.1:80").await;
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[server.address],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[server.address]);
         for _ in 0..2 {
             for _ in 0..15 {
                 request_echo(parse_address(FRONTEND_ADDRESS)).await.unwrap();
@@ -184,11 +161,7 @@ fn client_waits_for_the_only_endpoint() {
         let listener = socket.listen(0).unwrap();
         let _queued_client = TcpStream::connect("127.1.0.1:80").await.unwrap();
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[parse_address("127.1.0.1:80")],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[parse_address("127.1.0.1:80")]);
         let mut client = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
         // With several endpoints, another one would be tried earlier.
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -204,11 +177,7 @@ fn refused_client_does_not_affect_others() {
     run_in_network_namespace(|| async {
         let endpoint = parse_address("10.0.1.1:80");
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[endpoint],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[endpoint]);
         // If the endpoint sees the client's address, a NetworkPolicy may refuse only this client.
         for (sees_client_address, has_failed) in [(true, false), (false, true)] {
             forwarder.settings.client_address_networks =
@@ -236,14 +205,10 @@ fn new_connections_succeed_while_endpoints_change() {
             vec![unreachable_endpoint, c.address, a.address],
         ];
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(Protocol::Tcp, FRONTEND_ADDRESS, &sets[0]));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &sets[0]);
         let clients = EchoClients::start(parse_address(FRONTEND_ADDRESS));
         for round in 1..200 {
-            forwarder.apply_without_failures(&single_frontend_table(
-                Protocol::Tcp,
-                FRONTEND_ADDRESS,
-                &sets[round % 3],
-            ));
+            forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &sets[round % 3]);
             // The next change comes after another connection has been made.
             request_echo(parse_address(FRONTEND_ADDRESS)).await.unwrap();
         }
@@ -257,11 +222,7 @@ fn open_connections_survive_removal_of_endpoint_and_service() {
     run_in_network_namespace(|| async {
         let (a, b) = (EchoServer::start("127.1.0.1:80").await, EchoServer::start("127.1.0.2:80").await);
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[a.address],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[a.address]);
         let mut stream = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
         let mut name = vec![0; format!("{}\n", a.address).len()];
         stream.read_exact(&mut name).await.unwrap();
@@ -287,17 +248,54 @@ fn failed_transfer_resets_the_client_connection() {
             stream.set_zero_linger().unwrap();
         });
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[parse_address("127.1.0.1:80")],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[parse_address("127.1.0.1:80")]);
         let mut stream = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
         let mut partial_response = [0; 4];
         stream.read_exact(&mut partial_response).await.unwrap();
         stream.write_all(b"x").await.unwrap();
         let read_result = stream.read_to_end(&mut Vec::new()).await;
         assert_eq!(read_result.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    });
+}
+
+#[test]
+fn reset_after_data_does_not_look_like_a_normal_end() {
+    run_in_network_namespace(|| async {
+        let listener = TcpListener::bind("127.1.0.1:80").await.unwrap();
+        tokio::spawn(async move {
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.write_all(b"half").await.unwrap();
+                stream.set_zero_linger().unwrap();
+            }
+        });
+        let mut forwarder = new_forwarder();
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[parse_address("127.1.0.1:80")]);
+        let read_response =
+            async || TcpStream::connect(FRONTEND_ADDRESS).await?.read_to_end(&mut Vec::new()).await;
+        // The forwarder may notice the data and the reset at the same time, or one after the other.
+        for _ in 0..50 {
+            assert_eq!(read_response().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+        }
+    });
+}
+
+#[test]
+fn server_that_sends_first_does_not_wait_for_the_client() {
+    run_in_network_namespace(|| async {
+        let server = EchoServer::start("127.1.0.1:80").await;
+        let mut forwarder = new_forwarder();
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[server.address]);
+        let mut fastest_greeting = Duration::MAX;
+        // Other programs may delay a few of them.
+        for _ in 0..10 {
+            let start = Instant::now();
+            let mut stream = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
+            stream.read_u8().await.unwrap();
+            fastest_greeting = fastest_greeting.min(start.elapsed());
+        }
+        // The kernel delays the end of a handshake by up to 200 ms.
+        assert!(fastest_greeting < Duration::from_millis(100), "{fastest_greeting:?}");
     });
 }
 
@@ -325,11 +323,7 @@ fn node_port_listens_on_every_free_address() {
     run_in_network_namespace(|| async {
         let server = EchoServer::start("127.1.0.1:80").await;
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            "0.0.0.0:30080",
-            &[server.address],
-        ));
+        forwarder.apply_tcp_frontend("0.0.0.0:30080", &[server.address]);
         assert_eq!(request_echo(parse_address("127.0.0.77:30080")).await.unwrap(), server.address);
         // A socket for all addresses cannot be bound while a cluster IP uses the same port number.
         let mut table = single_frontend_table(Protocol::Tcp, "10.0.0.5:30081", &[server.address]);
@@ -394,11 +388,7 @@ fn connections_beyond_the_limit_are_refused() {
     run_in_network_namespace(|| async {
         let server = EchoServer::start("127.1.0.1:80").await;
         let mut forwarder = TestForwarder::start(&[], 2);
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[server.address],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[server.address]);
         let mut open_connections = Vec::new();
         for _ in 0..2 {
             let mut stream = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
@@ -435,11 +425,7 @@ fn stopped_forwarder_closes_listeners_and_connections() {
     run_in_network_namespace(|| async {
         let server = EchoServer::start("127.1.0.1:80").await;
         let mut forwarder = new_forwarder();
-        forwarder.apply_without_failures(&single_frontend_table(
-            Protocol::Tcp,
-            FRONTEND_ADDRESS,
-            &[server.address],
-        ));
+        forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[server.address]);
         let mut stream = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
         stream.read_u8().await.unwrap();
         forwarder::stop_forwarder(&forwarder.socket_path()).unwrap();

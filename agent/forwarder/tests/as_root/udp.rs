@@ -1,9 +1,10 @@
 //! Tests of the service forwarder with real UDP datagrams. Needs root and `ip`.
 
 use crate::common::{
-    RuleTable, TEST_TIMEOUT, TestForwarder, run_in_network_namespace, single_frontend_table,
+    RuleTable, TEST_TIMEOUT, TestForwarder, new_frontend, new_rule, run_in_network_namespace,
+    single_frontend_table,
 };
-use forwarder::Protocol;
+use forwarder::{ForwardingRule, Protocol};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -104,6 +105,30 @@ fn client_moves_when_its_endpoint_is_removed_or_fails() {
         task.abort();
         assert!(task.await.is_err());
         assert_eq!(request_udp_echo_with_retries(&client, b"b again").await, b);
+    });
+}
+
+#[test]
+fn client_is_rejected_after_a_change_of_source_ranges() {
+    run_in_network_namespace(|| async {
+        let (a, _a) = start_udp_server("127.1.0.1:53").await;
+        let mut forwarder = new_forwarder(100);
+        let client = connect_udp_client().await;
+        for (source_range, is_allowed) in
+            [("10.0.0.0/24", true), ("192.168.0.0/16", false), ("10.0.0.0/16", true)]
+        {
+            let rule =
+                ForwardingRule { source_ranges: vec![source_range.parse().unwrap()], ..new_rule(&[a]) };
+            let table = RuleTable::from([(new_frontend(Protocol::Udp, FRONTEND_ADDRESS), rule)]);
+            assert!(forwarder.apply_table(&table).is_empty());
+            if is_allowed {
+                assert_eq!(request_udp_echo(&client, b"hello").await, a);
+            } else {
+                client.send(b"hello").await.unwrap();
+                let response = timeout(Duration::from_millis(200), client.recv(&mut [0; 100])).await;
+                assert!(response.is_err(), "{response:?}");
+            }
+        }
     });
 }
 

@@ -6,9 +6,11 @@ use crate::common::{
     SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, new_config, peer_from_config,
 };
 use ipnet::IpNet;
+use network::NodeNetwork;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::process::Command;
+use std::sync::Arc;
 
 /// A port on which nodes need no listener: a refused connection proves that packets arrive.
 const PROBE_PORT: u16 = 10250;
@@ -16,24 +18,28 @@ const PROBE_PORT: u16 = 10250;
 /// Replies with the address of the client, also to large datagrams and with many bytes.
 const SERVER: &str = r"
 import socket, threading
-t = socket.create_server(('', 80))
-u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.bind(('', 80))
+t = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True)
+u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+u.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0); u.bind(('', 80))
+def address(client):
+    return client[0].replace('::ffff:', '').encode()
 def udp():
     while True:
         data, client = u.recvfrom(65535)
-        u.sendto(client[0].encode() + b' ' * len(data), client)
+        u.sendto(address(client) + b' ' * len(data), client)
 threading.Thread(target=udp, daemon=True).start()
 print('ready', flush=True)
 while True:
     c, client = t.accept()
-    c.sendall(client[0].encode() + b' ' * 4000000); c.close()
+    c.sendall(address(client) + b' ' * 4000000); c.close()
 ";
 
 /// Connects to a server with the address of a client. Prints the address that the server has seen.
 const FORWARDER: &str = r"
 import socket, sys
 client, server, protocol = sys.argv[1:]
-s = socket.socket(socket.AF_INET, socket.SOCK_STREAM if protocol == 'tcp' else socket.SOCK_DGRAM)
+family = socket.AF_INET6 if ':' in server else socket.AF_INET
+s = socket.socket(family, socket.SOCK_STREAM if protocol == 'tcp' else socket.SOCK_DGRAM)
 s.setsockopt(socket.SOL_IP, 19, 1); s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x6201)
 s.bind((client, 0)); s.settimeout(5); s.connect((server, 80))
 data = b''
@@ -44,10 +50,10 @@ else:
 print(data.decode().strip(), len(data))
 ";
 
-struct Server(std::process::Child);
+pub struct Server(std::process::Child);
 
 impl Server {
-    fn start(pod: &TestNamespace) -> Server {
+    pub fn start(pod: &TestNamespace) -> Server {
         let mut command = Command::new("python3");
         command.args(["-c", SERVER]).stdout(std::process::Stdio::piped());
         let mut server = pod.run_inside(|| command.spawn().unwrap());
@@ -65,15 +71,14 @@ impl Drop for Server {
 }
 
 /// Returns the address of the client as the pod sees it.
-fn client_seen_by_pod(
-    forwarding_node: &NodeWithPod,
+pub fn client_seen_by_pod(
+    forwarding_node: &SimulatedNode,
     client: &str,
-    pod_ip: Ipv4Addr,
+    pod_ip: IpAddr,
     protocol: &str,
 ) -> String {
     let arguments = ["-c", FORWARDER, client, &pod_ip.to_string(), protocol];
-    let output =
-        forwarding_node.node.ns.run_inside(|| Command::new("python3").args(arguments).output().unwrap());
+    let output = forwarding_node.ns.run_inside(|| Command::new("python3").args(arguments).output().unwrap());
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{client} {pod_ip} {protocol}: {output:?}");
     let (address, len) = text.trim().split_once(' ').unwrap();
@@ -81,9 +86,10 @@ fn client_seen_by_pod(
     address.to_owned()
 }
 
-fn client_address_networks(node: &NodeWithPod) -> BTreeSet<IpNet> {
-    let network = node.network.clone();
-    node.node.block_on(async move { network.client_address_networks(PROBE_PORT).await.usable })
+/// Returns the networks of the pods that can see clients of a node.
+pub fn client_address_networks(node: &SimulatedNode, network: &Arc<NodeNetwork>) -> BTreeSet<IpNet> {
+    let network = network.clone();
+    node.block_on(async move { network.client_address_networks(PROBE_PORT).await.usable })
 }
 
 #[test]
@@ -94,11 +100,11 @@ fn pods_of_the_node_see_clients_outside_and_on_the_same_bridge() {
     let node = NodeWithPod::new(node, new_config("192.168.77.2", "10.1.0.0/24"));
     let other_pod = TestNamespace::new();
     let other_pod_ip = node.node.attach_pod(&node.network, "other", &other_pod).to_string();
-    assert_eq!(client_address_networks(&node), ["10.1.0.0/24".parse().unwrap()].into());
+    assert_eq!(client_address_networks(&node.node, &node.network), ["10.1.0.0/24".parse().unwrap()].into());
     let _server = Server::start(&node.pod);
     for protocol in ["tcp", "udp"] {
         for client in ["192.168.77.100", &other_pod_ip] {
-            assert_eq!(client_seen_by_pod(&node, client, node.pod_ip, protocol), client);
+            assert_eq!(client_seen_by_pod(&node.node, client, node.pod_ip.into(), protocol), client);
         }
     }
     // The pods also reach each other directly.
@@ -126,9 +132,9 @@ fn pods_of_another_node_see_clients() {
     let network = node.start_network(&config);
     let a = NodeWithPod { node, config, network, pod, pod_ip };
     let _server = Server::start(&b.pod);
-    assert_eq!(client_seen_by_pod(&a, "192.168.77.100", b.pod_ip, "tcp"), "192.168.77.100");
+    assert_eq!(client_seen_by_pod(&a.node, "192.168.77.100", b.pod_ip.into(), "tcp"), "192.168.77.100");
     a.set_peers(&[]);
-    assert_eq!(client_address_networks(&a), [IpNet::V4(a.config.pod_cidr)].into());
+    assert_eq!(client_address_networks(&a.node, &a.network), [IpNet::V4(a.config.pod_cidr)].into());
     assert!(!a.node.ns.run_ip("-o link").contains("bramble.client"));
     assert_eq!(a.node.ns.run_ip("rule").matches("fwmark").count(), 2);
 }
@@ -139,17 +145,39 @@ fn pods_behind_a_router_see_clients() {
     check_client_addresses(&a, &b);
 }
 
+/// The forwarder marks the sockets of pods, and network policies would check the packets of the tunnel like theirs.
+#[test]
+fn packets_between_nodes_do_not_have_the_mark_of_their_content() {
+    let (_router, a, b) = start_nodes_behind_router();
+    let _server = Server::start(&b.pod);
+    for command in [
+        "add table ip test",
+        "add chain ip test output { type filter hook output priority 0 ; }",
+        "add rule ip test output udp dport 8472 meta mark 1 drop",
+    ] {
+        a.node.ns.run_command("nft", command);
+    }
+    let connect = format!(
+        "import socket; s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 1); \
+         s.settimeout(5); s.connect(('{}', 80))",
+        b.pod_ip
+    );
+    let output = a.node.ns.run_inside(|| Command::new("python3").args(["-c", &connect]).output().unwrap());
+    assert!(output.status.success(), "{output:?}");
+}
+
 fn check_client_addresses(a: &NodeWithPod, b: &NodeWithPod) {
     let both_networks: BTreeSet<IpNet> = [a, b].map(|node| IpNet::V4(node.config.pod_cidr)).into();
-    assert_eq!(client_address_networks(a), both_networks);
+    assert_eq!(client_address_networks(&a.node, &a.network), both_networks);
     let _server = Server::start(&b.pod);
     let (pod_of_a, node_b) = (a.pod_ip.to_string(), b.config.node_ip.to_string());
     for protocol in ["tcp", "udp"] {
         for client in ["203.0.113.9", "192.168.77.100", &pod_of_a] {
-            assert_eq!(client_seen_by_pod(a, client, b.pod_ip, protocol), client);
+            assert_eq!(client_seen_by_pod(&a.node, client, b.pod_ip.into(), protocol), client);
         }
         // A node cannot receive packets with its own address.
-        assert_eq!(client_seen_by_pod(a, &node_b, b.pod_ip, protocol), a.config.pod_gateway().to_string());
+        let seen_address = client_seen_by_pod(&a.node, &node_b, b.pod_ip.into(), protocol);
+        assert_eq!(seen_address, a.config.pod_gateway().to_string());
     }
 }
 
@@ -158,9 +186,9 @@ fn networks_of_nodes_that_do_not_return_replies_are_left_out() {
     let (lan, a, b) = start_nodes_on_one_lan();
     let own_network = BTreeSet::from([IpNet::V4(a.config.pod_cidr)]);
     b.node.ns.run_command("iptables", "-I INPUT -p udp --dport 8472 -j DROP");
-    assert_eq!(client_address_networks(&a), own_network);
+    assert_eq!(client_address_networks(&a.node, &a.network), own_network);
     b.node.ns.run_command("iptables", "-D INPUT -p udp --dport 8472 -j DROP");
-    assert_eq!(client_address_networks(&a).len(), 2);
+    assert_eq!(client_address_networks(&a.node, &a.network).len(), 2);
     // The agent of this node is older: its pod network has no such tunnel.
     let old_node = TestNamespace::new();
     lan.connect_machine(&old_node, "eth0", "c", "192.168.77.4/24");
@@ -168,7 +196,7 @@ fn networks_of_nodes_that_do_not_return_replies_are_left_out() {
     let _program = old_node.bind_tcp_listener(&format!("0.0.0.0:{PROBE_PORT}"));
     a.node.set_peers(&a.network, vec![peer_from_config(&new_config("192.168.77.4", "10.1.2.0/24"))]);
     assert!(a.node.ns.connect_tcp(([10, 1, 2, 1], PROBE_PORT).into()).is_ok());
-    assert_eq!(client_address_networks(&a), own_network);
+    assert_eq!(client_address_networks(&a.node, &a.network), own_network);
 }
 
 /// An older agent connects the pods of a node directly, so they know each other's MAC addresses.

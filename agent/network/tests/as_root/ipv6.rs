@@ -1,13 +1,13 @@
 //! Tests of dual-stack nodes. Needs root, `ip` and `nft`.
 
+use crate::client_addresses::{Server, client_address_networks, client_seen_by_pod};
 use crate::common::{
     SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, create_veth_pair, new_config,
     peer_from_config, transfer_both_ways,
 };
+use ipnet::IpNet;
 use network::{Ipv6Config, NetworkConfig, NodeNetwork, PeerIpv6, PeerNode};
-use std::io::Write;
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::process::Command;
 use std::sync::Arc;
 
 struct DualStackNode {
@@ -38,7 +38,9 @@ impl DualStackNode {
         let addresses =
             self.node.block_on(async move { network::find_node_ipv6_addresses(node_ip).await }).unwrap();
         let link_local = addresses.link_local.filter(|_| has_link_local);
-        let ipv6 = Some(PeerIpv6 { pod_cidr: self.config.ipv6.unwrap().pod_cidr, link_local });
+        let (pod_cidr, node_addresses) =
+            (self.config.ipv6.unwrap().pod_cidr, addresses.global.into_iter().collect());
+        let ipv6 = Some(PeerIpv6 { pod_cidr, link_local, node_addresses });
         PeerNode { ipv6, ..peer_from_config(&self.config) }
     }
 }
@@ -49,12 +51,16 @@ fn assert_pods_reach_each_other(a: &DualStackNode, b: &DualStackNode) {
     client_ip_seen_by_server(&a.node.ns, &b.pod, b.pod_ip);
 }
 
-#[test]
-fn pods_of_two_nodes_reach_each_other_by_ipv6() {
+fn start_nodes_on_one_lan() -> (TestLan, DualStackNode, DualStackNode) {
     let (lan, a, b) = (TestLan::new(), SimulatedNode::new(), SimulatedNode::new());
     lan.connect_machine(&a.ns, "eth0", "a", "192.168.77.2/24");
     lan.connect_machine(&b.ns, "eth0", "b", "192.168.77.3/24");
-    let (a, b) = (DualStackNode::new(a, "192.168.77.2", 0), DualStackNode::new(b, "192.168.77.3", 1));
+    (lan, DualStackNode::new(a, "192.168.77.2", 0), DualStackNode::new(b, "192.168.77.3", 1))
+}
+
+#[test]
+fn pods_of_two_nodes_reach_each_other_by_ipv6() {
+    let (_lan, a, b) = start_nodes_on_one_lan();
     // The other node has no route to this address.
     a.node.ns.run_ip("address add fd77::1/64 dev eth0 nodad");
     for has_link_local in [true, false, true] {
@@ -102,6 +108,7 @@ fn nodes_behind_a_router_without_ipv6_use_vxlan() {
     a.node.set_peers(&a.network, vec![b.as_peer(true)]);
     b.node.set_peers(&b.network, vec![a.as_peer(true)]);
     assert_pods_reach_each_other(&a, &b);
+    check_client_addresses(&a, &b);
 }
 
 #[test]
@@ -188,15 +195,6 @@ fn node_without_ipv6_gives_pods_only_ipv4_addresses() {
     assert!(check(vec![ipv6.cluster_cidr]).contains("fd01::7"));
 }
 
-/// Connects to a server with the address of a client, as the service forwarder does. Prints what the server sends.
-const FORWARDER: &str = r"
-import socket, sys
-client, server = sys.argv[1:]
-s = socket.socket(socket.AF_INET6)
-s.setsockopt(socket.IPPROTO_IPV6, 75, 1); s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x6201)
-s.bind((client, 0)); s.settimeout(5); s.connect((server, 80)); print(s.recv(99).decode())
-";
-
 #[test]
 fn pods_of_the_node_see_ipv6_clients() {
     let (lan, node) = (TestLan::new(), SimulatedNode::new());
@@ -204,23 +202,54 @@ fn pods_of_the_node_see_ipv6_clients() {
     let node = DualStackNode::new(node, "192.168.77.2", 0);
     let other_pod = TestNamespace::new();
     let other_pod_ip = node.node.attach_pod(&node.network, "other", &other_pod);
-    let other_pod_ip = node.network.config().ipv6_pod_address(other_pod_ip).unwrap();
-    let network = node.network.clone();
-    let networks = node.node.block_on(async move { network.client_address_networks(10250).await.usable });
-    assert!(networks.iter().any(|network| network.contains(&node.pod_ip)));
-
-    let listener = node.pod.bind_tcp_listener("[::]:80");
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let mut stream = stream.unwrap();
-            let client = stream.peer_addr().unwrap().ip();
-            // The address has to arrive in one piece, since the client reads only once.
-            stream.write_all(client.to_string().as_bytes()).unwrap();
-        }
-    });
-    for client in ["fd99::100".to_owned(), other_pod_ip.to_string()] {
-        let arguments = ["-c", FORWARDER, &client, &node.pod_ip.to_string()];
-        let output = node.node.ns.run_inside(|| Command::new("python3").args(arguments).output().unwrap());
-        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), client, "{output:?}");
+    let other_pod_ip = node.network.config().ipv6_pod_address(other_pod_ip).unwrap().to_string();
+    assert!(client_address_networks(&node.node, &node.network).contains(&parse_network("fd01::/64")));
+    let _server = Server::start(&node.pod);
+    for client in ["fd99::100", &other_pod_ip] {
+        assert_eq!(client_seen_by_pod(&node.node, client, node.pod_ip, "tcp"), client);
     }
+}
+
+fn parse_network(text: &str) -> IpNet {
+    text.parse().unwrap()
+}
+
+/// The nodes have no route to some clients.
+fn check_client_addresses(a: &DualStackNode, b: &DualStackNode) {
+    let networks = ["10.1.0.0/24", "10.1.1.0/24", "fd01::/64", "fd01:0:0:1::/64"];
+    assert_eq!(client_address_networks(&a.node, &a.network), networks.map(parse_network).into());
+    let _server = Server::start(&b.pod);
+    for protocol in ["tcp", "udp"] {
+        for client in ["2001:db8::9", &a.pod_ip.to_string()] {
+            assert_eq!(client_seen_by_pod(&a.node, client, b.pod_ip, protocol), client);
+        }
+    }
+}
+
+#[test]
+fn pods_of_another_node_see_ipv6_clients() {
+    let (_lan, a, b) = start_nodes_on_one_lan();
+    b.node.ns.run_ip("address add fd77::3/64 dev eth0 nodad");
+    let connect_nodes = || {
+        a.node.set_peers(&a.network, vec![b.as_peer(true)]);
+        b.node.set_peers(&b.network, vec![a.as_peer(true)]);
+    };
+    connect_nodes();
+    check_client_addresses(&a, &b);
+    let rules_and_routes = || [a.node.ns.run_ip("-6 rule"), a.node.ns.run_ip("-6 route show table all")];
+    let previous_state = rules_and_routes();
+    connect_nodes();
+    assert_eq!(rules_and_routes(), previous_state);
+    // Node B would not return replies to its own address.
+    let server = Server::start(&b.pod);
+    assert_eq!(client_seen_by_pod(&a.node, "fd77::3", b.pod_ip, "tcp"), "fd01::1");
+    drop(server);
+
+    // The tunnel of an older agent is only for IPv4: it sends replies to IPv6 clients by the usual routes.
+    b.node.ns.run_command("nft", "delete table ip6 bramble-client");
+    let networks = client_address_networks(&a.node, &a.network);
+    assert!(networks.contains(&parse_network("10.1.1.0/24")), "{networks:?}");
+    assert!(!networks.contains(&parse_network("fd01:0:0:1::/64")), "{networks:?}");
+    a.node.set_peers(&a.network, vec![]);
+    assert_eq!(a.node.ns.run_ip("-6 rule").matches("fwmark").count(), 2);
 }

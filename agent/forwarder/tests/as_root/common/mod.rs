@@ -85,6 +85,11 @@ impl TestForwarder {
         assert_eq!(self.apply_table(table), []);
     }
 
+    /// Makes a TCP frontend with these endpoints the only one.
+    pub fn apply_tcp_frontend(&mut self, address: &str, endpoints: &[SocketAddr]) {
+        self.apply_without_failures(&single_frontend_table(Protocol::Tcp, address, endpoints));
+    }
+
     pub fn set_node_addresses(&mut self, addresses: &[&str]) {
         self.settings.node_addresses = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
         self.connection.configure(&self.settings, None).unwrap();
