@@ -1,6 +1,7 @@
 //! Ingresses and Gateways, used with curl from a machine that is not a node.
 
 use tests::TestCluster;
+use tests::pods::apply_manifest;
 
 /// Counts the bytes of uploads, and shows the headers that the application gets.
 const APPLICATION: &str = r#"
@@ -53,18 +54,144 @@ spec:
     http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}
 "#;
 
-const UPLOAD_BYTES: u64 = 300 << 20;
+/// What cert-manager creates to prove that it controls a host (HTTP-01). busybox answers instead of its solver.
+const ACME_SOLVER: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata:
+  name: cm-acme-http-solver-x7f2k
+  labels: {acme.cert-manager.io/http-domain: "123", acme.cert-manager.io/http01-solver: "true"}
+spec:
+  nodeSelector: {kubernetes.io/os: linux}
+  restartPolicy: OnFailure
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
+  containers:
+  - name: acmesolver
+    image: busybox
+    command:
+    - sh
+    - -c
+    - mkdir -p /tmp/.well-known/acme-challenge && cd /tmp && echo key >.well-known/acme-challenge/token && exec httpd -f -p 8089
+    ports: [{name: http, containerPort: 8089}]
+    resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {cpu: 100m, memory: 64Mi}}
+    securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: cm-acme-http-solver-9rk4t
+  annotations: {auth.istio.io/8089: NONE}
+spec:
+  type: NodePort
+  selector: {acme.cert-manager.io/http-domain: "123", acme.cert-manager.io/http01-solver: "true"}
+  ports: [{name: http, port: 8089, targetPort: 8089}]
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: cm-acme-http-solver-m2wlc
+  annotations:
+    kubernetes.io/ingress.class: bramble
+    nginx.ingress.kubernetes.io/whitelist-source-range: 0.0.0.0/0,::/0
+spec:
+  rules:
+  - host: web.test
+    http:
+      paths:
+      - path: /.well-known/acme-challenge/token
+        pathType: Exact
+        backend: {service: {name: cm-acme-http-solver-9rk4t, port: {number: 8089}}}
+"#;
 
-fn apply(cluster: &TestCluster, manifest: &str) {
-    cluster.write_file("manifest.yaml", manifest);
-    cluster.run(1, "kubectl apply -f manifest.yaml");
-}
+/// Unlike busybox, nginx keeps connections open for further requests.
+const NGINX: &str = r#"
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: nginx}
+spec:
+  selector: {matchLabels: {app: nginx}}
+  template:
+    metadata: {labels: {app: nginx}}
+    spec: {containers: [{name: nginx, image: bramble/web}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: nginx}
+spec: {selector: {app: nginx}, ports: [{port: 80}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: nginx}
+spec:
+  rules:
+  - host: nginx.test
+    http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: nginx, port: {number: 80}}}}]}
+"#;
+
+/// Another ingress controller, played by busybox. It has an Ingress, and gets ports 80 and 443 as Traefik does.
+const OTHER_CONTROLLER: &str = r#"
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata: {name: traefik}
+spec: {controller: traefik.io/ingress-controller}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: other}
+spec:
+  ingressClassName: traefik
+  rules:
+  - host: other.test
+    http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: traefik, namespace: kube-system}
+spec:
+  selector: {matchLabels: {app: traefik}}
+  template:
+    metadata: {labels: {app: traefik}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers:
+      - {name: traefik, image: busybox, command: [sh, -c, "cd /tmp; echo traefik > index.html; exec httpd -f -p 8000"]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: traefik, namespace: kube-system}
+spec:
+  type: LoadBalancer
+  selector: {app: traefik}
+  ports: [{name: web, port: 80, targetPort: 8000}, {name: websecure, port: 443, targetPort: 8443}]
+"#;
+
+/// A controller that runs on each node, as ingress-nginx does on bare metal.
+const CONTROLLER_WITH_HOST_PORT: &str = r#"
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: ingress-nginx-controller}
+spec:
+  selector: {matchLabels: {app: ingress-nginx}}
+  template:
+    metadata: {labels: {app: ingress-nginx}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers:
+      - name: controller
+        image: busybox
+        command: [sh, -c, "cd /tmp; echo nginx > index.html; exec httpd -f -p 80"]
+        ports: [{name: http, containerPort: 80, hostPort: 80}]
+"#;
+
+const UPLOAD_BYTES: u64 = 300 << 20;
 
 /// Returns a command that requests a URL from a node.
 fn curl(cluster: &TestCluster, node: usize, url: &str) -> String {
     let address = cluster.node_address(node);
-    let hosts =
-        ["web.test:80", "web.test:443", "plain.test:80"].map(|host| format!("--resolve {host}:{address}"));
+    let hosts = ["web.test:80", "web.test:443", "plain.test:80", "nginx.test:80"]
+        .map(|host| format!("--resolve {host}:{address}"));
     format!("curl -sS --max-time 60 {} {url}", hosts.join(" "))
 }
 
@@ -72,6 +199,11 @@ fn curl(cluster: &TestCluster, node: usize, url: &str) -> String {
 fn ingresses_are_served_on_all_nodes_and_survive_agents() {
     let cluster = &TestCluster::start("ingress", "--nodes 2");
     cluster.wait_for_output(1, "kubectl get ingressclass", "bramble.io/ingress", 30);
+    apply_manifest(cluster, APPLICATION);
+    cluster.run(1, "kubectl rollout status daemonset web --timeout 120s");
+    apply_manifest(cluster, INGRESS);
+    apply_manifest(cluster, ACME_SOLVER);
+    check_acme_challenge(cluster);
     let directory = cluster.working_dir_on_host(1).display().to_string();
     let create_certificate = format!(
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=web.test \
@@ -79,9 +211,6 @@ fn ingresses_are_served_on_all_nodes_and_survive_agents() {
     );
     assert_eq!(cluster.run_on_host(&create_certificate).code, 0);
     cluster.run(1, "kubectl create secret tls web-tls --cert web.crt --key web.key");
-    apply(cluster, APPLICATION);
-    cluster.run(1, "kubectl rollout status daemonset web --timeout 120s");
-    apply(cluster, INGRESS);
     let mut addresses = [1, 2].map(|node| cluster.node_address(node));
     addresses.sort();
     cluster.wait_for_output(1, "kubectl get ingress web", &addresses.join(","), 30);
@@ -99,13 +228,37 @@ fn ingresses_are_served_on_all_nodes_and_survive_agents() {
             headers.lines().find_map(|line| line.strip_prefix("HTTP_X_FORWARDED_FOR=")).expect(&headers);
         assert!(lan_address.contains(&format!(" {client}/")), "{client} is not in {lan_address}");
     }
+    // The certificate is renewed in the same way.
+    check_acme_challenge(cluster);
     check_requests_during_restarts(cluster);
+    check_requests_after_power_cut(cluster);
 
-    cluster.run(1, "kubectl delete ingress web");
+    cluster.run(1, "kubectl delete ingress --all");
     cluster.wait_until("port 80 is closed", 30, |cluster| {
         // curl's exit code 7: the connection is refused.
-        (cluster.try_run("lan", &curl(cluster, 2, "http://plain.test/")).code == 7).then_some(())
+        (cluster.try_run("lan", &curl(cluster, 1, "http://plain.test/")).code == 7).then_some(())
     });
+}
+
+/// The challenge is answered on all nodes without TLS.
+fn check_acme_challenge(cluster: &TestCluster) {
+    for node in [1, 2] {
+        let challenge = curl(cluster, node, "http://web.test/.well-known/acme-challenge/token");
+        cluster.wait_for_output("lan", &challenge, "key", 60);
+    }
+}
+
+/// One of the two pods vanishes, to which the node has open connections. The other one has to answer all requests.
+fn check_requests_after_power_cut(cluster: &TestCluster) {
+    apply_manifest(cluster, NGINX);
+    cluster.run(1, "kubectl rollout status daemonset nginx --timeout 120s");
+    let request = curl(cluster, 1, "--max-time 25 -o /dev/null -w '%{http_code}\\n' http://nginx.test/");
+    cluster.wait_for_output("lan", &request, "200", 30);
+    let requests = format!("for i in $(seq 20); do {request} & done; wait");
+    let expected = "200\n".repeat(20);
+    assert_eq!(cluster.run("lan", &requests), expected);
+    cluster.run_node_actions(2, "--kill");
+    assert_eq!(cluster.run("lan", &requests), expected);
 }
 
 /// Uploads and requests continue while the agent is killed, and while a process with new settings takes over.
@@ -133,46 +286,14 @@ fn check_requests_during_restarts(cluster: &TestCluster) {
     assert_eq!(responses.trim(), "300 200", "all responses have the status 200");
 }
 
-/// The definitions of the Gateway API without their schemas.
-fn gateway_api_definitions() -> String {
-    let kinds = [
-        ("GatewayClass", "gatewayclasses", "Cluster", "v1"),
-        ("Gateway", "gateways", "Namespaced", "v1"),
-        ("HTTPRoute", "httproutes", "Namespaced", "v1"),
-        ("ReferenceGrant", "referencegrants", "Namespaced", "v1beta1"),
-    ];
-    let definition = |(kind, plural, scope, version): (&str, &str, &str, &str)| {
-        format!(
-            r#"
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata:
-  name: {plural}.gateway.networking.k8s.io
-  annotations: {{api-approved.kubernetes.io: "https://github.com/kubernetes-sigs/gateway-api/pull/2997"}}
-spec:
-  group: gateway.networking.k8s.io
-  scope: {scope}
-  names: {{kind: {kind}, plural: {plural}}}
-  versions:
-  - name: {version}
-    served: true
-    storage: true
-    subresources: {{status: {{}}}}
-    schema: {{openAPIV3Schema: {{type: object, x-kubernetes-preserve-unknown-fields: true}}}}
-"#
-        )
-    };
-    kinds.map(definition).join("---")
-}
-
 #[test]
 fn gateways_are_served() {
     let cluster = &TestCluster::start("gateway", "--nodes 1");
-    apply(cluster, &gateway_api_definitions());
+    cluster.run(1, "kube-config enable-addon gateway-api");
     cluster.wait_for_output(1, "kubectl get gatewayclass bramble -o yaml", "reason: Accepted", 60);
-    apply(cluster, APPLICATION);
+    apply_manifest(cluster, APPLICATION);
     cluster.run(1, "kubectl rollout status daemonset web --timeout 120s");
-    apply(
+    apply_manifest(
         cluster,
         r#"
 apiVersion: gateway.networking.k8s.io/v1
@@ -197,4 +318,34 @@ spec:
     // The port belongs to a Service of type LoadBalancer as soon as there is one.
     cluster.run(1, "kubectl create service loadbalancer other --tcp 8000:8000");
     cluster.wait_for_output(1, "kubectl describe gateway web", "used by service default/other", 30);
+}
+
+#[test]
+fn other_ingress_controllers_keep_their_ingresses_and_ports() {
+    let cluster = &TestCluster::start("ingress-others", "--nodes 1");
+    apply_manifest(cluster, APPLICATION);
+    cluster.run(1, "kubectl rollout status daemonset web --timeout 120s");
+    apply_manifest(cluster, INGRESS);
+    let page = curl(cluster, 1, "http://plain.test/");
+    cluster.wait_for_output("lan", &page, "welcome", 60);
+
+    apply_manifest(cluster, OTHER_CONTROLLER);
+    let status = r#"{"status": {"loadBalancer": {"ingress": [{"hostname": "other.example"}]}}}"#;
+    cluster.run(1, &format!("kubectl patch ingress other --subresource status --type merge -p '{status}'"));
+    cluster.wait_for_output("lan", &page, "traefik", 60);
+    let events = "kubectl describe ingress web";
+    cluster.wait_for_output(1, events, "used by service kube-system/traefik", 30);
+
+    // Without the Service, Bramble serves the port again, until a pod needs it.
+    cluster.run(1, "kubectl delete service traefik -n kube-system");
+    cluster.wait_for_output("lan", &page, "welcome", 60);
+    apply_manifest(cluster, CONTROLLER_WITH_HOST_PORT);
+    cluster.wait_for_output("lan", &page, "nginx", 60);
+    cluster.wait_for_output(1, events, "used by pod default/ingress-nginx-controller-", 30);
+    cluster.run(1, "kubectl delete daemonset ingress-nginx-controller");
+    cluster.wait_for_output("lan", &page, "welcome", 60);
+    assert_eq!(
+        cluster.kubectl_get("ingress other")["status"]["loadBalancer"]["ingress"],
+        serde_json::json!([{"hostname": "other.example"}])
+    );
 }

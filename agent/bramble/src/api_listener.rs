@@ -23,6 +23,10 @@ use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use store::{RaftRole, Store};
+use tcp_connections::{
+    ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections, enable_tcp_keepalive,
+    record_connection_purpose,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -33,14 +37,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, Level};
 
-use crate::connection_limiter::{self, ConnectionLimiter, ConnectionPermit, record_connection_purpose};
 use crate::http_port::TLS_HANDSHAKE_RECORD;
 use crate::image_node_stream::{NodeBlobRouter, serve_image_node_stream};
 use crate::join_tokens::current_unix_time;
 use crate::leader_relay::relay_to_leader;
 use crate::member_roster::MemberRoster;
 use crate::membership_api::{MembershipApi, is_certificate_renewal};
-use crate::monitored_stream::MonitoredStream;
 use crate::node_stream::{self, LeaderDialer, NodeStreamKind};
 use crate::node_tls::NodeCredentials;
 use crate::raft_transport;
@@ -96,15 +98,8 @@ impl ApiListener {
             let listener = self.clone();
             async move { listener.handle_connection(stream, permit).await }
         };
-        connection_limiter::accept_connections(
-            listener,
-            self.connection_limiter.clone(),
-            stop_accepting,
-            shutdown,
-            None,
-            serve,
-        )
-        .await;
+        accept_connections(listener, self.connection_limiter.clone(), stop_accepting, shutdown, None, serve)
+            .await;
     }
 
     /// Runs on Raft's runtime.
@@ -113,7 +108,7 @@ impl ApiListener {
         mut stream: TcpStream,
         permit: ConnectionPermit,
     ) -> Result<()> {
-        node_stream::enable_tcp_keepalive(&stream, PEER_TIMEOUT)?;
+        enable_tcp_keepalive(&stream, PEER_TIMEOUT)?;
         let mut first_byte = [0];
         let byte_count = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte))
             .await

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use backup::StateBackup;
 use bytes::Bytes;
+use cluster::backup::StateBackup;
 use cluster::join::ClusterSettings;
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki::{self, CertificateAndKey};
@@ -216,7 +216,7 @@ fn move_volume(volume: &[u8], old_node: &str, new_node: &str) -> Option<Vec<u8>>
 mod tests {
     use std::collections::BTreeMap;
 
-    use backup::Manifest;
+    use cluster::backup::Manifest;
     use cluster::pki::CertificateAuthority;
     use compatibility::recorded_interfaces;
     use serde_json::json;

@@ -12,9 +12,11 @@ use cluster::join::JoinToken;
 use cluster::key_sync::NodeCertificates;
 use cluster::members::newest_common_log_format;
 use cluster::pki::{self, CertificateAuthority, MASTERS_GROUP};
+use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::BodyExt;
 use store::{Kv, KvWrite, Precondition, Store, Txn};
+use tcp_connections::ConnectionLimiter;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -27,7 +29,6 @@ use crate::api_listener::{ApiListener, MAX_CLIENT_CONNECTIONS};
 use crate::ca_rotation::ClusterCas;
 use crate::cluster_keys::ClusterKeys;
 use crate::config::AgentConfig;
-use crate::connection_limiter::ConnectionLimiter;
 use crate::control_plane_options::ControlPlaneOptions;
 use crate::encrypted_kv::EncryptedKv;
 use crate::image_node_stream::NodeBlobRouter;
@@ -394,6 +395,8 @@ impl TaskSpawner<'_> {
     /// Runs a task until it ends or is stopped by the shutdown.
     pub fn spawn_until_shutdown(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (shutdown, span) = (self.shutdown.clone(), task_span(&task));
+        // Without the box, the program would contain Tokio's code for tasks once for each task.
+        let task: BoxFuture<'static, ()> = Box::pin(task);
         let run = async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}

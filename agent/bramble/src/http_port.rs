@@ -9,15 +9,13 @@ use anyhow::{Context, Result};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::{ServerConfig, ServerConnection};
+use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
-
-use crate::connection_limiter::{self, ConnectionLimiter, ConnectionPermit};
-use crate::monitored_stream::MonitoredStream;
 
 /// A browser uses several connections, and Docker five for each push.
 const MAX_CONNECTIONS: usize = 128;
@@ -51,7 +49,7 @@ impl HttpPort {
     {
         let handle =
             |stream, permit| handle_connection(stream, permit, self.tls.borrow().clone(), router_for.clone());
-        connection_limiter::accept_connections(
+        accept_connections(
             self.listener,
             ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS / 2),
             self.shutdown.clone(),

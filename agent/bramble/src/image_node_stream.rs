@@ -17,14 +17,13 @@ use hyper_util::service::TowerToHyperService;
 use registry::{NodeTransport, RequestingNode};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
+use tcp_connections::{ConnectionPermit, MonitoredStream, record_connection_purpose};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::connection_limiter::{ConnectionPermit, record_connection_purpose};
 use crate::member_roster::MemberRoster;
-use crate::monitored_stream::MonitoredStream;
 use crate::node_stream::{self, NodeStreamKind};
 use crate::raft_transport::verify_member_certificate;
 

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api_client::ApiClient;
+use axum::body::Body;
 use bytes::Bytes;
 use cluster::pki;
 use http::{Request, Uri, Version};
 use http_body_util::Full;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use ingress::{ClientStream, IngressPorts, IngressProxyConfig};
+use hyper_util::rt::TokioIo;
+use ingress::{IngressPorts, IngressProxyConfig};
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
@@ -31,8 +31,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tower::BoxError;
 
-use crate::monitored_stream::MonitoredStream;
-use crate::node_client::HyperTlsStream;
+use crate::node_client::{HyperTlsStream, create_http2_client};
 use crate::node_files::NodeFiles;
 use crate::process;
 
@@ -41,10 +40,6 @@ pub const INGRESS_SUBCOMMAND: &str = "ingress";
 /// The process writes this line to standard output when it serves all ports.
 pub const READY_LINE: &str = "ready\n";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval and timeout of HTTP/2 pings.
-const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// A client whose kernel does not respond for this long is considered gone.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// If memory runs out, this process ends before the agent, but after all pods. The agent starts it again.
 const OOM_SCORE_ADJ: &str = "-998";
 
@@ -110,10 +105,6 @@ async fn serve_ingresses(text: &str) -> Result<()> {
         reserved_ports: settings.reserved_ports,
         trusted_proxies: settings.ingress.trusted_proxies,
         control_socket: settings.control_socket,
-        prepare_stream: |stream| {
-            let stream: Box<dyn ClientStream> = Box::new(MonitoredStream::new(stream, CLIENT_TIMEOUT, None)?);
-            Ok(stream)
-        },
         description: describe_process(text).context("cannot read /proc/self/exe")?,
     };
     let stop = async {
@@ -138,20 +129,14 @@ fn local_api_client(files: NodeFiles, api_port: u16, has_left_cluster: Arc<Notif
     let connect = move |_: Uri| -> Pin<Box<dyn Future<Output = Result<HyperTlsStream, BoxError>> + Send>> {
         Box::pin(connect_to_local_api(files.clone(), api_port, has_left_cluster.clone()))
     };
-    let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new())
-        .http2_only(true)
-        .timer(TokioTimer::new())
-        .pool_timer(TokioTimer::new())
-        .http2_keep_alive_interval(HTTP2_KEEP_ALIVE)
-        .http2_keep_alive_timeout(HTTP2_KEEP_ALIVE)
-        .build(tower::service_fn(connect));
+    let client = create_http2_client(tower::service_fn(connect));
     ApiClient::new(tower::service_fn(move |mut request: Request<Full<Bytes>>| {
         let client = client.clone();
         async move {
             let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
             *request.uri_mut() = format!("https://{}{path}", pki::API_SERVER_DNS_NAME).parse()?;
             *request.version_mut() = Version::HTTP_2;
-            Ok::<_, BoxError>(client.request(request).await?)
+            Ok::<_, BoxError>(client.request(request.map(Body::new)).await?)
         }
     }))
 }

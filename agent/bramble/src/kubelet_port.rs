@@ -26,6 +26,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use store::Kv;
+use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -33,9 +34,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
 use crate::ca_rotation::ClusterCas;
-use crate::connection_limiter::{self, ConnectionLimiter, ConnectionPermit};
 use crate::machine_reports::MACHINE_REPORT_PATH;
-use crate::monitored_stream::MonitoredStream;
 
 /// Maximum number of connections. Most of them are for logs and `kubectl exec`.
 const MAX_CONNECTIONS: usize = 256;
@@ -71,7 +70,7 @@ pub async fn serve_kubelet_port(
         for_tokens,
     };
     let handle = |stream, permit| handle_connection(stream, permit, tls.borrow().clone(), routers.clone());
-    connection_limiter::accept_connections(
+    accept_connections(
         listener,
         ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS / 4 * 3),
         shutdown.clone(),

@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use cluster::members::ClusterMember;
 use store::StoreStatus;
+use tcp_connections::{MonitoredStream, record_connection_purpose};
 use tokio::time::timeout;
 
-use crate::connection_limiter::record_connection_purpose;
-use crate::monitored_stream::MonitoredStream;
 use crate::node_stream::{self, LeaderDialer, NodeStreamKind};
 use crate::raft_status::is_replica_current;
 

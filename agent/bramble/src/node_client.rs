@@ -14,7 +14,7 @@ use cluster::pki::{self, MASTERS_GROUP, NODE_USER_PREFIX, NODES_GROUP};
 use http::{Request, Response, Uri};
 use http_body_util::Full;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::client::legacy::connect::{Connect, Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -137,14 +137,7 @@ impl RemoteApiClient {
             Some((id, used_tls, client)) if *id == leader && Arc::ptr_eq(used_tls, &tls) => client.clone(),
             _ => {
                 let connector = LeaderConnector { dialer: self.dialer.clone(), tls: tls.clone() };
-                let client = Client::builder(TokioExecutor::new())
-                    .http2_only(true)
-                    .timer(TokioTimer::new())
-                    .pool_timer(TokioTimer::new())
-                    .http2_keep_alive_interval(HTTP2_KEEP_ALIVE)
-                    .http2_keep_alive_timeout(HTTP2_KEEP_ALIVE)
-                    .http2_keep_alive_while_idle(false)
-                    .build(connector);
+                let client = create_http2_client(connector);
                 *current = Some((leader, tls, client.clone()));
                 client
             }
@@ -158,6 +151,19 @@ impl RemoteApiClient {
         request.headers_mut().remove(http::header::HOST);
         Ok(self.client_for_current_leader().request(request).await?.map(Body::new))
     }
+}
+
+/// Creates an HTTP/2 client that detects with pings when the other end has vanished. All clients have the same type of
+/// body, so the program contains the code of HTTP/2 for it only once.
+pub fn create_http2_client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
+    Client::builder(TokioExecutor::new())
+        .http2_only(true)
+        .timer(TokioTimer::new())
+        .pool_timer(TokioTimer::new())
+        .http2_keep_alive_interval(HTTP2_KEEP_ALIVE)
+        .http2_keep_alive_timeout(HTTP2_KEEP_ALIVE)
+        .http2_keep_alive_while_idle(false)
+        .build(connector)
 }
 
 /// Opens TLS connections to the leader for hyper.

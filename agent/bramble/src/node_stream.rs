@@ -15,6 +15,7 @@ use std::time::Duration;
 use cluster::members::ClusterMember;
 use futures::StreamExt;
 use store::{Store, StoreStatus};
+use tcp_connections::enable_tcp_keepalive;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
@@ -35,20 +36,10 @@ const PREFACE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node whose kernel acknowledges nothing for this long is considered gone, or has a different address.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Enables TCP keep-alive, so that the kernel closes an idle connection when the other end has vanished, for
-/// example after a power failure. Also disables Nagle's algorithm.
-pub fn enable_tcp_keepalive(stream: &TcpStream, peer_timeout: Duration) -> io::Result<()> {
-    use rustix::net::sockopt;
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, (peer_timeout / 2).max(Duration::from_secs(1)))?;
-    sockopt::set_tcp_keepintvl(stream, (peer_timeout / 4).max(Duration::from_secs(1)))?;
-    Ok(sockopt::set_tcp_keepcnt(stream, 3)?)
-}
-
 /// Closes a connection when written data is not acknowledged in time (`TCP_USER_TIMEOUT`, RFC 5482). This
-/// suits Raft, which writes all the time. Client connections use [`crate::monitored_stream`] instead, because
-/// a client that stops reading, such as a pager, must not be disconnected.
+/// suits Raft, which writes all the time. Client connections use a
+/// [`MonitoredStream`](tcp_connections::MonitoredStream) instead, because a client that stops reading, such as a
+/// pager, must not be disconnected.
 fn set_tcp_user_timeout(stream: &TcpStream, peer_timeout: Duration) -> io::Result<()> {
     let limit = u32::try_from(peer_timeout.as_millis()).unwrap_or(u32::MAX);
     Ok(rustix::net::sockopt::set_tcp_user_timeout(stream, limit)?)

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use axum::body::Body;
-use backup::{BACKUP_FORMAT, Manifest, StateBackup};
 use bytes::Bytes;
+use cluster::backup::{BACKUP_FORMAT, Manifest, StateBackup};
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use store::{KeyspaceSnapshot, Kv, Store};

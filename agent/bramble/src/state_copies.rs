@@ -272,7 +272,7 @@ impl StateCopyTask {
 }
 
 /// Reads and verifies a copy.
-pub async fn read_copy(copy: &StateCopy) -> Result<backup::StateBackup> {
+pub async fn read_copy(copy: &StateCopy) -> Result<cluster::backup::StateBackup> {
     let bytes = Bytes::from(tokio::fs::read(&copy.path).await?);
     state_backup::decode_backup(bytes).await.with_context(|| copy.path.display().to_string())
 }

@@ -3,6 +3,7 @@
 //! Nothing here opens a socket or waits for time to pass; `bramble` does both.
 //!
 //! * [`address_ranges`]: the networks of pods and services.
+//! * [`backup`]: the file format of backups.
 //! * [`pki`]: the cluster's CA, the certificates it signs and the TLS configurations that use them.
 //! * [`join`]: how a new node and the cluster prove to each other that they know the same secret.
 //! * [`members`]: the record of each member, and the choice of one, three or five voters.
@@ -11,6 +12,7 @@
 //! * [`state_file`]: files that a power cut leaves either old or new, never half written.
 
 pub mod address_ranges;
+pub mod backup;
 pub mod join;
 pub mod key_sync;
 pub mod members;

@@ -1,6 +1,8 @@
 //! Connections to the endpoints of applications. They are kept open for further requests.
 
 use std::collections::HashMap;
+use std::error::Error;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,14 +11,15 @@ use cluster::pki::AcceptAnyServerCertificate;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustix::net::sockopt;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use tcp_connections::MonitoredStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tower::BoxError;
 
 use crate::backend_protocol::BackendProtocol;
@@ -28,10 +31,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// after a few seconds, possibly while the request is on its way.
 const SAFE_IDLE_TIME: Duration = Duration::from_secs(1);
 const MAX_IDLE_CONNECTIONS_PER_ENDPOINT: usize = 32;
-/// An endpoint whose kernel does not respond for this long is gone.
-const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval and timeout of HTTP/2 pings, which detect endpoints that vanished.
-const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// An endpoint whose kernel does not respond for this long is gone. The API reports a lost node after the same time.
+/// This also applies to HTTP/2, since gRPC servers disconnect clients that send pings every few seconds.
+const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of a response an endpoint with HTTP/2 sends before the client has received it.
 const HTTP2_STREAM_WINDOW: u32 = 256 << 10;
 /// The same for all responses on a connection. Clients share it, so some slow ones must not use it up.
@@ -59,7 +61,7 @@ pub(crate) struct EndpointConnections {
 pub(crate) struct SendFailure {
     /// The request, if nothing of it was sent.
     pub unsent_request: Option<Request<RequestBody>>,
-    /// Whether no connection could be established.
+    /// Whether no connection could be established, or the endpoint's machine no longer responds.
     pub is_unreachable: bool,
     pub error: BoxError,
 }
@@ -83,11 +85,15 @@ impl EndpointConnections {
         connect_timeout: Duration,
     ) -> Result<Response<Incoming>, Box<SendFailure>> {
         if endpoint.protocol.is_http2() {
-            self.send_http2_request(endpoint, request, connect_timeout).await
-        } else {
-            let max_idle_time = if is_repeatable { IDLE_TIMEOUT } else { SAFE_IDLE_TIME };
-            self.send_http1_request(endpoint, request, max_idle_time, connect_timeout).await
+            return self.send_http2_request(endpoint, request, connect_timeout).await;
         }
+        let max_idle_time = if is_repeatable { IDLE_TIMEOUT } else { SAFE_IDLE_TIME };
+        let result = self.send_http1_request(endpoint, request, max_idle_time, connect_timeout).await;
+        if result.as_ref().is_err_and(|failure| failure.is_unreachable) {
+            // The other connections to this endpoint would fail as late.
+            lock(&self.idle).remove(&endpoint);
+        }
+        result
     }
 
     async fn send_http1_request(
@@ -185,8 +191,8 @@ impl EndpointConnections {
         &self,
         config: &Arc<ClientConfig>,
         endpoint: EndpointKey,
-        stream: TcpStream,
-    ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+        stream: MonitoredStream,
+    ) -> io::Result<TlsStream<MonitoredStream>> {
         let name = ServerName::IpAddress(endpoint.address.ip().into());
         TlsConnector::from(config.clone()).connect(name, stream).await
     }
@@ -234,7 +240,7 @@ impl SendFailure {
     }
 
     fn failed(unsent_request: Option<Request<RequestBody>>, error: hyper::Error) -> Box<Self> {
-        Box::new(Self { unsent_request, is_unreachable: false, error: error.into() })
+        Box::new(Self { unsent_request, is_unreachable: has_peer_vanished(&error), error: error.into() })
     }
 }
 
@@ -242,15 +248,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn connect(address: SocketAddr) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    // Otherwise a WebSocket or a long response would stay open after the node of its pod has lost power.
-    sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepidle(&stream, ENDPOINT_TIMEOUT / 2)?;
-    sockopt::set_tcp_keepintvl(&stream, ENDPOINT_TIMEOUT / 6)?;
-    sockopt::set_tcp_keepcnt(&stream, 3)?;
-    Ok(stream)
+/// Whether a connection has ended because the other machine no longer responds.
+fn has_peer_vanished(error: &hyper::Error) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+    let io_error = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    io_error.is_some_and(|error| matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable))
+}
+
+async fn connect(address: SocketAddr) -> io::Result<MonitoredStream> {
+    MonitoredStream::new(TcpStream::connect(address).await?, ENDPOINT_TIMEOUT, None)
 }
 
 async fn start_http1<S>(stream: S) -> Result<Http1Sender, BoxError>
@@ -273,11 +279,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
         .initial_stream_window_size(HTTP2_STREAM_WINDOW)
         .initial_connection_window_size(HTTP2_CONNECTION_WINDOW)
-        .keep_alive_interval(HTTP2_KEEP_ALIVE)
-        .keep_alive_timeout(HTTP2_KEEP_ALIVE)
         .handshake(TokioIo::new(stream))
         .await?;
     tokio::spawn(connection);

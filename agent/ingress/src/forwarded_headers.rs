@@ -22,6 +22,8 @@ const FORWARDED_FOR: &str = "x-forwarded-for";
 /// The connection on which a request arrived.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientConnection {
+    /// The client, or an HTTP proxy in front of this one. Proxies that use the PROXY protocol are replaced by their
+    /// client, because they pass on its headers unchanged.
     pub address: IpAddr,
     /// The port of this proxy.
     pub port: u16,
@@ -68,19 +70,23 @@ pub(crate) fn requested_upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     (!names.split(',').any(is_http)).then(|| protocol.clone())
 }
 
+/// Whether the headers about the client are believed if they come from this address.
+pub(crate) fn is_trusted_proxy(address: IpAddr, trusted: &[IpNet]) -> bool {
+    trusted.iter().any(|network| network.contains(&address))
+}
+
 /// Returns the address of the client. Trusted proxies in front of this one say for whom they forward.
 pub(crate) fn client_address(
     connection: &ClientConnection,
     headers: &HeaderMap,
     trusted: &[IpNet],
 ) -> IpAddr {
-    let is_trusted = |address: &IpAddr| trusted.iter().any(|network| network.contains(address));
     let mut client = connection.address;
     let values = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
     let forwarded: Vec<&str> = values.flat_map(|text| text.split(',')).collect();
     // Each proxy appends the address that it saw, so the last ones are the most reliable.
     for text in forwarded.iter().rev() {
-        if !is_trusted(&client) {
+        if !is_trusted_proxy(client, trusted) {
             break;
         }
         match text.trim().parse::<IpAddr>() {
@@ -98,7 +104,7 @@ pub(crate) fn set_forwarded_headers(
     client: IpAddr,
     trusted: &[IpNet],
 ) {
-    let is_behind_proxy = trusted.iter().any(|network| network.contains(&connection.address));
+    let is_behind_proxy = is_trusted_proxy(connection.address, trusted);
     let from_proxy = |headers: &HeaderMap, name: &str| headers.get(name).filter(|_| is_behind_proxy).cloned();
     let scheme = from_proxy(headers, "x-forwarded-proto");
     let port = from_proxy(headers, "x-forwarded-port");

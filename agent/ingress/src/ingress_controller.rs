@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use api_client::node::is_node_ready;
+use api_client::node::load_balancer_addresses;
 use api_client::{ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all};
@@ -35,8 +35,6 @@ const CHANGE_DELAY: Duration = Duration::from_millis(200);
 /// Problems that end within this time are not reported: charts create an Ingress before its Service or Secret.
 const PROBLEM_DELAY: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The well-known label that excludes a node from load balancers.
-const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// Manages Ingresses and Gateways, forever.
 pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts) {
@@ -140,7 +138,10 @@ impl StatusWriter {
             let result = write_ingress_status(&self.client, ingress, &addresses).await;
             first_error = first_error.or(result.err());
         }
-        if routes.gateways.is_installed && !self.has_gateway_class {
+        if !routes.gateways.is_installed {
+            // The class was deleted with its definition.
+            self.has_gateway_class = false;
+        } else if !self.has_gateway_class {
             let result = create_gateway_class(&self.client).await;
             self.has_gateway_class = result.is_ok();
             first_error = first_error.or(result.err());
@@ -217,23 +218,11 @@ fn ignore_not_found(result: Result<(), ApiError>) -> Result<(), ApiError> {
     }
 }
 
-/// Returns the addresses of all ready nodes, sorted.
+/// Returns the main addresses of the nodes that serve Ingresses, sorted.
 fn node_addresses(nodes: &ObjectStore<Node>) -> Vec<String> {
     let nodes = nodes.state();
-    let is_serving = |node: &&std::sync::Arc<Node>| {
-        let labels = node.metadata.labels.as_ref();
-        is_node_ready(node)
-            && node.metadata.deletion_timestamp.is_none()
-            && !labels.is_some_and(|labels| labels.contains_key(EXCLUDE_NODE_LABEL))
-    };
-    let mut addresses: Vec<String> = nodes
-        .iter()
-        .filter(is_serving)
-        .filter_map(|node| {
-            let addresses = node.status.as_ref()?.addresses.as_ref()?;
-            Some(addresses.iter().find(|address| address.type_ == "InternalIP")?.address.clone())
-        })
-        .collect();
+    let addresses = nodes.iter().filter_map(|node| load_balancer_addresses(node).next());
+    let mut addresses: Vec<String> = addresses.map(str::to_owned).collect();
     addresses.sort();
     addresses
 }

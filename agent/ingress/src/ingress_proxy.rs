@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_core::Resource;
 use list_watch::{ListWatch, ObjectStore};
+use tcp_connections::ConnectionLimiter;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
@@ -31,7 +32,7 @@ use crate::ingress_routes::add_ingress;
 use crate::object_watch::{RouteObjectWatch, RouteObjects};
 use crate::password_cache::PasswordCache;
 use crate::port_claims::find_port_claims;
-use crate::port_listeners::{PortListeners, PrepareClientStream};
+use crate::port_listeners::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS, PortListeners};
 use crate::request_handler::RequestHandler;
 use crate::routing_builder::{IngressPorts, RoutingBuilder};
 use crate::routing_table::RoutingTable;
@@ -61,7 +62,6 @@ pub struct IngressProxyConfig {
     /// Proxies whose headers about the client are believed.
     pub trusted_proxies: Vec<IpNet>,
     pub control_socket: PathBuf,
-    pub prepare_stream: PrepareClientStream,
     /// Identifies the program and its settings, see [`RunningIngressProxy`](crate::RunningIngressProxy).
     pub description: String,
 }
@@ -104,12 +104,15 @@ pub async fn run_ingress_proxy(
         passwords: PasswordCache::new(),
         upgraded_connections: TaskTracker::new(),
     };
+    let connection_limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS)
+        .with_unlimited_networks(&config.trusted_proxies);
     let mut updater = TableUpdater {
         objects: NodeObjectWatch::start(&client, &config.node_name),
         secrets: SecretWatches::new(client),
         certificates: CertificateCache::default(),
         table: table_sender,
-        listeners: PortListeners::new(Arc::new(handler), default_certificate, config.prepare_stream),
+        is_table_outdated: true,
+        listeners: PortListeners::new(Arc::new(handler), default_certificate, connection_limiter),
         events,
         config,
         reported_ports: BTreeSet::new(),
@@ -142,7 +145,6 @@ pub async fn run_ingress_proxy(
                 }
             }
         }
-        // Waiting for a change may have been interrupted, so the table is always updated.
         updater.update_table();
         retry_at = updater.update_ports();
     }
@@ -192,6 +194,8 @@ struct TableUpdater {
     secrets: SecretWatches,
     certificates: CertificateCache,
     table: watch::Sender<Arc<RoutingTable>>,
+    /// Whether objects have changed since the table was built.
+    is_table_outdated: bool,
     listeners: PortListeners,
     events: EventRecorder,
     /// The ports and objects for which an event says that the port is not served.
@@ -205,6 +209,8 @@ impl TableUpdater {
             change = self.objects.changes.next() => change.ok_or(IngressProxyError::WatchEnded)?,
             () = self.secrets.wait_for_change() => {}
         }
+        // The wait for more changes can be interrupted.
+        self.is_table_outdated = true;
         let more_changes = async { while self.objects.changes.next().await.is_some() {} };
         tokio::select! {
             () = more_changes => Err(IngressProxyError::WatchEnded),
@@ -227,9 +233,10 @@ impl TableUpdater {
         Ok(())
     }
 
-    /// Publishes a new table.
+    /// Publishes a new table if objects have changed.
     fn update_table(&mut self) {
-        let Some(routes) = self.objects.current_routes() else { return };
+        let Some(routes) = self.objects.current_routes().filter(|_| self.is_table_outdated) else { return };
+        self.is_table_outdated = false;
         let (services, slices) = (self.objects.services.state(), self.objects.slices.state());
         let index = ServiceIndex::new(&services, &slices);
         let mut builder =

@@ -39,6 +39,7 @@ mod password_file;
 mod password_hash;
 mod port_claims;
 mod port_listeners;
+mod proxy_protocol;
 mod request_handler;
 mod request_matcher;
 mod route_policy;
@@ -56,7 +57,6 @@ pub use control_socket::{RunningIngressProxy, stop_ingress_proxy};
 pub use demand::watch_ingress_demand;
 pub use ingress_controller::run_ingress_controller;
 pub use ingress_proxy::{IngressProxyConfig, IngressProxyError, run_ingress_proxy};
-pub use port_listeners::{ClientStream, PrepareClientStream};
 pub use routing_builder::IngressPorts;
 pub use tls_certificates::CertificateError;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +17,27 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
+use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tower::BoxError;
 
-use crate::forwarded_headers::ClientConnection;
+use crate::forwarded_headers::{ClientConnection, is_trusted_proxy};
 use crate::message_body::MAX_BUFFERED_BYTES;
-use crate::request_handler::{ConnectionPermit, RequestHandler};
+use crate::proxy_protocol::read_proxy_header;
+use crate::request_handler::RequestHandler;
 use crate::tls_certificates::tls_server_config;
 
 /// The number of connections that are open at the same time, with those of WebSockets. Further ones wait in the
 /// kernel's queue. An idle one needs up to 40 KiB, so all together fit into the memory of a Pi.
-const MAX_CONNECTIONS: usize = 2048;
+pub(crate) const MAX_CONNECTIONS: usize = 2048;
+/// The same for a client address, which may be that of a router with many devices behind it.
+pub(crate) const MAX_CONNECTIONS_PER_ADDRESS: usize = MAX_CONNECTIONS / 2;
 /// The number of requests that a connection with HTTP/2 can have at the same time.
 const MAX_HTTP2_STREAMS: u32 = 100;
 /// How many connections can wait in the kernel's queue.
@@ -45,33 +50,25 @@ const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_DELAY: Duration = Duration::from_secs(5);
 /// Interval and timeout of HTTP/2 pings, which detect clients that vanished.
 const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(30);
-
-/// A connection to a client.
-pub trait ClientStream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> ClientStream for T {}
-
-/// Prepares an accepted connection. The stream has to fail when the client has vanished, and to deliver a response
-/// although the request was not read completely.
-pub type PrepareClientStream = fn(TcpStream) -> io::Result<Box<dyn ClientStream>>;
+/// A client whose kernel does not respond for this long is considered gone.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The open ports.
 pub(crate) struct PortListeners {
     handler: Arc<RequestHandler>,
     default_certificate: Arc<CertifiedKey>,
-    prepare_stream: PrepareClientStream,
+    pub connection_limiter: ConnectionLimiter,
     ports: BTreeMap<u16, OpenPort>,
     /// Sockets of the process that this one replaces.
     inherited_sockets: BTreeMap<u16, OwnedFd>,
     connections: TaskTracker,
-    pub connection_permits: Arc<Semaphore>,
     /// Cancelled when open connections should end after their current requests.
     is_ending: CancellationToken,
 }
 
 struct OpenPort {
     uses_tls: bool,
-    socket: Arc<TcpListener>,
+    socket: OwnedFd,
     _accept_task: AbortOnDropHandle<()>,
 }
 
@@ -79,16 +76,15 @@ impl PortListeners {
     pub fn new(
         handler: Arc<RequestHandler>,
         default_certificate: Arc<CertifiedKey>,
-        prepare_stream: PrepareClientStream,
+        connection_limiter: ConnectionLimiter,
     ) -> Self {
         Self {
             handler,
             default_certificate,
-            prepare_stream,
+            connection_limiter,
             ports: BTreeMap::new(),
             inherited_sockets: BTreeMap::new(),
             connections: TaskTracker::new(),
-            connection_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             is_ending: CancellationToken::new(),
         }
     }
@@ -101,10 +97,10 @@ impl PortListeners {
     /// Opens and closes ports, so that exactly these are open. The value says whether a port uses TLS. Returns the
     /// ports that cannot be opened. Connections to closed ports continue.
     pub fn set_ports(&mut self, ports: &BTreeMap<u16, bool>) -> Vec<(u16, io::Error)> {
-        self.ports.retain(|port, open_port| ports.get(port) == Some(&open_port.uses_tls));
+        self.ports.retain(|port, _| ports.contains_key(port));
         let mut failures = Vec::new();
         for (port, uses_tls) in ports {
-            if !self.ports.contains_key(port)
+            if self.ports.get(port).is_none_or(|open_port| open_port.uses_tls != *uses_tls)
                 && let Err(error) = self.open_port(*port, *uses_tls)
             {
                 failures.push((*port, error));
@@ -115,10 +111,14 @@ impl PortListeners {
     }
 
     fn open_port(&mut self, port: u16, uses_tls: bool) -> io::Result<()> {
-        let socket = match self.inherited_sockets.remove(&port) {
-            Some(socket) => TcpListener::from_std(socket.into())?,
-            None => listen_on_port(port)?,
+        // A port that changes between HTTP and HTTPS keeps its socket. The former task closes its copy later, and the
+        // kernel refuses another socket until then.
+        let former_socket = self.ports.remove(&port).map(|open_port| open_port.socket);
+        let socket = match former_socket.or_else(|| self.inherited_sockets.remove(&port)) {
+            Some(socket) => socket,
+            None => listen_on_port(port)?.into_std()?.into(),
         };
+        let listener = TcpListener::from_std(socket.try_clone()?.into())?;
         let tls = if uses_tls {
             let config =
                 tls_server_config(port, self.handler.table.clone(), self.default_certificate.clone());
@@ -126,24 +126,22 @@ impl PortListeners {
         } else {
             None
         };
-        let socket = Arc::new(socket);
-        let acceptor = ConnectionAcceptor {
-            port,
-            tls,
-            prepare_stream: self.prepare_stream,
-            handler: self.handler.clone(),
-            connections: self.connections.clone(),
-            connection_permits: self.connection_permits.clone(),
-            is_ending: self.is_ending.clone(),
-        };
-        let accept_task = AbortOnDropHandle::new(tokio::spawn(acceptor.accept_connections(socket.clone())));
+        let server =
+            PortServer { port, tls, handler: self.handler.clone(), is_ending: self.is_ending.clone() };
+        let connections = self.connections.clone();
+        let serve = move |stream, permit| connections.track_future(server.clone().serve(stream, permit));
+        // Accepting ends with the task, and `is_ending` ends the connections.
+        let never = CancellationToken::new();
+        let limiter = self.connection_limiter.clone();
+        let accept = accept_connections(listener, limiter, never.clone(), never, Some("ingress"), serve);
+        let accept_task = AbortOnDropHandle::new(tokio::spawn(accept));
         self.ports.insert(port, OpenPort { uses_tls, socket, _accept_task: accept_task });
         Ok(())
     }
 
     /// Returns copies of the listening sockets, for the process that replaces this one.
     pub fn copy_sockets(&self) -> io::Result<Vec<(u16, OwnedFd)>> {
-        self.ports.iter().map(|(port, open)| Ok((*port, open.socket.as_fd().try_clone_to_owned()?))).collect()
+        self.ports.iter().map(|(port, open)| Ok((*port, open.socket.try_clone()?))).collect()
     }
 
     /// Closes all ports, and waits until the open connections have ended.
@@ -157,54 +155,29 @@ impl PortListeners {
     }
 }
 
-/// Accepts the connections to one port.
-struct ConnectionAcceptor {
+/// Serves the connections to one port.
+#[derive(Clone)]
+struct PortServer {
     port: u16,
     tls: Option<Arc<ServerConfig>>,
-    prepare_stream: PrepareClientStream,
     handler: Arc<RequestHandler>,
-    connections: TaskTracker,
-    connection_permits: Arc<Semaphore>,
     is_ending: CancellationToken,
 }
 
-impl ConnectionAcceptor {
-    async fn accept_connections(self, socket: Arc<TcpListener>) {
-        let server = Arc::new(http_server());
-        loop {
-            let Ok(permit) = self.connection_permits.clone().acquire_owned().await else { return };
-            let permit = ConnectionPermit::new(permit);
-            let (stream, address) = match socket.accept().await {
-                Ok(connection) => connection,
-                Err(error) => {
-                    // The client is gone, or the process has too many open files.
-                    tracing::debug!(port = self.port, %error, "cannot accept connection");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            };
-            let connection = ClientConnection {
-                address: address.ip().to_canonical(),
-                port: self.port,
-                uses_tls: self.tls.is_some(),
-            };
-            let (server, handler) = (server.clone(), self.handler.clone());
-            let (tls, is_ending) = (self.tls.clone(), self.is_ending.clone());
-            let stream = match (self.prepare_stream)(stream) {
-                Ok(stream) => stream,
-                Err(error) => {
-                    tracing::debug!(client = %connection.address, %error, "cannot serve connection");
-                    continue;
-                }
-            };
-            self.connections.spawn(async move {
-                let result =
-                    serve_connection(stream, connection, permit, tls, &server, handler, is_ending).await;
-                if let Err(error) = result {
-                    tracing::debug!(client = %connection.address, error = &*error as &dyn std::error::Error, "connection failed");
-                }
-            });
+impl PortServer {
+    async fn serve(self, mut stream: TcpStream, permit: ConnectionPermit) -> Result<(), BoxError> {
+        let mut address = stream.peer_addr()?.ip().to_canonical();
+        if is_trusted_proxy(address, &self.handler.trusted_proxies) {
+            let proxied_client = timeout(REQUEST_HEADER_TIMEOUT, read_proxy_header(&mut stream)).await??;
+            address = proxied_client.unwrap_or(address);
         }
+        let connection = ClientConnection { address, port: self.port, uses_tls: self.tls.is_some() };
+        let stream = MonitoredStream::new(stream, CLIENT_TIMEOUT, Some(permit))?;
+        let Some(tls) = self.tls else {
+            return serve_http(stream, connection, self.handler, self.is_ending).await;
+        };
+        let stream = timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await??;
+        serve_http(stream, connection, self.handler, self.is_ending).await
     }
 }
 
@@ -225,36 +198,17 @@ fn http_server() -> auto::Builder<TokioExecutor> {
     server
 }
 
-async fn serve_connection(
-    stream: Box<dyn ClientStream>,
-    connection: ClientConnection,
-    permit: ConnectionPermit,
-    tls: Option<Arc<ServerConfig>>,
-    server: &auto::Builder<TokioExecutor>,
-    handler: Arc<RequestHandler>,
-    is_ending: CancellationToken,
-) -> Result<(), tower::BoxError> {
-    let Some(tls) = tls else {
-        return serve_http(stream, connection, permit, server, handler, is_ending).await;
-    };
-    let stream = timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await??;
-    serve_http(stream, connection, permit, server, handler, is_ending).await
-}
-
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     connection: ClientConnection,
-    permit: ConnectionPermit,
-    server: &auto::Builder<TokioExecutor>,
     handler: Arc<RequestHandler>,
     is_ending: CancellationToken,
-) -> Result<(), tower::BoxError> {
+) -> Result<(), BoxError> {
     let end = is_ending.clone();
     let (version_sender, request_versions) = watch::channel(Version::default());
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let (handler, end) = (handler.clone(), end.clone());
         version_sender.send_replace(request.version());
-        request.extensions_mut().insert(permit.clone());
         async move {
             let is_http1 = request.version() < Version::HTTP_2;
             let mut response = handler.handle_request(connection, request).await;
@@ -264,6 +218,7 @@ async fn serve_http(
             Ok::<_, Infallible>(response)
         }
     });
+    let server = http_server();
     let mut exchange = pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let close_time = async {
         is_ending.cancelled().await;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,7 +14,7 @@ use hyper::body::{Body, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
@@ -22,8 +23,8 @@ use crate::endpoint_connections::{EndpointConnections, EndpointKey};
 use crate::endpoint_selector::EndpointSelector;
 use crate::error_page::{error_page, redirect};
 use crate::forwarded_headers::{
-    ClientConnection, client_address, join_cookies, remove_connection_headers, requested_upgrade,
-    set_forwarded_headers,
+    ClientConnection, client_address, is_trusted_proxy, join_cookies, remove_connection_headers,
+    requested_upgrade, set_forwarded_headers,
 };
 use crate::message_body::{DownloadBody, RequestBody, ResponseBody, UploadBody};
 use crate::password_cache::PasswordCache;
@@ -32,6 +33,10 @@ use crate::route_policy::{BasicAuth, CookieAffinity, HttpsRedirect, RoutePolicy}
 use crate::routing_builder::IngressPorts;
 use crate::routing_table::{RedirectTarget, Route, RouteAction, RoutingTable, WeightedBackend};
 use crate::url_path::normalize_path;
+
+/// How long a request waits for a connection to an endpoint if it can use another one. A lost packet is repeated after
+/// one second.
+const NEXT_CANDIDATE_DELAY: Duration = Duration::from_millis(1500);
 
 pub(crate) struct RequestHandler {
     pub table: watch::Receiver<Arc<RoutingTable>>,
@@ -44,9 +49,6 @@ pub(crate) struct RequestHandler {
     /// Connections that were upgraded, for example to WebSocket.
     pub upgraded_connections: TaskTracker,
 }
-
-/// Counts as an open connection until all copies are dropped. Each request has one as an extension.
-pub(crate) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
 
 /// A request with its route.
 struct RoutedRequest {
@@ -180,8 +182,7 @@ impl RequestHandler {
     }
 
     fn is_encrypted(&self, routed: &RoutedRequest, headers: &HeaderMap) -> bool {
-        let is_behind_proxy =
-            self.trusted_proxies.iter().any(|network| network.contains(&routed.connection.address));
+        let is_behind_proxy = is_trusted_proxy(routed.connection.address, &self.trusted_proxies);
         let forwarded_scheme = headers.get("x-forwarded-proto").filter(|_| is_behind_proxy);
         forwarded_scheme.map_or(routed.connection.uses_tls, |scheme| scheme == "https")
     }
@@ -225,7 +226,6 @@ impl RequestHandler {
         let policy = &routed.route.policy;
         let upgrade =
             requested_upgrade(request.headers()).map(|name| (name, hyper::upgrade::on(&mut request)));
-        let permit = request.extensions_mut().remove::<ConnectionPermit>();
         let affinity = policy.affinity.as_ref();
         let preferred = affinity.and_then(|affinity| {
             let value = affinity.requested_value(request.headers())?;
@@ -249,7 +249,7 @@ impl RequestHandler {
             };
         let mut response = match upgrade {
             Some((_, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                self.connect_upgraded_connections(response, client, permit)
+                self.connect_upgraded_connections(response, client)
             }
             _ => {
                 let (mut head, body) = response.into_parts();
@@ -331,9 +331,12 @@ impl RequestHandler {
             let mut request = Request::from_parts(head, RequestBody::Upload(upload));
             // A single endpoint is tried twice, since it may have closed an idle connection.
             let only_candidate = candidates.first().filter(|_| candidates.len() == 1);
-            for address in candidates.iter().chain(only_candidate).copied() {
+            for (index, address) in candidates.iter().chain(only_candidate).copied().enumerate() {
                 let endpoint = EndpointKey { address, protocol };
-                let connect_timeout = policy.timeouts.connect;
+                let mut connect_timeout = policy.timeouts.connect;
+                if index + 1 < candidates.len() {
+                    connect_timeout = connect_timeout.min(NEXT_CANDIDATE_DELAY);
+                }
                 let send = self.connections.send_request(endpoint, request, is_repeatable, connect_timeout);
                 let failure = match send.await {
                     Ok(response) => return Ok((address, response)),
@@ -369,11 +372,9 @@ impl RequestHandler {
         &self,
         mut response: Response<Incoming>,
         client: OnUpgrade,
-        permit: Option<ConnectionPermit>,
     ) -> Response<ResponseBody> {
         let application = hyper::upgrade::on(&mut response);
         self.upgraded_connections.spawn(async move {
-            let _permit = permit;
             let (Ok(client), Ok(application)) = tokio::join!(client, application) else { return };
             let (mut client, mut application) = (TokioIo::new(client), TokioIo::new(application));
             // Either side may end the connection at any time.

@@ -4,8 +4,7 @@ use std::cmp::Reverse;
 
 use http::{HeaderMap, HeaderName, Method};
 use regex::{Regex, RegexBuilder};
-
-use crate::url_path::percent_decode;
+use resources::percent_decode;
 
 /// Maximum size of a compiled expression in bytes. Users could otherwise exhaust the memory of a node.
 const MAX_REGEX_SIZE: usize = 1 << 20;

@@ -4,13 +4,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use api_client::endpoint_slice::service_name;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use crate::backend_protocol::BackendProtocol;
 use crate::namespaced_name::NamespacedName;
-
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// A port of a Service as a route names it.
 #[derive(Clone, Copy, Debug)]
@@ -50,10 +49,8 @@ impl<'a> ServiceIndex<'a> {
     pub fn new(services: &'a [Arc<Service>], slices: &'a [Arc<EndpointSlice>]) -> Self {
         let mut slices_by_service: HashMap<_, Vec<&EndpointSlice>> = HashMap::new();
         for slice in slices {
-            let meta = &slice.metadata;
-            let service = meta.labels.as_ref().and_then(|labels| labels.get(SERVICE_NAME_LABEL));
-            if let (Some(namespace), Some(service)) = (meta.namespace.as_deref(), service) {
-                slices_by_service.entry((namespace, service.as_str())).or_default().push(slice);
+            if let (Some(namespace), Some(service)) = (&slice.metadata.namespace, service_name(slice)) {
+                slices_by_service.entry((namespace.as_str(), service)).or_default().push(slice);
             }
         }
         let services = services.iter().filter_map(|service| {
@@ -139,6 +136,7 @@ fn endpoint_readiness(endpoint: &Endpoint) -> EndpointReadiness {
 
 #[cfg(test)]
 mod tests {
+    use api_client::endpoint_slice::SERVICE_NAME_LABEL;
     use serde_json::{Value, json};
 
     use super::*;

@@ -6,10 +6,11 @@
 use std::fmt::Write;
 
 use regex::{Captures, Regex};
+use resources::percent_decode;
 
 /// Decodes a path, merges slashes and resolves `.` and `..`. Returns `None` if the path is invalid or leaves the root.
 pub(crate) fn normalize_path(path: &str) -> Option<String> {
-    let decoded = percent_decode(path)?;
+    let decoded = percent_decode(path).filter(|decoded| !decoded.contains(&0))?;
     let text = String::from_utf8_lossy(&decoded);
     let mut segments: Vec<&str> = Vec::new();
     let mut ends_with_slash = true;
@@ -32,25 +33,6 @@ pub(crate) fn normalize_path(path: &str) -> Option<String> {
         normalized.push('/');
     }
     Some(normalized)
-}
-
-/// Returns `None` for an incomplete escape sequence, and for a zero byte.
-pub(crate) fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        let byte = if byte == b'%' {
-            let mut digit = || char::from(bytes.next()?).to_digit(16);
-            u8::try_from(digit()? * 16 + digit()?).ok()?
-        } else {
-            byte
-        };
-        if byte == 0 {
-            return None;
-        }
-        decoded.push(byte);
-    }
-    Some(decoded)
 }
 
 /// Encodes a decoded path for a request line.

@@ -11,10 +11,10 @@ use std::time::{Duration, SystemTime};
 
 use agent_socket::{AgentRequestError, BackupRequest, RestoreRequest, call_agent, describe_age};
 use anyhow::{Context, Result, ensure};
-use backup::{BackupError, IncludedVolumes, Manifest, StateBackup};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
+use cluster::backup::{self, BackupError, IncludedVolumes, Manifest, StateBackup};
 use jiff::Timestamp;
 use resources::storage::LOCAL_VOLUMES_DIR;
 use serde::Serialize;

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use agent_socket::{BackupRequest, ProgressReporter, RestoreRequest, describe_age};
 use anyhow::{Context, Result, bail, ensure};
-use backup::{IncludedVolumes, StateBackup};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use cluster::backup::{IncludedVolumes, StateBackup};
 use resources::storage::LOCAL_VOLUMES_DIR;
 use serde_json::{Value, json};
 use store::{KeyspaceSnapshot, Kv};

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdTcpListener};
 use std::sync::Arc;
 
@@ -13,9 +12,11 @@ use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tcp_connections::ConnectionLimiter;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
@@ -27,7 +28,7 @@ use crate::gateway::routes::{GatewayState, RouteState, add_gateways};
 use crate::ingress_routes::add_ingress;
 use crate::namespaced_name::NamespacedName;
 use crate::password_cache::PasswordCache;
-use crate::port_listeners::{ClientStream, PortListeners};
+use crate::port_listeners::{MAX_CONNECTIONS, PortListeners};
 use crate::request_handler::RequestHandler;
 use crate::routing_builder::{IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState};
 use crate::routing_table::RoutingTable;
@@ -96,11 +97,6 @@ pub(super) struct TestProxy {
     _table: watch::Sender<Arc<RoutingTable>>,
 }
 
-fn prepare_stream(stream: TcpStream) -> io::Result<Box<dyn ClientStream>> {
-    stream.set_nodelay(true)?;
-    Ok(Box::new(stream))
-}
-
 pub(super) fn free_port() -> u16 {
     StdTcpListener::bind("127.0.0.1:0")
         .and_then(|listener| listener.local_addr())
@@ -119,21 +115,39 @@ impl TestProxy {
         proxy
     }
 
+    /// Starts a proxy that believes the headers of other proxies on this machine.
+    pub fn start_behind_proxy(objects: Vec<Value>) -> Self {
+        let ports = IngressPorts { http: free_port(), https: free_port() };
+        let trusted_proxies = vec!["127.0.0.0/8".parse().expect("a network")];
+        let mut proxy = Self::prepare_with_trusted_proxies(objects, ports, trusted_proxies);
+        proxy.open_ports();
+        proxy
+    }
+
     /// Creates a proxy that does not listen yet.
     pub fn prepare(objects: Vec<Value>, ports: IngressPorts) -> Self {
+        Self::prepare_with_trusted_proxies(objects, ports, Vec::new())
+    }
+
+    fn prepare_with_trusted_proxies(
+        objects: Vec<Value>,
+        ports: IngressPorts,
+        trusted_proxies: Vec<IpNet>,
+    ) -> Self {
         let table = build_routes(&TestObjects(objects), ports).table;
         let (sender, table) = watch::channel(Arc::new(table));
         let handler = RequestHandler {
             table,
             ports,
-            trusted_proxies: Vec::new(),
+            trusted_proxies,
             connections: Arc::new(EndpointConnections::new().expect("TLS")),
             selector: EndpointSelector::default(),
             passwords: PasswordCache::new(),
             upgraded_connections: TaskTracker::new(),
         };
         let certificate = create_default_certificate().expect("a certificate");
-        let listeners = PortListeners::new(Arc::new(handler), certificate, prepare_stream);
+        let limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS);
+        let listeners = PortListeners::new(Arc::new(handler), certificate, limiter);
         Self { ports, listeners, _table: sender }
     }
 

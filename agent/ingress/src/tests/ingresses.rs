@@ -1,16 +1,21 @@
 //! Rules and annotations of Ingresses.
 
+use std::sync::Arc;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::Full;
+use k8s_openapi::api::networking::v1::Ingress;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::fixture::{
     TestObjects, TestProxy, build_routes, free_port, get_request, ingress, service, start_application,
 };
+use crate::INGRESS_CONTROLLER_NAME;
+use crate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, is_served_ingress};
 use crate::request_matcher::RequestFacts;
 use crate::routing_builder::IngressPorts;
 
@@ -91,6 +96,57 @@ fn invalid_certificate_is_reported_and_not_used() {
         "the Secret shop/certificate has no valid certificate: tls.crt is missing or contains no PEM";
     assert_eq!(messages, [expected]);
     assert!(!built.table.has_certificate(443, "a"));
+}
+
+#[test]
+fn classes_select_ingresses() {
+    let class = |name: &str, controller: &str, is_default: &str| {
+        let value = json!({"metadata": {"name": name, "annotations": {DEFAULT_CLASS_ANNOTATION: is_default}},
+            "spec": {"controller": controller}});
+        Arc::new(serde_json::from_value(value).unwrap())
+    };
+    let other_controller = "traefik.io/ingress-controller";
+    let own_default =
+        [class("bramble", INGRESS_CONTROLLER_NAME, "true"), class("traefik", other_controller, "false")];
+    let other_default =
+        [class("bramble", INGRESS_CONTROLLER_NAME, "false"), class("traefik", other_controller, "true")];
+    for (class_name, annotation, with_own_default, with_other_default) in [
+        (Some("bramble"), None, true, true),
+        (None, Some("bramble"), true, true),
+        (None, None, true, false),
+        (Some("traefik"), None, false, false),
+        (None, Some("traefik"), false, false),
+        (Some("nginx"), None, false, false),
+    ] {
+        let annotations = annotation.map(|class: &str| json!({"kubernetes.io/ingress.class": class}));
+        let value =
+            json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": class_name}});
+        let ingress: Ingress = serde_json::from_value(value).unwrap();
+        assert_eq!(is_served_ingress(&ingress, &own_default), with_own_default, "{ingress:?}");
+        assert_eq!(is_served_ingress(&ingress, &other_default), with_other_default, "{ingress:?}");
+    }
+}
+
+/// cert-manager adds an Ingress for the challenge, and a Service that has the port of its solver.
+#[tokio::test]
+async fn acme_challenges_are_answered_without_tls() {
+    const CHALLENGE: &str = "/.well-known/acme-challenge/token";
+    let (web, solver) = (start_application("web").await, start_application("solver").await);
+    let mut site = ingress("site", &[("force-ssl-redirect", "true")], &[("a", "Prefix", "/", "web")]);
+    site["spec"]["tls"] = json!([{"secretName": "not-issued-yet", "hosts": ["a"]}]);
+    let mut challenge = ingress(
+        "cm-acme-http-solver-x7f2k",
+        &[("whitelist-source-range", "0.0.0.0/0,::/0")],
+        &[("a", "Exact", CHALLENGE, "solver")],
+    );
+    challenge["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"]["port"]["number"] = 8089.into();
+    let mut solver = service("solver", &[solver]);
+    solver[0]["spec"]["ports"][0]["port"] = 8089.into();
+    let proxy = TestProxy::start([vec![site, challenge], service("web", &[web]), solver].concat());
+    let response = proxy.get("a", CHALLENGE).await;
+    assert_eq!(response.status, StatusCode::OK);
+    assert!(response.body.starts_with("solver\n"), "{}", response.body);
+    assert_eq!(proxy.get("a", "/").await.status, StatusCode::PERMANENT_REDIRECT);
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
+use tcp_connections::ConnectionLimiter;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -22,8 +23,10 @@ use tokio_rustls::client::TlsStream;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::fixture::{
-    TestProxy, get_request, ingress, read_response, service, start_application, start_server,
+    TestProxy, free_port, get_request, ingress, read_response, send_request, service, start_application,
+    start_server,
 };
+use crate::routing_builder::IngressPorts;
 
 /// Creates a certificate for a host. Returns the Secret, and the configuration of a client that trusts only it.
 fn create_certificate(name: &str, host: &str, alpn_protocol: &str) -> (Value, Arc<ClientConfig>) {
@@ -108,9 +111,12 @@ async fn websockets_are_connected() {
             }
         }
     });
-    let proxy = TestProxy::start(
-        [vec![ingress("chat", &[], &[("a", "Prefix", "/", "web")])], service("web", &[port])].concat(),
-    );
+    let objects =
+        [vec![ingress("chat", &[], &[("a", "Prefix", "/", "web")])], service("web", &[port])].concat();
+    let mut proxy = TestProxy::prepare(objects, IngressPorts { http: free_port(), https: free_port() });
+    // A client can have only one connection at the same time.
+    proxy.listeners.connection_limiter = ConnectionLimiter::new(10, 1);
+    proxy.open_ports();
     let stream = TcpStream::connect(proxy.http_address()).await.unwrap();
     let (mut socket, response) = tokio_tungstenite::client_async("ws://a/chat", stream).await.unwrap();
     assert_eq!(response.status(), 101);
@@ -118,16 +124,40 @@ async fn websockets_are_connected() {
         socket.send(Message::text(text)).await.unwrap();
         assert_eq!(socket.next().await.unwrap().unwrap(), Message::text(text));
     }
-    // It counts as an open connection until it ends.
-    let free_permits = || proxy.listeners.connection_permits.available_permits();
-    let permits_before_end = free_permits();
+    let is_served = async || {
+        let mut client = TcpStream::connect(proxy.http_address()).await.unwrap();
+        let _ = client.write_all(b"GET / HTTP/1.1\r\nhost: unknown\r\nconnection: close\r\n\r\n").await;
+        client.read_u8().await.is_ok()
+    };
+    assert!(!is_served().await, "the WebSocket counts as a connection");
     drop(socket);
     let wait_for_end = async {
-        while free_permits() == permits_before_end {
+        while !is_served().await {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(10), wait_for_end).await.unwrap();
+}
+
+#[tokio::test]
+async fn proxies_in_front_name_their_clients() {
+    let port = start_application("web").await;
+    let objects =
+        [vec![ingress("web", &[], &[("a", "Prefix", "/", "web")])], service("web", &[port])].concat();
+    let proxy = TestProxy::start_behind_proxy(objects);
+    let mut stream = TcpStream::connect(proxy.http_address()).await.unwrap();
+    let request = "PROXY TCP4 192.0.2.7 192.0.2.1 5000 80\r\nGET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
+        x-forwarded-for: 198.51.100.1\r\nx-forwarded-host: b\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("x-forwarded-for: 192.0.2.7\n"), "{response}");
+    assert!(response.contains("x-forwarded-host: a\n"), "{response}");
+    // The PROXY protocol is optional.
+    let mut request = get_request("a", "/");
+    request.headers_mut().insert("x-forwarded-for", HeaderValue::from_static("198.51.100.1"));
+    let body = proxy.send(request).await.body;
+    assert!(body.contains("x-forwarded-for: 198.51.100.1\n"), "{body}");
 }
 
 /// Connections without requests must not use up the limit.
@@ -176,6 +206,37 @@ async fn grpc_trailers_arrive() {
     assert_eq!(body.to_bytes(), "reply");
 }
 
+/// gRPC servers close the connection of a client that sends pings more often than every five minutes.
+#[tokio::test]
+async fn silent_grpc_streams_stay_open() {
+    const SETTINGS: u8 = 4;
+    const HEADERS: u8 = 1;
+    const PING: u8 = 6;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let objects = [
+        vec![ingress("rpc", &[("backend-protocol", "GRPC")], &[("a", "Prefix", "/", "web")])],
+        service("web", &[port]),
+    ];
+    let proxy = TestProxy::start(objects.concat());
+    let response = tokio::spawn(send_request(proxy.http_address(), get_request("a", "/")));
+    let (mut stream, _) = listener.accept().await.unwrap();
+    stream.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await.unwrap();
+    stream.read_exact(&mut [0; 24]).await.expect("the preface");
+    let mut next_frame = async || {
+        let mut header = [0; 9];
+        stream.read_exact(&mut header).await.expect("a frame");
+        let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+        stream.read_exact(&mut vec![0; length as usize]).await.expect("the content of a frame");
+        header[3]
+    };
+    while next_frame().await != HEADERS {}
+    tokio::time::pause();
+    let wait_for_ping = async { while next_frame().await != PING {} };
+    tokio::time::timeout(Duration::from_secs(1800), wait_for_ping).await.unwrap_err();
+    assert!(!response.is_finished());
+}
+
 #[tokio::test]
 async fn large_uploads_are_streamed() {
     const CHUNKS: usize = 1000;
@@ -190,6 +251,19 @@ async fn large_uploads_are_streamed() {
     assert!(response.body.contains(&format!("length={}", CHUNKS * (64 << 10))), "{}", response.body);
 }
 
+#[tokio::test]
+async fn open_ports_can_change_their_protocol() {
+    let port = start_application("web").await;
+    let objects =
+        [vec![ingress("web", &[], &[("a", "Prefix", "/", "web")])], service("web", &[port])].concat();
+    let mut proxy = TestProxy::start(objects);
+    for uses_tls in [true, false] {
+        let failures = proxy.listeners.set_ports(&[(proxy.ports.http, uses_tls)].into());
+        assert!(failures.is_empty(), "{failures:?}");
+    }
+    assert_eq!(proxy.get("a", "/").await.status, StatusCode::OK);
+}
+
 /// Clients connect all the time while one process replaces another. No connection may fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listening_sockets_survive_a_replacement() {
@@ -202,7 +276,7 @@ async fn listening_sockets_survive_a_replacement() {
         .map(|_| {
             tokio::spawn(async move {
                 for _ in 0..100 {
-                    let response = super::fixture::send_request(address, get_request("a", "/")).await;
+                    let response = send_request(address, get_request("a", "/")).await;
                     assert_eq!(response.status, StatusCode::OK);
                 }
             })

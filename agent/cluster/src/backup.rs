@@ -1,4 +1,4 @@
-//! The file format of backups. Nothing here opens a file or a socket.
+//! The file format of backups.
 //!
 //! A backup is a tar archive, compressed with gzip:
 //!

@@ -1,15 +1,17 @@
 //! Accepts connections and limits how many are served at once, in total and for each client address.
 
 use std::collections::HashMap;
+use std::error::Error;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::Result;
+use ipnet::IpNet;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tower::BoxError;
 use tracing::Instrument;
 
 /// An HTTP/2 acknowledgement or window update in a TLS record is not longer than this. It expects no
@@ -24,7 +26,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct ConnectionLimiter {
     free_permits: Arc<Semaphore>,
+    max_connections: usize,
     max_per_address: usize,
+    /// Their addresses can have any number of connections.
+    unlimited_networks: Arc<[IpNet]>,
     connections_by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
     /// The number of connections whose client sent data last, so it may be waiting for a response.
     waiting_clients: Arc<watch::Sender<usize>>,
@@ -55,15 +60,23 @@ impl ConnectionPermit {
 }
 
 impl ConnectionLimiter {
-    /// One client address gets at most `max_per_address` permits, so that it cannot lock out the others.
+    /// One client address gets at most `max_per_address` permits, and proportionally fewer while other addresses have
+    /// some. So a few addresses cannot lock out the others.
     pub fn new(max_connections: usize, max_per_address: usize) -> Self {
         let waiting_clients = Arc::new(watch::Sender::new(0));
         Self {
             free_permits: Arc::new(Semaphore::new(max_connections)),
+            max_connections,
             max_per_address,
+            unlimited_networks: Arc::default(),
             connections_by_address: Arc::default(),
             waiting_clients,
         }
+    }
+
+    /// Exempts networks from the limit for each address. The connections of a proxy are those of many clients.
+    pub fn with_unlimited_networks(self, networks: &[IpNet]) -> Self {
+        Self { unlimited_networks: networks.into(), ..self }
     }
 
     /// Every request changes the number twice, so this notifies receivers only if there are any. A new receiver
@@ -110,7 +123,11 @@ impl ConnectionLimiter {
     ) -> Option<ConnectionPermit> {
         let mut connections = self.lock_connections_by_address();
         let count = connections.entry(client_address).or_default();
-        if *count >= self.max_per_address {
+        // The permits that other addresses do not have. One of them is `permit`.
+        let remaining_permits = *count + self.free_permits.available_permits() + 1;
+        let limit = (self.max_per_address * remaining_permits / self.max_connections).max(1);
+        let is_unlimited = || self.unlimited_networks.iter().any(|network| network.contains(&client_address));
+        if *count >= limit && !is_unlimited() {
             return None;
         }
         *count += 1;
@@ -141,7 +158,7 @@ impl Drop for ConnectionPermit {
 ///
 /// Each connection has a tracing span with `purpose`. If that is not known yet, the handler adds it with
 /// [`record_connection_purpose`].
-pub async fn accept_connections<F>(
+pub async fn accept_connections<F, E>(
     listener: TcpListener,
     limiter: ConnectionLimiter,
     stop_accepting: CancellationToken,
@@ -149,7 +166,8 @@ pub async fn accept_connections<F>(
     purpose: Option<&'static str>,
     handle_connection: impl Fn(TcpStream, ConnectionPermit) -> F,
 ) where
-    F: Future<Output = Result<()>> + Send + 'static,
+    F: Future<Output = Result<(), E>> + Send + 'static,
+    E: Into<BoxError>,
 {
     let mut is_failing = false;
     loop {
@@ -184,7 +202,8 @@ pub async fn accept_connections<F>(
                 result = connection => result,
             };
             if let Err(error) = result {
-                tracing::debug!(error = format_args!("{error:#}"), "connection failed");
+                let error: BoxError = error.into();
+                tracing::debug!(error = &*error as &dyn Error, "connection failed");
             }
         };
         tokio::spawn(serve.instrument(span));
@@ -201,21 +220,33 @@ mod tests {
     use super::*;
     use crate::monitored_stream::MonitoredStream;
 
+    /// Returns all permits that an address can get.
+    fn take_permits(limiter: &ConnectionLimiter, address: [u8; 4]) -> Vec<ConnectionPermit> {
+        let next_permit = || {
+            let permit = limiter.free_permits.clone().try_acquire_owned().ok()?;
+            limiter.permit_for_address(permit, address.into())
+        };
+        std::iter::from_fn(next_permit).collect()
+    }
+
     #[test]
-    fn one_address_cannot_take_all_permits() {
-        let limiter = ConnectionLimiter::new(4, 2);
-        let permit = || limiter.free_permits.clone().try_acquire_owned().unwrap();
-        let (first_address, second_address) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let held_permits = [
-            limiter.permit_for_address(permit(), first_address).unwrap(),
-            limiter.permit_for_address(permit(), first_address).unwrap(),
-        ];
-        assert!(limiter.permit_for_address(permit(), first_address).is_none());
-        let _other = limiter.permit_for_address(permit(), second_address).unwrap();
-        drop(held_permits);
-        assert_eq!(limiter.free_permits.available_permits(), 3);
-        assert!(limiter.permit_for_address(permit(), first_address).is_some());
-        assert_eq!(limiter.lock_connections_by_address().len(), 1);
+    fn few_addresses_cannot_take_all_permits() {
+        let limiter = ConnectionLimiter::new(100, 50);
+        let permits = [1, 2, 3].map(|host| take_permits(&limiter, [10, 0, 0, host]));
+        assert_eq!(permits.each_ref().map(Vec::len), [50, 25, 12]);
+        assert!(take_permits(&limiter, [10, 0, 0, 1]).is_empty());
+        drop(permits);
+        assert_eq!(limiter.free_permits.available_permits(), 100);
+        assert!(limiter.lock_connections_by_address().is_empty());
+        assert_eq!(take_permits(&limiter, [10, 0, 0, 1]).len(), 50);
+    }
+
+    #[test]
+    fn proxies_can_take_all_permits() {
+        let limiter =
+            ConnectionLimiter::new(100, 50).with_unlimited_networks(&["10.0.1.0/24".parse().unwrap()]);
+        assert_eq!(take_permits(&limiter, [10, 0, 1, 1]).len(), 100);
+        assert_eq!(take_permits(&limiter, [10, 0, 2, 1]).len(), 50);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,9 +5,9 @@
 //! kernel of a slow reader still acknowledges data or responds to window probes. So [`MonitoredStream`]
 //! checks for these responses while sent data is unacknowledged.
 //!
-//! It also delivers the response to a request that the server has not read completely, such as an upload that is
-//! too large. If the socket were closed while the client still sends, the kernel would reset the connection, and the
-//! client would report this instead of the response.
+//! To clients, it also delivers the response to a request that the server has not read completely, such as an
+//! upload that is too large. If the socket were closed while the client still sends, the kernel would reset the
+//! connection, and the client would report this instead of the response.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,7 +24,6 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::connection_limiter::ConnectionPermit;
-use crate::node_stream;
 
 /// Longest time in which the other end can finish sending after this end was shut down.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,6 +36,7 @@ pub struct MonitoredStream {
     monitor: Option<UnacknowledgedDataMonitor>,
     /// Wakes the task that waits to read, so that it starts to check the other end.
     read_waker: Option<Waker>,
+    /// Exists if the other end is a client.
     permit: Option<ConnectionPermit>,
     /// Whether this end sends nothing more.
     is_shut_down: bool,
@@ -63,7 +63,7 @@ impl MonitoredStream {
     ) -> io::Result<MonitoredStream> {
         sockopt::set_tcp_user_timeout(&stream, 0)?;
         // Keep-alive detects vanished peers of idle connections.
-        node_stream::enable_tcp_keepalive(&stream, peer_timeout)?;
+        enable_tcp_keepalive(&stream, peer_timeout)?;
         Ok(MonitoredStream {
             stream,
             peer_timeout,
@@ -177,17 +177,13 @@ impl AsyncWrite for MonitoredStream {
 
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        if !self.is_shut_down || self.has_peer_finished {
-            return;
-        }
+        let is_client_sending = self.is_shut_down && !self.has_peer_finished;
+        let Some(mut permit) = self.permit.take().filter(|_| is_client_sending) else { return };
         let (Ok(runtime), Ok(socket)) = (Handle::try_current(), self.stream.as_fd().try_clone_to_owned())
         else {
             return;
         };
-        let mut permit = self.permit.take();
-        if let Some(permit) = &mut permit {
-            permit.record_response();
-        }
+        permit.record_response();
         runtime.spawn(async move {
             let _permit = permit;
             let discard = async {
@@ -198,6 +194,16 @@ impl Drop for MonitoredStream {
             let _ = timeout(DISCARD_TIMEOUT, discard).await;
         });
     }
+}
+
+/// Enables TCP keep-alive, so that the kernel closes an idle connection when the other end has vanished, for
+/// example after a power failure. Also disables Nagle's algorithm.
+pub fn enable_tcp_keepalive(stream: &TcpStream, peer_timeout: Duration) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, (peer_timeout / 2).max(Duration::from_secs(1)))?;
+    sockopt::set_tcp_keepintvl(stream, (peer_timeout / 4).max(Duration::from_secs(1)))?;
+    Ok(sockopt::set_tcp_keepcnt(stream, 3)?)
 }
 
 /// Returns the time since which the other end has not responded. A running kernel responds to data and window
@@ -260,6 +266,16 @@ mod tests {
         write_result.unwrap();
         read_result.unwrap();
         assert!(received_bytes == bytes);
+    }
+
+    /// Otherwise an application would continue to send a download that was cancelled.
+    #[tokio::test]
+    async fn connection_to_a_server_is_closed_immediately() {
+        let (mut stream, mut server) = connected_pair().await;
+        stream.shutdown().await.unwrap();
+        drop(stream);
+        let send = async { while server.write_all(&[7; 1024]).await.is_ok() {} };
+        timeout(PEER_TIMEOUT, send).await.expect("the connection is closed");
     }
 
     /// A socket filter needs privileges on some kernels.
