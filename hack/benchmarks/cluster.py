@@ -85,4 +85,4 @@ def run_benchmarks(args: argparse.Namespace, names: list[str]) -> None:
             table = report.format_table(BENCHMARKS[name](args.rounds))
             print(table, flush=True)
             if args.write:
-                report.write_section(name, BENCHMARKS[name].__doc__ or "", table)
+                report.write_section(name, args, BENCHMARKS[name].__doc__ or "", table)

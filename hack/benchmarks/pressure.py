@@ -77,7 +77,8 @@ class PressureReport:
         self.missed: list[str] = []
 
     def add(self, what: str, value: float, unit: str, limit: float | None = None) -> None:
-        self.rows.append(f"| {what} | {value:.{0 if value >= 100 else 1}f} {unit} | {f'{limit} {unit}' if limit else ''} |")
+        decimals = 0 if isinstance(value, int) or value >= 100 else 1
+        self.rows.append(f"| {what} | {value:.{decimals}f} {unit} | {f'{limit} {unit}' if limit else ''} |")
         if limit and value > limit:
             self.missed.append(what)
 

@@ -298,15 +298,16 @@ class Kind(NamedTuple):
 
     name: str
     measure: Callable[[ServiceBenchmark, Way], Sample]
+    # The amount that the processor time refers to, and its unit.
     cpu_unit: str
     cpu_factor: float
     targets: tuple[float, float] | None
 
 
 KINDS = [
-    Kind("requests/s", ServiceBenchmark.measure_requests, "µs", 1e6, (1.3, 1.1)),
-    Kind("new connections/s", ServiceBenchmark.measure_new_connections, "µs", 1e6, (1.3, 1.1)),
-    Kind("throughput, Gbit/s", ServiceBenchmark.measure_throughput, "s for 1 GB", 1, (1.3, 2)),
+    Kind("requests/s", ServiceBenchmark.measure_requests, "request, µs", 1e6, (1.3, 1.1)),
+    Kind("new connections/s", ServiceBenchmark.measure_new_connections, "connection, µs", 1e6, (1.3, 1.1)),
+    Kind("throughput, Gbit/s", ServiceBenchmark.measure_throughput, "GB, s", 1, (1.3, 2)),
     Kind("datagrams/s", ServiceBenchmark.measure_datagrams, "", 0, None),
 ]
 # A connection from a pod takes the same path as with nftables, so a smaller difference is noise.
@@ -333,7 +334,7 @@ def format_medians(benchmark: ServiceBenchmark, samples: Samples, idle_memory: d
     for kind in KINDS:
         add_row(kind.name, kind, lambda sample: sample.rate)
         if kind.cpu_unit:
-            add_row(f"processor time, {kind.cpu_unit}", kind, lambda sample, factor=kind.cpu_factor: sample.cpu * factor)
+            add_row(f"processor time per {kind.cpu_unit}", kind, lambda sample, factor=kind.cpu_factor: sample.cpu * factor)
         if kind.measure == ServiceBenchmark.measure_requests:
             add_row("p50, ms", kind, lambda sample: sample.p50)
             add_row("p99, ms", kind, lambda sample: sample.p99)

@@ -1,5 +1,6 @@
 """Formats results as tables, and writes them to docs/benchmarks.md and README.md."""
 
+import argparse
 import inspect
 import os
 import platform
@@ -12,6 +13,8 @@ from benchmarks.lab import REPO, first_match, run_command
 
 # All measured values of each row of a table.
 Results = dict[str, list[float]]
+# The options of hack/bench that change what is measured.
+DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000}
 
 
 def format_table(results: Results) -> str:
@@ -90,13 +93,21 @@ def update_summary(text: str, sections: dict[str, str]) -> str:
     return text
 
 
-def write_section(name: str, description: str, table: str) -> None:
+def describe_command(name: str, args: argparse.Namespace) -> str:
+    """The command that repeats a measurement."""
+    options = [f"--{option} {value}" for option, default in DEFAULT_OPTIONS.items() if (value := vars(args)[option]) != default]
+    options += [f"--part {part}" for part in args.parts or []]
+    return " ".join(["hack/bench", name, *options])
+
+
+def write_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
     """Replaces or adds the section of a benchmark in docs/benchmarks.md, and updates the summaries."""
     page, readme = REPO / "docs/benchmarks.md", REPO / "README.md"
     sections = split_sections(page.read_text())
     commit = run_command("git", "rev-parse", "--short=10", "HEAD", check=False).strip() or "unknown"
-    origin = f"`hack/bench {name}` at commit {commit} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
-    sections[SECTION_TITLES.get(name, name)] = f"\n{inspect.cleandoc(description)}\n\n{origin}\n\n{table}\n"
+    origin = f"`{describe_command(name, args)}` at commit {commit} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
+    title = "Failover under load" if name == "failover" and args.load else SECTION_TITLES.get(name, name)
+    sections[title] = f"\n{inspect.cleandoc(description)}\n\n{origin}\n\n{table}\n"
     text = sections.pop("").rstrip("\n") + "\n"
     text += "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items())
     page.write_text(update_summary(text, sections))
