@@ -184,12 +184,19 @@ async fn the_page_shows_the_cluster() {
 async fn routes_of_earlier_versions_are_served() {
     let dashboard = test_dashboard();
     for (path, methods) in recorded_interfaces::recorded_routes("status-pages") {
-        assert_eq!(methods, ["GET"]);
-        let status = dashboard.send_request(Method::GET, &path).await.status();
-        if status != StatusCode::OK {
-            recorded_interfaces::fail_incompatible(format_args!(
-                "the status pages answer {status} to GET {path}"
-            ));
+        for method in methods {
+            let method: Method = method.parse().unwrap();
+            // Only the forms to sign in and out use POST, and both redirect to a page.
+            let (form, expected_status) = match method {
+                Method::POST => ("token=reader-token", StatusCode::SEE_OTHER),
+                _ => ("", StatusCode::OK),
+            };
+            let status = dashboard.send_request_with(method.clone(), &path, &[], form).await.status();
+            if status != expected_status {
+                recorded_interfaces::fail_incompatible(format_args!(
+                    "the status pages answer {status} to {method} {path}"
+                ));
+            }
         }
     }
 }
