@@ -38,6 +38,8 @@ async fn discover_routes(server: &TestApiServer) -> BTreeMap<String, BTreeSet<St
 #[tokio::test]
 async fn routes_of_earlier_versions_are_served() {
     let server = TestApiServer::new().await;
+    // The leader of every cluster adds the kinds for Helm charts.
+    ::manifests::apply_builtin_definitions(&server.api.in_process_client(User::admin())).await.unwrap();
     let mut routes = discover_routes(&server).await;
     for path in server.get("/").await.expect_code(200)["paths"].as_array().unwrap() {
         routes.insert(json_string(path), BTreeSet::from(["get".to_owned()]));
