@@ -178,6 +178,24 @@ fn repository_definition() -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use compatibility::recorded_interfaces;
+
+    /// The recorded routes of the API server lack this kind, because it exists only with the registry.
+    #[test]
+    fn repositories_keep_their_path_in_the_api() {
+        let definition = repository_definition();
+        let spec = &definition["spec"];
+        let is_v1 = |version: &Value| version["name"] == "v1" && version["served"] == true;
+        let is_served = spec["group"] == "registry.bramble.io"
+            && spec["names"]["plural"] == "imagerepositories"
+            && spec["scope"] == "Cluster"
+            && spec["versions"].as_array().unwrap().iter().any(is_v1);
+        if !is_served {
+            recorded_interfaces::fail_incompatible(
+                "the API no longer serves /apis/registry.bramble.io/v1/imagerepositories",
+            );
+        }
+    }
 
     #[test]
     fn endpoints_are_the_ipv4_addresses_of_all_nodes() {
