@@ -446,7 +446,7 @@ impl MembershipApi {
             let text = if token_id == BAKED_TOKEN_ID {
                 "this cluster does not accept the cluster_secret of cards, because it was made without one or a node was revoked; use the token that kube-config token prints on the leader"
             } else {
-                "no such token; kube-config token on a master prints a new one"
+                "no such token; kube-config token on the leader prints a new one"
             };
             (StatusCode::FORBIDDEN, text.to_owned())
         };
@@ -460,7 +460,7 @@ impl MembershipApi {
         let stored_token: StoredJoinToken =
             serde_json::from_slice(&record.value).map_err(|e| internal_error(e.into()))?;
         if stored_token.is_expired(current_unix_time()) {
-            let text = "this token has expired; kube-config token on a master prints a new one";
+            let text = "this token has expired; kube-config token on the leader prints a new one";
             return Err((StatusCode::FORBIDDEN, text.into()));
         }
         Ok(stored_token.token.secret)

@@ -183,7 +183,7 @@ mod tests {
         for text in [
             "INFO bramble::running_node: joined cluster node=node2 leader=node1 took=1.2s",
             "MountVolume.SetUp failed for volume \"db\": secret \"db\" not found",
-            "this token has expired; kube-config token on a master prints a new one",
+            "this token has expired; kube-config token on the leader prints a new one",
             "Pulled image docker.io/library/nginx@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
         ] {
             assert_eq!(filter.redact_text(text), text);
