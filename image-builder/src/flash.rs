@@ -241,7 +241,7 @@ fn confirm_overwrite(target: &FlashTarget, confirmed_name: Option<&str>) -> Resu
     let answer = match confirmed_name {
         Some(name) => Some(name.to_owned()),
         None => {
-            println!("All that is on {content} will be lost.");
+            println!("All data on {content} will be lost.");
             read_answer(&format!("Type {} to write it: ", target.name))?
         }
     };

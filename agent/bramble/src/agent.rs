@@ -287,7 +287,7 @@ impl NodeAgent {
                 "the cluster was created, but without a join token: create one with kube-config token",
             )?;
             line = format!(
-                "{line} --token {token}\n(the token is good for 24 hours; kube-config token prints a new one)"
+                "{line} --token {token}\n(the token is valid for 24 hours; kube-config token prints a new one)"
             );
         }
         Ok(json!(line))

@@ -42,7 +42,7 @@ pub(crate) fn run() -> Result<()> {
         .context("the agent does not start; see journalctl -u bramble")?;
     println!("The agent runs, and starts at every boot.");
     if let Some(cmdline) = changed_cmdline {
-        println!("Memory limits were switched on in {}: reboot before you go on.", cmdline.display());
+        println!("Enabled the memory controller in {}: reboot before you continue.", cmdline.display());
     }
     println!("Next: kube-config enable-master, or kube-config enable-worker ADDRESS.");
     Ok(())
@@ -58,8 +58,8 @@ pub(crate) fn require_memory_controller() -> Result<()> {
     }
     if let Some(path) = enable_memory_controller(root)? {
         bail!(
-            "this system started without memory limits, which containers need. They are now switched on in {}: \
-             reboot, then type this again",
+            "this system booted without the memory controller, which containers need. It is now enabled in {}: \
+             reboot, then run this command again",
             path.display()
         );
     }
@@ -85,7 +85,7 @@ pub(crate) fn memory_controller_remedy(root: &Path) -> String {
 /// Reverts [`enable_memory_controller`].
 pub(crate) fn undo_install() -> Result<()> {
     if let Some(path) = remove_added_options(Path::new("/"))? {
-        println!("Memory limits are no longer switched on in {}.", path.display());
+        println!("Removed the options for the memory controller from {}.", path.display());
     }
     Ok(())
 }
