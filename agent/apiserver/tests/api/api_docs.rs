@@ -35,7 +35,7 @@ fn format_table_row(kind: &resources::KindDescriptor, discovered_resource: &Valu
 }
 
 #[tokio::test]
-async fn docs_say_what_is_served() {
+async fn documentation_lists_every_kind() {
     let server = TestApiServer::new().await;
     let mut table = KINDS_TABLE_HEADER.to_owned();
     let mut documented_kinds = 0;
