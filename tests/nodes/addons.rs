@@ -15,6 +15,48 @@ fn load_sleep_image(cluster: &TestCluster) {
     cluster.run(1, "kube-config load /root/alpine.tar");
 }
 
+/// Returns the PromQL expressions of all charts that Grafana would show.
+fn read_dashboard_queries(cluster: &TestCluster) -> Vec<String> {
+    let config_map = cluster.kubectl_get("configmap grafana-dashboards -n monitoring");
+    let mut queries = Vec::new();
+    for file in config_map["data"].as_object().expect("dashboards").values() {
+        let dashboard: Value = serde_json::from_str(file.as_str().expect("a file")).expect("JSON");
+        for panel in dashboard["panels"].as_array().expect("panels") {
+            for target in panel["targets"].as_array().expect("targets") {
+                queries.push(target["expr"].as_str().expect("an expression").to_owned());
+            }
+        }
+    }
+    queries
+}
+
+/// Sends each query of the dashboards to VictoriaMetrics, which has to accept it and find data.
+fn check_dashboard_queries(cluster: &TestCluster) {
+    let address =
+        cluster.run(1, "kubectl get service victoria-metrics -n monitoring -o jsonpath={.spec.clusterIP}");
+    cluster.wait_for_output(1, &format!("curl -s --max-time 5 http://{address}:8428/health"), "OK", 20);
+    let has_data = |query: &str| {
+        // Without `nocache`, VictoriaMetrics hides the samples of the last 30 s.
+        let line = format!(
+            "curl -sS http://{address}:8428/api/v1/query -d nocache=1 --data-urlencode 'query={query}'"
+        );
+        let response: Value = serde_json::from_str(&cluster.run(1, &line)).expect("JSON");
+        assert_eq!(response["status"], "success", "{query}: {response}");
+        !response["data"]["result"].as_array().expect("a result").is_empty()
+    };
+    let queries = read_dashboard_queries(cluster);
+    assert!(!queries.is_empty(), "the dashboards have no queries");
+    // The test machine may have no temperature sensor.
+    let needs_sensor = |query: &str| query.contains("node_thermal_zone_temp");
+    let mut queries_without_data: Vec<&String> = queries.iter().collect();
+    queries_without_data.retain(|query| !has_data(query) && !needs_sensor(query));
+    for query in queries_without_data {
+        // A rate needs two scrapes, which are a minute apart. The last value has the same labels, and needs one.
+        let query = query.replace("rate(", "last_over_time(");
+        cluster.wait_until(&format!("data for {query}"), 150, |_| has_data(&query).then_some(()));
+    }
+}
+
 #[test]
 fn addons_are_started_and_stopped() {
     let cluster = TestCluster::start("addons", "--nodes 1");
@@ -30,21 +72,12 @@ fn addons_are_started_and_stopped() {
         ),
     );
 
+    // The response 404 also provides data for the chart of API errors.
+    cluster.expect_failure(1, "kubectl get namespace monitoring");
     let output = cluster.run(1, "kube-config enable-addon monitoring");
     assert!(output.contains("Started addon: monitoring") && output.contains(":3000"), "{output}");
     cluster.run(1, "kubectl rollout status deployment victoria-metrics -n monitoring --timeout 120s");
-    let address =
-        cluster.run(1, "kubectl get service victoria-metrics -n monitoring -o jsonpath={.spec.clusterIP}");
-    // Each target is scraped once a minute.
-    for metric in [
-        "bramble_raft_term",
-        "node_cpu_usage_seconds_total",
-        "machine_memory_bytes",
-        "apiserver_request_total",
-    ] {
-        let query = format!("curl -s 'http://{address}:8428/api/v1/query?query={metric}'");
-        cluster.wait_for_output(1, &query, "\"value\":", 150);
-    }
+    check_dashboard_queries(&cluster);
     let addons: Value = serde_json::from_str(&cluster.run(1, "kube-config addons --json")).expect("JSON");
     let monitoring =
         addons.as_array().and_then(|addons| addons.iter().find(|addon| addon["name"] == "monitoring"));
