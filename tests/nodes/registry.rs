@@ -23,11 +23,24 @@ impl<'a> Skopeo<'a> {
         Self { cluster, certificates }
     }
 
+    /// Runs `action` while skopeo authenticates with the administrator's client certificate.
+    fn with_client_certificate(&self, action: impl FnOnce()) {
+        let directory = &self.certificates;
+        for (file, field) in [("client.cert", "client-certificate-data"), ("client.key", "client-key-data")] {
+            let line = format!("sed -n 's/^ *{field}: //p' /var/lib/bramble/kubeconfig | base64 -d");
+            let pem = self.cluster.run(1, &line);
+            self.cluster.run("lan", &format!("umask 077; cat > {directory}/{file} <<'E'\n{pem}\nE"));
+        }
+        action();
+        self.cluster.run("lan", &format!("rm {directory}/client.cert {directory}/client.key"));
+    }
+
     /// Returns the command that pushes an image of the tests.
-    fn push_command(&self, archive: &str, target: &str, token: &str) -> String {
+    fn push_command(&self, archive: &str, target: &str, token: Option<&str>) -> String {
         let images = tests::repository_root().join("out/images");
+        let credentials = token.map(|token| format!("--dest-creds 'token:{token}'")).unwrap_or_default();
         format!(
-            "skopeo copy --insecure-policy --dest-cert-dir {} --dest-creds 'token:{token}' \
+            "skopeo copy --insecure-policy --dest-cert-dir {} {credentials} \
              docker-archive:{}/{archive} docker://{target}",
             self.certificates,
             images.display()
@@ -51,7 +64,8 @@ impl Drop for Skopeo<'_> {
 
 /// Enables the registry, and returns a token for pushing.
 fn enable_registry(cluster: &TestCluster) -> String {
-    cluster.run(1, "kubectl -n kube-system create configmap bramble-registry --from-literal=enabled=true");
+    let output = cluster.run(1, "kube-config enable-addon registry");
+    assert!(output.contains("Started addon: registry"), "{output}");
     let version_request = "curl -s -o /dev/null -w '%{http_code}' http://127.0.0.1:5000/v2/";
     for node in 1..=3 {
         cluster.wait_for_output(node, version_request, "401", 30);
@@ -88,14 +102,18 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     let token = enable_registry(&cluster);
     cluster.wait_for_output(1, balancer_status, "used by the image registry", 30);
     let (skopeo, address) = (Skopeo::new(&cluster), cluster.node_address(1));
-    let images =
-        [("bramble_web.docker.tar", "web:1"), ("hypriot_rpi-nano-httpd.docker.tar", "team/spare:latest")];
-    for (archive, image) in images {
-        let target = format!("{address}:5000/{image}");
-        let error = cluster.expect_failure("lan", &skopeo.push_command(archive, &target, "wrong"));
-        assert!(error.contains("not a valid token"), "{error}");
-        cluster.run("lan", &skopeo.push_command(archive, &target, &token));
-    }
+    let (archive, target) = ("bramble_web.docker.tar", format!("{address}:5000/web:1"));
+    let error = cluster.expect_failure("lan", &skopeo.push_command(archive, &target, Some("wrong")));
+    assert!(error.contains("not a valid token"), "{error}");
+    cluster.run("lan", &skopeo.push_command(archive, &target, Some(&token)));
+    // A client certificate replaces the token.
+    let target = format!("{address}:5000/team/spare:latest");
+    let push_without_token = skopeo.push_command("hypriot_rpi-nano-httpd.docker.tar", &target, None);
+    let error = cluster.expect_failure("lan", &push_without_token);
+    assert!(error.contains("log in with a token"), "{error}");
+    skopeo.with_client_certificate(|| {
+        cluster.run("lan", &push_without_token);
+    });
     // All nodes have the image.
     let image = format!("{}:5000/web:1", cluster.node_address(3));
     let inspect_command = skopeo.image_command("inspect --raw", &image, &token);
@@ -179,7 +197,8 @@ spec:
         (cluster.running_pod_names("app=large").len() == 5).then_some(())
     });
     let (seconds, bytes) = (started_at.elapsed().as_secs(), bytes_sent_by_registry(&cluster) - old_bytes);
-    assert!(bytes < LARGE_IMAGE_BYTES * 3 / 2, "the registry sent {bytes} bytes");
     let seconds_of_one = LARGE_IMAGE_BYTES * 8 / 10_000_000;
+    println!("five nodes took {seconds} s; one pull takes at least {seconds_of_one} s at 10 Mbit/s");
+    assert!(bytes < LARGE_IMAGE_BYTES * 3 / 2, "the registry sent {bytes} bytes");
     assert!(seconds < seconds_of_one * 5 / 2, "{seconds} s instead of {seconds_of_one} s");
 }
