@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use runtime::ImageSharing;
 use serde_json::{Value, json};
+use tokio::sync::Notify;
 use tower::ServiceExt;
 
 use crate::blob_store::BlobStore;
@@ -48,6 +49,7 @@ pub(crate) fn new_node_content(dir: &Path, name: &str) -> NodeContent {
 #[derive(Clone, Default)]
 pub(crate) struct TestApi {
     objects: Arc<Mutex<BTreeMap<String, Value>>>,
+    has_changed: Arc<Notify>,
 }
 
 impl TestApi {
@@ -57,12 +59,27 @@ impl TestApi {
             let this = this.clone();
             async move {
                 let (parts, body) = request.into_parts();
+                if parts.uri.query().is_some_and(|query| query.contains("watch=true")) {
+                    return Ok(Response::new(this.watch_until_next_change()));
+                }
                 let body = axum::body::to_bytes(Body::new(body), usize::MAX).await.unwrap();
                 let object = serde_json::from_slice(&body).unwrap_or(Value::Null);
                 let (status, answer) = this.answer(&parts.method, parts.uri.path(), object);
                 let response = Response::builder().status(status).body(Body::from(answer.to_string()));
                 Ok::<_, Infallible>(response.unwrap())
             }
+        }))
+    }
+
+    /// The body of a watch that expires at the next change, so that its client lists the objects again. Only one
+    /// client may watch.
+    fn watch_until_next_change(&self) -> Body {
+        let has_changed = self.has_changed.clone();
+        Body::from_stream(futures::stream::once(async move {
+            has_changed.notified().await;
+            let status = json!({"status": "Failure", "code": 410, "reason": "Expired", "message": ""});
+            let event = json!({"type": "ERROR", "object": status});
+            Ok::<_, Infallible>(format!("{event}\n"))
         }))
     }
 
@@ -99,6 +116,7 @@ impl TestApi {
             },
             Method::DELETE => {
                 objects.remove(&key);
+                self.has_changed.notify_one();
                 (StatusCode::OK, json!({}))
             }
             _ => {
@@ -109,6 +127,7 @@ impl TestApi {
                 let next_version = stored_version.parse::<u64>().unwrap() + 1;
                 object["metadata"]["resourceVersion"] = next_version.to_string().into();
                 objects.insert(key, object.clone());
+                self.has_changed.notify_one();
                 (StatusCode::OK, object)
             }
         }

@@ -1,12 +1,14 @@
 //! Tests the registry's API as clients use it, with several nodes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Extension;
 use axum::body::Body;
 use http::{Method, Request, StatusCode, header};
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::time::sleep;
 use tower::ServiceExt;
 
 use crate::testing::{TestApi, TestTransport, new_node_content};
@@ -16,6 +18,7 @@ use crate::{
 };
 
 struct TestRegistry {
+    registry: Arc<ImageRegistry>,
     router: axum::Router,
     _settings: watch::Sender<RegistrySettings>,
 }
@@ -41,16 +44,16 @@ impl TestRegistry {
         let (own, others): (Vec<_>, Vec<_>) = nodes.iter().cloned().partition(|(name, _)| *name == own_name);
         let (settings, receiver) = watch::channel(RegistrySettings::default());
         let transport = Arc::new(TestTransport { own_name, nodes: others });
-        let registry =
-            ImageRegistry::new(api.client(), own[0].1.blobs.clone(), transport, receiver, "secret");
+        let blobs = own[0].1.blobs.clone();
+        let registry = Arc::new(ImageRegistry::new(api.client(), blobs, transport, receiver, "secret"));
         // This client has a certificate of the cluster.
         let connection = RegistryConnection {
             certificate_user: Some(RegistryUser { name: "admin".into(), groups: Vec::new() }),
             is_encrypted: true,
             is_local: false,
         };
-        let router = registry_router(Arc::new(registry)).layer(Extension(connection));
-        Self { router, _settings: settings }
+        let router = registry_router(registry.clone()).layer(Extension(connection));
+        Self { registry, router, _settings: settings }
     }
 
     async fn send(&self, method: Method, path: &str, body: impl Into<Body>) -> TestResponse {
@@ -215,4 +218,36 @@ async fn images_are_mounted_signed_and_deleted() {
     );
     // The repository was deleted with its last image.
     assert_eq!(registry.send(Method::GET, "/v2/_catalog", "").await.json(), json!({"repositories": []}));
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_of_a_deleted_image_are_removed_after_ten_minutes() {
+    const MINUTE: Duration = Duration::from_secs(60);
+    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let node = TestRegistry::start(&api, "a", &[("a", new_node_content(dir.path(), "a"))]);
+    let shared_layer = node.push_blob("app", b"12345678").await;
+    let old_layer = node.push_blob("app", b"abcdefgh").await;
+    let old_image = node.push_image("app", "old", &[shared_layer.clone(), old_layer.clone()]).await;
+    let new_image = node.push_image("app", "new", std::slice::from_ref(&shared_layer)).await;
+    let old_manifest = old_image.header("docker-content-digest");
+    let new_manifest = new_image.header("docker-content-digest");
+    let has_file = |digest: &str| dir.path().join("a/blobs").join(digest.replace(':', "/")).is_file();
+
+    let delete_old_image = async {
+        sleep(5 * MINUTE).await;
+        let path = format!("/v2/app/manifests/{old_manifest}");
+        assert_eq!(node.send(Method::DELETE, &path, "").await.status, StatusCode::ACCEPTED);
+        sleep(9 * MINUTE).await;
+        assert!(has_file(&old_layer), "a push in progress may still need the layer");
+        sleep(3 * MINUTE).await;
+        assert!(!has_file(&old_layer), "the layer of the deleted image remains");
+        assert!(!has_file(old_manifest), "the manifest of the deleted image remains");
+        // Blobs that have never been part of an image are deleted after a day.
+        sleep(25 * 60 * MINUTE).await;
+        assert!(has_file(&shared_layer) && has_file(new_manifest), "the other image has lost a blob");
+    };
+    tokio::select! {
+        () = node.registry.maintain() => unreachable!("the maintenance never ends"),
+        () = delete_old_image => {}
+    }
 }
