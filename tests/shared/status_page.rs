@@ -3,6 +3,25 @@
 use std::process::Command;
 
 use tests::TestCluster;
+use tests::pods::apply_manifest;
+
+/// A pod whose claim stays unbound, because its storage class does not exist.
+const POD_WITH_UNBOUND_CLAIM: &str = "
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: unbound}
+spec:
+  storageClassName: no-such-class
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 1Mi}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: unbound}
+spec:
+  containers: [{name: main, image: busybox, volumeMounts: [{name: data, mountPath: /data}]}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: unbound}}]
+";
 
 #[test]
 fn status_page_shows_the_cluster() {
@@ -47,13 +66,37 @@ fn status_page_explains_problems_and_shows_machines() {
         "kubectl run greedy --image=busybox --overrides='{\"spec\":{\"containers\":[{\"name\":\"greedy\",\
         \"image\":\"busybox\",\"resources\":{\"requests\":{\"memory\":\"900Gi\"}}}]}}'",
     );
+    apply_manifest(&cluster, POD_WITH_UNBOUND_CLAIM);
+    cluster.run(
+        1,
+        "kubectl run crashing --image=busybox -- sh -c 'for i in $(seq 300); do echo line $i; done; exit 3'",
+    );
+    cluster.run(
+        1,
+        "kubectl create serviceaccount viewer && \
+         kubectl create rolebinding viewer --clusterrole=view --serviceaccount=problems:viewer",
+    );
     let page = "curl -s --max-time 10 http://127.0.0.1:8080";
-    for (pod, explanation) in [
-        ("unknown", "The image or its tag does not exist."),
-        ("greedy", "as much free memory as the pod requests"),
+    for (pod, explanation, next_step) in [
+        ("unknown", "The image or its tag does not exist.", "Correct <code>image:</code>"),
+        ("greedy", "as much free memory as the pod requests", "Lower <code>resources.requests.memory</code>"),
+        ("unbound", "PersistentVolumeClaim has no volume.", "<code>kubectl describe pvc</code> shows why."),
+        ("crashing", "The program ended with exit code 3.", "The log of the container shows why."),
     ] {
-        cluster.wait_for_output(2, &format!("{page}/pods/problems/{pod}"), explanation, 60);
+        let html = cluster.wait_for_output(2, &format!("{page}/pods/problems/{pod}"), explanation, 60);
+        assert!(html.contains(next_step), "{html}");
+        assert!(!html.contains("line 300"), "the log is visible without a token: {html}");
     }
+    // After signing in, the page of the crashing pod also has the last 200 lines of its log.
+    let token = cluster.run(1, "kubectl create token viewer");
+    let sign_in = format!("{page}/login --cookie-jar cookies --data-urlencode 'token={}'", token.trim());
+    cluster.run(2, &sign_in);
+    let read_page = format!("{page}/pods/problems/crashing --cookie cookies");
+    let html = cluster.wait_until("the explanation of the crash with its log", 60, |cluster| {
+        let html = cluster.try_run(2, &read_page).stdout;
+        (html.contains("exit code 3.") && html.contains("line 299\nline 300\n")).then_some(html)
+    });
+    assert!(html.contains("line 101\n") && !html.contains("line 100\n"), "{html}");
     // Each node shows the machines of all nodes.
     for node in 1..=3 {
         cluster.wait_until("reports of three machines", 90, |cluster| {
@@ -119,8 +162,8 @@ fn check_page_in_browser(cluster: &TestCluster) {
             .expect("chromium is installed by hack/setup --test");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    // Chromium's windows are at least 500 pixels wide. The page has its layout for phones below 600.
-    for (name, size) in [("page", "1280,1600"), ("page-phone", "500,2400")] {
+    // The page has its layout for phones below 600 pixels.
+    for (name, size) in [("page", "1280,1600"), ("page-phone", "375,2400")] {
         let path = tests::repository_root().join(format!("out/{name}.png"));
         run_chromium(&[
             format!("--screenshot={}", path.display()),
