@@ -1,4 +1,4 @@
-# Dashboards at port 3000 of every node. Everybody who reaches the port can view them, as with the status pages.
+# Dashboards at port 3000 of every node. Any client that reaches the port can view them, as with the status pages.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: grafana, namespace: monitoring}
