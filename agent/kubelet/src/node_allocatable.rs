@@ -15,7 +15,7 @@ use crate::machine_info::MachineInfo;
 
 const MIB: u64 = 1 << 20;
 /// Reserved on every node, together with 1/16 of the memory. As a master, an idle card image uses 82 MB with a
-/// 32-bit system and 182 MB with a 64-bit one, both with 1 GB. The system of a larger node has more pods.
+/// 32-bit system and 112 MB with a 64-bit one, both with 1 GB. The system of a larger node has more pods.
 const DEFAULT_MEMORY_BYTES: u64 = 128 * MIB;
 const MAX_DEFAULT_MEMORY_BYTES: u64 = 512 * MIB;
 /// For the system's files and the cluster's state, or 5 % of a smaller disk.
