@@ -29,6 +29,8 @@ pub struct FakeRuntimeState {
     pub images: Vec<Image>,
     /// How much memory the containers of each pod use while they run, in bytes by UID.
     pub memory_by_pod: BTreeMap<String, u64>,
+    /// The number of processes and threads of each pod, by UID.
+    pub pids_by_pod: BTreeMap<String, u64>,
     /// Images that no registry has.
     pub missing_images: BTreeSet<String>,
     /// The only user who may pull an image, by image.
@@ -276,10 +278,13 @@ impl ContainerRuntime for FakeRuntime {
         Err(RuntimeError::NotFound(id.to_owned()))
     }
     async fn get_cgroup_usage(&self, cgroup: &str) -> Result<CgroupUsage, RuntimeError> {
+        let is_cgroup_of = |uid: &str| cgroup.contains(&format!("pod{uid}"));
         let pods = self.lock_state().memory_by_pod.clone();
-        let uid = pods.into_keys().find(|uid| cgroup.contains(&format!("pod{uid}")));
+        let uid = pods.into_keys().find(|uid| is_cgroup_of(uid));
         let working_set_bytes = uid.map_or(0, |uid| self.used_memory(&uid));
-        Ok(CgroupUsage { working_set_bytes, ..CgroupUsage::default() })
+        let pids_by_pod = self.lock_state().pids_by_pod.clone();
+        let pids = pids_by_pod.into_iter().find(|(uid, _)| is_cgroup_of(uid)).map_or(0, |(_, pids)| pids);
+        Ok(CgroupUsage { working_set_bytes, pids, ..CgroupUsage::default() })
     }
     async fn update_cgroup_resources(
         &self,

@@ -1,6 +1,7 @@
 //! Tests the eviction of pods when simulated resources of the node run out.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use runtime::Image;
 
@@ -14,21 +15,22 @@ use super::*;
 const MIB: u64 = 1 << 20;
 const OTHER_POD_PATH: &str = "/api/v1/namespaces/default/pods/q";
 
-/// Runs the eviction managers of a node with 1000 MiB of a resource, of which `used_mib` are in use.
+/// Runs the eviction managers of a node with 1000 MiB, inodes or PIDs, of which `used` are in use.
 fn simulate_resource(
     harness: &KubeletHarness,
     settings: &EvictionSettings,
     signal: EvictionSignal,
-    used_mib: impl Fn(&FakeRuntime) -> u64 + Send + Sync + 'static,
+    used: impl Fn(&FakeRuntime) -> u64 + Send + Sync + 'static,
 ) {
     let config = EvictionConfig::try_from(settings).unwrap();
     let runtime = harness.runtime.clone();
+    let unit = if signal.resource().is_in_bytes() { MIB } else { 1 };
     let read_signals = move |group| {
         if signal.resource().group() != group {
             return SignalValues::new();
         }
-        let available = 1000 - used_mib(&runtime).min(1000);
-        SignalValues::from([(signal, SignalValue { available: available * MIB, capacity: 1000 * MIB })])
+        let available = 1000 - used(&runtime).min(1000);
+        SignalValues::from([(signal, SignalValue { available: available * unit, capacity: 1000 * unit })])
     };
     let node = harness.kubelet.as_ref().unwrap().node.clone();
     let shutdown = harness.shutdown.clone();
@@ -39,6 +41,22 @@ fn create_other_pod(harness: &KubeletHarness, resources: Value) {
     let container = json!({"name": "other", "image": "img", "args": ["serve"], "resources": resources});
     let pod = json!({"metadata": {"name": "q", "namespace": "default", "uid": "u2"}, "spec": {"containers": [container]}});
     harness.api.put(OTHER_POD_PATH, pod);
+}
+
+async fn start_two_pods() -> KubeletHarness {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    harness.wait_until_pod_ready().await;
+    create_other_pod(&harness, json!({}));
+    harness.api.wait_until(OTHER_POD_PATH, "ready", |pod| condition_status(pod, "Ready") == "True").await;
+    harness
+}
+
+fn create_writable_layer(harness: &KubeletHarness, container: &str) -> PathBuf {
+    let id = harness.runtime.running_container_id(container).unwrap();
+    let writable_layer = harness.state.path().join("containers").join(id).join("upper");
+    std::fs::create_dir_all(&writable_layer).unwrap();
+    writable_layer
 }
 
 async fn wait_for_node_condition(harness: &KubeletHarness, kind: &str, status: &str) {
@@ -112,15 +130,8 @@ async fn soft_threshold_stops_pod_gracefully() {
 
 #[tokio::test(start_paused = true)]
 async fn unused_images_are_removed_before_pods_are_evicted() {
-    let harness = KubeletHarness::new();
-    harness.create_pod(single_container_spec("serve"));
-    harness.wait_until_pod_ready().await;
-    create_other_pod(&harness, json!({}));
-    harness.api.wait_until(OTHER_POD_PATH, "ready", |pod| condition_status(pod, "Ready") == "True").await;
-    let id = harness.runtime.running_container_id("other").unwrap();
-    let writable_layer = harness.state.path().join("containers").join(&id).join("upper");
-    std::fs::create_dir_all(&writable_layer).unwrap();
-    std::fs::write(writable_layer.join("cache"), vec![1; 1 << 20]).unwrap();
+    let harness = start_two_pods().await;
+    std::fs::write(create_writable_layer(&harness, "other").join("cache"), vec![1; 1 << 20]).unwrap();
     harness.runtime.lock_state().images = ["old", "img"].map(fake_image).into();
     // Each image and the other pod use 100 MiB.
     simulate_resource(&harness, &EvictionSettings::default(), EvictionSignal::NodefsAvailable, |runtime| {
@@ -165,4 +176,46 @@ async fn restarted_agent_keeps_what_its_pods_need_on_a_full_disk() {
     let has_ended = |pod: &Value| matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
     let pod = harness.api.wait_until(POD_PATH, "finished", has_ended).await;
     assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 0);
+}
+
+/// Lets the other pod use most of the node's inodes or PIDs. Only this pod may be evicted.
+async fn check_eviction_of_other_pod(
+    harness: &KubeletHarness,
+    signal: EvictionSignal,
+    resource: &str,
+    condition: &str,
+) {
+    simulate_resource(harness, &EvictionSettings::default(), signal, |runtime| {
+        if runtime.running_container_id("other").is_some() { 960 } else { 160 }
+    });
+    let pod =
+        harness.api.wait_until(OTHER_POD_PATH, "failed", |pod| pod["status"]["phase"] == "Failed").await;
+    assert_eq!(pod["status"]["reason"], "Evicted");
+    assert_eq!(
+        pod["status"]["message"],
+        format!("The node was low on resource: {resource}. Threshold quantity: 50, available: 40. ")
+    );
+    wait_for_node_condition(harness, condition, "True").await;
+    wait_for_node_condition(harness, condition, "False").await;
+    assert_eq!(harness.api.get(POD_PATH).unwrap()["status"]["phase"], "Running");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_with_most_processes_is_evicted_when_pids_run_out() {
+    let harness = start_two_pods().await;
+    harness.runtime.lock_state().memory_by_pod = BTreeMap::from([("u1".to_owned(), 300 * MIB)]);
+    harness.runtime.lock_state().pids_by_pod =
+        BTreeMap::from([("u1".to_owned(), 100), ("u2".to_owned(), 800)]);
+    check_eviction_of_other_pod(&harness, EvictionSignal::PidAvailable, "pids", "PIDPressure").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_with_most_files_is_evicted_when_inodes_run_out() {
+    let harness = start_two_pods().await;
+    std::fs::write(create_writable_layer(&harness, "c").join("large"), vec![1; 1 << 20]).unwrap();
+    let writable_layer = create_writable_layer(&harness, "other");
+    for number in 0..20 {
+        std::fs::write(writable_layer.join(format!("empty-{number}")), "").unwrap();
+    }
+    check_eviction_of_other_pod(&harness, EvictionSignal::NodefsInodesFree, "inodes", "DiskPressure").await;
 }
