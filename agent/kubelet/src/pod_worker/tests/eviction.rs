@@ -219,3 +219,25 @@ async fn pod_with_most_files_is_evicted_when_inodes_run_out() {
     }
     check_eviction_of_other_pod(&harness, EvictionSignal::NodefsInodesFree, "inodes", "DiskPressure").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn writable_layer_and_logs_count_towards_the_storage_limit() {
+    let harness = KubeletHarness::new();
+    let mut spec = single_container_spec("serve");
+    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "256Ki"}});
+    harness.create_pod(spec);
+    harness.wait_until_pod_ready().await;
+    let id = harness.runtime.running_container_id("c").unwrap();
+    let log = harness.runtime.lock_state().containers[&id].log_path.clone();
+    let rotated_log = log.with_extension("log.20260101-000000");
+    // Any two of these files are within the limit.
+    for file in [create_writable_layer(&harness, "c").join("cache"), log, rotated_log] {
+        std::fs::write(file, vec![1; 100 << 10]).unwrap();
+    }
+    let pod = harness.api.wait_until(POD_PATH, "failed", |pod| pod["status"]["phase"] == "Failed").await;
+    assert_eq!(pod["status"]["reason"], "Evicted");
+    assert_eq!(
+        pod["status"]["message"],
+        "Pod ephemeral local storage usage exceeds the total limit of containers 256Ki. "
+    );
+}
