@@ -203,7 +203,15 @@ impl<ReadSignals: Fn(ResourceGroup) -> SignalValues + Sync> EvictionManager<Read
     /// Removes logs, ended containers and unused images. Returns whether that was enough.
     async fn collect_garbage(&self, exceeded: &ExceededThreshold) -> bool {
         let read_signals = || (self.read_signals)(ResourceGroup::Disk);
-        let is_space_needed = || !exceeded.is_resolved(&read_signals());
+        // Images are also removed for a soft threshold in its grace period, because it would keep the condition
+        // true for that long.
+        let is_space_needed = || {
+            let signals = read_signals();
+            self.config.thresholds.iter().any(|&threshold| {
+                let other = ExceededThreshold { threshold, ..*exceeded };
+                threshold.signal == exceeded.threshold.signal && !other.is_resolved(&signals)
+            })
+        };
         remove_dead_containers(&self.node).await;
         // Images that are on a file system of their own do not help the node's.
         let has_image_file_system = read_signals().contains_key(&EvictionSignal::ImagefsAvailable);
@@ -214,7 +222,7 @@ impl<ReadSignals: Fn(ResourceGroup) -> SignalValues + Sync> EvictionManager<Read
         if !(has_image_file_system && is_node_file_system) {
             remove_unused_images(&self.node, is_space_needed).await;
         }
-        !is_space_needed()
+        exceeded.is_resolved(&read_signals())
     }
 
     /// Evicts the first pod in upstream's order. Returns false if there is none.

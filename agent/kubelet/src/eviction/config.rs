@@ -12,6 +12,10 @@ use super::signal::EvictionSignal;
 /// How long a condition stays if the same pressure keeps returning, unless the settings say longer. It is
 /// upstream's default for all cases.
 pub const MAX_PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
+/// Pods that fill the disk slowly are stopped gracefully, before the hard threshold kills them. Unused images are
+/// removed earlier, when less than 15 % are free, and the registry leaves 16 % free.
+const DEFAULT_SOFT_DISK_THRESHOLD: ResourceShare = ResourceShare { amount: 1280 << 20, fraction: 0.12 };
+const DEFAULT_SOFT_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 /// The settings as text. Each key is one of upstream's `KubeletConfiguration` without the prefix `eviction`,
 /// and has the same syntax.
@@ -20,7 +24,8 @@ pub const MAX_PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 pub struct EvictionSettings {
     /// Thresholds by signal, which replace the defaults. Pods are killed immediately.
     pub hard: BTreeMap<String, String>,
-    /// Thresholds by signal. Pods are stopped gracefully, after the threshold was exceeded for a while.
+    /// Thresholds by signal. Pods are stopped gracefully, after the threshold was exceeded for a while. The disk
+    /// has a default, which applies only if no threshold and no minimum reclaim is set.
     pub soft: BTreeMap<String, String>,
     /// How long each soft threshold has to be exceeded.
     pub soft_grace_period: BTreeMap<String, String>,
@@ -164,6 +169,13 @@ impl TryFrom<&EvictionSettings> for EvictionConfig {
                 grace_period.ok_or(EvictionSettingsError::MissingGracePeriod(signal.name()))?;
             add_threshold(signal, share, Some(*grace_period));
         }
+        // The default would evict pods earlier than a lowered or disabled threshold allows.
+        if settings.hard.is_empty() && settings.soft.is_empty() && settings.minimum_reclaim.is_empty() {
+            for signal in [EvictionSignal::NodefsAvailable, EvictionSignal::ImagefsAvailable] {
+                let grace_period = grace_periods.get(&signal).copied().unwrap_or(DEFAULT_SOFT_GRACE_PERIOD);
+                add_threshold(signal, DEFAULT_SOFT_DISK_THRESHOLD, Some(grace_period));
+            }
+        }
         Ok(EvictionConfig {
             thresholds,
             pressure_transition_period: parse_duration(
@@ -230,6 +242,37 @@ mod tests {
         assert_eq!(threshold(EvictionSignal::NodefsAvailable, 3 * GIB), 3 * GIB / 10);
         assert_eq!(threshold(EvictionSignal::NodefsAvailable, 500 * GIB), GIB);
         assert_eq!(threshold(EvictionSignal::PidAvailable, 10_000), 500);
+    }
+
+    #[test]
+    fn disk_has_a_soft_threshold_unless_thresholds_are_set() {
+        // The signal, the amount in MiB and the grace period in seconds of each soft threshold.
+        let soft_thresholds = |settings: EvictionSettings, capacity: u64| -> Vec<(&'static str, u64, u64)> {
+            let thresholds = EvictionConfig::try_from(&settings).unwrap().thresholds;
+            let describe = |threshold: &EvictionThreshold| {
+                let mebibytes = threshold.minimum_available.of_capacity(capacity) >> 20;
+                Some((threshold.signal.name(), mebibytes, threshold.grace_period?.as_secs()))
+            };
+            thresholds.iter().filter_map(describe).collect()
+        };
+        let default = EvictionSettings::default;
+        for (capacity, mebibytes) in [(GIB, 122), (500 * GIB, 1280)] {
+            assert_eq!(
+                soft_thresholds(default(), capacity),
+                [("nodefs.available", mebibytes, 120), ("imagefs.available", mebibytes, 120)]
+            );
+        }
+        let set = |value: &str| to_map(&[("nodefs.available", value)]);
+        let longer_grace_period = EvictionSettings { soft_grace_period: set("5m"), ..default() };
+        assert_eq!(soft_thresholds(longer_grace_period, GIB)[0], ("nodefs.available", 122, 300));
+        for settings in [
+            EvictionSettings { hard: set("5%"), ..default() },
+            EvictionSettings { hard: set("0%"), ..default() },
+            EvictionSettings { soft: set("0%"), soft_grace_period: set("1m"), ..default() },
+            EvictionSettings { minimum_reclaim: set("500Mi"), ..default() },
+        ] {
+            assert!(soft_thresholds(settings.clone(), GIB).is_empty(), "{settings:?}");
+        }
     }
 
     #[test]

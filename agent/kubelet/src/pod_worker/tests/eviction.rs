@@ -154,6 +154,23 @@ async fn unused_images_are_removed_before_pods_are_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn soft_threshold_does_not_delay_the_recovery_from_a_full_disk() {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    harness.wait_until_pod_ready().await;
+    harness.runtime.lock_state().images = ["a", "b", "d"].map(fake_image).into();
+    let start = Instant::now();
+    // The hard threshold of 100 MiB needs the space of one image, and the soft one of 120 MiB that of two.
+    simulate_resource(&harness, &EvictionSettings::default(), EvictionSignal::NodefsAvailable, |runtime| {
+        860 + 15 * u64::try_from(runtime.lock_state().images.len()).unwrap()
+    });
+    wait_for_node_condition(&harness, "DiskPressure", "True").await;
+    wait_for_node_condition(&harness, "DiskPressure", "False").await;
+    assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
+    assert_eq!(harness.runtime.lock_state().images.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarted_agent_keeps_what_its_pods_need_on_a_full_disk() {
     let mut harness = KubeletHarness::new();
     let mut spec = single_container_spec("work");
