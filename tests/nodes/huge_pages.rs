@@ -1,6 +1,6 @@
 //! Pods that use huge pages. The test reserves them on the machine, so it needs no preparation.
 
-use std::path::Path;
+use std::fs::File;
 
 use tests::TestCluster;
 
@@ -12,16 +12,17 @@ const ADDED_PAGES: u64 = 16;
 struct ReservedHugePages {
     old_count: u64,
     count: u64,
+    /// The runtime's test `huge_pages_are_limited` changes the same number, and takes the same lock.
+    _lock: File,
 }
 
 impl ReservedHugePages {
     fn reserve() -> Self {
-        assert!(
-            Path::new(PAGE_COUNT_FILE).exists(),
-            "the kernel has no huge pages of 2 MiB: use another machine"
-        );
+        let lock =
+            File::open(PAGE_COUNT_FILE).expect("the kernel has no huge pages of 2 MiB: use another machine");
+        lock.lock().expect("the file can be locked");
         let old_count = read_page_count();
-        let pages = Self { old_count, count: old_count + ADDED_PAGES };
+        let pages = Self { old_count, count: old_count + ADDED_PAGES, _lock: lock };
         std::fs::write(PAGE_COUNT_FILE, pages.count.to_string()).expect("root can reserve huge pages");
         assert_eq!(read_page_count(), pages.count, "the machine's free memory is too fragmented: restart it");
         pages

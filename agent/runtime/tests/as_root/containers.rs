@@ -480,8 +480,61 @@ async fn image_volumes_are_private_to_each_container() {
     node.clean_up().await;
 }
 
-/// Runs tests of this file again, in a mount namespace that has only cgroup v2. Tests of resource limits are
-/// left out, because they fail there if the machine uses its controllers with cgroup v1.
+const HUGE_PAGE_COUNT_FILE: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
+
+/// Huge pages of 2 MiB that the kernel keeps free until this is dropped.
+struct ReservedHugePages {
+    old_count: u64,
+    /// `tests/nodes/huge_pages.rs` changes the same number, and takes the same lock.
+    _lock: std::fs::File,
+}
+
+impl ReservedHugePages {
+    fn reserve(count: u64) -> Self {
+        let read_count =
+            || std::fs::read_to_string(HUGE_PAGE_COUNT_FILE).unwrap().trim().parse::<u64>().unwrap();
+        let lock = std::fs::File::open(HUGE_PAGE_COUNT_FILE).expect("the kernel has huge pages of 2 MiB");
+        lock.lock().unwrap();
+        let pages = Self { old_count: read_count(), _lock: lock };
+        let new_count = pages.old_count + count;
+        std::fs::write(HUGE_PAGE_COUNT_FILE, new_count.to_string()).unwrap();
+        assert_eq!(read_count(), new_count, "the machine's free memory is too fragmented: restart it");
+        pages
+    }
+}
+
+impl Drop for ReservedHugePages {
+    fn drop(&mut self) {
+        let _ = std::fs::write(HUGE_PAGE_COUNT_FILE, self.old_count.to_string());
+    }
+}
+
+/// Unless cgroup v1 has the controller hugetlb, cgroup v2 has it. So this test checks the limit either when it
+/// runs directly, or in `container_tests_pass_on_cgroup_v2`.
+#[tokio::test]
+async fn huge_pages_are_limited() {
+    let controllers = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap_or_default();
+    if !controllers.contains("hugetlb") && !std::path::Path::new("/sys/fs/cgroup/hugetlb").exists() {
+        println!("the limit was not checked: this cgroup hierarchy lacks the controller hugetlb");
+        return;
+    }
+    let _pages = ReservedHugePages::reserve(3);
+    let node = TestNode::new().await;
+    let script = "mount -t hugetlbfs -o pagesize=2M none /tmp || exit; \
+        for page in 1 2 3; do busybox fallocate -l 2097152 /tmp/$page 2>/dev/null && echo $page; done; rm /tmp/*";
+    for (id, limit, expected) in
+        [("a", Some(6 << 20), "1\n2\n3\n"), ("b", Some(4 << 20), "1\n2\n"), ("c", None, "")]
+    {
+        let mut spec = node.container_spec(id, script);
+        spec.privileged = true;
+        spec.resources.huge_page_limits = limit.into_iter().map(|bytes: u64| (2 << 20, bytes)).collect();
+        assert_eq!(node.run_container(spec).await, (0, expected.into()), "limit {limit:?}");
+    }
+    node.clean_up().await;
+}
+
+/// Runs tests of this file again, in a mount namespace that has only cgroup v2. Tests of the limits of CPU, memory
+/// and PIDs are left out, because they fail there if the machine uses these controllers with cgroup v1.
 #[test]
 fn container_tests_pass_on_cgroup_v2() {
     let tests = [
@@ -495,6 +548,7 @@ fn container_tests_pass_on_cgroup_v2() {
         "containers_of_a_pod_share_namespaces",
         "remaining_processes_are_killed_when_the_main_process_ends",
         "preflight_checks_report_missing_controllers",
+        "huge_pages_are_limited",
     ];
     crate::common::run_tests_on_cgroup_v2(module_path!(), &tests);
 }
