@@ -1,4 +1,4 @@
-//! Copies of the cluster's state on damaged disks.
+//! Copies of the cluster's state on damaged disks and failed nodes.
 
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest};
@@ -19,8 +19,8 @@ fn raft_id(cluster: &TestCluster, node: usize) -> u64 {
 }
 
 #[test]
-fn damaged_voters_get_the_state_from_other_nodes() {
-    let cluster = &TestCluster::start("damage", "--nodes 3");
+fn damaged_voters_are_rebuilt_and_a_failed_one_is_replaced() {
+    let cluster = &TestCluster::start_with_settings("damage", "--nodes 3", "voter_replacement_seconds = 5");
     cluster.wait_for_three_voters(1);
     let pod = pod_manifest("steady", "exec sleep 1000000", "");
     apply_manifest(cluster, &pod.replace("hostname: node1", "hostname: node2"));
@@ -41,6 +41,26 @@ fn damaged_voters_get_the_state_from_other_nodes() {
     assert_eq!(cluster.run(1, container), container_id, "the container was not restarted");
     let events = "kubectl get events -A --field-selector reason=ClusterStateRecovered";
     cluster.wait_for_output(1, events, "node/node2", 60);
+
+    check_failed_voter_is_replaced(cluster);
+}
+
+/// Adds a fourth node, which becomes a voter only after one of the three voters has failed.
+fn check_failed_voter_is_replaced(cluster: &TestCluster) {
+    let output = cluster.run_on_host(&format!(
+        "hack/up --no-workload --name {} --bin {} --nodes 4",
+        cluster.cluster_name(),
+        tests::agent_path().display()
+    ));
+    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    let info = cluster.run(1, INFO);
+    assert!(info.contains("voters: node1 node2 node3\n"), "{info}");
+    let (_, failed_node) = cluster.two_followers();
+    let other_node = if failed_node == 2 { 3 } else { 2 };
+    cluster.run_node_actions(failed_node, "--kill");
+    // The node first has to become NotReady, which takes 10 seconds. The default delay would be 300 seconds.
+    cluster.wait_for_output(1, INFO, &format!("voters: node1 node{other_node} node4\n"), 60);
+    cluster.run(1, "kubectl create configmap after-replacement");
 }
 
 /// Waits until a node stores the state again, with a new Raft id.
