@@ -1,4 +1,4 @@
-//! The tasks of an agent share two threads, so none of them may block one.
+//! The tasks of an agent share two threads, so none of them may block one. Raft has threads of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,9 +40,22 @@ fn use_pods(cluster: &TestCluster, round: usize) {
     cluster.run(1, &format!("kubectl delete service,pod {name}"));
 }
 
+/// Checks that the kernel prefers the threads that run Raft, write its log and carry its messages.
+fn check_priority_of_raft_threads(cluster: &TestCluster) {
+    // `cat` fails if a thread ends in the meantime.
+    let threads = cluster.try_run(1, "cat /proc/$(cat /run/agent.pid)/task/*/stat").stdout;
+    for name in ["store-raft", "store-writer", "raft-network"] {
+        let fields = threads.lines().find_map(|line| line.split_once(&format!(" ({name}) ")));
+        // In proc_pid_stat(5), the name is field 2, and the nice value is field 19.
+        let nice_value = fields.and_then(|(_, fields)| fields.split(' ').nth(16));
+        assert_eq!(nice_value, Some("-15"), "the nice value of {name}:\n{threads}");
+    }
+}
+
 #[test]
 fn no_task_blocks_a_shared_thread() {
     let cluster = &TestCluster::start_with_environment("polls", "--nodes 1", "BRAMBLE_MAX_POLL_MS=1");
+    check_priority_of_raft_threads(cluster);
     let log_path = cluster.host_directory().join("n1.log");
     let read_log = || std::fs::read_to_string(&log_path).expect("the agent logs");
     let mut suspects: Option<BTreeSet<String>> = None;
