@@ -5,13 +5,14 @@
 use std::fmt;
 use std::fs::{self, File};
 use std::io::Write;
+use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::SliceRandom;
 use tests::TestCluster;
 
 pub const NODES: usize = 3;
@@ -67,39 +68,60 @@ pub fn isolated_frozen_leader(leader: usize) -> Vec<Fault> {
     vec![fault(FaultKind::Freeze, 0, 2500), fault(FaultKind::Partition, 100, 3500)]
 }
 
-/// Chooses one or two faults. The leader is affected more often than the others.
-pub fn choose_faults(rng: &mut StdRng, leader: usize) -> Vec<Fault> {
-    let clock_shift = rng.random_range(-100_000..100_000);
-    let kinds = [
+/// Returns each kind of fault once, in random order.
+fn shuffled_fault_kinds(rng: &mut StdRng) -> Vec<FaultKind> {
+    let mut kinds = vec![
         FaultKind::Kill,
         FaultKind::Restart,
-        FaultKind::Freeze,
         FaultKind::Freeze,
         FaultKind::Partition,
         FaultKind::DeafNode,
         FaultKind::MuteNode,
         FaultKind::BlockDisk,
         FaultKind::SlowDisk,
-        FaultKind::ShiftClock(clock_shift),
+        FaultKind::ShiftClock(rng.random_range(-100_000..100_000)),
     ];
-    let count = rng.random_range(1..=2);
-    let first_node = if rng.random_bool(0.6) { leader } else { rng.random_range(1..=NODES) };
-    let mut faults: Vec<Fault> = Vec::new();
-    while faults.len() < count {
-        let kind = *kinds.choose(rng).unwrap_or(&FaultKind::Kill);
-        let is_disk_fault = |kind| matches!(kind, FaultKind::BlockDisk | FaultKind::SlowDisk);
-        let excludes = |other| kind == other || (is_disk_fault(kind) && is_disk_fault(other));
-        if faults.iter().any(|fault| excludes(fault.kind)) {
-            continue;
+    kinds.shuffle(rng);
+    kinds
+}
+
+/// Whether two faults cannot be injected at the same time.
+fn are_exclusive(first: FaultKind, second: FaultKind) -> bool {
+    let is_disk_fault = |kind| matches!(kind, FaultKind::BlockDisk | FaultKind::SlowDisk);
+    discriminant(&first) == discriminant(&second) || (is_disk_fault(first) && is_disk_fault(second))
+}
+
+/// Chooses the faults of consecutive rounds. Their first faults go through all kinds before one is repeated.
+#[derive(Debug, Default)]
+pub struct FaultChooser {
+    remaining_kinds: Vec<FaultKind>,
+}
+
+impl FaultChooser {
+    /// Chooses one or two faults. The leader is affected more often than the others.
+    pub fn choose_faults(&mut self, rng: &mut StdRng, leader: usize) -> Vec<Fault> {
+        if self.remaining_kinds.is_empty() {
+            self.remaining_kinds = shuffled_fault_kinds(rng);
         }
-        faults.push(Fault {
-            kind,
-            node: if faults.is_empty() || rng.random() { first_node } else { rng.random_range(1..=NODES) },
-            delay: Duration::from_millis(rng.random_range(0..500)),
-            duration: Duration::from_millis(rng.random_range(1000..3000)),
-        });
+        let first_kind = self.remaining_kinds.pop().expect("there are kinds of faults");
+        let first_node = if rng.random_bool(0.6) { leader } else { rng.random_range(1..=NODES) };
+        let mut faults = vec![fault_at_random_time(rng, first_kind, first_node)];
+        if rng.random_bool(0.5) {
+            let kind = shuffled_fault_kinds(rng).into_iter().find(|kind| !are_exclusive(first_kind, *kind));
+            let node = if rng.random_bool(0.5) { first_node } else { rng.random_range(1..=NODES) };
+            faults.extend(kind.map(|kind| fault_at_random_time(rng, kind, node)));
+        }
+        faults
     }
-    faults
+}
+
+fn fault_at_random_time(rng: &mut StdRng, kind: FaultKind, node: usize) -> Fault {
+    Fault {
+        kind,
+        node,
+        delay: Duration::from_millis(rng.random_range(0..500)),
+        duration: Duration::from_millis(rng.random_range(1000..3000)),
+    }
 }
 
 /// A cluster of three nodes with disks and clocks of their own.
@@ -248,5 +270,30 @@ impl FaultyCluster {
     fn run_on_host(&self, script: &str) {
         let output = self.cluster.run_on_host(script);
         assert_eq!(output.code, 0, "{script}\n{}{}", output.stdout, output.stderr);
+    }
+}
+
+// The name `tests` would hide the crate of that name.
+#[cfg(test)]
+mod fault_chooser_tests {
+    use std::collections::HashSet;
+
+    use rand::SeedableRng;
+
+    use super::*;
+
+    /// The first of the ten default rounds has fixed faults.
+    #[test]
+    fn nine_rounds_have_all_kinds_of_faults() {
+        let choose_rounds = |seed: u64| -> Vec<Vec<Fault>> {
+            let (mut chooser, mut rng) = (FaultChooser::default(), StdRng::seed_from_u64(seed));
+            (0..9).map(|_| chooser.choose_faults(&mut rng, 1)).collect()
+        };
+        for seed in 0..20 {
+            let rounds = choose_rounds(seed);
+            let kinds: HashSet<_> = rounds.iter().flatten().map(|fault| discriminant(&fault.kind)).collect();
+            assert_eq!(kinds.len(), shuffled_fault_kinds(&mut StdRng::seed_from_u64(seed)).len());
+            assert_eq!(rounds, choose_rounds(seed), "the seed determines the faults");
+        }
     }
 }

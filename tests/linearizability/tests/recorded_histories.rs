@@ -9,7 +9,7 @@ use std::io::BufWriter;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use linearizability::faults::{Fault, FaultyCluster, NODES, choose_faults, isolated_frozen_leader};
+use linearizability::faults::{Fault, FaultChooser, FaultyCluster, NODES, isolated_frozen_leader};
 use linearizability::history::FaultRecord;
 use linearizability::recorder::{ClientCredentials, RecorderConfig, Recording};
 use linearizability::{History, check_history};
@@ -50,12 +50,13 @@ fn run_rounds(name: &str, default_rounds: u64) {
         name: String::new(),
         seed,
     };
+    let mut chooser = FaultChooser::default();
     let mut failed_rounds = 0;
     for round in 1..=rounds {
         let start = Instant::now();
         let leader = cluster.leader();
         let faults =
-            if round == 1 { isolated_frozen_leader(leader) } else { choose_faults(&mut rng, leader) };
+            if round == 1 { isolated_frozen_leader(leader) } else { chooser.choose_faults(&mut rng, leader) };
         for fault in &faults {
             println!("round {round}: {fault}");
         }
