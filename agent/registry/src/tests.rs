@@ -1,5 +1,7 @@
 //! Tests the registry's API as clients use it, with several nodes.
 
+mod recorded_routes;
+
 use std::sync::Arc;
 use std::time::Duration;
 
