@@ -85,7 +85,7 @@ fn join_with_printed_token(cluster: &TestCluster) {
         cluster,
         2,
         &format!("kube-config enable-worker {master}"),
-        &["no baked cluster secret", "--token"],
+        &["no cluster secret", "--token"],
     );
     assert_refused(cluster, 2, &format!("kube-config enable-worker {master} --token nonsense"), &["--token"]);
     // A port that is in use is reported before the master is contacted.

@@ -392,7 +392,7 @@ impl NodeAgent {
             (Some(text), _) => JoinToken::parse(text).context("--token")?,
             (None, Some(baked_token)) => baked_token,
             (None, None) => bail!(
-                "this card has no baked cluster secret: give the token that enable-master printed (enable-worker {} --token ...)",
+                "this card has no cluster secret: give the token that enable-master printed (enable-worker {} --token ...)",
                 options.master
             ),
         };

@@ -45,7 +45,7 @@ impl JoinClient {
             .await
             .map_err(|_| std::io::ErrorKind::TimedOut.into());
         let stream: TcpStream = stream.and_then(|s| s).with_context(|| {
-            format!("no Bramble node answers at {host}: is that the address of a node on which kube-config enable-master has run, and does no firewall there drop this port?")
+            format!("no Bramble node answers at {host}: check that kube-config enable-master has run there and that no firewall blocks the port")
         })?;
         let local_address = stream.local_addr()?.ip();
         let name = ServerName::IpAddress(host.ip().into());
