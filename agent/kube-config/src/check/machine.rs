@@ -15,8 +15,8 @@ const MIN_MEMORY: u64 = 380 * MIB;
 /// What the agent needs to start.
 const MIN_AVAILABLE_MEMORY: u64 = 48 * MIB;
 const LOW_AVAILABLE_MEMORY: u64 = 100 * MIB;
-/// The agent starts no pods if less is available, or less than a tenth of a smaller disk.
-const MIN_FREE_DISK: u64 = GIB;
+/// The agent starts no pods if less is available, or less than 12 % of a smaller disk.
+const MIN_FREE_DISK: u64 = 1280 * MIB;
 const LOW_FREE_DISK: u64 = 2 * GIB;
 
 pub(super) fn check_architecture() -> CheckResult {
@@ -102,7 +102,7 @@ fn describe_disk(directory: &Path, total: u64, free: u64, has_inodes: bool) -> C
     if !has_inodes {
         let found = format!("the file system of {} has too many files", directory.display());
         CheckResult::problem(NAME, found, remedy)
-    } else if free < MIN_FREE_DISK.min(total / 10) {
+    } else if free < MIN_FREE_DISK.min(total / 100 * 12) {
         CheckResult::problem(NAME, format!("only {found}"), remedy)
     } else if free < LOW_FREE_DISK {
         CheckResult::warning(NAME, format!("only {found}"), remedy)
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(check(16 * GIB, 10 * GIB).status, CheckStatus::Ok);
         assert_eq!(check(16 * GIB, 3 * GIB / 2).status, CheckStatus::Warning);
         assert_eq!(check(16 * GIB, GIB / 2).status, CheckStatus::Problem);
-        // A tenth of this disk is still free.
+        // More than 12 % of this disk is still free.
         assert_eq!(check(2 * GIB, GIB / 2).status, CheckStatus::Warning);
         assert!(check(16 * GIB, 3 * GIB / 2).message.starts_with("only 1.5 GiB are free"));
         assert_eq!(describe_disk(Path::new("/"), GIB * 99, GIB * 50, false).status, CheckStatus::Problem);
