@@ -86,6 +86,8 @@ impl NftHook {
     pub const OUTPUT: u32 = 3;
     pub const POSTROUTING: u32 = 4;
 
+    /// Before conntrack.
+    pub const PRIORITY_RAW: i32 = -300;
     pub const PRIORITY_MANGLE: i32 = -150;
     pub const PRIORITY_FILTER: i32 = 0;
     pub const PRIORITY_SOURCE_NAT: i32 = 100;

@@ -10,6 +10,14 @@
 //!   reply ──▶ mark = ct mark ──▶ routing table of that node: local delivery, or back through bramble.client
 //!
 //! table ip bramble-client {    # and `table ip6 bramble-client`, if pods have IPv6 addresses
+//!     chain raw-prerouting {
+//!         type filter hook prerouting priority raw;
+//!         iifname "bramble.client" ct original zone set ZONE_IN_SOURCE_MAC
+//!     }
+//!     chain raw-output {
+//!         type filter hook output priority raw;
+//!         meta mark CLIENT_ADDRESS_MARK ct original zone set ZONE_OF_THIS_NODE
+//!     }
 //!     chain prerouting {
 //!         type filter hook prerouting priority mangle;
 //!         iifname "bramble.client" ct direction original ct mark set NODE_IN_SOURCE_MAC
@@ -31,6 +39,10 @@
 //!     }
 //! }
 //! ```
+//!
+//! A forwarder selects a source port without knowing which ports the client and the forwarders of other nodes use for
+//! the same pod. So the connections of each forwarder have their own conntrack zone. If two connections have the same
+//! addresses and ports, the kernel then changes the source port of the later one.
 //!
 //! The encapsulated packets of a tunnel inherit the mark, with which they would be routed into the tunnel again, or
 //! refused by the network policies of a pod whose address is in the mark.
@@ -60,6 +72,8 @@ const LOCAL_DELIVERY_TABLE: u8 = 99;
 
 const CLIENT_TABLE: NftTable = NftTable { family: NftFamily::Ipv4, name: "bramble-client" };
 const IPV6_CLIENT_TABLE: NftTable = NftTable { family: NftFamily::Ipv6, ..CLIENT_TABLE };
+const RAW_PREROUTING_CHAIN: &str = "raw-prerouting";
+const RAW_OUTPUT_CHAIN: &str = "raw-output";
 const PREROUTING_CHAIN: &str = "prerouting";
 const OUTPUT_CHAIN: &str = "output";
 const POSTROUTING_CHAIN: &str = "postrouting";
@@ -68,6 +82,9 @@ const DIRECTION_ORIGINAL: &[u8] = &[0];
 const DIRECTION_REPLY: &[u8] = &[1];
 /// The position of the last four bytes of the source MAC address in an Ethernet frame.
 const NODE_IN_SOURCE_MAC: (u32, u32) = (8, 4);
+/// The position of its last two bytes, which are the zone of the node. As the end of a gateway address, they are never
+/// zero, the default zone.
+const ZONE_IN_SOURCE_MAC: (u32, u32) = (10, 2);
 
 /// The rules for connections with a client's address.
 #[derive(Debug)]
@@ -226,6 +243,12 @@ fn add_packet_rules(
             batch.add_rule(table, name, rule);
         }
     };
+    let raw_hook = |hook| NftHook { chain_type: "filter", hook, priority: NftHook::PRIORITY_RAW };
+    let zone_of_sender =
+        from_tunnel().load_payload(PayloadBase::LinkLayer, ZONE_IN_SOURCE_MAC.0, ZONE_IN_SOURCE_MAC.1);
+    add_chain(RAW_PREROUTING_CHAIN, raw_hook(NftHook::PREROUTING), vec![zone_of_sender.set_original_zone()]);
+    let own_zone = match_client_address_mark().load_constant(&gateway.octets()[2..]);
+    add_chain(RAW_OUTPUT_CHAIN, raw_hook(NftHook::OUTPUT), vec![own_zone.set_original_zone()]);
     add_chain(
         PREROUTING_CHAIN,
         NftHook { chain_type: "filter", hook: NftHook::PREROUTING, priority },
@@ -271,12 +294,13 @@ fn route_replies(cluster_cidr: Ipv4Net) -> NftRule {
         .set_mark()
 }
 
+fn match_client_address_mark() -> NftRule {
+    NftRule::new().load_meta(MetaField::Mark).compare(Operator::Equal, &CLIENT_ADDRESS_MARK.to_ne_bytes())
+}
+
 /// Marks the connections that the forwarder of this node opens with a client's address.
 fn remember_this_node(gateway: Ipv4Addr) -> NftRule {
-    let has_client_address = NftRule::new()
-        .load_meta(MetaField::Mark)
-        .compare(Operator::Equal, &CLIENT_ADDRESS_MARK.to_ne_bytes());
-    match_direction(has_client_address, DIRECTION_ORIGINAL)
+    match_direction(match_client_address_mark(), DIRECTION_ORIGINAL)
         .load_constant(&gateway.octets())
         .set_connection_mark()
 }

@@ -13,6 +13,8 @@ const NF_DROP: i32 = 0;
 const NF_ACCEPT: i32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_GOTO: i32 = -4;
+const NFT_CT_ZONE: u32 = 17;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_REJECT_TCP_RST: u32 = 1;
@@ -264,6 +266,15 @@ impl NftRule {
     pub fn set_connection_mark(self) -> Self {
         self.expression("ct", |e| {
             e.put_u32(2, ConntrackField::Mark.number());
+            e.put_u32(4, NFT_REG_1);
+        })
+    }
+
+    /// Sets the conntrack zone of the original direction to the two loaded bytes. Replies stay in the default zone.
+    pub fn set_original_zone(self) -> Self {
+        self.expression("ct", |e| {
+            e.put_u32(2, NFT_CT_ZONE);
+            e.put_bytes(3, &[IP_CT_DIR_ORIGINAL]);
             e.put_u32(4, NFT_REG_1);
         })
     }

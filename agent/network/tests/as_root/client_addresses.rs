@@ -4,13 +4,18 @@
 use crate::cluster::{NodeWithPod, start_nodes_behind_router, start_nodes_on_one_lan};
 use crate::common::{
     SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, new_config, peer_from_config,
+    transfer_both_ways,
 };
 use ipnet::IpNet;
-use network::NodeNetwork;
+use network::{CLIENT_ADDRESS_MARK, NodeNetwork};
+use nix::sys::socket::{setsockopt, sockopt};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, SocketType};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A port on which nodes need no listener: a refused connection proves that packets arrive.
 const PROBE_PORT: u16 = 10250;
@@ -137,6 +142,41 @@ fn pods_of_another_node_see_clients() {
     assert_eq!(client_address_networks(&a.node, &a.network), [IpNet::V4(a.config.pod_cidr)].into());
     assert!(!a.node.ns.run_ip("-o link").contains("bramble.client"));
     assert_eq!(a.node.ns.run_ip("rule").matches("fwmark").count(), 2);
+}
+
+/// Connects as the forwarder of a node does, but with a certain source port.
+fn connect_as_client(node: &SimulatedNode, client: SocketAddr, server: SocketAddr) -> TcpStream {
+    let socket =
+        node.ns.run_inside(|| rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None)).unwrap();
+    setsockopt(&socket, sockopt::IpTransparent, &true).unwrap();
+    setsockopt(&socket, sockopt::Mark, &CLIENT_ADDRESS_MARK).unwrap();
+    for direction in [Timeout::Send, Timeout::Recv] {
+        set_socket_timeout(&socket, direction, Some(Duration::from_secs(5))).unwrap();
+    }
+    rustix::net::bind(&socket, &client).unwrap();
+    rustix::net::connect(&socket, &server).unwrap();
+    socket.into()
+}
+
+#[test]
+fn client_and_forwarders_can_select_the_same_port() {
+    let (_lan, a, b) = start_nodes_on_one_lan();
+    let (listener, server) = (b.pod.bind_tcp_listener("0.0.0.0:80"), SocketAddr::from((b.pod_ip, 80)));
+    for client_machine in [&a.pod, &a.node.ns] {
+        let direct_stream = client_machine.connect_tcp(server).unwrap();
+        let client = direct_stream.local_addr().unwrap();
+        let mut connections = vec![(direct_stream, listener.accept().unwrap().0)];
+        // A forwarder does not use the address of its own node.
+        for node in [&b, &a].into_iter().filter(|node| node.config.node_ip != client.ip()) {
+            let stream = connect_as_client(&node.node, client, server);
+            let (server_stream, seen_client) = listener.accept().unwrap();
+            assert_eq!(seen_client.ip(), client.ip());
+            connections.push((stream, server_stream));
+        }
+        for (client_stream, server_stream) in &mut connections {
+            transfer_both_ways(client_stream, server_stream);
+        }
+    }
 }
 
 #[test]
