@@ -12,7 +12,9 @@ cargo_build() {
   local profile=$1 color=never
   shift
   if [ -t 2 ]; then color=always; fi
-  run_cargo --color "$color" --config 'term.progress.when="always"' --config term.progress.width=1000 \
+  # With huge pages, the compiler's allocator causes fewer page faults.
+  MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always} \
+    run_cargo --color "$color" --config 'term.progress.when="always"' --config term.progress.width=1000 \
     build --profile "$profile" --locked --message-format json-render-diagnostics "$@" 2>&1 |
     python3 "$REPO/hack/progress" --profile "$profile" ${progress_options[@]+"${progress_options[@]}"}
 }

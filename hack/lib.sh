@@ -46,7 +46,7 @@ run_with_rust() {
     "$@"
   elif [ -n "${SUDO_USER-}" ] && sudo -u "$SUDO_USER" -H bash -lc 'command -v cargo' >/dev/null 2>&1; then
     local variables
-    mapfile -t variables < <(env | grep -E '^(CARGO_|CLIPPY_ARGS=|RUSTC_)' || true)
+    mapfile -t variables < <(env | grep -E '^(CARGO_|CLIPPY_ARGS=|MALLOC_CONF=|RUSTC_)' || true)
     # shellcheck disable=SC2016 # Expanded by the inner shell.
     sudo -u "$SUDO_USER" -H bash -lc 'cd "$1" && export PATH="$2:$PATH" && shift 2 && exec env "$@"' run_with_rust \
       "$PWD" "$OUT/tools" ${variables[@]+"${variables[@]}"} "$@"
