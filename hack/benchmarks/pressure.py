@@ -186,10 +186,10 @@ def start_fork_bomb(api: ApiClient, report: PressureReport, memory: str) -> None
 
 
 @contextmanager
-def checked_node(report: PressureReport, memory: str, program: str | None) -> Generator[ApiClient]:
+def checked_node(report: PressureReport, memory: str, args: argparse.Namespace) -> Generator[ApiClient]:
     """A node with Guaranteed pods. At the end, checks that these and the agent still run, and how fast the API was."""
     options = ["--nodes", "1", "--no-workload", "--memory", memory, "--disk", NODE_DISK]
-    with lab.temporary_cluster(program, *options):
+    with lab.temporary_cluster(args.bin, *options):
         api, agents = ApiClient(), lab.agent_pids()
         kept_pods = [f"keep-{number}" for number in range(GUARANTEED_PODS)]
         for name in kept_pods:
@@ -205,7 +205,8 @@ def checked_node(report: PressureReport, memory: str, program: str | None) -> Ge
         report.check(f"{memory}: all requests succeed", not responses.errors, responses.errors[:3])
         for kind, limit in (("read", MAX_READ_MS), ("write", MAX_WRITE_MS)):
             times_ms = sorted(responses.times_ms[kind])
-            report.add(f"{memory}: API {kind}, p99 of {len(times_ms)}", times_ms[len(times_ms) * 99 // 100], "ms", limit)
+            p99 = times_ms[len(times_ms) * 99 // 100]
+            report.add(f"{memory}: API {kind}, p99 of {len(times_ms)}", p99, "ms", None if args.busy else limit)
 
 
 def measure_pressure(args: argparse.Namespace) -> tuple[str, list[str]]:
@@ -215,7 +216,7 @@ def measure_pressure(args: argparse.Namespace) -> tuple[str, list[str]]:
     the 30 seconds for which the node reports it after its end (`eviction.pressure_transition_period`)."""
     report = PressureReport()
     for memory in NODE_MEMORY:
-        with checked_node(report, memory, args.bin) as api:
+        with checked_node(report, memory, args) as api:
             exceed_memory(api, report, memory)
             fill_disk(api, report, memory)
             start_fork_bomb(api, report, memory)

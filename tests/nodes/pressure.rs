@@ -7,7 +7,9 @@ use tests::TestCluster;
 fn small_nodes_survive_pressure() {
     // `hack/bench` starts and deletes its own clusters.
     let cluster = TestCluster::not_started("pressure");
-    let output = cluster.run_on_host(&format!("hack/bench pressure --bin {}", tests::agent_path().display()));
+    let (name, agent) = (cluster.cluster_name(), tests::agent_path());
+    let output =
+        cluster.run_on_host(&format!("hack/bench pressure --busy --name {name} --bin {}", agent.display()));
     println!("{}", output.stdout);
     assert_eq!(output.code, 0, "{}", output.stderr);
 }

@@ -17,7 +17,7 @@ const SHARED_CLUSTER_VARIABLE: &str = "BRAMBLE_SHARED_LAB";
 /// Delay before the second attempt of `wait_until`. It grows up to `MAX_RETRY_DELAY`, so that short waits end
 /// quickly and long ones use little CPU time.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of lines of each agent's log that a failed test prints.
 const PRINTED_LOG_LINES: usize = 80;
 

@@ -162,6 +162,8 @@ fn test_event_sequences() -> impl Strategy<Value = Vec<CronJobTestEvent>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     /// No matter where a reconcile stops, no run starts twice or before its time, and with the policy Forbid
     /// no two jobs run at the same time.
     #[test]

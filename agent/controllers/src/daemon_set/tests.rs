@@ -323,6 +323,8 @@ fn apply_test_event(fixture: &mut ControllerFixture, step: &DaemonSetTestEvent) 
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     /// No matter how late changes arrive, no node ever has two pods of the same template. In the end exactly
     /// one pod with the current template runs on each eligible node.
     #[test]

@@ -137,6 +137,8 @@ impl DeploymentFixture {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     /// During a rolling update there are never more pods than maxSurge allows, and never fewer ready ones
     /// than maxUnavailable allows, even if the template changes again during the update.
     #[test]

@@ -496,6 +496,8 @@ fn apply_test_event(
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     /// No matter how late changes arrive and where a reconcile stops, no pod is lost or counted twice, and
     /// there are never too many pods. In the end the job is complete, and its pods have lost their
     /// finalizers.

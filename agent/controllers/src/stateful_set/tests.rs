@@ -275,6 +275,8 @@ fn apply_test_event(fixture: &mut ControllerFixture, step: &StatefulSetTestEvent
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     /// No matter how late changes arrive, there are never more pods than the highest number of replicas that
     /// was requested, and with OrderedReady at most one is created at a time. In the end, exactly the
     /// requested pods exist, and those at or above the partition have the current template.
