@@ -8,11 +8,13 @@ use crate::common::{
 };
 use ipnet::IpNet;
 use network::{CLIENT_ADDRESS_MARK, NodeNetwork};
+use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketType};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,10 +147,15 @@ fn pods_of_another_node_see_clients() {
 }
 
 /// Connects as the forwarder of a node does, but with a certain source port.
+#[allow(unsafe_code)]
 fn connect_as_client(node: &SimulatedNode, client: SocketAddr, server: SocketAddr) -> TcpStream {
     let socket =
         node.ns.run_inside(|| rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None)).unwrap();
-    setsockopt(&socket, sockopt::IpTransparent, &true).unwrap();
+    // SAFETY: the kernel reads an integer of that size, which outlives the call.
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::SOL_IP, libc::IP_TRANSPARENT, [1_u32].as_ptr().cast(), 4)
+    };
+    assert_eq!(result, 0);
     setsockopt(&socket, sockopt::Mark, &CLIENT_ADDRESS_MARK).unwrap();
     for direction in [Timeout::Send, Timeout::Recv] {
         set_socket_timeout(&socket, direction, Some(Duration::from_secs(5))).unwrap();
