@@ -236,7 +236,11 @@ fn pods_of_another_node_see_ipv6_clients() {
     };
     connect_nodes();
     check_client_addresses(&a, &b);
-    let rules_and_routes = || [a.node.ns.run_ip("-6 rule"), a.node.ns.run_ip("-6 route show table all")];
+    let rules_and_routes = || -> Vec<String> {
+        let text = a.node.ns.run_ip("-6 rule") + &a.node.ns.run_ip("-6 route show table all");
+        // The kernel adds the routes of link-local addresses after a random delay.
+        text.lines().filter(|line| !line.contains("proto kernel")).map(str::to_owned).collect()
+    };
     let previous_state = rules_and_routes();
     connect_nodes();
     assert_eq!(rules_and_routes(), previous_state);
