@@ -55,7 +55,7 @@ use crate::nft::{
     PayloadBase,
 };
 use crate::vxlan::{CLIENT_TUNNEL, POD_TUNNEL, VxlanDevice};
-use crate::{NetworkConfig, NetworkError, PeerNode, routes, routing_rules};
+use crate::{NetworkConfig, NetworkError, PeerNode, links, routes, routing_rules};
 use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
@@ -109,6 +109,11 @@ impl TransparentSocketRules {
             has_ipv6: config.ipv6.is_some(),
             peers: tokio::sync::Mutex::default(),
         };
+        // Otherwise the kernel assigns packets to sockets before it routes them, and drops those that it should forward to
+        // a client if a socket of the forwarder has the same addresses and ports. This setting also applies to IPv6.
+        if let Err(error) = links::set_sysctl("net/ipv4/ip_early_demux", "0") {
+            tracing::debug!(%error, "cannot disable early demultiplexing");
+        }
         rules.replace_packet_rules(None).await?;
         rules.reconcile_routing_rules(handle, None).await?;
         Ok(rules)

@@ -183,6 +183,7 @@ pub fn transfer_both_ways(client_stream: &mut TcpStream, server_stream: &mut Tcp
     const SIZE: usize = 4 << 20;
     for stream in [&client_stream, &server_stream] {
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
     }
     std::thread::scope(|scope| {
         scope.spawn(|| client_stream.write_all(&vec![7; SIZE]).unwrap());
