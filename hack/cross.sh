@@ -93,7 +93,7 @@ cross_build() {
   lower_target=${target//-/_}
   upper_target=$(echo "$lower_target" | tr '[:lower:]' '[:upper:]')
   cross_cargo() {
-    env -u RUSTC_WORKSPACE_WRAPPER RUSTC="$cross_rustc" CARGO_TARGET_DIR="$CROSS" RUSTFLAGS="$flags" \
+    env -u RUSTC_WORKSPACE_WRAPPER CARGO_INCREMENTAL=0 RUSTC="$cross_rustc" CARGO_TARGET_DIR="$CROSS" RUSTFLAGS="$flags" \
       "CARGO_TARGET_${upper_target}_LINKER=$gnu-gcc" "CC_$lower_target=$gnu-gcc" "AR_$lower_target=$gnu-ar" \
       LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$CACHE/sysroot/usr/lib/$gnu" \
       cargo --config "paths=[${paths%,}]" rustc -q --locked --profile "$PROFILE" --target "$target" "$@"
