@@ -108,7 +108,7 @@ find_free_subnet() {
 # --- cgroups -------------------------------------------------------------------------------------------------------
 
 # Lists the mount points of cgroup hierarchies: one for v2, one for each v1 controller.
-cgroup_mounts() { awk '$3 == "cgroup" || $3 == "cgroup2" {print $2}' /proc/self/mounts | sort -u; }
+cgroup_mounts() { awk '($3 == "cgroup" || $3 == "cgroup2") && !seen[$2]++ {print $2}' /proc/self/mounts; }
 
 # make_cgroup PATH: creates a cgroup in every hierarchy, with all controllers enabled.
 make_cgroup() {
@@ -118,7 +118,7 @@ make_cgroup() {
     for part in ${1//\// }; do
       delegate_controllers "$path"
       path="$path/$part"
-      mkdir -p "$path"
+      [ -d "$path" ] || mkdir -p "$path"
       # A new v1 cpuset is empty, and accepts no process until it has CPUs and memory nodes.
       if [ -e "$path/cgroup.clone_children" ] && [ -e "$path/cpuset.cpus" ]; then copy_cpuset "$path"; fi
     done
@@ -169,21 +169,19 @@ enter_cgroup() {
 
 # cgroup_pids PATH: lists the processes in a cgroup and below it.
 cgroup_pids() {
-  local mount
-  while read -r mount; do
-    if [ -d "$mount/$1" ]; then find "$mount/$1" -name cgroup.procs -exec cat {} + 2>/dev/null || true; fi
-  done < <(cgroup_mounts) | sort -un
+  local mounts
+  mapfile -t mounts < <(cgroup_mounts)
+  { find "${mounts[@]/%//$1}" -name cgroup.procs -exec cat {} + 2>/dev/null || true; } | sort -un
 }
 
 # kill_cgroup PATH: kills all processes in a cgroup and below it with SIGKILL, and waits until they have ended.
 kill_cgroup() {
-  local pids mount deadline=$((SECONDS + 30))
-  while read -r mount; do
-    # A frozen process ignores SIGKILL until it is thawed.
-    if [ -d "$mount/$1" ]; then
-      find "$mount/$1" -name freezer.state -exec sh -c 'echo THAWED >"$1"' _ {} \; 2>/dev/null || true
-    fi
-  done < <(cgroup_mounts)
+  local pids mounts state deadline=$((SECONDS + 30))
+  mapfile -t mounts < <(cgroup_mounts)
+  # A frozen process ignores SIGKILL until it is thawed.
+  while read -r state; do
+    echo THAWED 2>/dev/null >"$state" || true
+  done < <(find "${mounts[@]/%//$1}" -name freezer.state 2>/dev/null)
   while pids=$(cgroup_pids "$1") && [ -n "$pids" ]; do
     # shellcheck disable=SC2086 # A list of numbers.
     kill -KILL $pids 2>/dev/null || true
@@ -282,7 +280,7 @@ node_exists() { [[ $1 =~ ^[1-9][0-9]?$ ]] && [ "$1" -le "$NODES" ]; }
 # node_pid I: prints the process ID of a node's init. Fails if the node is down. The check of the cgroup detects an old PID file.
 node_pid() {
   local pid
-  pid=$(cat "$LAB/n$1/pid" 2>/dev/null) || return 1
+  read -r pid 2>/dev/null <"$LAB/n$1/pid" || return 1
   grep -q "/$CGROUP/n$1/" "/proc/$pid/cgroup" 2>/dev/null || return 1
   echo "$pid"
 }

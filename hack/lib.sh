@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Paths, messages, errors and cargo. All scripts in hack/ source this file.
 
-REPO=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
+REPO=$(cd "${BASH_SOURCE[0]%/*}/.." && pwd -P)
 OUT="$REPO/out"
 export REPO OUT
 # hack/setup downloads programs to out/tools.
@@ -34,7 +34,7 @@ bad_usage() {
 
 # need_root COMMAND
 need_root() {
-  [ "$(id -u)" = 0 ] || die "needs root (network namespaces, mounts, cgroups)" "sudo $1"
+  [ "$EUID" = 0 ] || die "needs root (network namespaces, mounts, cgroups)" "sudo $1"
 }
 
 # run_cargo ARGUMENTS...: runs cargo in the repository.
