@@ -25,6 +25,8 @@ BEST_EFFORT_MIB = 72
 # How long the node has time to become usable again, and how long it is observed after that.
 RECOVERY_SECONDS = 60
 STABLE_SECONDS = 10
+# How long a pressure may take from its cause to its end, in seconds. On a busy machine, pods use up their node more slowly.
+PRESSURE_TIMEOUT = 360
 # `eviction.pressure_transition_period`: how long a node reports a pressure after its end. This is not recovery time.
 TRANSITION_SECONDS = 30
 # The targets for the 99th percentile of the API's response times.
@@ -72,14 +74,15 @@ class ResponseTimes(Sampler):
 class PressureReport:
     """The rows of the table, and what went wrong."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_limits: bool = True) -> None:
+        self.has_limits = has_limits
         self.rows: list[str] = ["| what | measured | limit |", "|---|---|---|"]
         self.missed: list[str] = []
 
     def add(self, what: str, value: float, unit: str, limit: float | None = None) -> None:
         decimals = 0 if isinstance(value, int) or value >= 100 else 1
         self.rows.append(f"| {what} | {value:.{decimals}f} {unit} | {f'{limit} {unit}' if limit else ''} |")
-        if limit and value > limit:
+        if self.has_limits and limit and value > limit:
             self.missed.append(what)
 
     def check(self, what: str, is_ok: bool, details: object = "") -> None:
@@ -152,7 +155,7 @@ def exceed_memory(api: ApiClient, report: PressureReport, memory: str) -> None:
     """Starts pods that use 2 GB. BestEffort pods have to be evicted until the others fit."""
     for number in range(BEST_EFFORT_PODS):
         api.request("POST", PODS, pod_manifest(f"eager-{number}", use_memory(BEST_EFFORT_MIB)))
-    duration = wait_for_recovery(api, "MemoryPressure", 3 * RECOVERY_SECONDS)
+    duration = wait_for_recovery(api, "MemoryPressure", PRESSURE_TIMEOUT)
     report.check(f"{memory}: memory pressure begins and ends", duration is not None, true_conditions(api))
     report.add(f"{memory}: memory pressure", duration or 0, "s", RECOVERY_SECONDS)
     evicted = [pod for pod in api.request("GET", PODS)["items"] if pod["status"].get("reason") == "Evicted"]
@@ -166,7 +169,7 @@ def fill_disk(api: ApiClient, report: PressureReport, memory: str) -> None:
     """Starts a pod that fills the node's disk at the speed of an SD card. It has to be evicted."""
     script = "i=0; while dd if=/dev/zero of=/data/$i bs=1M count=4 2>/dev/null; do i=$((i+1)); sleep 0.1; done; sleep 100000"
     api.request("POST", PODS, pod_manifest("full-disk", script, volumes=[{"name": "data", "emptyDir": {}}]))
-    duration = wait_for_recovery(api, "DiskPressure", 3 * RECOVERY_SECONDS)
+    duration = wait_for_recovery(api, "DiskPressure", PRESSURE_TIMEOUT)
     report.check(f"{memory}: disk pressure begins and ends", duration is not None, true_conditions(api))
     report.add(f"{memory}: disk pressure", duration or 0, "s", RECOVERY_SECONDS)
     reason = api.request("GET", f"{PODS}/full-disk")["status"].get("reason")
@@ -186,10 +189,10 @@ def start_fork_bomb(api: ApiClient, report: PressureReport, memory: str) -> None
 
 
 @contextmanager
-def checked_node(report: PressureReport, memory: str, args: argparse.Namespace) -> Generator[ApiClient]:
+def checked_node(report: PressureReport, memory: str, program: str | None) -> Generator[ApiClient]:
     """A node with Guaranteed pods. At the end, checks that these and the agent still run, and how fast the API was."""
     options = ["--nodes", "1", "--no-workload", "--memory", memory, "--disk", NODE_DISK]
-    with lab.temporary_cluster(args.bin, *options):
+    with lab.temporary_cluster(program, *options):
         api, agents = ApiClient(), lab.agent_pids()
         kept_pods = [f"keep-{number}" for number in range(GUARANTEED_PODS)]
         for name in kept_pods:
@@ -205,8 +208,7 @@ def checked_node(report: PressureReport, memory: str, args: argparse.Namespace) 
         report.check(f"{memory}: all requests succeed", not responses.errors, responses.errors[:3])
         for kind, limit in (("read", MAX_READ_MS), ("write", MAX_WRITE_MS)):
             times_ms = sorted(responses.times_ms[kind])
-            p99 = times_ms[len(times_ms) * 99 // 100]
-            report.add(f"{memory}: API {kind}, p99 of {len(times_ms)}", p99, "ms", None if args.busy else limit)
+            report.add(f"{memory}: API {kind}, p99 of {len(times_ms)}", times_ms[len(times_ms) * 99 // 100], "ms", limit)
 
 
 def measure_pressure(args: argparse.Namespace) -> tuple[str, list[str]]:
@@ -214,9 +216,9 @@ def measure_pressure(args: argparse.Namespace) -> tuple[str, list[str]]:
     pod fills the disk, and another one is a fork bomb. Meanwhile, a client reads and writes 50 times per second. Only
     BestEffort pods may be evicted, and neither the agent nor other pods may restart. The time of a pressure does not include
     the 30 seconds for which the node reports it after its end (`eviction.pressure_transition_period`)."""
-    report = PressureReport()
-    for memory in NODE_MEMORY:
-        with checked_node(report, memory, args) as api:
+    report = PressureReport(has_limits=not args.busy)
+    for memory in NODE_MEMORY[-1:] if args.busy else NODE_MEMORY:
+        with checked_node(report, memory, args.bin) as api:
             exceed_memory(api, report, memory)
             fill_disk(api, report, memory)
             start_fork_bomb(api, report, memory)

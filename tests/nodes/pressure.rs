@@ -1,10 +1,10 @@
-//! Nodes with 1 GB and 512 MB of memory under pressure: more pods than fit into memory, a full disk and a fork bomb.
-//! `hack/bench` has the scenario, because it also measures it.
+//! A node with 512 MB of memory under pressure: more pods than fit into memory, a full disk and a fork bomb.
+//! `hack/bench` has the scenario, because it also measures it, there also with 1 GB.
 
 use tests::TestCluster;
 
 #[test]
-fn small_nodes_survive_pressure() {
+fn small_node_survives_pressure() {
     // `hack/bench` starts and deletes its own clusters.
     let cluster = TestCluster::not_started("pressure");
     let (name, agent) = (cluster.cluster_name(), tests::agent_path());
