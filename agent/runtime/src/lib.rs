@@ -130,8 +130,6 @@ impl LibcontainerRuntime {
     pub async fn open(config: RuntimeConfig) -> Result<Arc<Self>, RuntimeError> {
         // Fails if this process already has a provider, which is sufficient.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // The first call compiles a large regular expression, for which no later task should have to wait.
-        tokio::task::spawn_blocking(|| image_reference::parse_image_reference("busybox"));
         let hierarchy = CgroupHierarchy::detect()
             .map_err(|e| RuntimeError::NodeFailure(format!("find the cgroup hierarchies: {e}")))?;
         let hierarchy = Arc::new(hierarchy);
