@@ -31,7 +31,8 @@ pub async fn trim_memory_when_grown() {
     loop {
         tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
         let Some(current_size) = resident_memory() else { return };
-        if tracker.should_trim(current_size) && tokio::task::spawn_blocking(trim_memory).await.is_ok() {
+        if tracker.should_trim(current_size) {
+            runtime::run_blocking(trim_memory).await;
             tracker.record_trim(resident_memory().unwrap_or(current_size));
         }
     }

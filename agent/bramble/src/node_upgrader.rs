@@ -172,15 +172,15 @@ async fn install_upgrade(request: &UpgradeRequest) -> Result<()> {
             .collect();
         bail!("{}", last_characters.trim_start_matches("error: "));
     }
-    Ok(tokio::task::spawn_blocking(upgrade::reboot_machine).await.context("cannot reboot")??)
+    Ok(runtime::run_blocking(upgrade::reboot_machine).await?)
 }
 
 /// Waits while the running system is on trial after an upgrade. Returns at once on machines that do not use
 /// card images.
 pub async fn wait_until_trial_ends() {
-    while tokio::task::spawn_blocking(upgrade::read_boot_status)
+    while runtime::run_blocking(upgrade::read_boot_status)
         .await
-        .is_ok_and(|boot| boot.is_ok_and(|status| status.state.good != status.running_slot))
+        .is_ok_and(|status| status.state.good != status.running_slot)
     {
         tokio::time::sleep(UPGRADE_CHECK_INTERVAL).await;
     }

@@ -57,8 +57,8 @@ pub async fn open_store(
     }
     let id = state.member.id;
     let recovery =
-        tokio::task::spawn_blocking(move || store::recover_only_voter(&directory, &damaged_directory, id));
-    let Some(loss) = recovery.await?? else { return Err(error.into()) };
+        runtime::run_blocking(move || store::recover_only_voter(&directory, &damaged_directory, id));
+    let Some(loss) = recovery.await? else { return Err(error.into()) };
     report_recovery(files, format!("{error}. {}", describe_loss(&loss)));
     Ok(Store::open(config, transport).await?)
 }

@@ -52,7 +52,7 @@ impl StateExporter {
     /// Returns a backup of the state that this node's replica has now.
     pub async fn export(&self) -> Result<StateBackup> {
         let this = self.clone();
-        tokio::task::spawn_blocking(move || {
+        runtime::run_blocking(move || {
             let snapshot = KeyspaceSnapshot::from_kv(&*this.kv);
             let manifest = Manifest {
                 format: BACKUP_FORMAT,
@@ -67,7 +67,7 @@ impl StateExporter {
             let files = BTreeMap::from([(STORAGE_KEYS_FILE.to_owned(), storage_keys)]);
             Ok(StateBackup { manifest, state: snapshot.encode(), files })
         })
-        .await?
+        .await
     }
 
     /// Returns an encoded backup, or `None` if the state still has the revision `known_revision`.
@@ -81,13 +81,13 @@ impl StateExporter {
 
 /// Compresses a backup on a thread where this may take long.
 pub async fn encode_backup(backup: StateBackup) -> Result<Bytes> {
-    let bytes = tokio::task::spawn_blocking(move || backup.encode()).await?;
+    let bytes = runtime::run_blocking(move || backup.encode()).await;
     Ok(bytes.context("cannot encode the backup")?.into())
 }
 
 /// Decompresses and verifies a backup on a thread where this may take long.
 pub async fn decode_backup(bytes: Bytes) -> Result<StateBackup> {
-    Ok(tokio::task::spawn_blocking(move || StateBackup::read(&mut &*bytes)).await??)
+    Ok(runtime::run_blocking(move || StateBackup::read(&mut &*bytes)).await?)
 }
 
 /// Gets backups of the cluster's current state, from this node if it leads.

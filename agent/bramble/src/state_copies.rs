@@ -239,7 +239,7 @@ impl StateCopyTask {
         let (backup, files) = (read_copy(copy).await?, self.fetcher.exporter.files.clone());
         let credentials = self.credentials.borrow().clone();
         let check = move || cluster_restore::has_dropped_ca(&files, &backup, &credentials.trusted_cas);
-        tokio::task::spawn_blocking(check).await?
+        runtime::run_blocking(check).await
     }
 
     /// Copies the cluster's state, unless it has not changed since the newest copy.
@@ -257,7 +257,7 @@ impl StateCopyTask {
             (Some(bytes), _) => {
                 let manifest = state_backup::decode_backup(bytes.clone()).await?.manifest;
                 let (copies, count) = (self.copies.clone(), self.config.count);
-                tokio::task::spawn_blocking(move || copies.add(&bytes, manifest.revision, count)).await??;
+                runtime::run_blocking(move || copies.add(&bytes, manifest.revision, count)).await?;
                 tracing::debug!(revision = manifest.revision, "copied the cluster's state");
             }
             // Each change of the time is a write to the card, so there is at most one per interval.

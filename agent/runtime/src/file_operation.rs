@@ -1,6 +1,7 @@
 //! Runs file operations on threads of their own. The threads that run async tasks must not wait for a disk or a
 //! file server.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,8 +20,14 @@ static PATH_LOCKS: LazyLock<Mutex<HashMap<PathBuf, Weak<PathLock>>>> = LazyLock:
 
 /// Runs an operation on local files, or another one that blocks for a limited time.
 pub async fn run_blocking<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
-    // Without the box, the program would contain Tokio's code for tasks once for each operation.
-    let operation: Box<dyn FnOnce() -> T + Send> = Box::new(operation);
+    let result = run_boxed_operation(Box::new(move || Box::new(operation()))).await;
+    *result.downcast().expect("the operation has returned this type")
+}
+
+/// The boxes hide all types. Otherwise, Tokio's code for tasks would be compiled once for each type of result.
+async fn run_boxed_operation(
+    operation: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+) -> Box<dyn Any + Send> {
     match tokio::task::spawn_blocking(operation).await.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

@@ -87,8 +87,7 @@ async fn measure_cgroup(node: &LocalNode, cgroup: &str, resource: StarvedResourc
 }
 
 async fn measure_files(paths: Vec<PathBuf>, resource: StarvedResource) -> u64 {
-    let DiskUsage { bytes, inodes } =
-        tokio::task::spawn_blocking(move || measure_disk_usage(&paths)).await.unwrap_or_default();
+    let DiskUsage { bytes, inodes } = runtime::run_blocking(move || measure_disk_usage(&paths)).await;
     if resource == StarvedResource::Inodes { inodes } else { bytes }
 }
 
