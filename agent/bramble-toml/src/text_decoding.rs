@@ -25,7 +25,7 @@ pub enum SettingsDecodeError {
 /// If the encoding is not UTF-8 or UTF-16.
 pub fn decode_settings_file(bytes: Vec<u8>) -> Result<String, SettingsDecodeError> {
     let length = bytes.len();
-    let text = match utf16_units(&bytes) {
+    let mut text = match utf16_units(&bytes) {
         Some(units) => {
             let text: Result<String, _> = char::decode_utf16(units).collect();
             text.map_err(|_| SettingsDecodeError::InvalidUtf16)?
@@ -35,7 +35,10 @@ pub fn decode_settings_file(bytes: Vec<u8>) -> Result<String, SettingsDecodeErro
             SettingsDecodeError::InvalidUtf8 { line: valid.iter().filter(|byte| **byte == b'\n').count() + 1 }
         })?,
     };
-    let mut text = replace_typographic_characters(&text);
+    // In an invalid file, a new quote can combine with its neighbors, which changes where later strings begin.
+    while let Some(plain) = Some(replace_typographic_characters(&text)).filter(|plain| *plain != text) {
+        text = plain;
+    }
     text.extend(std::iter::repeat_n('\n', length.saturating_sub(text.len())));
     Ok(text)
 }
@@ -176,6 +179,12 @@ mod tests {
             let decoded = decode_settings_file(text.as_bytes().to_vec()).unwrap();
             assert_eq!(decoded.trim_end(), expected);
         }
+    }
+
+    #[test]
+    fn new_quotes_next_to_others_are_decoded_completely() {
+        let decoded = decode_settings_file("\"\"““\n\"\"\"\"\"\"\"\"\"““\n".into()).unwrap();
+        assert_eq!(decode_settings_file(decoded.clone().into_bytes()).unwrap(), decoded);
     }
 
     proptest! {
