@@ -109,6 +109,8 @@ def measure_development_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
     for part in args.parts or PARTS:
         for name, value, target, unit in PARTS[part]():
             lines.append(f"| {name} | {value:.{1 if unit else 0}f} {unit} | {target} {unit} |")
+            # A later part can fail.
+            print(lines[-1], file=sys.stderr, flush=True)
             if value > target:
                 missed.append(name)
     return "\n".join(lines), missed
