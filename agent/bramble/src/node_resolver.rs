@@ -11,6 +11,7 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -204,8 +205,8 @@ fn replace_resolv_conf(text: &str) -> Result<()> {
 /// Replaces the content of a file. If that fails, the file keeps its content.
 fn replace_file(path: &Path, text: &str) -> Result<()> {
     // Some users make the file immutable, with `chattr +i`. This fails before a temporary file is written to the card.
-    drop(OpenOptions::new().write(true).open(path)?);
-    let Err(error) = state_file::write_atomically(path, text.as_bytes(), 0o644) else { return Ok(()) };
+    let mode = OpenOptions::new().write(true).open(path)?.metadata()?.mode();
+    let Err(error) = state_file::write_atomically(path, text.as_bytes(), mode) else { return Ok(()) };
     let _ = std::fs::remove_file(path.with_extension("new"));
     let StateFileError::Io { source, .. } = &error else { return Err(error.into()) };
     // In a container, the file can be a mount, which cannot be replaced.
@@ -241,6 +242,8 @@ impl RetryDelay {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]
@@ -268,7 +271,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("resolv.conf");
         std::fs::write(&path, "old").unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700)).unwrap();
         replace_file(&path, "new").unwrap();
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o700);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "new");
         // No temporary file can be created, as on a full disk.
         std::fs::create_dir(path.with_extension("new")).unwrap();
