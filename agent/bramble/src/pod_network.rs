@@ -126,6 +126,14 @@ impl NodePodNetwork {
         Ok(self.wait_until_up().await?.client_address_networks(port).await)
     }
 
+    /// See [`NodeNetwork::retire`]. Copies of this value can outlive the node's services.
+    pub async fn retire(&self) {
+        let network = self.network.borrow().clone();
+        if let Some(network) = network {
+            network.retire().await;
+        }
+    }
+
     /// This node's pod network, if its pods reply to each other without passing the node.
     pub fn bridged_network(&self) -> Option<IpNet> {
         let network = self.network.borrow();

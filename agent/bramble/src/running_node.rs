@@ -312,6 +312,7 @@ impl RunningNode {
     /// Stops all services. Containers keep running.
     pub async fn stop(&self) {
         self.control_plane.stop().await;
+        self.pod_network.retire().await;
     }
 }
 

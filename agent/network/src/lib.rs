@@ -79,7 +79,7 @@ pub const CLUSTER_IP_INTERFACE: &str = cluster_ip_namespace::NODE_SIDE_INTERFACE
 const MAX_PEERS: usize = 4096;
 
 /// Removes everything that a [`NodeNetwork`] and a [`ClusterIpNamespace`] installed: links, routes and rules.
-/// The `NodeNetwork` must be dropped first. After an error, another call removes the rest.
+/// The `NodeNetwork` must be retired or dropped first. After an error, another call removes the rest.
 pub async fn remove_node_network() -> Result<(), NetworkError> {
     let (handle, _connection) = &open_netlink().await?;
     for link in links::list_links(handle).await?.iter().filter(|link| links::is_own_link(link)) {
@@ -210,8 +210,8 @@ pub struct NodeNetwork {
     /// are kept.
     peers: tokio::sync::Mutex<Option<Vec<PeerNode>>>,
     _netlink_thread: NetlinkThread,
-    /// Dropping these tasks ends the monitors.
-    _tasks: JoinSet<()>,
+    /// The tasks that restore routes and rules. They also end when they are dropped.
+    monitors: tokio::sync::Mutex<JoinSet<()>>,
 }
 
 impl NodeNetwork {
@@ -274,7 +274,7 @@ impl NodeNetwork {
                 attach_lock: tokio::sync::Mutex::new(false),
                 peers: tokio::sync::Mutex::new(None),
                 _netlink_thread: netlink_thread,
-                _tasks: tasks,
+                monitors: tasks.into(),
             }
         });
         Ok(network)
@@ -363,9 +363,11 @@ impl NodeNetwork {
     }
 
     /// Must be called before another network of this node is started, which reads the addresses of all pods from the
-    /// kernel. From then on, attaching and detaching pods fails with [`NetworkError::Replaced`].
+    /// kernel. From then on, attaching and detaching pods fails with [`NetworkError::Replaced`], and removed routes and
+    /// rules are not restored.
     pub async fn retire(&self) {
         *self.attach_lock.lock().await = true;
+        self.monitors.lock().await.shutdown().await;
     }
 
     async fn lock_attachments(&self) -> Result<tokio::sync::MutexGuard<'_, bool>, NetworkError> {

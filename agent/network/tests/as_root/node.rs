@@ -268,6 +268,21 @@ fn restart_connects_pods_to_a_new_bridge() {
 
 /// The next network would otherwise give the address of such a pod to another one.
 #[test]
+fn retired_network_restores_nothing() {
+    let (_lan, node, config) = new_single_node();
+    let network = node.start_network(&config);
+    let retired_network = network.clone();
+    node.block_on(async move {
+        retired_network.retire().await;
+        network::remove_node_network().await.unwrap();
+        // A running network would restore its rules in a fraction of this time.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    });
+    assert_eq!(node.ns.run_command("nft", "list ruleset"), "");
+    assert!(!node.ns.run_ip("route show table all").contains("proto 98"));
+}
+
+#[test]
 fn retired_network_attaches_no_pods() {
     let (_lan, node, config) = new_single_node();
     let network = node.start_network(&config);
