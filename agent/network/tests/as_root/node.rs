@@ -266,7 +266,6 @@ fn restart_connects_pods_to_a_new_bridge() {
     assert_eq!(client_ip_seen_by_server(&a, &b, b_ip.into()), IpAddr::V4(a_ip));
 }
 
-/// The next network would otherwise give the address of such a pod to another one.
 #[test]
 fn retired_network_restores_nothing() {
     let (_lan, node, config) = new_single_node();
@@ -282,6 +281,7 @@ fn retired_network_restores_nothing() {
     assert!(!node.ns.run_ip("route show table all").contains("proto 98"));
 }
 
+/// The next network would otherwise give the address of such a pod to another one.
 #[test]
 fn retired_network_attaches_no_pods() {
     let (_lan, node, config) = new_single_node();
