@@ -49,8 +49,10 @@ run_tests() {
   local profile=$1 drop_capabilities=()
   shift
   if [ "$profile" = unit ]; then
-    # Many unit tests wait for timeouts, so four times as many run as there are cores.
-    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 4))}
+    # Many unit tests wait for timeouts, so three times as many run as there are cores.
+    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
+    # Otherwise nextest starts itself again for each test, which takes longer than most of them.
+    export NEXTEST_DOUBLE_SPAWN=0
     # Unit tests have to pass without root's capabilities, also if root runs them.
     if [ "$(id -u)" = 0 ]; then
       drop_capabilities=(setpriv --bounding-set "-all,+dac_override" --)
