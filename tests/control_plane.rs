@@ -19,14 +19,16 @@ struct ControlPlaneProcess {
 const DIRECTORY_PLACEHOLDER: &str = "DIRECTORY";
 /// User and group ID `nobody`: the control plane has to work without any privileges.
 const NOBODY_ID: u32 = 65534;
+const PROGRAM_NAME: &str = "bramble";
 
 impl ControlPlaneProcess {
     fn start(args: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         std::os::unix::fs::chown(directory.path(), Some(NOBODY_ID), Some(NOBODY_ID))
             .expect("this test runs as root");
-        // The port is free again when the process starts. Nothing else on the machine requests ports in the
-        // meantime.
+        // That user cannot enter the home directory in which the repository may be.
+        std::fs::copy(agent_path(), directory.path().join(PROGRAM_NAME)).expect("the agent was built");
+        // The port is free again when the process starts. It is unlikely that another test gets it in the meantime.
         let port =
             std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port").port();
         let own_directory = directory.path().display().to_string();
@@ -38,7 +40,7 @@ impl ControlPlaneProcess {
 
     fn spawn(directory: &tempfile::TempDir, port: u16, args: &[String]) -> Child {
         use std::os::unix::process::CommandExt;
-        Command::new(agent_path())
+        Command::new(directory.path().join(PROGRAM_NAME))
             .args(["agent", "--roles", "control-plane", "--bind", &format!("127.0.0.1:{port}")])
             .arg("--data-dir")
             .arg(directory.path().join("data"))
