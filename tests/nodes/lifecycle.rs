@@ -78,7 +78,11 @@ fn replaced_node_can_leave_without_force() {
     assert!(error.contains("this node is in the network 10.0.0.0/16"), "{error}");
     cluster.run(2, "ip address del 10.0.5.1/16 dev eth0");
     cluster.run(2, &format!("kube-config enable-worker {}", cluster.node_address(1)));
-    cluster.run(2, "cd /var/lib && mv bramble new && mv old bramble");
+    // A running agent would write the certificate of its new identity into the restored directory.
+    cluster.run(
+        2,
+        "pkill -STOP -f '^/usr/bin/bramble agent' && cd /var/lib && mv bramble new && mv old bramble",
+    );
     cluster.run_node_actions(2, "--kill-agent");
     cluster.wait_until("the node to leave with its old identity", 20, |cluster| {
         let output = cluster.try_run(2, "kube-config disable-node");
