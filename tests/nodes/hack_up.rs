@@ -158,8 +158,14 @@ fn check_clients_after_node_1_fails(cluster: &TestCluster) {
         .spawn()
         .expect("kubectl starts");
     let mut lines = BufReader::new(watch.stdout.take().expect("piped")).lines();
-    let line = lines.next().expect("the watch begins").expect("a line");
+    let line = lines.next().expect("kubectl lists the ConfigMaps").expect("a line");
     assert!(line.contains("configmap/"), "{line}");
+    // Only an event shows that the watch has begun. kubectl would begin it through another node otherwise.
+    cluster.run(1, "kubectl create configmap watched");
+    assert!(
+        lines.by_ref().map_while(Result::ok).any(|line| line == "configmap/watched"),
+        "the watch has ended"
+    );
     cluster.run_node_actions(1, "--kill");
     let kill_time = Instant::now();
     cluster.wait_until("another node to answer", 10, |cluster| {
