@@ -61,7 +61,7 @@ use ipnet::IpNet;
 use network::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator, SetKeyField,
 };
-use network::{CLIENT_ADDRESS_MARK, CLUSTER_IP_INTERFACE};
+use network::{CLIENT_ADDRESS_MARK, CLUSTER_IP_INTERFACE, match_client_address_mark};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -212,10 +212,7 @@ impl TableWriter<'_> {
             self.add_rule(FORWARD_CHAIN, match_services(interface).accept());
         }
         self.add_rule(FORWARD_CHAIN, NftRule::new().go_to(CONNECTION_CHAIN));
-        let has_client_address = NftRule::new()
-            .load_meta(MetaField::Mark)
-            .compare(Operator::Equal, &CLIENT_ADDRESS_MARK.to_ne_bytes());
-        self.add_rule(OUTPUT_CHAIN, has_client_address.go_to(CONNECTION_CHAIN));
+        self.add_rule(OUTPUT_CHAIN, match_client_address_mark().go_to(CONNECTION_CHAIN));
 
         let match_set = |field, operator, set| {
             NftRule::new().load_address(family, field).look_up(operator, &set_name(set))

@@ -57,7 +57,7 @@ pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses}
 pub use crate::links::NodeIpv6Addresses;
 pub use crate::peers::{PeerIpv6, PeerNode};
 pub use crate::rule_watch::watch_rule_removals;
-pub use crate::transparent_sockets::CLIENT_ADDRESS_MARK;
+pub use crate::transparent_sockets::{CLIENT_ADDRESS_MARK, match_client_address_mark};
 
 use crate::ipam::PodIpam;
 use crate::links::PodBridge;

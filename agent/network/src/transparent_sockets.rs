@@ -299,7 +299,8 @@ fn route_replies(cluster_cidr: Ipv4Net) -> NftRule {
         .set_mark()
 }
 
-fn match_client_address_mark() -> NftRule {
+/// Starts a rule that matches the packets of sockets with [`CLIENT_ADDRESS_MARK`].
+pub fn match_client_address_mark() -> NftRule {
     NftRule::new().load_meta(MetaField::Mark).compare(Operator::Equal, &CLIENT_ADDRESS_MARK.to_ne_bytes())
 }
 
