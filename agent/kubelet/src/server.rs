@@ -82,13 +82,12 @@ async fn delete_volume_data(Path(name): Path<String>) -> Response {
         return error_response(StatusCode::BAD_REQUEST, "not a volume that Bramble provisioned on this node");
     }
     let path = std::path::Path::new(LOCAL_VOLUMES_DIR).join(name);
-    let deletion = tokio::task::spawn_blocking(move || {
+    let deletion = runtime::run_blocking(move || {
         // Containers may have mounted remote file systems in the volume, whose files must not be deleted.
         runtime::unmount_below(&path).and_then(|()| runtime::remove_tree(&path))
     });
     match deletion.await {
-        Ok(Ok(())) => StatusCode::OK.into_response(),
-        Ok(Err(error)) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        Ok(()) => StatusCode::OK.into_response(),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
 }

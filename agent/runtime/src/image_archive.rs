@@ -13,6 +13,7 @@ use serde::Deserialize;
 use crate::api::{Image, RuntimeError};
 use crate::blob_reader::BlobFile;
 use crate::decompress::TarHeaderLimitReader;
+use crate::file_operation::run_blocking;
 use crate::image_resolver::{self, ImageContentProvider, ResolveImageError};
 use crate::image_store::ImageRecord;
 use crate::images::ImageManager;
@@ -73,9 +74,8 @@ pub(crate) async fn load_image_archive(
         .create_scratch_dir()
         .map_err(|e| RuntimeError::NodeFailure(format!("create a directory for the archive's files: {e}")))?;
     let (archive_path, target_dir) = (archive.to_owned(), scratch.path().to_owned());
-    let files = tokio::task::spawn_blocking(move || extract_files(&archive_path, &target_dir))
+    let files = run_blocking(move || extract_files(&archive_path, &target_dir))
         .await
-        .map_err(|e| RuntimeError::pull_failed(&name, e))?
         .map_err(|e| RuntimeError::pull_failed(&name, e))?;
     let archive = ImageArchive { files, name };
     let mut loaded_images = Vec::new();
