@@ -2,7 +2,7 @@
 //! With `away` as the second argument, the API becomes unavailable after the first page was requested.
 
 #[allow(missing_docs, dead_code)]
-#[path = "../tests/fake/mod.rs"]
+#[path = "../tests/pages/fake.rs"]
 mod fake;
 
 use fake::{FakeApi, event_object, node_object, pod_object, test_config, test_raft_status};

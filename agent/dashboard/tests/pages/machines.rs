@@ -1,0 +1,57 @@
+//! Tests of the reports of machines: their load, temperature and problems.
+
+use crate::fake::node_object;
+use crate::{CREATION_TIMESTAMP, test_dashboard};
+use axum::http::{Method, StatusCode};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+#[tokio::test(start_paused = true)]
+async fn machines_are_shown_with_their_load_and_problems() {
+    let dashboard = test_dashboard();
+    let page = dashboard.get_text("/").await;
+    for text in
+        ["Raspberry Pi 4 Model B", "49 °C", "voltage too low", "The power supply is too weak", "<svg "]
+    {
+        assert!(page.contains(text), "{text} is not on\n{page}");
+    }
+    assert!(!page.contains("/nodes/pi-101"), "this node does not answer, and has no Node object:\n{page}");
+    let node_page = dashboard.get_text("/nodes/pi-100").await;
+    assert_eq!(node_page.matches("<svg ").count(), 8, "an hour and a day of four values:\n{node_page}");
+    assert!(node_page.contains("1.6 of 3.7 GiB"), "{node_page}");
+    assert_eq!(dashboard.send_request(Method::GET, "/nodes/pi-101").await.status(), StatusCode::NOT_FOUND);
+    let lost_node = node_object("pi-101", "192.168.1.101", "Unknown", &[], CREATION_TIMESTAMP);
+    dashboard.api.put_object("nodes", lost_node);
+    sleep(Duration::from_secs(1)).await;
+    let node_page = dashboard.get_text("/nodes/pi-101").await;
+    assert!(node_page.contains("no longer reports its state"), "{node_page}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn metrics_need_only_the_own_machine() {
+    let dashboard = test_dashboard();
+    let requested_machines = || dashboard.api.0.borrow().requested_machines.len();
+    dashboard.get_text("/metrics").await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(requested_machines(), 1);
+    dashboard.get_text("/").await;
+    assert_eq!(requested_machines(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_viewer_sees_no_old_reports_of_machines() {
+    let dashboard = test_dashboard();
+    assert!(dashboard.get_text("/").await.contains("Raspberry Pi 4 Model B"));
+    dashboard.api.0.send_modify(|state| state.are_machines_silent = true);
+    sleep(Duration::from_secs(90)).await;
+    assert!(!dashboard.get_text("/").await.contains("Raspberry Pi 4 Model B"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_hardly_waits_for_machines_that_are_off() {
+    let dashboard = test_dashboard();
+    dashboard.api.0.send_modify(|state| state.are_machines_silent = true);
+    let start = Instant::now();
+    assert!(dashboard.get_text("/").await.contains("web-1"));
+    assert!(start.elapsed() <= Duration::from_millis(250), "{:?}", start.elapsed());
+}
