@@ -147,7 +147,7 @@ fn run_command<F: Future<Output = Result<Value>> + Send + 'static>(
 ) -> Response<Body> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let result: CommandFuture = Box::pin(command(ProgressReporter::new(sender.clone())));
-    tokio::spawn(async move {
+    runtime::spawn_boxed(async move {
         let last_line = match result.await {
             Ok(value) => AgentResponseLine::Done(value),
             Err(error) => AgentResponseLine::Error(format!("{error:#}")),

@@ -91,7 +91,7 @@ impl NodeAgent {
     fn set_running(&self, node: RunningNode) -> Arc<RunningNode> {
         let node = Arc::new(node);
         let (mut store_status, restart_request) = (node.store.status(), self.restart_request.clone());
-        tokio::spawn(async move {
+        runtime::spawn_boxed(async move {
             // This fails when the node stops.
             if store_status.wait_for(|status| status.has_lost_entries).await.is_ok() {
                 restart_request.notify_one();

@@ -331,7 +331,7 @@ struct ConnectionExecutor;
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for ConnectionExecutor {
     fn execute(&self, future: F) {
-        tokio::spawn(future.in_current_span());
+        runtime::spawn_boxed(future.in_current_span());
     }
 }
 

@@ -94,7 +94,7 @@ impl ImageNodeTransport {
         verify_member_certificate(member, stream.get_ref().1.peer_certificates())?;
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         // The connection ends with its only request.
-        tokio::spawn(async move {
+        runtime::spawn_boxed(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection to another node failed");
             }

@@ -60,7 +60,7 @@ impl JoinClient {
         )?;
         let (request_sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
+        runtime::spawn_boxed(connection);
         Ok(Self { request_sender, channel_binding, local_address, server_address: host })
     }
 

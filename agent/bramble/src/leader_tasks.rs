@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::members::{MembershipChange, RaftMembership, VoterCandidate, plan_membership_change};
+use futures::FutureExt;
 use store::{Kv, KvWrite, Precondition, RaftMembershipChange, Store, StoreStatus, Txn};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -328,7 +329,7 @@ fn spawn_for_term(
             () = task => {}
         }
     };
-    tasks.spawn(run.instrument(span));
+    tasks.spawn(run.instrument(span).boxed());
 }
 
 /// Runs a future, or waits forever if it is disabled.

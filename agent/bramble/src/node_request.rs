@@ -26,7 +26,7 @@ pub async fn get_from_node(
     let stream =
         TlsConnector::from(tls).connect(ServerName::try_from(server_name.to_owned())?, stream).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection = AbortOnDropHandle::new(runtime::spawn_boxed(connection));
     let request = Request::get(path).header(header::HOST, server_name).body(Body::empty())?;
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = Limited::new(body, max_body_bytes).collect().await.map_err(|e| anyhow::anyhow!(e))?;

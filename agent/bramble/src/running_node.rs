@@ -246,7 +246,7 @@ impl RunningNode {
     /// Logs what has happened to this node, together with the name of the leader as soon as that is known.
     pub fn log_with_leader(&self, event: &'static str, took: Duration) {
         let (mut raft_status, node) = (self.raft_status.clone(), self.state.member.name.clone());
-        tokio::spawn(async move {
+        runtime::spawn_boxed(async move {
             // This fails if the node stops before it has found a leader.
             if let Ok(status) = raft_status.wait_for(|status| status.leader.is_some()).await {
                 let leader = status.leader.as_ref().map(tracing::field::display);

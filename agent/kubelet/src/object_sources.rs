@@ -282,7 +282,7 @@ impl ObjectSources for ApiObjectSources {
                         watch_object::<Secret>(ResourceApi::namespaced(client, namespace), name)
                     }
                 };
-                tokio::spawn(forward_changes(changes, self.watches.clone(), key));
+                runtime::spawn_boxed(forward_changes(changes, self.watches.clone(), key));
                 receiver
             }
         };

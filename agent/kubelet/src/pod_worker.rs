@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ResourceApi;
+use futures::FutureExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use kube_core::ResourceExt;
@@ -140,12 +141,12 @@ impl PodWorker {
         let mut tasks = JoinSet::new();
         if is_static_pod(&pod) {
             let writer = mirror_pods::run_mirror_pod_writer(node.clone(), pod.clone(), status_requests);
-            tasks.spawn(writer.in_current_span());
+            tasks.spawn(writer.in_current_span().boxed());
         } else {
             let api = ResourceApi::namespaced(node.client.clone(), &pod.namespace().unwrap_or_default());
             let writer =
                 status_manager::run_status_writer(api, pod.clone(), status_requests, written_status_sender);
-            tasks.spawn(writer.in_current_span());
+            tasks.spawn(writer.in_current_span().boxed());
         }
         let published_status = pod.status.clone().unwrap_or_default();
         let pod_ips =
@@ -349,7 +350,7 @@ impl PodWorker {
 
     /// Starts a task that ends with the worker.
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        self.tasks.spawn(task.in_current_span())
+        self.tasks.spawn(task.in_current_span().boxed())
     }
 
     /// Starts a task whose result is an event for the state machine.

@@ -284,7 +284,7 @@ async fn send_http_get(host: String, port: u16, action: &HTTPGetAction) -> Resul
         let stream = TokioIo::new(connect_tcp(&host, port).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         // Connection errors are ignored: many servers close the connection after they have responded.
-        tokio::spawn(connection);
+        runtime::spawn_boxed(connection);
         drain_response(sender.send_request(request).await?).await
     };
     if (200..400).contains(&status.as_u16()) { Ok(()) } else { Err(ProbeError::HttpStatus(status.as_u16())) }
@@ -337,7 +337,7 @@ async fn check_grpc_health(ip: IpAddr, action: &GRPCAction) -> Result<(), ProbeE
         let status_code = status_code.or_else(|| body.trailers()?.get("grpc-status").cloned());
         Ok::<_, ProbeError>((status_code, body.to_bytes()))
     };
-    tokio::spawn(connection);
+    runtime::spawn_boxed(connection);
     let (code, message) = response.await?;
     match code.as_ref().and_then(|code| code.to_str().ok()).unwrap_or("0") {
         // The message follows the 5-byte frame header. Its only field, the status, is 1 (SERVING).

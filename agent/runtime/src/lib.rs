@@ -25,6 +25,7 @@ mod attach_protocol;
 mod background_work;
 mod bind_mounts;
 mod blob_reader;
+mod boxed_task;
 mod cgroup;
 mod config;
 mod container_bundle;
@@ -91,6 +92,7 @@ use tokio::sync::mpsc;
 use tracing::Instrument;
 
 pub use api::*;
+pub use boxed_task::spawn_boxed;
 pub use cgroup::run_preflight_checks;
 pub use config::{RegistryConfig, RegistryConfigs, RuntimeConfig};
 pub use container_log::{LOG_FILE_MODE, rotated_logs};

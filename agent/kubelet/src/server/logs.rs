@@ -83,12 +83,12 @@ pub(super) async fn serve_container_logs(
     };
     let (sender, receiver) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
     let followed_container = is_true(&options.follow).then(|| container.id.clone());
-    tokio::spawn(
+    runtime::spawn_boxed(
         stream_log(node, container.log_path.clone(), filter, followed_container, sender).in_current_span(),
     );
     if requests_upgrade_to(request.headers(), "websocket") {
         let (lines, to_client) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
-        tokio::spawn(split_lines(receiver, lines));
+        runtime::spawn_boxed(split_lines(receiver, lines));
         let send = |socket| relay_websocket(socket, async |_| (), to_client, |line| line);
         return upgrade_to_websocket(request, &["binary.k8s.io", "base64.binary.k8s.io"], send).await;
     }

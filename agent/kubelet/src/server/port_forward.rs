@@ -11,6 +11,7 @@ use axum::extract::{Path as UrlPath, Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
+use futures::FutureExt;
 use kube_core::ResourceExt;
 use runtime::RuntimeError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf};
@@ -120,12 +121,13 @@ async fn forward_spdy_session(mut session: SpdySession, target: PortForwardTarge
         while connections.try_join_next().is_some() {}
         let Some((data, error)) = pair_streams(&mut unpaired_streams, stream).await else { continue };
         let target = target.clone();
-        connections.spawn(async move {
+        let forward = async move {
             if let Err(cause) = forward_connection(data, &error, &target).await {
                 error.send(Bytes::from(ErrorMessage::new(&cause).to_string())).await;
                 error.finish().await;
             }
-        });
+        };
+        connections.spawn(forward.boxed());
     }
 }
 

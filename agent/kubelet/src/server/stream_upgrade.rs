@@ -94,7 +94,7 @@ where
             Err(error) => tracing::debug!(%error, "failed to upgrade connection to SPDY"),
         }
     };
-    tokio::spawn(serve.in_current_span());
+    runtime::spawn_boxed(serve.in_current_span());
     let response = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "Upgrade")

@@ -130,8 +130,8 @@ impl SpdySession {
         Ok(SpdySession {
             streams,
             queue,
-            reader: AbortOnDropHandle::new(tokio::spawn(reader.run(read_half, decoder))),
-            writer: AbortOnDropHandle::new(tokio::spawn(writer)),
+            reader: AbortOnDropHandle::new(runtime::spawn_boxed(reader.run(read_half, decoder))),
+            writer: AbortOnDropHandle::new(runtime::spawn_boxed(writer)),
         })
     }
 

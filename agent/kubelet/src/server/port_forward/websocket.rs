@@ -3,6 +3,7 @@
 
 use axum::extract::ws::WebSocket;
 use bytes::Bytes;
+use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -40,7 +41,8 @@ pub async fn forward_over_websocket(socket: WebSocket, ports: Vec<u16>, target: 
     for (port, channel) in ports.into_iter().zip((0u8..CLOSE_CHANNEL).step_by(2)) {
         let (input, from_client) = mpsc::channel(MESSAGE_QUEUE_CAPACITY);
         inputs.push(Some(input));
-        connections.spawn(forward_port(port, channel, from_client, to_client.clone(), target.clone()));
+        let forward = forward_port(port, channel, from_client, to_client.clone(), target.clone());
+        connections.spawn(forward.boxed());
     }
     drop(to_client);
     let on_message = async move |message: Bytes| {
