@@ -3,6 +3,14 @@
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
 
+/// Runs `--restart-agent` or `--kill-agent` and waits until the agent has ended, because it still answers requests
+/// while it shuts down. The next agent starts a second later.
+pub fn stop_agent(cluster: &TestCluster, node: usize, action: &str) {
+    let pid = cluster.run(node, "cat /run/agent.pid");
+    cluster.run_node_actions(node, action);
+    cluster.wait_for_output(node, &format!("kill -0 {} || echo ended", pid.trim()), "ended", 60);
+}
+
 #[test]
 fn containers_keep_running_without_the_agent() {
     let cluster = &TestCluster::start("agent", "--nodes 1");
@@ -24,7 +32,7 @@ fn check_containers_after_agent_crash(cluster: &TestCluster) {
     cluster.wait_for_output(1, "kubectl get pod short", "Running", 60);
     let probe = "readinessProbe: {exec: {command: ['true']}, initialDelaySeconds: 4}";
     apply_manifest(cluster, &pod_manifest("ready", "exec sleep 1000000", probe));
-    cluster.run(1, "kubectl wait --for=condition=Ready --timeout=60s pod/ready");
+    cluster.run(1, "kubectl wait --for=condition=Ready --timeout=60s pod/small pod/ready");
     let get_ready_condition =
         "kubectl get pod ready -o jsonpath='{.status.conditions[?(@.type==\"Ready\")]}'";
     let ready_condition = cluster.run(1, get_ready_condition);
@@ -40,7 +48,9 @@ fn check_containers_after_agent_crash(cluster: &TestCluster) {
         ready_condition,
         "the pod stays Ready while the agent restarts"
     );
-    assert_eq!(cluster.run(1, "kubectl exec small -- echo still here"), "still here\n");
+    // The API can answer before the kubelet has listed its pods.
+    let output = cluster.wait_for_output(1, "kubectl exec small -- echo still here", "still here", 30);
+    assert_eq!(output, "still here\n");
     let restarts =
         cluster.run(1, "kubectl get pod small -o jsonpath='{.status.containerStatuses[0].restartCount}'");
     assert_eq!(restarts, "0");
@@ -68,7 +78,7 @@ fn check_rejected_pods_after_agent_restart(cluster: &TestCluster) {
     cluster.wait_for_output(1, "kubectl get pod first", "Running", 60);
     apply_to_node1("second", "ports: [{containerPort: 80, hostPort: 8099}]");
     cluster.wait_for_output(1, &get_pod_status("second"), "Failed NodePorts: ", 30);
-    cluster.run_node_actions(1, "--restart-agent");
+    stop_agent(cluster, 1, "--restart-agent");
     cluster.wait_for_output(1, "kubectl get nodes", " Ready", 30);
     assert!(cluster.run(1, &get_pod_status("first")).starts_with("Running"));
     assert!(cluster.run(1, &get_pod_status("large")).starts_with("Failed OutOfcpu"));

@@ -2,6 +2,9 @@
 
 use tests::TestCluster;
 
+use crate::agent_restart::stop_agent;
+use crate::forwarder::wait_for_endpoints;
+
 const MANIFESTS: &str = r#"
 apiVersion: v1
 kind: ConfigMap
@@ -61,6 +64,9 @@ fn pods_connect_to_endpoints_directly() {
     cluster.run(1, "kubectl apply -f web.yaml");
     cluster.run(1, "kubectl wait --for=condition=Ready --timeout=90s pod/client pod/mesh");
     cluster.run(1, "kubectl rollout status daemonset/web --timeout=90s");
+    for node in [1, 2] {
+        wait_for_endpoints(cluster, node, "web", 2);
+    }
     let service = cluster.cluster_ip("web");
     assert!(cluster.run(1, "kube-config info").contains("services: pods connect to endpoints directly"));
 
@@ -98,7 +104,7 @@ fn check_agent_crash(cluster: &TestCluster, service: &str) {
     );
     cluster.run(1, &format!("kubectl exec client -- sh -c '({requests}) >/tmp/log 2>&1 &'"));
     for action in ["--kill-agent", "--restart-agent"] {
-        cluster.run_node_actions(1, action);
+        stop_agent(cluster, 1, action);
         cluster.wait_for_output(1, "kube-config info", "services: pods connect", 60);
         // The new agent replaces the endpoints within a few seconds.
         std::thread::sleep(std::time::Duration::from_secs(4));

@@ -122,7 +122,9 @@ fn existing_cluster_can_become_dual_stack() {
     cluster.run(1, &add_settings);
     cluster.run_node_actions(1, "--restart-agent");
     cluster.wait_for_output(1, "kubectl get node node1 -o jsonpath='{.spec.podCIDRs}'", "fd01::/64", 60);
-    assert_eq!(cluster.run(1, "kubectl exec web-1 -- hostname"), "web-1\n", "containers keep running");
+    // The API can answer before the kubelet has listed its pods.
+    let hostname = cluster.wait_for_output(1, "kubectl exec web-1 -- hostname", "web-1", 30);
+    assert_eq!(hostname, "web-1\n", "containers keep running");
     cluster.run(1, "kubectl delete pod web-1");
     apply_manifest(cluster, &web_pod_manifest(1));
     cluster.run(1, "kubectl expose pod web-1 --name web --port 80");

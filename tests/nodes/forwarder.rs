@@ -1,9 +1,10 @@
 //! The forwarder of services is a process of its own. It outlives the agent, and its successor takes over everything.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use tests::TestCluster;
+
+use crate::agent_restart::stop_agent;
 
 /// Uses a service until the file `stop` exists: short connections, one that stays open, and DNS queries. Prints the number
 /// of requests. Fails if one of them has failed.
@@ -74,6 +75,19 @@ fn wait_for_agent(cluster: &TestCluster, node: usize) {
     cluster.wait_for_output(node, "kube-config services", "default/web", 60);
 }
 
+/// Waits until the forwarder of a node has `count` endpoints for a service. Returns their addresses with ports.
+pub fn wait_for_endpoints(cluster: &TestCluster, node: usize, service: &str, count: usize) -> Vec<String> {
+    cluster.wait_until(&format!("node {node} has {count} endpoints of {service}"), 30, |cluster| {
+        let output = cluster.try_run(node, "kube-config services --json");
+        let report: serde_json::Value = serde_json::from_str(&output.stdout).ok()?;
+        let listener = report["services"].as_array()?.iter().find(|listener| listener["name"] == service)?;
+        let endpoints = listener["endpoints"].as_array()?.iter();
+        let addresses: Vec<String> =
+            endpoints.filter_map(|endpoint| endpoint["address"].as_str().map(str::to_owned)).collect();
+        (addresses.len() == count).then_some(addresses)
+    })
+}
+
 /// Replaces the agent's program on all nodes by a copy, as an upgrade does.
 fn replace_program(cluster: &TestCluster) {
     let program = cluster.host_directory().join("bin/bramble");
@@ -122,20 +136,21 @@ fn restart_agents(cluster: &TestCluster) {
     for node in [1, 2] {
         let process = forwarder_process(cluster, node);
         for action in ["--restart-agent", "--kill-agent"] {
-            cluster.run_node_actions(node, action);
-            std::thread::sleep(Duration::from_secs(1));
+            stop_agent(cluster, node, action);
             wait_for_agent(cluster, node);
             assert_eq!(forwarder_process(cluster, node), process, "the forwarder stays after {action}");
         }
     }
-    let processes = [1, 2].map(|node| forwarder_process(cluster, node));
     replace_program(cluster);
     for node in [1, 2] {
-        cluster.run_node_actions(node, "--restart-agent");
-        std::thread::sleep(Duration::from_secs(1));
+        let old_process = forwarder_process(cluster, node);
+        stop_agent(cluster, node, "--restart-agent");
         wait_for_agent(cluster, node);
-        let process = forwarder_process(cluster, node);
-        assert!(!processes.contains(&process) && !process.contains('\n'), "a new forwarder has taken over");
+        // The old forwarder exits after the handover, and the agent does not wait for that.
+        cluster.wait_until("only a new forwarder runs", 20, |cluster| {
+            let process = forwarder_process(cluster, node);
+            (process != old_process && !process.contains('\n')).then_some(())
+        });
     }
 }
 
