@@ -87,7 +87,7 @@ fn addons_are_started_and_stopped() {
 
     load_sleep_image(&cluster);
     cluster.run(1, "kube-config enable-addon sleep dns");
-    cluster.run(1, "kubectl wait pod sleep-0 --for condition=ready --timeout 60s");
+    cluster.run(1, "kubectl rollout status statefulset sleep --timeout 60s");
     let page = "kubectl exec sleep-0 -- wget -q -O - http://victoria-metrics.monitoring:8428/health";
     cluster.wait_for_output(1, page, "OK", 20);
     assert!(cluster.run(1, "kube-config addons").contains("sleep        running"));

@@ -127,8 +127,12 @@ fn killed_leader_loses_no_writes() {
     );
     cluster.wait_for_three_voters(1);
     // `kube-config kubeconfig` gives any node administrator access to the cluster.
-    cluster.run(2, "kube-config kubeconfig");
-    cluster.run(3, "kube-config kubeconfig");
+    // It reads the CA from the node's replica, which a new voter may not have applied yet.
+    for node in [2, 3] {
+        cluster.wait_until(&format!("kube-config kubeconfig succeeds on node {node}"), 30, |cluster| {
+            (cluster.try_run(node, "kube-config kubeconfig").code == 0).then_some(())
+        });
+    }
     let printed_kubeconfig = cluster.run(2, "kube-config kubeconfig --print");
     assert!(
         printed_kubeconfig.contains(&format!("server: https://{}:6443", cluster.node_address(2))),

@@ -3,6 +3,8 @@
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
+use crate::forwarder::wait_for_endpoints;
+
 /// Counts the bytes of uploads, and shows the headers that the application gets.
 const APPLICATION: &str = r#"
 apiVersion: v1
@@ -252,6 +254,11 @@ fn check_acme_challenge(cluster: &TestCluster) {
 fn check_requests_after_power_cut(cluster: &TestCluster) {
     apply_manifest(cluster, NGINX);
     cluster.run(1, "kubectl rollout status daemonset nginx --timeout 120s");
+    // A request through the Ingress also succeeds while only the pod on node 2 is an endpoint, or listens.
+    for endpoint in wait_for_endpoints(cluster, 1, "nginx", 2) {
+        let request = format!("curl -s --max-time 5 -o /dev/null -w '%{{http_code}}' http://{endpoint}/");
+        cluster.wait_for_output(1, &request, "200", 30);
+    }
     let request = curl(cluster, 1, "--max-time 25 -o /dev/null -w '%{http_code}\\n' http://nginx.test/");
     cluster.wait_for_output("lan", &request, "200", 30);
     let requests = format!("for i in $(seq 20); do {request} & done; wait");
@@ -312,9 +319,12 @@ spec:
     let page = format!("curl -s --max-time 5 http://{}:8000/", cluster.node_address(1));
     cluster.wait_for_output("lan", &page, "welcome", 60);
     cluster.run(1, "kubectl wait gateway web --for condition=Programmed --timeout 30s");
-    let status = cluster.kubectl_get("httproute web");
-    let conditions = &status["status"]["parents"][0]["conditions"];
-    assert_eq!((&conditions[0]["type"], &conditions[0]["status"]), (&"Accepted".into(), &"True".into()));
+    // The controller writes the status of routes after that of gateways.
+    cluster.wait_until("the route is accepted", 30, |cluster| {
+        let route = cluster.kubectl_get("httproute web");
+        let condition = &route["status"]["parents"][0]["conditions"][0];
+        (condition["type"] == "Accepted" && condition["status"] == "True").then_some(())
+    });
     // The port belongs to a Service of type LoadBalancer as soon as there is one.
     cluster.run(1, "kubectl create service loadbalancer other --tcp 8000:8000");
     cluster.wait_for_output(1, "kubectl describe gateway web", "used by service default/other", 30);
