@@ -183,11 +183,12 @@ fn loaded_images_run_without_a_registry() {
 fn full_disk_refuses_writes_and_loses_no_data() {
     let cluster = TestCluster::start("full", "--nodes 1");
     cluster.run(1, "kubectl create configmap before --from-literal=a=b");
-    // Moves the Raft store to a small file system, which the agent uses after a restart.
+    // Moves the Raft store to a small file system, which the agent uses after a restart. A running agent
+    // would change the files while they are copied.
     cluster.run(
         1,
-        "cp -a /var/lib/bramble/raft /root/raft && mount -t tmpfs -o size=24m tmpfs /var/lib/bramble/raft && \
-         cp -a /root/raft/. /var/lib/bramble/raft/",
+        "kill -STOP $(cat /run/agent.pid) && cp -a /var/lib/bramble/raft /root/raft && \
+         mount -t tmpfs -o size=24m tmpfs /var/lib/bramble/raft && cp -a /root/raft/. /var/lib/bramble/raft/",
     );
     cluster.run_node_actions(1, "--kill-agent");
     cluster.wait_until("the API is back", 30, |cluster| {
