@@ -148,6 +148,8 @@ fn check_signals_without_agent(cluster: &TestCluster) {
 
 /// If node 1 fails, clients on the host reach another node, and their connections to node 1 end.
 fn check_clients_after_node_1_fails(cluster: &TestCluster) {
+    // The election needs the vote of node 2, which reports its role while it is still starting.
+    cluster.wait_for_three_voters(2);
     let kubeconfig = cluster.host_directory().join("kubeconfig");
     let mut watch = std::process::Command::new(cluster.host_kubectl_path())
         .arg("--kubeconfig")

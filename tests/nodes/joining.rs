@@ -10,6 +10,8 @@ fn joins_and_requests_are_authenticated() {
     let node1_address = cluster.node_address(1);
     check_errors_without_cluster(&cluster, &node1_address);
     cluster.run(1, "kube-config enable-master");
+    // The command returns before the leader has created the namespaces and the key that signs tokens.
+    cluster.wait_for_output(1, "kubectl get nodes", " Ready ", 60);
     let error = cluster.expect_failure(1, "kube-config enable-master");
     assert!(error.contains("already") && error.contains("disable-node"), "{error}");
     check_unauthorized_requests(&cluster, &node1_address);
@@ -30,7 +32,8 @@ fn check_errors_without_cluster(cluster: &TestCluster, node1_address: &str) {
     assert!(error.contains("no Bramble node answers") && error.contains("enable-master"), "{error}");
     // A port that is in use is reported before anything is changed.
     let line = "python3 -m http.server 6443 >/dev/null 2>&1 & pid=$!; \
-        until ss -ltn | grep -q :6443; do :; done; kube-config enable-master; code=$?; kill $pid; exit $code";
+        until ss -ltn | grep -q :6443; do :; done; kube-config enable-master; code=$?; \
+        kill $pid; wait $pid; exit $code";
     let error = cluster.expect_failure(1, line);
     assert!(error.contains("6443") && error.contains("in use"), "{error}");
     assert!(cluster.run(1, "kube-config info").contains("role: none"));
@@ -71,7 +74,8 @@ fn check_unauthorized_requests(cluster: &TestCluster, node1_address: &str) {
 fn check_joins(cluster: &TestCluster, node1_address: &str) {
     // The card of this node was created with a different cluster secret.
     cluster.run(2, "sed -i 's/^cluster_secret.*/cluster_secret = \"00000000000000000000000000000000\"/' /etc/bramble/config.toml");
-    cluster.run_node_actions(2, "--restart-agent");
+    // After `--restart-agent`, the agent with the old secret could still answer.
+    cluster.run_node_actions(2, "--kill-agent");
     cluster.wait_until("the agent is back", 30, |cluster| {
         (cluster.try_run(2, "kube-config info").stdout.contains("role: none")).then_some(())
     });

@@ -10,7 +10,7 @@ fn agent_retries_until_port_is_free() {
     cluster.wait_for_output(1, "ss -Hltn 'sport = :7443'", "7443", 10);
     cluster.run(1, "sed -i '1i status_port = 7443' /etc/bramble/config.toml");
     cluster.run_node_actions(1, "--kill-agent");
-    cluster.wait_for_output(1, "kube-config info", "problem: the status page cannot listen on port 7443", 10);
+    cluster.wait_for_output(1, "kube-config info", "problem: the status page cannot listen on port 7443", 30);
     let info = cluster.run(1, "kube-config info");
     assert!(info.contains("role: master"), "{info}");
     let error = cluster.expect_failure(1, "kube-config enable-master");
@@ -45,12 +45,14 @@ fn node_can_leave_failed_cluster_with_force() {
             && !network_state.contains("10.1."),
         "{network_state}"
     );
-    // Overwrites every file of the Raft store with invalid data.
+    // Overwrites every file of the Raft store with invalid data, while no agent can write to it.
+    let output = cluster.run_on_host(&format!(
+        "find {}/n1/disk/var/lib/bramble/raft -type f -size +0 -exec sh -c 'echo damaged > \"$1\"' - {{}} ';'",
+        cluster.host_directory().display()
+    ));
+    assert_eq!(output.code, 0, "{}", output.stderr);
     cluster.run_node_actions(1, "--start");
-    cluster
-        .run(1, "find /var/lib/bramble/raft -type f -size +0 -exec sh -c 'echo damaged > \"$1\"' - {} ';'");
-    cluster.run_node_actions(1, "--kill-agent");
-    cluster.wait_for_output(1, "kube-config info", "problem: ", 10);
+    cluster.wait_for_output(1, "kube-config info", "problem: ", 30);
     cluster.run(1, "kube-config disable-node --force");
     assert!(!cluster.run(1, "ls /var/lib/bramble").contains("node.json"));
     // This address overlaps with the default range of service addresses, so Bramble has to choose a different
@@ -78,6 +80,8 @@ fn replaced_node_can_leave_without_force() {
     assert!(error.contains("this node is in the network 10.0.0.0/16"), "{error}");
     cluster.run(2, "ip address del 10.0.5.1/16 dev eth0");
     cluster.run(2, &format!("kube-config enable-worker {}", cluster.node_address(1)));
+    // The kubelet creates the Node object after the command has returned.
+    cluster.wait_for_output(1, "kubectl get nodes", "node2", 30);
     // A running agent would write the certificate of its new identity into the restored directory.
     cluster.run(
         2,
@@ -111,7 +115,7 @@ fn cluster_recovers_when_nodes_get_new_addresses() {
     let mdns_query = r#"python3 - NODE <<'E'
 import socket, struct, sys
 p = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); p.connect((sys.argv[1], 9))
-s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(2)
+s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(20)
 s.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(p.getsockname()[0]))
 q = struct.pack('>6H', 7, 0, 1, 0, 0, 0) + b'\x07bramble\x05local\x00' + struct.pack('>2H', 1, 1)
 s.sendto(q, ('224.0.0.251', 5353))

@@ -33,7 +33,12 @@ fn manifests_are_followed_while_other_nodes_lead() {
     assert_ne!(cluster.run(1, version), old_version);
     cluster.run_node_actions(1, "--kill-agent");
     cluster.wait_until("another node leads", 30, |cluster| {
-        cluster.leader_name(1).filter(|leader| leader != "node1").map(drop)
+        let is_elected_again = cluster.leader_name(1)? == "node1";
+        // Node 1 can win the election if its agent is back before the others have finished it.
+        if is_elected_again {
+            cluster.run_node_actions(1, "--kill-agent");
+        }
+        (!is_elected_again).then_some(())
     });
     write_manifest(&cluster, "three.yaml", &config_map("three", "x"));
     wait_for_names(&cluster, "one three two");

@@ -55,7 +55,9 @@ fn pod_preempts_pods_of_lower_priority() {
     // While the preempted pod terminates, its resources are reserved for the new pod.
     cluster.wait_for_output(1, "kubectl get pod urgent -o jsonpath={.status.nominatedNodeName}", &name, 20);
     let target = "-o jsonpath='{.status.conditions[?(@.type==\"DisruptionTarget\")].reason}'";
-    assert_eq!(cluster.run(1, &format!("kubectl get pod spare {target}")), "PreemptionByScheduler");
+    // The scheduler writes the status of both pods concurrently.
+    let reason = cluster.wait_for_output(1, &format!("kubectl get pod spare {target}"), "Preemption", 20);
+    assert_eq!(reason, "PreemptionByScheduler");
     apply_list(&[pod_with_cpu_share("late", None, 40)]);
     cluster.run(1, "kubectl wait pod urgent --for=condition=Ready --timeout=60s");
     assert!(cluster.expect_failure(1, "kubectl get pod spare").contains("NotFound"));

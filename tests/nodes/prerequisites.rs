@@ -6,6 +6,10 @@ use tests::TestCluster;
 #[test]
 fn missing_prerequisites_are_reported_without_changes() {
     let cluster = TestCluster::start("lacks", "--nodes 2 --no-enable");
+    // With `--no-enable`, `hack/up` does not wait for the agents.
+    for node in [1, 2] {
+        cluster.wait_for_output(node, "kube-config info", "role: none", 30);
+    }
     check_missing_memory_cgroup(&cluster);
     check_foreign_address(&cluster);
     check_full_disk(&cluster);
@@ -70,10 +74,12 @@ fn check_full_disk(cluster: &TestCluster) {
 
 /// Joins the second node with the command that `enable-master` prints.
 fn join_with_printed_token(cluster: &TestCluster) {
-    // The first node gets its address two seconds later, so `enable-master` has to wait for it.
-    let delay_address = "set -- $(ip route show default); own=$(ip -o -4 address show dev $5 | awk '{print $4}'); \
-                ip -4 address flush dev $5; (sleep 2; ip address add $own dev $5; ip route add default via $3) &";
-    let output = cluster.run(1, &format!("{delay_address} kube-config enable-master"));
+    // The first node gets its address only when `enable-master` waits for it.
+    let script = "set -- $(ip route show default); own=$(ip -o -4 address show dev $5 | awk '{print $4}'); \
+        ip -4 address flush dev $5; kube-config enable-master >/tmp/output & pid=$!; \
+        while kill -0 $pid && ! grep -qs 'Waiting for the network' /tmp/output; do sleep 0.1; done; \
+        ip address add $own dev $5; ip route add default via $3; wait $pid && cat /tmp/output";
+    let output = cluster.run(1, script);
     assert!(output.contains("Waiting for the network"), "{output}");
     let line = output
         .lines()

@@ -24,16 +24,15 @@ fn blocked_tasks(log: &str) -> BTreeMap<String, &str> {
 fn use_pods(cluster: &TestCluster, round: usize) {
     let name = format!("web-{round}");
     let probe = "readinessProbe: {exec: {command: ['true']}, periodSeconds: 1}";
-    apply_manifest(
-        cluster,
-        &pod_manifest(&name, "echo started; while [ ! -e /tmp/end ]; do sleep 0.1; done", probe),
-    );
+    // The end of the container would kill a `touch` that has created the file but not exited yet.
+    let script = "echo started; while [ ! -e /tmp/end ] || pidof touch >/dev/null; do sleep 0.1; done";
+    apply_manifest(cluster, &pod_manifest(&name, script, probe));
     cluster.run(1, &format!("kubectl wait --for=condition=Ready --timeout=60s pod/{name}"));
     cluster.run(
         1,
         &format!("kubectl expose pod {name} --port 80 || kubectl create service clusterip {name} --tcp 80"),
     );
-    assert_eq!(cluster.run(1, &format!("kubectl logs {name}")), "started\n");
+    assert_eq!(cluster.wait_for_output(1, &format!("kubectl logs {name}"), "started\n", 30), "started\n");
     cluster.run(1, &format!("kubectl exec {name} -- touch /tmp/end"));
     assert_eq!(wait_for_container_exit(cluster, &name), "Completed 0");
     cluster.run(1, "kube-config info && curl -sf http://localhost:8080/metrics");

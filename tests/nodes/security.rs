@@ -25,7 +25,10 @@ fn stolen_node_loses_all_access() {
     cluster.run(admin, "kubectl create configmap visible --from-literal=text=plain-text-in-a-configmap");
     for node in 1..=3 {
         wait_for_key_status(&cluster, node, "keys: Secrets are encrypted");
-        assert!(state_contains(&cluster, node, "plain-text-in-a-configmap"), "node {node}");
+        // A write is acknowledged when two of the three nodes have it.
+        cluster.wait_until(&format!("node {node} has the ConfigMap on its disk"), 30, |cluster| {
+            state_contains(cluster, node, "plain-text-in-a-configmap").then_some(())
+        });
         assert!(!state_contains(&cluster, node, ENCODED_PASSWORD), "node {node}");
         assert!(!state_contains(&cluster, node, "'PRIVATE KEY'"), "node {node}");
     }

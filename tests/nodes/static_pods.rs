@@ -56,10 +56,7 @@ fn check_kubectl_commands(cluster: &TestCluster) {
                    curl -s --retry 20 --retry-delay 1 --retry-connrefused -o /dev/null -w '%{http_code}' localhost:8181; \
                    kill $!";
     assert_eq!(cluster.run(1, forward), "200");
-    assert!(
-        cluster.run(1, "kubectl describe pod web-node2").contains("Started container web"),
-        "it shows events"
-    );
+    cluster.wait_for_output(1, "kubectl describe pod web-node2", "Started container web", 30);
 }
 
 /// `kubectl delete` returns when the object is gone. Its replacement shows the same containers.
