@@ -30,7 +30,7 @@ fn logs_can_be_followed_and_commands_executed() {
     let script = "trap 'echo asked to end; exit 0' TERM; i=0; while true; do i=$((i+1)); echo line $i; sleep 0.2; done";
     apply_manifest(cluster, &pod_manifest("talker", script, ""));
     cluster.wait_for_output(1, "kubectl logs talker", "line 3", 60);
-    let log = cluster.try_run(1, "timeout 3 kubectl logs -f talker --tail=1").stdout;
+    let log = cluster.run(1, "timeout 60 kubectl logs -f talker --tail=1 | head -n 6");
     assert!(log.lines().count() > 5, "{log}");
     let output =
         cluster.try_run(1, "kubectl exec talker -- sh -c 'echo to stdout; echo to stderr >&2; exit 7'");
@@ -59,14 +59,15 @@ fn terminal_is_resized_and_attach_ends_stdin() {
     cluster.write_file(
         "exec.sh",
         "stty rows 24 cols 80; tty > tty\n\
-         exec kubectl exec -it shell -- sh -c 'look() { stty size; [ \"$(stty size)\" != \"33 111\" ] || exit 0; }; \
+         exec kubectl exec -it shell -- sh -c 'look() { size=$(stty size); echo $size; [ \"$size\" != \"33 111\" ] || exit 0; }; \
          trap look WINCH; echo waiting; while true; do sleep 0.1; done'",
     );
+    // stty would set rows and columns one after the other, and kubectl drops a size while it sends another.
     cluster.write_file(
         "resize.sh",
         "script -qfec 'sh exec.sh' typed </dev/null >/dev/null &\n\
          while ! grep -q waiting typed; do sleep 0.1; done\n\
-         stty -F $(cat tty) rows 33 cols 111; wait; cat typed",
+         python3 -c 'import termios; termios.tcsetwinsize(0, (33, 111))' <$(cat tty); wait; cat typed",
     );
     let output = cluster.run(1, "timeout 60 sh resize.sh");
     assert!(output.contains("33 111"), "{output}");

@@ -70,7 +70,7 @@ fn services_are_reached_by_name_and_address() {
         "WELCOME TO NGINX",
         15,
     );
-    assert!(cluster.run(1, "kubectl get service front").contains(&cluster.node_address(2)));
+    cluster.wait_for_output(1, "kubectl get service front", &cluster.node_address(2), 15);
     let error = cluster.try_run(1, "kubectl exec client -- curl -sS --max-time 5 no-such-service");
     assert!(error.stderr.contains("Could not resolve host"), "{error:?}");
     check_special_addresses(&cluster);

@@ -47,7 +47,9 @@ fn run_and_reach_my_nginx(cluster: &TestCluster) {
     assert_eq!(output, "service/my-nginx created\ndeployment.apps/my-nginx created\n");
     cluster.wait_for_deployment("my-nginx", 3);
     let pods = cluster.run(1, "kubectl get pods");
-    assert_eq!(pods.lines().filter(|l| l.starts_with("my-nginx-") && l.contains("1/1")).count(), 3, "{pods}");
+    // Pods of the round with the other kubectl may still terminate.
+    let running_pods = pods.lines().filter(|l| l.starts_with("my-nginx-") && l.contains("Running"));
+    assert_eq!(running_pods.filter(|l| l.contains("1/1")).count(), 3, "{pods}");
     let services = cluster.run(1, "kubectl get svc");
     assert_eq!(
         cluster.run(1, "kubectl get svc kubernetes -n default -o jsonpath={.spec.clusterIP}"),
@@ -66,7 +68,9 @@ fn run_and_reach_my_nginx(cluster: &TestCluster) {
         assert_eq!(output.trim(), NGINX_PAGE, "node {node}");
     }
     let pod = &cluster.running_pod_names("run=my-nginx")[0];
-    let output = cluster.run(1, &format!("kubectl exec {pod} -- curl -s --max-time 5 {ip}"));
+    // The pods have no readiness probe, so some of the servers may not listen yet.
+    let line = format!("kubectl exec {pod} -- curl -s --max-time 5 {ip}");
+    let output = cluster.wait_for_output(1, &line, NGINX_PAGE, 10);
     assert_eq!(output.trim(), NGINX_PAGE, "from a pod");
 }
 
@@ -113,7 +117,7 @@ fn check_pods_across_nodes(cluster: &TestCluster) {
     for pod in items {
         let ip = pod["status"]["podIP"].as_str().expect("a running pod has an address");
         for node in 1..=3 {
-            let output = cluster.run(node, &format!("curl -s --max-time 5 {ip}"));
+            let output = cluster.wait_for_output(node, &format!("curl -s --max-time 5 {ip}"), "html", 15);
             assert!(output.to_lowercase().contains("<html"), "node {node} -> {ip}: {output}");
         }
     }

@@ -123,6 +123,8 @@ fn log_on_the_status_page_needs_a_permission() {
     // The leader answers in its own process, the other nodes over the network.
     for node in 1..=3 {
         let path = "http://127.0.0.1:8080/pods/page-logs/talker";
+        // A node starts to list the pods when it gets its first viewer.
+        cluster.wait_for_output(node, &format!("curl -s {path}"), "to read the log", 30);
         let read_page =
             |token: &str| cluster.run(node, &format!("curl -s -H 'Authorization: Bearer {token}' {path}"));
         assert!(read_page(&create_token("viewer")).contains("hello from the log"), "node {node}");
@@ -178,6 +180,10 @@ fn check_page_in_browser(cluster: &TestCluster) {
         );
     }
     cluster.run(1, "kubectl create deployment later --image=luxas/nginx-test");
+    // Chromium prints the page as soon as it is loaded, and any node may serve it.
+    for node in 1..=3 {
+        cluster.wait_for_output(node, "curl -s --max-time 10 http://127.0.0.1:8080/", "later-", 30);
+    }
     let dom = run_chromium(&["--dump-dom".into(), url]);
     assert!(dom.contains("node3") && dom.contains("later-"), "{dom}");
 }

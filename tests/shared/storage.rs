@@ -38,7 +38,9 @@ fn claims_are_provisioned_resized_and_reclaimed() {
     // The pod has to return to the node with its volume, although the scheduler would otherwise prefer a
     // different node.
     cluster.run(1, &format!("kubectl delete pod db-0 && {wait_until_ready}"));
-    assert_eq!(cluster.run(1, "kubectl exec db-0 -- cat /data/file"), "precious\n");
+    // The status of the StatefulSet may still have counted the deleted pod.
+    let content = cluster.wait_for_output(1, "kubectl exec db-0 -- cat /data/file", "precious", 90);
+    assert_eq!(content, "precious\n");
     assert_eq!(cluster.run(1, node_of_pod), node);
     let number: usize = node.trim_start_matches("node").parse().expect("nodeN");
     let volume = cluster.run(1, "kubectl get pvc data-db-0 -o jsonpath={.spec.volumeName}");

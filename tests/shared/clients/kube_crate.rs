@@ -240,13 +240,23 @@ async fn use_running_pod(client: Client) {
     let shell = AttachParams::default().container("main").stdin(true).stderr(false);
     let mut process = pods.exec("web", ["sh"], &shell).await.expect("started");
     let mut input = process.stdin().expect("an input");
-    input.write_all(b"echo $((6 * 7)); exit 3\n").await.expect("written");
+    // The port is forwarded below, and nginx may not listen yet when its pod runs.
+    let script = b"until curl -s 127.0.0.1 >/dev/null; do sleep 0.1; done; echo $((6 * 7)); exit 3\n";
+    input.write_all(script).await.expect("written");
     let mut output = String::new();
     process.stdout().expect("an output").read_to_string(&mut output).await.expect("read");
     assert_eq!(output, "42\n");
     let status = process.take_status().expect("once").await.expect("a status");
     assert_eq!(status.reason.as_deref(), Some("NonZeroExitCode"));
     let _ = process.join().await;
+
+    let follow = LogParams { follow: true, container: Some("cat".into()), ..LogParams::default() };
+    let follow_log = async |line_count: usize| -> Vec<String> {
+        let lines = pods.log_stream("web", &follow).await.expect("a log").lines();
+        lines.take(line_count).try_collect().await.expect("lines")
+    };
+    // A client that attaches earlier would receive these lines too.
+    assert_eq!(follow_log(2).await, ["one", "two"]);
 
     let attach_params = AttachParams::default().container("cat").stdin(true).stderr(false);
     let mut process = pods.attach("web", &attach_params).await.expect("attached");
@@ -256,10 +266,7 @@ async fn use_running_pod(client: Client) {
     assert_eq!(&output, b"heard\n");
     process.abort();
 
-    let follow = LogParams { follow: true, container: Some("cat".into()), ..LogParams::default() };
-    let lines = pods.log_stream("web", &follow).await.expect("a log").lines();
-    let lines: Vec<String> = lines.take(3).try_collect().await.expect("lines");
-    assert_eq!(lines, ["one", "two", "heard"]);
+    assert_eq!(follow_log(3).await, ["one", "two", "heard"]);
 
     let mut forward = pods.portforward("web", &[80]).await.expect("forwarded");
     let mut stream = forward.take_stream(80).expect("a stream");
