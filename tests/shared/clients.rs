@@ -37,7 +37,9 @@ fn assert_client_succeeds(cluster: &TestCluster, program: impl AsRef<Path>, args
 fn documented_client_library_examples_work() {
     let cluster = TestCluster::shared("libraries", "");
     // The Python client fails if another test removes an API group while it reads the groups.
-    let _lock = cluster.lock_cluster("definitions");
+    let _definitions_lock = cluster.lock_cluster("definitions");
+    // The examples in Python and Rust cordon and uncordon a node.
+    let _cordon_lock = cluster.lock_cluster("cordon");
     let (cluster, node) = (&cluster, &clients_directory().join("javascript/node/bin/node"));
     std::thread::scope(|scope| {
         for script in ["objects.py", "pods.py"] {
@@ -133,6 +135,10 @@ fn helm_installs_upgrades_and_rolls_back_a_chart() {
         output.stdout
     };
     let assert_greeting = |greeting: &str| {
+        // The chart's test sends a single request from any node, and helm does not wait for the nodes' proxies.
+        for node in 1..=3 {
+            cluster.wait_for_output(node, "curl -s --max-time 5 shop.shops.svc.cluster.local", greeting, 15);
+        }
         assert!(run_helm("test shop --timeout 60s").contains("Succeeded"));
         let data = cluster.run(1, "kubectl get configmap shop -n shops -o jsonpath='{.data.index\\.html}'");
         assert_eq!(data, greeting);
@@ -147,8 +153,11 @@ fn helm_installs_upgrades_and_rolls_back_a_chart() {
         "2"
     );
     assert_eq!(cluster.run(1, "kubectl get ware shop -n shops -o jsonpath={.spec.price}"), "5");
-    // An upgrade that does not become ready is rolled back.
-    let output = try_helm("upgrade shop chart --set image=no-such --rollback-on-failure --wait --timeout 6s");
+    // An upgrade that does not become ready is rolled back. The rollback has the same short timeout, so the
+    // number of replicas stays, and no pod has to start.
+    let output = try_helm(
+        "upgrade shop chart --set image=no-such --set replicas=2 --rollback-on-failure --wait --timeout 6s",
+    );
     assert!(
         output.code != 0 && output.stderr.contains("has been rolled back"),
         "{}{}",
@@ -178,4 +187,7 @@ fn helm_installs_upgrades_and_rolls_back_a_chart() {
     assert!(
         cluster.run(1, "kubectl apply -n shops -f plain.yaml").contains("deployment.apps/plain unchanged")
     );
+    // The cleanup script removes an API group.
+    let _lock = cluster.lock_cluster("definitions");
+    drop(cluster);
 }

@@ -29,6 +29,7 @@ spec:
   template:
     metadata: {labels: {app: web, client: CLIENT}}
     spec:
+      terminationGracePeriodSeconds: 1
       containers:
       - name: web
         image: luxas/nginx-test
@@ -222,10 +223,17 @@ const WORKLOAD_CHECKS: &[KubectlCheck] = &[
         "kubectl get all -o wide",
         &["pod/web-", "service/web", "deployment.apps/web", "replicaset.apps/web-"],
     ),
+    // A rollout is complete while old pods still terminate. The next commands must not select one of them.
+    KubectlCheck(
+        Both,
+        "for _ in $(seq 300); do kubectl get pods -l app=web -o yaml | grep -q deletionTimestamp || exit 0; \
+         sleep 0.2; done; exit 1",
+        &[],
+    ),
     KubectlCheck(
         Both,
         // Both commands need the same pod. With `deployment/web`, kubectl could select a different pod for
-        // each command. The first pod may be an old one that is about to end.
+        // each command.
         "for _ in $(seq 100); do pod=$(kubectl get pods -l app=web -o name | head -n 1); \
          kubectl exec $pod -- sh -c 'echo to the log >/proc/1/fd/1' && kubectl logs $pod --tail=5 | grep 'to the log' && break; \
          sleep 0.2; done",
@@ -284,7 +292,12 @@ const POD_ACCESS_CHECKS: &[KubectlCheck] = &[
         "kubectl apply -f tool.yaml && kubectl wait --for=condition=Ready pod/tool --timeout=120s",
         &["pod/tool created", "condition met"],
     ),
-    KubectlCheck(Both, "kubectl logs tool", &["I am ready"]),
+    // A container without a probe is ready before it has written anything.
+    KubectlCheck(
+        Both,
+        "for _ in $(seq 100); do kubectl logs tool | grep 'I am ready' && exit 0; sleep 0.2; done; exit 1",
+        &["I am ready"],
+    ),
     KubectlCheck(
         Both,
         "kubectl exec tool -- sh -c 'echo to err >&2; exit 3'; echo code $?",
@@ -436,7 +449,9 @@ fn run_common_commands(client: &str, kubectl_path: &'static str, version: Kubect
         .into_iter()
         .flatten();
     for KubectlCheck(_, line, expected_texts) in lines.filter(|line| line.0 == Both || line.0 == version) {
-        let lock = line.contains("cordon").then(|| cluster.lock_cluster("cordon"));
+        // Other tests cordon the same nodes, and the test of the other kubectl sets the same taint.
+        let changes_node = line.contains("cordon") || line.contains("taint");
+        let lock = changes_node.then(|| cluster.lock_cluster("cordon"));
         let start = Instant::now();
         let output = cluster.try_run(1, &format!("export CLIENT={client} PORT={port}; {line}"));
         println!("{:5} ms  {line}", start.elapsed().as_millis());

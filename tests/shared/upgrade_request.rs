@@ -21,4 +21,6 @@ fn upgrade_skips_node_without_boot_slots() {
     cluster.wait_for_output(1, "kubectl get node node2", " Ready ", 10);
     let error = cluster.expect_failure(1, "kube-config upgrade http://127.0.0.1:9/x --cluster");
     assert!(error.contains("install the next version's package"), "{error}");
+    // The cleanup script uncordons the node, so it has to run before the lock is released.
+    drop(cluster);
 }
