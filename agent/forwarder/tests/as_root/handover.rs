@@ -44,7 +44,8 @@ fn clients_notice_nothing_when_the_forwarder_is_replaced() {
         drop(old_connection);
         let statistics = loop {
             let statistics = forwarder.connection.read_statistics().unwrap();
-            if statistics.tcp.open_connections == 0 {
+            // The forwarder reads the two counters one after the other.
+            if statistics.tcp.open_connections == 0 && statistics.frontends[0].traffic.open_connections == 0 {
                 break statistics;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -126,7 +126,7 @@ fn ipv6_packets_that_leave_the_cluster_are_masqueraded() {
     let rule = r#"ip6 saddr fd01::/64 ip6 daddr != fd01::/56 oifname != "bram*" masquerade"#;
     assert_eq!(rules.matches(rule).count(), 1, "{rules}");
     let DualStackNode { node, network, .. } = node;
-    drop(network);
+    node.retire_network(network);
     node.block_on(async { network::remove_node_network().await.unwrap() });
     assert_eq!(node.ns.run_command("nft", "list tables"), "");
     assert!(!node.ns.run_ip("-6 rule").contains("fwmark"));

@@ -108,8 +108,9 @@ fn pods_can_communicate_if_the_firewall_drops_forwarded_packets() {
     );
     let rules = node.ns.run_command("iptables", "-S FORWARD");
     drop(network);
-    let _network = node.start_network(&config);
+    let network = node.start_network(&config);
     assert_eq!(node.ns.run_command("iptables", "-S FORWARD"), rules, "a restart adds no second rule");
+    node.retire_network(network);
     node.block_on(async { network::remove_node_network().await.unwrap() });
     assert!(!node.ns.run_command("iptables", "-S FORWARD").contains("bram"));
 }
@@ -162,7 +163,8 @@ fn removal_restores_the_original_configuration() {
     let network_configuration = |node: &SimulatedNode| {
         let local = node.ns.run_ip("route show table local");
         (
-            node.ns.run_ip("-o addr"),
+            // The link-local address is tentative until duplicate address detection ends.
+            node.ns.run_ip("-o addr").replace(" tentative", ""),
             node.ns.run_ip("route"),
             node.ns.run_ip("rule"),
             local,
@@ -179,7 +181,7 @@ fn removal_restores_the_original_configuration() {
     let namespace = services.clone();
     node.block_on(async move { namespace.route_external_ports(&BTreeSet::from([port])).await }).unwrap();
     assert_ne!(network_configuration(&node), original_configuration);
-    drop(network);
+    node.retire_network(network);
     for _ in 0..2 {
         node.block_on(async { network::remove_node_network().await.unwrap() });
         assert_eq!(network_configuration(&node), original_configuration);

@@ -418,13 +418,16 @@ async fn many_containers_run_concurrently() {
 #[tokio::test]
 async fn remaining_processes_are_killed_when_the_main_process_ends() {
     let node = TestNode::new().await;
-    let mut spec = node.container_spec("a", "sleep 987654 & exit 3");
+    // `container_tests_pass_on_cgroup_v2` may run this test at the same time, in another process.
+    let seconds = 10_000_000 + std::process::id();
+    let mut spec = node.container_spec("a", &format!("sleep {seconds} & exit 3"));
     spec.host_pid = true;
     assert_eq!(node.run_container(spec).await.0, 3);
-    let is_process_left = std::fs::read_dir("/proc").unwrap().flatten().any(|e| {
-        std::fs::read(e.path().join("cmdline"))
-            .is_ok_and(|c| c.windows(6).any(|w| w == b"987654") && c.starts_with(b"sleep"))
-    });
+    let command_line = format!("sleep\0{seconds}\0").into_bytes();
+    let is_process_left = std::fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .any(|e| std::fs::read(e.path().join("cmdline")).is_ok_and(|c| c.starts_with(&command_line)));
     assert!(!is_process_left);
     node.clean_up().await;
 }

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -87,6 +87,12 @@ impl TestLan {
         create_veth_pair(ns, interface, &self.0, port);
         self.0.run_ip(&format!("link set dev {port} master lan"));
         ns.run_ip(&format!("address add {address} dev {interface}"));
+        // The kernel adds the link-local address in the background, when it has noticed the carrier.
+        let start = Instant::now();
+        while ns.run_ip(&format!("-6 -o address show dev {interface} scope link")).is_empty() {
+            assert!(start.elapsed() < TEST_TIMEOUT, "{interface} has no link-local address");
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 }
 
@@ -115,6 +121,12 @@ impl SimulatedNode {
 
     pub fn start_network(&self, config: &NetworkConfig) -> Arc<NodeNetwork> {
         self.block_on(NodeNetwork::start(config.clone())).unwrap()
+    }
+
+    /// Stops the background tasks of a network, which would restore the rules that a test removes. Dropping
+    /// the network is not enough while one of them uses it.
+    pub fn retire_network(&self, network: Arc<NodeNetwork>) {
+        self.block_on(async move { network.retire().await });
     }
 
     /// Creates the network namespace of the cluster IPs, and routes the service CIDR to it.
