@@ -3,14 +3,6 @@
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
 
-/// Runs `--restart-agent` or `--kill-agent` and waits until the agent has ended, because it still answers requests
-/// while it shuts down. The next agent starts a second later.
-pub fn stop_agent(cluster: &TestCluster, node: usize, action: &str) {
-    let pid = cluster.run(node, "cat /run/agent.pid");
-    cluster.run_node_actions(node, action);
-    cluster.wait_for_output(node, &format!("kill -0 {} || echo ended", pid.trim()), "ended", 60);
-}
-
 #[test]
 fn containers_keep_running_without_the_agent() {
     let cluster = &TestCluster::start("agent", "--nodes 1");
@@ -78,7 +70,7 @@ fn check_rejected_pods_after_agent_restart(cluster: &TestCluster) {
     cluster.wait_for_output(1, "kubectl get pod first", "Running", 60);
     apply_to_node1("second", "ports: [{containerPort: 80, hostPort: 8099}]");
     cluster.wait_for_output(1, &get_pod_status("second"), "Failed NodePorts: ", 30);
-    stop_agent(cluster, 1, "--restart-agent");
+    cluster.run_node_actions(1, "--restart-agent");
     cluster.wait_for_output(1, "kubectl get nodes", " Ready", 30);
     assert!(cluster.run(1, &get_pod_status("first")).starts_with("Running"));
     assert!(cluster.run(1, &get_pod_status("large")).starts_with("Failed OutOfcpu"));

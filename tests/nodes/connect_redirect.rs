@@ -2,7 +2,6 @@
 
 use tests::TestCluster;
 
-use crate::agent_restart::stop_agent;
 use crate::forwarder::wait_for_endpoints;
 
 const MANIFESTS: &str = r#"
@@ -104,7 +103,7 @@ fn check_agent_crash(cluster: &TestCluster, service: &str) {
     );
     cluster.run(1, &format!("kubectl exec client -- sh -c '({requests}) >/tmp/log 2>&1 &'"));
     for action in ["--kill-agent", "--restart-agent"] {
-        stop_agent(cluster, 1, action);
+        cluster.run_node_actions(1, action);
         cluster.wait_for_output(1, "kube-config info", "services: pods connect", 60);
         // The new agent replaces the endpoints within a few seconds.
         std::thread::sleep(std::time::Duration::from_secs(4));

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use tests::TestCluster;
 
-use crate::agent_restart::stop_agent;
-
 /// Uses a service until the file `stop` exists: short connections, one that stays open, and DNS queries. Prints the number
 /// of requests. Fails if one of them has failed.
 const CLIENT: &str = r#"
@@ -136,7 +134,7 @@ fn restart_agents(cluster: &TestCluster) {
     for node in [1, 2] {
         let process = forwarder_process(cluster, node);
         for action in ["--restart-agent", "--kill-agent"] {
-            stop_agent(cluster, node, action);
+            cluster.run_node_actions(node, action);
             wait_for_agent(cluster, node);
             assert_eq!(forwarder_process(cluster, node), process, "the forwarder stays after {action}");
         }
@@ -144,7 +142,7 @@ fn restart_agents(cluster: &TestCluster) {
     replace_program(cluster);
     for node in [1, 2] {
         let old_process = forwarder_process(cluster, node);
-        stop_agent(cluster, node, "--restart-agent");
+        cluster.run_node_actions(node, "--restart-agent");
         wait_for_agent(cluster, node);
         // The old forwarder exits after the handover, and the agent does not wait for that.
         cluster.wait_until("only a new forwarder runs", 20, |cluster| {

@@ -74,8 +74,7 @@ fn check_unauthorized_requests(cluster: &TestCluster, node1_address: &str) {
 fn check_joins(cluster: &TestCluster, node1_address: &str) {
     // The card of this node was created with a different cluster secret.
     cluster.run(2, "sed -i 's/^cluster_secret.*/cluster_secret = \"00000000000000000000000000000000\"/' /etc/bramble/config.toml");
-    // After `--restart-agent`, the agent with the old secret could still answer.
-    cluster.run_node_actions(2, "--kill-agent");
+    cluster.run_node_actions(2, "--restart-agent");
     cluster.wait_until("the agent is back", 30, |cluster| {
         (cluster.try_run(2, "kube-config info").stdout.contains("role: none")).then_some(())
     });
