@@ -23,10 +23,6 @@ fn check(cluster: &TestCluster, node: usize, address: &str, name: &str) -> Vec<S
 #[test]
 fn check_finds_problems_before_a_node_joins() {
     let cluster = TestCluster::start("check", "--nodes 2 --no-enable");
-    // With `--no-enable`, `hack/up` does not wait for the agents.
-    for node in [1, 2] {
-        cluster.wait_for_output(node, "kube-config info", "role: none", 30);
-    }
     assert_eq!(check(&cluster, 2, "", "ports"), ["ok: 6443, 10250, 8080 are free"]);
     cluster.run(1, "kube-config enable-master");
     assert_eq!(check(&cluster, 1, "", "ports"), ["ok: 6443, 10250, 8080 are used by the agent"]);

@@ -6,10 +6,6 @@ use tests::TestCluster;
 #[test]
 fn missing_prerequisites_are_reported_without_changes() {
     let cluster = TestCluster::start("lacks", "--nodes 2 --no-enable");
-    // With `--no-enable`, `hack/up` does not wait for the agents.
-    for node in [1, 2] {
-        cluster.wait_for_output(node, "kube-config info", "role: none", 30);
-    }
     check_missing_memory_cgroup(&cluster);
     check_foreign_address(&cluster);
     check_full_disk(&cluster);
