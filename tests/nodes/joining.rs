@@ -9,9 +9,7 @@ fn joins_and_requests_are_authenticated() {
     let cluster = TestCluster::start("trust", "--nodes 3 --no-enable");
     let node1_address = cluster.node_address(1);
     check_errors_without_cluster(&cluster, &node1_address);
-    cluster.run(1, "kube-config enable-master");
-    // The command returns before the leader has created the namespaces and the key that signs tokens.
-    cluster.wait_for_output(1, "kubectl get nodes", " Ready ", 60);
+    cluster.run(1, "kube-config enable-master && kubectl get --raw /readyz");
     let error = cluster.expect_failure(1, "kube-config enable-master");
     assert!(error.contains("already") && error.contains("disable-node"), "{error}");
     check_unauthorized_requests(&cluster, &node1_address);

@@ -280,6 +280,10 @@ impl NodeAgent {
         // The cluster exists now, even if creating the token fails.
         let running_node = self.set_running(node);
         running_node.log_with_leader("created cluster", started_at.elapsed());
+        running_node
+            .wait_until_api_is_ready()
+            .await
+            .context("the cluster was created, but cannot be used yet")?;
         let mut line = format!("On the other nodes: kube-config enable-worker {address}");
         if self.config.baked_join_token()?.is_none() {
             let token = join_tokens::create_join_token(running_node.kv(), JOIN_TOKEN_LIFETIME).await;

@@ -52,6 +52,9 @@ use crate::status_port;
 /// How long a leaving node repeats its request until a new leader can answer. A leader that still needs the
 /// node's vote refuses only after a longer time, and that request is not repeated.
 const LEADER_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the first leader may take to create the system objects. A slow card needs seconds.
+const API_READY_TIMEOUT: Duration = Duration::from_secs(60);
+const API_READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The running services of a node.
 pub struct RunningNode {
@@ -278,6 +281,19 @@ impl RunningNode {
     pub fn prepare_drain(&self) -> NodeDrain {
         let client = ApiClient::new(self.client.clone());
         NodeDrain::new(client, self.kubelet.clone(), self.state.member.name.clone(), !self.is_only_member())
+    }
+
+    /// Waits until the leader has created the system objects, such as the namespace `default` and the roles.
+    pub async fn wait_until_api_is_ready(&self) -> Result<()> {
+        let deadline = Instant::now() + API_READY_TIMEOUT;
+        while Instant::now() < deadline {
+            let response = self.client.send_request(Request::get("/readyz").body(Body::empty())?).await;
+            if response.is_ok_and(|response| response.status().is_success()) {
+                return Ok(());
+            }
+            tokio::time::sleep(API_READY_POLL_INTERVAL).await;
+        }
+        bail!("its API is not ready after {} s: see the agent's log", API_READY_TIMEOUT.as_secs())
     }
 
     /// Transfers leadership if this node leads, and asks the leader to remove the node from the cluster.
