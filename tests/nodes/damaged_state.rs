@@ -72,8 +72,8 @@ fn wait_for_new_voter(cluster: &TestCluster, node: usize, old_id: u64) {
         (last_index != "0").then_some(())
     });
     cluster.wait_for_output(1, INFO, "voters: node1 node2 node3", 60);
-    // In joint consensus, the old voters still need a majority, so no other node may fail yet. A later write is
-    // committed after the entry that ends it.
+    // The removal of the old Raft id can still be in joint consensus, where no other node may fail. A later write
+    // is committed after the entry that ends it.
     cluster.run(1, &format!("kubectl create configmap after-rebuild-of-node{node}"));
 }
 

@@ -30,11 +30,14 @@ pub fn to_named_status(status: &StoreStatus, roster: &MemberRoster, own_name: &s
         names.sort();
         names
     };
+    // Users conclude from the voters which nodes may fail, so a new one is a learner until its promotion has ended.
+    let mut voters = status.voters.clone();
+    voters.retain(|id| !status.incoming_voters.contains(id));
     RaftStatus {
         leader: status.leader.as_ref().map(name),
         term: status.term,
-        voters: names(&status.voters),
-        learners: names(&status.learners),
+        voters: names(&voters),
+        learners: names(&[&status.learners[..], &status.incoming_voters].concat()),
         committed: status.committed,
         applied: status.applied,
         last_index: status.last_index,
@@ -182,6 +185,15 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use super::*;
+
+    #[test]
+    fn new_voters_are_shown_as_learners_until_their_promotion_has_ended() {
+        let status =
+            StoreStatus { voters: vec![1, 2, 3], incoming_voters: vec![2, 3], ..StoreStatus::default() };
+        let named_status = to_named_status(&status, &MemberRoster::new(Vec::new(), 0), "node1");
+        assert_eq!(named_status.voters, ["1"]);
+        assert_eq!(named_status.learners, ["2", "3"]);
+    }
 
     #[test]
     fn successor_is_a_random_active_voter_with_the_whole_log() {

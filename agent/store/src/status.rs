@@ -54,6 +54,8 @@ pub struct StoreStatus {
     /// Voters that the current membership change removes. Until it ends, decisions also need a majority of
     /// the old voters.
     pub outgoing_voters: Vec<u64>,
+    /// Those of `voters` that the current membership change adds. They cannot replace an old voter yet.
+    pub incoming_voters: Vec<u64>,
     /// What the leader knows about the logs of the other members. Empty on all other nodes.
     pub progress: Vec<MemberProgress>,
     /// The last write error, until a write succeeds again.
@@ -78,6 +80,7 @@ impl StoreStatus {
             || self.voters != other.voters
             || self.learners != other.learners
             || self.outgoing_voters != other.outgoing_voters
+            || self.incoming_voters != other.incoming_voters
             || self.disk_error != other.disk_error
             || self.halt_reason != other.halt_reason
             || progress(self) != progress(other)

@@ -460,4 +460,5 @@ async fn outgoing_voters_vote_until_the_membership_change_ends() {
     let (change_result, joint_status) = tokio::join!(with_timeout(change), joint_status);
     assert_eq!(change_result, Err(MembershipChangeError::OutcomeUnknown));
     assert_eq!((joint_status.voters, joint_status.outgoing_voters), (vec![1, 8, 9], vec![2, 3]));
+    assert_eq!(joint_status.incoming_voters, [8, 9]);
 }

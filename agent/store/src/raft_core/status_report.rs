@@ -3,6 +3,7 @@
 use raft::StateRole;
 
 use super::RaftCore;
+use crate::in_memory_log::is_joint_configuration;
 use crate::status::{MemberProgress, RaftRole, StoreStatus};
 
 impl RaftCore {
@@ -44,6 +45,8 @@ impl RaftCore {
         let conf = &self.conf_state;
         let outgoing_voters = conf.voters_outgoing.iter().filter(|id| !conf.voters.contains(id));
         let outgoing_ids: Vec<u64> = outgoing_voters.copied().collect();
+        let is_incoming = |id: &u64| is_joint_configuration(conf) && !conf.voters_outgoing.contains(id);
+        let incoming_ids: Vec<u64> = conf.voters.iter().copied().filter(is_incoming).collect();
         let leading = role == RaftRole::Leader && self.applied.term == raft.term;
         StoreStatus {
             id: self.config.id,
@@ -60,6 +63,7 @@ impl RaftCore {
             voters: sorted(&self.conf_state.voters),
             learners: sorted(&self.conf_state.learners),
             outgoing_voters: sorted(&outgoing_ids),
+            incoming_voters: sorted(&incoming_ids),
             progress,
             disk_error: None,
             halt_reason: self.halt_reason.clone(),
