@@ -29,9 +29,8 @@ STABLE_SECONDS = 10
 PRESSURE_TIMEOUT = 360
 # `eviction.pressure_transition_period`: how long a node reports a pressure after its end. This is not recovery time.
 TRANSITION_SECONDS = 30
-# The targets for the 99th percentile of the API's response times.
-MAX_READ_MS = 100
-MAX_WRITE_MS = 1000
+# The target for the 99th percentile of the API's response times.
+MAX_RESPONSE_MS = 100
 PRESSURE_CONDITIONS = ["MemoryPressure", "DiskPressure", "PIDPressure"]
 
 
@@ -206,9 +205,9 @@ def checked_node(report: PressureReport, memory: str, program: str | None) -> Ge
             restarts = sum(container["restartCount"] for container in status.get("containerStatuses", []))
             report.check(f"{memory}: {name} runs", (status["phase"], restarts) == ("Running", 0), (status["phase"], restarts))
         report.check(f"{memory}: all requests succeed", not responses.errors, responses.errors[:3])
-        for kind, limit in (("read", MAX_READ_MS), ("write", MAX_WRITE_MS)):
-            times_ms = sorted(responses.times_ms[kind])
-            report.add(f"{memory}: API {kind}, p99 of {len(times_ms)}", times_ms[len(times_ms) * 99 // 100], "ms", limit)
+        for kind, times_ms in responses.times_ms.items():
+            p99 = sorted(times_ms)[len(times_ms) * 99 // 100]
+            report.add(f"{memory}: API {kind}, p99 of {len(times_ms)}", p99, "ms", MAX_RESPONSE_MS)
 
 
 def measure_pressure(args: argparse.Namespace) -> tuple[str, list[str]]:
