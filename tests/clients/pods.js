@@ -36,7 +36,10 @@ async function waitUntilReady(name) {
 before(async () => {
   await core.createNamespace({ body: { metadata: { name: namespace } } });
   await core.createNamespacedPod({ namespace, body: newPod('box', 'busybox', ['sh', '-c', 'echo one; echo two; exec cat']) });
-  await core.createNamespacedPod({ namespace, body: newPod('web', 'luxas/nginx-test') });
+  const webPod = newPod('web', 'luxas/nginx-test');
+  // Without a probe, the pod is ready before nginx listens.
+  webPod.spec.containers[0].readinessProbe = { tcpSocket: { port: 80 }, periodSeconds: 1 };
+  await core.createNamespacedPod({ namespace, body: webPod });
   await Promise.all(['box', 'web'].map(waitUntilReady));
 });
 after(() => core.deleteNamespace({ name: namespace }));
@@ -67,7 +70,6 @@ test('exec with a terminal', async () => {
 });
 
 test('follow logs', async () => {
-  assert.equal(await core.readNamespacedPodLog({ name: 'box', namespace, tailLines: 1 }), 'two\n');
   const lines = new PassThrough();
   const logEnd = Promise.withResolvers();
   let output = '';
@@ -79,6 +81,8 @@ test('follow logs', async () => {
   await new k8s.Log(kubeconfig).log(namespace, 'box', 'main', lines, { follow: true, pretty: false });
   await logEnd.promise;
   assert.equal(output, 'one\ntwo\n');
+  // This comes last, because it does not wait until the container has written both lines.
+  assert.equal(await core.readNamespacedPodLog({ name: 'box', namespace, tailLines: 1 }), 'two\n');
 });
 
 test('attach to a container', async () => {

@@ -35,7 +35,10 @@ def setUpModule() -> None:
     core = client.CoreV1Api()
     core.create_namespace({"metadata": {"name": NAMESPACE}})
     core.create_namespaced_pod(NAMESPACE, new_pod("box", "busybox", "sh", "-c", "echo one; echo two; exec sleep 1000000"))
-    core.create_namespaced_pod(NAMESPACE, new_pod("web", "luxas/nginx-test"))
+    web_pod = new_pod("web", "luxas/nginx-test")
+    # Without a probe, the pod is ready before nginx listens.
+    web_pod["spec"]["containers"][0]["readinessProbe"] = {"tcpSocket": {"port": 80}, "periodSeconds": 1}
+    core.create_namespaced_pod(NAMESPACE, web_pod)
     wait_until_ready(core, "box")
     wait_until_ready(core, "web")
 
@@ -111,11 +114,12 @@ class RunningPodTest(unittest.TestCase):
 
     def test_read_and_follow_logs(self) -> None:
         read_log = self.core.read_namespaced_pod_log
+        # Following comes first, because it waits until the container has written both lines.
+        log_lines = watch.Watch().stream(read_log, name="box", namespace=NAMESPACE)
+        self.assertEqual([next(log_lines), next(log_lines)], ["one", "two"])
         self.assertEqual(read_log("box", NAMESPACE), "one\ntwo\n")
         self.assertEqual(read_log("box", NAMESPACE, tail_lines=1, container="main"), "two\n")
         self.assertRegex(read_log("box", NAMESPACE, timestamps=True, limit_bytes=20), r"^\d{4}-\d\d-\d\dT")
-        log_lines = watch.Watch().stream(read_log, name="box", namespace=NAMESPACE)
-        self.assertEqual([next(log_lines), next(log_lines)], ["one", "two"])
 
     def test_job_completes(self) -> None:
         batch = client.BatchV1Api()
@@ -131,12 +135,12 @@ class RunningPodTest(unittest.TestCase):
 
     def test_evict_pod(self) -> None:
         self.core.create_namespaced_pod(NAMESPACE, new_pod("moved", "busybox", "sleep", "1000000"))
-        wait_until_ready(self.core, "moved")
+        # The watch starts at this version, because the pod may be deleted before the watch is open.
+        version = wait_until_ready(self.core, "moved").metadata.resource_version
         self.core.create_namespaced_pod_eviction("moved", NAMESPACE, client.V1Eviction(metadata={"name": "moved"}))
         watcher = watch.Watch()
-        for event in watcher.stream(
-            self.core.list_namespaced_pod, NAMESPACE, field_selector="metadata.name=moved", timeout_seconds=30
-        ):
+        filters = {"field_selector": "metadata.name=moved", "resource_version": version, "timeout_seconds": 30}
+        for event in watcher.stream(self.core.list_namespaced_pod, NAMESPACE, **filters):
             if event["type"] == "DELETED":
                 watcher.stop()
                 return

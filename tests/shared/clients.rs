@@ -42,14 +42,13 @@ fn documented_client_library_examples_work() {
     let _cordon_lock = cluster.lock_cluster("cordon");
     let (cluster, node) = (&cluster, &clients_directory().join("javascript/node/bin/node"));
     std::thread::scope(|scope| {
-        for script in ["objects.py", "pods.py"] {
-            scope.spawn(move || assert_client_succeeds(cluster, PYTHON_PATH, &[script]));
-        }
-        for script in ["objects.js", "pods.js"] {
-            scope.spawn(move || assert_client_succeeds(cluster, node, &["--test", script]));
-        }
-        scope.spawn(|| run_kube_crate_examples(cluster));
+        scope.spawn(|| assert_client_succeeds(cluster, PYTHON_PATH, &["pods.py"]));
+        scope.spawn(|| assert_client_succeeds(cluster, node, &["--test", "pods.js"]));
         scope.spawn(|| run_client_in_pod(cluster));
+        // This script reads the API groups, so it ends before the examples start that remove their groups.
+        assert_client_succeeds(cluster, PYTHON_PATH, &["objects.py"]);
+        scope.spawn(|| assert_client_succeeds(cluster, node, &["--test", "objects.js"]));
+        scope.spawn(|| run_kube_crate_examples(cluster));
     });
 }
 

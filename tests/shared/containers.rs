@@ -160,7 +160,8 @@ fn image_pull_errors_are_reported_and_digests_work() {
     cluster.run(1, "kubectl run arm --image=bramble/arm-only --restart=Never");
     let events = cluster.wait_for_output(1, "kubectl describe pod arm", "amd64", 60);
     assert!(events.contains("arm"), "{events}");
-    cluster.wait_for_output(1, "kubectl get pod arm", "rrImagePull", 60);
+    // `ErrImagePull` is the reason for only 3 s after each attempt. Then it is a part of the message.
+    cluster.wait_for_output(1, "kubectl get pod arm -o json", "ErrImagePull", 60);
     // Nothing listens at the first address. The second registry works, but lacks the image.
     cluster.run(1, "kubectl run nowhere --image=192.168.255.9:5000/x --restart=Never");
     cluster.wait_for_output(1, "kubectl get pod nowhere", "ImagePull", 90);

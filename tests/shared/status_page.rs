@@ -29,13 +29,13 @@ fn status_page_shows_the_cluster() {
     cluster.wait_for_three_voters(1);
     cluster.run(1, "kubectl run seen --image=luxas/nginx-test --replicas=2 --expose --port=80");
     cluster.wait_for_deployment("seen", 2);
+    keep_event_on_page(&cluster, "SuccessfulCreate");
 
     // Without JavaScript, every node serves the whole page.
     for node in 1..=3 {
         let line = format!("curl -s --max-time 10 http://{}:8080/", cluster.node_address(node));
         for text in ["node1", "node2", "node3", "seen-", "leader", "SuccessfulCreate"] {
-            // The page shows the newest events only, and other tests cause events too. So this may need
-            // several attempts.
+            // A node starts to list the objects when it gets its first viewer.
             cluster.wait_for_output("lan", &line, text, 30);
         }
     }
@@ -139,6 +139,18 @@ fn log_on_the_status_page_needs_a_permission() {
         &format!("curl -sk -D - -o /dev/null --data-urlencode 'token={token}' https://127.0.0.1:8080/login"),
     );
     assert!(headers.contains(" 303 ") && headers.contains("HttpOnly; SameSite=Strict; Secure"), "{headers}");
+}
+
+/// Moves an event with this reason into the future. The page shows only the newest 50 events, and other tests cause
+/// events too.
+fn keep_event_on_page(cluster: &TestCluster, reason: &str) {
+    let name = cluster.wait_until(&format!("an event with the reason {reason}"), 30, |cluster| {
+        let events = cluster.kubectl_get("events");
+        let event = events["items"].as_array()?.iter().find(|event| event["reason"] == reason)?;
+        event["metadata"]["name"].as_str().map(str::to_owned)
+    });
+    let patch = r#"{"lastTimestamp": "2100-01-01T00:00:00Z"}"#;
+    cluster.run(1, &format!("kubectl patch event {name} --type merge -p '{patch}'"));
 }
 
 /// Takes screenshots of the page on a desktop and on a phone, in `out/`. The page's script adds a pod that was created
