@@ -104,6 +104,11 @@ impl<R: TableRow> RowCache<R> {
         self.rows.values()
     }
 
+    /// Whether the rows are current. Otherwise an object may exist although it has no row.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.sync_state == SyncState::Synced
+    }
+
     /// Marks the start of a watch. The rows may be outdated until its list is complete.
     pub(crate) fn start_sync(&mut self) {
         self.sync_state = SyncState::Pending;

@@ -30,6 +30,14 @@ const RENDER_DELAY: Duration = Duration::from_millis(500);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
 
+/// Why [`ClusterWatcher::find_pod`] has no pod.
+#[derive(Debug)]
+pub(crate) enum PodLookupError {
+    NotFound,
+    /// There is no current list of pods, so the pod may exist.
+    NotSynced,
+}
+
 /// Watches the API for all viewers of the status pages. Clones share the watches.
 #[derive(Clone)]
 pub(crate) struct ClusterWatcher(Arc<ClusterWatcherState>);
@@ -99,14 +107,15 @@ impl ClusterWatcher {
     }
 
     /// Returns a pod with the reason why it does not run.
-    pub(crate) async fn find_pod(&self, namespace: &str, name: &str) -> Option<PodRow> {
+    pub(crate) async fn find_pod(&self, namespace: &str, name: &str) -> Result<PodRow, PodLookupError> {
         let _viewer = self.register_cluster_viewer();
         self.wait_for_lists().await;
         let cache = self.0.cluster_cache.borrow();
+        let error = if cache.pods.is_synced() { PodLookupError::NotFound } else { PodLookupError::NotSynced };
         let mut pods = cache.pods.rows();
-        let mut pod = pods.find(|pod| pod.namespace == namespace && pod.name == name)?.clone();
+        let mut pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?.clone();
         pod.problem = explain_pod(&pod, &newest_warnings(&cache.events));
-        Some(pod)
+        Ok(pod)
     }
 
     /// Waits for the first lists of the API. After a timeout, the status says that the data is outdated.

@@ -1,12 +1,14 @@
 //! The page of a pod: why it does not run, and the log of a container. The log is read with the user's token.
 
+use crate::cluster_watcher::PodLookupError;
 use crate::page::{ContainerLog, PodPageTemplate};
 use crate::page_handler::{HandlerState, UserToken, html_response, not_found};
 use crate::rows::PodRow;
 use crate::sign_in::TokenError;
 use crate::text::sanitize_log;
 use axum::extract::{Path, Query, State};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use http::{StatusCode, header};
 use jiff::Timestamp;
 
 /// The page shows so many of the last lines.
@@ -30,8 +32,13 @@ pub(crate) async fn get_pod_page(
     Query(query): Query<LogQuery>,
     UserToken(token): UserToken,
 ) -> Response {
-    let Some(pod) = state.cluster_watcher.find_pod(&namespace, &name).await else {
-        return not_found("this pod no longer exists\n");
+    let pod = match state.cluster_watcher.find_pod(&namespace, &name).await {
+        Ok(pod) => pod,
+        Err(PodLookupError::NotFound) => return not_found("this pod no longer exists\n"),
+        Err(PodLookupError::NotSynced) => {
+            let message = "the state of this pod is not available yet: try again\n";
+            return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "5")], message).into_response();
+        }
     };
     let requested_container =
         pod.containers.iter().find(|container| Some(*container) == query.container.as_ref());

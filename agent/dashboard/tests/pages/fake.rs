@@ -25,6 +25,8 @@ pub struct FakeApiObjects {
     log: Vec<(usize, String, Value)>,
     /// While set, all requests fail.
     is_down: bool,
+    /// While set, requests for lists and watches wait.
+    pub is_stalled: bool,
     /// Plural names of the kinds that clients requested.
     pub requested_resources: BTreeSet<String>,
     pub open_watches: usize,
@@ -192,6 +194,9 @@ async fn handle_request(
     api.0.send_modify(|state| {
         state.requested_resources.insert(plural.clone());
     });
+    let mut changes = api.0.subscribe();
+    // The result is dropped at once, because it locks the objects.
+    let _ = changes.wait_for(|state| !state.is_stalled).await;
     if api.0.borrow().is_down {
         let status = json!({ "kind": "Status", "apiVersion": "v1", "status": "Failure", "code": 503,
             "reason": "ServiceUnavailable", "message": "no leader" });

@@ -428,6 +428,20 @@ async fn page_reports_an_unavailable_api_within_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pod_page_is_unavailable_until_the_pods_are_listed() {
+    let dashboard = test_dashboard();
+    dashboard.api.0.send_modify(|state| state.is_stalled = true);
+    let response = dashboard.send_request(Method::GET, "/pods/default/web-1").await;
+    assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(response.headers()["retry-after"], "5");
+    assert!(read_text(response).await.contains("not available yet"));
+    dashboard.api.0.send_modify(|state| state.is_stalled = false);
+    assert!(dashboard.get_text("/pods/default/web-1").await.contains("web-1"));
+    let response = dashboard.send_request(Method::GET, "/pods/default/missing").await;
+    assert_eq!(response.status(), StatusCode::NOT_FOUND);
+}
+
+#[tokio::test(start_paused = true)]
 async fn page_reports_a_lost_leader() {
     let dashboard = test_dashboard();
     let mut stream = dashboard.open_event_stream().await;
