@@ -81,11 +81,15 @@ pub(crate) async fn enable_ipv6(
     masquerade_ipv6(config).await
 }
 
-/// Masquerades IPv6 packets that leave the cluster, if pods have unique local addresses, to which the internet has no
-/// routes. Global addresses are not changed.
+/// Whether pods have unique local addresses, to which the internet has no routes. Global addresses are not changed.
+pub(crate) fn needs_ipv6_masquerade(config: &NetworkConfig) -> bool {
+    config.ipv6.is_some_and(|ipv6| ipv6.pod_cidr.addr().is_unique_local())
+}
+
+/// Masquerades IPv6 packets that leave the cluster, if [`needs_ipv6_masquerade`] is true.
 pub(crate) async fn masquerade_ipv6(config: &NetworkConfig) -> Result<(), NetworkError> {
     match &config.ipv6 {
-        Some(ipv6) if ipv6.pod_cidr.addr().is_unique_local() => {
+        Some(ipv6) if needs_ipv6_masquerade(config) => {
             masquerade::replace_masquerade_rule(ipv6.pod_cidr, ipv6.cluster_cidr).await
         }
         _ => Ok(()),

@@ -38,9 +38,9 @@ pub(crate) async fn replace_masquerade_rule(
     batch.commit().await.map_err(NetworkError::MasqueradeRule)
 }
 
-/// Whether the rule for IPv4 exists.
-pub(crate) async fn is_masquerade_rule_installed() -> Result<bool, NetworkError> {
-    let result = nft::is_chain_installed(masquerade_table(NftFamily::Ipv4), MASQUERADE_CHAIN).await;
+/// Whether the rule for this IP version exists.
+pub(crate) async fn is_masquerade_rule_installed(family: NftFamily) -> Result<bool, NetworkError> {
+    let result = nft::is_chain_installed(masquerade_table(family), MASQUERADE_CHAIN).await;
     result.map_err(NetworkError::MasqueradeRule)
 }
 

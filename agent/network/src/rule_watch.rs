@@ -2,6 +2,7 @@
 //! flushes all nf_tables rules, and systemd-networkd deletes unknown routing rules when it starts.
 
 use crate::address_monitor::EVENT_BURST_DURATION;
+use crate::nft::NftFamily;
 use crate::{NetworkError, NodeNetwork, ipv6, masquerade, nft, routing_rules};
 use futures::StreamExt;
 use rtnetlink::MulticastGroup;
@@ -82,10 +83,15 @@ pub(crate) async fn maintain_rules(network: Weak<NodeNetwork>, mut removals: wat
 }
 
 async fn restore_missing_rules(network: &NodeNetwork) -> Result<(), NetworkError> {
-    if !masquerade::is_masquerade_rule_installed().await? {
+    if !masquerade::is_masquerade_rule_installed(NftFamily::Ipv4).await? {
         masquerade::replace_masquerade_rule(network.config.pod_cidr, network.config.cluster_cidr).await?;
-        ipv6::masquerade_ipv6(&network.config).await?;
         tracing::info!("restored packet rules that another program removed");
+    }
+    if ipv6::needs_ipv6_masquerade(&network.config)
+        && !masquerade::is_masquerade_rule_installed(NftFamily::Ipv6).await?
+    {
+        ipv6::masquerade_ipv6(&network.config).await?;
+        tracing::info!("restored IPv6 packet rules that another program removed");
     }
     if let Some(rules) = &network.transparent_socket_rules {
         rules.restore(&network.handle).await?;

@@ -138,11 +138,18 @@ impl TransparentSocketRules {
     /// Restores the rules that another program has removed.
     pub(crate) async fn restore(&self, handle: &Handle) -> Result<(), NetworkError> {
         let peers = self.peers.lock().await;
-        let is_installed = nft::is_chain_installed(CLIENT_TABLE, SOURCE_NAT_CHAIN).await;
-        if !is_installed.map_err(NetworkError::TransparentSocketRule)? {
-            self.replace_packet_rules(peers.as_deref()).await?;
+        for table in self.nft_tables() {
+            let is_installed = nft::is_chain_installed(table, SOURCE_NAT_CHAIN).await;
+            if !is_installed.map_err(NetworkError::TransparentSocketRule)? {
+                self.replace_packet_rules(peers.as_deref()).await?;
+            }
         }
         self.reconcile_routing_rules(handle, peers.as_deref()).await
+    }
+
+    /// The table of each IP version that pods use.
+    fn nft_tables(&self) -> Vec<NftTable> {
+        [CLIENT_TABLE].into_iter().chain(self.has_ipv6.then_some(IPV6_CLIENT_TABLE)).collect()
     }
 
     async fn reconcile_routing_rules(
@@ -193,8 +200,7 @@ impl TransparentSocketRules {
     async fn replace_packet_rules(&self, peers: Option<&[PeerNode]>) -> Result<(), NetworkError> {
         let addresses: BTreeSet<IpAddr> = peers.into_iter().flatten().flat_map(node_addresses).collect();
         let mut batch = NftBatch::new();
-        let tables = [CLIENT_TABLE].into_iter().chain(self.has_ipv6.then_some(IPV6_CLIENT_TABLE));
-        for table in tables {
+        for table in self.nft_tables() {
             add_packet_rules(&mut batch, table, self.gateway, self.cluster_cidr, &addresses);
         }
         batch.commit().await.map_err(NetworkError::TransparentSocketRule)

@@ -2,13 +2,14 @@
 
 use crate::client_addresses::{Server, client_address_networks, client_seen_by_pod};
 use crate::common::{
-    SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, create_veth_pair, new_config,
-    peer_from_config, transfer_both_ways,
+    SimulatedNode, TEST_TIMEOUT, TestLan, TestNamespace, client_ip_seen_by_server, create_veth_pair,
+    new_config, peer_from_config, transfer_both_ways,
 };
 use ipnet::IpNet;
 use network::{Ipv6Config, NetworkConfig, NodeNetwork, PeerIpv6, PeerNode};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 struct DualStackNode {
     node: SimulatedNode,
@@ -133,6 +134,23 @@ fn ipv6_packets_that_leave_the_cluster_are_masqueraded() {
     assert!(!node.ns.run_ip("-6 route show table all").contains("fd01:"));
 }
 
+#[test]
+fn deleted_ipv6_tables_are_restored() {
+    let (lan, node) = (TestLan::new(), SimulatedNode::new());
+    lan.connect_machine(&node.ns, "eth0", "node", "192.168.77.2/24");
+    let node = DualStackNode::new(node, "192.168.77.2", 0);
+    let run_nft = |arguments: &str| node.node.ns.run_command("nft", arguments);
+    for table in ["table ip6 bramble", "table ip6 bramble-client"] {
+        let original_rules = run_nft(&format!("list {table}"));
+        run_nft(&format!("delete {table}"));
+        let start = Instant::now();
+        while !run_nft("list ruleset").contains(&original_rules) {
+            assert!(start.elapsed() < TEST_TIMEOUT, "{table} is not restored");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
 /// The kernel of a machine that forwards packets ignores router advertisements by default.
 #[test]
 fn node_keeps_accepting_router_advertisements() {
@@ -250,6 +268,7 @@ fn pods_of_another_node_see_ipv6_clients() {
     drop(server);
 
     // The tunnel of an older agent is only for IPv4: it sends replies to IPv6 clients by the usual routes.
+    b.node.retire_network(b.network.clone());
     b.node.ns.run_command("nft", "delete table ip6 bramble-client");
     let networks = client_address_networks(&a.node, &a.network);
     assert!(networks.contains(&parse_network("10.1.1.0/24")), "{networks:?}");
