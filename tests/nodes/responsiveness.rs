@@ -1,4 +1,5 @@
-//! The tasks of an agent share two threads, so none of them may block one. Raft has threads of its own.
+//! The tasks of an agent share two threads, so none of them may block one or compute for long.
+//! Raft has threads of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,18 +7,18 @@ use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
 
 /// Waiting for a lock whose owner has no processor also blocks a thread. This happens at random, so a task is at fault
-/// only if it blocked in each round.
+/// only if it was too slow in each round.
 const MAX_ROUNDS: usize = 6;
 
-/// Returns the log lines of the tasks that blocked, by the kind of task.
-fn blocked_tasks(log: &str) -> BTreeMap<String, &str> {
-    let blocked_lines = log.lines().filter_map(|line| {
-        let (_, fields) = line.split_once("task blocked a shared thread ")?;
+/// Returns the log lines that contain `message`, by the kind of task.
+fn logged_tasks<'a>(log: &'a str, message: &str) -> BTreeMap<String, &'a str> {
+    let lines = log.lines().filter_map(|line| {
+        let (_, fields) = line.split_once(message)?;
         let (_, task) = fields.split_once("task=")?;
         let (kind, _) = task.split_once(" details=")?;
         Some((kind.to_owned(), line))
     });
-    blocked_lines.collect()
+    lines.collect()
 }
 
 /// Runs what users do with pods: a volume, probes, a service, `exec`, logs, an image and a restart.
@@ -55,6 +56,23 @@ fn check_priority_of_raft_threads(cluster: &TestCluster) {
 fn no_task_blocks_a_shared_thread() {
     let cluster = &TestCluster::start_with_environment("polls", "--nodes 1", "BRAMBLE_MAX_POLL_MS=1");
     check_priority_of_raft_threads(cluster);
+    assert_no_task_is_logged_in_each_round(cluster, "task blocked a shared thread ");
+}
+
+/// Development builds compute about ten times as long.
+#[test]
+#[ignore = "needs a release build: hack/test --full"]
+fn no_task_of_a_release_build_runs_for_more_than_a_millisecond() {
+    let cluster = &TestCluster::not_started("release-polls");
+    let output = cluster.run_on_host(&format!(
+        "BRAMBLE_MAX_POLL_MS=1 hack/up --no-workload --nodes 1 --profile release --name {}",
+        cluster.cluster_name()
+    ));
+    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    assert_no_task_is_logged_in_each_round(cluster, " a shared thread ");
+}
+
+fn assert_no_task_is_logged_in_each_round(cluster: &TestCluster, message: &str) {
     let log_path = cluster.host_directory().join("n1.log");
     let read_log = || std::fs::read_to_string(&log_path).expect("the agent logs");
     let mut suspects: Option<BTreeSet<String>> = None;
@@ -63,13 +81,13 @@ fn no_task_blocks_a_shared_thread() {
         let start = read_log().len();
         use_pods(cluster, round);
         let log = read_log();
-        let blocked = blocked_tasks(&log[start..]);
-        last_lines = blocked.values().map(|line| (*line).to_owned()).collect();
+        let tasks = logged_tasks(&log[start..], message);
+        last_lines = tasks.values().map(|line| (*line).to_owned()).collect();
         let is_suspect = |task: &String| suspects.as_ref().is_none_or(|suspects| suspects.contains(task));
-        suspects = Some(blocked.into_keys().filter(is_suspect).collect());
+        suspects = Some(tasks.into_keys().filter(is_suspect).collect());
         if suspects.as_ref().is_some_and(BTreeSet::is_empty) {
             return;
         }
     }
-    panic!("these tasks blocked in each round: {suspects:#?}\n{}", last_lines.join("\n"));
+    panic!("these tasks were too slow in each round: {suspects:#?}\n{}", last_lines.join("\n"));
 }
