@@ -96,7 +96,11 @@ impl NodeClient {
             if let Some(user) = &self.user {
                 request.extensions_mut().insert(user.clone());
             }
-            return Ok(self.api.handle(request).await);
+            // The server runs in the caller's task. Together they would occupy a shared thread for too long.
+            tokio::task::yield_now().await;
+            let response = self.api.handle(request).await;
+            tokio::task::yield_now().await;
+            return Ok(response);
         }
         self.remote_client.send_request(request).await
     }
