@@ -31,13 +31,15 @@ pub fn to_named_status(status: &StoreStatus, roster: &MemberRoster, own_name: &s
         names
     };
     // Users conclude from the voters which nodes may fail, so a new one is a learner until its promotion has ended.
+    // Without a leader, they need to know all nodes that the election requires.
+    let incoming_voters: &[u64] = if status.leader.is_some() { &status.incoming_voters } else { &[] };
     let mut voters = status.voters.clone();
-    voters.retain(|id| !status.incoming_voters.contains(id));
+    voters.retain(|id| !incoming_voters.contains(id));
     RaftStatus {
         leader: status.leader.as_ref().map(name),
         term: status.term,
         voters: names(&voters),
-        learners: names(&[&status.learners[..], &status.incoming_voters].concat()),
+        learners: names(&[&status.learners[..], incoming_voters].concat()),
         committed: status.committed,
         applied: status.applied,
         last_index: status.last_index,
@@ -190,9 +192,11 @@ mod tests {
     fn new_voters_are_shown_as_learners_until_their_promotion_has_ended() {
         let status =
             StoreStatus { voters: vec![1, 2, 3], incoming_voters: vec![2, 3], ..StoreStatus::default() };
-        let named_status = to_named_status(&status, &MemberRoster::new(Vec::new(), 0), "node1");
-        assert_eq!(named_status.voters, ["1"]);
-        assert_eq!(named_status.learners, ["2", "3"]);
+        let roster = MemberRoster::new(Vec::new(), 0);
+        let with_leader = to_named_status(&StoreStatus { leader: Some(1), ..status.clone() }, &roster, "a");
+        assert_eq!(with_leader.voters, ["1"]);
+        assert_eq!(with_leader.learners, ["2", "3"]);
+        assert_eq!(to_named_status(&status, &roster, "a").voters, ["1", "2", "3"], "the election needs them");
     }
 
     #[test]
