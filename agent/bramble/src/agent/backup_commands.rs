@@ -148,7 +148,7 @@ impl NodeAgent {
                 return Err(error);
             }
         }
-        self.finish_restore(started_at, progress)
+        self.finish_restore(started_at, progress).await
     }
 
     /// Executes `kube-config enable-master --from-copy` on a node whose cluster has lost its voters.
@@ -191,15 +191,17 @@ impl NodeAgent {
         let start_result = self.start_from_files().await;
         install_result.context("cannot continue the cluster on this node, which stays as it was")?;
         start_result?;
-        self.finish_restore(started_at, progress)
+        self.finish_restore(started_at, progress).await
     }
 
-    fn finish_restore(&self, started_at: Instant, progress: &ProgressReporter) -> Result<Value> {
+    async fn finish_restore(&self, started_at: Instant, progress: &ProgressReporter) -> Result<Value> {
         let node = self.running_node().context("the restored node has stopped")?;
         node.log_with_leader("restored cluster", started_at.elapsed());
         let local_address = std::net::SocketAddr::from(([127, 0, 0, 1], self.config.api_port));
         write_administrator_kubeconfig(&self.files, &ClusterCas::load(node.kv())?, local_address)?;
         progress.report(format!("kubeconfig: {}", self.files.kubeconfig_path().display()));
+        let readiness = node.wait_until_api_is_ready().await;
+        readiness.context("the cluster was restored, but cannot be used yet")?;
         let own_name = &node.state.member.name;
         let other_names: Vec<&str> =
             node.state.members.iter().map(|member| &*member.name).filter(|name| name != own_name).collect();
