@@ -388,6 +388,19 @@ run_on_node() {
   )
 }
 
+# stop_agent I COMMAND: runs a command on a node that ends the agent, whose process ID is in `$agent`. Waits for that, because an
+# agent still answers requests while it shuts down.
+stop_agent() {
+  local timeout_seconds=60
+  node_pid "$1" >/dev/null || die "node $1 is not running" "hack/node $1 --start"
+  run_on_node "$1" timeout "$timeout_seconds" sh -c "agent=\$(cat /run/agent.pid) && $2 &&
+    while kill -0 \$agent 2>/dev/null; do sleep 0.05; done" ||
+    die "the agent of node $1 could not be stopped" "see $LAB/n$1.log"
+}
+
+# The node's init passes SIGHUP on to the agent as SIGTERM.
+restart_agent() { stop_agent "$1" "kill -HUP 1"; }
+
 # --- removal -------------------------------------------------------------------------------------------------------
 
 # thaw_disks: an interrupted benchmark can leave the file system of a node's disk frozen, and then SIGKILL does not end the
