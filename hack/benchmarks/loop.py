@@ -1,4 +1,4 @@
-"""Benchmarks of the development loop: how long a developer waits for hack/up, hack/check and hack/test."""
+"""Benchmarks of the development loop: how long a developer waits for hack/up, hack/check, hack/test and .ci/run."""
 
 import argparse
 import os
@@ -87,6 +87,11 @@ def measure_test() -> list[Measurement]:
         return [Measurement("hack/test, first run", clone.time_command("hack/test") / 60, 25, "min")]
 
 
+def measure_ci() -> list[Measurement]:
+    with temporary_clone() as clone:
+        return [Measurement(".ci/run", clone.time_command("bash", ".ci/run") / 60, 45, "min")]
+
+
 def count_crates() -> list[Measurement]:
     output = run_command("cargo", "tree", "--locked", "-p", "bramble", "-e", "normal,build", "--prefix", "none", "--no-dedupe")
     names = {line.removesuffix(" (proc-macro)") for line in output.splitlines() if line}
@@ -97,6 +102,7 @@ PARTS: dict[str, Callable[[], list[Measurement]]] = {
     "up": measure_up,
     "check": measure_check,
     "test": measure_test,
+    "ci": measure_ci,
     "crates": count_crates,
 }
 
