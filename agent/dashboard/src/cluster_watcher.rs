@@ -118,6 +118,11 @@ impl ClusterWatcher {
         Ok(pod)
     }
 
+    /// Whether the list of nodes is current.
+    pub(crate) fn has_current_nodes(&self) -> bool {
+        self.0.cluster_cache.borrow().nodes.is_synced()
+    }
+
     /// Waits for the first lists of the API. After a timeout, the status says that the data is outdated.
     async fn wait_for_lists(&self) {
         let mut cache = self.0.cluster_cache.subscribe();

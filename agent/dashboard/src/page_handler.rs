@@ -50,6 +50,11 @@ pub(crate) fn not_found(message: &'static str) -> Response {
     (StatusCode::NOT_FOUND, message).into_response()
 }
 
+/// For objects that may exist, but are not listed yet.
+pub(crate) fn unavailable(message: &'static str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "5")], message).into_response()
+}
+
 /// Lets the browser load another page with GET.
 pub(crate) fn redirect(path: &str, cookie: Option<HeaderValue>) -> Response {
     let location = HeaderValue::try_from(path).unwrap_or(HeaderValue::from_static("/"));

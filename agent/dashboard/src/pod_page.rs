@@ -2,13 +2,12 @@
 
 use crate::cluster_watcher::PodLookupError;
 use crate::page::{ContainerLog, PodPageTemplate};
-use crate::page_handler::{HandlerState, UserToken, html_response, not_found};
+use crate::page_handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::rows::PodRow;
 use crate::sign_in::TokenError;
 use crate::text::sanitize_log;
 use axum::extract::{Path, Query, State};
-use axum::response::{IntoResponse, Response};
-use http::{StatusCode, header};
+use axum::response::Response;
 use jiff::Timestamp;
 
 /// The page shows so many of the last lines.
@@ -36,8 +35,7 @@ pub(crate) async fn get_pod_page(
         Ok(pod) => pod,
         Err(PodLookupError::NotFound) => return not_found("this pod no longer exists\n"),
         Err(PodLookupError::NotSynced) => {
-            let message = "the state of this pod is not available yet: try again\n";
-            return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "5")], message).into_response();
+            return unavailable("the state of this pod is not available yet: try again\n");
         }
     };
     let requested_container =

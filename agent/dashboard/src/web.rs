@@ -2,7 +2,7 @@
 
 use crate::cluster_watcher::ClusterWatcher;
 use crate::page::{NodePageTemplate, PageTemplate};
-use crate::page_handler::{HandlerState, UserToken, html_response, not_found, redirect};
+use crate::page_handler::{HandlerState, UserToken, html_response, not_found, redirect, unavailable};
 use crate::sessions::SessionStore;
 use crate::sign_in::{RequiredPermission, TokenClient, TokenError};
 use crate::status::DashboardStatus;
@@ -141,6 +141,9 @@ async fn get_node_page(
     let node = status.nodes.rows.iter().find(|node| node.name == name);
     let machine = status.machines.iter().find(|machine| machine.name == name);
     if node.is_none() && machine.is_none() {
+        if !state.cluster_watcher.has_current_nodes() {
+            return unavailable("the state of this node is not available yet: try again\n");
+        }
         return not_found("no node has this name\n");
     }
     let is_signed_in = token.is_some();

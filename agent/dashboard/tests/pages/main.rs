@@ -428,13 +428,15 @@ async fn page_reports_an_unavailable_api_within_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pod_page_is_unavailable_until_the_pods_are_listed() {
+async fn pages_of_pods_and_nodes_are_unavailable_until_these_are_listed() {
     let dashboard = test_dashboard();
     dashboard.api.0.send_modify(|state| state.is_stalled = true);
     let response = dashboard.send_request(Method::GET, "/pods/default/web-1").await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.headers()["retry-after"], "5");
     assert!(read_text(response).await.contains("not available yet"));
+    let response = dashboard.send_request(Method::GET, "/nodes/node9").await;
+    assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     dashboard.api.0.send_modify(|state| state.is_stalled = false);
     assert!(dashboard.get_text("/pods/default/web-1").await.contains("web-1"));
     let response = dashboard.send_request(Method::GET, "/pods/default/missing").await;
