@@ -91,6 +91,11 @@ impl EventAggregator {
     }
 }
 
+/// Returns the API object of an event that has happened once, at `time`.
+pub(crate) fn single_event(event: ApiEvent, time: Timestamp) -> Event {
+    EventSeries::new(event, time, Instant::now()).to_event()
+}
+
 /// An event with its repetitions, which are one object in the API.
 struct EventSeries {
     event: ApiEvent,

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::event_aggregator::{EventAggregator, EventWrite};
+use crate::event_aggregator::{EventAggregator, EventWrite, single_event};
 use crate::{ApiClient, ApiError, ApiEvent, ResourceApi};
 
 /// Maximum number of events that wait to be written. Further events are dropped, because nothing depends on
@@ -35,11 +35,23 @@ impl EventRecorder {
 
     /// Queues an event. Drops it if the queue is full.
     pub fn record(&self, mut event: ApiEvent) {
-        event.message = event.message.chars().take(MAX_MESSAGE_CHARS).collect();
+        truncate_message(&mut event);
         if let Err(error) = self.queue.try_send((Timestamp::now(), event)) {
             tracing::debug!(%error, "dropped event");
         }
     }
+}
+
+/// Writes an event at once, for callers that have to know whether it was lost.
+pub async fn create_event(client: &ApiClient, mut event: ApiEvent) -> Result<(), ApiError> {
+    truncate_message(&mut event);
+    let event = single_event(event, Timestamp::now());
+    let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
+    ResourceApi::<Event>::namespaced(client.clone(), namespace).create(&event).await.map(drop)
+}
+
+fn truncate_message(event: &mut ApiEvent) {
+    event.message = event.message.chars().take(MAX_MESSAGE_CHARS).collect();
 }
 
 async fn write_events(client: ApiClient, mut events: mpsc::Receiver<(Timestamp, ApiEvent)>) {

@@ -30,7 +30,7 @@ pub use client::ApiClient;
 #[doc(hidden)]
 pub use compile_once::compile_json_code;
 pub use error::ApiError;
-pub use event_recorder::EventRecorder;
+pub use event_recorder::{EventRecorder, create_event};
 pub use json::convert_json;
 pub use raw_resource::RawResourceApi;
 pub use resource::ResourceApi;

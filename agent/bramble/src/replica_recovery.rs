@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
-use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
+use api_client::{ApiClient, ApiEvent, ResourceApi, create_event};
 use cluster::members::{new_raft_id, target_voter_count};
 use cluster::state_file;
 use jiff::Timestamp;
@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 use store::{DataLoss, RaftTransport, Store, StoreConfig, StoreOpenError, StoreStatus};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::incarnation::is_cluster_running;
 use crate::node_files::{NodeFiles, NodeMembershipState};
@@ -23,6 +24,7 @@ use crate::node_files::{NodeFiles, NodeMembershipState};
 const RECORD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Pause between attempts to record the event about a recovery.
 const EVENT_RETRY_DELAY: Duration = Duration::from_secs(5);
+const EVENT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What happened to a damaged replica. The file is next to the damaged files, so that it disappears with them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -199,17 +201,19 @@ pub async fn record_recovery_event(files: NodeFiles, client: ApiClient, node_nam
         return;
     }
     let nodes = ResourceApi::<Node>::all(client.clone());
-    let node = loop {
-        match nodes.get(&node_name).await {
-            Ok(node) => break node,
-            Err(error) => tracing::debug!(%error, "cannot record event about recovery yet"),
+    loop {
+        let write = async {
+            let node = nodes.get(&node_name).await?;
+            let event = ApiEvent::warning("bramble", &node, "ClusterStateRecovered", report.message.clone());
+            create_event(&client, event).await
+        };
+        match timeout(EVENT_WRITE_TIMEOUT, write).await {
+            Ok(Ok(())) => break,
+            Ok(Err(error)) => tracing::debug!(%error, "cannot record event about recovery yet"),
+            Err(_) => tracing::debug!("timed out while recording event about recovery"),
         }
         tokio::time::sleep(EVENT_RETRY_DELAY).await;
-    };
-    let (recorder, event_writer) = EventRecorder::new(client);
-    recorder.record(ApiEvent::warning("bramble", &node, "ClusterStateRecovered", report.message.clone()));
-    drop(recorder);
-    event_writer.await;
+    }
     report.is_event_recorded = true;
     let save_report = move || state_file::save_json(&report_path(&files), &report, 0o600);
     if let Err(error) = runtime::run_blocking(save_report).await {
@@ -219,9 +223,13 @@ pub async fn record_recovery_event(files: NodeFiles, client: ApiClient, node_nam
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use bytes::Bytes;
     use cluster::join::ClusterSettings;
     use cluster::members::ClusterMember;
+    use http::{Method, Request, Response};
+    use http_body_util::Full;
     use store::KeyspaceSnapshot;
 
     use super::*;
@@ -297,6 +305,31 @@ mod tests {
         let state = NodeMembershipState { is_only_voter: Some(true), ..state };
         for _ in 0..2 {
             assert!(open_store(&files, &state, Arc::new(NoTransport)).await.is_err());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn event_about_recovery_is_written_again_after_failures() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = NodeFiles::new(dir.path());
+        std::fs::create_dir(files.damaged_raft_directory()).unwrap();
+        report_recovery(&files, "damage".into());
+        let writes = Arc::new(AtomicUsize::new(0));
+        let counter = writes.clone();
+        // The first write gets no response, and the second one an error.
+        let client = ApiClient::new(tower::service_fn(move |request: Request<Full<Bytes>>| {
+            let write = (request.method() == Method::POST).then(|| counter.fetch_add(1, Ordering::Relaxed));
+            async move {
+                if write == Some(0) {
+                    std::future::pending::<()>().await;
+                }
+                let code = if write == Some(1) { 503 } else { 200 };
+                Response::builder().status(code).body(Full::<Bytes>::from(r#"{"metadata": {}}"#))
+            }
+        }));
+        for _ in 0..2 {
+            record_recovery_event(files.clone(), client.clone(), "a".into()).await;
+            assert_eq!(writes.load(Ordering::Relaxed), 3);
         }
     }
 
