@@ -219,7 +219,9 @@ make_lan() {
   ns=$(lan_ns)
   add_netns "$ns"
   if ! ip -n "$ns" link show br0 >/dev/null 2>&1; then
-    ip -n "$ns" link add br0 type bridge stp_state 0 forward_delay 0
+    # By default, a bridge has the lowest MAC address of its ports. That changes when a node is added or killed, and the other
+    # nodes could not reach the registry until their ARP entries expire, for up to a minute.
+    ip -n "$ns" link add br0 address "$(node_mac 0)" type bridge stp_state 0 forward_delay 0
     ip -n "$ns" addr add "$(host_ip $LAN_HOST)/24" dev br0
     ip -n "$ns" link set br0 up
   fi
