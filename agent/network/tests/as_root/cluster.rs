@@ -1,13 +1,11 @@
 //! Tests of two nodes: on one LAN, with a router between them, and after a link failure. Needs root and `ip`.
 
 use crate::common::{
-    SimulatedNode, TEST_TIMEOUT, TestLan, TestNamespace, client_ip_seen_by_server, new_config,
-    peer_from_config,
+    SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, new_config, peer_from_config, wait_until,
 };
 use network::{NetworkConfig, NodeNetwork};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::Instant;
 
 pub struct NodeWithPod {
     pub node: SimulatedNode,
@@ -144,9 +142,9 @@ fn routes_are_restored_after_a_link_failure() {
     a.node.ns.run_ip("link set eth0 down");
     assert!(!a.list_ipv4_routes().contains("10.1.1.0/24"));
     a.node.ns.run_ip("link set eth0 up");
-    let start = Instant::now();
-    while !a.list_ipv4_routes().contains("10.1.1.0/24 via 192.168.77.3") {
-        assert!(start.elapsed() < TEST_TIMEOUT, "the route did not come back: {}", a.list_ipv4_routes());
-    }
+    wait_until(
+        || a.list_ipv4_routes().contains("10.1.1.0/24 via 192.168.77.3"),
+        || format!("the route did not come back: {}", a.list_ipv4_routes()),
+    );
     assert_eq!(client_ip_seen_by_server(&a.pod, &b.pod, b.pod_ip.into()), IpAddr::V4(a.pod_ip));
 }

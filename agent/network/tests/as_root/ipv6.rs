@@ -2,14 +2,13 @@
 
 use crate::client_addresses::{Server, client_address_networks, client_seen_by_pod};
 use crate::common::{
-    SimulatedNode, TEST_TIMEOUT, TestLan, TestNamespace, client_ip_seen_by_server, create_veth_pair,
-    new_config, peer_from_config, transfer_both_ways,
+    SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, create_veth_pair, new_config,
+    peer_from_config, transfer_both_ways, wait_until,
 };
 use ipnet::IpNet;
 use network::{Ipv6Config, NetworkConfig, NodeNetwork, PeerIpv6, PeerNode};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 struct DualStackNode {
     node: SimulatedNode,
@@ -143,11 +142,10 @@ fn deleted_ipv6_tables_are_restored() {
     for table in ["table ip6 bramble", "table ip6 bramble-client"] {
         let original_rules = run_nft(&format!("list {table}"));
         run_nft(&format!("delete {table}"));
-        let start = Instant::now();
-        while !run_nft("list ruleset").contains(&original_rules) {
-            assert!(start.elapsed() < TEST_TIMEOUT, "{table} is not restored");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_until(
+            || run_nft("list ruleset").contains(&original_rules),
+            || format!("{table} is not restored"),
+        );
     }
 }
 

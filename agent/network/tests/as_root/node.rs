@@ -3,6 +3,7 @@
 
 use crate::common::{
     SimulatedNode, TestLan, TestNamespace, client_ip_seen_by_server, new_config, transfer_both_ways,
+    wait_until,
 };
 use network::{
     ClusterIpNamespace, ExternalPort, NetworkConfig, NetworkError, NodeNetwork, TransportProtocol,
@@ -11,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io::copy;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 fn new_single_node() -> (TestLan, SimulatedNode, NetworkConfig) {
     let (lan, node) = (TestLan::new(), SimulatedNode::new());
@@ -404,11 +405,7 @@ fn rules_removed_by_another_program_are_restored() {
             node.block_on(notification).unwrap().unwrap();
             route();
         }
-        let start = Instant::now();
-        while rules() != original_rules {
-            assert!(start.elapsed() < crate::common::TEST_TIMEOUT, "{:?}", rules());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_until(|| rules() == original_rules, || format!("{:?}", rules()));
     }
 }
 
@@ -439,11 +436,10 @@ fn new_pod_does_not_change_the_addresses_of_the_node() {
     let pods = [TestNamespace::new(), TestNamespace::new()];
     let addresses_with_pod = |pod_id: &'static str, pod: &TestNamespace, link_local_addresses: usize| {
         node.attach_pod(&network, pod_id, pod);
-        let start = Instant::now();
-        while node.ns.run_ip("-6 -o address show scope link").lines().count() < link_local_addresses {
-            assert!(start.elapsed() < crate::common::TEST_TIMEOUT, "{}", node.ns.run_ip("-6 -o address"));
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_until(
+            || node.ns.run_ip("-6 -o address show scope link").lines().count() >= link_local_addresses,
+            || node.ns.run_ip("-6 -o address"),
+        );
         node.block_on(network::watch_addresses()).unwrap().borrow().clone()
     };
     // `eth0`, the bridge and the interface of each pod have such an address.

@@ -15,6 +15,16 @@ use std::time::{Duration, Instant};
 
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Waits for a condition. After [`TEST_TIMEOUT`], the test fails with the text of `describe_failure`.
+#[track_caller]
+pub fn wait_until(is_met: impl Fn() -> bool, describe_failure: impl Fn() -> String) {
+    let start = Instant::now();
+    while !is_met() {
+        assert!(start.elapsed() < TEST_TIMEOUT, "{}", describe_failure());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 #[derive(Clone)]
 pub struct TestNamespace(Arc<File>);
 
@@ -88,11 +98,10 @@ impl TestLan {
         self.0.run_ip(&format!("link set dev {port} master lan"));
         ns.run_ip(&format!("address add {address} dev {interface}"));
         // The kernel adds the link-local address in the background, when it has noticed the carrier.
-        let start = Instant::now();
-        while ns.run_ip(&format!("-6 -o address show dev {interface} scope link")).is_empty() {
-            assert!(start.elapsed() < TEST_TIMEOUT, "{interface} has no link-local address");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(
+            || !ns.run_ip(&format!("-6 -o address show dev {interface} scope link")).is_empty(),
+            || format!("{interface} has no link-local address"),
+        );
     }
 }
 
