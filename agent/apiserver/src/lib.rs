@@ -110,6 +110,15 @@ impl ApiServer {
         self.requests.handle(request).await
     }
 
+    /// Answers a request of another component in that component's task. The work of both would occupy a shared thread
+    /// for too long, so other tasks run before and after the server's part.
+    pub async fn handle_in_process(&self, request: Request<Body>) -> Response<Body> {
+        tokio::task::yield_now().await;
+        let response = self.handle(request).await;
+        tokio::task::yield_now().await;
+        response
+    }
+
     /// Returns a client that calls this server in the same process.
     pub fn in_process_client(&self, user: User) -> ApiClient {
         ApiClient::new(InProcessTransport { api: self.clone(), user })
@@ -150,7 +159,7 @@ impl tower::Service<Request<Full<Bytes>>> for InProcessTransport {
         Box::pin(async move {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(this.user);
-            Ok(this.api.handle(request).await)
+            Ok(this.api.handle_in_process(request).await)
         })
     }
 }

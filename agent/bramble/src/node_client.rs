@@ -96,11 +96,7 @@ impl NodeClient {
             if let Some(user) = &self.user {
                 request.extensions_mut().insert(user.clone());
             }
-            // The server runs in the caller's task. Together they would occupy a shared thread for too long.
-            tokio::task::yield_now().await;
-            let response = self.api.handle(request).await;
-            tokio::task::yield_now().await;
-            return Ok(response);
+            return Ok(self.api.handle_in_process(request).await);
         }
         self.remote_client.send_request(request).await
     }
