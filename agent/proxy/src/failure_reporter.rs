@@ -7,6 +7,7 @@ use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -16,8 +17,6 @@ use tokio::time::{Instant, sleep_until};
 /// forwarding table causes another attempt.
 pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
-/// Maximum number of events whose messages are composed at the same time. Further events are dropped.
-const MAX_PENDING_EVENTS: usize = 16;
 const COMPONENT_NAME: &str = "bramble-proxy";
 
 pub(crate) struct BindFailureReporter {
@@ -81,45 +80,71 @@ impl BindFailureReporter {
         };
         self.retry_at = (!failures.is_empty()).then(|| Instant::now() + self.retry_delay);
         let previous_failures = std::mem::replace(&mut self.reported_failures, current_failures);
+        let mut ports = Vec::new();
         for (owner, failure) in failures {
             if !previous_failures.contains(&(owner.clone(), failure.frontend)) {
-                let (protocol, address) = (failure.frontend.protocol, failure.address);
-                let (is_in_use, error) = (failure.is_in_use, failure.error.clone());
-                let find_holder =
-                    move || is_in_use.then(|| port_holder::find_port_holder(protocol, address)).flatten();
-                self.record_event(owner, move || match find_holder() {
-                    Some(holder) => format_message(protocol, address, &format!("used by {holder}")),
-                    None => format_message(protocol, address, &error),
+                ports.push(UnavailablePort {
+                    owner,
+                    protocol: failure.frontend.protocol,
+                    address: failure.address,
+                    reason: failure.error.clone(),
+                    is_used_by_program: failure.is_in_use,
                 });
             }
         }
         for FrontendConflict { frontend, rejected_owner: owner, current_owner: holder } in conflicts {
             if !previous_failures.contains(&(owner.clone(), *frontend)) {
                 let FrontendOwner { kind, namespace, name, .. } = &**holder;
-                let reason = format!("used by {} {namespace}/{name}", kind.to_lowercase());
-                let (protocol, address) = (frontend.protocol, frontend.address);
-                self.record_event(owner.clone(), move || format_message(protocol, address, &reason));
+                ports.push(UnavailablePort {
+                    owner: owner.clone(),
+                    protocol: frontend.protocol,
+                    address: frontend.address,
+                    reason: format!("used by {} {namespace}/{name}", kind.to_lowercase()),
+                    is_used_by_program: false,
+                });
             }
         }
+        self.record_events(ports);
     }
 
-    /// Records an event. `message` runs on a thread for blocking work, because it searches the node's
-    /// processes.
-    fn record_event(&mut self, owner: Arc<FrontendOwner>, message: impl FnOnce() -> String + Send + 'static) {
-        if self.pending_events.len() >= MAX_PENDING_EVENTS {
+    /// Records an event for each port, on a thread for blocking work.
+    fn record_events(&mut self, ports: Vec<UnavailablePort>) {
+        if ports.is_empty() {
             return;
         }
         let (events, node) = (self.events.clone(), self.node_name.clone());
         self.pending_events.spawn_blocking(move || {
-            let message = message();
-            tracing::warn!(kind = owner.kind, namespace = owner.namespace, name = owner.name, "{message}");
-            events.record(port_unavailable_event(&owner, message, node));
+            for port in ports {
+                let (owner, message) = (&port.owner, port.compose_message());
+                tracing::warn!(
+                    kind = owner.kind,
+                    namespace = owner.namespace,
+                    name = owner.name,
+                    "{message}"
+                );
+                events.record(port_unavailable_event(owner, message, node.clone()));
+            }
         });
     }
 }
 
-fn format_message(protocol: Protocol, address: std::net::SocketAddr, reason: &str) -> String {
-    format!("cannot listen on {address} ({}): {reason}", protocol_name(protocol))
+struct UnavailablePort {
+    owner: Arc<FrontendOwner>,
+    protocol: Protocol,
+    address: SocketAddr,
+    reason: String,
+    is_used_by_program: bool,
+}
+
+impl UnavailablePort {
+    /// Blocks while it searches the node's processes for the one that uses the port.
+    fn compose_message(&self) -> String {
+        let Self { protocol, address, .. } = *self;
+        let holder =
+            self.is_used_by_program.then(|| port_holder::find_port_holder(protocol, address)).flatten();
+        let reason = holder.map_or_else(|| self.reason.clone(), |holder| format!("used by {holder}"));
+        format!("cannot listen on {address} ({}): {reason}", protocol_name(protocol))
+    }
 }
 
 fn port_unavailable_event(owner: &FrontendOwner, message: String, node: String) -> ApiEvent {
@@ -168,9 +193,11 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn repeated_failure_increases_count_of_its_event() {
-        let requests = Arc::new(Mutex::new(Vec::new()));
+    /// The method of each request to the API, and the count of its event.
+    type RequestLog = Arc<Mutex<Vec<(String, Value)>>>;
+
+    fn start_reporter() -> (BindFailureReporter, RequestLog) {
+        let requests = RequestLog::default();
         let request_log = requests.clone();
         let client = ApiClient::new(tower::service_fn(move |request: Request<Full<Bytes>>| {
             let request_log = request_log.clone();
@@ -183,16 +210,30 @@ mod tests {
         }));
         let (events, event_writer) = EventRecorder::new(client);
         tokio::spawn(event_writer);
-        let mut reporter = BindFailureReporter::new(events, "n1");
-        let frontend = Frontend { protocol: Protocol::Tcp, address: "10.0.0.5:80".parse().unwrap() };
-        let owner = FrontendOwner {
-            kind: "Service",
-            namespace: "default".into(),
-            name: "web".into(),
-            uid: "u".into(),
-        };
-        let conflict =
-            FrontendConflict { frontend, rejected_owner: owner.into(), current_owner: Arc::default() };
+        (BindFailureReporter::new(events, "n1"), requests)
+    }
+
+    fn conflict_at(port: u16) -> FrontendConflict {
+        let frontend = Frontend { protocol: Protocol::Tcp, address: ([10, 0, 0, 5], port).into() };
+        let name = format!("web-{port}");
+        let owner = FrontendOwner { kind: "Service", namespace: "default".into(), uid: name.clone(), name };
+        FrontendConflict { frontend, rejected_owner: owner.into(), current_owner: Arc::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_of_many_unavailable_ports_has_an_event() {
+        let (mut reporter, requests) = start_reporter();
+        let conflicts: Vec<FrontendConflict> = (8000..8040).map(conflict_at).collect();
+        reporter.report_failures(&[], conflicts.iter(), &ForwardingTable::new());
+        while reporter.pending_events.join_next().await.is_some() {}
+        sleep(Duration::from_secs(300)).await;
+        assert_eq!(requests.lock().unwrap().len(), conflicts.len());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_failure_increases_count_of_its_event() {
+        let (mut reporter, requests) = start_reporter();
+        let conflict = conflict_at(80);
         for _ in 0..3 {
             reporter.report_failures(&[], std::iter::once(&conflict), &ForwardingTable::new());
             reporter.pending_events.join_next().await.unwrap().unwrap();
