@@ -50,6 +50,9 @@ fn check_priority_of_raft_threads(cluster: &TestCluster) {
         let nice_value = fields.and_then(|(_, fields)| fields.split(' ').nth(16));
         assert_eq!(nice_value, Some("-15"), "the nice value of {name}:\n{threads}");
     }
+    let log_writer = threads.lines().find_map(|line| line.split_once(" (store-writer) "));
+    let (thread_id, _) = log_writer.expect("the thread has a nice value");
+    assert_eq!(cluster.run(1, &format!("ionice -p {thread_id}")).trim(), "realtime: prio 4");
 }
 
 #[test]

@@ -9,11 +9,13 @@ use tracing::Instrument;
 
 use crate::api::RuntimeError;
 
-/// The lowest weight. It applies within the agent's cgroup, so a pull continues while pods use all processors.
+/// The lowest weight. It applies within the agent's cgroup, so a pull continues while pods use all processors. The
+/// kernel derives the lowest I/O weight from it. The idle I/O class would harm Raft: a commit of ext4's journal waits for
+/// the data of all files, which the disk's scheduler could then delay for ten seconds.
 const BACKGROUND_NICE_VALUE: i32 = 19;
 
-/// Runs a future on a thread of its own. The threads and processes that it starts inherit the priority, from
-/// which the kernel also derives that of disk access. The work stops if the returned future is dropped.
+/// Runs a future on a thread of its own. The threads and processes that it starts inherit the priority. The work
+/// stops if the returned future is dropped.
 pub(crate) async fn run_in_background<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, RuntimeError> {
