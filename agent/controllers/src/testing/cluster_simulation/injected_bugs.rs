@@ -1,6 +1,6 @@
 //! Shows that the simulation detects bugs of controllers. Each one changes the writes that reconciles return.
 
-use std::panic;
+use std::{cell::Cell, panic};
 
 use super::{Pod, simulate_faults};
 use crate::{kind::TypedKind, write::ApiWrite};
@@ -32,27 +32,60 @@ fn keep_finalizers(writes: &mut Vec<ApiWrite>) {
     writes.retain(|write| !removes_finalizer(write));
 }
 
-/// Returns the message of the first violated invariant.
-fn find_violation(bug: InjectedBug, seed: u64) -> Option<String> {
+thread_local! {
+    /// The source location of the last panic, which identifies the assertion.
+    static PANIC_LOCATION: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Returns the message and the location of the panic that ends a simulation.
+fn find_panic(bug: InjectedBug, seed: u64) -> Option<(String, String)> {
     let payload = panic::catch_unwind(|| drop(simulate_faults(seed, bug))).err()?;
-    payload.downcast_ref::<String>().cloned()
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or_default();
+    let message = text.trim_start_matches("assertion `left == right` failed: ").to_owned();
+    Some((message, PANIC_LOCATION.take().unwrap_or_default()))
+}
+
+/// The messages of all invariants begin with the seed. Those of other panics, such as a failed `unwrap`, do not.
+fn is_violation(message: &str, seed: u64) -> bool {
+    message.starts_with(&format!("seed {seed}"))
+}
+
+/// Describes the first violation of an invariant. Seeds that end in any other panic are skipped and described in the
+/// error.
+fn find_violation(bug: InjectedBug) -> Result<String, Vec<String>> {
+    let mut other_panics = Vec::new();
+    for seed in 0..MAX_SEEDS {
+        let Some((message, location)) = find_panic(bug, seed) else { continue };
+        let summary = message.trim_start_matches(&format!("seed {seed}: ")).replace('\n', " ");
+        let summary: String = summary.chars().take(150).collect();
+        if is_violation(&message, seed) {
+            return Ok(format!("seed {seed}: {summary} ({location})"));
+        }
+        other_panics.push(format!("seed {seed}: {summary} ({location})"));
+    }
+    Err(other_panics)
 }
 
 /// `hack/check-simulation` shows the output.
 #[test]
 fn injected_bugs_are_detected() {
     // The simulations are expected to panic. Nextest runs each test in its own process, so no other test is silent.
-    panic::set_hook(Box::new(|_| {}));
+    panic::set_hook(Box::new(|info| PANIC_LOCATION.set(info.location().map(ToString::to_string))));
     let mut undetected_bugs = Vec::new();
     for (name, bug) in INJECTED_BUGS {
-        match (0..MAX_SEEDS).find_map(|seed| find_violation(bug, seed)) {
-            Some(violation) => {
-                let summary: String = violation.chars().take(150).collect();
-                println!("detected {name}: {}", summary.lines().next().unwrap_or_default());
+        match find_violation(bug) {
+            Ok(violation) => println!("detected {name} with {violation}"),
+            Err(other_panics) => {
+                let examples = &other_panics[..other_panics.len().min(3)];
+                println!("missed {name}, {} other panics: {examples:#?}", other_panics.len());
+                undetected_bugs.push(name);
             }
-            None => undetected_bugs.push(name),
         }
     }
     drop(panic::take_hook());
-    assert!(undetected_bugs.is_empty(), "not detected with {MAX_SEEDS} seeds: {undetected_bugs:?}");
+    assert!(
+        undetected_bugs.is_empty(),
+        "no invariant detects these with {MAX_SEEDS} seeds: {undetected_bugs:?}"
+    );
 }

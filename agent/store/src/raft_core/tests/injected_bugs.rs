@@ -1,7 +1,7 @@
 //! Shows that the simulation detects bugs. Each one is injected between the core and its disk, its network or its
 //! clients. A bug that is not detected means that an invariant is missing.
 
-use std::panic;
+use std::{cell::Cell, panic};
 
 use super::*;
 
@@ -98,29 +98,87 @@ fn simulate_bug(bug: InjectedBug, seed: u64) {
     }
 }
 
-/// Returns the message of the first violated invariant.
-fn find_violation(bug: InjectedBug, seed: u64) -> Option<String> {
+thread_local! {
+    /// The source location of the last panic, which identifies the assertion.
+    static PANIC_LOCATION: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Returns the message and the location of the panic that ends a simulation.
+fn find_panic(bug: InjectedBug, seed: u64) -> Option<(String, String)> {
     let payload = panic::catch_unwind(|| simulate_bug(bug, seed)).err()?;
-    let text = payload.downcast_ref::<String>().cloned();
-    text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned()))
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or_default();
+    let message = text.trim_start_matches("assertion `left == right` failed: ").to_owned();
+    Some((message, PANIC_LOCATION.take().unwrap_or_default()))
+}
+
+/// The invariants of `invariants.rs`, whose messages begin with these names.
+const HISTORY_INVARIANTS: [&str; 6] = [
+    "log matching",
+    "state machine safety",
+    "leader completeness",
+    "linearizable reads",
+    "ordered watches",
+    "complete watches",
+];
+
+/// The invariants of [`Simulation`], each with a part of its message. These messages begin with the seed.
+const SIMULATION_INVARIANTS: [(&str, &str); 7] = [
+    ("election safety", "two leaders in term"),
+    ("equal replicas", " at revision "),
+    ("convergence", "never settled"),
+    ("durable writes", " lost"),
+    ("durable writes", " went back"),
+    ("durable writes", " is wrong"),
+    ("only proposed values", " was invented"),
+];
+
+/// Returns `None` for other panics, such as a failed `unwrap` or an assertion of the Raft library.
+fn violated_invariant(message: &str, seed: u64) -> Option<&'static str> {
+    match message.lines().next()?.strip_prefix(&format!("seed {seed}: ")) {
+        Some(text) => {
+            SIMULATION_INVARIANTS.into_iter().find(|(_, part)| text.contains(*part)).map(|(name, _)| name)
+        }
+        None => HISTORY_INVARIANTS.into_iter().find(|name| message.starts_with(&format!("{name}: "))),
+    }
+}
+
+/// Describes the first violation of an invariant. Seeds that end in any other panic are skipped and described in the
+/// error.
+fn find_violation(bug: InjectedBug) -> Result<String, Vec<String>> {
+    let mut other_panics = Vec::new();
+    for seed in 0..MAX_SEEDS {
+        let Some((message, location)) = find_panic(bug, seed) else { continue };
+        let summary = message.trim_start_matches(&format!("seed {seed}: ")).replace('\n', " ");
+        let summary: String = summary.chars().take(150).collect();
+        if let Some(invariant) = violated_invariant(&message, seed) {
+            let summary = summary.trim_start_matches(&format!("{invariant}: "));
+            return Ok(format!("seed {seed}: {invariant}: {summary} ({location})"));
+        }
+        other_panics.push(format!("seed {seed}: {summary} ({location})"));
+    }
+    Err(other_panics)
 }
 
 /// `hack/check-simulation` shows the output.
 #[test]
 fn injected_bugs_are_detected() {
     // The simulations are expected to panic. Nextest runs each test in its own process, so no other test is silent.
-    panic::set_hook(Box::new(|_| {}));
+    panic::set_hook(Box::new(|info| PANIC_LOCATION.set(info.location().map(ToString::to_string))));
     let mut undetected_bugs = Vec::new();
     for bug in INJECTED_BUGS {
-        match (0..MAX_SEEDS).find_map(|seed| Some((seed, find_violation(bug, seed)?))) {
-            Some((seed, violation)) => {
-                let first_line = violation.lines().next().unwrap_or_default();
-                let summary = first_line.trim_start_matches("assertion `left == right` failed: ");
-                println!("detected {bug:?} with seed {seed}: {summary}");
+        match find_violation(bug) {
+            Ok(violation) => println!("detected {bug:?} with {violation}"),
+            Err(other_panics) => {
+                let examples = &other_panics[..other_panics.len().min(3)];
+                println!("missed {bug:?}, {} other panics: {examples:#?}", other_panics.len());
+                undetected_bugs.push(bug);
             }
-            None => undetected_bugs.push(bug),
         }
     }
     drop(panic::take_hook());
-    assert!(undetected_bugs.is_empty(), "not detected with {MAX_SEEDS} seeds: {undetected_bugs:?}");
+    assert!(
+        undetected_bugs.is_empty(),
+        "no invariant detects these with {MAX_SEEDS} seeds: {undetected_bugs:?}"
+    );
 }
