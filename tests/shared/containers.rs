@@ -98,7 +98,54 @@ fn cgroup_limits_match_and_can_be_resized() {
         assert_eq!(read_cgroup_file("cpu.cfs_quota_us").trim(), "50000");
         assert_eq!(read_cgroup_file("cpu.shares").trim(), "256");
     }
+    // This is the default of `pod_pids_limit`.
+    let uid = cluster.run(1, "kubectl get pod small -o jsonpath={.metadata.uid}");
+    let pids_file = find_cgroup_file(cluster, &format!("pod{uid}/pids.max"));
+    assert_eq!(cluster.run(1, &format!("cat {pids_file}")).trim(), "1024");
+    check_memory_limit_of_all_pods(cluster, &uid);
     check_in_place_resize(cluster, &read_cgroup_file);
+}
+
+fn find_cgroup_file(cluster: &TestCluster, path_end: &str) -> String {
+    let paths = cluster.try_run(1, &format!("find /sys/fs/cgroup -path '*/{path_end}'")).stdout;
+    paths.lines().next().unwrap_or_else(|| panic!("no cgroup has {path_end}")).to_owned()
+}
+
+/// Checks that the memory limit of `kubepods` is the node's capacity without the default reservation.
+fn check_memory_limit_of_all_pods(cluster: &TestCluster, pod_uid: &str) {
+    const MIB: u64 = 1 << 20;
+    const MAX_PAGE_BYTES: u64 = 64 << 10;
+    let is_v2 = cluster.try_run(1, "test -e /sys/fs/cgroup/cgroup.controllers").code == 0;
+    let file = if is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
+    // All nodes on this machine have a `kubepods`. The pod identifies that of node 1.
+    let pod_file = find_cgroup_file(cluster, &format!("pod{pod_uid}/{file}"));
+    let (root, _) = pod_file.split_once("/kubepods/").expect("the pod is below kubepods");
+    let capacity = cluster.run(1, "kubectl get node node1 -o jsonpath={.status.capacity.memory}");
+    let capacity = resource_bytes(&capacity);
+    let limit = cluster.wait_until("kubepods has a memory limit", 30, |cluster| {
+        let text = cluster.run(1, &format!("cat {root}/kubepods/{file}"));
+        text.trim().parse::<u64>().ok().filter(|limit| *limit < capacity)
+    });
+    let reserved = (128 * MIB + capacity / 16).min(512 * MIB).min(capacity / 2);
+    // The kernel rounds down to pages. The agent also subtracts the huge pages that the machine had at its start,
+    // and other tests temporarily add some of 2 MiB.
+    let meminfo = cluster.run(1, "cat /proc/meminfo");
+    let huge_pages = meminfo.lines().find_map(|line| line.strip_prefix("Hugetlb:"));
+    let huge_page_bytes = huge_pages.map_or(0, |text| resource_bytes(&text.replace(" kB", "Ki")));
+    let difference = (capacity - reserved).checked_sub(limit);
+    assert!(
+        difference
+            .is_some_and(|bytes| bytes % (2 * MIB) < MAX_PAGE_BYTES && bytes < huge_page_bytes + 64 * MIB),
+        "limit {limit}, capacity {capacity}, reserved {reserved}, huge pages {huge_page_bytes}"
+    );
+}
+
+/// Parses an amount of memory such as `2048Ki` or `2Gi`.
+fn resource_bytes(quantity: &str) -> u64 {
+    let parse =
+        |(unit, shift): (&str, u32)| Some(quantity.trim().strip_suffix(unit)?.parse::<u64>().ok()? << shift);
+    let bytes = [("Ki", 10), ("Mi", 20), ("Gi", 30)].into_iter().find_map(parse);
+    bytes.unwrap_or_else(|| panic!("{quantity:?} is not an amount of memory"))
 }
 
 /// Resizes the resources of a running container with the `resize` subresource.

@@ -147,6 +147,7 @@ mod tests {
             let id = format!("{uid}-{restart_count}");
             let log_path = dir.path().join(&id);
             std::fs::write(&log_path, "log").unwrap();
+            std::fs::write(dir.path().join(format!("{id}.1")), "rotated log").unwrap();
             let exit = exit_code.map(|code| ContainerExit {
                 code,
                 signal: None,
@@ -177,5 +178,9 @@ mod tests {
         assert_eq!(state.removed_writable_layers.iter().collect::<Vec<_>>(), ["live-9"]);
         let has_log = |id: &str| dir.path().join(id).exists();
         assert!(has_log("live-9") && !has_log("live-8") && !has_log("finished-0"));
+        assert!(has_log("live-10"), "a running container keeps the log to which it writes");
+        for id in ["live-8", "live-9", "live-10", "finished-0", "deleted-0"] {
+            assert!(!has_log(&format!("{id}.1")), "{id} still has its rotated log");
+        }
     }
 }

@@ -225,6 +225,7 @@ fn pressure_on_a_node_keeps_new_pods_away() {
             vec![
                 "node.kubernetes.io/memory-pressure:NoSchedule",
                 "node.kubernetes.io/disk-pressure:NoSchedule",
+                "node.kubernetes.io/pid-pressure:NoSchedule",
             ],
         ),
         ("False", vec![]),
@@ -234,7 +235,7 @@ fn pressure_on_a_node_keeps_new_pods_away() {
                 {"type": "Ready", "status": "True"},
                 {"type": "MemoryPressure", "status": status},
                 {"type": "DiskPressure", "status": status},
-                {"type": "PIDPressure", "status": "False"},
+                {"type": "PIDPressure", "status": status},
             ]);
         });
         fixture.deliver_changes(1);
