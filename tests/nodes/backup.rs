@@ -2,6 +2,9 @@
 
 use tests::TestCluster;
 
+/// Prints the file that the pod of `write_to_volume` wrote, from the node's disk.
+const READ_VOLUME: &str = "find /var/lib/bramble/volumes -name first -exec cat {} +";
+
 /// The UID of a running pod, and when its container started.
 fn pod_identity(cluster: &TestCluster, node: usize, pod: &str) -> Option<(String, String)> {
     let output = cluster.try_run(node, &format!("kubectl get pod {pod} -o json"));
@@ -61,6 +64,8 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     std::fs::create_dir(&backups).unwrap();
     cluster.run(3, "kube-config backup - > /root/piped.backup");
     cluster.run(3, "kube-config restore --check /root/piped.backup");
+    let error = cluster.expect_failure(3, "kube-config restore --only-volumes /root/piped.backup");
+    assert!(error.contains("the backup has no volumes of node3"), "{error}");
     cluster.run(1, "kube-config backup --volumes /root/cluster.backup");
     let node_disk = |node: usize| cluster.host_directory().join(format!("n{node}/disk"));
     std::fs::copy(node_disk(1).join("root/cluster.backup"), backups.join("cluster.backup")).unwrap();
@@ -83,7 +88,14 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     );
     assert!(error.contains("damaged or incomplete"), "{error}");
     assert_eq!(cluster.run(1, "ls -A /var/lib/bramble/volumes 2>/dev/null; true"), "");
-    cluster.run(1, "kube-config restore /root/cluster.backup");
+
+    cluster.run(1, "kube-config restore --only-volumes /root/cluster.backup");
+    assert_eq!(cluster.run(1, READ_VOLUME).trim(), written_text.trim());
+    let info = cluster.run(1, "kube-config info");
+    assert!(info.contains("role: none"), "{info}");
+    // The full restore has to unpack the volume again, this time from a pipe.
+    cluster.run(1, "rm -r /var/lib/bramble/volumes/*");
+    cluster.run(1, "cat /root/cluster.backup | kube-config restore -");
 
     // The old kubeconfig works, because the CA is the same.
     cluster.run(1, &format!("cat > /root/old.kubeconfig <<'E'\n{old_kubeconfig}\nE"));
@@ -138,7 +150,9 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
 #[test]
 fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     let cluster = TestCluster::start("late-node", "--nodes 1");
-    cluster.run(1, "kube-config backup /root/cluster.backup");
+    write_to_volume(&cluster);
+    let written_text = cluster.wait_for_output(1, "kubectl exec writer -- cat /data/first", "-", 60);
+    cluster.run(1, "kube-config backup --volumes /root/cluster.backup");
     let backup = std::fs::read(cluster.host_directory().join("n1/disk/root/cluster.backup")).unwrap();
     let line = format!("hack/up --no-workload --nodes 2 --name {}", cluster.cluster_name());
     let output = cluster.run_on_host(&format!("{line} --bin {}", tests::agent_path().display()));
@@ -146,7 +160,7 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
 
     cluster.run_node_actions(1, "--kill --wipe --start");
     cluster.wait_for_output(1, "kube-config info", "role: none", 30);
-    std::fs::write(cluster.host_directory().join("n1/disk/root/cluster.backup"), backup).unwrap();
+    std::fs::write(cluster.host_directory().join("n1/disk/root/cluster.backup"), &backup).unwrap();
     cluster.run(1, "kube-config restore /root/cluster.backup");
     cluster.wait_for_output(
         2,
@@ -156,6 +170,27 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     );
     assert!(!cluster.run(1, "kubectl get nodes").contains("node2"));
     cluster.run(2, "kube-config disable-node --force");
-    cluster.run(2, &format!("kube-config enable-worker {}", cluster.node_address(1)));
+    cluster.run(2, &format!("kube-config enable-worker {} --no-vote", cluster.node_address(1)));
     wait_for_ready_node(&cluster, 2);
+
+    // A backup contains the CA's key and all Secrets, which a node without a vote must not get.
+    cluster.wait_until("the leader refuses the backup", 30, |cluster| {
+        let error = cluster.expect_failure(2, "kube-config backup /root/refused.backup");
+        error.contains("joined with --no-vote").then_some(())
+    });
+    check_node2_replaces_node1(&cluster, &backup, &written_text);
+}
+
+/// Restores a backup of node 1 on a new card with another name.
+fn check_node2_replaces_node1(cluster: &TestCluster, backup: &[u8], written_text: &str) {
+    cluster.run_node_actions(1, "--kill");
+    cluster.run_node_actions(2, "--kill --wipe --start");
+    cluster.wait_for_output(2, "kube-config info", "role: none", 30);
+    std::fs::write(cluster.host_directory().join("n2/disk/root/cluster.backup"), backup).unwrap();
+    cluster.run(2, "kube-config restore --replace node1 /root/cluster.backup");
+    assert_eq!(cluster.run(2, READ_VOLUME).trim(), written_text.trim());
+    let nodes = cluster.wait_for_output(2, "kubectl get nodes -o name", "node/node2", 60);
+    assert_eq!(nodes.trim(), "node/node2");
+    let affinity = cluster.run(2, "kubectl get pv -o jsonpath='{.items[*].spec.nodeAffinity}'");
+    assert!(affinity.contains("node2") && !affinity.contains("node1"), "{affinity}");
 }
