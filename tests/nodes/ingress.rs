@@ -1,5 +1,8 @@
 //! Ingresses and Gateways, used with curl from a machine that is not a node.
 
+mod backend;
+mod features;
+
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
