@@ -15,6 +15,74 @@ fn wait_for_key_status(cluster: &TestCluster, node: usize, text: &str) {
     cluster.wait_for_output(node, "kube-config info", text, 60);
 }
 
+/// Returns a command that prints the HTTP status of a request, or 000 if TLS fails. It does not verify the
+/// server, so only the server can refuse.
+fn request_with(credentials: &str) -> String {
+    format!(
+        "curl -sk -m 20 {credentials} -o /dev/null -w '%{{http_code}}' https://127.0.0.1:6443/api/v1/namespaces"
+    )
+}
+
+/// Saves an administrator certificate of the current CA on a node. Returns a request that uses it.
+fn create_administrator_request(cluster: &TestCluster, node: usize, name: &str) -> String {
+    cluster.run(
+        node,
+        &format!(
+            "set -e; cd /root; kube-config kubeconfig --print > {name}.yaml; \
+         sed -n 's/.*client-certificate-data: //p' {name}.yaml | base64 -d > {name}.crt; \
+         sed -n 's/.*client-key-data: //p' {name}.yaml | base64 -d > {name}.key"
+        ),
+    );
+    request_with(&format!("--cert /root/{name}.crt --key /root/{name}.key"))
+}
+
+/// Waits until the API refuses `old_request` while it accepts a certificate of the new CA.
+fn wait_for_old_ca_refusal(cluster: &TestCluster, node: usize, old_request: &str) {
+    let new_request = create_administrator_request(cluster, node, "new");
+    cluster.wait_until("only the certificate of the new CA is accepted", 60, |cluster| {
+        let statuses = cluster.try_run(node, &format!("{new_request}; {old_request}; {new_request}")).stdout;
+        ["200000200", "200401200"].contains(&statuses.as_str()).then_some(())
+    });
+}
+
+/// Requests a client certificate for the key and name of a node, valid for ten minutes.
+fn create_signing_request(cluster: &TestCluster, node: usize, name: &str) {
+    let subject = format!("/O=system:nodes/CN=system:node:node{node}");
+    let key = cluster.run(node, "cat /var/lib/bramble/pki/node.key");
+    let script = format!("openssl req -new -key <(echo '{key}') -subj {subject} | base64 -w0");
+    let output = cluster.run_on_host(&script);
+    assert!(!output.stdout.is_empty(), "{}", output.stderr);
+    let request = serde_json::json!({
+        "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": name},
+        "spec": {"request": output.stdout, "expirationSeconds": 600,
+            "signerName": "kubernetes.io/kube-apiserver-client-kubelet", "usages": ["digital signature", "client auth"]},
+    });
+    cluster.run(node, &format!("kubectl create -f - <<'E'\n{request}\nE"));
+}
+
+/// Approves a request. Returns its status as JSON when it has a certificate or has failed.
+fn approve_signing_request(cluster: &TestCluster, node: usize, name: &str) -> String {
+    cluster.run(node, &format!("kubectl certificate approve {name}"));
+    cluster.wait_until(&format!("request {name} is signed or has failed"), 60, |cluster| {
+        let status = cluster.try_run(node, &format!("kubectl get csr {name} -o jsonpath={{.status}}")).stdout;
+        (status.contains("\"certificate\":") || status.contains("\"Failed\"")).then_some(status)
+    })
+}
+
+/// Whether the certificate of a node is still valid after this many days.
+fn is_certificate_valid_after(cluster: &TestCluster, node: usize, days: u64) -> bool {
+    let certificate = cluster.run(node, "cat /var/lib/bramble/pki/node.crt");
+    let script = format!("echo '{certificate}' | openssl x509 -noout -checkend {}", days * 24 * 3600);
+    cluster.run_on_host(&script).code == 0
+}
+
+fn wait_for_one_year_certificate(cluster: &TestCluster, node: usize) {
+    cluster.wait_until(&format!("the certificate of node {node} is valid for one year"), 60, |cluster| {
+        (is_certificate_valid_after(cluster, node, 364) && !is_certificate_valid_after(cluster, node, 366))
+            .then_some(())
+    });
+}
+
 #[test]
 fn stolen_node_loses_all_access() {
     let cluster = TestCluster::start("security", "--nodes 3");
@@ -45,9 +113,18 @@ fn stolen_node_loses_all_access() {
         &format!("setsid sh -c '{}; touch /root/closed' >/dev/null 2>&1 & true", watch.replace('\'', "\"")),
     );
     cluster.wait_for_output(thief, "cat /root/events", "ADDED", 10);
-    let old_kubeconfig = cluster.run(admin, "kube-config kubeconfig --print");
-    cluster.run(thief, &format!("cat > /root/old-kubeconfig <<'E'\n{old_kubeconfig}\nE"));
-    cluster.run(thief, "kubectl --kubeconfig /root/old-kubeconfig get nodes");
+    let old_request = create_administrator_request(&cluster, admin, "old");
+    assert_eq!(cluster.run(admin, &old_request), "200");
+    cluster.run(
+        admin,
+        "kubectl create serviceaccount viewer && \
+         kubectl create clusterrolebinding viewer --clusterrole=view --serviceaccount=default:viewer && \
+         kubectl create token viewer > /root/old-token",
+    );
+    let old_token_request = request_with("-H \"Authorization: Bearer $(cat /root/old-token)\"");
+    cluster.wait_for_output(admin, &old_token_request, "200", 30);
+    create_signing_request(&cluster, admin, "approved-during");
+    create_signing_request(&cluster, admin, "approved-after");
     let old_ca = cluster.run(admin, "cat /var/lib/bramble/pki/ca.crt");
 
     let output = cluster.run(admin, &format!("kube-config revoke-node node{thief}"));
@@ -59,14 +136,25 @@ fn stolen_node_loses_all_access() {
     let error = cluster.expect_failure(admin, &format!("kube-config revoke-node node{thief}"));
     assert!(error.contains("not a member"), "{error}");
 
-    // The other nodes get a new CA, which the old kubeconfig does not match. Their own still work.
+    let status = approve_signing_request(&cluster, admin, "approved-during");
+    assert!(status.contains("the CA of a revoked node"), "{status}");
+
+    // The other nodes get a new CA, and the API refuses the old kubeconfig. Their own still work.
     let new_ca = cluster.wait_until("the CA is replaced", 240, |cluster| {
         let trusted_cas = cluster.run(admin, "cat /var/lib/bramble/pki/ca.crt");
         let is_replaced = trusted_cas != old_ca && trusted_cas.matches("BEGIN CERTIFICATE").count() == 1;
         is_replaced.then_some(trusted_cas)
     });
     wait_for_key_status(&cluster, admin, "keys: Secrets are encrypted");
-    cluster.expect_failure(thief, "kubectl --kubeconfig /root/old-kubeconfig get nodes");
+    wait_for_old_ca_refusal(&cluster, admin, &old_request);
+    let new_token_request = request_with("-H \"Authorization: Bearer $(kubectl create token viewer)\"");
+    cluster.wait_for_output(admin, &new_token_request, "200", 60);
+    assert_eq!(cluster.run(admin, &old_token_request), "401");
+    let status = approve_signing_request(&cluster, admin, "approved-after");
+    assert!(status.contains("may be from the thief"), "{status}");
+    create_signing_request(&cluster, admin, "created-after");
+    let status = approve_signing_request(&cluster, admin, "created-after");
+    assert!(!status.contains("\"Failed\""), "{status}");
     assert_eq!(cluster.run(admin, secret), ENCODED_PASSWORD);
     cluster.wait_for_output(admin, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 30);
     let pod_ca = "kubectl get configmap kube-root-ca.crt -o jsonpath='{.data.ca\\.crt}'";
@@ -98,6 +186,11 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     // A kubeconfig on another machine works until the old CA is dropped.
     let old_kubeconfig = cluster.run(1, "kube-config kubeconfig --print");
     cluster.run(2, &format!("cat > /root/old-kubeconfig <<'E'\n{old_kubeconfig}\nE"));
+    let old_request = create_administrator_request(&cluster, 1, "old");
+    assert_eq!(cluster.run(1, &old_request), "200");
+    for node in [1, 2] {
+        wait_for_one_year_certificate(&cluster, node);
+    }
     // Not only voters can start a rotation, but they need the CA.
     let error = cluster.expect_failure(2, "kube-config rotate-ca");
     assert!(error.contains("voters"), "{error}");
@@ -109,17 +202,24 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     }
     cluster.run(2, "kubectl --kubeconfig /root/old-kubeconfig get nodes");
     cluster.run(1, "kubectl get nodes");
+    assert_eq!(cluster.run(1, &old_request), "200");
     cluster.run(1, "kube-config rotate-ca --finish");
-    cluster.wait_until("the old CA is dropped", 60, |cluster| {
-        let output = cluster.try_run(2, "kubectl --kubeconfig /root/old-kubeconfig get nodes");
-        (output.code != 0).then_some(())
-    });
+    wait_for_old_ca_refusal(&cluster, 1, &old_request);
     cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 60);
     assert_eq!(cluster.run(1, "kubectl exec deploy/web -- echo works").trim(), "works");
     assert_eq!(cluster.running_pod_names("app=web"), pods);
+    // Node 1 gets a certificate that is almost expired. Its agent reads the file only at its start.
+    create_signing_request(&cluster, 1, "short");
+    approve_signing_request(&cluster, 1, "short");
+    cluster.run(
+        1,
+        "kubectl get csr short -o jsonpath={.status.certificate} | base64 -d > /var/lib/bramble/pki/node.crt",
+    );
+    assert!(is_certificate_valid_after(&cluster, 1, 0) && !is_certificate_valid_after(&cluster, 1, 1));
     // Everything still works after a restart, so all files are consistent.
     cluster.run_node_actions(2, "--restart-agent");
     cluster.run_node_actions(1, "--restart-agent");
+    wait_for_one_year_certificate(&cluster, 1);
     cluster.wait_for_output(1, "kubectl get secret db -o yaml", ENCODED_PASSWORD, 60);
     cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 60);
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cluster::key_sync::{MemberKeys, members_without};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
 use serde::{Deserialize, Serialize};
-use store::{Kv, KvWrite, Precondition, Txn};
+use store::{Kv, KvWrite, Precondition, Revision, Txn};
 
 use crate::member_roster::CA_KEY;
 
@@ -19,6 +19,9 @@ const CA_ROTATION_KEY: &str = "/bramble/ca-rotation";
 /// The store's key of the key that signs tokens of service accounts. The API server creates a new one if it is
 /// missing.
 const SERVICE_ACCOUNT_KEY: &str = "/bramble/service-account-key";
+/// The store's key for the id of the last stolen CA that was dropped. Its revision tells when. It must not be
+/// below an encrypted prefix, because a new storage key would change the revision.
+const DROPPED_STOLEN_CA_KEY: &str = "/bramble/dropped-stolen-ca";
 /// How long clients outside the cluster have to get a new kubeconfig, in seconds.
 const GRACE_PERIOD: i64 = 7 * 24 * 3600;
 /// The same if the old CA's key may be stolen. Running pods get the new CA's certificate within this time.
@@ -79,6 +82,8 @@ pub struct ClusterCas {
     rotation: Option<CaRotation>,
     /// The revisions of both records.
     revisions: (u64, Option<u64>),
+    /// The revision at which the last stolen CA was dropped.
+    stolen_ca_dropped_at: Option<Revision>,
 }
 
 impl ClusterCas {
@@ -90,6 +95,8 @@ impl ClusterCas {
             signing_ca: serde_json::from_slice(&ca.value).context("this node cannot read the CA")?,
             rotation: rotation.as_ref().map(|record| serde_json::from_slice(&record.value)).transpose()?,
             revisions: (ca.mod_revision, rotation.map(|record| record.mod_revision)),
+            // This is read after the rotation, so that a concurrent drop shows in at least one of them.
+            stolen_ca_dropped_at: kv.get(DROPPED_STOLEN_CA_KEY).map(|record| record.mod_revision),
         })
     }
 
@@ -113,6 +120,16 @@ impl ClusterCas {
 
     pub fn is_rotating(&self) -> bool {
         self.rotation.is_some()
+    }
+
+    /// Whether a CA whose key may be stolen is still trusted. Until it is dropped, the thief is an administrator.
+    pub fn is_stolen_ca_trusted(&self) -> bool {
+        self.rotation.as_ref().is_some_and(|rotation| rotation.is_stolen)
+    }
+
+    /// Whether a stolen CA was dropped after this revision, so that the thief may have written it.
+    pub fn has_dropped_stolen_ca_since(&self, revision: Revision) -> bool {
+        self.stolen_ca_dropped_at.is_some_and(|dropped_at| revision < dropped_at)
     }
 
     /// Starts to replace the CA.
@@ -182,9 +199,15 @@ impl ClusterCas {
                     precondition: Precondition::Any,
                     value: None,
                 };
-                let writes = Some(service_account_key).filter(|_| rotation.is_stolen);
+                let dropped_ca = KvWrite {
+                    key: DROPPED_STOLEN_CA_KEY.to_owned(),
+                    precondition: Precondition::Any,
+                    value: Some(Bytes::from(pki::ca_ids(&rotation.other_ca.certificate).concat())),
+                };
+                let writes =
+                    if rotation.is_stolen { vec![service_account_key, dropped_ca] } else { Vec::new() };
                 let next_rotation = rotation.is_repeated.then(|| CaRotation::new(now, true)).transpose()?;
-                self.write_rotation(kv, next_rotation.as_ref(), writes.into_iter().collect()).await?;
+                self.write_rotation(kv, next_rotation.as_ref(), writes).await?;
                 tracing::info!("dropped the old CA");
                 Ok(true)
             }

@@ -19,7 +19,10 @@ use kube_core::params::{DeleteParams, ListParams, Preconditions};
 use list_watch::ListWatch;
 use store::Kv;
 
-use crate::serving_certificate::load_certificate_authority;
+use crate::ca_rotation::ClusterCas;
+
+/// Prefix of the store's keys for CertificateSigningRequests. The name follows.
+const REQUEST_KEY_PREFIX: &str = "/registry/certificates.k8s.io/certificatesigningrequests/";
 
 /// The maximum and default lifetime of a certificate in seconds. Upstream has the same.
 const MAX_CERTIFICATE_LIFETIME: i64 = 365 * 24 * 3600;
@@ -87,7 +90,7 @@ async fn sign_if_approved(
     }
     let name = request.metadata.name.clone().unwrap_or_default();
     let status = request.status.get_or_insert_with(Default::default);
-    match sign_request(kv, &request.spec) {
+    match sign_request(kv, &name, &request.spec) {
         Ok(certificate) => status.certificate = Some(ByteString(certificate.into_bytes())),
         Err(error) => {
             tracing::debug!(request = %name, error = format_args!("{error:#}"), "refused to sign certificate");
@@ -146,17 +149,45 @@ enum CsrSigningError {
     MissingSubjectAltName,
     #[error("subjectAltNames are not allowed")]
     UnexpectedSubjectAltName,
+    #[error(
+        "no requests are signed while the CA of a revoked node is still trusted: create a new request when kube-config info no longer shows the replacement of the CA"
+    )]
+    StolenCaTrusted,
+    #[error(
+        "the request was created before the CA of a revoked node was dropped, so it may be from the thief: create a new request"
+    )]
+    CreatedWithStolenCa,
     #[error(transparent)]
     CertificateAuthority(#[from] anyhow::Error),
 }
 
-fn sign_request(kv: &dyn Kv, spec: &CertificateSigningRequestSpec) -> Result<String, CsrSigningError> {
+/// Refuses requests that the thief of a node may have created. Their certificates would outlast the stolen CA.
+/// Revisions decide this instead of timestamps, because the clocks of leaders may differ.
+fn ensure_not_from_thief(kv: &dyn Kv, cas: &ClusterCas, name: &str) -> Result<(), CsrSigningError> {
+    if cas.is_stolen_ca_trusted() {
+        return Err(CsrSigningError::StolenCaTrusted);
+    }
+    let created_at =
+        kv.get(&format!("{REQUEST_KEY_PREFIX}{name}")).map_or(0, |record| record.create_revision);
+    if cas.has_dropped_stolen_ca_since(created_at) {
+        return Err(CsrSigningError::CreatedWithStolenCa);
+    }
+    Ok(())
+}
+
+fn sign_request(
+    kv: &dyn Kv,
+    name: &str,
+    spec: &CertificateSigningRequestSpec,
+) -> Result<String, CsrSigningError> {
     let signing_request = SigningRequest::parse_pem(std::str::from_utf8(&spec.request.0)?)?;
     let usages: Vec<&str> = spec.usages.iter().flatten().map(String::as_str).collect();
     let purpose = validate_for_signer(&spec.signer_name, &signing_request, &usages)?;
     let seconds =
         spec.expiration_seconds.map_or(MAX_CERTIFICATE_LIFETIME, i64::from).min(MAX_CERTIFICATE_LIFETIME);
-    let ca = load_certificate_authority(kv)?;
+    let cas = ClusterCas::load(kv)?;
+    ensure_not_from_thief(kv, &cas, name)?;
+    let ca = cas.signing_authority()?;
     Ok(ca.sign_requested_certificate(signing_request, purpose, &usages, seconds)?)
 }
 
@@ -191,7 +222,48 @@ fn validate_for_signer(
 
 #[cfg(test)]
 mod tests {
+    use cluster::pki::CertificateAuthority;
+    use store::{InMemoryKv, KvWrite, Precondition, Txn};
+
     use super::*;
+    use crate::member_roster::CA_KEY;
+
+    #[tokio::test]
+    async fn requests_are_refused_unless_created_after_a_stolen_ca_was_dropped() {
+        let kv = InMemoryKv::default();
+        let put = async |key: String, value: Vec<u8>| {
+            let write = KvWrite { key, precondition: Precondition::Any, value: Some(value.into()) };
+            kv.commit(Txn { writes: vec![write] }).await.unwrap();
+        };
+        let put_request = async |name: &str, content: &str| {
+            put(format!("{REQUEST_KEY_PREFIX}{name}"), content.as_bytes().to_vec()).await;
+        };
+        let cas = || ClusterCas::load(&kv).unwrap();
+        let advance = async || assert!(cas().advance(&kv, &[], |_| false, 1_000_000).await.unwrap());
+        let check = |name: &str| ensure_not_from_thief(&kv, &cas(), name);
+        let ca = CertificateAuthority::create("test").unwrap();
+        put(CA_KEY.to_owned(), serde_json::to_vec(ca.certificate_and_key()).unwrap()).await;
+        put_request("before", "pending").await;
+
+        cas().start_rotation(&kv, 0).await.unwrap();
+        for _ in 0..2 {
+            advance().await;
+            assert!(check("before").is_ok(), "an ordinary rotation refuses nothing");
+        }
+
+        cas().start_rotation_after_theft(&kv, 0, Vec::new()).await.unwrap();
+        put_request("during", "pending").await;
+        for _ in 0..2 {
+            assert!(matches!(check("during"), Err(CsrSigningError::StolenCaTrusted)));
+            advance().await;
+        }
+        for name in ["before", "during"] {
+            put_request(name, "approved").await;
+            assert!(matches!(check(name), Err(CsrSigningError::CreatedWithStolenCa)), "{name}");
+        }
+        put_request("after", "approved").await;
+        assert!(check("after").is_ok());
+    }
 
     #[test]
     fn requests_expire_an_hour_after_the_decision_or_after_a_day() {

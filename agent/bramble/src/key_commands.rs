@@ -65,8 +65,9 @@ fn lines_with_progress(text: &str) -> Vec<String> {
     vec![text.to_owned(), "kube-config info shows the progress".to_owned()]
 }
 
-/// Removes a stolen node. One transaction takes its rights and starts the replacement of the keys that it had, which
-/// any leader continues. With `force`, the node may have been removed before.
+/// Removes a stolen node. One transaction ends its membership and starts the replacement of the keys that it had,
+/// which any leader continues. These keys work until the old CA is dropped. With `force`, the node may have
+/// been removed before.
 async fn revoke_node(
     keys: &ClusterKeys,
     api: &ApiServer,
@@ -112,12 +113,15 @@ async fn revoke_node(
         lines.push(format!(
             "{name} could vote, so it had the cluster's keys. The CA and the keys of Secrets and service accounts are being replaced: kube-config info shows the progress"
         ));
+        lines.push(format!(
+            "Until the old CA is dropped, the keys of {name} still give administrator access. If other nodes stay off, run kube-config rotate-ca --finish"
+        ));
         lines.push(
-            "Then write new kubeconfigs (kube-config kubeconfig --print), and change the passwords in your Secrets"
+            "Then write new kubeconfigs (kube-config kubeconfig --print), check nodes, role bindings and workloads for changes, and change the passwords in your Secrets"
                 .to_owned(),
         );
     }
-    // This comes last, because the node is already powerless without it. Its pods are replaced now.
+    // This comes last, because the node's own certificate is refused without it. It only replaces the pods.
     delete_node_object(api, name)
         .await
         .with_context(|| format!("the Node object of {name} remains, run kubectl delete node {name}"))?;
