@@ -9,6 +9,7 @@ mod connect_redirect;
 mod damaged_state;
 mod dns;
 mod dual_stack;
+mod endpoint_selection;
 mod failover;
 mod forwarder;
 mod hack_up;
