@@ -4,7 +4,7 @@ use tests::TestCluster;
 
 use crate::dual_stack::{IPV6_SETTINGS, add_lan_addresses, addresses};
 
-/// Each pod answers with the address of the client, over TCP and UDP. They use Python of their node.
+/// The pod runs a script with Python of its node.
 const POD_MANIFEST: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -15,14 +15,14 @@ spec:
   containers:
   - name: main
     image: busybox
-    command: [chroot, /host, python3, -c, "SCRIPT"]
+    command: [chroot, /host, python3, -c, SCRIPT]
     ports: [{containerPort: 80, hostPort: HOST_PORT}, {containerPort: 80, hostPort: HOST_PORT, protocol: UDP}]
     volumeMounts: [{name: host, mountPath: /host}]
   volumes: [{name: host, hostPath: {path: /}}]
 ---
 "#;
 
-/// The sockets accept clients of both IP versions.
+/// Answers with the address of the client, over TCP and UDP. The sockets accept clients of both IP versions.
 const SERVER_SCRIPT: &str = "import socket, threading; \
      t = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True); \
      u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0); u.bind(('', 80)); \
@@ -30,7 +30,50 @@ const SERVER_SCRIPT: &str = "import socket, threading; \
      threading.Thread(target=lambda: [u.sendto(text(c), c) for _, c in iter(lambda: u.recvfrom(99), 0)]).start(); \
      [(s.recv(9), s.sendall(text(c)), s.close()) for s, c in iter(t.accept, 0)]";
 
-const SERVICE_MANIFEST: &str = "
+/// Logs the client of each query. All names have the address 192.0.2.1.
+const DNS_SERVER_SCRIPT: &str = r"
+import socketserver, threading
+
+def answer(query, protocol, client):
+    print(f'{protocol} query from {client[0]}', flush=True)
+    question = query[12:query.index(b'\0', 12) + 5]
+    record = b'\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04' + bytes([192, 0, 2, 1])
+    return query[:2] + b'\x81\x80\0\x01\0\x01\0\0\0\0' + question + record
+
+class Udp(socketserver.BaseRequestHandler):
+    def handle(self):
+        self.request[1].sendto(answer(self.request[0], 'udp', self.client_address), self.client_address)
+
+class Tcp(socketserver.StreamRequestHandler):
+    def handle(self):
+        message = answer(self.rfile.read(int.from_bytes(self.rfile.read(2), 'big')), 'tcp', self.client_address)
+        self.wfile.write(len(message).to_bytes(2, 'big') + message)
+
+threading.Thread(target=socketserver.ThreadingTCPServer(('', 80), Tcp).serve_forever).start()
+socketserver.UDPServer(('', 80), Udp).serve_forever()
+";
+
+/// The path of a request is its password. Like fail2ban, the server bans an address after three failures.
+const LOGIN_SERVER_SCRIPT: &str = r"
+import collections, http.server, socketserver
+
+failures = collections.Counter()
+
+class Login(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        client = self.client_address[0]
+        status = 403 if failures[client] >= 3 else 200 if self.path == '/correct' else 401
+        failures[client] += status == 401
+        self.send_response(status)
+        self.end_headers()
+
+socketserver.ThreadingTCPServer(('', 80), Login).serve_forever()
+";
+
+/// The external IPs of the service `external`. No interface has them: `lan` routes one to each node.
+const EXTERNAL_IPS: [&str; 2] = ["198.51.100.1", "198.51.100.2"];
+
+const SERVICE_MANIFESTS: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: who}
@@ -39,6 +82,27 @@ spec:
   ipFamilyPolicy: RequireDualStack
   selector: {app: server}
   ports: [{name: tcp, port: 8098, targetPort: 80, nodePort: 30098}, {name: udp, port: 8098, targetPort: 80, nodePort: 30098, protocol: UDP}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: external}
+spec:
+  externalIPs: [EXTERNAL_IPS]
+  selector: {app: server}
+  ports: [{name: tcp, port: 8097, targetPort: 80}, {name: udp, port: 8097, targetPort: 80, protocol: UDP}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: dns}
+spec:
+  type: NodePort
+  selector: {app: dns}
+  ports: [{name: tcp, port: 53, targetPort: 80, nodePort: 30053}, {name: udp, port: 53, targetPort: 80, nodePort: 30053, protocol: UDP}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: login}
+spec: {type: NodePort, selector: {app: login}, ports: [{port: 80, nodePort: 30080}]}
 ";
 
 /// Prints the client's own address and the one that the pod has seen.
@@ -71,18 +135,27 @@ fn assert_client_is_seen(
 #[test]
 fn pods_see_the_addresses_of_their_clients() {
     let cluster = &TestCluster::start_with_settings("clients", "--nodes 2", IPV6_SETTINGS);
-    let pod = |name: &str, node: &str, host_port: &str| {
+    let pod = |name: &str, node: &str, host_port: &str, script: &str| {
         let manifest =
             POD_MANIFEST.replace("NAME", name).replace("NODE", node).replace("HOST_PORT", host_port);
-        manifest.replace("SCRIPT", SERVER_SCRIPT)
+        manifest.replace("SCRIPT", &serde_json::to_string(script).expect("a string"))
     };
-    let manifests =
-        [pod("server", "node2", "8099"), pod("neighbor", "node2", "8100"), pod("remote", "node1", "8101")];
-    cluster.write_file("pods.yaml", &(manifests.concat() + SERVICE_MANIFEST));
+    let manifests = [
+        pod("server", "node2", "8099", SERVER_SCRIPT),
+        pod("neighbor", "node2", "8100", SERVER_SCRIPT),
+        pod("remote", "node1", "8101", SERVER_SCRIPT),
+        pod("dns", "node2", "8102", DNS_SERVER_SCRIPT),
+        pod("login", "node2", "8103", LOGIN_SERVER_SCRIPT),
+        SERVICE_MANIFESTS.replace("EXTERNAL_IPS", &EXTERNAL_IPS.join(", ")),
+    ];
+    cluster.write_file("pods.yaml", &manifests.concat());
     cluster
         .run(1, "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s");
     let ipv4_nodes = [1, 2].map(|node| cluster.node_address(node));
     let ipv6_nodes = add_lan_addresses(cluster, [1, 2]);
+    for (external_ip, node) in EXTERNAL_IPS.into_iter().zip(&ipv4_nodes) {
+        cluster.run("lan", &format!("ip route add {external_ip} via {node}"));
+    }
     let cluster_ips = addresses(&cluster.kubectl_get("service who")["spec"]["clusterIPs"]);
     assert_eq!(cluster_ips.len(), 2);
     let check_all_clients = || {
@@ -92,6 +165,9 @@ fn pods_see_the_addresses_of_their_clients() {
                 assert_client_is_seen(cluster, "lan", "", address, port);
             }
         }
+        for external_ip in EXTERNAL_IPS {
+            assert_client_is_seen(cluster, "lan", "", external_ip, 8097);
+        }
         for pod in ["remote", "neighbor"] {
             let prefix = format!("kubectl exec {pod} -- chroot /host ");
             for cluster_ip in &cluster_ips {
@@ -100,6 +176,8 @@ fn pods_see_the_addresses_of_their_clients() {
         }
     };
     check_all_clients();
+    check_dns_log(cluster, &ipv4_nodes[0]);
+    check_ban(cluster, &ipv4_nodes);
     // A node cannot receive packets with its own address, and a pod cannot either.
     let pod_cidrs = |node: &str| addresses(&cluster.kubectl_get(&format!("node {node}"))["spec"]["podCIDRs"]);
     for (address, pod_cidr) in [&ipv4_nodes[0], &ipv6_nodes[0]].into_iter().zip(pod_cidrs("node1")) {
@@ -116,4 +194,40 @@ fn pods_see_the_addresses_of_their_clients() {
     cluster.run_node_actions(2, "--kill-agent");
     cluster.wait_for_output(1, "kubectl get nodes", " Ready", 60);
     check_all_clients();
+}
+
+/// An address in the network of the nodes. `lan` has the host number 1.
+fn lan_address(cluster: &TestCluster, host_number: u8) -> String {
+    cluster.cluster_setting("SUBNET").replace(".0/24", &format!(".{host_number}"))
+}
+
+/// `node_address` belongs to the node on which the DNS server does not run.
+fn check_dns_log(cluster: &TestCluster, node_address: &str) {
+    let client = lan_address(cluster, 1);
+    for (protocol, option) in [("udp", "+notcp"), ("tcp", "+tcp")] {
+        let query = format!("dig +short +time=2 +tries=1 {option} -p 30053 @{node_address} example.org");
+        cluster.wait_for_output("lan", &query, "192.0.2.1\n", 30);
+        cluster.wait_for_output(1, "kubectl logs dns", &format!("{protocol} query from {client}\n"), 30);
+    }
+}
+
+/// If the server saw the address of a node, it would ban both clients, and only at that node.
+fn check_ban(cluster: &TestCluster, node_addresses: &[String; 2]) {
+    let [banned_client, other_client] = [1, 2].map(|host_number| lan_address(cluster, host_number));
+    cluster.run("lan", &format!("ip address add {other_client}/24 dev br0"));
+    let login = |client: &str, node: &str, password: &str| {
+        format!(
+            "curl -sS --noproxy '*' --max-time 10 --interface {client} -w '%{{http_code}}' {node}:30080/{password}"
+        )
+    };
+    for node in node_addresses {
+        cluster.wait_for_output("lan", &login(&banned_client, node, "correct"), "200", 30);
+    }
+    for _ in 0..3 {
+        assert_eq!(cluster.run("lan", &login(&banned_client, &node_addresses[0], "wrong")), "401");
+    }
+    for node in node_addresses {
+        assert_eq!(cluster.run("lan", &login(&banned_client, node, "correct")), "403", "at {node}");
+        assert_eq!(cluster.run("lan", &login(&other_client, node, "correct")), "200", "at {node}");
+    }
 }

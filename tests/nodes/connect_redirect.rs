@@ -89,6 +89,11 @@ fn check_addresses(cluster: &TestCluster, service: &str) {
     }
     // A pod with packet filters sees the address of the service.
     assert_eq!(cluster.run(1, &peer_address_command("mesh", service)), service);
+    // The forwarder alternates between the endpoints. The one on node 2 sees the pod once the nodes have a tunnel.
+    let mesh_address = cluster.run(1, "kubectl get pod mesh -o jsonpath='{.status.podIP}'");
+    let mesh_requests =
+        format!("kubectl exec mesh -- sh -c 'for i in 1 2 3 4; do curl -sS --max-time 5 {service}; done'");
+    cluster.wait_for_output(1, &mesh_requests, &format!("client {mesh_address}\n").repeat(4), 30);
     // An endpoint can connect to its own service, also if it is selected itself.
     let requests = format!("for i in 1 2 3 4 5 6 7 8; do curl -sS --max-time 5 {service} || exit 1; done");
     for pod in cluster.running_pod_names("app=web") {
