@@ -5,17 +5,19 @@ use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer};
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
 
-/// A DNS server in the network of the nodes. All names have the address 192.0.2.1, and a TXT record that is too long for
-/// UDP.
-const UPSTREAM_SERVER: &str = r"
-import socketserver
+/// A DNS server. Its arguments are its address, its port, and the address that all names have. They also have a TXT record
+/// that is too long for UDP.
+const DNS_SERVER: &str = r"
+import socket, socketserver, sys
+
+listen_address, answer_address = (sys.argv[1], int(sys.argv[2])), sys.argv[3]
 
 def answer(query, over_tcp):
     end = query.index(b'\0', 12) + 5
     kind = query[end - 4:end - 2]
     flags, data = b'\x81\x80', b''
     if kind == b'\0\x01':
-        data = bytes([192, 0, 2, 1])
+        data = socket.inet_aton(answer_address)
     elif kind == b'\0\x10' and over_tcp:
         data = (b'\xfa' + b'x' * 250) * 10
     elif kind == b'\0\x10':
@@ -34,8 +36,8 @@ class Tcp(socketserver.StreamRequestHandler):
 
 import threading
 socketserver.ThreadingTCPServer.allow_reuse_address = True
-threading.Thread(target=socketserver.ThreadingTCPServer(('', 53), Tcp).serve_forever).start()
-socketserver.ThreadingUDPServer(('', 53), Udp).serve_forever()
+threading.Thread(target=socketserver.ThreadingTCPServer(listen_address, Tcp).serve_forever).start()
+socketserver.ThreadingUDPServer(listen_address, Udp).serve_forever()
 ";
 
 /// `db` has a pod with a name of its own, and `web` a page.
@@ -74,7 +76,13 @@ spec:
   - {name: main, image: busybox, command: [sh, -c, "mkdir /www; echo hello >/www/index.html; exec httpd -f -h /www"]}
 "#;
 
-/// The second line of `names.override` is not supported.
+/// The server of the stub domain is that of [`start_stub_domain_server`].
+const DNS_SETTINGS: &str = r#"
+dns.hosts."printer.home" = ["192.168.1.60"]
+dns.stub_domains."lab.example" = ["127.0.0.1:5300"]
+"#;
+
+/// The second line of `names.override` is not supported. `printer.home` has another address in [`DNS_SETTINGS`].
 const CUSTOM_NAMES: &str = "
 apiVersion: v1
 kind: ConfigMap
@@ -82,10 +90,11 @@ metadata: {name: coredns-custom, namespace: kube-system}
 data:
   NodeHosts: |
     192.168.1.50 nas.home
+    192.168.1.61 printer.home
     192.168.1.2 *.apps.home
   corp.server: |
     corp.example {
-      forward . UPSTREAM
+      forward . 127.0.0.1:5300
     }
   names.override: |
     rewrite name git.home web.default.svc.cluster.local
@@ -100,15 +109,18 @@ const REPLACE_RESOLV_CONF: &str =
 
 #[test]
 fn pods_and_nodes_resolve_names() {
-    let cluster = &TestCluster::start("dns", "--nodes 1");
+    let cluster = &TestCluster::start_with_settings("dns", "--nodes 1", DNS_SETTINGS);
+    cluster.write_file("dns_server.py", DNS_SERVER);
     let upstream = start_upstream_server(cluster);
+    start_stub_domain_server(cluster);
     apply_manifest(cluster, SERVICES);
     cluster.run(1, "kubectl wait pod web --for=condition=Ready --timeout=60s");
     cluster.run(1, "kubectl rollout status statefulset db --timeout=60s");
     // The EndpointSlice reaches cluster DNS some time after the pod is ready.
     cluster.wait_for_output(1, "dig +short @10.0.0.10 db.default.svc.cluster.local SRV", "db-0.db", 30);
     check_responses_to_dig(cluster);
-    check_custom_names(cluster, &upstream);
+    check_names_in_config_file(cluster);
+    check_custom_names(cluster);
     check_musl_in_pod(cluster);
     check_name_servers_in_resolv_conf(cluster, &upstream);
     check_systemd_resolved(cluster, &upstream);
@@ -116,12 +128,19 @@ fn pods_and_nodes_resolve_names() {
 
 /// Returns the server's address, which is the one in `upstream_dns`.
 fn start_upstream_server(cluster: &TestCluster) -> String {
-    cluster.write_file("upstream.py", UPSTREAM_SERVER);
-    let path = cluster.working_dir_on_host(1).join("upstream.py");
-    cluster.run("lan", &format!("setsid timeout 900 python3 {} >/dev/null 2>&1 &", path.display()));
+    let path = cluster.working_dir_on_host(1).join("dns_server.py");
+    let server = format!("python3 {} 0.0.0.0 53 192.0.2.1", path.display());
+    cluster.run("lan", &format!("setsid timeout 900 {server} >/dev/null 2>&1 &"));
     let address = cluster.cluster_setting("SUBNET").replace(".0/24", ".1");
     cluster.wait_for_output(1, &format!("dig +short @{address} example.org"), "192.0.2.1", 20);
     address
+}
+
+/// Its answers differ from those of the upstream server. It runs on the node, because the subnet of the cluster is not known
+/// when `config.toml` is written.
+fn start_stub_domain_server(cluster: &TestCluster) {
+    cluster.run(1, "setsid timeout 900 python3 dns_server.py 127.0.0.1 5300 192.0.2.2 >/dev/null 2>&1 &");
+    cluster.wait_for_output(1, "dig +short -p 5300 @127.0.0.1 example.org", "192.0.2.2", 20);
 }
 
 fn check_responses_to_dig(cluster: &TestCluster) {
@@ -153,13 +172,23 @@ fn check_responses_to_dig(cluster: &TestCluster) {
     assert_eq!(dig("+short node1").trim(), cluster.node_address(1));
 }
 
-fn check_custom_names(cluster: &TestCluster, upstream: &str) {
-    apply_manifest(cluster, &CUSTOM_NAMES.replace("UPSTREAM", upstream));
+fn check_names_in_config_file(cluster: &TestCluster) {
+    let dig = |name: &str| cluster.run(1, &format!("dig +short @10.0.0.10 {name}"));
+    assert_eq!(dig("printer.home"), "192.168.1.60\n");
+    assert_eq!(dig("-x 192.168.1.60"), "printer.home.\n");
+    assert_eq!(dig("git.lab.example"), "192.0.2.2\n");
+    assert_eq!(dig("git.other.example"), "192.0.2.1\n");
+}
+
+fn check_custom_names(cluster: &TestCluster) {
+    apply_manifest(cluster, CUSTOM_NAMES);
     let dig = |name: &str| format!("dig +short @10.0.0.10 {name}");
     cluster.wait_for_output(1, &dig("nas.home"), "192.168.1.50", 10);
     assert_eq!(cluster.run(1, &dig("-x 192.168.1.50")).trim(), "nas.home.");
     assert_eq!(cluster.run(1, &dig("blog.apps.home")).trim(), "192.168.1.2");
-    assert_eq!(cluster.run(1, &dig("git.corp.example")).trim(), "192.0.2.1");
+    assert_eq!(cluster.run(1, &dig("git.corp.example")).trim(), "192.0.2.2");
+    // `config.toml` takes precedence.
+    assert_eq!(cluster.run(1, &dig("printer.home")).trim(), "192.168.1.60");
     assert!(cluster.run(1, &dig("git.home")).contains(&cluster.cluster_ip("web")));
     let message = "ignored names.override, line 2: acl is not supported";
     cluster.wait_for_output(1, "kubectl -n kube-system describe configmap coredns-custom", message, 10);
