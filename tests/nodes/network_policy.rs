@@ -209,7 +209,8 @@ fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
 /// A client, a server, and whether they can connect.
 type Expectation = (&'static str, &'static str, bool);
 
-/// Policies like those in the manual of Kubernetes, each with the expected results.
+/// Policies like those in the manual of Kubernetes, each with the expected results. Each policy replaces the previous
+/// one. Its first expectation must be false under the previous one, so that the others are checked after the replacement.
 const EXAMPLES: &[(&str, &[Expectation])] = &[
     // Deny all ingress.
     (
@@ -231,7 +232,15 @@ const EXAMPLES: &[(&str, &[Expectation])] = &[
     (
         "{podSelector: {matchLabels: {app: server}}, ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.1.0.0/16]}}, \
           {ipBlock: {cidr: '::/0', except: ['fd01::/56']}}]}]}",
-        &[("friend", "server", false), ("neighbor", "server", false), ("lan", "server", true)],
+        &[("lan", "server", true), ("friend", "server", false), ("neighbor", "server", false)],
+    ),
+    // Select pods and namespaces by expressions, with all operators.
+    (
+        "{podSelector: {matchExpressions: [{key: app, operator: In, values: [database, server]}]}, ingress: [{from: [\
+          {podSelector: {matchExpressions: [{key: role, operator: Exists}]}}, \
+          {namespaceSelector: {matchExpressions: [{key: kubernetes.io/metadata.name, operator: NotIn, values: [default]}]}, \
+          podSelector: {matchExpressions: [{key: role, operator: DoesNotExist}]}}]}]}",
+        &[("friend", "server", true), ("-n other stranger", "server", true), ("neighbor", "server", false)],
     ),
     // Deny all egress.
     (
@@ -253,7 +262,7 @@ const EXAMPLES: &[(&str, &[Expectation])] = &[
         "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{namespaceSelector: {matchLabels: \
           {kubernetes.io/metadata.name: kube-system}}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], \
           ports: [{port: 53, protocol: UDP}, {port: 53}]}]}",
-        &[("friend", "dns", true), ("friend", "server", false), ("friend", "api", false)],
+        &[("friend", "server", false), ("friend", "dns", true), ("friend", "api", false)],
     ),
     // Allow the pods of a Service, with a range of ports.
     (
@@ -270,6 +279,18 @@ const EXAMPLES: &[(&str, &[Expectation])] = &[
         "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{podSelector: {}}], ports: [{port: http}]}, \
           {ports: [{port: 6443}]}]}",
         &[("friend", "server", true), ("friend", "api", true), ("friend", "dns", false)],
+    ),
+    // Allow egress to the addresses of pods. For a Service, the address of its endpoint counts.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 10.1.0.0/16}}, \
+          {ipBlock: {cidr: 'fd01::/56'}}]}]}",
+        &[("friend", "api", false), ("friend", "server", true)],
+    ),
+    // Allow egress to all other addresses.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.1.0.0/16]}}, \
+          {ipBlock: {cidr: '::/0', except: ['fd01::/56']}}]}]}",
+        &[("friend", "api", true), ("friend", "server", false)],
     ),
 ];
 
