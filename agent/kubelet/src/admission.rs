@@ -48,7 +48,7 @@ impl LocalNode {
             Some(self.read_node_object().await)
         };
         let are_labels_known = api_node.is_some();
-        let node_object = self.with_own_allocatable(api_node.unwrap_or_default());
+        let node_object = self.with_own_allocatable(api_node.unwrap_or_default()).await;
         let check = |other_pods: Vec<Arc<Pod>>| {
             let mut failures =
                 scheduler::check_admission(pod, &node_object, other_pods.iter().cloned(), is_static);
@@ -84,8 +84,8 @@ impl LocalNode {
     }
 
     /// Sets this machine's allocatable resources in a Node object.
-    fn with_own_allocatable(&self, mut node_object: v1::Node) -> v1::Node {
-        let machine_info = MachineInfo::read(&self.config);
+    async fn with_own_allocatable(&self, mut node_object: v1::Node) -> v1::Node {
+        let machine_info = MachineInfo::read_without_blocking(&self.config).await;
         let allocatable = node_object.status.get_or_insert_default().allocatable.get_or_insert_default();
         let own_allocatable = self.config.node_allocatable(&machine_info);
         allocatable.extend(own_allocatable.to_resource_list(&machine_info, self.config.max_pods));

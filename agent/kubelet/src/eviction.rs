@@ -53,6 +53,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 const DISK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+type SignalReader = Arc<dyn Fn(ResourceGroup) -> SignalValues + Send + Sync>;
+
 /// A pod that is being evicted.
 struct RunningEviction {
     is_hard: bool,
@@ -64,21 +66,22 @@ struct RunningEviction {
 pub(crate) async fn run_eviction_managers(
     node: &Arc<LocalNode>,
     config: &EvictionConfig,
-    read_signals: impl Fn(ResourceGroup) -> SignalValues + Sync,
+    read_signals: impl Fn(ResourceGroup) -> SignalValues + Send + Sync + 'static,
     shutdown: CancellationToken,
 ) {
+    let read_signals: SignalReader = Arc::new(read_signals);
     let run_manager = |group| {
-        EvictionManager::new(node.clone(), config.clone(), group, &read_signals).run(shutdown.clone())
+        EvictionManager::new(node.clone(), config.clone(), group, read_signals.clone()).run(shutdown.clone())
     };
     tokio::join!(run_manager(ResourceGroup::MemoryAndPids), run_manager(ResourceGroup::Disk));
 }
 
 /// Reclaims the resources of one group.
-struct EvictionManager<ReadSignals> {
+struct EvictionManager {
     node: Arc<LocalNode>,
     config: EvictionConfig,
     group: ResourceGroup,
-    read_signals: ReadSignals,
+    read_signals: SignalReader,
     tracker: PressureTracker,
     start: Instant,
     /// Whether the last signals exceeded a threshold.
@@ -90,12 +93,12 @@ struct EvictionManager<ReadSignals> {
     has_reported_other_files: bool,
 }
 
-impl<ReadSignals: Fn(ResourceGroup) -> SignalValues + Sync> EvictionManager<ReadSignals> {
+impl EvictionManager {
     fn new(
         node: Arc<LocalNode>,
         mut config: EvictionConfig,
         group: ResourceGroup,
-        read_signals: ReadSignals,
+        read_signals: SignalReader,
     ) -> Self {
         config.thresholds.retain(|threshold| threshold.signal.resource().group() == group);
         EvictionManager {
@@ -135,7 +138,9 @@ impl<ReadSignals: Fn(ResourceGroup) -> SignalValues + Sync> EvictionManager<Read
 
     /// Reads the signals and reacts to them. Returns when to do so again.
     async fn synchronize(&mut self) -> Duration {
-        let signals = (self.read_signals)(self.group);
+        // Those of memory and PIDs are in dozens of files.
+        let (read_signals, group) = (self.read_signals.clone(), self.group);
+        let signals = runtime::run_blocking(move || read_signals(group)).await;
         let exceeded = self.tracker.observe(self.start.elapsed(), &signals);
         self.publish_pressure(&signals);
         if self.tracker.pressure().is_empty() {

@@ -301,6 +301,7 @@ impl Kubelet {
             self.node.client.clone(),
             shutdown.clone(),
         );
+        let config = self.node.config.clone();
         tokio::join!(
             node_status_updater.run(shutdown.clone()),
             heartbeat,
@@ -308,7 +309,7 @@ impl Kubelet {
             eviction::run_eviction_managers(
                 &self.node,
                 &self.node.config.eviction,
-                |group| eviction::read_signals(&self.node.config, group),
+                move |group| eviction::read_signals(&config, group),
                 shutdown.clone(),
             ),
             stats::run_cpu_sampling(&*self.node.runtime, &self.node.cpu_usage_history, shutdown.clone()),

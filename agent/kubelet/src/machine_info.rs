@@ -1,5 +1,7 @@
 //! Reads the resources of the machine.
 
+use std::sync::Arc;
+
 use runtime::{HugePages, NodeResources};
 
 use crate::KubeletConfig;
@@ -37,6 +39,12 @@ impl MachineInfo {
             used_pids: resources.pids.capacity.saturating_sub(resources.available_to_pods.pids),
             huge_pages: resources.huge_pages,
         }
+    }
+
+    /// Reads on a thread for blocking work, because dozens of files take more than a millisecond.
+    pub async fn read_without_blocking(config: &Arc<KubeletConfig>) -> MachineInfo {
+        let config = config.clone();
+        runtime::run_blocking(move || MachineInfo::read(&config)).await
     }
 
     /// The memory that is set aside for huge pages.

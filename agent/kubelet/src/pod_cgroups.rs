@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits all pods together, so that the system and the agent keep what is reserved for them. This fails while pods
 /// that an earlier version of the agent started use more, and is then repeated.
 pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
-    let machine = MachineInfo::read(&node.config);
+    let machine = MachineInfo::read_without_blocking(&node.config).await;
     let allocatable = node.config.node_allocatable(&machine);
     if allocatable.ignores_reserved_memory {
         let memory = format_mebibytes(machine.memory_bytes);

@@ -88,7 +88,8 @@ pub(super) async fn serve_kubelet_metrics(State(node): State<Arc<LocalNode>>) ->
 
 /// Serves `/metrics/resource`: CPU and memory of the node, its pods and containers.
 pub(super) async fn serve_resource_metrics(State(node): State<Arc<LocalNode>>) -> Response {
-    let (containers, machine) = (list_running_containers(&node).await, MachineInfo::read(&node.config));
+    let containers = list_running_containers(&node).await;
+    let machine = MachineInfo::read_without_blocking(&node.config).await;
     let used_bytes = machine.used_memory_bytes;
     let mut pods = Vec::new();
     for pod in node.pods() {
@@ -149,7 +150,8 @@ fn start_time_seconds(container: &RuntimeContainer) -> Option<f64> {
 
 /// Serves `/metrics/cadvisor`: metrics that upstream's kubelet gets from cAdvisor.
 pub(super) async fn serve_cadvisor_metrics(State(node): State<Arc<LocalNode>>) -> Response {
-    let (containers, machine) = (list_running_containers(&node).await, MachineInfo::read(&node.config));
+    let containers = list_running_containers(&node).await;
+    let machine = MachineInfo::read_without_blocking(&node.config).await;
     let mut text = MetricsText::default();
     text.append_metric(
         ("machine_cpu_cores", "gauge", "Number of logical CPU cores."),

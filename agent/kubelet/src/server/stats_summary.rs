@@ -28,7 +28,7 @@ pub(super) async fn serve_pods(State(node): State<Arc<LocalNode>>) -> Json<Value
 /// format is that of upstream's summary API. The field `windowSeconds` is an addition: the time over which a CPU
 /// rate was measured.
 pub(super) async fn serve_stats_summary(State(node): State<Arc<LocalNode>>) -> Json<Value> {
-    let machine = MachineInfo::read(&node.config);
+    let machine = MachineInfo::read_without_blocking(&node.config).await;
     let now = jiff::Timestamp::now().to_string();
     let all_containers = node.runtime.list_containers().await;
     let mut pods = Vec::new();
