@@ -64,7 +64,8 @@ impl UploadProgress {
             if deadline <= Instant::now() {
                 return;
             }
-            sleep_until(deadline).await;
+            // When the upload ends, the other timeout applies, which may be shorter.
+            sleep_until(deadline.min(Instant::now() + timeouts.read)).await;
         }
     }
 }
