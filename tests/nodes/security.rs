@@ -126,6 +126,9 @@ fn stolen_node_loses_all_access() {
     create_signing_request(&cluster, admin, "approved-during");
     create_signing_request(&cluster, admin, "approved-after");
     let old_ca = cluster.run(admin, "cat /var/lib/bramble/pki/ca.crt");
+    let read_front_proxy_ca = "kubectl get configmap -n kube-system extension-apiserver-authentication \
+        -o jsonpath='{.data.requestheader-client-ca-file}'";
+    let old_front_proxy_ca = cluster.run(admin, read_front_proxy_ca);
 
     let output = cluster.run(admin, &format!("kube-config revoke-node node{thief}"));
     assert!(output.contains("is no longer a member") && output.contains("are being replaced"), "{output}");
@@ -150,6 +153,11 @@ fn stolen_node_loses_all_access() {
     let new_token_request = request_with("-H \"Authorization: Bearer $(kubectl create token viewer)\"");
     cluster.wait_for_output(admin, &new_token_request, "200", 60);
     assert_eq!(cluster.run(admin, &old_token_request), "401");
+    cluster.wait_until("aggregated API servers trust only a new CA", 30, |cluster| {
+        let trusted_cas = cluster.try_run(admin, read_front_proxy_ca).stdout;
+        (trusted_cas.contains("BEGIN CERTIFICATE") && !trusted_cas.contains(old_front_proxy_ca.trim()))
+            .then_some(())
+    });
     let status = approve_signing_request(&cluster, admin, "approved-after");
     assert!(status.contains("may be from the thief"), "{status}");
     create_signing_request(&cluster, admin, "created-after");

@@ -19,6 +19,8 @@ const CA_ROTATION_KEY: &str = "/bramble/ca-rotation";
 /// The store's key of the key that signs tokens of service accounts. The API server creates a new one if it is
 /// missing.
 const SERVICE_ACCOUNT_KEY: &str = "/bramble/service-account-key";
+/// The same for the certificate with which the API server names users to aggregated API servers.
+const FRONT_PROXY_KEY: &str = "/bramble/front-proxy";
 /// The store's key for the id of the last stolen CA that was dropped. Its revision tells when. It must not be
 /// below an encrypted prefix, because a new storage key would change the revision.
 const DROPPED_STOLEN_CA_KEY: &str = "/bramble/dropped-stolen-ca";
@@ -193,19 +195,19 @@ impl ClusterCas {
                 Ok(true)
             }
             Some(Step::DropOldCa) => {
-                // A thief with the old CA's key also has the one for service accounts.
-                let service_account_key = KvWrite {
-                    key: SERVICE_ACCOUNT_KEY.to_owned(),
-                    precondition: Precondition::Any,
-                    value: None,
-                };
+                // A thief with the old CA's key also has the API server's other keys.
+                let delete =
+                    |key: &str| KvWrite { key: key.to_owned(), precondition: Precondition::Any, value: None };
                 let dropped_ca = KvWrite {
                     key: DROPPED_STOLEN_CA_KEY.to_owned(),
                     precondition: Precondition::Any,
                     value: Some(Bytes::from(pki::ca_ids(&rotation.other_ca.certificate).concat())),
                 };
-                let writes =
-                    if rotation.is_stolen { vec![service_account_key, dropped_ca] } else { Vec::new() };
+                let writes = if rotation.is_stolen {
+                    vec![delete(SERVICE_ACCOUNT_KEY), delete(FRONT_PROXY_KEY), dropped_ca]
+                } else {
+                    Vec::new()
+                };
                 let next_rotation = rotation.is_repeated.then(|| CaRotation::new(now, true)).transpose()?;
                 self.write_rotation(kv, next_rotation.as_ref(), writes).await?;
                 tracing::info!("dropped the old CA");

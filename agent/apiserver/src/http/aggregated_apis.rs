@@ -20,7 +20,7 @@ use resource_list::parse_resource_list;
 use resources::KindDescriptor;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Maximum duration of a request for the resource list of an aggregated API server.
@@ -34,15 +34,15 @@ type AggregatedKinds = BTreeMap<(String, String), Vec<Arc<KindDescriptor>>>;
 /// Sends requests to aggregated API servers, and knows the kinds that they serve.
 pub(crate) struct ApiServiceProxy {
     storage: Arc<ObjectStorage>,
-    /// Contains the front-proxy client certificate, which is read from the store when it is first needed.
-    tls_configs: OnceLock<TlsClientConfigs>,
+    /// Contains the front-proxy client certificate that the store had at this revision.
+    tls_configs: Mutex<Option<(store::Revision, Arc<TlsClientConfigs>)>>,
     /// The kinds in the last resource list of each server.
     kinds: Mutex<AggregatedKinds>,
 }
 
 impl ApiServiceProxy {
     pub fn new(storage: Arc<ObjectStorage>) -> Self {
-        Self { storage, tls_configs: OnceLock::new(), kinds: Mutex::default() }
+        Self { storage, tls_configs: Mutex::default(), kinds: Mutex::default() }
     }
 
     fn lock_kinds(&self) -> MutexGuard<'_, AggregatedKinds> {
@@ -116,7 +116,7 @@ impl ApiServiceProxy {
         set_remote_user_headers(user, request.headers_mut())?;
         let tls_configs =
             self.front_proxy_tls().map_err(|error| Status::service_unavailable(describe_error(&error)))?;
-        let connection = connect_api_service(&*self.storage, &api["spec"], tls_configs).await;
+        let connection = connect_api_service(&*self.storage, &api["spec"], &tls_configs).await;
         let (stream, host) = connection.map_err(|error| backend_unreachable(&describe_error(&error)))?;
         forward_to_backend(stream, request, path, &host).await
     }

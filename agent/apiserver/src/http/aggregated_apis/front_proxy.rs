@@ -9,6 +9,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::sync::{Arc, PoisonError};
 use store::{CommitError, KvWrite, Precondition, Txn};
 use x509_parser::prelude::{ParsedExtension, X509Extension};
 
@@ -122,13 +123,20 @@ impl ApiServiceProxy {
     }
 
     /// Returns the TLS configuration with this server's client certificate.
-    pub fn front_proxy_tls(&self) -> Result<&TlsClientConfigs, FrontProxyError> {
-        if let Some(tls_configs) = self.tls_configs.get() {
-            return Ok(tls_configs);
+    pub fn front_proxy_tls(&self) -> Result<Arc<TlsClientConfigs>, FrontProxyError> {
+        let record = self.storage.durable().get(FRONT_PROXY_STORE_KEY).ok_or(FrontProxyError::Missing)?;
+        let mut cache = self.tls_configs.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, tls_configs)) =
+            cache.as_ref().filter(|(revision, _)| *revision == record.mod_revision)
+        {
+            return Ok(tls_configs.clone());
         }
-        let pair = self.load_front_proxy_certificate()?;
-        let tls_configs =
-            TlsClientConfigs::with_client_certificate(pair.certificate.as_bytes(), pair.key.as_bytes())?;
-        Ok(self.tls_configs.get_or_init(|| tls_configs))
+        let pair: FrontProxyCertificate = serde_json::from_slice(&record.value)?;
+        let tls_configs = Arc::new(TlsClientConfigs::with_client_certificate(
+            pair.certificate.as_bytes(),
+            pair.key.as_bytes(),
+        )?);
+        *cache = Some((record.mod_revision, tls_configs.clone()));
+        Ok(tls_configs)
     }
 }
