@@ -260,10 +260,7 @@ fn check_session_affinity(cluster: &TestCluster) {
     // The next agent replaces the forwarder if the program is another file, as after an upgrade.
     let find_forwarder = "pgrep -x bramble-forward";
     let old_process = cluster.run(1, find_forwarder);
-    let program = cluster.host_directory().join("bin/bramble");
-    let copy = program.with_extension("copy");
-    std::fs::copy(&program, &copy).expect("the program can be copied");
-    std::fs::rename(copy, program).expect("the program can be replaced");
+    crate::forwarder::replace_program(cluster);
     end_agent("--restart-agent");
     cluster.wait_until("only a new forwarder runs", 20, |cluster| {
         let processes = cluster.try_run(1, find_forwarder).stdout;

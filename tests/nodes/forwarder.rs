@@ -87,7 +87,7 @@ pub fn wait_for_endpoints(cluster: &TestCluster, node: usize, service: &str, cou
 }
 
 /// Replaces the agent's program on all nodes by a copy, as an upgrade does.
-fn replace_program(cluster: &TestCluster) {
+pub fn replace_program(cluster: &TestCluster) {
     let program = cluster.host_directory().join("bin/bramble");
     let copy = program.with_extension("copy");
     std::fs::copy(&program, &copy).expect("the program can be copied");
