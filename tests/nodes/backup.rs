@@ -186,7 +186,8 @@ fn check_node2_replaces_node1(cluster: &TestCluster, backup: &[u8], written_text
     cluster.run_node_actions(1, "--kill");
     cluster.run_node_actions(2, "--kill --wipe --start");
     cluster.wait_for_output(2, "kube-config info", "role: none", 30);
-    std::fs::write(cluster.host_directory().join("n2/disk/root/cluster.backup"), backup).unwrap();
+    std::fs::write(cluster.host_directory().join("n2/disk/root/cluster.backup"), backup)
+        .expect("a file of the node");
     cluster.run(2, "kube-config restore --replace node1 /root/cluster.backup");
     assert_eq!(cluster.run(2, READ_VOLUME).trim(), written_text.trim());
     let nodes = cluster.wait_for_output(2, "kubectl get nodes -o name", "node/node2", 60);
