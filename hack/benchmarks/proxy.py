@@ -29,10 +29,11 @@ IDLE_STEPS = 4
 POD_NETWORK, SERVICE_NETWORK = "10.1.0.0/16", "10.0.0.0/24"
 # Ports of the endpoint. Each way has its own for HTTP. Otherwise, a connection could have the same addresses and ports as one
 # of another way that has just ended (TIME_WAIT), and the endpoint would answer it a second later.
-DIRECT_HTTP, NFTABLES_HTTP, HAPROXY_HTTP, CLUSTER_IP_HTTP, NODE_PORT_HTTP = HTTP_PORTS = range(80, 85)
+DIRECT_HTTP, NFTABLES_HTTP, HAPROXY_HTTP, CLUSTER_IP_HTTP, NODE_PORT_HTTP, FORWARDED_HTTP = HTTP_PORTS = range(80, 86)
 IPERF_PORT = 5201
 # Ports for HTTP and for iperf3 to which clients of the cluster IP and of the node connect.
 CLUSTER_IP_PORTS, NODE_PORTS = (80, 5201), (30080, 30521)
+FORWARDED_PORTS = (31080, 31521)
 NFTABLES_PORTS, HAPROXY_PORTS = (20080, 20521), (21080, 21521)
 
 NGINX_CONFIG = """
@@ -116,8 +117,9 @@ class ServiceBenchmark:
         self.nftables = Way("nftables", node, NFTABLES_PORTS)
         self.from_pod = Way("Bramble, from a pod", cluster_ip, CLUSTER_IP_PORTS, is_pod=True)
         self.from_outside = Way("Bramble, from outside", node, NODE_PORTS)
+        self.forwarded = Way("Bramble, forwarded", node, FORWARDED_PORTS, has_udp=False)
         direct = Way("direct", self.endpoint, (DIRECT_HTTP, IPERF_PORT))
-        self.ways = [direct, self.nftables, self.haproxy, self.from_pod, self.from_outside]
+        self.ways = [direct, self.nftables, self.haproxy, self.from_pod, self.from_outside, self.forwarded]
         for way in self.ways:
             self.wait_until_reachable(way)
 
@@ -162,6 +164,13 @@ class ServiceBenchmark:
         for plural, fields in objects.items():
             metadata = {"name": "endpoint", "labels": {"app": "endpoint"}}
             self.api.request("POST", f"/api/v1/namespaces/default/{plural}", {"metadata": metadata, **fields})
+        forwarded_ports = [
+            {"name": f"port-{port}", "port": port, "nodePort": node_port}
+            for port, node_port in zip((FORWARDED_HTTP, IPERF_PORT), FORWARDED_PORTS, strict=True)
+        ]
+        # With session affinity, the forwarder also serves a single endpoint on its own node.
+        spec = {"type": "NodePort", "selector": {"app": "endpoint"}, "sessionAffinity": "ClientIP", "ports": forwarded_ports}
+        self.api.request("POST", "/api/v1/namespaces/default/services", {"metadata": {"name": "forwarded"}, "spec": spec})
 
     def wait_for_endpoint(self) -> str:
         deadline = time.monotonic() + 120
@@ -355,11 +364,11 @@ def format_ratios(benchmark: ServiceBenchmark, samples: Samples) -> tuple[list[s
     lines = [format_row("ratio: min, median, max", ["result", "target"]), "|---|---|---|"]
     missed: list[str] = []
 
-    def add_row(kind: Kind, way: Way, other: Way, target: float) -> None:
+    def add_row(kind: Kind, way: Way, other: Way, target: float | None) -> None:
         name = f"{way.name}, to {other.name}: {kind.name}"
         spread, median = compare(samples, kind, way, other)
-        lines.append(format_row(name, [spread, f"{target}"]))
-        if median < target:
+        lines.append(format_row(name, [spread, f"{target or ''}"]))
+        if target and median < target:
             missed.append(name)
 
     for kind in KINDS:
@@ -367,22 +376,24 @@ def format_ratios(benchmark: ServiceBenchmark, samples: Samples) -> tuple[list[s
             add_row(kind, benchmark.from_pod, benchmark.haproxy, kind.targets[0])
             add_row(kind, benchmark.from_pod, benchmark.nftables, MIN_RATIO_TO_NFTABLES)
             add_row(kind, benchmark.from_outside, benchmark.haproxy, kind.targets[1])
+            add_row(kind, benchmark.forwarded, benchmark.haproxy, None)
     return lines, missed
 
 
 def measure_proxy(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Connections from a client through a node to an endpoint, each in a network namespace of its own. The same client
     connects directly, through nftables as with kube-proxy, through HAProxy 2.6 (TCP mode, splice, two threads), as a pod to
-    the cluster IP, and from outside to the node port. All take turns in each round. The client has 16 connections for
-    requests with answers of 100 bytes, and two for the throughput. The processor time is that of client, node and endpoint
-    together."""
+    the cluster IP, and from outside to the node port. There, the kernel passes TCP connections on, because the only endpoint is
+    on the node. "Forwarded" is a node port that the forwarder serves, as with several endpoints or one on another node. All
+    take turns in each round. The client has 16 connections for requests with answers of 100 bytes, and two for the throughput.
+    The processor time is that of client, node and endpoint together."""
     programs = ProgramDirectory("service-bench", ["haproxy", "iperf3", "wrk"])
     samples: Samples = {}
     with lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"):
         benchmark = ServiceBenchmark(programs)
         idle_memory = {
             way.name: benchmark.measure_idle_memory(way, program)
-            for way, program in ((benchmark.haproxy, "haproxy"), (benchmark.from_outside, "bramble"))
+            for way, program in ((benchmark.haproxy, "haproxy"), (benchmark.forwarded, "bramble"))
         }
         for number in range(min(args.rounds, MAX_ROUNDS)):
             print(f"round {number + 1}", file=sys.stderr, flush=True)
@@ -391,6 +402,6 @@ def measure_proxy(args: argparse.Namespace) -> tuple[str, list[str]]:
                     if way.has_udp or kind.measure != ServiceBenchmark.measure_datagrams:
                         samples.setdefault((kind.name, way.name), []).append(kind.measure(benchmark, way))
     ratios, missed = format_ratios(benchmark, samples)
-    if idle_memory[benchmark.from_outside.name] > MAX_IDLE_MEMORY:
+    if idle_memory[benchmark.forwarded.name] > MAX_IDLE_MEMORY:
         missed.append("memory of idle connections")
     return "\n".join([*format_medians(benchmark, samples, idle_memory), "", *ratios]), missed

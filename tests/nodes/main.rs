@@ -18,6 +18,7 @@ mod huge_pages;
 mod images;
 mod ingress;
 mod joining;
+mod kernel_forwarding;
 mod lifecycle;
 mod manifests;
 mod network_policy;

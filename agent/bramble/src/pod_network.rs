@@ -126,10 +126,14 @@ impl NodePodNetwork {
         Ok(self.wait_until_up().await?.client_address_networks(port).await)
     }
 
+    /// Returns `None` while the network is not up.
+    pub fn current_network(&self) -> Option<Arc<NodeNetwork>> {
+        self.network.borrow().clone()
+    }
+
     /// See [`NodeNetwork::retire`]. Copies of this value can outlive the node's services.
     pub async fn retire(&self) {
-        let network = self.network.borrow().clone();
-        if let Some(network) = network {
+        if let Some(network) = self.current_network() {
             network.retire().await;
         }
     }

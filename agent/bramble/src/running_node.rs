@@ -43,7 +43,7 @@ use crate::node_upgrader::{self, NodeUpgrader};
 use crate::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::raft_status::{self, RaftStatusMonitor};
 use crate::replica_recovery;
-use crate::service_connections::ServiceConnections;
+use crate::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::state_backup::StateFetcher;
 use crate::state_copies::{StateCopies, StateCopyTask};
 use crate::status_pages::{NodeMetrics, StatusPageParts};
@@ -437,6 +437,10 @@ impl NodeComponents<'_> {
             cluster_cidrs: settings.cluster_cidrs(),
             forwarder: launcher.clone(),
             connect_map: self.service_connections.connect_map(),
+            dnat_rules: Some(Arc::new(NodeDnatRules {
+                network: pod_network.clone(),
+                is_enabled: self.config.direct_service_connections,
+            })),
             protected_ports: vec![self.config.api_port, self.config.kubelet_port],
             client_address_networks,
             client_address_mark: network::CLIENT_ADDRESS_MARK,

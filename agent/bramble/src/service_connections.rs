@@ -1,15 +1,20 @@
-//! Lets pods connect to the endpoints of services directly, if the kernel and the configuration allow it. The service
-//! proxy forwards all other connections.
+//! Lets pods and clients outside the cluster connect to the endpoints of services directly, if the kernel and the
+//! configuration allow it. The service proxy forwards all other connections.
 
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, anyhow};
+use ipnet::Ipv4Net;
 use network::ConnectProgram;
-use proxy::{ConnectMap, ConnectMapError, DirectServices};
+use proxy::{
+    ConnectMap, ConnectMapError, DirectServices, DnatError, DnatRules, DnatStatistics, RuleCounters,
+};
 
 use crate::config::AgentConfig;
+use crate::pod_network::NodePodNetwork;
 
 /// How the pods of this node connect to services.
 #[derive(Clone)]
@@ -103,5 +108,41 @@ impl ConnectMap for PodConnectProgram {
 
     fn remove_service(&self, service: SocketAddr) -> Result<(), ConnectMapError> {
         Ok(self.program.remove_service(service)?)
+    }
+}
+
+/// The DNAT rules in this node's pod network.
+pub struct NodeDnatRules {
+    pub network: NodePodNetwork,
+    /// If this is false, the rules of an earlier agent are removed.
+    pub is_enabled: bool,
+}
+
+impl std::fmt::Debug for NodeDnatRules {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("NodeDnatRules").finish_non_exhaustive()
+    }
+}
+
+#[async_trait::async_trait]
+impl DnatRules for NodeDnatRules {
+    fn local_pod_network(&self) -> Option<Ipv4Net> {
+        self.network.current_network().filter(|_| self.is_enabled).map(|network| network.config().pod_cidr)
+    }
+
+    async fn set_ports(
+        &self,
+        ports: BTreeMap<SocketAddrV4, SocketAddrV4>,
+    ) -> Result<RuleCounters, DnatError> {
+        // The service proxy calls this again within a minute.
+        let Some(network) = self.network.current_network() else { return Ok(RuleCounters::new()) };
+        Ok(network.set_dnat_ports(ports).await?)
+    }
+
+    async fn read_statistics(&self) -> Result<DnatStatistics, DnatError> {
+        let network = self.network.current_network().ok_or("the pod network is not up")?;
+        let (counters, connections) = network.read_dnat_statistics().await?;
+        let open_connections = connections.iter().map(|c| (c.destination, c.endpoint)).collect();
+        Ok(DnatStatistics { counters, open_connections })
     }
 }

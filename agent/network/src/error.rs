@@ -40,6 +40,10 @@ pub enum NetworkError {
     MasqueradeRule(#[source] io::Error),
     #[error("cannot install the rules for client addresses (the kernel module nft_ct may be missing)")]
     TransparentSocketRule(#[source] io::Error),
+    #[error("cannot install the DNAT rules of services (the kernel module nft_nat may be missing)")]
+    DnatRule(#[source] io::Error),
+    #[error("cannot read the connections of the DNAT rules")]
+    DnatStatistics(#[source] io::Error),
     #[error("another pod network has replaced this one")]
     Replaced,
     #[error("cannot open a netlink socket")]

@@ -22,12 +22,13 @@
 //! are no links, no pods and no leases. Nothing is written to disk.
 //!
 //! **Configuration of other programs is not changed.** The crate changes only links named `bram...`, routes
-//! and routing rules with its own protocol number, and the nf_tables tables `bramble` and `bramble-client`.
+//! and routing rules with its own protocol number, and the nf_tables tables named `bramble...`.
 
 mod address_monitor;
 mod client_tunnel;
 mod cluster_ip_namespace;
 mod connect_program;
+mod dnat;
 mod error;
 mod external_ports;
 mod firewall;
@@ -51,6 +52,7 @@ mod vxlan;
 pub use crate::address_monitor::{call_on_address_change, watch_addresses};
 pub use crate::cluster_ip_namespace::ClusterIpNamespace;
 pub use crate::connect_program::{ConnectProgram, ConnectProgramError};
+pub use crate::dnat::{DnatCounters, DnatPorts};
 pub use crate::error::NetworkError;
 pub use crate::external_ports::{ExternalPort, TransportProtocol};
 pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses};
@@ -59,6 +61,7 @@ pub use crate::peers::{PeerIpv6, PeerNode};
 pub use crate::rule_watch::watch_rule_removals;
 pub use crate::transparent_sockets::{CLIENT_ADDRESS_MARK, match_client_address_mark};
 
+use crate::dnat::DnatState;
 use crate::ipam::PodIpam;
 use crate::links::PodBridge;
 use crate::netlink_thread::{NetlinkThread, open_netlink};
@@ -89,6 +92,7 @@ pub async fn remove_node_network() -> Result<(), NetworkError> {
     routes::remove_own_routes(handle).await?;
     masquerade::remove_masquerade_rules().await?;
     transparent_sockets::remove_packet_rules().await?;
+    dnat::remove_dnat_rules().await?;
     firewall::remove_accept_rules().await;
     Ok(())
 }
@@ -197,6 +201,7 @@ pub struct NodeNetwork {
     bridge: PodBridge,
     /// `None` if the kernel lacks what they need.
     transparent_socket_rules: Option<TransparentSocketRules>,
+    dnat: tokio::sync::Mutex<DnatState>,
     /// Whether the last update of the client tunnel failed.
     has_client_tunnel_failed: AtomicBool,
     /// Whether packets between pods of this node pass its packet rules.
@@ -268,6 +273,7 @@ impl NodeNetwork {
                 handle,
                 bridge,
                 transparent_socket_rules,
+                dnat: tokio::sync::Mutex::default(),
                 has_client_tunnel_failed: AtomicBool::new(false),
                 isolates_pods,
                 ipam: Mutex::new(ipam),

@@ -1,8 +1,11 @@
 //! Installs packet-filter rules with nf_tables over netlink. An [`NftBatch`] is one transaction: its messages take
 //! effect together or not at all. [`NftRule`] builds the rules in it.
 
+mod queries;
 mod rule;
 
+pub use self::queries::DnatConnection;
+pub(crate) use self::queries::{BaseChain, list_dnat_connections, list_ipv4_base_chains, read_rule_counters};
 pub use self::rule::{ConntrackField, IpField, MetaField, NftRule, Operator, PayloadBase};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -82,6 +85,7 @@ pub struct NftHook {
 
 impl NftHook {
     pub const PREROUTING: u32 = 0;
+    pub const INPUT: u32 = 1;
     pub const FORWARD: u32 = 2;
     pub const OUTPUT: u32 = 3;
     pub const POSTROUTING: u32 = 4;
@@ -89,6 +93,7 @@ impl NftHook {
     /// Before conntrack.
     pub const PRIORITY_RAW: i32 = -300;
     pub const PRIORITY_MANGLE: i32 = -150;
+    pub const PRIORITY_DESTINATION_NAT: i32 = -100;
     pub const PRIORITY_FILTER: i32 = 0;
     pub const PRIORITY_SOURCE_NAT: i32 = 100;
 }
@@ -299,9 +304,7 @@ impl NftBatch {
     }
 
     fn send_and_wait(&self) -> io::Result<()> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
+        let socket = open_socket()?;
         if self.bytes.len() > DEFAULT_SEND_BUFFER_SIZE {
             setsockopt(&socket, sockopt::SndBufForce, &(2 * self.bytes.len()))?;
         }
@@ -350,6 +353,13 @@ impl NftBatch {
         let len = (self.bytes.len() - start) as u32;
         self.bytes[start..start + 4].copy_from_slice(&len.to_ne_bytes());
     }
+}
+
+fn open_socket() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
 }
 
 fn read_u32(bytes: &[u8], offset: usize) -> io::Result<u32> {

@@ -96,5 +96,5 @@ async fn restore_missing_rules(network: &NodeNetwork) -> Result<(), NetworkError
     if let Some(rules) = &network.transparent_socket_rules {
         rules.restore(&network.handle).await?;
     }
-    Ok(())
+    network.restore_dnat_rules().await
 }

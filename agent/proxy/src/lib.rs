@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Where the kernel supports it, pods connect to the endpoints of many services directly, without the service proxy
-//! ([`ConnectMap`]).
+//! ([`ConnectMap`]), and clients outside the cluster reach a port's only endpoint through the kernel ([`DnatRules`]).
 //!
 //! Every node serves external IPs and the addresses that MetalLB or kube-vip assign. If no interface of the
 //! node has such an address, its packets are routed to the same namespace.
@@ -29,6 +29,7 @@ mod forwarder_session;
 mod forwarding_table;
 mod health_check;
 mod host_ports;
+mod kernel_forwarding;
 mod metrics;
 mod node_context;
 mod port_holder;
@@ -46,6 +47,7 @@ pub use crate::connect_redirect::{ConnectMap, ConnectMapError, DirectServices};
 pub use crate::forwarding_table::{
     Backends, ForwardingTable, Frontend, FrontendConflict, FrontendOwner, Protocol,
 };
+pub use crate::kernel_forwarding::{DnatError, DnatRules, DnatStatistics, RuleCounters};
 pub use crate::metrics::ProxyMetrics;
 pub use crate::service_report::{FrontendReport, ServiceReport, protocol_name};
 
@@ -109,6 +111,8 @@ pub struct ProxyConfig {
     pub reserved_addresses: Vec<SocketAddr>,
     /// Lets pods connect to endpoints directly. If `None`, all connections are forwarded.
     pub connect_map: Option<Arc<dyn ConnectMap>>,
+    /// Lets the kernel pass connections from outside to pods. If `None`, all are forwarded.
+    pub dnat_rules: Option<Arc<dyn DnatRules>>,
     /// Where cluster IPs are bound. If `None`, they are bound in the current network namespace.
     pub bind_namespace: Option<Arc<dyn BindNamespace>>,
     /// Limits the open TCP connections and, separately, the UDP flows. At the limit, new connections are
@@ -136,6 +140,7 @@ impl ProxyConfig {
             protected_ports: Vec::new(),
             reserved_addresses: Vec::new(),
             connect_map: None,
+            dnat_rules: None,
             bind_namespace: None,
             max_connections: 8192,
             forwarder: Arc::new(ForwarderLauncher::new(FORWARDER_PROGRAM, FORWARDER_SOCKET)),

@@ -3,6 +3,7 @@
 use crate::connect_redirect::ConnectRedirect;
 use crate::failure_reporter::{BindFailureReporter, MIN_RETRY_DELAY};
 use crate::forwarder_session::ForwarderSession;
+use crate::kernel_forwarding::KernelForwarding;
 use crate::service_report::{ServiceReport, build_report};
 use crate::service_table::ServiceTable;
 use crate::watched_objects::{ObjectChange, WatchedObjects, watch_objects};
@@ -67,7 +68,10 @@ pub(crate) async fn run_sync_loop(
         let networks = config.client_address_networks.borrow_and_update().clone();
         sync.set_node_networks(addresses.current_addresses(), networks);
         sync.update_table().await;
-        match sync.update_forwarder().await {
+        let result = sync.update_forwarder().await;
+        let failures = result.is_ok().then_some(&sync.failures[..]);
+        sync.kernel_forwarding.update(sync.table.table(), failures, &sync.settings.node_addresses).await;
+        match result {
             Ok(()) => {
                 reporter.report_failures(&sync.failures, sync.table.conflicts(), sync.table.table());
             }
@@ -91,6 +95,7 @@ struct ServiceSync {
     settings: ForwarderSettings,
     forwarder: ForwarderSession,
     connect_redirect: ConnectRedirect,
+    kernel_forwarding: KernelForwarding,
     /// Whether the forwarder may have other rules than those that were sent.
     must_send_all_rules: bool,
     bind_namespace: Option<Arc<dyn BindNamespace>>,
@@ -118,6 +123,7 @@ impl ServiceSync {
             settings,
             forwarder: ForwarderSession::new(config),
             connect_redirect: ConnectRedirect::start(config),
+            kernel_forwarding: KernelForwarding::new(config),
             must_send_all_rules: true,
             bind_namespace: config.bind_namespace.clone(),
             routed_frontends: BTreeSet::new(),
@@ -221,13 +227,14 @@ impl ServiceSync {
     }
 
     async fn report(&mut self) -> ServiceReport {
-        let statistics = self.forwarder.read_statistics().await.unwrap_or_else(|error| {
+        let mut statistics = self.forwarder.read_statistics().await.unwrap_or_else(|error| {
             tracing::debug!(
                 error = &error as &dyn std::error::Error,
                 "cannot read statistics of the forwarder"
             );
             ForwarderStatistics::default()
         });
+        self.kernel_forwarding.add_statistics(self.table.table(), &mut statistics).await;
         build_report(&self.table, &self.failures, statistics)
     }
 }

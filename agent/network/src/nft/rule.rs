@@ -3,10 +3,12 @@
 
 use super::{NetlinkAttributes, NftFamily};
 use ipnet::IpNet;
+use std::net::SocketAddrV4;
 
 // From linux/netfilter.h and linux/netfilter/nf_tables.h.
 const NFT_REG_VERDICT: u32 = 0;
 const NFT_REG_1: u32 = 1;
+const NFT_REG_2: u32 = 2;
 /// The number of the first register of four bytes. Four of them share their memory with `NFT_REG_1`.
 const NFT_REG32_00: u32 = 8;
 const NF_DROP: i32 = 0;
@@ -15,6 +17,7 @@ const NFT_JUMP: i32 = -3;
 const NFT_GOTO: i32 = -4;
 const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const NFT_NAT_DNAT: u32 = 1;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_REJECT_TCP_RST: u32 = 1;
@@ -248,8 +251,12 @@ impl NftRule {
 
     /// Loads a constant, which [`NftRule::set_mark`] and [`NftRule::set_connection_mark`] can use.
     pub fn load_constant(self, value: &[u8]) -> Self {
+        self.load_constant_into(NFT_REG_1, value)
+    }
+
+    fn load_constant_into(self, register: u32, value: &[u8]) -> Self {
         self.expression("immediate", |e| {
-            e.put_u32(1, NFT_REG_1);
+            e.put_u32(1, register);
             e.put_nested(2, |data| data.put_bytes(1, value));
         })
     }
@@ -282,6 +289,23 @@ impl NftRule {
     /// Replaces the source address with that of the output interface.
     pub fn masquerade(self) -> Self {
         self.expression("masq", |_| {})
+    }
+
+    /// Replaces the destination of the connection (DNAT).
+    pub fn replace_destination(self, destination: SocketAddrV4) -> Self {
+        self.load_constant_into(NFT_REG_1, &destination.ip().octets())
+            .load_constant_into(NFT_REG_2, &destination.port().to_be_bytes())
+            .expression("nat", |e| {
+                e.put_u32(1, NFT_NAT_DNAT);
+                e.put_u32(2, NftFamily::Ipv4.protocol_number().into());
+                e.put_u32(3, NFT_REG_1);
+                e.put_u32(5, NFT_REG_2);
+            })
+    }
+
+    /// In a chain of the type `nat`, this counts connections, because only their first packets pass it.
+    pub fn count_packets(self) -> Self {
+        self.expression("counter", |_| {})
     }
 
     pub fn accept(self) -> Self {
