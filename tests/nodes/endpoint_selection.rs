@@ -232,6 +232,8 @@ fn check_occupied_node_port(cluster: &TestCluster) {
     let output = cluster.wait_for_output(2, "cat port-holder", "\n", 30);
     let process: u32 = output.trim().parse().expect("a process ID");
     cluster.run(1, "kubectl create service nodeport occupied --tcp=80 --node-port=30083");
+    // Nodes listen only on ports that have endpoints.
+    cluster.run(1, "kubectl set selector service occupied app=web");
     let message = format!(":30083 (TCP): used by python3 (process {process})");
     cluster.wait_for_output(1, "kubectl describe service occupied | grep PortUnavailable", &message, 30);
     let list_node_port = format!("{LIST_SERVICES} | grep -F 'default/occupied 0.0.0.0:30083/TCP'");
