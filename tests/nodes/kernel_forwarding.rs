@@ -114,7 +114,7 @@ fn wait_for_counts(cluster: &TestCluster, connections: u64, open_connections: u6
     let report: Value = serde_json::from_str(&cluster.run(1, "kube-config services --json")).expect("JSON");
     let listeners = report["services"].as_array().expect("a list").iter().filter(|l| l["name"] == "web");
     let endpoints = listeners.flat_map(|listener| listener["endpoints"].as_array().expect("a list"));
-    let open_at_endpoints: u64 = endpoints.filter_map(|endpoint| endpoint["open_connections"].as_u64()).sum();
+    let open_at_endpoints: u64 = endpoints.filter_map(|endpoint| endpoint["openConnections"].as_u64()).sum();
     assert_eq!(open_at_endpoints, open_connections, "{report}");
 }
 
