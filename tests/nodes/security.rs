@@ -113,7 +113,7 @@ fn stolen_node_loses_all_access() {
         &format!("setsid sh -c '{}; touch /root/closed' >/dev/null 2>&1 & true", watch.replace('\'', "\"")),
     );
     cluster.wait_for_output(thief, "cat /root/events", "ADDED", 10);
-    let old_request = create_administrator_request(&cluster, admin, "old");
+    let [old_request, ..] = [1, 2, 3].map(|node| create_administrator_request(&cluster, node, "old"));
     assert_eq!(cluster.run(admin, &old_request), "200");
     cluster.run(
         admin,
@@ -149,7 +149,10 @@ fn stolen_node_loses_all_access() {
         is_replaced.then_some(trusted_cas)
     });
     wait_for_key_status(&cluster, admin, "keys: Secrets are encrypted");
-    wait_for_old_ca_refusal(&cluster, admin, &old_request);
+    // Of two nodes, only the leader votes and has the new CA's key.
+    let leader = cluster.wait_until("a leader", 20, |cluster| cluster.leader_name(admin));
+    let leader = leader.trim_start_matches("node").parse().expect("the number of a node");
+    wait_for_old_ca_refusal(&cluster, leader, &old_request);
     let new_token_request = request_with("-H \"Authorization: Bearer $(kubectl create token viewer)\"");
     cluster.wait_for_output(admin, &new_token_request, "200", 60);
     assert_eq!(cluster.run(admin, &old_token_request), "401");
@@ -173,8 +176,7 @@ fn stolen_node_loses_all_access() {
     let address = cluster.node_address(admin);
     let error = cluster.expect_failure(thief, &format!("kube-config enable-worker {address}"));
     assert!(error.contains("kube-config token"), "{error}");
-    let leader = cluster.wait_until("a leader", 20, |cluster| cluster.leader_name(admin));
-    let token = cluster.run(leader.trim_start_matches("node"), "kube-config token");
+    let token = cluster.run(leader, "kube-config token");
     cluster.run(thief, &format!("kube-config enable-worker {address} --token {}", token.trim()));
 }
 
