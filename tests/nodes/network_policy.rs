@@ -33,6 +33,17 @@ apiVersion: v1
 kind: Service
 metadata: {name: server}
 spec: {type: NodePort, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 80, nodePort: 30080}]}
+---
+# With session affinity, the pod's own node also uses the forwarder instead of DNAT.
+apiVersion: v1
+kind: Service
+metadata: {name: forwarded}
+spec:
+  type: NodePort
+  ipFamilyPolicy: RequireDualStack
+  sessionAffinity: ClientIP
+  selector: {app: server}
+  ports: [{port: 80, nodePort: 30081}]
 "#;
 
 const INGRESS_POLICY: &str = r"
@@ -124,8 +135,8 @@ impl<'a> PolicyTest<'a> {
     }
 
     fn expect_from_lan(&self, is_allowed: bool) {
-        let urls: Vec<String> =
-            self.node_addresses.iter().map(|address| format!("{}:30080", url(address))).collect();
+        let node_port_urls = |address: &String| [30080, 30081].map(|port| format!("{}:{port}", url(address)));
+        let urls: Vec<String> = self.node_addresses.iter().flat_map(node_port_urls).collect();
         self.expect("lan", &urls, is_allowed);
     }
 

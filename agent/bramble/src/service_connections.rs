@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow};
 use ipnet::Ipv4Net;
 use network::ConnectProgram;
 use proxy::{
-    ConnectMap, ConnectMapError, DirectServices, DnatError, DnatRules, DnatStatistics, RuleCounters,
+    ConnectMap, ConnectMapError, DirectServices, DnatError, DnatRuleCounters, DnatRules, DnatStatistics,
 };
 
 use crate::config::AgentConfig;
@@ -133,15 +133,20 @@ impl DnatRules for NodeDnatRules {
     async fn set_ports(
         &self,
         ports: BTreeMap<SocketAddrV4, SocketAddrV4>,
-    ) -> Result<RuleCounters, DnatError> {
+    ) -> Result<DnatRuleCounters, DnatError> {
         // The service proxy calls this again within a minute.
-        let Some(network) = self.network.current_network() else { return Ok(RuleCounters::new()) };
+        let Some(network) = self.network.current_network() else { return Ok(DnatRuleCounters::new()) };
         Ok(network.set_dnat_ports(ports).await?)
     }
 
     async fn read_statistics(&self) -> Result<DnatStatistics, DnatError> {
         let network = self.network.current_network().ok_or("the pod network is not up")?;
-        let (counters, connections) = network.read_dnat_statistics().await?;
+        let counters = network.read_dnat_counters().await?;
+        // This needs the kernel module nf_conntrack_netlink.
+        let connections = network.list_dnat_connections().await.unwrap_or_else(|error| {
+            tracing::debug!(error = &error as &dyn std::error::Error, "cannot list open connections");
+            Vec::new()
+        });
         let open_connections = connections.iter().map(|c| (c.destination, c.endpoint)).collect();
         Ok(DnatStatistics { counters, open_connections })
     }

@@ -39,10 +39,12 @@ pub type DnatCounters = Vec<(SocketAddrV4, u64)>;
 /// What the service proxy has requested, and what the kernel has.
 #[derive(Debug, Default)]
 pub(crate) struct DnatState {
-    /// `None` until the ports are known: then the rules from before a restart remain.
+    /// `None` until the ports are known: then the rules from before a restart remain, unless there is a firewall.
     requested: Option<DnatPorts>,
     /// `None` before the first change, and after an error.
     installed: Option<DnatPorts>,
+    /// The counters of rules that were removed since the last change of the requested ports.
+    earlier_counters: DnatCounters,
     has_firewall: bool,
 }
 
@@ -55,28 +57,32 @@ impl NodeNetwork {
             return Ok(DnatCounters::new());
         }
         state.requested = Some(ports);
-        // Lost counters must not prevent the change.
-        let counters = state.read_counters().await.unwrap_or_default();
-        let is_replaced = state.reconcile(self.config.cluster_cidr).await?;
-        Ok(if is_replaced { counters } else { DnatCounters::new() })
+        state.reconcile(self.config.cluster_cidr).await?;
+        Ok(std::mem::take(&mut state.earlier_counters))
     }
 
-    /// Returns the counters of the current rules, and the open connections to pods of this node, also of earlier rules.
-    pub async fn read_dnat_statistics(&self) -> Result<(DnatCounters, Vec<DnatConnection>), NetworkError> {
-        let counters = self.dnat.lock().await.read_counters().await.map_err(NetworkError::DnatStatistics)?;
+    /// Returns the counters since the last change of the ports.
+    pub async fn read_dnat_counters(&self) -> Result<DnatCounters, NetworkError> {
+        let state = self.dnat.lock().await;
+        let counters = state.read_counters().await.map_err(NetworkError::DnatStatistics)?;
+        Ok([&state.earlier_counters[..], &counters].concat())
+    }
+
+    /// Lists the translated connections to pods of this node, also those of earlier rules.
+    pub async fn list_dnat_connections(&self) -> Result<Vec<DnatConnection>, NetworkError> {
         let mut connections = nft::list_dnat_connections().await.map_err(NetworkError::DnatStatistics)?;
         connections.retain(|connection| self.config.pod_cidr.contains(connection.endpoint.ip()));
-        Ok((counters, connections))
+        Ok(connections)
     }
 
     /// Restores the table if another program has removed it, and removes it if a firewall was enabled.
     pub(crate) async fn restore_dnat_rules(&self) -> Result<(), NetworkError> {
         let mut state = self.dnat.lock().await;
         // A failed attempt removes the table, which causes another call. That must not repeat the attempt.
-        if state.installed.is_none() {
+        if state.requested.is_some() && state.installed.is_none() {
             return Ok(());
         }
-        state.reconcile(self.config.cluster_cidr).await.map(drop)
+        state.reconcile(self.config.cluster_cidr).await
     }
 }
 
@@ -89,10 +95,9 @@ impl DnatState {
         Ok(ports.keys().copied().zip(counters).collect())
     }
 
-    /// Returns whether the table was replaced.
-    async fn reconcile(&mut self, cluster_cidr: Ipv4Net) -> Result<bool, NetworkError> {
+    async fn reconcile(&mut self, cluster_cidr: Ipv4Net) -> Result<(), NetworkError> {
         let result = self.replace_outdated_table(cluster_cidr).await;
-        if result.is_err() {
+        if result.is_err() && self.requested.is_some() {
             self.installed = None;
             // Outdated rules would lead to pods that no longer exist. The first error is the one to report.
             let _ = remove_dnat_rules().await;
@@ -100,24 +105,27 @@ impl DnatState {
         result.map_err(NetworkError::DnatRule)
     }
 
-    async fn replace_outdated_table(&mut self, cluster_cidr: Ipv4Net) -> io::Result<bool> {
-        let Some(requested) = &self.requested else { return Ok(false) };
+    async fn replace_outdated_table(&mut self, cluster_cidr: Ipv4Net) -> io::Result<()> {
         let chains = nft::list_ipv4_base_chains().await?;
         let has_firewall = chains.iter().any(is_firewall_chain) || has_legacy_filter_table();
         if has_firewall && !self.has_firewall {
             tracing::info!("found a firewall, forwarding all connections from outside in userspace");
         }
         self.has_firewall = has_firewall;
-        let ports = if has_firewall { DnatPorts::new() } else { requested.clone() };
+        let ports = if has_firewall { Some(DnatPorts::new()) } else { self.requested.clone() };
+        let Some(ports) = ports else { return Ok(()) };
         let has_table = chains.iter().any(|chain| chain.table == DNAT_TABLE.name);
         let is_current =
             if ports.is_empty() { !has_table } else { has_table && self.installed.as_ref() == Some(&ports) };
         if !is_current {
+            // Lost counters must not prevent the change.
+            let counters = self.read_counters().await.unwrap_or_default();
+            self.earlier_counters.extend(counters.into_iter().filter(|(_, count)| *count > 0));
             accept_packets_outside_of_window();
             dnat_table(&ports, cluster_cidr).commit().await?;
         }
         self.installed = Some(ports);
-        Ok(!is_current)
+        Ok(())
     }
 }
 

@@ -24,12 +24,12 @@
 //! Nothing is stored on disk: after a restart the table is rebuilt from the API.
 
 mod connect_redirect;
+mod dnat_sync;
 mod failure_reporter;
 mod forwarder_session;
 mod forwarding_table;
 mod health_check;
 mod host_ports;
-mod kernel_forwarding;
 mod metrics;
 mod node_context;
 mod port_holder;
@@ -44,10 +44,10 @@ mod topology;
 mod watched_objects;
 
 pub use crate::connect_redirect::{ConnectMap, ConnectMapError, DirectServices};
+pub use crate::dnat_sync::{DnatError, DnatRuleCounters, DnatRules, DnatStatistics};
 pub use crate::forwarding_table::{
     Backends, ForwardingTable, Frontend, FrontendConflict, FrontendOwner, Protocol,
 };
-pub use crate::kernel_forwarding::{DnatError, DnatRules, DnatStatistics, RuleCounters};
 pub use crate::metrics::ProxyMetrics;
 pub use crate::service_report::{FrontendReport, ServiceReport, protocol_name};
 

@@ -1,9 +1,9 @@
 //! Watches the API objects and the addresses of the node, and updates the forwarder after each change.
 
 use crate::connect_redirect::ConnectRedirect;
+use crate::dnat_sync::DnatSync;
 use crate::failure_reporter::{BindFailureReporter, MIN_RETRY_DELAY};
 use crate::forwarder_session::ForwarderSession;
-use crate::kernel_forwarding::KernelForwarding;
 use crate::service_report::{ServiceReport, build_report};
 use crate::service_table::ServiceTable;
 use crate::watched_objects::{ObjectChange, WatchedObjects, watch_objects};
@@ -70,7 +70,7 @@ pub(crate) async fn run_sync_loop(
         sync.update_table().await;
         let result = sync.update_forwarder().await;
         let failures = result.is_ok().then_some(&sync.failures[..]);
-        sync.kernel_forwarding.update(sync.table.table(), failures, &sync.settings.node_addresses).await;
+        sync.dnat_sync.update(sync.table.table(), failures, &sync.settings.node_addresses).await;
         match result {
             Ok(()) => {
                 reporter.report_failures(&sync.failures, sync.table.conflicts(), sync.table.table());
@@ -95,7 +95,7 @@ struct ServiceSync {
     settings: ForwarderSettings,
     forwarder: ForwarderSession,
     connect_redirect: ConnectRedirect,
-    kernel_forwarding: KernelForwarding,
+    dnat_sync: DnatSync,
     /// Whether the forwarder may have other rules than those that were sent.
     must_send_all_rules: bool,
     bind_namespace: Option<Arc<dyn BindNamespace>>,
@@ -123,7 +123,7 @@ impl ServiceSync {
             settings,
             forwarder: ForwarderSession::new(config),
             connect_redirect: ConnectRedirect::start(config),
-            kernel_forwarding: KernelForwarding::new(config),
+            dnat_sync: DnatSync::new(config),
             must_send_all_rules: true,
             bind_namespace: config.bind_namespace.clone(),
             routed_frontends: BTreeSet::new(),
@@ -234,7 +234,7 @@ impl ServiceSync {
             );
             ForwarderStatistics::default()
         });
-        self.kernel_forwarding.add_statistics(self.table.table(), &mut statistics).await;
+        self.dnat_sync.add_statistics(self.table.table(), &mut statistics).await;
         build_report(&self.table, &self.failures, statistics)
     }
 }

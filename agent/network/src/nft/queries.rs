@@ -53,7 +53,7 @@ pub(crate) async fn list_ipv4_base_chains() -> io::Result<Vec<BaseChain>> {
         let has_ipv4 = [NFPROTO_INET, NftFamily::Ipv4.protocol_number()].contains(&family);
         has_ipv4.then(|| BaseChain { table: table.to_string_lossy().into_owned(), hook })
     };
-    dump(request, parse_chain).await
+    read_netlink_dump(request, parse_chain).await
 }
 
 /// Returns the number of packets of each rule that has a counter, in the order of the chain.
@@ -69,10 +69,10 @@ pub(crate) async fn read_rule_counters(table: NftTable, chain: &str) -> io::Resu
             expressions.find(|(_, expression)| find_attribute(expression, &[1]) == Some(b"counter\0"))?;
         read_attribute(counter, &[2, 2]).map(u64::from_be_bytes)
     };
-    dump(request, parse_counter).await
+    read_netlink_dump(request, parse_counter).await
 }
 
-/// Lists such connections of all programs.
+/// Lists the open TCP connections that the DNAT rules of any program have translated.
 pub(crate) async fn list_dnat_connections() -> io::Result<Vec<DnatConnection>> {
     let family = NftFamily::Ipv4.protocol_number();
     let request = dump_request(NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET, family, |a| {
@@ -94,7 +94,7 @@ pub(crate) async fn list_dnat_connections() -> io::Result<Vec<DnatConnection>> {
         };
         (is_dnat && OPEN_TCP_STATES.contains(&tcp_state)).then_some(connection)
     };
-    dump(request, parse_connection).await
+    read_netlink_dump(request, parse_connection).await
 }
 
 fn dump_request(kind: u16, family: u8, attributes: impl FnOnce(&mut NetlinkAttributes<'_>)) -> Vec<u8> {
@@ -104,7 +104,10 @@ fn dump_request(kind: u16, family: u8, attributes: impl FnOnce(&mut NetlinkAttri
 }
 
 /// Sends a request on another thread. `parse` gets the family and the attributes of each message in the response.
-async fn dump<T: Send + 'static>(request: Vec<u8>, parse: fn(u8, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+async fn read_netlink_dump<T: Send + 'static>(
+    request: Vec<u8>,
+    parse: fn(u8, &[u8]) -> Option<T>,
+) -> io::Result<Vec<T>> {
     let read_items = move || {
         let mut items = Vec::new();
         for_each_message(&request, &mut |family, attributes| items.extend(parse(family, attributes)))?;

@@ -1,7 +1,7 @@
 //! Selects the ports whose TCP connections from outside the cluster the kernel passes on with DNAT. These are the ports with
 //! a single endpoint, which is a pod of this node: there is no endpoint to select, and no other to try after a failure.
 //!
-//! The forwarder also listens on them. It serves clients inside the cluster, and all clients while the kernel has no rule.
+//! The forwarder also listens on them. It serves this node and its pods, and all clients while the kernel has no rule.
 
 use crate::ProxyConfig;
 use crate::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};
@@ -15,12 +15,12 @@ use std::sync::Arc;
 pub type DnatError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The number of connections that each rule has translated, by the address to which the clients connected.
-pub type RuleCounters = Vec<(SocketAddrV4, u64)>;
+pub type DnatRuleCounters = Vec<(SocketAddrV4, u64)>;
 
 /// What the kernel knows about translated connections.
 #[derive(Clone, Debug, Default)]
 pub struct DnatStatistics {
-    pub counters: RuleCounters,
+    pub counters: DnatRuleCounters,
     /// The address to which the client has connected, and the endpoint.
     pub open_connections: Vec<(SocketAddrV4, SocketAddrV4)>,
 }
@@ -33,26 +33,35 @@ pub trait DnatRules: std::fmt::Debug + Send + Sync {
 
     /// Sets the endpoint for each address, and returns the counters of the rules that this replaces. Is fast if nothing
     /// changes.
-    async fn set_ports(&self, ports: BTreeMap<SocketAddrV4, SocketAddrV4>)
-    -> Result<RuleCounters, DnatError>;
+    async fn set_ports(
+        &self,
+        ports: BTreeMap<SocketAddrV4, SocketAddrV4>,
+    ) -> Result<DnatRuleCounters, DnatError>;
 
     async fn read_statistics(&self) -> Result<DnatStatistics, DnatError>;
 }
 
 /// Keeps the [`DnatRules`] of the configuration up to date, and counts their connections.
 #[derive(Debug)]
-pub(crate) struct KernelForwarding {
+pub(crate) struct DnatSync {
     rules: Option<Arc<dyn DnatRules>>,
-    /// The connections of rules that were replaced, as long as their frontend exists.
+    /// The frontend of each address that has a rule.
+    frontends: BTreeMap<SocketAddrV4, Frontend>,
+    /// The connections of rules that were replaced, as long as the forwarder has statistics of their frontend.
     earlier_connections: BTreeMap<Frontend, u64>,
     /// The same for all frontends that ever existed.
     all_earlier_connections: u64,
 }
 
-impl KernelForwarding {
+impl DnatSync {
     pub(crate) fn new(config: &ProxyConfig) -> Self {
         let rules = config.dnat_rules.clone();
-        Self { rules, earlier_connections: BTreeMap::new(), all_earlier_connections: 0 }
+        Self {
+            rules,
+            frontends: BTreeMap::new(),
+            earlier_connections: BTreeMap::new(),
+            all_earlier_connections: 0,
+        }
     }
 
     /// `failures` is `None` if it is unknown which ports the forwarder has. Then none is translated, because it may belong to
@@ -68,21 +77,28 @@ impl KernelForwarding {
             (Some(failures), Some(pods)) => select_ports(table, failures, node_addresses, pods),
             _ => BTreeMap::new(),
         };
+        let frontends = ports.keys().map(|address| (*address, find_frontend(table, *address))).collect();
+        let previous_frontends = std::mem::replace(&mut self.frontends, frontends);
         let counters = rules.set_ports(ports).await.unwrap_or_else(|error| {
             let error = &*error as &dyn std::error::Error;
             tracing::warn!(error, "forwarding all connections from outside in userspace");
-            RuleCounters::new()
+            DnatRuleCounters::new()
         });
         for (address, count) in counters {
-            *self.earlier_connections.entry(find_frontend(table, address)).or_default() += count;
+            if let Some(frontend) = previous_frontends.get(&address) {
+                *self.earlier_connections.entry(*frontend).or_default() += count;
+            }
             self.all_earlier_connections += count;
         }
-        self.earlier_connections.retain(|frontend, _| table.contains_key(frontend));
+        let is_served = |backends: &Arc<Backends>| backends.to_rule(Protocol::Tcp).is_some();
+        self.earlier_connections.retain(|frontend, _| table.get(frontend).is_some_and(is_served));
     }
 
     /// Adds the connections that the kernel has passed on to those of the forwarder.
     pub(crate) async fn add_statistics(&self, table: &ForwardingTable, statistics: &mut ForwarderStatistics) {
-        let Some(rules) = &self.rules else { return };
+        let Some(rules) = self.rules.as_ref().filter(|rules| rules.local_pod_network().is_some()) else {
+            return;
+        };
         let current = rules.read_statistics().await.unwrap_or_else(|error| {
             tracing::debug!(error = &*error as &dyn std::error::Error, "cannot read statistics of DNAT");
             DnatStatistics::default()

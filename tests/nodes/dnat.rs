@@ -144,12 +144,16 @@ fn check_firewall(cluster: &TestCluster, request: &str, page: &str) {
     assert_eq!(cluster.run("lan", request), page);
     cluster.run(1, "nft delete table inet firewall");
     wait_for_translation(cluster, true);
+    wait_for_counts(cluster, 6, 1);
     cluster.run(1, "nft delete table ip bramble-dnat");
     wait_for_translation(cluster, true);
 }
 
 /// An agent removes the rules of the previous one only if its settings demand that.
 fn check_restarts(cluster: &TestCluster, request: &str, page: &str) {
+    cluster.run_node_actions(1, "--kill-agent");
+    cluster.run(1, LIST_TABLE);
+    cluster.wait_for_output(1, "kube-config services", "default/web", 60);
     for (setting, is_translated) in [("false", false), ("true", true)] {
         cluster.run(1, "sed -i '/^direct_service_connections/d' /etc/bramble/config.toml");
         cluster
