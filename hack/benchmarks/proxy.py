@@ -19,10 +19,12 @@ from benchmarks.debian_programs import ProgramDirectory
 from benchmarks.lab import ApiClient, first_match, run_command, run_on_node
 from benchmarks.pull import proportional_memory
 
-MAX_ROUNDS = 7
+MAX_ROUNDS = 11
 SECONDS = 2
 # Connections of the client that sends requests.
 CONNECTIONS = 16
+# A single thread of the client would be the limit for new connections, while a quarter of the processor time is unused.
+CLIENT_THREADS = 2
 IDLE_CONNECTIONS = 1000
 IDLE_STEPS = 4
 
@@ -228,7 +230,8 @@ class ServiceBenchmark:
         return output, used_cpu_seconds() - start
 
     def run_wrk(self, way: Way, *options: str) -> Sample:
-        command = [*self.programs.command("usr/bin/wrk"), "-t1", f"-c{CONNECTIONS}", f"-d{SECONDS}s", "--latency", *options]
+        load = [f"-t{CLIENT_THREADS}", f"-c{CONNECTIONS}", f"-d{SECONDS}s"]
+        command = [*self.programs.command("usr/bin/wrk"), *load, "--latency", *options]
         output, cpu = self.measure_cpu(way, *command, f"http://{way.host}:{way.ports[0]}/")
         if errors := re.search(r"Socket errors: connect [1-9].*|Non-2xx.*", output):
             sys.exit(f"{way.name}: {errors[0]}")
@@ -385,8 +388,8 @@ def measure_proxy(args: argparse.Namespace) -> tuple[str, list[str]]:
     connects directly, through nftables as with kube-proxy, through HAProxy 2.6 (TCP mode, splice, two threads), as a pod to
     the cluster IP, and from outside to the node port. There, the kernel passes TCP connections on, because the only endpoint is
     on the node. "Forwarded" is a node port that the forwarder serves, as with several endpoints or one on another node. All
-    take turns in each round. The client has 16 connections for requests with answers of 100 bytes, and two for the throughput.
-    The processor time is that of client, node and endpoint together."""
+    take turns in each round. The client has two threads and 16 connections for requests with answers of 100 bytes, and two
+    connections for the throughput. The processor time is that of client, node and endpoint together."""
     programs = ProgramDirectory("service-bench", ["haproxy", "iperf3", "wrk"])
     samples: Samples = {}
     with lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"):
