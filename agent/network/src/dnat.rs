@@ -121,8 +121,12 @@ impl DnatState {
             // Lost counters must not prevent the change.
             let counters = self.read_counters().await.unwrap_or_default();
             self.earlier_counters.extend(counters.into_iter().filter(|(_, count)| *count > 0));
-            accept_packets_outside_of_window();
-            dnat_table(&ports, cluster_cidr).commit().await?;
+            if ports.is_empty() {
+                nft::remove_table(DNAT_TABLE).await?;
+            } else {
+                accept_packets_outside_of_window();
+                dnat_table(&ports, cluster_cidr).commit().await?;
+            }
         }
         self.installed = Some(ports);
         Ok(())
@@ -151,13 +155,8 @@ fn accept_packets_outside_of_window() {
     }
 }
 
-/// Replaces the table. Without ports, there is none.
 fn dnat_table(ports: &DnatPorts, cluster_cidr: Ipv4Net) -> NftBatch {
     let mut batch = NftBatch::new();
-    if ports.is_empty() {
-        batch.delete_table(DNAT_TABLE);
-        return batch;
-    }
     batch.replace_table(DNAT_TABLE);
     // The first translation applies, so those of the user take precedence.
     let priority = NftHook::PRIORITY_DESTINATION_NAT + 1;
