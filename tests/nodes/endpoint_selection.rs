@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-use crate::forwarder::wait_for_endpoints;
+use crate::forwarder::{forwarder_process, replace_program, wait_for_endpoints, wait_for_new_forwarder};
 
 /// With two endpoints, the default selection and least connections would be the same, and so would the two kinds of
 /// hints for zones.
@@ -260,13 +260,9 @@ fn check_session_affinity(cluster: &TestCluster) {
     assert_same_pods("after the agent was killed");
 
     // The next agent replaces the forwarder if the program is another file, as after an upgrade.
-    let find_forwarder = "pgrep -x bramble-forward";
-    let old_process = cluster.run(1, find_forwarder);
-    crate::forwarder::replace_program(cluster);
+    let old_process = forwarder_process(cluster, 1);
+    replace_program(cluster);
     end_agent("--restart-agent");
-    cluster.wait_until("only a new forwarder runs", 20, |cluster| {
-        let processes = cluster.try_run(1, find_forwarder).stdout;
-        (processes != old_process && processes.lines().count() == 1).then_some(())
-    });
+    wait_for_new_forwarder(cluster, 1, &old_process);
     assert_same_pods("after the forwarder was replaced");
 }

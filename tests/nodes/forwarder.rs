@@ -64,7 +64,7 @@ sys.exit('\n'.join(failures[:20]) or None)
 "#;
 
 /// The process ID of a node's forwarder.
-fn forwarder_process(cluster: &TestCluster, node: usize) -> String {
+pub fn forwarder_process(cluster: &TestCluster, node: usize) -> String {
     cluster.wait_for_output(node, "pgrep -x bramble-forward", "\n", 20).trim().to_owned()
 }
 
@@ -144,12 +144,16 @@ fn restart_agents(cluster: &TestCluster) {
         let old_process = forwarder_process(cluster, node);
         cluster.run_node_actions(node, "--restart-agent");
         wait_for_agent(cluster, node);
-        // The old forwarder exits after the handover, and the agent does not wait for that.
-        cluster.wait_until("only a new forwarder runs", 20, |cluster| {
-            let process = forwarder_process(cluster, node);
-            (process != old_process && !process.contains('\n')).then_some(())
-        });
+        wait_for_new_forwarder(cluster, node, &old_process);
     }
+}
+
+/// The old forwarder exits after the handover, and the agent does not wait for that.
+pub fn wait_for_new_forwarder(cluster: &TestCluster, node: usize, old_process: &str) {
+    cluster.wait_until("only a new forwarder runs", 20, |cluster| {
+        let process = forwarder_process(cluster, node);
+        (process != old_process && !process.contains('\n')).then_some(())
+    });
 }
 
 /// The agent starts a killed forwarder again.
