@@ -175,7 +175,8 @@ fn removal_restores_the_original_configuration() {
     node.ns.run_ip("link set lo up");
     let original_configuration = network_configuration(&node);
     let network = node.start_network(&config);
-    node.attach_pod(&network, "pod", &TestNamespace::new());
+    let pod = TestNamespace::new();
+    node.attach_pod(&network, "pod", &pod);
     let services = node.start_cluster_ip_namespace(&config);
     let port =
         ExternalPort { protocol: TransportProtocol::Udp, address: "192.168.77.240:53".parse().unwrap() };
@@ -251,7 +252,8 @@ fn restart_keeps_connections_and_addresses() {
     assert_eq!(network.pod_address("b"), Some(b_ip));
     transfer_both_ways(&mut client_stream, &mut server_stream);
     // A new pod gets neither of the two addresses.
-    let c_ip = node.attach_pod(&network, "c", &TestNamespace::new());
+    let c = TestNamespace::new();
+    let c_ip = node.attach_pod(&network, "c", &c);
     assert!(c_ip != a_ip && c_ip != b_ip);
     let rules = node.ns.run_command("nft", "list table ip bramble");
     assert_eq!(rules.matches("masquerade").count(), 1, "{rules}");
@@ -318,9 +320,10 @@ fn changed_pod_cidr_replaces_the_old_one() {
 #[test]
 fn interface_of_another_program_is_not_used_as_bridge() {
     let (_lan, node, config) = new_single_node();
-    crate::common::create_veth_pair(&node.ns, "bramble0", &TestNamespace::new(), "other");
-    let result = node.block_on(NodeNetwork::start(config));
-    assert!(matches!(result, Err(NetworkError::InterfaceConflict { .. })));
+    let other_program = TestNamespace::new();
+    crate::common::create_veth_pair(&node.ns, "bramble0", &other_program, "other");
+    let error = node.block_on(NodeNetwork::start(config)).err();
+    assert!(matches!(error, Some(NetworkError::InterfaceConflict { .. })), "{error:?}");
 }
 
 /// MetalLB's speaker answers ARP requests for an address that no interface has. A permanent neighbour entry

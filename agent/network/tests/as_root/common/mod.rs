@@ -25,6 +25,8 @@ pub fn wait_until(is_met: impl Fn() -> bool, describe_failure: impl Fn() -> Stri
     }
 }
 
+/// When the last clone is dropped, the kernel deletes the namespace and both ends of its veth pairs in the
+/// background. A test must therefore keep it in a variable for as long as it looks at the other end.
 #[derive(Clone)]
 pub struct TestNamespace(Arc<File>);
 
