@@ -27,6 +27,7 @@ mod watch_response;
 mod websocket;
 
 pub(crate) use aggregated_apis::ApiServiceProxy;
+pub use aggregated_apis::FRONT_PROXY_STORE_KEY;
 pub use audit::{AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress};
 pub use connection::relay_streams;
 pub(crate) use health::HealthChecks;

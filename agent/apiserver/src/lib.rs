@@ -27,13 +27,14 @@ mod verbs;
 mod webhook_client;
 
 pub use crate::http::{
-    AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress, KubeletConnector,
-    StaticTokens, StaticTokensError, relay_streams,
+    AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress, FRONT_PROXY_STORE_KEY,
+    KubeletConnector, StaticTokens, StaticTokensError, relay_streams,
 };
 pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;
 pub use bootstrap::ApiBootstrapError;
 pub use config::ApiServerConfig;
+pub use storage::csr_storage_key;
 pub use webhook_client::BidirectionalStream;
 
 use crate::http::RequestHandler;

@@ -10,6 +10,7 @@ mod review_kinds;
 
 pub(crate) use conversion::{needs_conversion, stored_api_version};
 pub(crate) use kinds::{APISERVICE_GROUP, APISERVICE_PLURAL, is_custom_resource_definition};
+pub use record::csr_storage_key;
 pub(crate) use record::{
     RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, encode_object, is_stored_as_served,
     storage_key, storage_prefix, write_metadata_json, write_partial_object, write_record_json,

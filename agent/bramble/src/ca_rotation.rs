@@ -6,6 +6,7 @@
 //! 3. When all members have new certificates and the grace period is over, nothing trusts the old CA anymore.
 
 use anyhow::{Context, Result, ensure};
+use apiserver::FRONT_PROXY_STORE_KEY;
 use bytes::Bytes;
 use cluster::key_sync::{MemberKeys, members_without};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
@@ -19,8 +20,6 @@ const CA_ROTATION_KEY: &str = "/bramble/ca-rotation";
 /// The store's key of the key that signs tokens of service accounts. The API server creates a new one if it is
 /// missing.
 const SERVICE_ACCOUNT_KEY: &str = "/bramble/service-account-key";
-/// The same for the certificate with which the API server names users to aggregated API servers.
-const FRONT_PROXY_KEY: &str = "/bramble/front-proxy";
 /// The store's key for the id of the last stolen CA that was dropped. Its revision tells when. It must not be
 /// below an encrypted prefix, because a new storage key would change the revision.
 const DROPPED_STOLEN_CA_KEY: &str = "/bramble/dropped-stolen-ca";
@@ -204,7 +203,7 @@ impl ClusterCas {
                     value: Some(Bytes::from(pki::ca_ids(&rotation.other_ca.certificate).concat())),
                 };
                 let writes = if rotation.is_stolen {
-                    vec![delete(SERVICE_ACCOUNT_KEY), delete(FRONT_PROXY_KEY), dropped_ca]
+                    vec![delete(SERVICE_ACCOUNT_KEY), delete(FRONT_PROXY_STORE_KEY), dropped_ca]
                 } else {
                     Vec::new()
                 };

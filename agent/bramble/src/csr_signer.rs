@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use api_client::{ApiClient, ApiError, ResourceApi};
+use apiserver::csr_storage_key;
 use cluster::pki::{
     CertificatePurpose, MASTERS_GROUP, NODE_USER_PREFIX, NODES_GROUP, PkiError, SigningRequest,
 };
@@ -20,9 +21,6 @@ use list_watch::ListWatch;
 use store::Kv;
 
 use crate::ca_rotation::ClusterCas;
-
-/// Prefix of the store's keys for CertificateSigningRequests. The name follows.
-const REQUEST_KEY_PREFIX: &str = "/registry/certificates.k8s.io/certificatesigningrequests/";
 
 /// The maximum and default lifetime of a certificate in seconds. Upstream has the same.
 const MAX_CERTIFICATE_LIFETIME: i64 = 365 * 24 * 3600;
@@ -167,8 +165,7 @@ fn ensure_not_from_thief(kv: &dyn Kv, cas: &ClusterCas, name: &str) -> Result<()
     if cas.is_stolen_ca_trusted() {
         return Err(CsrSigningError::StolenCaTrusted);
     }
-    let created_at =
-        kv.get(&format!("{REQUEST_KEY_PREFIX}{name}")).map_or(0, |record| record.create_revision);
+    let created_at = kv.get(&csr_storage_key(name)).map_or(0, |record| record.create_revision);
     if cas.has_dropped_stolen_ca_since(created_at) {
         return Err(CsrSigningError::CreatedWithStolenCa);
     }
@@ -236,7 +233,7 @@ mod tests {
             kv.commit(Txn { writes: vec![write] }).await.unwrap();
         };
         let put_request = async |name: &str, content: &str| {
-            put(format!("{REQUEST_KEY_PREFIX}{name}"), content.as_bytes().to_vec()).await;
+            put(csr_storage_key(name), content.as_bytes().to_vec()).await;
         };
         let cas = || ClusterCas::load(&kv).unwrap();
         let advance = async || assert!(cas().advance(&kv, &[], |_| false, 1_000_000).await.unwrap());

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use apiserver::FRONT_PROXY_STORE_KEY;
 use bytes::Bytes;
 use cluster::storage_keys::{StorageKeyError, storage_key_id};
 use store::{
@@ -27,7 +28,7 @@ const ENCRYPTED_PREFIXES: [&str; 5] = [
     "/bramble/ca",
     "/bramble/tokens/",
     "/bramble/service-account-key",
-    "/bramble/front-proxy",
+    FRONT_PROXY_STORE_KEY,
 ];
 
 /// A key-value store with encrypted values. It is cheap to clone.

@@ -50,6 +50,7 @@ mod table_columns;
 pub(crate) mod webhook_configuration;
 mod workload;
 
+pub use certificate_signing_request::CERTIFICATE_SIGNING_REQUEST;
 pub use object_warnings::object_warnings;
 pub use pod::{validate_ephemeral_containers_update, validate_pod_resize};
 pub use pod_spec::find_pod_spec;

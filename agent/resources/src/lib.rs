@@ -49,9 +49,9 @@ pub use disruption::{DISRUPTION_TARGET, Disruption};
 pub use image::is_image_platform_missing;
 pub use json::value_at;
 pub use kinds::{
-    builtin_kinds, computed_kinds, cron, find_pod_spec, ip_family, is_externally_accessible,
-    needs_health_check, object_warnings, resized, validate_ephemeral_containers_update, validate_pod_resize,
-    validate_service_addresses,
+    CERTIFICATE_SIGNING_REQUEST, builtin_kinds, computed_kinds, cron, find_pod_spec, ip_family,
+    is_externally_accessible, needs_health_check, object_warnings, resized,
+    validate_ephemeral_containers_update, validate_pod_resize, validate_service_addresses,
 };
 pub use object_references::{ObjectReferenceField, find_object_reference, referenced_plural};
 pub use percent_encoding::percent_decode;

@@ -6,6 +6,8 @@
 mod front_proxy;
 mod resource_list;
 
+pub use front_proxy::FRONT_PROXY_STORE_KEY;
+
 use super::proxy::{backend_unreachable, forward_to_backend};
 use crate::authorization::{MASTERS_GROUP, User};
 use crate::object::{array_at, str_at};

@@ -21,6 +21,12 @@ pub(crate) fn storage_key(kind: &KindDescriptor, namespace: Option<&str>, name: 
     key
 }
 
+/// Returns the storage key of a CertificateSigningRequest. The signer needs the revision at which a request was
+/// created, which the API does not serve.
+pub fn csr_storage_key(name: &str) -> String {
+    storage_key(&KindDescriptor::from(&resources::CERTIFICATE_SIGNING_REQUEST), None, name)
+}
+
 /// Returns the prefix that the storage keys of a collection share.
 pub(crate) fn storage_prefix(kind: &KindDescriptor, namespace: Option<&str>) -> String {
     let group = match kind.storage_group() {
@@ -135,6 +141,11 @@ pub(crate) fn encode_object(kind: &KindDescriptor, object: &mut Value) -> Result
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn csr_storage_key_has_group_and_plural_but_no_namespace() {
+        assert_eq!(csr_storage_key("a"), "/registry/certificates.k8s.io/certificatesigningrequests/a");
+    }
 
     #[test]
     fn error_tells_that_a_value_is_encrypted() {

@@ -13,8 +13,9 @@ use std::sync::{Arc, PoisonError};
 use store::{CommitError, KvWrite, Precondition, Txn};
 use x509_parser::prelude::{ParsedExtension, X509Extension};
 
-/// Store key of the certificate. It is outside the keys that the API serves.
-const FRONT_PROXY_STORE_KEY: &str = "/bramble/front-proxy";
+/// Store key of the front-proxy client certificate. It is outside the keys that the API serves. The API server
+/// creates a new certificate if the key is missing.
+pub const FRONT_PROXY_STORE_KEY: &str = "/bramble/front-proxy";
 /// Common name of the client certificate.
 const FRONT_PROXY_CLIENT_NAME: &str = "front-proxy-client";
 
