@@ -1,9 +1,13 @@
 //! Simulates whole clusters in one thread. The network drops, delays and reorders messages, disks are slow
 //! and lose unsynced writes, and nodes crash. A seed determines everything that happens.
 
+mod durability;
 mod elections;
+mod fake_disk;
 mod injected_bugs;
 mod invariants;
+mod log_formats;
+mod random_faults;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,61 +21,11 @@ use crate::kv::{KvRecord, KvWrite, Precondition, Txn};
 use crate::membership_change::RaftMembershipChange;
 use crate::status::{RaftRole, StoreStatus};
 
+use fake_disk::{FakeDisk, FinishedJob};
 use injected_bugs::InjectedBug;
 use invariants::ClusterHistory;
 
 const LIMITS: WatchLimits = WatchLimits { history_events: 50, max_bytes: 1 << 20, max_unread_events: 8 };
-
-/// A simulated disk. Its state is what `DiskStorage::open` would read after a restart.
-#[derive(Default)]
-struct FakeDisk {
-    /// State that survives a crash.
-    saved: PersistedState,
-    /// Jobs that are not synced yet, and so are lost in a crash.
-    queue: VecDeque<DiskJob>,
-}
-
-impl FakeDisk {
-    /// Executes the next job and returns its report.
-    fn run_next_job(&mut self) -> Option<FinishedJob> {
-        match self.queue.pop_front()? {
-            DiskJob::Append { number, hard_state, entries } => {
-                self.saved.hard_state = hard_state;
-                if let Some(first) = entries.first() {
-                    let kept_count = first.index - self.saved.base.index - 1;
-                    assert!(kept_count <= self.saved.entries.len() as u64, "a gap in the log");
-                    self.saved.entries.truncate(kept_count as usize);
-                    self.saved.entries.extend(entries);
-                }
-                Some(FinishedJob::Persisted(number))
-            }
-            DiskJob::InstallSnapshot { number, hard_state, snapshot } => {
-                self.saved.hard_state = hard_state;
-                self.saved.base = crate::replica_files::snapshot_position(&snapshot);
-                self.saved.entries.clear();
-                self.saved.snapshot = Some(snapshot);
-                Some(FinishedJob::Persisted(number))
-            }
-            DiskJob::WriteSnapshot { conf_state, at: position, later_entries, keyspace } => {
-                let mut snapshot = Snapshot { data: wire::encode_keyspace(keyspace), ..Snapshot::default() };
-                let metadata = snapshot.mut_metadata();
-                metadata.index = position.index;
-                metadata.term = position.term;
-                metadata.set_conf_state(conf_state);
-                self.saved.snapshot = Some(snapshot);
-                self.saved.entries.retain(|e| e.index > position.index);
-                assert_eq!(self.saved.entries, later_entries, "the new log continues the old one");
-                self.saved.base = position;
-                Some(FinishedJob::Snapshotted(position))
-            }
-        }
-    }
-}
-
-enum FinishedJob {
-    Persisted(u64),
-    Snapshotted(LogPosition),
-}
 
 struct SimulatedNode {
     core: Option<RaftCore>,
@@ -412,33 +366,6 @@ impl Simulation {
         panic!("seed {}: {change:?} never happened", self.seed);
     }
 
-    /// Injects or repairs a random fault, writes a key, or changes the members.
-    fn take_random_action(&mut self) {
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let id = ids[self.rng.random_range(0..ids.len())];
-        match self.rng.random_range(0..100) {
-            0..=3 if self.nodes[&id].core.is_some() => self.crash_node(id),
-            4..=12 if self.nodes[&id].core.is_none() => self.restart_node(id),
-            13..=15 => drop(self.disconnected.insert(id)),
-            16..=22 => self.disconnected.clear(),
-            23 => {
-                if let Some(leader) = self.leader() {
-                    self.with_core(leader, |core| core.transfer_leader(id));
-                }
-            }
-            24 => {
-                let voters = ids.iter().copied().filter(|v| v % 2 == id % 2 || *v == id).collect::<Vec<_>>();
-                let learners = ids.iter().copied().filter(|l| !voters.contains(l)).collect();
-                self.change_membership(&RaftMembershipChange::Set { voters, learners });
-            }
-            25 => self.fail_power(),
-            26..=28 => drop(self.slow_disks.insert(id)),
-            29..=34 => self.slow_disks.clear(),
-            35..=70 => self.propose_random_write(),
-            _ => {}
-        }
-    }
-
     /// Ends all faults. All nodes must then reach the same state, which contains all acknowledged writes.
     fn recover_and_verify(&mut self) {
         self.is_fault_free = true;
@@ -480,223 +407,5 @@ impl Simulation {
                 self.seed
             );
         }
-    }
-}
-
-fn simulate_faults(seed: u64, voters: u64, injected_bug: Option<InjectedBug>) -> Simulation {
-    let mut sim = Simulation::with_bug(seed, voters, injected_bug);
-    for _ in 0..3 {
-        sim.is_fault_free = false;
-        for _ in 0..400 {
-            sim.take_random_action();
-            sim.step();
-        }
-        sim.recover_and_verify();
-    }
-    sim
-}
-
-/// Disconnects nodes while clients write and read. Messages between connected nodes arrive in one step.
-fn simulate_partitions(seed: u64, voters: u64, injected_bug: Option<InjectedBug>) -> Simulation {
-    let mut sim = Simulation::with_bug(seed, voters, injected_bug);
-    for _ in 0..1000 {
-        match sim.rng.random_range(0..100) {
-            0..=2 => {
-                let id = sim.leader().unwrap_or(1);
-                sim.disconnected.insert(id);
-            }
-            3 => drop(sim.disconnected.insert(sim.rng.random_range(1..=voters))),
-            4..=5 => sim.disconnected.clear(),
-            6..=50 => sim.propose_random_write(),
-            _ => {}
-        }
-        sim.step();
-        sim.read_from_leaders();
-    }
-    sim
-}
-
-#[test]
-fn reads_during_partitions_are_linearizable() {
-    let mut terms = 0;
-    for seed in 0..20 {
-        terms += simulate_partitions(seed, 3 + 2 * (seed % 2), None).leader_by_term.len();
-    }
-    assert!(terms > 100, "{terms} leaders");
-}
-
-#[test]
-fn acknowledged_writes_survive_faults_and_replicas_agree() {
-    let (mut acknowledged, mut crashes, mut snapshots, mut terms) = (0, 0, 0, 0);
-    // Seed 1700 once led to two leaders in one term, because a node that was the only voter sent messages
-    // before its vote was on disk.
-    for seed in (0..120).chain([1700]) {
-        let sim = simulate_faults(seed, 3 + 2 * (seed % 2), None);
-        acknowledged += sim.acknowledged.len();
-        crashes += sim.crashes;
-        snapshots += sim.snapshots;
-        terms += sim.leader_by_term.len();
-    }
-    // A simulation in which little happens would prove nothing.
-    assert!(acknowledged > 1200, "{acknowledged} keys acknowledged");
-    assert!(crashes > 1000 && snapshots > 500, "{crashes} crashes, {snapshots} snapshots");
-    assert!(terms > 500, "{terms} leaders");
-}
-
-#[test]
-fn a_seed_always_gives_the_same_simulation() {
-    let history = |sim: Simulation| (sim.records_by_revision, sim.leader_by_term);
-    assert_eq!(history(simulate_faults(7, 3, None)), history(simulate_faults(7, 3, None)));
-}
-
-#[test]
-fn a_heartbeat_of_an_unknown_leader_with_an_unknown_commit_index_is_dropped() {
-    let mut sim = Simulation::new(1, 3);
-    let mut message = Message { to: 2, from: 9, term: 1000, commit: 1 << 40, ..Message::default() };
-    message.set_msg_type(MessageType::MsgHeartbeat);
-    sim.with_core(2, |core| core.step(message));
-    sim.recover_and_verify();
-}
-
-#[test]
-fn a_member_that_lost_acknowledged_entries_no_longer_takes_part() {
-    let mut sim = Simulation::new(1, 3);
-    assert_eq!(sim.wait_for_leader(), 1);
-    for _ in 0..30 {
-        sim.propose_random_write();
-        sim.step();
-    }
-    (0..10).for_each(|_| sim.step());
-    sim.crash_node(2);
-    let saved = &mut sim.nodes.get_mut(&2).unwrap().disk.saved;
-    saved.entries.pop().unwrap();
-    saved.hard_state.commit = saved.base.index + saved.entries.len() as u64;
-    sim.restart_node(2);
-    (0..10).for_each(|_| sim.step());
-    let statuses: Vec<StoreStatus> = sim.statuses().collect();
-    let halted_ids: Vec<u64> = statuses.iter().filter(|s| s.has_lost_entries).map(|s| s.id).collect();
-    assert_eq!(halted_ids, [2], "{statuses:?}");
-    assert_eq!((statuses[0].role, statuses[1].role), (RaftRole::Leader, RaftRole::Halted));
-    // With a new id and an empty disk, the node gets everything again.
-    sim.crash_node(2);
-    sim.start_node(4, FakeDisk::default());
-    let new_members = RaftMembershipChange::Set { voters: vec![1, 3], learners: vec![4] };
-    sim.change_membership_until_done(new_members);
-    sim.change_membership_until_done(RaftMembershipChange::Promote(vec![4]));
-    sim.nodes.remove(&2);
-    sim.recover_and_verify();
-}
-
-#[test]
-fn damaged_files_are_written_again_from_memory() {
-    let mut sim = Simulation::new(1, 1);
-    (0..10).for_each(|_| sim.step());
-    let core = sim.nodes.get_mut(&1).unwrap().core.as_mut().unwrap();
-    let applied = core.status().applied;
-    assert!(core.take_output().jobs.is_empty());
-    core.rewrite_files();
-    // The first attempt fails.
-    for result in [None, Some(core.applied)] {
-        let output = core.take_output();
-        let [DiskJob::WriteSnapshot { at, .. }] = output.jobs.as_slice() else { panic!("{output:?}") };
-        assert_eq!(at.index, applied);
-        assert!(core.take_output().jobs.is_empty());
-        core.on_snapshot_written(result);
-        (0..100).for_each(|_| core.tick());
-    }
-    assert!(core.take_output().jobs.is_empty());
-}
-
-#[test]
-fn the_only_voter_sends_nothing_until_its_vote_is_on_disk() {
-    let mut sim = Simulation::new(1, 1);
-    sim.start_node(2, FakeDisk::default());
-    sim.change_membership_until_done(RaftMembershipChange::AddLearner(2));
-    // The restarted node must know the learner immediately, so the snapshot has to contain it.
-    while sim.snapshots < 2 {
-        sim.propose_random_write();
-        sim.step();
-    }
-    sim.crash_node(1);
-    sim.restart_node(1);
-    let core = sim.nodes.get_mut(&1).unwrap().core.as_mut().unwrap();
-    core.campaign_if_only_voter();
-    let output = core.take_output();
-    assert_eq!(core.role(), RaftRole::Leader);
-    let Some(DiskJob::Append { number, hard_state, .. }) = output.jobs.first() else { panic!("{output:?}") };
-    assert_eq!((hard_state.vote, output.messages), (1, vec![]));
-    core.on_persisted(*number);
-    assert!(!core.take_output().messages.is_empty());
-}
-
-/// A transaction that needs log format 1, because it checks a key without writing it.
-fn format_1_txn(sim: &Simulation, node_id: u64, key: &str) -> Txn {
-    let home = sim.nodes[&node_id].keyspace.get("/home").unwrap();
-    let home_check = KvWrite {
-        key: "/home".into(),
-        precondition: Precondition::CheckOnly(home.mod_revision),
-        value: None,
-    };
-    let write =
-        KvWrite { key: key.into(), precondition: Precondition::Any, value: Some(Bytes::from_static(b"1")) };
-    Txn { writes: vec![home_check, write] }
-}
-
-fn propose_until_applied(sim: &mut Simulation, txn: &Txn, node_ids: &[u64], key: &str) {
-    for round in 0..2000 {
-        if node_ids.iter().all(|id| sim.nodes[id].keyspace.get(key).is_some()) {
-            return;
-        }
-        if let Some(leader) = sim.leader().filter(|_| round % 100 == 0) {
-            sim.next_token += 1;
-            let token = sim.next_token;
-            sim.with_core(leader, |core| core.propose(vec![(token, wire::encode_txn(txn.clone()))]));
-        }
-        sim.step();
-    }
-    panic!("{key} was never written");
-}
-
-/// A node with older code stops before the first entry that it does not support, both as the leader and as a
-/// follower. The other nodes continue without it. After an upgrade it has all entries.
-#[test]
-fn older_code_stops_before_an_unsupported_entry_until_it_is_upgraded() {
-    for (seed, is_leader) in (0..20).map(|seed| (seed, seed % 2 == 0)) {
-        let mut sim = Simulation::new(seed, 3);
-        let home = KvWrite {
-            key: "/home".into(),
-            precondition: Precondition::Any,
-            value: Some(Bytes::from_static(b"1")),
-        };
-        propose_until_applied(&mut sim, &Txn { writes: vec![home] }, &[1, 2, 3], "/home");
-        let leader = sim.leader().unwrap();
-        let old_id = if is_leader { leader } else { leader % 3 + 1 };
-        let others: Vec<u64> = (1..=3).filter(|id| *id != old_id).collect();
-        sim.with_core(old_id, |core| core.config.supported_format = 0);
-        let txn = format_1_txn(&sim, old_id, "/new");
-        propose_until_applied(&mut sim, &txn, &others, "/new");
-        let later_write = KvWrite {
-            key: "/after".into(),
-            precondition: Precondition::Any,
-            value: Some(Bytes::from_static(b"1")),
-        };
-        propose_until_applied(&mut sim, &Txn { writes: vec![later_write] }, &others, "/after");
-        let node = &sim.nodes[&old_id];
-        assert_eq!(node.core.as_ref().unwrap().status().role, RaftRole::Halted, "seed {seed}");
-        assert!(node.keyspace.get("/new").is_none() && node.keyspace.get("/after").is_none(), "seed {seed}");
-
-        // A restart with the old code stops at the same entry.
-        sim.older_formats.insert(old_id, 0);
-        sim.crash_node(old_id);
-        sim.restart_node(old_id);
-        for _ in 0..300 {
-            sim.step();
-        }
-        assert!(sim.nodes[&old_id].keyspace.get("/new").is_none(), "seed {seed}");
-        sim.older_formats.clear();
-        sim.crash_node(old_id);
-        sim.restart_node(old_id);
-        sim.recover_and_verify();
-        assert!(sim.nodes[&old_id].keyspace.get("/after").is_some(), "seed {seed}");
     }
 }

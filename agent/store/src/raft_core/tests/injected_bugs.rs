@@ -3,6 +3,7 @@
 
 use std::{cell::Cell, panic};
 
+use super::random_faults::{simulate_faults, simulate_partitions};
 use super::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,83 @@
+//! Tests what must be on disk before a node sends messages, and how nodes react to lost or damaged entries.
+
+use super::*;
+
+#[test]
+fn a_heartbeat_of_an_unknown_leader_with_an_unknown_commit_index_is_dropped() {
+    let mut sim = Simulation::new(1, 3);
+    let mut message = Message { to: 2, from: 9, term: 1000, commit: 1 << 40, ..Message::default() };
+    message.set_msg_type(MessageType::MsgHeartbeat);
+    sim.with_core(2, |core| core.step(message));
+    sim.recover_and_verify();
+}
+
+#[test]
+fn a_member_that_lost_acknowledged_entries_no_longer_takes_part() {
+    let mut sim = Simulation::new(1, 3);
+    assert_eq!(sim.wait_for_leader(), 1);
+    for _ in 0..30 {
+        sim.propose_random_write();
+        sim.step();
+    }
+    (0..10).for_each(|_| sim.step());
+    sim.crash_node(2);
+    let saved = &mut sim.nodes.get_mut(&2).unwrap().disk.saved;
+    saved.entries.pop().unwrap();
+    saved.hard_state.commit = saved.base.index + saved.entries.len() as u64;
+    sim.restart_node(2);
+    (0..10).for_each(|_| sim.step());
+    let statuses: Vec<StoreStatus> = sim.statuses().collect();
+    let halted_ids: Vec<u64> = statuses.iter().filter(|s| s.has_lost_entries).map(|s| s.id).collect();
+    assert_eq!(halted_ids, [2], "{statuses:?}");
+    assert_eq!((statuses[0].role, statuses[1].role), (RaftRole::Leader, RaftRole::Halted));
+    // With a new id and an empty disk, the node gets everything again.
+    sim.crash_node(2);
+    sim.start_node(4, FakeDisk::default());
+    let new_members = RaftMembershipChange::Set { voters: vec![1, 3], learners: vec![4] };
+    sim.change_membership_until_done(new_members);
+    sim.change_membership_until_done(RaftMembershipChange::Promote(vec![4]));
+    sim.nodes.remove(&2);
+    sim.recover_and_verify();
+}
+
+#[test]
+fn damaged_files_are_written_again_from_memory() {
+    let mut sim = Simulation::new(1, 1);
+    (0..10).for_each(|_| sim.step());
+    let core = sim.nodes.get_mut(&1).unwrap().core.as_mut().unwrap();
+    let applied = core.status().applied;
+    assert!(core.take_output().jobs.is_empty());
+    core.rewrite_files();
+    // The first attempt fails.
+    for result in [None, Some(core.applied)] {
+        let output = core.take_output();
+        let [DiskJob::WriteSnapshot { at, .. }] = output.jobs.as_slice() else { panic!("{output:?}") };
+        assert_eq!(at.index, applied);
+        assert!(core.take_output().jobs.is_empty());
+        core.on_snapshot_written(result);
+        (0..100).for_each(|_| core.tick());
+    }
+    assert!(core.take_output().jobs.is_empty());
+}
+
+#[test]
+fn the_only_voter_sends_nothing_until_its_vote_is_on_disk() {
+    let mut sim = Simulation::new(1, 1);
+    sim.start_node(2, FakeDisk::default());
+    sim.change_membership_until_done(RaftMembershipChange::AddLearner(2));
+    // The restarted node must know the learner immediately, so the snapshot has to contain it.
+    while sim.snapshots < 2 {
+        sim.propose_random_write();
+        sim.step();
+    }
+    sim.crash_node(1);
+    sim.restart_node(1);
+    let core = sim.nodes.get_mut(&1).unwrap().core.as_mut().unwrap();
+    core.campaign_if_only_voter();
+    let output = core.take_output();
+    assert_eq!(core.role(), RaftRole::Leader);
+    let Some(DiskJob::Append { number, hard_state, .. }) = output.jobs.first() else { panic!("{output:?}") };
+    assert_eq!((hard_state.vote, output.messages), (1, vec![]));
+    core.on_persisted(*number);
+    assert!(!core.take_output().messages.is_empty());
+}

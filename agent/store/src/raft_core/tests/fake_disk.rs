@@ -1,0 +1,54 @@
+//! The disk of a simulated node, which loses unsynced writes in a crash.
+
+use super::*;
+
+/// A simulated disk. Its state is what `DiskStorage::open` would read after a restart.
+#[derive(Default)]
+pub(super) struct FakeDisk {
+    /// State that survives a crash.
+    pub(super) saved: PersistedState,
+    /// Jobs that are not synced yet, and so are lost in a crash.
+    pub(super) queue: VecDeque<DiskJob>,
+}
+
+impl FakeDisk {
+    /// Executes the next job and returns its report.
+    pub(super) fn run_next_job(&mut self) -> Option<FinishedJob> {
+        match self.queue.pop_front()? {
+            DiskJob::Append { number, hard_state, entries } => {
+                self.saved.hard_state = hard_state;
+                if let Some(first) = entries.first() {
+                    let kept_count = first.index - self.saved.base.index - 1;
+                    assert!(kept_count <= self.saved.entries.len() as u64, "a gap in the log");
+                    self.saved.entries.truncate(kept_count as usize);
+                    self.saved.entries.extend(entries);
+                }
+                Some(FinishedJob::Persisted(number))
+            }
+            DiskJob::InstallSnapshot { number, hard_state, snapshot } => {
+                self.saved.hard_state = hard_state;
+                self.saved.base = crate::replica_files::snapshot_position(&snapshot);
+                self.saved.entries.clear();
+                self.saved.snapshot = Some(snapshot);
+                Some(FinishedJob::Persisted(number))
+            }
+            DiskJob::WriteSnapshot { conf_state, at: position, later_entries, keyspace } => {
+                let mut snapshot = Snapshot { data: wire::encode_keyspace(keyspace), ..Snapshot::default() };
+                let metadata = snapshot.mut_metadata();
+                metadata.index = position.index;
+                metadata.term = position.term;
+                metadata.set_conf_state(conf_state);
+                self.saved.snapshot = Some(snapshot);
+                self.saved.entries.retain(|e| e.index > position.index);
+                assert_eq!(self.saved.entries, later_entries, "the new log continues the old one");
+                self.saved.base = position;
+                Some(FinishedJob::Snapshotted(position))
+            }
+        }
+    }
+}
+
+pub(super) enum FinishedJob {
+    Persisted(u64),
+    Snapshotted(LogPosition),
+}
