@@ -61,6 +61,12 @@ fn start_nodes_on_one_lan() -> (TestLan, DualStackNode, DualStackNode) {
 #[test]
 fn pods_of_two_nodes_reach_each_other_by_ipv6() {
     let (_lan, a, b) = start_nodes_on_one_lan();
+    // The link-local addresses are the next hops. Neighbour discovery cannot use them until duplicate address
+    // detection ends, and it fails connections after three seconds.
+    for ns in [&a.node.ns, &b.node.ns] {
+        let list_addresses = || ns.run_ip("-6 -o address show dev eth0 scope link");
+        wait_until(|| !list_addresses().contains("tentative"), list_addresses);
+    }
     // The other node has no route to this address.
     a.node.ns.run_ip("address add fd77::1/64 dev eth0 nodad");
     for has_link_local in [true, false, true] {

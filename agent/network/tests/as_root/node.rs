@@ -209,6 +209,12 @@ fn cluster_ips_are_served_by_the_latest_agent() {
     node.block_on(async move { namespace.connect_service_cidr(cidr).await }).unwrap();
     assert_reachable(&second_namespace, "10.96.7.1:53");
     drop((first_namespace, second_namespace));
+    // The kernel deletes the veth pair in the background. If it drops the first SYN meanwhile, the socket ignores
+    // the routing errors of later ones until it times out.
+    wait_until(
+        || !node.ns.run_ip("-o link").contains(network::CLUSTER_IP_INTERFACE),
+        || node.ns.run_ip("-o link"),
+    );
     let error = node.ns.connect_tcp("10.96.7.1:53".parse().unwrap()).unwrap_err();
     assert_ne!(error.kind(), std::io::ErrorKind::TimedOut, "without an agent, connections must fail at once");
 }
@@ -387,7 +393,13 @@ fn rules_removed_by_another_program_are_restored() {
         node.block_on(async move { services.route_external_ports(&BTreeSet::from([port])).await }).unwrap();
     };
     route();
-    let rules = || (node.ns.run_command("nft", "list ruleset"), node.ns.run_ip("rule"));
+    let rules = || {
+        // Routing rules of one priority are listed in the order of their creation. The network and this test
+        // restore theirs independently.
+        let mut routing_rules: Vec<String> = node.ns.run_ip("rule").lines().map(str::to_owned).collect();
+        routing_rules.sort_unstable();
+        (node.ns.run_command("nft", "list ruleset"), routing_rules.join("\n"))
+    };
     let original_rules = rules();
     assert!(
         original_rules.0.contains("masquerade") && original_rules.0.contains("chain prerouting"),
