@@ -238,8 +238,9 @@ async fn volumes_are_mounted_at_their_paths() {
         read_only,
         ..Mount::default()
     };
-    let mut spec =
-        node.container_spec("a", "pwd; cat /etc/hosts; echo data > /data/file; echo x > /frozen/file");
+    // The log keeps the order of lines only within one stream.
+    let script = "exec 2>&1; pwd; cat /etc/hosts; echo data > /data/file; echo x > /frozen/file";
+    let mut spec = node.container_spec("a", script);
     spec.mounts = vec![
         mount(volume.clone(), "/data", false),
         mount(volume.clone(), "/frozen", true),
@@ -289,7 +290,8 @@ async fn images_can_be_mounted_as_volumes() {
         image: Some(image.clone()),
         ..Mount::default()
     };
-    let script = "ls /data /data/d /none; cat /data/new /link /d/kept; echo x > /data/new";
+    // The log keeps the order of lines only within one stream.
+    let script = "exec 2>&1; ls /data /data/d /none; cat /data/new /link /d/kept; echo x > /data/new";
     let mut spec = node.container_spec("a", script);
     // Symbolic links in an image are resolved inside the image.
     spec.mounts = vec![

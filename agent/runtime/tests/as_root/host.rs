@@ -113,7 +113,8 @@ async fn mounts_propagate_as_requested() {
     mount_tmpfs(&volume);
     std::fs::create_dir(volume.join("remote")).unwrap();
     let volume_mount = |propagation| vec![Mount { propagation, ..bind_mount(&volume, "/media") }];
-    let wait_for_film = "while ! test -e /media/remote/film; do sleep 0.05; done; cat /media/remote/film";
+    // The file exists before the sender has written its content.
+    let wait_for_film = "while ! test -s /media/remote/film; do sleep 0.05; done; cat /media/remote/film";
     // These containers start before anything is mounted in the volume.
     let mut receiver =
         node.container_spec("receiver", &format!("{wait_for_film}; mkdir /media/own; exec sleep 1000"));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::registry::{ImageFiles, MockServer, RealRegistry, http_response};
+use crate::common::registry::{ImageFiles, MockServer, RealRegistry, http_response, reserve_port};
 use crate::common::{TarBuilder, TestImage, TestNode, busybox_layer, list_layer_files, sha256_hex};
 use futures::StreamExt;
 use runtime::{
@@ -256,7 +256,8 @@ async fn layers_come_from_other_nodes_if_these_are_reliable() {
 
 #[tokio::test]
 async fn connection_error_of_a_registry_is_reported() {
-    let unused_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let reserved_port = reserve_port();
+    let unused_address = reserved_port.local_addr().unwrap();
     let mut registries = RegistryConfigs::default();
     registries
         .hosts

@@ -9,8 +9,18 @@ use std::sync::{Arc, Mutex};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
 use runtime::{RegistryConfig, RegistryConfigs};
+use tokio::net::TcpSocket;
 
 use super::{TestImage, sha256_hex};
+
+/// Binds a free port without listening, so connections to it are refused. While the socket is open, the kernel
+/// assigns the port to no other test. A server that sets `SO_REUSEADDR` can still listen on it.
+pub fn reserve_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    socket
+}
 
 /// A `docker-registry` process with its own data directory, in which tests can damage files.
 pub struct RealRegistry {
@@ -35,7 +45,8 @@ impl RealRegistry {
     pub async fn start_with_auth(auth: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("data");
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let reserved_port = reserve_port();
+        let address = reserved_port.local_addr().unwrap();
         let config = dir.path().join("config.yml");
         let text = format!(
             "version: 0.1\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: {address}\n",
