@@ -1,6 +1,5 @@
 //! The kernel passes connections from outside to the only endpoint of a port, if it is on the same node.
 
-use serde_json::Value;
 use tests::TestCluster;
 
 use crate::forwarder::wait_for_endpoints;
@@ -111,11 +110,10 @@ fn wait_for_counts(cluster: &TestCluster, connections: u64, open_connections: u6
     ] {
         cluster.wait_for_output(1, "curl -s localhost:8080/metrics | grep bramble_proxy_service", &line, 30);
     }
-    let report: Value = serde_json::from_str(&cluster.run(1, "kube-config services --json")).expect("JSON");
-    let listeners = report["services"].as_array().expect("a list").iter().filter(|l| l["name"] == "web");
-    let endpoints = listeners.flat_map(|listener| listener["endpoints"].as_array().expect("a list"));
+    let listeners = cluster.service_listeners(1, "web").expect("the agent responds");
+    let endpoints = listeners.iter().flat_map(|listener| listener["endpoints"].as_array().expect("a list"));
     let open_at_endpoints: u64 = endpoints.filter_map(|endpoint| endpoint["openConnections"].as_u64()).sum();
-    assert_eq!(open_at_endpoints, open_connections, "{report}");
+    assert_eq!(open_at_endpoints, open_connections, "{listeners:?}");
 }
 
 /// The forwarder selects among several endpoints. The counters include both ways.

@@ -76,10 +76,8 @@ fn wait_for_agent(cluster: &TestCluster, node: usize) {
 /// Waits until the forwarder of a node has `count` endpoints for a service. Returns their addresses with ports.
 pub fn wait_for_endpoints(cluster: &TestCluster, node: usize, service: &str, count: usize) -> Vec<String> {
     cluster.wait_until(&format!("node {node} has {count} endpoints of {service}"), 30, |cluster| {
-        let output = cluster.try_run(node, "kube-config services --json");
-        let report: serde_json::Value = serde_json::from_str(&output.stdout).ok()?;
-        let listener = report["services"].as_array()?.iter().find(|listener| listener["name"] == service)?;
-        let endpoints = listener["endpoints"].as_array()?.iter();
+        let listeners = cluster.service_listeners(node, service).ok()?;
+        let endpoints = listeners.first()?["endpoints"].as_array()?.iter();
         let addresses: Vec<String> =
             endpoints.filter_map(|endpoint| endpoint["address"].as_str().map(str::to_owned)).collect();
         (addresses.len() == count).then_some(addresses)

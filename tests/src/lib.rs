@@ -365,6 +365,22 @@ impl TestCluster {
         self.run(1, &format!("kubectl get service {service} -o jsonpath='{{.spec.clusterIP}}'"))
     }
 
+    /// The listeners of a service on a node, from `kube-config services --json`. The command fails while the
+    /// agent starts.
+    pub fn service_listeners(
+        &self,
+        node: usize,
+        service: &str,
+    ) -> Result<Vec<serde_json::Value>, CommandOutput> {
+        let output = self.try_run(node, "kube-config services --json");
+        if output.code != 0 {
+            return Err(output);
+        }
+        let report: serde_json::Value = serde_json::from_str(&output.stdout).expect("JSON");
+        let listeners = report["services"].as_array().expect("a list").iter();
+        Ok(listeners.filter(|listener| listener["name"] == service).cloned().collect())
+    }
+
     /// Pods that are being deleted are left out.
     pub fn running_pod_names(&self, label_selector: &str) -> Vec<String> {
         let list = self.kubectl_get(&format!("pods -l {label_selector}"));

@@ -186,11 +186,8 @@ fn forwarder_usage(cluster: &TestCluster) -> ForwarderUsage {
 
 /// Reads a counter of `kube-config services --json`.
 fn service_counter(cluster: &TestCluster, service: &str, counter: &str) -> u64 {
-    let output = cluster.run(1, "kube-config services --json");
-    let report: serde_json::Value = serde_json::from_str(&output).expect("JSON");
-    let listeners = report["services"].as_array().expect("a list");
-    let listener = listeners.iter().find(|listener| listener["name"] == service).expect("a listener");
-    listener[counter].as_u64().expect("a number")
+    let listeners = cluster.service_listeners(1, service).expect("the agent responds");
+    listeners.first().expect("a listener")[counter].as_u64().expect("a number")
 }
 
 fn wait_for_open_connections(cluster: &TestCluster, service: &str, count: u64, seconds: u64) {
