@@ -23,12 +23,33 @@ spec:
 "#;
 
 /// Answers with the address of the client, over TCP and UDP. The sockets accept clients of both IP versions.
-const SERVER_SCRIPT: &str = "import socket, threading; \
-     t = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True); \
-     u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0); u.bind(('', 80)); \
-     text = lambda c: c[0].replace('::ffff:', '').encode(); \
-     threading.Thread(target=lambda: [u.sendto(text(c), c) for _, c in iter(lambda: u.recvfrom(99), 0)]).start(); \
-     [(s.recv(9), s.sendall(text(c)), s.close()) for s, c in iter(t.accept, 0)]";
+///
+/// Each connection has a thread, so that a reset ends only this thread. A busy agent resets its check of a new endpoint
+/// after the server has accepted the connection.
+const SERVER_SCRIPT: &str = r"
+import socket, threading
+
+def address_text(client):
+    return client[0].replace('::ffff:', '').encode()
+
+def answer_datagrams():
+    while True:
+        _, client = udp.recvfrom(99)
+        udp.sendto(address_text(client), client)
+
+def answer_connection(connection, client):
+    with connection:
+        connection.recv(9)
+        connection.sendall(address_text(client))
+
+tcp = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True)
+udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+udp.bind(('', 80))
+threading.Thread(target=answer_datagrams).start()
+while True:
+    threading.Thread(target=answer_connection, args=tcp.accept()).start()
+";
 
 /// Logs the client of each query. All names have the address 192.0.2.1.
 const DNS_SERVER_SCRIPT: &str = r"
