@@ -118,13 +118,25 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     cluster.wait_for_three_voters(1);
 }
 
+/// Waits until a node that has just joined has a copy with the current state of the cluster.
+///
+/// The agent makes its first copy after 30 to 60 seconds, and the second one an hour later. On a busy machine, the first
+/// one may already exist and lack the latest changes. Then the agent has to start again without it.
+fn wait_for_current_state_copy(cluster: &TestCluster, node: usize) {
+    let info_line = "copy of the cluster's state: ";
+    if cluster.try_run(node, "kube-config info").stdout.contains(info_line) {
+        cluster.run(node, "rm /var/lib/bramble/copies/*.tar.gz");
+        cluster.run_node_actions(node, "--restart-agent");
+    }
+    cluster.wait_for_output(node, "kube-config info", info_line, 90);
+}
+
 #[test]
 fn worker_takes_over_after_the_card_of_the_master_died() {
     let cluster = TestCluster::start("takeover", "--nodes 2");
     run_pod_on(&cluster, "survivor", 2);
     let survivor = pod_identity(&cluster, 1, "survivor").expect("the pod runs");
-    // The first copy is made 30 to 60 seconds after the worker joined.
-    cluster.wait_for_output(2, "kube-config info", "copy of the cluster's state: ", 90);
+    wait_for_current_state_copy(&cluster, 2);
     let error = cluster.expect_failure(2, "kube-config enable-master --from-copy");
     assert!(error.contains("the cluster still has a leader"), "{error}");
     cluster.run_node_actions(1, "--kill");

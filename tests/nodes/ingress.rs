@@ -274,8 +274,9 @@ fn check_requests_after_power_cut(cluster: &TestCluster) {
 /// Uploads and requests continue while the agent is killed, and while a process with new settings takes over.
 fn check_requests_during_restarts(cluster: &TestCluster) {
     let file = cluster.host_directory().join("upload");
+    // The default limit of 60 s would require 5 MiB/s from a debug build on a busy machine.
     let upload = format!(
-        "truncate -s {UPLOAD_BYTES} {file} && {} -X POST --limit-rate 30M -T {file}",
+        "truncate -s {UPLOAD_BYTES} {file} && {} --max-time 240 -X POST --limit-rate 30M -T {file}",
         curl(cluster, 2, "http://plain.test/cgi-bin/count"),
         file = file.display()
     );

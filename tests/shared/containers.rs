@@ -372,5 +372,7 @@ fn pods_use_devices_mounts_and_network_of_the_node() {
     // With `fsGroupChangePolicy: OnRootMismatch`, the files keep their modes when the pod is created again.
     cluster.wait_for_output(1, "kubectl logs database", "ready", 60);
     cluster.run(1, "kubectl delete pod database && kubectl apply -f database.yaml");
+    // Until the kubelet knows the new pod, it can return the log of the deleted one.
+    cluster.wait_for_output(1, "kubectl get pod database", "Running", 60);
     assert!(cluster.wait_for_output(1, "kubectl logs database", "ready", 60).starts_with("700\n600\n"));
 }
