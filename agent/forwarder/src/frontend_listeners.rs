@@ -9,6 +9,7 @@ use crate::protocol::{BindFailure, RuleChanges};
 use crate::rules::{ForwardingRule, Frontend, Protocol};
 use crate::settings::ForwarderSettings;
 use crate::socket_binding::{ReservedAddresses, SocketBinding, socket_bindings};
+use crate::udp_flows::AdoptedUdpFlow;
 use crate::worker_pool::{UdpListenerId, WorkerPool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -125,16 +126,17 @@ impl FrontendListeners {
         }
     }
 
-    /// Adds an open socket of an earlier process.
+    /// Adds an open socket of an earlier process, with its flows.
     pub(crate) fn adopt_socket(
         &mut self,
         frontend: &Frontend,
         binding: SocketBinding,
         socket: OwnedFd,
+        udp_flows: Vec<AdoptedUdpFlow>,
         pool: &mut WorkerPool,
     ) {
         if let Some(listener) = self.frontends.get_mut(frontend)
-            && let Some(id) = watch_listener(socket, &listener.state, pool)
+            && let Some(id) = watch_listener(socket, &listener.state, udp_flows, pool)
         {
             listener.needs_socket_per_address |=
                 frontend.address.ip().is_unspecified() && binding.address != frontend.address;
@@ -237,12 +239,18 @@ fn open_listener(
         namespaces.enter_node()?
     }
     let socket = open_listening_socket(state.frontend.protocol, binding.address)?;
-    watch_listener(socket, state, pool).ok_or_else(|| io::Error::other("the socket cannot be watched"))
+    watch_listener(socket, state, Vec::new(), pool)
+        .ok_or_else(|| io::Error::other("the socket cannot be watched"))
 }
 
-fn watch_listener(socket: OwnedFd, state: &Arc<FrontendState>, pool: &mut WorkerPool) -> Option<ListenerId> {
+fn watch_listener(
+    socket: OwnedFd,
+    state: &Arc<FrontendState>,
+    udp_flows: Vec<AdoptedUdpFlow>,
+    pool: &mut WorkerPool,
+) -> Option<ListenerId> {
     match state.frontend.protocol {
         Protocol::Tcp => Some(ListenerId::Tcp(pool.add_tcp_listener(socket, state.clone()))),
-        Protocol::Udp => pool.add_udp_listener(socket, state.clone()).map(ListenerId::Udp),
+        Protocol::Udp => pool.add_udp_listener(socket, state.clone(), udp_flows).map(ListenerId::Udp),
     }
 }

@@ -22,6 +22,7 @@ use crate::settings::ForwarderSettings;
 use crate::socket_binding::SocketBinding;
 use crate::tcp_clients::TcpClient;
 use crate::tcp_transfer::{Direction, ForwardedConnection, PendingBytes};
+use crate::udp_flows::AdoptedUdpFlow;
 use crate::worker::Worker;
 use crate::worker_pool::create_workers;
 use serde::{Deserialize, Serialize};
@@ -81,7 +82,7 @@ struct AffinityRecord {
     age: Duration,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct ListenerRecord {
     frontend: Frontend,
     binding: SocketBinding,
@@ -397,16 +398,20 @@ impl ReceivedState {
             }
         }
         forwarder.pool.resume(workers)?;
-        for (record, socket) in self.listeners {
-            forwarder.listeners.adopt_socket(&record.frontend, record.binding, socket, &mut forwarder.pool);
+        let mut flows_by_listener: BTreeMap<ListenerRecord, Vec<AdoptedUdpFlow>> = BTreeMap::new();
+        for (UdpFlowRecord { listener, client, endpoint }, socket) in self.udp_flows {
+            let usage = OpenConnection::new(find_state(listener.frontend), endpoint);
+            flows_by_listener.entry(listener).or_default().push(AdoptedUdpFlow { socket, client, usage });
         }
-        for (record, socket) in self.udp_flows {
-            let ListenerRecord { frontend, binding } = record.listener;
-            let listener = forwarder.listeners.frontends.get(&frontend);
-            if let Some(ListenerId::Udp(id)) = listener.and_then(|listener| listener.sockets.get(&binding)) {
-                let usage = OpenConnection::new(find_state(frontend), record.endpoint);
-                forwarder.pool.adopt_udp_flow(*id, socket, record.client, usage);
-            }
+        for (record, socket) in self.listeners {
+            let flows = flows_by_listener.remove(&record).unwrap_or_default();
+            forwarder.listeners.adopt_socket(
+                &record.frontend,
+                record.binding,
+                socket,
+                flows,
+                &mut forwarder.pool,
+            );
         }
         for (key, socket) in self.kept_sockets {
             forwarder.kept_sockets.add(key, socket);

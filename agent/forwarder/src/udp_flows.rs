@@ -45,6 +45,14 @@ pub(crate) struct UdpFlow {
     turn: TurnLength,
 }
 
+/// A flow that an earlier process has handed over.
+#[derive(Debug)]
+pub(crate) struct AdoptedUdpFlow {
+    pub(crate) socket: OwnedFd,
+    pub(crate) client: SocketAddr,
+    pub(crate) usage: OpenConnection,
+}
+
 /// The number of datagrams that are read after an event. It grows while as many arrive, so that a single datagram
 /// does not cause a second read, which would find nothing.
 #[derive(Clone, Copy, Debug)]
@@ -260,14 +268,8 @@ impl UdpFlows {
     }
 
     /// Continues with a flow of an earlier process, which may have been active until now.
-    pub(crate) fn adopt_flow(
-        &mut self,
-        socket: OwnedFd,
-        client: SocketAddr,
-        listener: u32,
-        usage: OpenConnection,
-        now: Instant,
-    ) {
+    pub(crate) fn adopt_flow(&mut self, flow: AdoptedUdpFlow, listener: u32, now: Instant) {
+        let AdoptedUdpFlow { socket, client, usage } = flow;
         if let Some(slot) = self.add_flow(socket, client, listener, usage, now) {
             if let Some(flow) = self.flows.get_mut(slot) {
                 flow.activity.record_endpoint_datagram(now);
@@ -394,7 +396,8 @@ mod tests {
         socket.connect(endpoint).unwrap();
         let usage =
             OpenConnection::new(state, SelectedEndpoint { address: endpoint, is_cluster_endpoint: false });
-        flows.adopt_flow(socket.into(), client.local_addr().unwrap(), listener, usage, now);
+        let flow = AdoptedUdpFlow { socket: socket.into(), client: client.local_addr().unwrap(), usage };
+        flows.adopt_flow(flow, listener, now);
 
         client.send_to(b"hello", address).unwrap();
         wait_until_readable(&flows.listeners.get_mut(listener).unwrap().socket);

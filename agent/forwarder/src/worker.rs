@@ -3,15 +3,14 @@
 
 use crate::event_source::{EventSource, watch_socket};
 use crate::forwarder_shared::{ForwarderShared, TcpListener};
-use crate::frontend_state::{FrontendState, OpenConnection};
+use crate::frontend_state::FrontendState;
 use crate::tcp_clients::TcpClients;
 use crate::tcp_transfer::{CLIENT, ENDPOINT};
-use crate::udp_flows::UdpFlows;
+use crate::udp_flows::{AdoptedUdpFlow, UdpFlows};
 use rustix::event::epoll::{self, Event, EventFlags};
 use rustix::event::{EventfdFlags, Timespec, eventfd};
 use rustix::io::Errno;
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
@@ -33,12 +32,16 @@ pub(crate) fn watch_tcp_listener(epoll: &OwnedFd, listener: &TcpListener, id: u3
 /// A request of the control thread.
 #[derive(Debug)]
 pub(crate) enum WorkerCommand {
-    /// Responds with the number of the listener.
-    AddUdpListener { socket: OwnedFd, frontend: Arc<FrontendState>, response: Sender<Option<u32>> },
+    /// Responds with the number of the listener. Its flows are part of the command, because a datagram that is read
+    /// before them would open a second flow for its client.
+    AddUdpListener {
+        socket: OwnedFd,
+        frontend: Arc<FrontendState>,
+        flows: Vec<AdoptedUdpFlow>,
+        response: Sender<Option<u32>>,
+    },
     /// Responds when the socket is closed, so that its address is free.
     RemoveUdpListener { slot: u32, response: Sender<()> },
-    /// Continues with a flow of an earlier process.
-    AdoptUdpFlow { listener: u32, socket: OwnedFd, client: SocketAddr, usage: OpenConnection },
     /// Ends the thread, which returns the worker.
     Stop,
 }
@@ -154,15 +157,17 @@ impl Worker {
         for command in self.inbox.receive() {
             // The control thread waits for all responses.
             match command {
-                WorkerCommand::AddUdpListener { socket, frontend, response } => {
-                    let _ = response.send(self.udp.add_listener(socket, frontend));
+                WorkerCommand::AddUdpListener { socket, frontend, flows, response } => {
+                    let listener = self.udp.add_listener(socket, frontend);
+                    if let Some(listener) = listener {
+                        let now = Instant::now();
+                        flows.into_iter().for_each(|flow| self.udp.adopt_flow(flow, listener, now));
+                    }
+                    let _ = response.send(listener);
                 }
                 WorkerCommand::RemoveUdpListener { slot, response } => {
                     self.udp.remove_listener(slot);
                     let _ = response.send(());
-                }
-                WorkerCommand::AdoptUdpFlow { listener, socket, client, usage } => {
-                    self.udp.adopt_flow(socket, client, listener, usage, Instant::now());
                 }
                 WorkerCommand::Stop => is_stopped = true,
             }

@@ -1,13 +1,13 @@
 //! Starts and stops the worker threads, and distributes listeners to them.
 
 use crate::forwarder_shared::{ForwarderShared, TcpListener};
-use crate::frontend_state::{FrontendState, OpenConnection};
+use crate::frontend_state::FrontendState;
+use crate::udp_flows::AdoptedUdpFlow;
 use crate::worker::{Worker, WorkerCommand, WorkerInbox, watch_tcp_listener};
 use rustix::event::epoll;
 use rustix::net::{Shutdown, shutdown};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -120,26 +120,18 @@ impl WorkerPool {
         &mut self,
         socket: OwnedFd,
         frontend: Arc<FrontendState>,
+        flows: Vec<AdoptedUdpFlow>,
     ) -> Option<UdpListenerId> {
         self.next_udp_worker = (self.next_udp_worker + 1) % self.workers.len().max(1);
         let worker = self.next_udp_worker;
         let (response, receiver) = channel();
-        self.workers.get(worker)?.inbox.send(WorkerCommand::AddUdpListener { socket, frontend, response });
+        self.workers.get(worker)?.inbox.send(WorkerCommand::AddUdpListener {
+            socket,
+            frontend,
+            flows,
+            response,
+        });
         Some(UdpListenerId { worker, slot: receiver.recv().ok()?? })
-    }
-
-    /// Continues with a flow of an earlier process.
-    pub(crate) fn adopt_udp_flow(
-        &self,
-        id: UdpListenerId,
-        socket: OwnedFd,
-        client: SocketAddr,
-        usage: OpenConnection,
-    ) {
-        if let Some(worker) = self.workers.get(id.worker) {
-            let command = WorkerCommand::AdoptUdpFlow { listener: id.slot, socket, client, usage };
-            worker.inbox.send(command);
-        }
     }
 
     /// Closes a listener and its flows. The address is free when the function returns.
@@ -157,7 +149,7 @@ mod tests {
     use super::*;
     use crate::listening_socket::open_tcp_listener;
     use crate::rules::{ForwardingRule, Frontend, Protocol};
-    use std::net::TcpStream;
+    use std::net::{SocketAddr, TcpStream};
 
     #[test]
     fn workers_share_clients() {

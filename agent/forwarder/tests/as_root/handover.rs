@@ -130,6 +130,41 @@ fn affinity_and_flows_continue() {
     });
 }
 
+/// The new forwarder finds datagrams in the listening socket when it starts.
+#[test]
+fn datagrams_sent_during_a_replacement_stay_in_their_flows() {
+    const CLIENT_COUNT: usize = 20;
+    run_in_network_namespace(|| async {
+        let server = UdpSocket::bind("127.1.0.1:53").await.unwrap();
+        let mut forwarder = new_forwarder();
+        let table = single_frontend_table(Protocol::Udp, "10.0.0.5:53", &[server.local_addr().unwrap()]);
+        forwarder.apply_without_failures(&table);
+        let mut clients = Vec::new();
+        for _ in 0..CLIENT_COUNT {
+            clients.push(UdpSocket::bind("10.0.0.200:0").await.unwrap());
+        }
+        let replacements = tokio::task::spawn_blocking(move || {
+            (0..10).for_each(|_| forwarder.replace());
+            forwarder
+        });
+        let mut flow_addresses = BTreeSet::new();
+        loop {
+            for client in &clients {
+                client.send_to(b"ping", "10.0.0.5:53").await.unwrap();
+            }
+            for _ in &clients {
+                flow_addresses.insert(server.recv_from(&mut [0; 10]).await.unwrap().1);
+            }
+            if replacements.is_finished() {
+                break;
+            }
+        }
+        assert_eq!(flow_addresses.len(), CLIENT_COUNT, "the server sees one address per client");
+        let statistics = replacements.await.unwrap().connection.read_statistics().unwrap();
+        assert_eq!(statistics.udp.connections, CLIENT_COUNT as u64);
+    });
+}
+
 #[test]
 fn kept_socket_outlives_agent_and_forwarder() {
     run_in_network_namespace(|| async {
