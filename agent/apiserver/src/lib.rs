@@ -34,6 +34,7 @@ pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;
 pub use bootstrap::ApiBootstrapError;
 pub use config::ApiServerConfig;
+pub use service_account_tokens::SERVICE_ACCOUNT_STORE_KEY;
 pub use storage::csr_storage_key;
 pub use webhook_client::BidirectionalStream;
 

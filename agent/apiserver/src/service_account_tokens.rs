@@ -21,8 +21,8 @@ use tokio::sync::watch;
 pub(crate) use jwt::SigningKeyError;
 use jwt::{JwtError, TokenSigner};
 
-/// Storage key of the signing key.
-const SIGNING_KEY_STORAGE_KEY: &str = "/bramble/service-account-key";
+/// Store key of the key that signs tokens of service accounts. The API server creates a new one if it is missing.
+pub const SERVICE_ACCOUNT_STORE_KEY: &str = "/bramble/service-account-key";
 /// Issuer of tokens in Secrets, which never expire.
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 /// The type of Secrets that contain a service account token.
@@ -87,12 +87,12 @@ impl ServiceAccountTokens {
 
     /// Creates the signing key if the cluster has none.
     pub async fn ensure_signing_key(&self) -> std::result::Result<(), SigningKeyError> {
-        if self.storage.durable().get(SIGNING_KEY_STORAGE_KEY).is_some() {
+        if self.storage.durable().get(SERVICE_ACCOUNT_STORE_KEY).is_some() {
             return Ok(());
         }
         let value = Some(TokenSigner::generate_key()?.into());
         let write =
-            KvWrite { key: SIGNING_KEY_STORAGE_KEY.into(), precondition: Precondition::Absent, value };
+            KvWrite { key: SERVICE_ACCOUNT_STORE_KEY.into(), precondition: Precondition::Absent, value };
         match self.storage.durable().commit(Txn { writes: vec![write] }).await {
             Ok(_) | Err(CommitError::Conflict { .. }) => Ok(()),
             Err(error) => Err(SigningKeyError::NotStored(error)),
@@ -100,7 +100,7 @@ impl ServiceAccountTokens {
     }
 
     fn load_signer(&self) -> std::result::Result<Arc<TokenSigner>, SigningKeyError> {
-        let record = self.storage.durable().get(SIGNING_KEY_STORAGE_KEY).ok_or(SigningKeyError::Missing)?;
+        let record = self.storage.durable().get(SERVICE_ACCOUNT_STORE_KEY).ok_or(SigningKeyError::Missing)?;
         let mut cached_signer = self.signer.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, signer)) =
             cached_signer.as_ref().filter(|(revision, _)| *revision == record.mod_revision)

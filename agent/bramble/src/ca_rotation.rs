@@ -6,7 +6,7 @@
 //! 3. When all members have new certificates and the grace period is over, nothing trusts the old CA anymore.
 
 use anyhow::{Context, Result, ensure};
-use apiserver::FRONT_PROXY_STORE_KEY;
+use apiserver::{FRONT_PROXY_STORE_KEY, SERVICE_ACCOUNT_STORE_KEY};
 use bytes::Bytes;
 use cluster::key_sync::{MemberKeys, members_without};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
@@ -17,9 +17,6 @@ use crate::member_roster::CA_KEY;
 
 /// The store's key of the CA rotation. It exists while the CA is replaced.
 const CA_ROTATION_KEY: &str = "/bramble/ca-rotation";
-/// The store's key of the key that signs tokens of service accounts. The API server creates a new one if it is
-/// missing.
-const SERVICE_ACCOUNT_KEY: &str = "/bramble/service-account-key";
 /// The store's key for the id of the last stolen CA that was dropped. Its revision tells when. It must not be
 /// below an encrypted prefix, because a new storage key would change the revision.
 const DROPPED_STOLEN_CA_KEY: &str = "/bramble/dropped-stolen-ca";
@@ -203,7 +200,7 @@ impl ClusterCas {
                     value: Some(Bytes::from(pki::ca_ids(&rotation.other_ca.certificate).concat())),
                 };
                 let writes = if rotation.is_stolen {
-                    vec![delete(SERVICE_ACCOUNT_KEY), delete(FRONT_PROXY_STORE_KEY), dropped_ca]
+                    vec![delete(SERVICE_ACCOUNT_STORE_KEY), delete(FRONT_PROXY_STORE_KEY), dropped_ca]
                 } else {
                     Vec::new()
                 };
@@ -315,7 +312,7 @@ mod tests {
         let value = Some(serde_json::to_vec(old_ca.certificate_and_key()).unwrap().into());
         let write = KvWrite { key: CA_KEY.into(), precondition: Precondition::Absent, value };
         let key = KvWrite {
-            key: SERVICE_ACCOUNT_KEY.into(),
+            key: SERVICE_ACCOUNT_STORE_KEY.into(),
             precondition: Precondition::Absent,
             value: Some("key".into()),
         };
@@ -354,7 +351,7 @@ mod tests {
         assert!(!cas().is_rotating());
         assert_eq!(cas().serving_authority().unwrap().id(), new_id);
         assert_eq!(pki::ca_ids(&cas().trusted_certificates()), [new_id]);
-        assert!(kv.get(SERVICE_ACCOUNT_KEY).is_some());
+        assert!(kv.get(SERVICE_ACCOUNT_STORE_KEY).is_some());
     }
 
     #[tokio::test]
@@ -383,7 +380,7 @@ mod tests {
         cas().start_rotation_after_theft(&kv, 2_000, Vec::new()).await.unwrap();
         sync(&mut members[0], &cas());
         advance(&members).await;
-        assert!(kv.get(SERVICE_ACCOUNT_KEY).is_none());
+        assert!(kv.get(SERVICE_ACCOUNT_STORE_KEY).is_none());
         assert!(cas().rotation.is_some_and(|rotation| rotation.phase == Phase::Distributing));
         for _ in 0..2 {
             sync(&mut members[0], &cas());

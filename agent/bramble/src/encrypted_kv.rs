@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use apiserver::FRONT_PROXY_STORE_KEY;
+use apiserver::{FRONT_PROXY_STORE_KEY, SERVICE_ACCOUNT_STORE_KEY};
 use bytes::Bytes;
 use cluster::storage_keys::{StorageKeyError, storage_key_id};
 use store::{
@@ -27,7 +27,7 @@ const ENCRYPTED_PREFIXES: [&str; 5] = [
     "/registry/core/secrets/",
     "/bramble/ca",
     "/bramble/tokens/",
-    "/bramble/service-account-key",
+    SERVICE_ACCOUNT_STORE_KEY,
     FRONT_PROXY_STORE_KEY,
 ];
 
