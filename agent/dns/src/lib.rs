@@ -7,7 +7,7 @@
 //!
 //! All nodes serve the same address, so a query for a cluster name never leaves its node. Until the API has
 //! listed all Services for the first time, queries for cluster names wait. After some seconds they get the response
-//! SERVFAIL, never NXDOMAIN.
+//! SERVFAIL, never NXDOMAIN. All queries first wait a limited time for `coredns-custom`, which can change any answer.
 //!
 //! One thread answers all queries and owns the names, so it needs no locks. The watches run in the caller's async
 //! runtime and send it each change.

@@ -37,6 +37,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const RECEIVE_BUFFER_LEN: usize = 1 << 20;
 /// Maximum number of changes that wait until the server applies them.
 const UPDATE_QUEUE_CAPACITY: usize = 256;
+/// Maximum time from the start of the server until it answers without the ConfigMap with custom names. External names
+/// must resolve while no API server is reachable, and clients wait for five seconds.
+const CONFIG_MAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The sockets for one address.
 #[derive(Debug)]
@@ -93,6 +96,7 @@ pub struct DnsServer {
     added_sockets: mpsc::Receiver<DnsSockets>,
     domain: Name,
     config: DnsConfig,
+    config_map_timeout: Duration,
 }
 
 impl DnsServer {
@@ -106,7 +110,14 @@ impl DnsServer {
             sockets.push(DnsSockets::bind(*address)?);
         }
         let (socket_sender, added_sockets) = mpsc::channel(1);
-        Ok(Self { sockets, socket_sender, added_sockets, domain, config })
+        Ok(Self {
+            sockets,
+            socket_sender,
+            added_sockets,
+            domain,
+            config,
+            config_map_timeout: CONFIG_MAP_TIMEOUT,
+        })
     }
 
     /// The server also answers queries on the sockets that it receives here, at any time.
@@ -165,7 +176,7 @@ impl DnsServer {
 
     /// Answers queries until a task ends unexpectedly.
     async fn serve(self, mut updates: mpsc::Receiver<NameUpdate>) -> io::Result<()> {
-        let Self { sockets, mut added_sockets, domain, config, .. } = self;
+        let Self { sockets, mut added_sockets, domain, config, config_map_timeout, .. } = self;
         let addresses: Vec<SocketAddr> =
             sockets.iter().map(DnsSockets::local_address).collect::<io::Result<_>>()?;
         let server_ips = addresses.iter().map(SocketAddr::ip).collect();
@@ -173,6 +184,14 @@ impl DnsServer {
         let names = LocalNames::new(zone, config.custom_names);
         let forwarder = UpstreamForwarder::new(config.upstream, addresses, config.metrics.clone());
         let handler = Rc::new(QueryHandler::new(names, forwarder, config.metrics));
+        // Queries wait in the sockets meanwhile. Otherwise custom names would be sent to the upstream servers.
+        if timeout(config_map_timeout, apply_updates_until_config_map(&mut updates, &handler)).await.is_err()
+        {
+            tracing::info!(
+                "answering DNS queries before ConfigMap {} is listed",
+                zone_sync::CUSTOM_CONFIG_MAP
+            );
+        }
         let mut tasks = JoinSet::new();
         for sockets in sockets {
             serve_sockets(sockets, &handler, &mut tasks)?;
@@ -183,6 +202,17 @@ impl DnsServer {
                 Some(sockets) = added_sockets.recv() => serve_sockets(sockets, &handler, &mut tasks)?,
                 _ = tasks.join_next() => return Err(io::Error::other("a socket is no longer served")),
             }
+        }
+    }
+}
+
+/// Returns after the first update for the ConfigMap with custom names, which also arrives if it does not exist.
+async fn apply_updates_until_config_map(updates: &mut mpsc::Receiver<NameUpdate>, handler: &QueryHandler) {
+    while let Some(update) = updates.recv().await {
+        let is_config_map = matches!(update, NameUpdate::ConfigMapNames(_));
+        handler.apply_update(update);
+        if is_config_map {
+            return;
         }
     }
 }

@@ -32,13 +32,18 @@ struct TestServer {
     _stop: DropGuard,
 }
 
-/// Starts a DNS server that has no data of the cluster's zone yet.
+/// Starts a DNS server that has no data of the cluster's zone yet. The ConfigMap with custom names is absent.
 fn start_empty_server(upstream: UpstreamServers, custom_names: CustomNames) -> TestServer {
     let config = DnsConfig {
         custom_names,
         ..DnsConfig::new(vec!["127.0.0.1:0".parse().unwrap()], "cluster.local", upstream, Vec::new())
     };
-    let server = DnsServer::bind(config).unwrap();
+    let server = start_bound_server(DnsServer::bind(config).unwrap());
+    server.updates.try_send(NameUpdate::ConfigMapNames(CustomNames::default())).unwrap();
+    server
+}
+
+fn start_bound_server(server: DnsServer) -> TestServer {
     let (address, sockets) = (server.sockets[0].local_address().unwrap(), server.socket_sender());
     let (updates, update_receiver) = mpsc::channel(64);
     let stop = CancellationToken::new();
@@ -333,7 +338,8 @@ async fn queries_wait_in_given_sockets_until_the_server_runs() {
             ..DnsConfig::new(vec![address], "cluster.local", UpstreamServers::Fixed(Vec::new()), Vec::new())
         };
         let server = DnsServer::bind(config).unwrap();
-        let (_updates, update_receiver) = mpsc::channel(1);
+        let (updates, update_receiver) = mpsc::channel(1);
+        updates.try_send(NameUpdate::ConfigMapNames(CustomNames::default())).unwrap();
         let stop = CancellationToken::new();
         let thread_end = server.start_thread(update_receiver, stop.clone()).unwrap();
         let received = timeout(Duration::from_secs(10), client.recv(&mut [0; 512])).await.unwrap().unwrap();
@@ -341,4 +347,38 @@ async fn queries_wait_in_given_sockets_until_the_server_runs() {
         stop.cancel();
         thread_end.await.unwrap().unwrap();
     }
+}
+
+fn bind_server(upstream: Vec<SocketAddr>, config_map_timeout: Duration) -> DnsServer {
+    let addresses = vec!["127.0.0.1:0".parse().unwrap()];
+    let config = DnsConfig::new(addresses, "cluster.local", UpstreamServers::Fixed(upstream), Vec::new());
+    DnsServer { config_map_timeout, ..DnsServer::bind(config).unwrap() }
+}
+
+#[tokio::test]
+async fn queued_queries_wait_for_the_config_map() {
+    let server = bind_server(Vec::new(), Duration::from_secs(3600));
+    let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let query = query_message("nas.home.", RecordType::A).to_vec().unwrap();
+    client.send_to(&query, server.sockets[0].local_address().unwrap()).await.unwrap();
+    let server = start_bound_server(server);
+    // Tokio lets a task receive at most 128 updates in a row, so a task that reads the socket would run meanwhile.
+    for _ in 0..1000 {
+        server.updates.send(NameUpdate::ZoneComplete).await.unwrap();
+    }
+    let mut names = CustomNames::default();
+    names.add_host("nas.home", "192.168.1.50").unwrap();
+    server.updates.send(NameUpdate::ConfigMapNames(names)).await.unwrap();
+    let mut buffer = [0; 512];
+    let length = timeout(Duration::from_secs(10), client.recv(&mut buffer)).await.unwrap().unwrap();
+    let response = Message::from_vec(&buffer[..length]).unwrap();
+    assert_eq!(response.metadata.response_code, ResponseCode::NoError);
+    assert_eq!(response.answers[0].data, RData::A(A::new(192, 168, 1, 50)));
+}
+
+#[tokio::test]
+async fn external_names_resolve_if_the_config_map_is_never_listed() {
+    let upstream = UpstreamServer::start(address_response).await;
+    let server = start_bound_server(bind_server(vec![upstream.address], Duration::from_millis(1)));
+    assert_eq!(server.query("example.org.").await.answers.len(), 1);
 }
