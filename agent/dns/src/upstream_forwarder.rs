@@ -84,6 +84,8 @@ impl UpstreamForwarder {
 
     pub(crate) fn clear_cache(&self) {
         self.cache.borrow_mut().clear();
+        // Their responses may come from the wrong servers, so only the clients that already wait get them.
+        self.pending_lookups.borrow_mut().clear();
     }
 
     /// Returns the cached response to a query, or asks `stub_servers` or, if there are none, the upstream servers.
@@ -105,12 +107,16 @@ impl UpstreamForwarder {
             self.pending_lookups.borrow_mut().insert(key.clone(), lookup.clone());
             lookup
         });
-        let result = lookup.await;
-        // Only the first client that gets here still finds the lookup.
-        if self.pending_lookups.borrow_mut().remove(&key).is_some()
-            && let Ok(response) = &result
-        {
-            self.cache.borrow_mut().insert(key, response.clone(), Instant::now());
+        // `ptr_eq` is always false for a handle that has returned its result, so a clone is awaited.
+        let result = lookup.clone().await;
+        // Only the first client that gets here still finds the lookup. After `clear_cache`, the key can belong to a
+        // newer one.
+        let is_pending = self.pending_lookups.borrow().get(&key).is_some_and(|other| other.ptr_eq(&lookup));
+        if is_pending {
+            self.pending_lookups.borrow_mut().remove(&key);
+            if let Ok(response) = &result {
+                self.cache.borrow_mut().insert(key, response.clone(), Instant::now());
+            }
         }
         result.map(|response| AgedResponse { response, age: 0 })
     }
@@ -264,4 +270,50 @@ fn parse_response(query: &[u8], message: &[u8]) -> Option<EncodedResponse> {
         _ => is_error_response(&response),
     };
     has_same_question.then_some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use hickory_proto::rr::{RData, Record, RecordType, rdata::A};
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::wire::tests::{parse_query, query_message};
+
+    /// Adds a pending lookup that succeeds when the returned sender is used.
+    fn add_pending_lookup(forwarder: &UpstreamForwarder, query: &DnsQuery) -> oneshot::Sender<()> {
+        let mut message = query_message("git.corp.example.", RecordType::A);
+        let name = message.queries[0].name().clone();
+        message.add_answer(Record::from_rdata(name, 300, RData::A(A::new(192, 0, 2, 1))));
+        let result: LookupResult = Ok(Rc::new(EncodedResponse::from_message(&message).unwrap()));
+        let (sender, receiver) = oneshot::channel::<()>();
+        let lookup = receiver.map(move |_| result).boxed_local().shared();
+        forwarder.pending_lookups.borrow_mut().insert(query.cache_key(), lookup);
+        sender
+    }
+
+    #[test]
+    fn lookup_that_started_before_the_cache_was_cleared_is_not_cached() {
+        let query = parse_query(&query_message("git.corp.example.", RecordType::A));
+        for has_newer_lookup in [false, true] {
+            let upstream = UpstreamServers::Fixed(Vec::new());
+            let forwarder = UpstreamForwarder::new(upstream, Vec::new(), Arc::default());
+            let is_cached = || forwarder.cached_response(&query.cache_key()).is_some();
+            let old_lookup = add_pending_lookup(&forwarder, &query);
+            let mut client = pin!(forwarder.resolve(&query, None));
+            assert!(client.as_mut().now_or_never().is_none());
+            forwarder.clear_cache();
+            let newer_lookup = has_newer_lookup.then(|| add_pending_lookup(&forwarder, &query));
+            old_lookup.send(()).unwrap();
+            client.now_or_never().unwrap().unwrap();
+            assert!(!is_cached(), "has_newer_lookup={has_newer_lookup}");
+            if let Some(newer_lookup) = newer_lookup {
+                newer_lookup.send(()).unwrap();
+                forwarder.resolve(&query, None).now_or_never().unwrap().unwrap();
+                assert!(is_cached());
+            }
+        }
+    }
 }
