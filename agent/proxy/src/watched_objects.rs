@@ -8,7 +8,7 @@ use futures::stream::{BoxStream, select_all};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_core::Resource;
-use list_watch::{ListWatch, ObjectEvent};
+use list_watch::{ListWatch, ListWatchError, ObjectEvent};
 use serde::de::DeserializeOwned;
 use std::collections::HashSet;
 
@@ -22,6 +22,8 @@ pub(crate) enum ObjectChange {
     Pod(Box<ObjectEvent<Pod>>),
     /// Of this node.
     Node(Box<ObjectEvent<Node>>),
+    /// The API server does not allow this node to list its Node.
+    NodeListForbidden,
 }
 
 /// Watches all objects that the service proxy needs. The stream never ends.
@@ -33,11 +35,12 @@ pub(crate) fn watch_objects(config: &ProxyConfig, client: &ApiClient) -> BoxStre
         .with_field_selector(&format!("spec.nodeName={node_name}"));
     let node = ListWatch::new(ResourceApi::all(client.clone()))
         .with_field_selector(&format!("metadata.name={node_name}"));
+    let node_events = node.report_health_to(&config.watch_health, "node (proxy)").into_stream();
     select_all([
         start_watch(config, services, "services (proxy)", ObjectChange::Service),
         start_watch(config, slices, "endpointslices (proxy)", ObjectChange::Slice),
         start_watch(config, pods, "pods (proxy)", ObjectChange::Pod),
-        start_watch(config, node, "node (proxy)", ObjectChange::Node),
+        node_events.filter_map(|event| std::future::ready(to_node_change(event))).boxed(),
     ])
     .boxed()
 }
@@ -54,6 +57,17 @@ where
     let events = objects.report_health_to(&config.watch_health, name).into_stream();
     // After an error, the watch continues.
     events.filter_map(move |event| std::future::ready(event.ok().map(Box::new).map(new_change))).boxed()
+}
+
+fn to_node_change(event: Result<ObjectEvent<Node>, ListWatchError>) -> Option<ObjectChange> {
+    match event {
+        Ok(event) => Some(ObjectChange::Node(Box::new(event))),
+        Err(ListWatchError::InitialListFailed(error)) if error.status_code() == Some(403) => {
+            Some(ObjectChange::NodeListForbidden)
+        }
+        // Other errors are normal while the API server starts. The watch retries.
+        Err(_) => None,
+    }
 }
 
 /// The names in the list of one kind.
@@ -100,6 +114,8 @@ pub(crate) struct WatchedObjects {
     services: ObjectList,
     slices: ObjectList,
     pods: ObjectList,
+    /// Whether the list of this node's Node has been complete or forbidden.
+    has_node_list_result: bool,
 }
 
 impl WatchedObjects {
@@ -114,7 +130,9 @@ impl WatchedObjects {
             ObjectChange::Pod(event) => {
                 self.pods.apply(*event, table, ServiceTable::set_pod, ServiceTable::pod_names);
             }
+            ObjectChange::NodeListForbidden => self.has_node_list_result = true,
             ObjectChange::Node(event) => {
+                self.has_node_list_result |= matches!(*event, ObjectEvent::InitDone);
                 if let ObjectEvent::InitApply(node) | ObjectEvent::Apply(node) = *event {
                     table.set_zone(node.metadata.labels.and_then(|mut labels| labels.remove(ZONE_LABEL)));
                 }
@@ -122,16 +140,55 @@ impl WatchedObjects {
         }
     }
 
-    /// Whether the first list of each kind is complete. The zone of the node only improves the selection of endpoints.
+    /// Whether the first list of each kind is complete. Without the zone of the node, the first sync after a restart
+    /// would send clients to other zones.
     pub(crate) fn are_complete(&self) -> bool {
-        self.services.has_been_complete && self.slices.has_been_complete && self.pods.has_been_complete
+        self.services.has_been_complete
+            && self.slices.has_been_complete
+            && self.pods.has_been_complete
+            && self.has_node_list_result
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api_client::ApiError;
+    use kube_core::Status;
     use serde_json::json;
+
+    #[test]
+    fn first_sync_waits_until_the_node_list_is_complete_or_forbidden() {
+        let config = ProxyConfig::new("n1", vec!["10.0.0.0/24".parse().unwrap()], Vec::new());
+        let list_error = |code: u16| {
+            let status = Status::failure("the list failed", "Test").with_code(code);
+            ListWatchError::InitialListFailed(ApiError::Status(Box::new(status)))
+        };
+        for (case, events) in [
+            (
+                "listed",
+                vec![
+                    Ok(ObjectEvent::Init),
+                    Ok(ObjectEvent::InitApply(Node::default())),
+                    Ok(ObjectEvent::InitDone),
+                ],
+            ),
+            ("absent", vec![Ok(ObjectEvent::Init), Ok(ObjectEvent::InitDone)]),
+            ("forbidden", vec![Err(list_error(503)), Err(list_error(403))]),
+        ] {
+            let (mut objects, mut table) = (WatchedObjects::default(), ServiceTable::new(&config));
+            objects.apply(ObjectChange::Service(Box::new(ObjectEvent::InitDone)), &mut table);
+            objects.apply(ObjectChange::Slice(Box::new(ObjectEvent::InitDone)), &mut table);
+            objects.apply(ObjectChange::Pod(Box::new(ObjectEvent::InitDone)), &mut table);
+            for event in events {
+                assert!(!objects.are_complete(), "{case}");
+                if let Some(change) = to_node_change(event) {
+                    objects.apply(change, &mut table);
+                }
+            }
+            assert!(objects.are_complete(), "{case}");
+        }
+    }
 
     #[test]
     fn new_list_removes_missing_objects() {
