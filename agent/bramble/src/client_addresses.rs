@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use kubelet::PodNetworkError;
 use network::ClientAddressNetworks;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::pod_network::NodePodNetwork;
 
-/// How long the first check waits for the list of nodes. Without it, only pods of this node see client addresses.
-const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the nodes are checked while all of them answer. A firewall can be enabled at any time, and the service
 /// forwarder would get no replies from the pods behind it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,16 +24,35 @@ const MAX_FAILED_CHECKS: u32 = 4;
 /// Publishes the networks of these pods after the first check, and whenever they change.
 pub async fn publish_client_address_networks(
     network: NodePodNetwork,
-    mut node_changes: watch::Receiver<()>,
+    are_peers_restored: watch::Receiver<bool>,
+    node_changes: watch::Receiver<()>,
     probe_port: u16,
     networks: watch::Sender<BTreeSet<IpNet>>,
 ) {
-    // This fails if no node changes in time, or if the node shuts down, which ends this task anyway.
-    let _ = timeout(NODE_LIST_TIMEOUT, node_changes.changed()).await;
+    let check_networks = move || {
+        let network = network.clone();
+        async move { network.client_address_networks(probe_port).await }
+    };
+    publish_checked_networks(check_networks, are_peers_restored, node_changes, networks).await;
+}
+
+async fn publish_checked_networks<F>(
+    check_networks: impl Fn() -> F,
+    mut are_peers_restored: watch::Receiver<bool>,
+    mut node_changes: watch::Receiver<()>,
+    networks: watch::Sender<BTreeSet<IpNet>>,
+) where
+    F: Future<Output = Result<ClientAddressNetworks, PodNetworkError>>,
+{
+    // An earlier check would find only the pods of this node, and replace the complete networks of a forwarder that has
+    // survived a restart. The wait has no timeout, because the service proxy can do nothing without the API either.
+    if are_peers_restored.wait_for(|are_restored| *are_restored).await.is_err() {
+        return;
+    }
     let (mut answering_networks, mut published_networks) = (BTreeMap::new(), None);
     let mut retry_delay = MIN_RETRY_DELAY;
     loop {
-        let Ok(current_networks) = network.client_address_networks(probe_port).await else { return };
+        let Ok(current_networks) = check_networks().await else { return };
         record_answers(&mut answering_networks, &current_networks);
         let usable_networks: BTreeSet<IpNet> = answering_networks.keys().copied().collect();
         if published_networks.as_ref() != Some(&usable_networks) {
@@ -71,6 +89,24 @@ fn record_answers(answering_networks: &mut BTreeMap<IpNet, u32>, current: &Clien
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_published_until_the_peers_are_restored() {
+        let own: IpNet = "10.1.0.0/24".parse().unwrap();
+        let check_networks = move || {
+            std::future::ready(Ok(ClientAddressNetworks { usable: [own].into(), ..Default::default() }))
+        };
+        let (are_peers_restored, node_changes) = (watch::Sender::new(false), watch::Sender::new(()));
+        let (sender, networks) = watch::channel(BTreeSet::new());
+        let (restored, changes) = (are_peers_restored.subscribe(), node_changes.subscribe());
+        tokio::spawn(publish_checked_networks(check_networks, restored, changes, sender));
+        sleep(Duration::from_secs(3600)).await;
+        assert!(!networks.has_changed().unwrap());
+        // No change of a node is reported as long as the update of the pod network fails.
+        are_peers_restored.send_replace(true);
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(*networks.borrow(), BTreeSet::from([own]));
+    }
 
     #[test]
     fn network_is_removed_after_several_failed_checks() {

@@ -167,6 +167,7 @@ pub struct PodNetworkController {
     network: watch::Sender<Option<Arc<NodeNetwork>>>,
     service_namespace: ClusterIpNamespace,
     node_changes: watch::Sender<()>,
+    are_peers_restored: watch::Sender<bool>,
     /// `None` if this node uses only IPv4.
     ipv6_monitor: Option<NodeIpv6Monitor>,
 }
@@ -215,6 +216,7 @@ impl PodNetworkController {
             network,
             service_namespace,
             node_changes,
+            are_peers_restored: watch::Sender::new(saved_pod_cidr.is_none()),
             ipv6_monitor,
         };
         if let Some(ranges) = saved_pod_cidr {
@@ -226,6 +228,12 @@ impl PodNetworkController {
     /// Notifies when a Node object was created, changed or deleted.
     pub fn subscribe_to_node_changes(&self) -> watch::Receiver<()> {
         self.node_changes.subscribe()
+    }
+
+    /// The value becomes true after the first attempt to connect the network to the other nodes. It is true from the
+    /// start if the node had no pod range, and therefore no peers.
+    pub fn subscribe_to_peer_restoration(&self) -> watch::Receiver<bool> {
+        self.are_peers_restored.subscribe()
     }
 
     async fn start_network(&mut self, pod_cidrs: DualStackCidr) -> Result<()> {
@@ -288,6 +296,8 @@ impl PodNetworkController {
         {
             self.start_network(ranges).await?;
         }
+        // The service proxy waits for this, so it precedes the writes, which can fail for a long time.
+        let peer_result = self.update_peers(nodes).await;
         // Other tasks may have changed the rest of the file, so this replaces only the pod ranges.
         if let Some(ranges) = pod_cidrs.filter(|ranges| self.saved_pod_cidr != Some(*ranges)) {
             let files = self.files.clone();
@@ -300,20 +310,25 @@ impl PodNetworkController {
         if let Some(patch) = ipv6_monitor.zip(own_node).and_then(|(monitor, n)| monitor.annotation_patch(n)) {
             node_api.patch(&own_name, &Patch::Merge(patch)).await?;
         }
-        let peers = nodes.iter().filter(|n| n.name_any() != own_name).filter_map(|n| {
+        peer_result
+    }
+
+    async fn update_peers(&self, nodes: &[Arc<Node>]) -> Result<()> {
+        let network = self.network.borrow().clone();
+        let Some(network) = network else { return Ok(()) };
+        let peers = nodes.iter().filter(|n| n.name_any() != self.state.member.name).filter_map(|n| {
             let pod_cidrs = pod_cidrs_of_node(n)?;
             Some(PeerNode {
                 name: n.name_any(),
                 address: internal_ip_of_node(n)?,
                 pod_cidr: pod_cidrs.ipv4,
-                ipv6: ipv6_monitor.and_then(|monitor| monitor.peer_ipv6(n, pod_cidrs.ipv6)),
+                ipv6: self.ipv6_monitor.as_ref().and_then(|monitor| monitor.peer_ipv6(n, pod_cidrs.ipv6)),
             })
         });
-        let network = self.network.borrow().clone();
-        if let Some(network) = network {
-            network.set_peers(peers.collect()).await?;
-        }
-        Ok(())
+        let result = network.set_peers(peers.collect()).await;
+        // A route that cannot be set must not prevent the start of the service proxy.
+        self.are_peers_restored.send_replace(true);
+        Ok(result?)
     }
 }
 

@@ -375,6 +375,7 @@ impl NodeComponents<'_> {
         let client_address_receiver = client_address_networks.subscribe();
         spawner.spawn_until_shutdown(client_addresses::publish_client_address_networks(
             pod_network.clone(),
+            pod_network_controller.subscribe_to_peer_restoration(),
             pod_network_controller.subscribe_to_node_changes(),
             self.config.kubelet_port,
             client_address_networks,
@@ -456,7 +457,7 @@ impl NodeComponents<'_> {
         spawner.spawn_with_restart("proxy", move |shutdown| {
             let (network, mut config, client) = (network.clone(), proxy_config.clone(), proxy_client.clone());
             async move {
-                // The first value is published when the pod network is up.
+                // The first value is published when the pod network is up and has its peers from before a restart.
                 tokio::select! {
                     () = shutdown.cancelled() => return Ok(()),
                     result = config.client_address_networks.changed() => result?,
