@@ -314,8 +314,15 @@ impl NodeNetwork {
         let result = client_tunnel::update_client_tunnel(self, rules, peers).await;
         let had_failed = self.has_client_tunnel_failed.swap(result.is_err(), Ordering::Relaxed);
         if let (Err(error), false) = (&result, had_failed) {
-            let error = error as &dyn std::error::Error;
-            tracing::warn!(error, "pods of other nodes do not see client addresses");
+            tracing::warn!(
+                error = error as &dyn std::error::Error,
+                "pods of other nodes do not see client addresses"
+            );
+            // The pods of this node need current rules even without the tunnel.
+            if let Err(error) = rules.replace_inherited_tables().await {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "cannot replace the packet rules for client addresses");
+            }
         }
     }
 

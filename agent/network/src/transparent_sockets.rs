@@ -92,13 +92,14 @@ pub(crate) struct TransparentSocketRules {
     gateway: Ipv4Addr,
     cluster_cidr: Ipv4Net,
     has_ipv6: bool,
-    /// The other nodes that can use the client tunnel. `None` until they are known: then the routing rules from before
-    /// a restart remain.
+    /// The other nodes that can use the client tunnel. `None` until they are known: then the routing rules and the
+    /// tables from before a restart remain.
     peers: tokio::sync::Mutex<Option<Vec<PeerNode>>>,
 }
 
 impl TransparentSocketRules {
-    /// Installs the rules for the pods of this node.
+    /// Installs the rules for the pods of this node. Existing tables remain until the first
+    /// [`TransparentSocketRules::update`], because the forwarder still needs their rules for other nodes.
     pub(crate) async fn install(
         handle: &Handle,
         config: &NetworkConfig,
@@ -114,8 +115,7 @@ impl TransparentSocketRules {
         if let Err(error) = links::set_sysctl("net/ipv4/ip_early_demux", "0") {
             tracing::debug!(%error, "cannot disable early demultiplexing");
         }
-        rules.replace_packet_rules(None).await?;
-        rules.reconcile_routing_rules(handle, None).await?;
+        rules.restore(handle).await?;
         Ok(rules)
     }
 
@@ -128,21 +128,35 @@ impl TransparentSocketRules {
     pub(crate) async fn update(&self, handle: &Handle, peers: Vec<PeerNode>) -> Result<(), NetworkError> {
         let mut current_peers = self.peers.lock().await;
         if current_peers.as_ref() != Some(&peers) {
-            self.replace_packet_rules(Some(&peers)).await?;
+            self.replace_packet_rules(self.nft_tables(), Some(&peers)).await?;
         }
         self.reconcile_routing_rules(handle, Some(&peers)).await?;
         *current_peers = Some(peers);
         Ok(())
     }
 
-    /// Restores the rules that another program has removed.
+    /// Replaces the tables from before a restart, unless [`TransparentSocketRules::update`] has done so. They may be
+    /// from another version or configuration.
+    pub(crate) async fn replace_inherited_tables(&self) -> Result<(), NetworkError> {
+        let peers = self.peers.lock().await;
+        if peers.is_none() {
+            self.replace_packet_rules(self.nft_tables(), None).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the rules that are missing, for example because another program has removed them.
     pub(crate) async fn restore(&self, handle: &Handle) -> Result<(), NetworkError> {
         let peers = self.peers.lock().await;
+        let mut missing_tables = Vec::new();
         for table in self.nft_tables() {
             let is_installed = nft::is_chain_installed(table, SOURCE_NAT_CHAIN).await;
             if !is_installed.map_err(NetworkError::TransparentSocketRule)? {
-                self.replace_packet_rules(peers.as_deref()).await?;
+                missing_tables.push(table);
             }
+        }
+        if !missing_tables.is_empty() {
+            self.replace_packet_rules(missing_tables, peers.as_deref()).await?;
         }
         self.reconcile_routing_rules(handle, peers.as_deref()).await
     }
@@ -197,10 +211,14 @@ impl TransparentSocketRules {
         other_nodes.chain(local_rules).collect()
     }
 
-    async fn replace_packet_rules(&self, peers: Option<&[PeerNode]>) -> Result<(), NetworkError> {
+    async fn replace_packet_rules(
+        &self,
+        tables: Vec<NftTable>,
+        peers: Option<&[PeerNode]>,
+    ) -> Result<(), NetworkError> {
         let addresses: BTreeSet<IpAddr> = peers.into_iter().flatten().flat_map(node_addresses).collect();
         let mut batch = NftBatch::new();
-        for table in self.nft_tables() {
+        for table in tables {
             add_packet_rules(&mut batch, table, self.gateway, self.cluster_cidr, &addresses);
         }
         batch.commit().await.map_err(NetworkError::TransparentSocketRule)

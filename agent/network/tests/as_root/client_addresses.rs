@@ -13,7 +13,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketType};
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::sync::Arc;
@@ -144,6 +144,43 @@ fn pods_of_another_node_see_clients() {
     assert_eq!(client_address_networks(&a.node, &a.network), [IpNet::V4(a.config.pod_cidr)].into());
     assert!(!a.node.ns.run_ip("-o link").contains("bramble.client"));
     assert_eq!(a.node.ns.run_ip("rule").matches("fwmark").count(), 2);
+}
+
+const LIST_CLIENT_TABLE: &str = "list table ip bramble-client";
+/// Makes the table differ from that of this version.
+const ADD_OUTDATED_CHAIN: &str = "add chain ip bramble-client outdated";
+
+#[test]
+fn packet_rules_survive_a_restart_until_peers_are_set() {
+    let (_lan, a, b) = start_nodes_on_one_lan();
+    let NodeWithPod { node, config, network, .. } = a;
+    node.retire_network(network);
+    let list_rules = || node.ns.run_command("nft", LIST_CLIENT_TABLE);
+    let current_rules = list_rules();
+    assert!(current_rules.contains("masquerade"), "{current_rules}");
+    node.ns.run_command("nft", ADD_OUTDATED_CHAIN);
+    let inherited_rules = list_rules();
+
+    let network = node.start_network(&config);
+    assert_eq!(list_rules(), inherited_rules);
+    node.set_peers(&network, vec![peer_from_config(&b.config)]);
+    assert_eq!(list_rules(), current_rules);
+}
+
+#[test]
+fn inherited_packet_rules_are_replaced_if_the_tunnel_fails() {
+    let (lan, node) = (TestLan::new(), SimulatedNode::new());
+    lan.connect_machine(&node.ns, "eth0", "node", "192.168.77.2/24");
+    let config = new_config("192.168.77.2", "10.1.0.0/24");
+    node.retire_network(node.start_network(&config));
+    let rules_without_peers = node.ns.run_command("nft", LIST_CLIENT_TABLE);
+    node.ns.run_command("nft", ADD_OUTDATED_CHAIN);
+    // The tunnel cannot be set up while another program has its port.
+    let _socket = node.ns.run_inside(|| UdpSocket::bind(("0.0.0.0", config.vxlan_port))).unwrap();
+
+    let network = node.start_network(&config);
+    node.set_peers(&network, vec![peer_from_config(&new_config("192.168.77.3", "10.1.1.0/24"))]);
+    assert_eq!(node.ns.run_command("nft", LIST_CLIENT_TABLE), rules_without_peers);
 }
 
 /// Connects as the forwarder of a node does, but with a certain source port.
