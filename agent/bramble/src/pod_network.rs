@@ -87,9 +87,7 @@ impl kubelet::PodNetwork for NodePodNetwork {
                 result => break (network, result?),
             }
         };
-        let ipv6_address = network.config().ipv6_pod_address(ipv4_address);
-        let addresses: Vec<IpAddr> =
-            [ipv4_address.into()].into_iter().chain(ipv6_address.map(IpAddr::V6)).collect();
+        let addresses = network.config().pod_addresses(ipv4_address);
         // Static pods start without the API, which knows the policies. Their rules follow.
         if !kubelet::is_static_pod_uid(pod_uid) {
             self.policy_enforcer.wait_until_enforced(pod_uid, addresses.clone()).await?;

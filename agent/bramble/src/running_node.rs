@@ -358,12 +358,11 @@ impl NodeComponents<'_> {
         let name = self.state.member.name.clone();
         let client = ApiClient::new(self.client.clone());
         let settings = &self.state.settings;
-        let (policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
+        let (mut policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
             &name,
             settings.cluster_cidrs(),
             settings.dns_service_ip().into(),
         );
-        spawner.spawn_until_shutdown(policy_enforcer.run(client.clone()));
         let (pod_network_controller, pod_network) = PodNetworkController::start(
             self.state.clone(),
             self.files.clone(),
@@ -371,6 +370,10 @@ impl NodeComponents<'_> {
             policy_enforcer_handle,
         )
         .await?;
+        if let Some(network) = pod_network.current_network() {
+            policy_enforcer.add_existing_pods(network.addresses_of_pods());
+        }
+        spawner.spawn_until_shutdown(policy_enforcer.run(client.clone()));
         let client_address_networks = watch::Sender::default();
         let client_address_receiver = client_address_networks.subscribe();
         spawner.spawn_until_shutdown(client_addresses::publish_client_address_networks(

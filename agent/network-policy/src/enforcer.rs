@@ -124,6 +124,12 @@ impl PolicyEnforcer {
         (enforcer, handle)
     }
 
+    /// Adds the addresses of the pods from before a restart, by their UIDs. The containers of a pod can already run while
+    /// its status has no address.
+    pub fn add_existing_pods(&mut self, addresses: Vec<(String, Vec<IpAddr>)>) {
+        self.local_addresses.extend(addresses);
+    }
+
     /// Runs until the future is dropped. The rules remain in the kernel.
     pub async fn run(mut self, client: ApiClient) {
         let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone()));
@@ -204,21 +210,11 @@ impl PolicyEnforcer {
         if !peers.pods.is_ready() || !peers.namespaces.is_ready() {
             return;
         }
-        let pods = peers.pods.state();
-        let uids: HashSet<&str> = pods.iter().map(|pod| pod_uid(pod)).collect();
-        let waiting_uids: HashSet<&str> = self.starting_pods.iter().map(|pod| pod.uid.as_str()).collect();
-        self.local_addresses
-            .retain(|uid, _| uids.contains(uid.as_str()) || waiting_uids.contains(uid.as_str()));
-        let (known_pods, unknown_pods): (Vec<_>, Vec<_>) = std::mem::take(&mut self.starting_pods)
-            .into_iter()
-            .partition(|pod| uids.contains(pod.uid.as_str()));
-        self.starting_pods = unknown_pods;
-        let objects = PolicyObjects {
+        let (change, known_pods) = self.update_state(PolicyObjects {
             policies: policies.clone(),
             namespaces: peers.namespaces.state(),
-            pods: pods.iter().chain([&self.dns_pod]).cloned().collect(),
-        };
-        let change = self.state.update(objects, &self.local_addresses);
+            pods: peers.pods.state(),
+        });
         // After an error, changes of pods do not cause another attempt.
         let is_retry_scheduled = !self.are_rules_current && self.next_check.is_some();
         if change == TableChange::ReplaceTable || !is_retry_scheduled {
@@ -227,6 +223,20 @@ impl PolicyEnforcer {
         }
         // If the kernel does not support the rules, pods run without them.
         known_pods.into_iter().for_each(StartingPod::start);
+    }
+
+    /// Returns what has to change in the kernel, and the pods that can start after that.
+    fn update_state(&mut self, mut objects: PolicyObjects) -> (TableChange, Vec<StartingPod>) {
+        let uids: HashSet<&str> = objects.pods.iter().map(|pod| pod_uid(pod)).collect();
+        let waiting_uids: HashSet<&str> = self.starting_pods.iter().map(|pod| pod.uid.as_str()).collect();
+        self.local_addresses
+            .retain(|uid, _| uids.contains(uid.as_str()) || waiting_uids.contains(uid.as_str()));
+        let (known_pods, unknown_pods): (Vec<_>, Vec<_>) = std::mem::take(&mut self.starting_pods)
+            .into_iter()
+            .partition(|pod| uids.contains(pod.uid.as_str()));
+        self.starting_pods = unknown_pods;
+        objects.pods.push(self.dns_pod.clone());
+        (self.state.update(objects, &self.local_addresses), known_pods)
     }
 
     async fn install(&self, change: TableChange) -> io::Result<()> {
@@ -405,6 +415,34 @@ impl PolicyList {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::policy_table::{Direction, SetElement};
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn existing_pod_is_isolated_before_its_status_has_an_address() {
+        let (mut enforcer, _handle) = PolicyEnforcer::new("node1", Vec::new(), IpAddr::from([10, 0, 0, 10]));
+        let address = IpAddr::from([10, 1, 0, 2]);
+        enforcer.add_existing_pods(vec![
+            ("running".into(), vec![address]),
+            ("deleted".into(), vec![IpAddr::from([10, 1, 0, 3])]),
+        ]);
+        let policy = json!({
+            "metadata": {"namespace": "default", "name": "deny-all"},
+            "spec": {"podSelector": {}, "policyTypes": ["Ingress"]},
+        });
+        let pod = json!({
+            "metadata": {"namespace": "default", "name": "web", "uid": "running"},
+            "spec": {"nodeName": "node1", "containers": []},
+        });
+        enforcer.update_state(PolicyObjects {
+            policies: vec![Arc::new(from_value(policy).unwrap())],
+            namespaces: Vec::new(),
+            pods: vec![Arc::new(from_value(pod).unwrap())],
+        });
+        let set = enforcer.state.table().isolated_pods[&Direction::Ingress];
+        assert!(enforcer.state.elements().any(|element| *element == SetElement { set, address, port: None }));
+        assert!(!enforcer.local_addresses.contains_key("deleted"));
+    }
 
     #[test]
     fn pods_for_which_the_kubelet_no_longer_waits_are_forgotten() {

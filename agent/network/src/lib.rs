@@ -132,6 +132,12 @@ impl NetworkConfig {
         self.ipv6.map(|ipv6| ipv6.pod_address(self.pod_cidr, ipv4_address))
     }
 
+    /// All addresses of the pod with this IPv4 address, IPv4 first.
+    pub fn pod_addresses(&self, ipv4_address: Ipv4Addr) -> Vec<IpAddr> {
+        let ipv6_address = self.ipv6_pod_address(ipv4_address).map(IpAddr::V6);
+        [IpAddr::V4(ipv4_address)].into_iter().chain(ipv6_address).collect()
+    }
+
     fn validate(&self) -> Result<(), NetworkError> {
         let invalid_config = |message: String| Err(NetworkError::InvalidConfig(message));
         if self.bridge_name.is_empty() || self.bridge_name.len() > 15 || self.bridge_name.contains(['/', ' '])
@@ -390,6 +396,18 @@ impl NodeNetwork {
 
     pub fn pod_address(&self, pod_id: &str) -> Option<Ipv4Addr> {
         self.ipam().pod_address(pod_id)
+    }
+
+    /// The IPv4 and IPv6 addresses of the pods, by their IDs. Leases from an earlier pod CIDR are left out, because
+    /// their IPv6 addresses cannot be derived.
+    pub fn addresses_of_pods(&self) -> Vec<(String, Vec<IpAddr>)> {
+        let ipam = self.ipam();
+        let with_addresses = |pod_id: String| {
+            let address =
+                ipam.pod_address(&pod_id).filter(|address| self.config.pod_cidr.contains(address))?;
+            Some((pod_id, self.config.pod_addresses(address)))
+        };
+        ipam.pod_ids().into_iter().filter_map(with_addresses).collect()
     }
 
     /// The IDs of all pods that have an address, for garbage collection.

@@ -254,6 +254,8 @@ fn restart_keeps_connections_and_addresses() {
     transfer_both_ways(&mut client_stream, &mut server_stream);
     let cloned_network = network.clone();
     assert_eq!(node.block_on(async move { cloned_network.attached_pods().await }), ["a", "b"]);
+    let addresses = [("a", a_ip), ("b", b_ip)].map(|(pod, ip)| (pod.to_owned(), vec![IpAddr::V4(ip)]));
+    assert_eq!(network.addresses_of_pods(), addresses);
     assert_eq!(node.attach_pod(&network, "a", &a), a_ip);
     assert_eq!(network.pod_address("b"), Some(b_ip));
     transfer_both_ways(&mut client_stream, &mut server_stream);
