@@ -13,7 +13,9 @@ use futures::stream::{BoxStream, StreamExt, select_all};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::Resource;
+use kube_core::params::ListParams;
 use list_watch::{ListWatch, ObjectStore};
 use tcp_connections::ConnectionLimiter;
 use tokio::io::AsyncWriteExt;
@@ -45,6 +47,12 @@ use crate::watched_store::start_watch;
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
 /// How long the start waits for Secrets, which may be unavailable.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the API has to be available without interruption before a process takes over with an incomplete table. A
+/// list that hangs is repeated after 30 seconds, so only a lasting fault reaches this limit.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval and timeout of the requests that show whether the API is available.
+const API_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const API_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a port is tried again that another program uses.
 const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long open connections can continue after a newer process took over.
@@ -108,10 +116,11 @@ pub async fn run_ingress_proxy(
         .with_unlimited_networks(&config.trusted_proxies);
     let mut updater = TableUpdater {
         objects: NodeObjectWatch::start(&client, &config.node_name),
-        secrets: SecretWatches::new(client),
+        secrets: SecretWatches::new(client.clone()),
         certificates: CertificateCache::default(),
         table: table_sender,
         is_table_outdated: true,
+        has_pending_lists: false,
         listeners: PortListeners::new(Arc::new(handler), default_certificate, connection_limiter),
         events,
         config,
@@ -119,7 +128,7 @@ pub async fn run_ingress_proxy(
     };
     let mut stop = pin!(stop);
     tokio::select! {
-        result = updater.load_first_table() => result?,
+        result = updater.load_first_table(client) => result?,
         () = stop.as_mut() => return Ok(()),
     }
     let (command_sender, mut commands) = mpsc::channel(1);
@@ -196,6 +205,8 @@ struct TableUpdater {
     table: watch::Sender<Arc<RoutingTable>>,
     /// Whether objects have changed since the table was built.
     is_table_outdated: bool,
+    /// Whether the table was built before all kinds of the Gateway API were listed.
+    has_pending_lists: bool,
     listeners: PortListeners,
     events: EventRecorder,
     /// The ports and objects for which an event says that the port is not served.
@@ -219,7 +230,7 @@ impl TableUpdater {
     }
 
     /// Waits until all objects are known. Otherwise clients would get errors at the start.
-    async fn load_first_table(&mut self) -> Result<(), IngressProxyError> {
+    async fn load_first_table(&mut self, client: ApiClient) -> Result<(), IngressProxyError> {
         while self.objects.current_routes().is_none() {
             self.wait_for_change().await?;
         }
@@ -228,6 +239,16 @@ impl TableUpdater {
         while !self.secrets.are_ready() && Instant::now() < deadline {
             let change = tokio::time::timeout_at(deadline, self.wait_for_change()).await;
             change.unwrap_or(Ok(()))?;
+            self.update_table();
+        }
+        // An earlier process has the missing objects, so it serves clients better than this one.
+        let mut time_limit = pin!(wait_while_predecessor_serves(client, self.config.control_socket.clone()));
+        let mut can_wait = true;
+        while can_wait && self.has_pending_lists {
+            tokio::select! {
+                change = self.wait_for_change() => change?,
+                () = time_limit.as_mut() => can_wait = false,
+            }
             self.update_table();
         }
         Ok(())
@@ -245,6 +266,7 @@ impl TableUpdater {
             add_ingress(&mut builder, ingress);
         }
         add_gateways(&mut builder, &routes.gateways);
+        self.has_pending_lists = routes.gateways.has_pending_lists;
         // The leader reports problems of the objects, so that each has only one event.
         let (table, wanted_secrets, _) = builder.finish();
         self.secrets.set_watched_secrets(&wanted_secrets);
@@ -353,6 +375,23 @@ impl TableUpdater {
             }
             ControlCommand::Stop => true,
         }
+    }
+}
+
+/// Waits while an earlier process runs, at most until the API has been available for [`TAKEOVER_TIMEOUT`]. Without this
+/// limit, a broken conversion webhook would prevent upgrades and changes of the settings.
+async fn wait_while_predecessor_serves(client: ApiClient, control_socket: PathBuf) {
+    let api = ResourceApi::<IngressClass>::all(client).to_raw();
+    let params = ListParams::default().limit(1);
+    let mut available_since = Instant::now();
+    while UnixStream::connect(&control_socket).await.is_ok() {
+        if !matches!(timeout(API_PROBE_TIMEOUT, api.list(&params)).await, Ok(Ok(_))) {
+            available_since = Instant::now();
+        } else if available_since.elapsed() >= TAKEOVER_TIMEOUT {
+            tracing::warn!("replacing ingress process although some routes or Secrets cannot be read");
+            return;
+        }
+        sleep(API_PROBE_INTERVAL).await;
     }
 }
 

@@ -4,3 +4,4 @@ mod fixture;
 mod gateways;
 mod ingresses;
 mod protocols;
+mod restarts;

@@ -9,23 +9,28 @@ use futures::StreamExt;
 use futures::stream::select_all;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use kube_core::Resource;
+use kube_core::params::ListParams;
 use list_watch::{ListWatch, ObjectStore};
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::types::{Gateway, GatewayClass, HttpRoute, ReferenceGrant, gateway_api};
 use crate::watched_store::start_watch;
 
 /// This object exists while the definitions are installed.
 const API_SERVICE_SELECTOR: &str = "metadata.name=v1.gateway.networking.k8s.io";
-/// After this time, kinds without objects count as not installed. Some programs install only a part of the definitions,
-/// which must not affect Ingresses.
+/// After this time, the objects are published without the kinds that were not listed. A definition that is missing or
+/// broken must not affect Ingresses.
 const DEFINITIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct GatewayObjects {
     /// Whether the definitions of the Gateway API are installed.
     pub is_installed: bool,
+    /// Whether objects may be missing, because a kind was neither listed nor refused with 403 or 404.
+    pub has_pending_lists: bool,
     pub classes: Vec<Arc<GatewayClass>>,
     pub gateways: Vec<Arc<Gateway>>,
     pub routes: Vec<Arc<HttpRoute>>,
@@ -33,7 +38,8 @@ pub(crate) struct GatewayObjects {
     pub namespaces: Vec<Arc<Namespace>>,
 }
 
-/// Publishes the objects after each change. `objects` is `None` until all have been listed once.
+/// Publishes the objects after each change. `objects` is `None` until all have been listed once, or until
+/// [`DEFINITIONS_TIMEOUT`] has passed.
 pub(crate) async fn watch_gateway_objects(
     client: ApiClient,
     objects: watch::Sender<Option<Arc<GatewayObjects>>>,
@@ -69,20 +75,27 @@ async fn publish_changes(client: &ApiClient, objects: &watch::Sender<Option<Arc<
         start_watch(ListWatch::<Namespace>::new(ResourceApi::all(client.clone())));
     let mut changes =
         select_all([class_changes, gateway_changes, route_changes, grant_changes, namespace_changes]);
+    let mut first_lists = pin!(async {
+        tokio::join!(
+            wait_until_listed_or_refused(&classes, gateway_api(client, "GatewayClass")),
+            wait_until_listed_or_refused(&gateways, gateway_api(client, "Gateway")),
+            wait_until_listed_or_refused(&routes, gateway_api(client, "HTTPRoute")),
+            wait_until_listed_or_refused(&grants, gateway_api(client, "ReferenceGrant")),
+            wait_until_listed_or_refused(&namespaces, ResourceApi::all(client.clone())),
+        );
+    });
+    let mut has_pending_lists = true;
     let deadline = Instant::now() + DEFINITIONS_TIMEOUT;
     loop {
         tokio::select! {
             change = changes.next() => if change.is_none() { return },
+            () = first_lists.as_mut(), if has_pending_lists => has_pending_lists = false,
             () = sleep_until(deadline), if objects.borrow().is_none() => {}
         }
-        let is_complete = classes.is_ready()
-            && gateways.is_ready()
-            && routes.is_ready()
-            && grants.is_ready()
-            && namespaces.is_ready();
-        if is_complete || deadline <= Instant::now() {
+        if !has_pending_lists || deadline <= Instant::now() {
             objects.send_replace(Some(Arc::new(GatewayObjects {
                 is_installed: classes.is_ready(),
+                has_pending_lists,
                 classes: classes.state(),
                 gateways: gateways.state(),
                 routes: routes.state(),
@@ -90,5 +103,28 @@ async fn publish_changes(client: &ApiClient, objects: &watch::Sender<Option<Arc<
                 namespaces: namespaces.state(),
             })));
         }
+    }
+}
+
+/// Waits until a kind was listed, or until the API says that it is forbidden or not installed. Some programs install
+/// only a part of the definitions.
+async fn wait_until_listed_or_refused<K>(store: &ObjectStore<K>, api: ResourceApi<K>)
+where
+    K: Resource + Clone + DeserializeOwned,
+{
+    let (api, params) = (api.to_raw(), ListParams::default().limit(1));
+    // The store does not have the errors of its watch, so this needs its own requests.
+    let refusal = async {
+        loop {
+            sleep(DEFINITIONS_TIMEOUT).await;
+            let response = timeout(DEFINITIONS_TIMEOUT, api.list(&params)).await;
+            if matches!(response, Ok(Err(error)) if matches!(error.status_code(), Some(403 | 404))) {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        () = store.wait_until_ready() => {}
+        () = refusal => {}
     }
 }

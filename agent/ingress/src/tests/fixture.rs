@@ -79,6 +79,7 @@ pub(super) fn build_routes(objects: &TestObjects, ports: IngressPorts) -> BuiltR
     }
     let gateway_objects = GatewayObjects {
         is_installed: true,
+        has_pending_lists: false,
         classes: objects.of_kind("GatewayClass"),
         gateways: objects.of_kind("Gateway"),
         routes: objects.of_kind("HTTPRoute"),
