@@ -45,7 +45,7 @@ use crate::watched_store::start_watch;
 
 /// Changes within this time lead to one new table, since a rollout changes many objects.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
-/// How long the start waits for Secrets, which may be unavailable.
+/// How long the start waits for Secrets, which may be unavailable, if no earlier process runs.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API has to be available without interruption before a process takes over with an incomplete table. A
 /// list that hangs is repeated after 30 seconds, so only a lasting fault reaches this limit.
@@ -121,6 +121,7 @@ pub async fn run_ingress_proxy(
         table: table_sender,
         is_table_outdated: true,
         has_pending_lists: false,
+        has_unknown_secrets: false,
         listeners: PortListeners::new(Arc::new(handler), default_certificate, connection_limiter),
         events,
         config,
@@ -207,6 +208,8 @@ struct TableUpdater {
     is_table_outdated: bool,
     /// Whether the table was built before all kinds of the Gateway API were listed.
     has_pending_lists: bool,
+    /// Whether the table was built before all its Secrets were read.
+    has_unknown_secrets: bool,
     listeners: PortListeners,
     events: EventRecorder,
     /// The ports and objects for which an event says that the port is not served.
@@ -236,7 +239,7 @@ impl TableUpdater {
         }
         self.update_table();
         let deadline = Instant::now() + SECRETS_TIMEOUT;
-        while !self.secrets.are_ready() && Instant::now() < deadline {
+        while self.has_unknown_secrets && Instant::now() < deadline {
             let change = tokio::time::timeout_at(deadline, self.wait_for_change()).await;
             change.unwrap_or(Ok(()))?;
             self.update_table();
@@ -244,7 +247,7 @@ impl TableUpdater {
         // An earlier process has the missing objects, so it serves clients better than this one.
         let mut time_limit = pin!(wait_while_predecessor_serves(client, self.config.control_socket.clone()));
         let mut can_wait = true;
-        while can_wait && self.has_pending_lists {
+        while can_wait && (self.has_pending_lists || self.has_unknown_secrets) {
             tokio::select! {
                 change = self.wait_for_change() => change?,
                 () = time_limit.as_mut() => can_wait = false,
@@ -267,6 +270,7 @@ impl TableUpdater {
         }
         add_gateways(&mut builder, &routes.gateways);
         self.has_pending_lists = routes.gateways.has_pending_lists;
+        self.has_unknown_secrets = builder.has_unknown_secrets;
         // The leader reports problems of the objects, so that each has only one event.
         let (table, wanted_secrets, _) = builder.finish();
         self.secrets.set_watched_secrets(&wanted_secrets);

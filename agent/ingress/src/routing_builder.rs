@@ -48,6 +48,8 @@ pub(crate) struct RoutingBuilder<'a> {
     certificates: &'a mut CertificateCache,
     table: RoutingTable,
     pub wanted_secrets: BTreeSet<NamespacedName>,
+    /// Whether a route needs a Secret that was not read yet.
+    pub has_unknown_secrets: bool,
     pub problems: Vec<RoutingProblem>,
 }
 
@@ -65,6 +67,7 @@ impl<'a> RoutingBuilder<'a> {
             certificates,
             table: RoutingTable::default(),
             wanted_secrets: BTreeSet::new(),
+            has_unknown_secrets: false,
             problems: Vec::new(),
         }
     }
@@ -93,7 +96,10 @@ impl<'a> RoutingBuilder<'a> {
     pub fn secret(&mut self, name: &NamespacedName) -> Result<Arc<Secret>, SecretProblem> {
         self.wanted_secrets.insert(name.clone());
         match self.secrets.get_secret(name) {
-            SecretState::Unknown => Err(SecretProblem::Unknown),
+            SecretState::Unknown => {
+                self.has_unknown_secrets = true;
+                Err(SecretProblem::Unknown)
+            }
             SecretState::Missing => Err(SecretProblem::Missing(name.clone())),
             SecretState::Present(secret) => Ok(secret),
         }

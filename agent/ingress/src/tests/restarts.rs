@@ -212,3 +212,20 @@ async fn broken_definition_does_not_block_ingresses() {
         assert_eq!(*demand.borrow(), Some(true), "{fault:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn takeover_waits_for_secrets() {
+    let api = FakeApi::with_ingress();
+    let mut proxy = StartingProxy::during_outage(&api, "secrets").await;
+    assert!(!proxy.is_ready_within(LONG_WAIT).await);
+    api.clear_faults();
+    assert!(proxy.is_ready_within(SHORT_WAIT).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forbidden_secret_does_not_block_ingresses() {
+    let api = FakeApi::with_ingress();
+    api.set_fault("secrets", ListFault::Status(403));
+    assert!(StartingProxy::new(&api).is_ready_within(SHORT_WAIT).await);
+    assert!(StartingProxy::with_predecessor(&api).is_ready_within(LONG_WAIT).await);
+}
