@@ -58,7 +58,7 @@ pub struct ThreadClocks {
     cpu_time: Duration,
     /// How long the thread waited for a processor.
     run_queue_time: Duration,
-    sleep_count: i64,
+    sleep_count: std::ffi::c_long,
 }
 
 impl ThreadClocks {
