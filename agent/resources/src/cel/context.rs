@@ -89,7 +89,8 @@ impl EvaluationContext {
             return Ok(a.equals(b));
         }
         let (a, b) = (a.items_or_keys()?, b.items_or_keys()?);
-        self.charge_cost((a.len() * b.len()) as u64)?;
+        // The product does not fit into a 32-bit `usize`.
+        self.charge_cost((a.len() as u64).saturating_mul(b.len() as u64))?;
         let is_subset = |subset: &[CelValue<'v>], superset: &[CelValue<'v>]| {
             subset.iter().all(|item| superset.iter().any(|other| other.equals(item)))
         };
