@@ -46,7 +46,8 @@ impl TrafficCounters {
             TrafficEvent::WithoutEndpoint => &self.without_endpoint,
             TrafficEvent::EndpointFailure => &self.endpoint_failures,
         };
-        counter.fetch_add(1, Ordering::Relaxed);
+        // A reader that sees a connection as closed must also see it as opened.
+        counter.fetch_add(1, Ordering::Release);
     }
 
     /// Continues the counters of an earlier process. Its open connections are counted when they are taken over.
