@@ -11,6 +11,9 @@ host_target_dir() { echo "${CARGO_TARGET_DIR:-$REPO/target}"; }
 # Cargo's build profile: `image`, or `quick`, which builds larger programs in a fraction of the time.
 PROFILE=image
 
+# With `yes`, the programs are only checked for compile errors.
+is_check_only=no
+
 # Arguments of rustc that link the agent. hack/image adds some.
 agent_link_args=(-C "link-arg=-Wl,-T,hack/no-unwind.ld")
 
@@ -96,11 +99,16 @@ cross_build() {
     env -u RUSTC_WORKSPACE_WRAPPER CARGO_INCREMENTAL=0 RUSTC="$cross_rustc" CARGO_TARGET_DIR="$CROSS" RUSTFLAGS="$flags" \
       "CARGO_TARGET_${upper_target}_LINKER=$gnu-gcc" "CC_$lower_target=$gnu-gcc" "AR_$lower_target=$gnu-ar" \
       LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$CACHE/sysroot/usr/lib/$gnu" \
-      cargo --config "paths=[${paths%,}]" rustc -q --locked --profile "$PROFILE" --target "$target" "$@"
+      cargo --config "paths=[${paths%,}]" "$1" -q --locked --profile "$PROFILE" --target "$target" "${@:2}"
   }
+  if [ "$is_check_only" = yes ]; then
+    step "$board: checking the agent for $target"
+    (cd "$REPO" && cross_cargo check -p bramble -p bramble-init)
+    return
+  fi
   # Run cargo in the workspace's directory, since the current directory would influence the programs.
   step "$board: building the agent for $target (the first time: ten minutes and more)"
   # Both use the same RUSTFLAGS. Otherwise cargo would build their common dependencies again each time.
-  (cd "$REPO" && cross_cargo -p bramble --bin bramble -- "${agent_link_args[@]}")
-  (cd "$REPO" && cross_cargo -p bramble-init --bin bramble-init -- -C target-feature=+crt-static)
+  (cd "$REPO" && cross_cargo rustc -p bramble --bin bramble -- "${agent_link_args[@]}")
+  (cd "$REPO" && cross_cargo rustc -p bramble-init --bin bramble-init -- -C target-feature=+crt-static)
 }
