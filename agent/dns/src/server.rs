@@ -40,6 +40,8 @@ const UPDATE_QUEUE_CAPACITY: usize = 256;
 /// Maximum time from the start of the server until it answers without the ConfigMap with custom names. External names
 /// must resolve while no API server is reachable, and clients wait for five seconds.
 const CONFIG_MAP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often another port is tried if the kernel selects the port.
+const MAX_PORT_RETRIES: usize = 8;
 
 /// The sockets for one address.
 #[derive(Debug)]
@@ -52,9 +54,15 @@ impl DnsSockets {
     /// Binds an address in the network namespace of the calling thread, even if this machine does not have the address
     /// yet, because the network may start later.
     pub fn bind(address: SocketAddr) -> Result<Self, DnsError> {
+        // For the port 0, the kernel selects one that is free for TCP, but not necessarily for UDP.
+        let max_retries = if address.port() == 0 { MAX_PORT_RETRIES } else { 0 };
+        (0..max_retries)
+            .fold(Self::bind_once(address), |result, _| result.or_else(|_| Self::bind_once(address)))
+    }
+
+    fn bind_once(address: SocketAddr) -> Result<Self, DnsError> {
         let listen_error = |protocol| move |source| DnsError::Listen { address, protocol, source };
         let tcp = bind_tcp_listener(address).map_err(listen_error("tcp"))?;
-        // If the port is 0, the kernel has selected one.
         let bound_address = tcp.local_addr().map_err(listen_error("tcp"))?;
         let udp = bind_socket(bound_address, SocketType::DGRAM).map_err(listen_error("udp"))?;
         Ok(Self { udp: udp.into(), tcp })

@@ -221,9 +221,11 @@ async fn next_upstream_server_is_asked_after_an_error_response() {
 
 #[tokio::test]
 async fn long_upstream_responses_are_fetched_over_tcp_and_truncated_for_udp() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let DnsSockets { udp, tcp } = DnsSockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    udp.set_nonblocking(true).unwrap();
+    tcp.set_nonblocking(true).unwrap();
+    let (socket, listener) = (UdpSocket::from_std(udp).unwrap(), TcpListener::from_std(tcp).unwrap());
     let address = listener.local_addr().unwrap();
-    let socket = UdpSocket::bind(address).await.unwrap();
     tokio::spawn(async move {
         let mut buffer = [0; 512];
         let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
