@@ -42,14 +42,7 @@ fn clients_notice_nothing_when_the_forwarder_is_replaced() {
         let connection_count = clients.stop().await;
         assert!(connection_count > 20, "only {connection_count} connections were made");
         drop(old_connection);
-        let statistics = loop {
-            let statistics = forwarder.connection.read_statistics().unwrap();
-            // The forwarder reads the two counters one after the other.
-            if statistics.tcp.open_connections == 0 && statistics.frontends[0].traffic.open_connections == 0 {
-                break statistics;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        };
+        let statistics = forwarder.wait_until_connections_are_closed().await;
         // The counters continue: one client stayed, and ten came between the replacements.
         assert_eq!(statistics.tcp.connections, connection_count + 11);
         assert_eq!(statistics.frontends[0].traffic, statistics.tcp);

@@ -35,9 +35,7 @@ fn connections_are_distributed_over_all_endpoints() {
                 .or_default() += 1;
             // A worker closes the sockets before it counts the connection as closed. Until then, other workers
             // avoid its endpoint.
-            while forwarder.connection.read_statistics().unwrap().tcp.open_connections > 0 {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
+            forwarder.wait_until_connections_are_closed().await;
         }
         assert_eq!(connection_counts.len(), 3);
         assert!(connection_counts.values().all(|count| (8..=12).contains(count)), "{connection_counts:?}");

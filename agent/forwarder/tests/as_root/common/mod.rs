@@ -2,8 +2,8 @@
 #![allow(dead_code, missing_docs, clippy::unwrap_used, clippy::expect_used)]
 
 use forwarder::{
-    BindFailure, ForwarderConnection, ForwarderLauncher, ForwarderSettings, ForwardingRule, Frontend,
-    Protocol, RuleChanges,
+    BindFailure, ForwarderConnection, ForwarderLauncher, ForwarderSettings, ForwarderStatistics,
+    ForwardingRule, Frontend, Protocol, RuleChanges,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -88,6 +88,18 @@ impl TestForwarder {
     /// Makes a TCP frontend with these endpoints the only one.
     pub fn apply_tcp_frontend(&mut self, address: &str, endpoints: &[SocketAddr]) {
         self.apply_without_failures(&single_frontend_table(Protocol::Tcp, address, endpoints));
+    }
+
+    /// Returns the statistics when no TCP connection is open, in total and at the first frontend.
+    pub async fn wait_until_connections_are_closed(&mut self) -> ForwarderStatistics {
+        loop {
+            let statistics = self.connection.read_statistics().unwrap();
+            // The forwarder reads the two counters one after the other.
+            if statistics.tcp.open_connections == 0 && statistics.frontends[0].traffic.open_connections == 0 {
+                return statistics;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
 
     pub fn set_node_addresses(&mut self, addresses: &[&str]) {
