@@ -55,9 +55,14 @@ impl DnsSockets {
     /// yet, because the network may start later.
     pub fn bind(address: SocketAddr) -> Result<Self, DnsError> {
         // For the port 0, the kernel selects one that is free for TCP, but not necessarily for UDP.
-        let max_retries = if address.port() == 0 { MAX_PORT_RETRIES } else { 0 };
-        (0..max_retries)
-            .fold(Self::bind_once(address), |result, _| result.or_else(|_| Self::bind_once(address)))
+        if address.port() == 0 {
+            for _ in 0..MAX_PORT_RETRIES {
+                if let Ok(sockets) = Self::bind_once(address) {
+                    return Ok(sockets);
+                }
+            }
+        }
+        Self::bind_once(address)
     }
 
     fn bind_once(address: SocketAddr) -> Result<Self, DnsError> {
