@@ -31,6 +31,7 @@ use crate::cluster_keys::ClusterKeys;
 use crate::config::AgentConfig;
 use crate::control_plane_options::ControlPlaneOptions;
 use crate::encrypted_kv::EncryptedKv;
+use crate::fault_registry::FaultRegistry;
 use crate::image_node_stream::NodeBlobRouter;
 use crate::join_tokens;
 use crate::key_commands;
@@ -92,6 +93,8 @@ pub struct ControlPlane {
     pub cluster_keys: ClusterKeys,
     /// What `kube-config info` shows about keys and CAs.
     pub key_status: watch::Receiver<Vec<String>>,
+    /// What keeps this node from working.
+    pub faults: FaultRegistry,
     pub api_server: apiserver::ApiServer,
     pub roster: MemberRoster,
     /// Sends requests to the API on the current leader.
@@ -125,6 +128,7 @@ impl ControlPlane {
         // Stops everything that was started if a later step fails.
         let stop_on_error = shutdown.clone().drop_guard();
         let tasks = TaskTracker::new();
+        let faults = FaultRegistry::default();
         let roster = MemberRoster::new(state.members.clone(), state.incarnation);
 
         let raft_runtime =
@@ -260,6 +264,7 @@ impl ControlPlane {
             store,
             cluster_keys,
             key_status,
+            faults,
             api_server: api,
             roster,
             client,

@@ -32,6 +32,7 @@ mod control_plane_options;
 mod csr_signer;
 mod dns_settings;
 mod encrypted_kv;
+mod fault_registry;
 mod forwarder_process;
 mod heap_trim;
 mod http_port;

@@ -9,6 +9,7 @@
 //! Values that a machine does not provide are left out. Nothing is stored on disk: the history begins again after a
 //! restart of the agent.
 
+mod fault;
 mod history;
 mod metrics;
 mod sensors;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use fault::{FaultImpact, NodeFault};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
 pub use sensors::{PowerAlarm, StorageHealth};
 pub use usage::ResourceAmounts;

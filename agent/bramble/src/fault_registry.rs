@@ -1,0 +1,73 @@
+//! The current faults of a node. The part that finds a fault records it here, and removes it when it has ended.
+
+use std::sync::Arc;
+
+use machine_monitor::NodeFault;
+use tokio::sync::watch;
+
+/// It is cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct FaultRegistry(Arc<watch::Sender<Vec<NodeFault>>>);
+
+impl FaultRegistry {
+    /// Records a fault in the place of an earlier one with the same name. Logs it if it is new.
+    pub fn record(&self, fault: NodeFault) {
+        self.0.send_if_modified(|faults| {
+            match faults.iter_mut().find(|known| known.name == fault.name) {
+                Some(known) if *known == fault => return false,
+                Some(known) => *known = fault,
+                None => {
+                    tracing::warn!(name = %fault.name, fault = fault.to_string(), "found fault");
+                    faults.push(fault);
+                }
+            }
+            true
+        });
+    }
+
+    /// Removes the fault with this name, if there is one.
+    pub fn clear(&self, name: &str) {
+        self.0.send_if_modified(|faults| {
+            let position = faults.iter().position(|fault| fault.name == name);
+            position
+                .map(|position| faults.remove(position))
+                .inspect(|_| tracing::info!(%name, "fault ended"))
+                .is_some()
+        });
+    }
+
+    /// Records the result of the check with this name.
+    pub fn set(&self, name: &str, fault: Option<NodeFault>) {
+        match fault {
+            Some(fault) => self.record(fault),
+            None => self.clear(name),
+        }
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Vec<NodeFault>> {
+        self.0.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use machine_monitor::FaultImpact;
+
+    use super::*;
+
+    #[test]
+    fn each_check_has_at_most_one_fault() {
+        let registry = FaultRegistry::default();
+        let mut faults = registry.subscribe();
+        let fault = |name, message| NodeFault::new(name, FaultImpact::Writes, message, "wait");
+        registry.record(fault("disk", "full"));
+        registry.record(fault("quota", "exceeded"));
+        registry.record(fault("disk", "read-only"));
+        assert_eq!(*faults.borrow_and_update(), [fault("disk", "read-only"), fault("quota", "exceeded")]);
+        registry.record(fault("disk", "read-only"));
+        registry.clear("keys");
+        assert!(!faults.has_changed().unwrap());
+        registry.set("disk", None);
+        assert_eq!(*faults.borrow(), [fault("quota", "exceeded")]);
+    }
+}
