@@ -29,7 +29,7 @@ fn node_can_leave_failed_cluster_with_force() {
     // Node 2 has no copy of the data: in a cluster of two nodes, only one votes.
     cluster.wait_for_output(2, "kube-config info", "leader: node1", 10);
     assert!(cluster.run(2, "kube-config info").contains("voters: node1"));
-    cluster.run(2, "kube-config healthy");
+    cluster.run(2, "kube-config healthy --wait 30");
     cluster.wait_for_output(2, "curl -sSf http://127.0.0.1:8080/api/status", "\"leader\":\"node1\"", 10);
     cluster.run(1, "kubectl run keeps --image=busybox:latest --restart=Never -- sleep 600");
     cluster.run_node_actions(1, "--kill");

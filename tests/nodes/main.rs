@@ -14,6 +14,7 @@ mod endpoint_selection;
 mod failover;
 mod forwarder;
 mod hack_up;
+mod health;
 mod helm_charts;
 mod huge_pages;
 mod images;

@@ -6,6 +6,7 @@
 mod addon_messages;
 mod backup_messages;
 mod client;
+mod faults;
 mod image_messages;
 mod messages;
 mod service_messages;
@@ -14,6 +15,7 @@ mod sudo_command;
 pub use addon_messages::{AddonInfo, AddonRequest, AddonWorkload};
 pub use backup_messages::{BackupRequest, RestoreRequest, describe_age};
 pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, request_agent_info};
+pub use faults::no_leader_fault;
 pub use image_messages::{ImageCommand, NodeImage};
 pub use messages::{
     AgentInfo, AgentResponseLine, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest, KeyCommand,

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use machine_monitor::NodeFault;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -113,8 +114,11 @@ pub struct AgentInfo {
     pub leader: Option<String>,
     /// The names of the Raft voters.
     pub voters: Vec<String>,
-    /// Why the node does not work. `None` if it works.
+    /// The first of `faults` that is not a warning.
     pub problem: Option<String>,
+    /// Why the node or its cluster does not work, or soon will not. Older agents do not send it.
+    #[serde(default)]
+    pub faults: Option<Vec<NodeFault>>,
     /// Seconds since this node's newest copy of the cluster's state was up to date.
     #[serde(default)]
     pub state_copy_age: Option<u64>,

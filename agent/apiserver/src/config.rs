@@ -1,6 +1,6 @@
 //! The configuration of the API server.
 
-use crate::http::{AuditLogger, StaticTokens};
+use crate::http::{AuditLogger, ReadinessSource, StaticTokens};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ pub struct ApiServerConfig {
     pub issuer: String,
     /// The CA certificates of the cluster, in PEM, for legacy token Secrets and aggregated API servers.
     pub ca_certificates: watch::Receiver<String>,
+    pub readiness: ReadinessSource,
     pub static_tokens: StaticTokens,
     /// Names from [`crate::ADMISSION_PLUGINS`].
     pub disabled_admission_plugins: BTreeSet<String>,
@@ -43,6 +44,7 @@ impl Default for ApiServerConfig {
             build_date: String::new(),
             issuer: "https://kubernetes.default.svc.cluster.local".to_owned(),
             ca_certificates: watch::channel(String::new()).1,
+            readiness: ReadinessSource::default(),
             static_tokens: StaticTokens::default(),
             disabled_admission_plugins: BTreeSet::new(),
             audit: None,

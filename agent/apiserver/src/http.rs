@@ -31,6 +31,7 @@ pub use aggregated_apis::FRONT_PROXY_STORE_KEY;
 pub use audit::{AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress};
 pub use connection::relay_streams;
 pub(crate) use health::HealthChecks;
+pub use health::{ReadinessCheck, ReadinessSource};
 pub use kubelet_proxy::KubeletConnector;
 pub use static_tokens::{StaticTokens, StaticTokensError};
 
@@ -84,7 +85,7 @@ impl RequestHandler {
         is_leader: watch::Receiver<bool>,
         kubelets: Arc<dyn KubeletConnector>,
     ) -> Self {
-        let health = Arc::new(HealthChecks::new(is_leader.clone()));
+        let health = Arc::new(HealthChecks::new(is_leader.clone(), config.readiness.clone()));
         let kubelet_proxy = Arc::new(KubeletProxy::new(Arc::clone(&verbs), Arc::clone(&kubelets)));
         Self {
             authenticator: Authenticator::new(

@@ -28,7 +28,7 @@ mod webhook_client;
 
 pub use crate::http::{
     AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress, FRONT_PROXY_STORE_KEY,
-    KubeletConnector, StaticTokens, StaticTokensError, relay_streams,
+    KubeletConnector, ReadinessCheck, ReadinessSource, StaticTokens, StaticTokensError, relay_streams,
 };
 pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;

@@ -19,6 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use cluster::join::{self, ClusterSettings, JoinToken};
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
+use machine_monitor::{FaultImpact, NodeFault};
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
@@ -46,6 +47,8 @@ const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a stopping agent waits for a command that joins or leaves a cluster.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The name of the fault on a machine that cannot run containers.
+const CONTAINER_SUPPORT_CHECK: &str = "containers";
 
 pub struct NodeAgent {
     config: Arc<AgentConfig>,
@@ -90,6 +93,7 @@ impl NodeAgent {
 
     fn set_running(&self, node: RunningNode) -> Arc<RunningNode> {
         let node = Arc::new(node);
+        node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, self.container_support_fault());
         let (mut store_status, restart_request) = (node.store.status(), self.restart_request.clone());
         runtime::spawn_boxed(async move {
             // This fails when the node stops.
@@ -245,6 +249,16 @@ impl NodeAgent {
 
     fn check_container_support(&self) -> Result<()> {
         Ok(runtime::run_preflight_checks(&self.config.cgroup_root)?)
+    }
+
+    fn container_support_fault(&self) -> Option<NodeFault> {
+        let message = format!("{:#}", self.check_container_support().err()?);
+        Some(NodeFault::new(
+            CONTAINER_SUPPORT_CHECK,
+            FaultImpact::Pods,
+            message,
+            "no pod can start until then",
+        ))
     }
 
     /// Executes `kube-config enable-master`.
@@ -521,8 +535,12 @@ impl NodeAgent {
     pub async fn node_info(&self) -> Result<Value> {
         let files = self.files.clone();
         let read_files = move || {
-            let state = files.load_state().unwrap_or_default();
-            let copies = state.as_ref().map(|state| StateCopies::new(files.state_copies_directory(), state));
+            let state = files.load_state();
+            let copies = state
+                .iter()
+                .flatten()
+                .next()
+                .map(|state| StateCopies::new(files.state_copies_directory(), state));
             let newest_copy = copies.and_then(|copies| copies.newest().ok().flatten());
             (state, newest_copy, replica_recovery::describe_recovery(&files))
         };
@@ -534,7 +552,8 @@ impl NodeAgent {
             node: self.config.node_name_or_hostname(),
             leader: None,
             voters: Vec::new(),
-            problem: self.check_container_support().err().map(|e| format!("{e:#}")),
+            problem: None,
+            faults: None,
             state_copy_age: newest_copy.map(|copy| copy.age().as_secs()),
             recovery,
             keys: Vec::new(),
@@ -543,23 +562,34 @@ impl NodeAgent {
             raft: None,
         };
         let role = |state: &NodeMembershipState| if state.first { "master" } else { "worker" }.to_owned();
-        if let Some(node) = self.running_node() {
-            let raft = node.raft_status.borrow();
+        let container_fault = self.container_support_fault();
+        let faults = if let Some(node) = self.running_node() {
+            node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, container_fault);
+            let (raft, faults) = node.health_check.run().await;
             info.role = role(&node.state);
             info.leader.clone_from(&raft.leader);
             info.voters.clone_from(&raft.voters);
-            info.raft = Some(serde_json::to_value(&*raft)?);
+            info.raft = Some(serde_json::to_value(&raft)?);
             info.node.clone_from(&node.state.member.name);
             info.keys.clone_from(&node.control_plane.key_status.borrow());
             info.network_policy_problem = node.pod_network.policy_problem();
             info.services = Some(node.service_connections.describe());
-            if let Some(loss) = node.membership.get() {
-                info.problem = Some(loss.to_string());
-            }
-        } else if let Some(state) = state {
-            info.role = role(&state);
-            info.problem = Some(self.describe_start_error());
-        }
+            faults
+        } else {
+            let start_error = match state {
+                Ok(Some(state)) => {
+                    info.role = role(&state);
+                    Some(self.describe_start_error())
+                }
+                Ok(None) => None,
+                Err(error) => Some(format!("{error:#}")),
+            };
+            let start_fault =
+                start_error.map(|error| NodeFault::with_log_remedy("start", FaultImpact::Api, error));
+            start_fault.into_iter().chain(container_fault).collect()
+        };
+        info.problem = faults.iter().find(|fault| !fault.is_warning()).map(ToString::to_string);
+        info.faults = Some(faults);
         Ok(serde_json::to_value(info)?)
     }
 }

@@ -15,6 +15,7 @@ use cluster::pki::{self, CertificateAuthority, MASTERS_GROUP};
 use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::BodyExt;
+use machine_monitor::{FaultImpact, NodeFault};
 use store::{Kv, KvWrite, Precondition, Store, Txn};
 use tcp_connections::ConnectionLimiter;
 use tokio::net::TcpListener;
@@ -32,6 +33,7 @@ use crate::config::AgentConfig;
 use crate::control_plane_options::ControlPlaneOptions;
 use crate::encrypted_kv::EncryptedKv;
 use crate::fault_registry::FaultRegistry;
+use crate::health_check;
 use crate::image_node_stream::NodeBlobRouter;
 use crate::join_tokens;
 use crate::key_commands;
@@ -67,6 +69,8 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// Longest wait for running requests before a leadership transfer or shutdown.
 const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// A component that was restarted counts as working when it has run for this time.
+const COMPONENT_RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// What [`ControlPlane::start`] needs.
 pub struct ControlPlaneConfig<'a> {
@@ -164,7 +168,10 @@ impl ControlPlane {
         );
         let kubelet_dialer = Arc::new(KubeletDialer { kv: kv.clone(), kubelet_port: config.kubelet_port });
         let (ca_certificates, trusted_cas) = watch::channel(tls.credentials.borrow().trusted_cas.clone());
-        let api_config = api_server_config(config, state, &options, trusted_cas.clone())?;
+        let api_config = apiserver::ApiServerConfig {
+            readiness: health_check::api_readiness(&faults, roster.clone()),
+            ..api_server_config(config, state, &options, trusted_cas.clone())?
+        };
         let api = apiserver::ApiServer::new(
             api_config,
             kv.clone(),
@@ -242,7 +249,8 @@ impl ControlPlane {
             cluster_keys: cluster_keys.clone(),
             ca_certificates: trusted_cas,
         };
-        let spawner = TaskSpawner { tasks: &tasks, shutdown: &shutdown };
+        let spawner = TaskSpawner { tasks: &tasks, shutdown: &shutdown, faults: &faults };
+        spawner.spawn_until_shutdown(health_check::record_store_faults(store.status(), faults.clone()));
         spawner.spawn_until_shutdown(leadership);
         spawner.spawn_until_shutdown(roster.clone().follow_store(kv.clone()));
         spawner.spawn_until_shutdown(follow_common_log_format(store.clone(), roster.clone()));
@@ -282,7 +290,7 @@ impl ControlPlane {
 
     /// Spawns further tasks that stop with the control plane.
     pub fn task_spawner(&self) -> TaskSpawner<'_> {
-        TaskSpawner { tasks: &self.tasks, shutdown: &self.shutdown }
+        TaskSpawner { tasks: &self.tasks, shutdown: &self.shutdown, faults: &self.faults }
     }
 
     /// Transfers leadership to another member if this one leads. No request fails: running requests finish
@@ -394,6 +402,7 @@ pub struct TaskSpawner<'a> {
     pub tasks: &'a TaskTracker,
     /// Stops the tasks.
     pub shutdown: &'a CancellationToken,
+    pub faults: &'a FaultRegistry,
 }
 
 impl TaskSpawner<'_> {
@@ -420,18 +429,25 @@ impl TaskSpawner<'_> {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: std::fmt::Display + Send + 'static,
     {
-        let shutdown = self.shutdown.clone();
+        let (shutdown, faults) = (self.shutdown.clone(), self.faults.clone());
         let run = async move {
             while !shutdown.is_cancelled() {
-                let result = start(shutdown.clone()).await;
+                let mut component = Box::pin(start(shutdown.clone()));
+                let result = match timeout(COMPONENT_RECOVERY_TIME, &mut component).await {
+                    Ok(result) => result,
+                    Err(_) => {
+                        faults.clear(name);
+                        component.await
+                    }
+                };
                 if shutdown.is_cancelled() {
                     return;
                 }
-                tracing::error!(
-                    component = %name,
-                    error = result.as_ref().err().map(|error| format!("{error:#}")),
-                    "component stopped unexpectedly, restarting it"
-                );
+                let error = result.err().map(|error| format!("{error:#}"));
+                tracing::error!(component = %name, error, "component stopped unexpectedly, restarting it");
+                let reason = error.as_deref().unwrap_or("no error");
+                let message = format!("the component {name} has stopped ({reason})");
+                faults.record(NodeFault::with_log_remedy(name, FaultImpact::Pods, message));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };

@@ -1,5 +1,5 @@
 //! Exchanges the state of machines between nodes, for the status pages. A node requests the reports of the others from
-//! their kubelets' ports, and only while a user views its pages. Nothing is written to the cluster's state.
+//! their kubelets' ports, and only while a user views its pages or checks its health. Nothing is written to the cluster's state.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use axum::routing::get;
 use axum::{Json, Router};
 use dashboard::MachineReportSource;
-use machine_monitor::{MachineMonitor, MachineReport};
+use machine_monitor::{MachineMonitor, MachineReport, NodeFault};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
@@ -21,19 +21,33 @@ pub const MACHINE_REPORT_PATH: &str = "/machine";
 /// A report with a complete history has about 10 KB.
 const MAX_REPORT_BYTES: usize = 64 << 10;
 
-/// Serves the report of this machine.
-pub fn machine_report_router(monitor: MachineMonitor) -> Router {
-    let get_report = move || {
-        let monitor = monitor.clone();
-        async move { Json(monitor.report().await) }
-    };
-    Router::new().route(MACHINE_REPORT_PATH, get(get_report))
+/// Creates the report of this node. It is cheap to clone.
+#[derive(Clone)]
+pub struct OwnMachineReport {
+    pub monitor: MachineMonitor,
+    pub list_faults: Arc<dyn Fn() -> Vec<NodeFault> + Send + Sync>,
+}
+
+impl OwnMachineReport {
+    async fn read(&self) -> MachineReport {
+        let report = self.monitor.report().await;
+        MachineReport { faults: (self.list_faults)(), ..report }
+    }
+
+    /// Serves the report.
+    pub fn into_router(self) -> Router {
+        let get_report = move || {
+            let this = self.clone();
+            async move { Json(this.read().await) }
+        };
+        Router::new().route(MACHINE_REPORT_PATH, get(get_report))
+    }
 }
 
 /// Collects the reports of this and the other nodes.
 pub struct MachineReportCollector {
     pub own_name: String,
-    pub monitor: MachineMonitor,
+    pub own_report: OwnMachineReport,
     pub roster: MemberRoster,
     /// The certificate of this node, which identifies it to the others.
     pub credentials: watch::Receiver<Arc<NodeCredentials>>,
@@ -48,7 +62,7 @@ impl MachineReportSource for MachineReportCollector {
 
     async fn fetch_report(&self, node_name: &str) -> Option<MachineReport> {
         if node_name == self.own_name {
-            return Some(self.monitor.report().await);
+            return Some(self.own_report.read().await);
         }
         match self.request_report(node_name).await {
             Ok(report) => Some(report),
@@ -110,7 +124,12 @@ mod tests {
         let kubelet_port = listener.local_addr().unwrap().port();
         let server_tls = NodeTls::new(credentials_of_node(&authority, "node1"), Arc::default()).unwrap();
         let state_dir = tempfile::tempdir().unwrap();
-        let monitor = MachineMonitor::new(state_dir.path());
+        let fault =
+            || NodeFault::with_log_remedy("dns", machine_monitor::FaultImpact::Pods, "it has stopped");
+        let own_report = OwnMachineReport {
+            monitor: MachineMonitor::new(state_dir.path()),
+            list_faults: Arc::new(move || vec![fault()]),
+        };
         // Reports need no permission from the API, so they are available without a leader.
         let client = ApiClient::new(tower::service_fn(|_: Request<Full<Bytes>>| async {
             Err::<Response<Full<Bytes>>, tower::BoxError>("no leader".into())
@@ -119,7 +138,7 @@ mod tests {
             listener,
             server_tls.kubelet_server.subscribe(),
             Router::new(),
-            machine_report_router(monitor.clone()),
+            own_report.clone().into_router(),
             KubeletAuthorizer { client, node_name: "node1".into() },
             CancellationToken::new(),
         ));
@@ -134,13 +153,14 @@ mod tests {
         };
         let reports = MachineReportCollector {
             own_name: "node2".into(),
-            monitor,
+            own_report,
             roster: MemberRoster::new(vec![node1], 0),
             credentials: watch::channel(Arc::new(credentials_of_node(&authority, "node2"))).1,
             kubelet_port,
         };
         let report = reports.request_report("node1").await.unwrap();
         assert!(report.amounts.disk_bytes > 0);
+        assert_eq!(report.faults, [fault()]);
         assert_eq!(reports.node_names(), ["node1"]);
         assert_eq!(reports.fetch_report("node3").await, None);
     }

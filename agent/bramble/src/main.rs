@@ -34,6 +34,7 @@ mod dns_settings;
 mod encrypted_kv;
 mod fault_registry;
 mod forwarder_process;
+mod health_check;
 mod heap_trim;
 mod http_port;
 mod image_node_stream;

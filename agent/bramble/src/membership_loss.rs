@@ -1,8 +1,8 @@
 //! Why the cluster no longer accepts this node, for the log and `kube-config info`.
 
-use std::fmt;
 use std::sync::Arc;
 
+use machine_monitor::{FaultImpact, NodeFault};
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,19 +13,18 @@ pub enum MembershipLoss {
     NotInBackup,
 }
 
-impl fmt::Display for MembershipLoss {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Removed => {
+impl From<MembershipLoss> for NodeFault {
+    fn from(loss: MembershipLoss) -> Self {
+        let message = match loss {
+            MembershipLoss::Removed => {
                 "the cluster removed this node: its Node object was deleted while it was offline, or another node joined with its name"
             }
-            Self::NotInBackup => {
+            MembershipLoss::NotInBackup => {
                 "the cluster was restored from a backup that does not contain this node"
             }
-        })?;
-        f.write_str(
-            ". To join again, run kube-config disable-node --force, which keeps the volumes, and then kube-config enable-worker ADDRESS with the address of another node",
-        )
+        };
+        let remedy = "to join again, run kube-config disable-node --force, which keeps the volumes, and then kube-config enable-worker ADDRESS with the address of another node";
+        Self::new("membership", FaultImpact::Api, message, remedy)
     }
 }
 
@@ -42,7 +41,7 @@ impl MembershipStatus {
     pub fn record(&self, loss: Option<MembershipLoss>) {
         let is_changed = self.0.send_if_modified(|current| std::mem::replace(current, loss) != loss);
         if let Some(loss) = loss.filter(|_| is_changed) {
-            tracing::error!("{loss}");
+            tracing::error!("{}", NodeFault::from(loss));
         }
     }
 }

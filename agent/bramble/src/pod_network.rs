@@ -19,6 +19,7 @@ use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use kubelet::PodNetworkError;
 use list_watch::{ListWatch, ObjectStore, WatchHealth};
+use machine_monitor::{FaultImpact, NodeFault};
 use network::{
     ClientAddressNetworks, ClusterIpNamespace, ExternalPort, NetworkError, NodeNetwork, PeerNode,
     TransportProtocol,
@@ -26,12 +27,15 @@ use network::{
 use network_policy::PolicyEnforcerHandle;
 use tokio::sync::watch;
 
+use crate::fault_registry::FaultRegistry;
 use crate::forwarder_process;
 use crate::node_files::{NodeFiles, NodeMembershipState};
 use crate::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";
+/// The name of the fault while the network cannot be updated.
+const POD_NETWORK_CHECK: &str = "pod-network";
 /// The UDP port of VXLAN. It is the port of flannel, which firewalls often allow, not the standard port 4789.
 const VXLAN_PORT: u16 = 8472;
 
@@ -259,7 +263,7 @@ impl PodNetworkController {
     }
 
     /// Updates the network after each change of a Node object.
-    pub async fn run(mut self, client: ApiClient, watch_health: WatchHealth) {
+    pub async fn run(mut self, client: ApiClient, watch_health: WatchHealth, faults: FaultRegistry) {
         let nodes = ObjectStore::default();
         let node_api = ResourceApi::<Node>::all(client);
         let nodes_watch =
@@ -273,14 +277,13 @@ impl PodNetworkController {
             if !nodes.is_ready() {
                 continue;
             }
-            let mut has_failed = false;
             while let Err(error) = self.update_network(&nodes.state(), &node_api).await {
-                if !std::mem::replace(&mut has_failed, true) {
-                    let error = format_args!("{error:#}");
-                    tracing::warn!(error, "cannot update pod network, trying again every second");
-                }
+                let message = format!("cannot update the pod network ({error:#})");
+                let remedy = "the agent tries again every second; `kube-config check` looks for the cause";
+                faults.record(NodeFault::new(POD_NETWORK_CHECK, FaultImpact::Pods, message, remedy));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
+            faults.clear(POD_NETWORK_CHECK);
             self.node_changes.send_replace(());
         }
     }

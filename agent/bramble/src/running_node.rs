@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use api_client::ApiClient;
 use axum::body::Body;
-use dashboard::RaftStatus;
+use dashboard::{MachineReportSource, RaftStatus};
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use ipnet::IpNet;
@@ -24,10 +24,11 @@ use crate::cluster_images::ClusterImages;
 use crate::config::AgentConfig;
 use crate::control_plane_core::{self, ClusterBootstrap, ControlPlane, KUBERNETES_VERSION, TaskSpawner};
 use crate::forwarder_process;
+use crate::health_check::{NodeHealthCheck, OwnFaults};
 use crate::incarnation::{self, SuccessorFollower};
 use crate::ingress_supervisor::IngressSupervisor;
 use crate::kubelet_port;
-use crate::machine_reports::machine_report_router;
+use crate::machine_reports::{MachineReportCollector, OwnMachineReport};
 use crate::manifest_directory::{ManifestDirectory, warn_about_unused_directory};
 use crate::member_discovery::MemberDiscovery;
 use crate::member_roster::MemberRoster;
@@ -64,7 +65,7 @@ pub struct RunningNode {
     /// The state of Raft as far as this node knows it.
     pub raft_status: watch::Receiver<RaftStatus>,
     pub roster: MemberRoster,
-    pub membership: MembershipStatus,
+    pub health_check: NodeHealthCheck,
     pub state_fetcher: StateFetcher,
     pub kubelet: Arc<kubelet::Kubelet>,
     pub proxy_metrics: Arc<proxy::ProxyMetrics>,
@@ -221,12 +222,13 @@ impl RunningNode {
             roster: &roster,
             client: &client,
             raft_status: raft_status.clone(),
+            membership,
             tls: &plane.tls,
             watch_health: WatchHealth::default(),
             metrics,
             service_connections: service_connections.clone(),
         };
-        let (kubelet, pod_network) = node_components
+        let (kubelet, pod_network, health_check) = node_components
             .start_components(ports.kubelet_listener, ports.status_page_listener, &spawner)
             .await?;
         stop_on_error.disarm();
@@ -235,7 +237,7 @@ impl RunningNode {
             store,
             raft_status,
             roster,
-            membership,
+            health_check,
             state_fetcher,
             kubelet,
             proxy_metrics,
@@ -287,7 +289,10 @@ impl RunningNode {
     pub async fn wait_until_api_is_ready(&self) -> Result<()> {
         let deadline = Instant::now() + API_READY_TIMEOUT;
         while Instant::now() < deadline {
-            let response = self.client.send_request(Request::get("/readyz").body(Body::empty())?).await;
+            let response = self
+                .client
+                .send_request(Request::get("/readyz?exclude=pods&exclude=store").body(Body::empty())?)
+                .await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 return Ok(());
             }
@@ -342,6 +347,7 @@ struct NodeComponents<'a> {
     roster: &'a MemberRoster,
     client: &'a NodeClient,
     raft_status: watch::Receiver<RaftStatus>,
+    membership: MembershipStatus,
     tls: &'a NodeTls,
     watch_health: WatchHealth,
     metrics: NodeMetrics,
@@ -354,7 +360,7 @@ impl NodeComponents<'_> {
         kubelet_listener: tokio::net::TcpListener,
         status_listener: tokio::net::TcpListener,
         spawner: &TaskSpawner<'_>,
-    ) -> Result<(Arc<kubelet::Kubelet>, NodePodNetwork)> {
+    ) -> Result<(Arc<kubelet::Kubelet>, NodePodNetwork, NodeHealthCheck)> {
         let name = self.state.member.name.clone();
         let client = ApiClient::new(self.client.clone());
         let settings = &self.state.settings;
@@ -389,7 +395,11 @@ impl NodeComponents<'_> {
             self.store.clone(),
             pod_network_controller.subscribe_to_node_changes(),
         ));
-        spawner.spawn_until_shutdown(pod_network_controller.run(client.clone(), self.watch_health.clone()));
+        spawner.spawn_until_shutdown(pod_network_controller.run(
+            client.clone(),
+            self.watch_health.clone(),
+            spawner.faults.clone(),
+        ));
 
         let secondary_address = pod_network.secondary_address.clone();
         let kubelet_server = kubelet::Kubelet::new(
@@ -398,12 +408,18 @@ impl NodeComponents<'_> {
             self.runtime.clone(),
             Arc::new(pod_network.clone()),
         );
+        let own_faults = OwnFaults {
+            registry: spawner.faults.clone(),
+            membership: self.membership.clone(),
+            pod_network: pod_network.clone(),
+        };
+        let (own_report, health_check) = self.create_health_check(own_faults);
         let authorizer = kubelet_port::KubeletAuthorizer { client: client.clone(), node_name: name.clone() };
         spawner.tasks.spawn(kubelet_port::serve_kubelet_port(
             kubelet_listener,
             self.tls.kubelet_server.subscribe(),
             kubelet_server.router(),
-            machine_report_router(self.metrics.machine.clone()),
+            own_report.into_router(),
             authorizer,
             spawner.shutdown.clone(),
         ));
@@ -418,8 +434,25 @@ impl NodeComponents<'_> {
         spawner.spawn_until_shutdown(node_drain::remove_abandoned_cordon(client.clone(), name.clone()));
         spawner.spawn_until_shutdown(IngressSupervisor::new(&self.config, &name).run(client.clone()));
         self.start_proxy_and_dns(&name, &client, &pod_network, client_address_receiver, spawner);
-        self.start_status_pages(name, status_listener, spawner);
-        Ok((kubelet, pod_network))
+        self.start_status_pages(name, status_listener, health_check.machine_reports.clone(), spawner);
+        Ok((kubelet, pod_network, health_check))
+    }
+
+    fn create_health_check(&self, own_faults: OwnFaults) -> (OwnMachineReport, NodeHealthCheck) {
+        let (node_name, reported_faults) = (self.state.member.name.clone(), own_faults.clone());
+        let own_report = OwnMachineReport {
+            monitor: self.metrics.machine.clone(),
+            list_faults: Arc::new(move || reported_faults.list()),
+        };
+        let machine_reports = Arc::new(MachineReportCollector {
+            own_name: node_name.clone(),
+            own_report: own_report.clone(),
+            roster: self.roster.clone(),
+            credentials: self.tls.credentials.subscribe(),
+            kubelet_port: self.config.kubelet_port,
+        });
+        let (client, raft_status) = (self.client.clone(), self.raft_status.clone());
+        (own_report, NodeHealthCheck { node_name, own_faults, client, raft_status, machine_reports })
     }
 
     /// Starts the proxy and cluster DNS. Both listen in the network namespace that receives packets to the
@@ -490,14 +523,20 @@ impl NodeComponents<'_> {
         spawner.spawn_with_restart("dns", move |shutdown| cluster_dns.clone().run(shutdown));
     }
 
-    fn start_status_pages(&self, name: String, listener: tokio::net::TcpListener, spawner: &TaskSpawner<'_>) {
+    fn start_status_pages(
+        &self,
+        name: String,
+        listener: tokio::net::TcpListener,
+        machine_reports: Arc<dyn MachineReportSource>,
+        spawner: &TaskSpawner<'_>,
+    ) {
         let parts = StatusPageParts {
             config: &self.config,
             node_name: name,
             client: self.client,
             tls: self.tls,
             store: self.store,
-            roster: self.roster,
+            machine_reports,
             raft_status: self.raft_status.clone(),
             metrics: &self.metrics,
         };

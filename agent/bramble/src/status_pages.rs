@@ -6,7 +6,7 @@ use api_client::ApiClient;
 use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::Response;
-use dashboard::{DashboardConfig, DashboardSources, RaftStatus};
+use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, RaftStatus};
 use dns::DnsMetrics;
 use machine_monitor::MachineMonitor;
 use prometheus_text::MetricsText;
@@ -16,8 +16,6 @@ use tokio::sync::watch;
 
 use crate::config::AgentConfig;
 use crate::control_plane_core::KUBERNETES_VERSION;
-use crate::machine_reports::MachineReportCollector;
-use crate::member_roster::MemberRoster;
 use crate::node_client::NodeClient;
 use crate::node_tls::NodeTls;
 
@@ -42,7 +40,7 @@ pub struct StatusPageParts<'a> {
     pub client: &'a NodeClient,
     pub tls: &'a NodeTls,
     pub store: &'a Store,
-    pub roster: &'a MemberRoster,
+    pub machine_reports: Arc<dyn MachineReportSource>,
     pub raft_status: watch::Receiver<RaftStatus>,
     pub metrics: &'a NodeMetrics,
 }
@@ -50,20 +48,13 @@ pub struct StatusPageParts<'a> {
 impl StatusPageParts<'_> {
     pub fn into_router(self) -> axum::Router {
         let anonymous_client = self.client.without_identity(self.tls.anonymous_api_client.subscribe());
-        let machine_reports = MachineReportCollector {
-            own_name: self.node_name.clone(),
-            monitor: self.metrics.machine.clone(),
-            roster: self.roster.clone(),
-            credentials: self.tls.credentials.subscribe(),
-            kubelet_port: self.config.kubelet_port,
-        };
         let (store, metrics) = (self.store.clone(), self.metrics.clone());
         let proxy_metrics = metrics.proxy.clone();
         let sources = DashboardSources {
             client: ApiClient::new(self.client.clone()),
             anonymous_client: ApiClient::new(anonymous_client),
             raft: self.raft_status,
-            machine_reports: Arc::new(machine_reports),
+            machine_reports: self.machine_reports,
             append_component_metrics: Arc::new(move |text: &mut MetricsText| {
                 store.append_metrics(text);
                 metrics.proxy.append_to(text);

@@ -2,7 +2,7 @@
 
 use crate::chart::{UsageChart, draw_charts};
 use crate::diagnosis::{MachineCondition, machine_conditions};
-use crate::text::{sanitize_name, sanitize_optional_name};
+use crate::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_optional_name, sanitize_text};
 use futures::future::join_all;
 use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport};
 use serde::Serialize;
@@ -11,11 +11,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// The machines measure their load once a minute.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// The load changes only once a minute, but a fault has to show sooner.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The page shows at most this many machines.
 const MAX_MACHINES: usize = 64;
+/// A node has fewer checks than this.
+const MAX_FAULTS: usize = 32;
 
 /// Provides the reports of the nodes' machines.
 #[async_trait::async_trait]
@@ -48,6 +50,12 @@ impl MachineSummary {
         report.board = report.board.map(|board| sanitize_name(&board));
         report.last_hour.truncate(HOUR_SAMPLES);
         report.last_day.truncate(DAY_SAMPLES);
+        report.faults.truncate(MAX_FAULTS);
+        for fault in &mut report.faults {
+            fault.name = sanitize_name(&fault.name);
+            fault.message = sanitize_text(&fault.message, MAX_MESSAGE_CHARS);
+            fault.remedy = sanitize_text(&fault.remedy, MAX_MESSAGE_CHARS);
+        }
         Self { name: sanitize_name(name), report }
     }
 
@@ -104,7 +112,7 @@ impl MachineCache {
     }
 }
 
-/// Requests the reports of all nodes once a minute. Each report is shown as soon as it arrives.
+/// Requests the reports of all nodes periodically. Each report is shown as soon as it arrives.
 pub(crate) async fn collect_reports(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>) {
     loop {
         let mut names = source.node_names();

@@ -101,7 +101,7 @@ fn add_problem(problems: &mut Vec<ClusterProblem>, object: AffectedObject, diagn
 mod tests {
     use super::*;
     use list_watch::ObjectEvent;
-    use machine_monitor::MachineReport;
+    use machine_monitor::{FaultImpact, MachineReport, NodeFault};
     use serde_json::{Value, json};
 
     fn add_pod(cache: &mut ClusterCache, name: &str, phase: &str, state: Value) {
@@ -157,6 +157,16 @@ mod tests {
             add_warning(&mut cache, "web", reason, time);
             assert_eq!(explanations(&cache).len(), usize::from(is_problem), "{phase} {reason} {time}");
         }
+    }
+
+    #[test]
+    fn faults_of_agents_need_attention() {
+        let fault = NodeFault::new("disk-full", FaultImpact::Writes, "the disk is full", "delete files");
+        let report = MachineReport { faults: vec![fault], ..MachineReport::default() };
+        let machine = MachineSummary { name: "pi".into(), report };
+        let cache = ClusterCache::default();
+        let problems = collect_problems(&cache, std::iter::once(&machine), &newest_warnings(&cache.events));
+        assert_eq!(problems[0].diagnosis, Diagnosis::new("The disk is full.", "Delete files."));
     }
 
     #[test]

@@ -22,13 +22,15 @@ use std::process::ExitCode;
 use agent_socket::{AgentInfo, command_as_root};
 use anyhow::Result;
 use clap::Args;
-use machine_monitor::MachineReport;
+use machine_monitor::{MachineReport, NodeFault};
 use serde::Serialize;
 
 use crate::agent_request::{AgentCommandError, request_agent_info};
 use crate::agent_settings::{AgentSettings, AgentSettingsError};
 use crate::json_output::print_json;
 use crate::systemd_service::is_service_installed;
+
+const AGENT_CHECK: &str = "agent";
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
@@ -146,7 +148,7 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
     checks.push(network::check_networks(&settings));
     checks.extend(ports::check_ports(&settings));
     checks.extend(ports::check_firewall(root, settings.api_port));
-    checks.push(check_agent(&agent, is_service_installed()));
+    checks.extend(check_agent(&agent, is_service_installed()));
     if let Some(address) = other_node {
         let own_name = (!is_member).then(|| settings.node_name_or_hostname());
         checks.extend(other_node::check_other_node(address, &settings, own_name.as_deref()));
@@ -154,41 +156,54 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
     CheckReport::new(checks)
 }
 
-fn check_agent(agent: &Result<AgentInfo, AgentCommandError>, is_installed: bool) -> CheckResult {
-    const NAME: &str = "agent";
+/// Returns one result for each fault that the agent reports.
+fn check_agent(agent: &Result<AgentInfo, AgentCommandError>, is_installed: bool) -> Vec<CheckResult> {
+    let faults = agent.as_ref().map(AgentInfo::all_faults).unwrap_or_default();
+    if faults.is_empty() {
+        return vec![check_agent_without_faults(agent, is_installed)];
+    }
+    let to_result = |fault: NodeFault| match fault.is_warning() {
+        true => CheckResult::warning(AGENT_CHECK, fault.message, fault.remedy),
+        false => CheckResult::problem(AGENT_CHECK, fault.message, fault.remedy),
+    };
+    faults.into_iter().map(to_result).collect()
+}
+
+fn check_agent_without_faults(
+    agent: &Result<AgentInfo, AgentCommandError>,
+    is_installed: bool,
+) -> CheckResult {
     let info = match agent {
         Ok(info) => info,
         Err(AgentCommandError::Unreachable { source, .. })
             if source.kind() == ErrorKind::PermissionDenied =>
         {
             let remedy = format!("type {} check", command_as_root("kube-config"));
-            return CheckResult::warning(NAME, "only root can check the agent", remedy);
+            return CheckResult::warning(AGENT_CHECK, "only root can check the agent", remedy);
         }
         Err(_) if !is_installed => {
-            return CheckResult::ok(NAME, "it is not installed as a service, and does not run in a terminal");
+            return CheckResult::ok(
+                AGENT_CHECK,
+                "it is not installed as a service, and does not run in a terminal",
+            );
         }
         Err(AgentCommandError::Unreachable { .. }) => {
             let remedy = "`systemctl status bramble` and `journalctl -u bramble` say why";
-            return CheckResult::problem(NAME, "it does not run", remedy);
+            return CheckResult::problem(AGENT_CHECK, "it does not run", remedy);
         }
         Err(error) => {
-            return CheckResult::problem(NAME, error.to_string(), "restart it: `systemctl restart bramble`");
+            return CheckResult::problem(
+                AGENT_CHECK,
+                error.to_string(),
+                "restart it: `systemctl restart bramble`",
+            );
         }
     };
-    match (&info.problem, info.role.as_str(), &info.leader) {
-        (Some(problem), _, _) => {
-            CheckResult::problem(NAME, problem.clone(), "`journalctl -u bramble` has the details")
-        }
-        (None, "none", _) => CheckResult::ok(NAME, "it runs, and this node is in no cluster"),
-        (None, role, Some(leader)) => {
-            CheckResult::ok(NAME, format!("{} is a {role}, and {leader} leads the cluster", info.node))
-        }
-        (None, _, None) => CheckResult::problem(
-            NAME,
-            format!("{} finds no leader", info.node),
-            format!("more than half of these nodes have to run: {}", info.voters.join(", ")),
-        ),
-    }
+    let message = match &info.leader {
+        Some(leader) => format!("{} is a {}, and {leader} leads the cluster", info.node, info.role),
+        None => "it runs, and this node is in no cluster".to_owned(),
+    };
+    CheckResult::ok(AGENT_CHECK, message)
 }
 
 #[cfg(test)]
@@ -224,7 +239,7 @@ mod tests {
                 "version": "", "kubernetes": "", "node": "node1", "role": role, "leader": leader,
                 "voters": ["node1", "node2"], "problem": problem,
             });
-            check_agent(&Ok(serde_json::from_value(info).unwrap()), true).status
+            check_agent(&Ok(serde_json::from_value(info).unwrap()), true)[0].status
         };
         assert_eq!(agent("none", None, None), CheckStatus::Ok);
         assert_eq!(agent("worker", Some("node2"), None), CheckStatus::Ok);
@@ -238,7 +253,7 @@ mod tests {
             let source = ErrorKind::NotFound.into();
             Err(AgentCommandError::Unreachable { socket: "/run/bramble/agent.sock".into(), source })
         };
-        assert_eq!(check_agent(&unreachable(), false).status, CheckStatus::Ok);
-        assert_eq!(check_agent(&unreachable(), true).status, CheckStatus::Problem);
+        assert_eq!(check_agent(&unreachable(), false)[0].status, CheckStatus::Ok);
+        assert_eq!(check_agent(&unreachable(), true)[0].status, CheckStatus::Problem);
     }
 }

@@ -154,6 +154,9 @@ enum KubeConfigCommand {
         /// Wait up to this many seconds until it is healthy.
         #[arg(long, default_value_t = 0)]
         wait: u64,
+        /// Ignore the faults with these names, separated by commas.
+        #[arg(long, value_delimiter = ',')]
+        exclude: Vec<String>,
     },
     /// Show this node's role, leader and problems.
     Info,
@@ -299,7 +302,9 @@ async fn run_command(cli: &Cli) -> Result<ExitCode> {
         }
         KubeConfigCommand::Upgrade(args) => upgrade_command::run(args, socket, json).await?,
         KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket).await?,
-        KubeConfigCommand::Healthy { wait } => health_check::wait_until_healthy(socket, *wait).await?,
+        KubeConfigCommand::Healthy { wait, exclude } => {
+            health_check::wait_until_healthy(socket, *wait, exclude).await?
+        }
         KubeConfigCommand::Info => info::print_info(socket, json).await?,
         KubeConfigCommand::Check(args) => return check::run(args, socket, json).await,
         KubeConfigCommand::SupportBundle(args) => support_bundle::run(args, socket, json).await?,

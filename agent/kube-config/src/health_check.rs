@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_socket::AgentInfo;
 use anyhow::Result;
+use machine_monitor::NodeFault;
 use tokio::time::{Instant, sleep};
 
 use crate::agent_request::request_agent_info;
@@ -14,19 +15,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why an agent that answers is not healthy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum UnhealthyAgent {
-    /// The agent reports this problem.
-    #[error("{0}")]
-    Problem(String),
-    #[error("no leader is known: a majority of the voters is unreachable")]
-    NoLeader,
-}
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+struct UnhealthyAgent(Vec<NodeFault>);
 
-/// Waits until the agent is healthy. Fails after `seconds`.
-pub(crate) async fn wait_until_healthy(socket: &Path, seconds: u64) -> Result<()> {
+/// Waits until the agent has no fault, apart from those with the `excluded` names. Fails after `seconds`.
+pub(crate) async fn wait_until_healthy(socket: &Path, seconds: u64, excluded: &[String]) -> Result<()> {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
-        let Err(error) = check_agent(socket).await else { return Ok(()) };
+        let Err(error) = check_agent(socket, excluded).await else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(error.context("the agent is not healthy"));
         }
@@ -34,56 +30,54 @@ pub(crate) async fn wait_until_healthy(socket: &Path, seconds: u64) -> Result<()
     }
 }
 
-async fn check_agent(socket: &Path) -> Result<()> {
-    Ok(check_agent_info(&request_agent_info(socket).await?)?)
+async fn check_agent(socket: &Path, excluded: &[String]) -> Result<()> {
+    Ok(check_agent_info(&request_agent_info(socket).await?, excluded)?)
 }
 
-/// A node without a cluster is healthy if its agent reports no problem. In a cluster it also has to know the
-/// leader.
-fn check_agent_info(info: &AgentInfo) -> Result<(), UnhealthyAgent> {
-    match (&info.problem, info.role.as_str(), &info.leader) {
-        (Some(problem), _, _) => Err(UnhealthyAgent::Problem(problem.clone())),
-        (None, "none", _) | (None, _, Some(_)) => Ok(()),
-        (None, _, None) => Err(UnhealthyAgent::NoLeader),
-    }
+fn check_agent_info(info: &AgentInfo, excluded: &[String]) -> Result<(), UnhealthyAgent> {
+    let mut faults = info.all_faults();
+    faults.retain(|fault| !fault.is_warning() && !excluded.contains(&fault.name));
+    if faults.is_empty() { Ok(()) } else { Err(UnhealthyAgent(faults)) }
 }
 
 #[cfg(test)]
 mod tests {
+    use machine_monitor::FaultImpact;
+    use serde_json::json;
+
     use super::*;
 
     fn agent_info(role: &str, leader: Option<&str>, problem: Option<&str>) -> AgentInfo {
-        AgentInfo {
-            version: String::new(),
-            kubernetes: String::new(),
-            role: role.to_owned(),
-            node: String::new(),
-            leader: leader.map(str::to_owned),
-            voters: Vec::new(),
-            problem: problem.map(str::to_owned),
-            state_copy_age: None,
-            recovery: None,
-            keys: Vec::new(),
-            network_policy_problem: None,
-            services: None,
-            raft: None,
-        }
+        let info = json!({
+            "version": "", "kubernetes": "", "node": "a", "role": role, "leader": leader, "voters": [],
+            "problem": problem,
+        });
+        serde_json::from_value(info).unwrap()
     }
 
     #[test]
-    fn health_depends_on_problem_role_and_leader() {
-        assert_eq!(check_agent_info(&agent_info("none", None, None)), Ok(()));
-        assert_eq!(check_agent_info(&agent_info("worker", Some("a"), None)), Ok(()));
-        assert!(check_agent_info(&agent_info("worker", None, None)).is_err());
-        assert_eq!(
-            check_agent_info(&agent_info("none", None, Some("no cgroup"))),
-            Err(UnhealthyAgent::Problem("no cgroup".to_owned()))
-        );
+    fn health_of_an_older_agent_depends_on_problem_role_and_leader() {
+        assert_eq!(check_agent_info(&agent_info("none", None, None), &[]), Ok(()));
+        assert_eq!(check_agent_info(&agent_info("worker", Some("a"), None), &[]), Ok(()));
+        assert!(check_agent_info(&agent_info("worker", None, None), &[]).is_err());
+        let error = check_agent_info(&agent_info("none", None, Some("no cgroup")), &[]).unwrap_err();
+        assert!(error.to_string().starts_with("no cgroup: "), "{error}");
+    }
+
+    #[test]
+    fn each_fault_counts_unless_it_is_a_warning_or_excluded() {
+        let faults = vec![
+            NodeFault::new("store-quota", FaultImpact::Warning, "nearly full", "delete objects"),
+            NodeFault::new("disk-full", FaultImpact::Writes, "full", "delete files"),
+        ];
+        let info = AgentInfo { faults: Some(faults), ..agent_info("worker", Some("a"), None) };
+        assert_eq!(check_agent_info(&info, &[]).unwrap_err().to_string(), "full: delete files");
+        assert_eq!(check_agent_info(&info, &["disk-full".to_owned()]), Ok(()));
     }
 
     #[tokio::test]
     async fn missing_agent_is_not_healthy() {
-        let error = wait_until_healthy(Path::new("/nowhere/agent.sock"), 0).await.unwrap_err();
+        let error = wait_until_healthy(Path::new("/nowhere/agent.sock"), 0, &[]).await.unwrap_err();
         let error = format!("{error:#}");
         assert!(error.contains("/nowhere/agent.sock"), "{error}");
     }

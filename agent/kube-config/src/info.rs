@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_socket::{AgentInfo, describe_age};
 use anyhow::Result;
+use machine_monitor::NodeFault;
 use procfs::Current;
 use serde::Serialize;
 
@@ -49,6 +50,7 @@ struct NodeInfo {
     leader: Option<String>,
     voters: Vec<String>,
     problem: Option<String>,
+    faults: Vec<NodeFault>,
     recovery: Option<String>,
     keys: Vec<String>,
     network_policy_problem: Option<String>,
@@ -60,6 +62,7 @@ struct NodeInfo {
 impl From<AgentInfo> for NodeInfo {
     fn from(info: AgentInfo) -> Self {
         Self {
+            faults: info.all_faults(),
             agent_version: info.version,
             kubernetes_version: info.kubernetes,
             node: info.node,
@@ -176,8 +179,8 @@ fn print_node_info(info: &AgentInfo) {
     if let Some(services) = &info.services {
         println!("services: {services}");
     }
-    if let Some(problem) = &info.problem {
-        println!("problem: {problem}");
+    for fault in info.all_faults() {
+        println!("{}: {fault}", if fault.is_warning() { "warning" } else { "problem" });
     }
     if let Some(recovery) = &info.recovery {
         println!("recovered: {recovery}");

@@ -47,6 +47,11 @@ impl NodeFault {
         Self { name: name.to_owned(), impact, message: message.into(), remedy: remedy.into() }
     }
 
+    /// Creates a fault for which only the agent's log can help.
+    pub fn with_log_remedy(name: &str, impact: FaultImpact, message: impl Into<String>) -> Self {
+        Self::new(name, impact, message, "`journalctl -u bramble` has the details")
+    }
+
     pub fn is_warning(&self) -> bool {
         self.impact == FaultImpact::Warning
     }

@@ -58,6 +58,8 @@ pub struct MachineReport {
     pub last_hour: Vec<UsageSample>,
     /// One sample for each quarter of an hour of the last day, oldest first.
     pub last_day: Vec<UsageSample>,
+    /// The faults that the node's agent has found.
+    pub faults: Vec<NodeFault>,
 }
 
 impl MachineReport {
@@ -75,6 +77,7 @@ impl MachineReport {
             amounts: UsageCounters::read(system_root, data_dir).amounts,
             last_hour: Vec::new(),
             last_day: Vec::new(),
+            faults: Vec::new(),
         }
     }
 

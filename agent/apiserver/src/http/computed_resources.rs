@@ -60,8 +60,8 @@ impl ComputedResources {
     /// Returns a ComponentStatus for each component that `/readyz` checks.
     fn component_statuses(&self) -> Vec<Value> {
         let checks = self.health.run("readyz").into_iter().filter(|(name, _)| !name.contains('/'));
-        let to_component_status = |(name, is_healthy): (&str, bool)| {
-            let (status, message) = if is_healthy { ("True", "ok") } else { ("False", "") };
+        let to_component_status = |(name, failure): (&str, Option<String>)| {
+            let (status, message) = failure.as_deref().map_or(("True", "ok"), |reason| ("False", reason));
             json!({"apiVersion": "v1", "kind": "ComponentStatus", "metadata": {"name": name, "creationTimestamp": null},
                 "conditions": [{"type": "Healthy", "status": status, "message": message}]})
         };

@@ -6,19 +6,51 @@ use crate::status::{Result, Status};
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
+
+/// A check of `/readyz` whose result the API server does not know itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadinessCheck {
+    /// The store accepts writes.
+    Store,
+    /// The other parts of the control plane work.
+    Agent,
+    /// The cluster can run pods.
+    Pods,
+}
+
+/// Returns why a check fails, or `None` if it passes.
+#[derive(Clone)]
+pub struct ReadinessSource(pub Arc<dyn Fn(ReadinessCheck) -> Option<String> + Send + Sync>);
+
+impl Default for ReadinessSource {
+    fn default() -> Self {
+        Self(Arc::new(|_| None))
+    }
+}
+
+impl std::fmt::Debug for ReadinessSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ReadinessSource")
+    }
+}
+
+/// The name of a check, and the reason if it fails.
+type CheckOutcome = (&'static str, Option<String>);
 
 /// The state on which the health of this server depends.
 pub(crate) struct HealthChecks {
     leading: watch::Receiver<bool>,
+    readiness: ReadinessSource,
     /// Set when the objects exist that every cluster needs, such as namespaces and roles.
     bootstrapped: AtomicBool,
 }
 
 impl HealthChecks {
-    pub fn new(leading: watch::Receiver<bool>) -> Self {
-        Self { leading, bootstrapped: AtomicBool::new(false) }
+    pub fn new(leading: watch::Receiver<bool>, readiness: ReadinessSource) -> Self {
+        Self { leading, readiness, bootstrapped: AtomicBool::new(false) }
     }
 
     pub fn set_bootstrapped(&self) {
@@ -29,28 +61,37 @@ impl HealthChecks {
     pub(super) fn response(&self, name: &str, check: &str, query: &QueryParams) -> Result<Response<Body>> {
         let checks = self.run(name);
         if !check.is_empty() {
-            let (_, healthy) =
+            let (_, failure) =
                 checks.iter().find(|(name, _)| *name == check).ok_or_else(Status::unknown_resource)?;
-            let (code, text) = if *healthy {
-                (StatusCode::OK, "ok".to_owned())
-            } else {
-                (StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {check} failed\n"))
+            // Unlike the report, the path of a single check needs authorization, so it can give the reason.
+            let (code, text) = match failure {
+                None => (StatusCode::OK, "ok".to_owned()),
+                Some(reason) => {
+                    (StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {reason}\n"))
+                }
             };
             return Ok(plain_text_without_sniffing(code, text));
         }
         let excluded: Vec<&str> = query.get_all("exclude").collect();
         let is_verbose = query.get_all("verbose").next().is_some();
+        let checks: Vec<_> = checks.iter().map(|(check, failure)| (*check, failure.is_none())).collect();
         Ok(health_report(name, &checks, &excluded, is_verbose))
     }
 
-    /// Returns the checks of an endpoint and whether they pass. Followers are alive but not ready, because
-    /// only the leader answers requests.
-    pub(super) fn run(&self, name: &str) -> Vec<(&'static str, bool)> {
-        let mut checks = vec![("ping", true), ("log", true), ("store", true)];
+    /// Returns the checks of an endpoint. Followers are alive but not ready, because only the leader answers
+    /// requests. A restart does not help a store that refuses writes, so it counts as alive.
+    pub(super) fn run(&self, name: &str) -> Vec<CheckOutcome> {
+        let failure = |check| if name == "livez" { None } else { self.readiness.0(check) };
+        let mut checks = vec![("ping", None), ("log", None), ("store", failure(ReadinessCheck::Store))];
         if name == "readyz" {
-            let leads = *self.leading.borrow();
-            checks.push(("leader", leads));
-            checks.push(("poststarthook/bootstrap", self.bootstrapped.load(Ordering::Acquire)));
+            let unless = |passes: bool, reason: &str| (!passes).then(|| reason.to_owned());
+            let is_bootstrapped = self.bootstrapped.load(Ordering::Acquire);
+            checks.extend([
+                ("leader", unless(*self.leading.borrow(), "the cluster has no leader")),
+                ("agent", failure(ReadinessCheck::Agent)),
+                ("pods", failure(ReadinessCheck::Pods)),
+                ("poststarthook/bootstrap", unless(is_bootstrapped, "the system objects do not exist yet")),
+            ]);
         }
         checks
     }

@@ -2,7 +2,7 @@
 
 use super::Diagnosis;
 use crate::rows::StatusStyle;
-use machine_monitor::{MachineReport, PowerAlarm, StorageHealth};
+use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
 
 /// In degrees Celsius.
 const WARM_TEMPERATURE: f64 = 70.0;
@@ -41,7 +41,20 @@ pub(crate) fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition
     });
     let clock = report.is_clock_synchronized.map(clock_condition);
     let conditions = [temperature, voltage, throttling, clock].into_iter().flatten();
-    conditions.chain(storage_conditions(&report.storage)).collect()
+    let conditions = conditions.chain(storage_conditions(&report.storage));
+    report.faults.iter().map(fault_condition).chain(conditions).collect()
+}
+
+fn fault_condition(fault: &NodeFault) -> MachineCondition {
+    let as_sentence = |text: &str| {
+        let mut characters = text.trim_end_matches('.').chars();
+        let first = characters.next().map(|character| character.to_ascii_uppercase());
+        first.into_iter().chain(characters).chain(['.']).collect::<String>()
+    };
+    let condition =
+        MachineCondition::problem(&fault.name, &as_sentence(&fault.message), &as_sentence(&fault.remedy));
+    let style = if fault.is_warning() { StatusStyle::InProgress } else { StatusStyle::Problem };
+    MachineCondition { style, ..condition }
 }
 
 fn temperature_condition(temperature: f64, is_too_hot: bool) -> MachineCondition {
