@@ -8,31 +8,34 @@
 //! A new snapshot begins a new log, and the previous files are replaced by renames. So no entry is written
 //! twice. The file of the log before the previous one is used again, because writing into existing space
 //! changes no metadata of the file system.
+//!
+//! On a full disk, the log continues in its reserve (`disk_reserve`), and a new snapshot is written into the file
+//! of the previous one.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft::eraftpb::{Entry, HardState, Snapshot};
+use raft::eraftpb::{Entry, HardState};
 
+use crate::disk_reserve::{DiskGauge, DiskMeasurement, allocate, is_file_system_full, is_out_of_space};
 use crate::in_memory_log::{LogPosition, PersistedState, overwrite_entries};
 use crate::log_format::{LogEnd, encode_frame, encode_log_header};
 use crate::open_error::{FileDamage, StoreOpenError};
-use crate::replica_files::{
-    self, LOG, PREVIOUS_LOG, PREVIOUS_SNAPSHOT, ReplicaDamage, SNAPSHOT, encode_snapshot_header,
-    snapshot_position,
-};
+use crate::replica_files::{self, LOG, PREVIOUS_LOG, PREVIOUS_SNAPSHOT, ReplicaDamage, SNAPSHOT};
 use crate::sector_file::SectorFile;
-use crate::wire;
+use crate::snapshot_file::{snapshot_file_length, write_snapshot_file};
+use crate::space::DiskSpace;
+use crate::wire::StoreSnapshot;
 
 /// The next log until it is complete. Before that, the file contains an old log.
 const NEXT_LOG: &str = "log.tmp";
 const NEXT_SNAPSHOT: &str = "snapshot.tmp";
-/// A larger file of an old log is deleted instead of used again.
+/// A larger file of an old log is deleted instead of used again, unless the disk is full.
 const MAX_REUSED_LOG_BYTES: u64 = 16 << 20;
 
 /// A disk operation that tests can make fail.
@@ -41,6 +44,8 @@ const MAX_REUSED_LOG_BYTES: u64 = 16 << 20;
 pub enum DiskOperation {
     Write,
     Sync,
+    /// Checks the free space, and allocates some of it.
+    Reserve,
 }
 
 /// Called before each disk operation. Its error is handled like an error of the disk.
@@ -58,6 +63,13 @@ pub(crate) struct DiskStorage {
     last_append: Instant,
     /// While a snapshot is written, the entries after it.
     entries_after_snapshot: Option<Vec<Entry>>,
+    /// The disk space that is allocated behind the end of the log.
+    reserve_bytes: u64,
+    gauge: DiskGauge,
+    /// Whether the last snapshot failed for lack of space.
+    lacks_room_for_snapshot: bool,
+    /// Whether the log was found damaged, and has not been replaced yet.
+    is_log_damaged: bool,
     /// Locked as long as the directory is open.
     _lock: File,
 }
@@ -118,12 +130,49 @@ impl DiskStorage {
             is_sealed: true,
             last_append: Instant::now(),
             entries_after_snapshot: None,
+            reserve_bytes: 0,
+            gauge: DiskGauge::default(),
+            lacks_room_for_snapshot: false,
+            is_log_damaged: false,
             _lock: lock_directory(dir)?,
         })
     }
 
     fn inject_fault(&self, operation: DiskOperation) -> io::Result<()> {
         inject_fault(&self.fault_injector, operation)
+    }
+
+    /// Keeps this much disk space allocated for the log.
+    pub(crate) fn keep_reserve(&mut self, bytes: u64) {
+        self.reserve_bytes = bytes;
+        self.check_space();
+    }
+
+    pub(crate) fn gauge(&self) -> DiskGauge {
+        self.gauge.clone()
+    }
+
+    /// Refills the reserve of the log if possible, and measures the disk.
+    pub(crate) fn check_space(&mut self) {
+        if self.reserve_bytes == 0 {
+            return;
+        }
+        let is_full = self.inject_fault(DiskOperation::Reserve).is_err_and(|error| is_out_of_space(&error))
+            || is_file_system_full(&self.dir, self.is_full());
+        let Some(log) = &mut self.log else { return };
+        // The next append reports other errors.
+        let is_full =
+            is_full || log.file.reserve(self.reserve_bytes).is_err_and(|error| is_out_of_space(&error));
+        let measurement = if is_full || self.lacks_room_for_snapshot {
+            DiskMeasurement::of_full_disk(log.file.remaining_bytes(), self.reserve_bytes)
+        } else {
+            DiskMeasurement::default()
+        };
+        self.gauge.set(measurement);
+    }
+
+    fn is_full(&self) -> bool {
+        self.gauge.get().space != DiskSpace::Available
     }
 
     /// Appends a frame to the log. After an error, the log is unchanged and the caller can try again.
@@ -145,6 +194,7 @@ impl DiskStorage {
         if let Some(later_entries) = &mut self.entries_after_snapshot {
             overwrite_entries(later_entries, entries.iter().cloned());
         }
+        self.check_space();
         Ok(())
     }
 
@@ -170,8 +220,11 @@ impl DiskStorage {
     }
 
     /// Reads the files from the disk and returns their damage, if there is any.
-    pub(crate) fn find_damage(&self) -> Result<Option<ReplicaDamage>, StoreOpenError> {
-        self.log.as_ref().map_or(Ok(None), |log| replica_files::find_damage(&self.dir, &log.end))
+    pub(crate) fn find_damage(&mut self) -> Result<Option<ReplicaDamage>, StoreOpenError> {
+        let Some(log) = &self.log else { return Ok(None) };
+        let damage = replica_files::find_damage(&self.dir, &log.end)?;
+        self.is_log_damaged = damage.as_ref().is_some_and(|damage| damage.path.ends_with(LOG));
+        Ok(damage)
     }
 
     /// Begins a snapshot of this node's state. `later_entries` are the log entries after it. More entries can
@@ -188,17 +241,31 @@ impl DiskStorage {
         write_result: io::Result<()>,
     ) -> io::Result<()> {
         let later_entries = self.entries_after_snapshot.take().unwrap_or_default();
-        write_result?;
+        let result = write_result.and_then(|()| self.activate_snapshot(position, &later_entries));
+        self.lacks_room_for_snapshot = result.as_ref().is_err_and(is_out_of_space);
+        self.check_space();
+        result
+    }
+
+    fn activate_snapshot(&mut self, position: LogPosition, later_entries: &[Entry]) -> io::Result<()> {
         let current = self.dir.join(SNAPSHOT);
         if current.exists() {
             fs::rename(&current, self.dir.join(PREVIOUS_SNAPSHOT))?;
         }
         self.rename_next_snapshot(SNAPSHOT)?;
-        self.start_log(position, &later_entries, true)
+        match self.start_log(position, later_entries, true) {
+            // The current log continues both snapshots, and has its reserve.
+            Err(error) if is_out_of_space(&error) && !self.is_log_damaged => Ok(()),
+            result => result,
+        }
     }
 
     /// Replaces all state by the leader's snapshot.
-    pub(crate) fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> io::Result<()> {
+    pub(crate) fn install_snapshot(
+        &mut self,
+        snapshot: &StoreSnapshot,
+        hard_state: &HardState,
+    ) -> io::Result<()> {
         if self.log.is_none() {
             // A snapshot without a log counts as damaged.
             self.start_log(LogPosition::default(), &[], false)?;
@@ -207,20 +274,22 @@ impl DiskStorage {
     }
 
     /// Replaces all files. If power fails before the end, the old log is still there, also if it is damaged.
-    pub(crate) fn replace_state(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> io::Result<()> {
-        let payload = wire::encode_snapshot(snapshot);
+    pub(crate) fn replace_state(
+        &mut self,
+        snapshot: &StoreSnapshot,
+        hard_state: &HardState,
+    ) -> io::Result<()> {
         // The copy comes first, so that the new state never exists only once.
         for name in [PREVIOUS_SNAPSHOT, SNAPSHOT] {
-            self.next_snapshot().write(&payload)?;
+            self.next_snapshot().write(snapshot)?;
             self.rename_next_snapshot(name)?;
         }
         let old_hard_state = std::mem::replace(&mut self.hard_state, hard_state.clone());
-        self.start_log(snapshot_position(snapshot), &[], false)
-            .inspect_err(|_| self.hard_state = old_hard_state)
+        self.start_log(snapshot.position, &[], false).inspect_err(|_| self.hard_state = old_hard_state)
     }
 
     fn next_snapshot(&self) -> SnapshotFile {
-        SnapshotFile { path: self.dir.join(NEXT_SNAPSHOT), fault_injector: self.fault_injector.clone() }
+        SnapshotFile { dir: self.dir.clone(), fault_injector: self.fault_injector.clone() }
     }
 
     fn rename_next_snapshot(&self, name: &str) -> io::Result<()> {
@@ -243,8 +312,15 @@ impl DiskStorage {
         (end.next_sequence, end.next_offset) = (1, bytes.len() as u64);
         let write = || {
             self.inject_fault(DiskOperation::Write)?;
-            remove_unless_reusable(&next)?;
+            remove_unless_reusable(&next, if self.is_full() { u64::MAX } else { MAX_REUSED_LOG_BYTES })?;
             let mut file = SectorFile::open(&next, 0)?;
+            if keep_previous
+                && !self.is_log_damaged
+                && let Some(log) = &self.log
+            {
+                // The new log must not have less reserve than the current one.
+                file.reserve(bytes.len() as u64 + log.file.remaining_bytes().min(self.reserve_bytes))?;
+            }
             file.write(&bytes)?;
             file.advance(&bytes);
             self.inject_fault(DiskOperation::Sync)?;
@@ -260,6 +336,7 @@ impl DiskStorage {
         // The new file is now the log, even if syncing the directory fails.
         self.log = Some(LogFile { file, end });
         self.is_sealed = false;
+        self.is_log_damaged = false;
         self.sync_directory()
     }
 
@@ -271,22 +348,53 @@ impl DiskStorage {
 
 /// The next snapshot until it is complete. It can be written while entries are appended to the log.
 pub(crate) struct SnapshotFile {
-    path: PathBuf,
+    dir: PathBuf,
     fault_injector: Option<DiskFaultInjector>,
 }
 
 impl SnapshotFile {
-    pub(crate) fn write(&self, payload: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&self, snapshot: &StoreSnapshot) -> io::Result<()> {
+        let path = self.dir.join(NEXT_SNAPSHOT);
         let write = || {
             inject_fault(&self.fault_injector, DiskOperation::Write)?;
-            let mut file = File::create(&self.path)?;
-            file.write_all(&encode_snapshot_header(payload))?;
-            file.write_all(payload)?;
+            // After a power failure, the file can exist and have another name in the directory of a damaged replica.
+            remove_file_if_exists(&path)?;
+            let file = self.create_file(&path, snapshot_file_length(snapshot))?;
+            write_snapshot_file(&file, snapshot)?;
             inject_fault(&self.fault_injector, DiskOperation::Sync)?;
             file.sync_all()
         };
         // Frees the space after an error, because the log may need it.
-        write().inspect_err(|_| drop(fs::remove_file(&self.path)))
+        write().inspect_err(|_| drop(fs::remove_file(&path)))
+    }
+
+    /// Allocates the file first, so that attempts on a full disk write nothing. If the disk has no room for a third
+    /// snapshot, the file of the previous one is used.
+    fn create_file(&self, path: &Path, length: u64) -> io::Result<File> {
+        let allocate = |file: &File| {
+            inject_fault(&self.fault_injector, DiskOperation::Reserve).and_then(|()| allocate(file, length))
+        };
+        let file = File::create(path)?;
+        let error = match allocate(&file) {
+            Err(error) if is_out_of_space(&error) => error,
+            result => return result.map(|()| file),
+        };
+        // Returns what was allocated before the error.
+        file.set_len(0)?;
+        let previous_path = self.dir.join(PREVIOUS_SNAPSHOT);
+        let Ok(previous) = File::options().write(true).open(&previous_path) else { return Err(error) };
+        let metadata = previous.metadata()?;
+        if metadata.len() < length {
+            allocate(&previous).inspect_err(|_| drop(previous.set_len(metadata.len())))?;
+        }
+        // Until the new snapshot is complete, the current one is the only one.
+        let is_current_valid =
+            matches!(replica_files::verify_snapshot(&self.dir.join(SNAPSHOT)), Ok(Some(Ok(_))));
+        if metadata.nlink() > 1 || !is_current_valid {
+            return Err(error);
+        }
+        fs::rename(&previous_path, path)?;
+        Ok(previous)
     }
 }
 
@@ -313,9 +421,9 @@ fn remove_file_if_exists(path: &Path) -> io::Result<()> {
 }
 
 /// Deletes the file of an old log if it is too large, or if it has another name: then it is still in use.
-fn remove_unless_reusable(path: &Path) -> io::Result<()> {
+fn remove_unless_reusable(path: &Path, max_bytes: u64) -> io::Result<()> {
     match fs::metadata(path) {
-        Ok(metadata) if metadata.nlink() == 1 && metadata.len() <= MAX_REUSED_LOG_BYTES => Ok(()),
+        Ok(metadata) if metadata.nlink() == 1 && metadata.len() <= max_bytes => Ok(()),
         Ok(_) => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),

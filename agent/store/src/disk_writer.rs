@@ -13,22 +13,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use raft::eraftpb::{ConfState, Entry, HardState};
+use raft::eraftpb::{Entry, HardState};
 
 use crate::disk_storage::DiskStorage;
 use crate::in_memory_log::{LogPosition, overwrite_entries};
 use crate::metrics::StoreMetrics;
-use crate::raft_core::{DiskJob, build_snapshot};
+use crate::raft_core::DiskJob;
 use crate::thread_messages::{RaftCommand, WriterReport, WriterTask};
 use crate::thread_priority::{
     prioritize_current_thread, prioritize_io_of_current_thread, reset_priority_of_current_thread,
 };
-use crate::wire::{self, KeyspaceSnapshot};
+use crate::wire::StoreSnapshot;
 
 /// Pause between attempts to write to a failing disk.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The last append is sealed when nothing was appended for this long, see [`DiskStorage::seal`].
 const SEAL_DELAY: Duration = Duration::from_secs(30);
+/// Pause between two measurements of the free space while nothing is appended.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum total size of the entries that are written with one sync.
@@ -109,18 +111,19 @@ impl DiskWriter {
         loop {
             let until_check = CHECK_INTERVAL.saturating_sub(self.last_check.elapsed());
             // The store refuses writes while the disk fails, so only the seal can show that it works again.
-            let (seal_delay, idle_time) = if self.is_disk_failing {
+            let (delay, idle_time) = if self.is_disk_failing {
                 (WRITE_RETRY_INTERVAL, Duration::ZERO)
             } else {
-                (SEAL_DELAY, SEAL_DELAY)
+                (SPACE_CHECK_INTERVAL, SEAL_DELAY)
             };
-            match self.tasks.recv_timeout(seal_delay.min(until_check)) {
+            match self.tasks.recv_timeout(delay.min(until_check)) {
                 Ok(task) => return Some(task),
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) if self.last_check.elapsed() >= CHECK_INTERVAL => {
                     self.check_files();
                 }
                 Err(RecvTimeoutError::Timeout) => {
+                    self.lock_disk().check_space();
                     // The Raft thread of an only voter appends without this thread.
                     let result = self.lock_disk().seal_if_idle(idle_time);
                     self.report_disk_health(result.as_ref().err());
@@ -166,8 +169,8 @@ impl DiskWriter {
             WriterTask::Job(DiskJob::InstallSnapshot { number, hard_state, snapshot }) => {
                 self.write_until_persisted(number, |disk| disk.install_snapshot(&snapshot, &hard_state))
             }
-            WriterTask::Job(DiskJob::WriteSnapshot { conf_state, at, later_entries, keyspace }) => {
-                self.start_snapshot(conf_state, at, later_entries, keyspace);
+            WriterTask::Job(DiskJob::WriteSnapshot { snapshot, later_entries }) => {
+                self.start_snapshot(snapshot, later_entries);
                 self.send_report(WriterReport::SnapshotStarted)
             }
             WriterTask::Bootstrap(snapshot) => {
@@ -178,20 +181,14 @@ impl DiskWriter {
         }
     }
 
-    fn start_snapshot(
-        &mut self,
-        conf_state: ConfState,
-        at: LogPosition,
-        later_entries: Vec<Entry>,
-        keyspace: KeyspaceSnapshot,
-    ) {
+    fn start_snapshot(&mut self, snapshot: StoreSnapshot, later_entries: Vec<Entry>) {
+        let at = snapshot.position;
         let file = self.lock_disk().begin_snapshot(later_entries);
         let (disk, raft_thread) = (Arc::clone(&self.disk), self.raft_thread.clone());
         let write = move || {
             // This thread inherits the priority of the writer, but must not delay the log.
             let _ = reset_priority_of_current_thread();
-            let snapshot = build_snapshot(keyspace, at, conf_state);
-            let result = file.write(&wire::encode_snapshot(&snapshot));
+            let result = file.write(&snapshot);
             // The log waits while this thread locks the disk.
             let _ = prioritize_current_thread();
             let _ = prioritize_io_of_current_thread();
@@ -304,10 +301,8 @@ mod tests {
 
     fn snapshot_task() -> WriterTask {
         WriterTask::Job(DiskJob::WriteSnapshot {
-            conf_state: ConfState::default(),
-            at: LogPosition::default(),
+            snapshot: StoreSnapshot::default(),
             later_entries: Vec::new(),
-            keyspace: KeyspaceSnapshot::default(),
         })
     }
 

@@ -5,6 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::keyspace::{Keyspace, WatchLimits};
 use crate::kv::{CommitError, CompactedError, Kv, KvRecord, RecordPage, Revision, Txn, Watch};
+use crate::space::StoreSpace;
 use crate::wire::KeyspaceSnapshot;
 
 /// A key-value store that is empty after each restart. Its first revision is the current time in
@@ -69,6 +70,10 @@ impl Kv for InMemoryKv {
 
     fn revision(&self) -> Revision {
         self.keyspace.revision()
+    }
+
+    fn space(&self) -> StoreSpace {
+        StoreSpace { used_bytes: self.keyspace.used_bytes(), ..StoreSpace::default() }
     }
 
     async fn commit(&self, txn: Txn) -> Result<Revision, CommitError> {

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
+use crate::wire::StoreSnapshot;
+
 /// The Raft state that a node finds on its disk when it starts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PersistedState {
@@ -14,7 +16,7 @@ pub(crate) struct PersistedState {
     /// Position of the last entry that was removed from the log.
     pub base: LogPosition,
     pub entries: Vec<Entry>,
-    pub snapshot: Option<Snapshot>,
+    pub snapshot: Option<StoreSnapshot>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +32,7 @@ pub(crate) struct InMemoryLog {
     entries: VecDeque<Entry>,
     bytes: usize,
     /// A recent snapshot for followers that need entries which were removed from the log.
-    pub(crate) follower_snapshot: Option<Snapshot>,
+    pub(crate) follower_snapshot: Option<StoreSnapshot>,
     /// Set when Raft requested a snapshot for a follower and none was ready.
     pub(crate) is_snapshot_requested: Cell<bool>,
 }
@@ -38,7 +40,7 @@ pub(crate) struct InMemoryLog {
 impl InMemoryLog {
     /// Raft starts with the members that the snapshot contains.
     pub(crate) fn new(state: PersistedState) -> Self {
-        let conf_state = state.snapshot.as_ref().map(|s| s.get_metadata().get_conf_state().clone());
+        let conf_state = state.snapshot.as_ref().map(|s| s.conf_state.clone());
         let bytes = state.entries.iter().map(entry_size).sum();
         Self {
             initial_state: RaftState::new(state.hard_state, conf_state.unwrap_or_default()),
@@ -167,7 +169,7 @@ impl Storage for InMemoryLog {
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let min_index = request_index.max(self.base.index).max(1);
         match &self.follower_snapshot {
-            Some(snapshot) if snapshot.get_metadata().index >= min_index => Ok(snapshot.clone()),
+            Some(snapshot) if snapshot.position.index >= min_index => Ok(snapshot.without_records()),
             _ => {
                 self.is_snapshot_requested.set(true);
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())

@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::mpsc;
 
 use crate::kv::{CompactedError, KvEvent, KvRecord, Precondition, RecordPage, Revision, Txn, Watch};
+use crate::space::record_size;
 use crate::wire::KeyspaceSnapshot;
 
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +40,8 @@ pub(crate) struct Keyspace {
 
 struct KeyspaceState {
     records: BTreeMap<Arc<str>, KvRecord>,
+    /// The sum of [`record_size`] of all records.
+    used_bytes: u64,
     revision: Revision,
     history: WatchHistory,
     watchers: WatcherGroup,
@@ -50,6 +53,7 @@ impl Keyspace {
         let history = WatchHistory { compacted_revision: revision, ..WatchHistory::default() };
         let inner = KeyspaceState {
             records: BTreeMap::new(),
+            used_bytes: 0,
             revision,
             history,
             watchers: WatcherGroup::default(),
@@ -73,6 +77,10 @@ impl Keyspace {
 
     pub(crate) fn revision(&self) -> Revision {
         self.read_state().revision
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.read_state().used_bytes
     }
 
     pub(crate) fn list(&self, prefix: &str, after_key: Option<&str>, limit: usize) -> RecordPage {
@@ -131,6 +139,7 @@ impl Keyspace {
         inner.history = WatchHistory { compacted_revision: snapshot.revision, ..WatchHistory::default() };
         inner.revision = snapshot.revision;
         inner.records = snapshot.records.into_iter().map(|r| (Arc::clone(&r.key), r)).collect();
+        inner.used_bytes = inner.records.values().map(|r| record_size(&r.key, &r.value)).sum();
         self.published_revision.store(snapshot.revision, Ordering::Release);
     }
 
@@ -223,6 +232,9 @@ impl KeyspaceState {
                 None => self.delete_record(&write.key, revision),
             };
             if let Some(event) = event {
+                let size =
+                    |record: &Option<KvRecord>| record.as_ref().map_or(0, |r| record_size(&r.key, &r.value));
+                self.used_bytes = self.used_bytes + size(&event.current) - size(&event.previous);
                 self.revision = revision;
                 let event = Arc::new(event);
                 self.watchers.publish(&event, &self.limits);

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::space::StoreSpace;
+
 /// The version of the whole key-value store. Each transaction that changes something increases it by one.
 pub type Revision = u64;
 
@@ -120,6 +122,9 @@ pub enum CommitError {
     /// The disk is full, read-only or broken. The write was not acknowledged.
     #[error("cannot write to disk: {0}")]
     Disk(String),
+    /// A layer above the store has refused the write because of [`Kv::space`]. Nothing was written.
+    #[error("no space for this write: {0}")]
+    NoSpace(String),
     /// The values could not be encrypted. Nothing was written.
     #[error("cannot encrypt the value: {0}")]
     Encryption(String),
@@ -163,6 +168,10 @@ pub trait Kv: Send + Sync + 'static {
     ) -> Result<RecordPage, CompactedError>;
     /// Returns the newest applied revision.
     fn revision(&self) -> Revision;
+    /// Returns the size of the store and the room that is left.
+    fn space(&self) -> StoreSpace {
+        StoreSpace::default()
+    }
     /// Returns the term in which this node leads. `None` means that what it reads may be outdated.
     fn leader_term(&self) -> Option<u64> {
         Some(0)

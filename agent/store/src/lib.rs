@@ -13,6 +13,7 @@
 //! `raft_core` and `keyspace` use no threads, clocks, disks or sockets, so that tests can simulate whole
 //! clusters. `raft_thread`, `disk_writer` and `disk_storage` connect them to the system.
 
+mod disk_reserve;
 mod disk_storage;
 mod disk_writer;
 mod in_memory_kv;
@@ -31,6 +32,8 @@ mod raft_transport;
 mod replica_files;
 mod replica_recovery;
 mod sector_file;
+mod snapshot_file;
+mod space;
 mod state_export;
 mod status;
 mod store;
@@ -46,6 +49,7 @@ pub use membership_change::{BootstrapError, MembershipChangeError, RaftMembershi
 pub use open_error::{FileDamage, StoreOpenError};
 pub use raft_transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError, is_snapshot_message};
 pub use replica_recovery::{DataLoss, recover_only_voter, set_replica_aside};
+pub use space::{DiskSpace, StoreSpace, record_size};
 pub use state_export::{create_empty_store_directory, create_store_directory};
 pub use status::{MemberProgress, RaftRole, StoreStatus};
 pub use store::{Store, StoreConfig, WeakStore};

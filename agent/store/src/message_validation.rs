@@ -5,7 +5,6 @@ use raft::Raft;
 use raft::eraftpb::{EntryType, Message, MessageType, Snapshot};
 
 use crate::in_memory_log::{InMemoryLog, LogPosition};
-use crate::wire;
 
 /// A leader tells a member only to commit what it has acknowledged. So the member's disk has lost entries.
 pub(crate) const LOST_ENTRIES: &str = "this node's log lacks entries that it had acknowledged";
@@ -98,5 +97,5 @@ fn validate_snapshot(snapshot: &Snapshot) -> Result<(), &'static str> {
             return Err("invalid members");
         }
     }
-    wire::decode_keyspace(&snapshot.data).map(drop).map_err(|_| "undecodable snapshot")
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use prometheus_text::{Counter, Histogram, MetricsText};
 
+use crate::space::StoreSpace;
 use crate::status::{RaftRole, StoreStatus};
 
 /// Upper bounds in seconds, the same as etcd's. An SD card needs 5 to 50 ms.
@@ -30,7 +31,13 @@ impl StoreMetrics {
     }
 
     /// `pending_commits` is the number of transactions that wait for a majority.
-    pub(crate) fn append_to(&self, text: &mut MetricsText, status: &StoreStatus, pending_commits: usize) {
+    pub(crate) fn append_to(
+        &self,
+        text: &mut MetricsText,
+        status: &StoreStatus,
+        space: StoreSpace,
+        pending_commits: usize,
+    ) {
         for (name, help, value) in [
             (
                 "etcd_server_has_leader",
@@ -46,6 +53,12 @@ impl StoreMetrics {
             ("etcd_server_proposals_committed_total", "Last committed entry of the log.", status.committed),
             ("etcd_server_proposals_applied_total", "Last entry that this node has applied.", status.applied),
             ("etcd_server_proposals_pending", "Writes that wait for a majority.", pending_commits as u64),
+            ("etcd_mvcc_db_total_size_in_bytes", "Size of the cluster's state.", space.used_bytes),
+            (
+                "etcd_server_quota_backend_bytes",
+                "Quota of the cluster's state.",
+                space.quota_bytes.unwrap_or(0),
+            ),
         ] {
             text.append_value((name, "gauge", help), value as f64);
         }
@@ -70,7 +83,7 @@ mod tests {
         metrics.leader_changes.increment();
         let status = StoreStatus { role: RaftRole::Leader, leader: Some(1), ..StoreStatus::default() };
         let mut text = MetricsText::default();
-        metrics.append_to(&mut text, &status, 3);
+        metrics.append_to(&mut text, &status, StoreSpace::default(), 3);
         let text = text.into_string();
         metrics_docs::assert_documented("Raft", &text);
         for line in [

@@ -2,6 +2,7 @@
 //! [`RaftCore::tick`] passes time, [`RaftCore::step`] passes messages, and [`RaftCore::take_output`] returns
 //! the work to do. The Raft thread executes it in order and reports with [`RaftCore::on_persisted`].
 
+mod disk_space;
 mod election_backoff;
 mod election_timeout;
 mod entry_application;
@@ -10,12 +11,12 @@ mod membership;
 mod snapshots;
 mod status_report;
 
-pub(crate) use snapshots::{bootstrap_snapshot, build_snapshot, new_cluster_snapshot};
+pub(crate) use snapshots::{bootstrap_snapshot, new_cluster_snapshot};
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, Snapshot};
+use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
 use raft::{RawNode, Ready, StateRole};
 
 use crate::in_memory_log::{InMemoryLog, LogPosition, PersistedState, is_joint_configuration};
@@ -23,7 +24,8 @@ use crate::keyspace::Keyspace;
 use crate::kv::{CommitError, Revision};
 use crate::membership_change::MembershipChangeError;
 use crate::message_validation::{self, LOST_ENTRIES, MAX_MEMBERS};
-use crate::wire::{self, KeyspaceSnapshot};
+use crate::space::DiskSpace;
+use crate::wire::{KeyspaceSnapshot, StoreSnapshot};
 
 use election_backoff::ElectionBackoff;
 
@@ -50,7 +52,7 @@ pub(crate) struct RaftCoreConfig {
     pub snapshot_bytes: usize,
     /// Makes election timeouts depend only on this seed and the term, so that tests can repeat a simulation.
     pub election_seed: Option<u64>,
-    /// The newest log format that this node applies. It is [`wire::LOG_FORMAT_VERSION`], except in tests.
+    /// The newest log format that this node applies. It is [`crate::LOG_FORMAT_VERSION`], except in tests.
     pub supported_format: u32,
 }
 
@@ -61,21 +63,18 @@ pub(crate) enum DiskJob {
     /// Append entries to the log and sync it.
     Append { number: u64, hard_state: HardState, entries: Vec<Entry> },
     /// Replace all state by the leader's snapshot. The log continues after it.
-    InstallSnapshot { number: u64, hard_state: HardState, snapshot: Snapshot },
+    InstallSnapshot { number: u64, hard_state: HardState, snapshot: StoreSnapshot },
     /// Write this node's state as a snapshot, and start a new log after it. The new log begins with
     /// `later_entries`, which are in the current log already.
-    WriteSnapshot {
-        conf_state: ConfState,
-        at: LogPosition,
-        later_entries: Vec<Entry>,
-        keyspace: KeyspaceSnapshot,
-    },
+    WriteSnapshot { snapshot: StoreSnapshot, later_entries: Vec<Entry> },
 }
 
 /// The work and the answers that [`RaftCore::take_output`] returns.
 #[derive(Debug, Default)]
 pub(crate) struct RaftOutput {
     pub messages: Vec<Message>,
+    /// Messages with a snapshot, and the records that have to be added to it.
+    pub snapshot_messages: Vec<(Message, KeyspaceSnapshot)>,
     pub jobs: Vec<DiskJob>,
     pub commit_results: Vec<(RequestToken, Result<Revision, CommitError>)>,
     pub membership_results: Vec<(RequestToken, Result<(), MembershipChangeError>)>,
@@ -128,12 +127,27 @@ pub(crate) struct RaftCore {
     /// this position.
     last_snapshot: LogPosition,
     is_writing_snapshot: bool,
-    /// A snapshot is due because the files on disk are damaged.
+    /// A snapshot is due because the files on disk are damaged, or the last one has failed.
     must_rewrite_files: bool,
     /// After a failed snapshot, the tick of the next attempt.
     snapshot_retry_at: u64,
     /// Size of the log right after old entries were last removed.
     compacted_log_bytes: usize,
+    /// The size of the state in the previous and in the newest snapshot on disk.
+    snapshot_sizes: [u64; 2],
+    /// The size of the state in the snapshot that is being written.
+    next_snapshot_size: u64,
+    /// The records of the leader's snapshot, from the time when Raft accepts it until it is installed.
+    received_keyspace: Option<KeyspaceSnapshot>,
+    /// No snapshot is created for followers while the state is larger.
+    max_follower_snapshot_bytes: u64,
+    /// Whether the last request of a snapshot for a follower was refused because of its size.
+    was_snapshot_too_large: bool,
+    disk_space: DiskSpace,
+    /// What the followers have reported to this leader about their disks.
+    reported_disk_space: BTreeMap<u64, DiskSpace>,
+    /// The first tick at which a failing disk may cause another leadership transfer.
+    transfer_retry_at: u64,
     /// Sender of the last invalid message, and the reason. A member usually repeats an invalid message.
     last_invalid_message: Option<(u64, &'static str)>,
 }
@@ -148,13 +162,9 @@ impl RaftCore {
         let mut applied = state.base;
         let mut conf_state = ConfState::default();
         if let Some(snapshot) = &mut state.snapshot {
-            let data = std::mem::take(&mut snapshot.data);
-            let keyspace_snapshot =
-                wire::decode_keyspace(&data).map_err(|e| raft::Error::ConfigInvalid(e.to_string()))?;
-            keyspace.restore(keyspace_snapshot);
-            let metadata = snapshot.get_metadata();
-            applied = LogPosition { index: metadata.index, term: metadata.term };
-            conf_state = metadata.get_conf_state().clone();
+            keyspace.restore(std::mem::take(&mut snapshot.keyspace));
+            applied = snapshot.position;
+            conf_state = snapshot.conf_state.clone();
             state.hard_state.commit = state.hard_state.commit.max(applied.index);
             state.hard_state.term = state.hard_state.term.max(applied.term);
         }
@@ -177,6 +187,7 @@ impl RaftCore {
         let mut core = Self {
             config,
             raw_node,
+            snapshot_sizes: [keyspace.used_bytes(); 2],
             keyspace,
             election_backoff: ElectionBackoff::new(raft_config.id, hard_state.term),
             hard_state,
@@ -202,6 +213,13 @@ impl RaftCore {
             must_rewrite_files: false,
             snapshot_retry_at: 0,
             compacted_log_bytes: 0,
+            next_snapshot_size: 0,
+            received_keyspace: None,
+            max_follower_snapshot_bytes: u64::MAX,
+            was_snapshot_too_large: false,
+            disk_space: DiskSpace::Available,
+            reported_disk_space: BTreeMap::new(),
+            transfer_retry_at: 0,
             last_invalid_message: None,
         };
         core.compacted_log_bytes = core.raw_node.store().size_in_bytes();
@@ -257,22 +275,21 @@ impl RaftCore {
         if self.halt_reason.is_some() {
             return;
         }
-        if let Err(reason) = message_validation::validate_message(
-            &self.raw_node.raft,
-            self.installing_snapshot.is_some(),
-            &message,
-        ) {
-            if reason == LOST_ENTRIES && self.may_lead(message.from) {
-                self.halt_after_loss(&message);
+        let is_installing_snapshot = self.installing_snapshot.is_some();
+        let validation =
+            message_validation::validate_message(&self.raw_node.raft, is_installing_snapshot, &message);
+        let received_keyspace = match validation.and_then(|()| snapshots::take_keyspace(&mut message)) {
+            Ok(keyspace) => keyspace,
+            Err(LOST_ENTRIES) if self.may_lead(message.from) => return self.halt_after_loss(&message),
+            Err(reason) => {
+                let invalid = (message.from, reason);
+                if self.last_invalid_message.replace(invalid) != Some(invalid) {
+                    let (from, kind) = (format_args!("{:x}", message.from), message.msg_type());
+                    tracing::warn!(from, ?kind, %reason, "dropped invalid Raft message");
+                }
                 return;
             }
-            let invalid = (message.from, reason);
-            if self.last_invalid_message.replace(invalid) != Some(invalid) {
-                let (from, kind) = (format_args!("{:x}", message.from), message.msg_type());
-                tracing::warn!(from, ?kind, %reason, "dropped invalid Raft message");
-            }
-            return;
-        }
+        };
         self.last_heard.insert(message.from, self.current_tick);
         self.election_backoff.record_message(self.current_tick, message.from);
         match message.msg_type() {
@@ -286,13 +303,19 @@ impl RaftCore {
             let members: Vec<u64> = self.raw_node.raft.prs().iter().map(|(id, _)| *id).collect();
             self.last_heard.retain(|id, _| members.contains(id));
         }
+        self.record_reported_disk_space(&message);
         self.record_heartbeat_response(&mut message);
         if self.may_have_confirmed_lease(&message) {
             return;
         }
         let was_leader = self.raw_node.raft.state == StateRole::Leader;
+        let accepted_index = |node: &RawNode<InMemoryLog>| node.snap().map(|s| s.get_metadata().index);
+        let earlier_index = accepted_index(&self.raw_node);
         if let Err(error) = self.raw_node.step(message) {
             tracing::debug!(%error, "Raft refused a message");
+        }
+        if accepted_index(&self.raw_node) != earlier_index {
+            self.received_keyspace = received_keyspace;
         }
         if !was_leader {
             // Requests wait for the leader lease, and Raft sends the first heartbeat some ticks later. This does
@@ -338,24 +361,6 @@ impl RaftCore {
         {
             self.raw_node.transfer_leader(transferee);
         }
-    }
-
-    /// Transfers leadership to the active voter with the longest log, because this node's disk fails. Returns
-    /// false if no other voter is active.
-    pub(crate) fn transfer_leader_to_best_voter(&mut self) -> bool {
-        if self.raw_node.raft.state != StateRole::Leader || self.raw_node.raft.lead_transferee.is_some() {
-            return false;
-        }
-        let other_voters =
-            self.raw_node.raft.prs().iter().filter(|(id, _)| self.conf_state.voters.contains(id));
-        let active_voters =
-            other_voters.filter(|(id, _)| **id != self.config.id && self.is_recently_active(**id));
-        let Some(transferee) = active_voters.max_by_key(|(_, progress)| progress.matched).map(|(id, _)| *id)
-        else {
-            return false;
-        };
-        self.raw_node.transfer_leader(transferee);
-        true
     }
 
     pub(crate) fn report_unreachable(&mut self, peer: u64) {
@@ -417,8 +422,9 @@ impl RaftCore {
             self.output.messages.clear();
             return std::mem::take(&mut self.output);
         }
-        self.create_requested_snapshot();
         self.record_sent_snapshots();
+        self.add_records_to_snapshot_messages();
+        self.create_requested_snapshot();
         self.write_snapshot_if_due();
         std::mem::take(&mut self.output)
     }
@@ -439,7 +445,7 @@ impl RaftCore {
         self.send_leader_messages(number, ready.take_messages());
         self.hold_until_persisted(number, ready.take_persisted_messages());
         if !ready.snapshot().is_empty() {
-            self.install_snapshot(number, ready.snapshot().clone());
+            self.install_snapshot(number, ready.snapshot().get_metadata());
         } else if ready.must_sync() {
             self.raw_node.mut_store().append(ready.entries());
             let entries = ready.take_entries();
@@ -468,7 +474,8 @@ impl RaftCore {
 
     /// Holds back messages that depend on a vote or on entries until these are on disk. Other messages are
     /// sent immediately, so that a node with a slow disk does not seem dead.
-    fn hold_until_persisted(&mut self, number: u64, messages: Vec<Message>) {
+    fn hold_until_persisted(&mut self, number: u64, mut messages: Vec<Message>) {
+        self.add_disk_space_to_responses(&mut messages);
         let (immediate_messages, delayed_messages): (Vec<_>, Vec<_>) = messages.into_iter().partition(|m| {
             matches!(
                 m.msg_type(),
@@ -483,15 +490,17 @@ impl RaftCore {
         }
     }
 
-    fn install_snapshot(&mut self, number: u64, snapshot: Snapshot) {
-        let metadata = snapshot.get_metadata();
-        let position = LogPosition { index: metadata.index, term: metadata.term };
-        self.conf_state = metadata.get_conf_state().clone();
-        // Decoding cannot fail here, because `validate_snapshot` has already decoded the same bytes.
-        match wire::decode_keyspace(&snapshot.data) {
-            Ok(keyspace_snapshot) => self.keyspace.restore(keyspace_snapshot),
-            Err(error) => tracing::error!(%error, "cannot decode validated snapshot"),
-        }
+    fn install_snapshot(&mut self, number: u64, metadata: &SnapshotMetadata) {
+        let Some(keyspace) = self.received_keyspace.take() else {
+            // `step` keeps the records of each snapshot that Raft accepts.
+            self.halt_reason = Some("the records of the leader's snapshot are missing".to_owned());
+            return;
+        };
+        let snapshot = StoreSnapshot::from_metadata(metadata, keyspace);
+        let position = snapshot.position;
+        self.conf_state = snapshot.conf_state.clone();
+        self.keyspace.restore(snapshot.keyspace.clone());
+        self.snapshot_sizes = [self.keyspace.used_bytes(); 2];
         self.raw_node.mut_store().reset_to(position);
         self.applied = position;
         self.last_snapshot = position;
@@ -512,6 +521,7 @@ impl RaftCore {
         }
         self.snapshot_sent_at.clear();
         self.confirmed_heartbeats.clear();
+        self.reported_disk_space.clear();
         self.raw_node.mut_store().follower_snapshot = None;
     }
 

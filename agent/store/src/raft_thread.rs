@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use raft::eraftpb::{Entry, HardState};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
+use crate::disk_reserve::DiskGauge;
 use crate::disk_storage::DiskStorage;
 use crate::in_memory_log::PersistedState;
 use crate::keyspace::Keyspace;
@@ -24,6 +25,7 @@ use crate::membership_change::{BootstrapError, MembershipChangeError};
 use crate::metrics::StoreMetrics;
 use crate::raft_core::{DiskJob, RaftCore, RaftCoreConfig, RaftOutput, RequestToken, bootstrap_snapshot};
 use crate::raft_transport::RaftTransport;
+use crate::space::DiskSpace;
 use crate::status::{RaftRole, StoreStatus};
 use crate::thread_messages::{RaftCommand, WriterReport, WriterTask};
 use crate::thread_priority::{prioritize_current_thread, prioritize_io_of_current_thread};
@@ -37,6 +39,8 @@ const POSITION_UPDATE_TICKS: u32 = 5;
 /// If a disk write takes more ticks than this, normally ten seconds, the leader transfers its leadership. Until
 /// then, commits continue with the disks of the other voters, and their entries wait in this node's memory.
 const DISK_WRITE_TIMEOUT_TICKS: u32 = 100;
+/// Why nothing can be committed while the disks of a majority are [`DiskSpace::Unwritable`].
+pub(crate) const UNWRITABLE_MAJORITY: &str = "the disks of a majority of the voters are full or fail: `kube-config check` on each voter names the cause";
 
 struct PendingCommit {
     reply: oneshot::Sender<Result<Revision, CommitError>>,
@@ -57,6 +61,9 @@ pub(crate) struct RaftThread {
     pub queued_message_bytes: Arc<AtomicUsize>,
     pub requests: PendingRequests,
     pub disk_health: DiskHealth,
+    pub disk_gauge: DiskGauge,
+    /// The size of the largest state that is sent to a follower.
+    pub max_snapshot_bytes: u64,
     pub lease_clock: LeaseClock,
     /// How late the ticks were in total, without the delays that were reported as missed ticks.
     pub tick_delay: Duration,
@@ -141,6 +148,7 @@ impl RaftThread {
     /// store closes.
     fn run_once(&mut self, next_tick: &mut Instant) -> bool {
         let open = self.handle_commands(*next_tick);
+        self.update_limits();
         let now = Instant::now();
         if now >= *next_tick {
             self.report_missed_ticks(now - *next_tick);
@@ -159,6 +167,17 @@ impl RaftThread {
         }
         self.publish_status();
         open
+    }
+
+    /// Tells Raft the state of the disk and the limit of snapshots.
+    fn update_limits(&mut self) {
+        let is_failing = self.disk_health.is_failing(self.tick_interval * DISK_WRITE_TIMEOUT_TICKS);
+        self.core.set_disk_space(if is_failing {
+            DiskSpace::Unwritable
+        } else {
+            self.disk_gauge.get().space
+        });
+        self.core.set_max_follower_snapshot_bytes(self.max_snapshot_bytes);
     }
 
     /// On a busy node, each tick is a little late, so the delays are added up.
@@ -214,6 +233,7 @@ impl RaftThread {
             RaftCommand::TransferLeader(transferee) => self.core.transfer_leader(transferee),
             RaftCommand::Bootstrap(reply) => self.start_bootstrap(reply),
             RaftCommand::WriterReport(report) => self.handle_writer_report(report),
+            RaftCommand::LimitSnapshots(bytes) => self.max_snapshot_bytes = bytes,
             // `handle_commands` handles this command itself.
             RaftCommand::Close => {}
         }
@@ -262,7 +282,7 @@ impl RaftThread {
         let Some(reply) = self.requests.bootstrap.take() else { return };
         let result = result.map_err(|error| BootstrapError::Disk(error.to_string())).and_then(|()| {
             let snapshot = bootstrap_snapshot(self.config.id);
-            let base = crate::replica_files::snapshot_position(&snapshot);
+            let base = snapshot.position;
             let hard_state = HardState { term: 1, vote: 0, commit: 1 };
             let state =
                 PersistedState { hard_state, base, snapshot: Some(snapshot), ..PersistedState::default() };
@@ -278,9 +298,12 @@ impl RaftThread {
         self.lease_clock.record_tick(Instant::now());
         self.core.tick();
         self.requests.ticks_since_status += 1;
-        let disk_write_timeout = self.tick_interval * DISK_WRITE_TIMEOUT_TICKS;
-        if self.disk_health.is_failing(disk_write_timeout) && self.core.transfer_leader_to_best_voter() {
-            tracing::warn!("transferring leadership, because the disk does not respond");
+        if self.core.transfer_leader_to_better_disk() {
+            tracing::warn!("transferring leadership, because the disk is full or does not respond");
+        }
+        if !self.core.commits_alone() && self.core.majority_disk_space() == Some(DiskSpace::Unwritable) {
+            // These entries are committed if the disks recover.
+            self.core.fail_pending_proposals(&CommitError::Disk(UNWRITABLE_MAJORITY.to_owned()));
         }
     }
 
@@ -296,6 +319,9 @@ impl RaftThread {
     fn execute_output(&mut self, output: RaftOutput) -> bool {
         for message in output.messages {
             self.transport.send(message.to, wire::encode_message(&message));
+        }
+        for (message, keyspace) in output.snapshot_messages {
+            self.transport.send(message.to, wire::encode_snapshot_message(&message, &keyspace));
         }
         for (token, result) in output.commit_results {
             if let Some(pending_commit) = self.requests.commits.remove(&token) {

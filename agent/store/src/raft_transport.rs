@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-/// The largest message that [`Store::receive_message`](crate::Store::receive_message) accepts: a snapshot of the
-/// whole state.
-pub const MAX_MESSAGE_BYTES: usize = 128 << 20;
+/// No store sends or accepts a larger message. [`Store::max_snapshot_bytes`](crate::Store::max_snapshot_bytes) is
+/// the limit for the memory of its members.
+pub const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// Sends Raft messages to other members.
 pub trait RaftTransport: Send + Sync + 'static {

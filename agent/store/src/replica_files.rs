@@ -1,27 +1,25 @@
 //! Reads the files in the store's directory, and finds out whether they are damaged.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use raft::eraftpb::Snapshot;
 use rustix::io::Errno;
 
 use crate::in_memory_log::{LogPosition, PersistedState};
-use crate::log_format::{self, LOG_MAGIC, LogEnd, ParsedLog, read_u32, read_u64};
+use crate::log_format::{self, LOG_MAGIC, LogEnd, ParsedLog};
 use crate::open_error::{FileDamage, StoreOpenError};
-use crate::wire;
+use crate::snapshot_file::{SNAPSHOT_MAGIC, find_snapshot_damage, read_snapshot_file};
+use crate::wire::StoreSnapshot;
 
 pub(crate) const LOG: &str = "log";
 pub(crate) const PREVIOUS_LOG: &str = "log.prev";
 pub(crate) const SNAPSHOT: &str = "snapshot";
 pub(crate) const PREVIOUS_SNAPSHOT: &str = "snapshot.prev";
 
-const SNAPSHOT_MAGIC: &[u8; 8] = b"BRAMSNP1";
-const SNAPSHOT_HEADER_BYTES: usize = 20;
-/// The store writes no larger files. Only this much of a file is read, so a larger one counts as damaged.
+/// The store writes no larger logs. Only this much of a log is read, so a larger one counts as damaged.
 const MAX_FILE_BYTES: u64 = 1 << 30;
 const READ_BYTES: usize = 1 << 20;
 /// The disk reads at least this much at once, so one unreadable sector affects a whole block.
@@ -77,7 +75,7 @@ pub(crate) fn load_replica(dir: &Path) -> Result<LoadedReplica, StoreOpenError> 
     }
     let log_end = LogEnd { salt: log.salt, next_sequence: log.next_sequence, next_offset: log.next_offset };
 
-    let snapshot_end = snapshot.as_ref().map_or(LogPosition::default(), snapshot_position);
+    let snapshot_end = snapshot.as_ref().map_or(LogPosition::default(), |snapshot| snapshot.position);
     let missing_snapshot =
         |log_base| log_error(FileDamage::MissingSnapshot { log_base, snapshot_end: snapshot_end.index });
     // The previous log is only needed for a damaged snapshot, and for followers that lag behind. So it does
@@ -134,7 +132,7 @@ pub(crate) fn find_damage(dir: &Path, log_end: &LogEnd) -> Result<Option<Replica
     }
     drop(log);
     let path = dir.join(SNAPSHOT);
-    let damage = load_snapshot(&path)?.and_then(Result::err);
+    let damage = verify_snapshot(&path)?.and_then(Result::err);
     Ok(damage.map(|reason| ReplicaDamage { path, offset: 0, reason, last_index: None }))
 }
 
@@ -153,7 +151,7 @@ fn load_log(path: &Path) -> Result<Option<ParsedLog>, StoreOpenError> {
 }
 
 struct SnapshotFiles {
-    snapshot: Option<Snapshot>,
+    snapshot: Option<StoreSnapshot>,
     uses_previous_snapshot: bool,
     damage: Option<ReplicaDamage>,
 }
@@ -178,48 +176,47 @@ fn load_snapshots(dir: &Path) -> Result<SnapshotFiles, StoreOpenError> {
     Ok(SnapshotFiles { snapshot: None, uses_previous_snapshot: false, damage })
 }
 
-fn load_snapshot(path: &Path) -> Result<Option<Result<Snapshot, FileDamage>>, StoreOpenError> {
-    let Some(content) = read_file(path)? else { return Ok(None) };
-    if has_newer_format(&content.bytes, SNAPSHOT_MAGIC) {
+/// `None` if the file does not exist.
+type SnapshotContent<T> = Option<Result<T, FileDamage>>;
+
+fn load_snapshot(path: &Path) -> Result<SnapshotContent<StoreSnapshot>, StoreOpenError> {
+    match verify_snapshot(path)? {
+        Some(Ok(file)) => classify_read_error(path, read_snapshot_file(&file).map(Ok)),
+        Some(Err(damage)) => Ok(Some(Err(damage))),
+        None => Ok(None),
+    }
+}
+
+/// Opens a snapshot and compares its checksum.
+pub(crate) fn verify_snapshot(path: &Path) -> Result<SnapshotContent<File>, StoreOpenError> {
+    let mut magic = Vec::new();
+    let mut verify = || {
+        File::open(path)?.take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut magic)?;
+        let file = File::open(path)?;
+        Ok(find_snapshot_damage(&file)?.map_or(Ok(file), Err))
+    };
+    let result = verify();
+    if has_newer_format(&magic, SNAPSHOT_MAGIC) {
         return Err(StoreOpenError::NewerFormat(path.to_owned()));
     }
-    if content.unreadable_offset.is_some() {
-        return Ok(Some(Err(FileDamage::Unreadable)));
+    classify_read_error(path, result)
+}
+
+fn classify_read_error<T>(
+    path: &Path,
+    result: io::Result<Result<T, FileDamage>>,
+) -> Result<SnapshotContent<T>, StoreOpenError> {
+    match result {
+        Ok(content) => Ok(Some(content)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if is_media_error(&error) => Ok(Some(Err(FileDamage::Unreadable))),
+        Err(source) => Err(StoreOpenError::Io { path: path.to_owned(), source }),
     }
-    Ok(Some(parse_snapshot(&content.bytes)))
 }
 
 /// Whether the file has the magic bytes of a later format version.
 fn has_newer_format(bytes: &[u8], magic: &[u8; 8]) -> bool {
     bytes.len() >= 8 && bytes[..7] == magic[..7] && bytes[7].is_ascii_digit() && bytes[7] > magic[7]
-}
-
-fn parse_snapshot(bytes: &[u8]) -> Result<Snapshot, FileDamage> {
-    if bytes.len() < SNAPSHOT_HEADER_BYTES || &bytes[..8] != SNAPSHOT_MAGIC {
-        return Err(FileDamage::NotASnapshot);
-    }
-    let payload = &bytes[SNAPSHOT_HEADER_BYTES..];
-    if read_u64(bytes, 8) != payload.len() as u64 {
-        return Err(FileDamage::WrongLength);
-    }
-    if crc32fast::hash(payload) != read_u32(bytes, 16) {
-        return Err(FileDamage::WrongChecksum);
-    }
-    Ok(wire::decode_snapshot(payload)?)
-}
-
-/// Returns the header that precedes the payload in a snapshot file.
-pub(crate) fn encode_snapshot_header(payload: &[u8]) -> Vec<u8> {
-    let mut header = Vec::with_capacity(SNAPSHOT_HEADER_BYTES);
-    header.extend_from_slice(SNAPSHOT_MAGIC);
-    header.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-    header.extend_from_slice(&crc32fast::hash(payload).to_le_bytes());
-    header
-}
-
-pub(crate) fn snapshot_position(snapshot: &Snapshot) -> LogPosition {
-    let metadata = snapshot.get_metadata();
-    LogPosition { index: metadata.index, term: metadata.term }
 }
 
 struct FileContent {

@@ -14,10 +14,10 @@ use crate::in_memory_log::{LogPosition, PersistedState};
 use crate::keyspace::{Keyspace, WatchLimits};
 use crate::kv::Revision;
 use crate::open_error::StoreOpenError;
-use crate::raft_core::{DiskJob, RaftCore, RaftCoreConfig, build_snapshot};
+use crate::raft_core::{DiskJob, RaftCore, RaftCoreConfig};
 use crate::replica_files::{PREVIOUS_SNAPSHOT, SNAPSHOT, load_replica};
 use crate::status::StoreStatus;
-use crate::wire::{self, KeyspaceSnapshot};
+use crate::wire::{self, KeyspaceSnapshot, StoreSnapshot};
 
 /// Added to the revision after a loss, so that no client sees a lower revision than before, or another state
 /// at the same one. The documentation of etcd recommends this number for restored snapshots.
@@ -67,8 +67,8 @@ pub fn recover_only_voter(
     let new_revision = kept_revision + REVISION_GAP;
     let position = LogPosition { index: status.last_index + LOG_INDEX_GAP, term: status.term + 1 };
     let conf_state = ConfState { voters: vec![id], ..ConfState::default() };
-    let snapshot =
-        build_snapshot(KeyspaceSnapshot { revision: new_revision, ..keyspace }, position, conf_state);
+    let keyspace = KeyspaceSnapshot { revision: new_revision, ..keyspace };
+    let snapshot = StoreSnapshot { position, conf_state, keyspace };
     let hard_state = HardState { term: position.term, vote: 0, commit: position.index };
     disk.replace_state(&snapshot, &hard_state).map_err(io_error)?;
     Ok(Some(DataLoss {
@@ -102,7 +102,8 @@ fn replay_as_only_voter(
     let finish_jobs = |core: &mut RaftCore| {
         loop {
             let jobs = core.take_output().jobs;
-            let Some(DiskJob::Append { number, .. }) = jobs.last() else { return };
+            let is_append = |job: &&DiskJob| matches!(job, DiskJob::Append { .. });
+            let Some(DiskJob::Append { number, .. }) = jobs.iter().rfind(is_append) else { return };
             core.on_persisted(*number);
         }
     };

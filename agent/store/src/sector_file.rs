@@ -10,6 +10,8 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+use crate::disk_reserve::{allocate, allocated_length, is_out_of_space};
+
 /// The size of a sector of almost all disks. Disks with larger ones get whole pages from the page cache.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 /// The alignment in memory that every disk accepts.
@@ -33,6 +35,8 @@ pub(crate) struct SectorFile {
     end: u64,
     /// Length of the file with its reserved space.
     length: u64,
+    /// The file can grow to this length on a full disk.
+    allocated_length: u64,
 }
 
 impl SectorFile {
@@ -47,20 +51,46 @@ impl SectorFile {
         // Some file systems cannot do this. They use the page cache.
         let _ = rustix::fs::fcntl_setfl(&file, OFlags::DIRECT);
         let length = file.metadata()?.len();
-        Ok(Self { file, partial_sector, end, length })
+        Ok(Self { allocated_length: allocated_length(&file)?, file, partial_sector, end, length })
+    }
+
+    /// How much can be written without further disk space.
+    pub(crate) fn remaining_bytes(&self) -> u64 {
+        self.allocated_length.max(self.length).saturating_sub(self.end)
+    }
+
+    /// Allocates disk space for at least this many further bytes.
+    pub(crate) fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        if self.remaining_bytes() >= bytes {
+            return Ok(());
+        }
+        // Each allocation writes metadata of the file system.
+        let length = (self.end + bytes).next_multiple_of(MAX_RESERVED_BYTES);
+        let result = allocate(&self.file, length);
+        // A failed allocation can have succeeded in part.
+        self.allocated_length = if result.is_ok() { length } else { allocated_length(&self.file)? };
+        result
     }
 
     /// Writes these bytes after the data. They belong to the data after a call of [`Self::advance`]. Until
     /// then, the next write replaces them.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let data_end = (self.end + bytes.len() as u64).next_multiple_of(SECTOR_BYTES);
+        if data_end <= self.length {
+            return self.write_up_to(bytes, data_end);
+        }
+        let reserved_bytes = self.length.clamp(MIN_RESERVED_BYTES, MAX_RESERVED_BYTES);
+        match self.write_up_to(bytes, (data_end + reserved_bytes).next_multiple_of(BLOCK_BYTES)) {
+            Err(error) if is_out_of_space(&error) => self.write_up_to(bytes, data_end),
+            result => result,
+        }
+    }
+
+    /// Writes these bytes after the data, and then zeros up to the offset `write_end`.
+    fn write_up_to(&mut self, bytes: &[u8], write_end: u64) -> io::Result<()> {
         let start = self.end - self.partial_sector.len() as u64;
         let data_length = self.partial_sector.len() + bytes.len();
-        let mut write_length = data_length.next_multiple_of(SECTOR_BYTES as usize);
-        if start + write_length as u64 > self.length {
-            let reserved_bytes = self.length.clamp(MIN_RESERVED_BYTES, MAX_RESERVED_BYTES);
-            let new_length = (start + write_length as u64 + reserved_bytes).next_multiple_of(BLOCK_BYTES);
-            write_length = (new_length - start) as usize;
-        }
+        let write_length = (write_end - start) as usize;
         let mut buffer = vec![0; write_length + BUFFER_ALIGNMENT];
         let offset = buffer.as_ptr().align_offset(BUFFER_ALIGNMENT);
         let sectors = &mut buffer[offset..offset + write_length];
@@ -74,7 +104,7 @@ impl SectorFile {
             }
             result => result?,
         }
-        self.length = self.length.max(start + write_length as u64);
+        self.length = self.length.max(write_end);
         Ok(())
     }
 

@@ -19,7 +19,7 @@ impl KeyspaceSnapshot {
     }
 
     pub fn encode(self) -> Vec<u8> {
-        wire::encode_keyspace(self)
+        wire::encode_keyspace(&self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {

@@ -1,5 +1,7 @@
 //! The Raft status of a node and, on the leader, of the other members.
 
+use crate::space::DiskSpace;
+
 /// A node's role in Raft. The status page shows the variants' names in lower case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RaftRole {
@@ -60,6 +62,9 @@ pub struct StoreStatus {
     pub progress: Vec<MemberProgress>,
     /// The last write error, until a write succeeds again.
     pub disk_error: Option<String>,
+    pub disk_space: DiskSpace,
+    /// The best state that the disks of a majority of the voters have. Only the leader knows it.
+    pub majority_disk_space: Option<DiskSpace>,
     /// Why this node no longer takes part: the log needs a newer agent, or this node has lost entries.
     pub halt_reason: Option<String>,
     /// Whether this node no longer takes part because its disk lost log entries that it had acknowledged. It
@@ -82,6 +87,8 @@ impl StoreStatus {
             || self.outgoing_voters != other.outgoing_voters
             || self.incoming_voters != other.incoming_voters
             || self.disk_error != other.disk_error
+            || self.disk_space != other.disk_space
+            || self.majority_disk_space != other.majority_disk_space
             || self.halt_reason != other.halt_reason
             || progress(self) != progress(other)
     }

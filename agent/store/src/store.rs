@@ -1,7 +1,7 @@
 //! [`Store`], the handle to a running replicated key-value store.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use prometheus_text::MetricsText;
 use tokio::sync::{Semaphore, oneshot, watch};
 
+use crate::disk_reserve::DiskGauge;
 use crate::disk_storage::{DiskFaultInjector, DiskStorage};
 use crate::disk_writer::DiskWriter;
 use crate::keyspace::{Keyspace, WatchLimits};
@@ -20,8 +21,9 @@ use crate::membership_change::{BootstrapError, MembershipChangeError, RaftMember
 use crate::metrics::StoreMetrics;
 use crate::open_error::StoreOpenError;
 use crate::raft_core::{RaftCore, RaftCoreConfig};
-use crate::raft_thread::{DiskHealth, PendingRequests, RaftThread};
+use crate::raft_thread::{DiskHealth, PendingRequests, RaftThread, UNWRITABLE_MAJORITY};
 use crate::raft_transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError, is_snapshot_message};
+use crate::space::{DiskSpace, StoreSpace};
 use crate::status::{RaftRole, StoreStatus};
 use crate::thread_messages::{Proposal, RaftCommand};
 use crate::{thread_priority, wire};
@@ -29,8 +31,10 @@ use crate::{thread_priority, wire};
 /// Maximum size of a message without a snapshot. Raft can merge several appends for a member into one
 /// message.
 const MAX_APPEND_MESSAGE_BYTES: usize = 16 << 20;
-/// Maximum total size of the received messages that wait for the Raft thread.
-const MAX_QUEUED_MESSAGE_BYTES: usize = 160 << 20;
+/// Maximum total size of the received messages that wait for the Raft thread, besides a snapshot.
+const MAX_QUEUED_MESSAGE_BYTES: usize = 32 << 20;
+/// All members accept a snapshot of this size, whatever their version and quota.
+const MIN_SNAPSHOT_LIMIT_BYTES: usize = 128 << 20;
 const MAX_PENDING_COMMITS: usize = 1024;
 /// How often a waiting read checks the leader lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -62,6 +66,8 @@ pub struct StoreConfig {
     /// Size of the log after which a snapshot is written and the log is shortened.
     pub snapshot_bytes: usize,
     pub max_txn_bytes: usize,
+    /// Disk space that is allocated for the log in advance, so that deletions work on a full disk.
+    pub log_reserve_bytes: u64,
     /// Makes disk operations fail in tests.
     #[doc(hidden)]
     pub disk_fault: Option<DiskFaultInjector>,
@@ -83,6 +89,8 @@ impl StoreConfig {
             snapshot_entries: 10_000,
             snapshot_bytes: 4 << 20,
             max_txn_bytes: 2 << 20,
+            // Twice the size of the commits that can be pending when the disk becomes full.
+            log_reserve_bytes: 16 << 20,
             disk_fault: None,
         }
     }
@@ -115,6 +123,9 @@ struct StoreInner {
     keyspace: Arc<Keyspace>,
     /// The newest log format that all members support.
     supported_format: AtomicU32,
+    /// 0 if there is no quota.
+    quota_bytes: AtomicU64,
+    disk_gauge: DiskGauge,
     status: watch::Receiver<StoreStatus>,
     /// Limits the number of pending commits.
     commit_permits: Arc<Semaphore>,
@@ -141,9 +152,13 @@ impl Store {
         transport: Arc<dyn RaftTransport>,
     ) -> Result<Store, StoreOpenError> {
         let (dir, fault) = (config.dir.clone(), config.disk_fault.clone());
-        let has_been_opened = config.has_been_opened;
-        let open_result =
-            tokio::task::spawn_blocking(move || DiskStorage::open(&dir, has_been_opened, fault)).await;
+        let (has_been_opened, reserve_bytes) = (config.has_been_opened, config.log_reserve_bytes);
+        let open = move || {
+            let (mut disk, state) = DiskStorage::open(&dir, has_been_opened, fault)?;
+            disk.keep_reserve(reserve_bytes);
+            Ok::<_, StoreOpenError>((disk, state))
+        };
+        let open_result = tokio::task::spawn_blocking(open).await;
         let (disk, state) = open_result.map_err(|e| StoreOpenError::InvalidConfig(e.to_string()))??;
         let limits = WatchLimits {
             history_events: config.history_events,
@@ -183,6 +198,7 @@ impl Store {
         let closing = Arc::new(AtomicBool::new(false));
         let leader_lease = LeaseExpiry::new();
         let metrics = Arc::new(StoreMetrics::default());
+        let disk_gauge = disk.gauge();
         let disk = Arc::new(Mutex::new(disk));
         let writer = DiskWriter {
             disk: Arc::clone(&disk),
@@ -213,6 +229,8 @@ impl Store {
             queued_message_bytes: Arc::clone(&queued_message_bytes),
             requests: PendingRequests::default(),
             disk_health: DiskHealth::default(),
+            disk_gauge: disk_gauge.clone(),
+            max_snapshot_bytes: MIN_SNAPSHOT_LIMIT_BYTES as u64,
             metrics: Arc::clone(&metrics),
         };
         let threads = StoreThreads {
@@ -228,6 +246,8 @@ impl Store {
             commands,
             keyspace,
             supported_format: AtomicU32::new(0),
+            quota_bytes: AtomicU64::new(0),
+            disk_gauge,
             status,
             commit_permits: Arc::new(Semaphore::new(MAX_PENDING_COMMITS)),
             commit_size_permits: Arc::new(Semaphore::new(MAX_PENDING_COMMIT_KIB)),
@@ -252,14 +272,17 @@ impl Store {
     /// member at the other end of the connection, if that is known.
     pub fn receive_message(&self, message: Bytes, sender: Option<u64>) -> Result<(), ReceiveError> {
         let size = message.len();
-        let limit = if is_snapshot_message(&message) { MAX_MESSAGE_BYTES } else { MAX_APPEND_MESSAGE_BYTES };
+        let limit =
+            if is_snapshot_message(&message) { self.max_snapshot_bytes() } else { MAX_APPEND_MESSAGE_BYTES };
         if size > limit {
             return Err(ReceiveError::TooLarge(size));
         }
-        if self.inner.queued_message_bytes.load(Ordering::Relaxed) + size > MAX_QUEUED_MESSAGE_BYTES {
+        if self.inner.queued_message_bytes.load(Ordering::Relaxed) + size
+            > self.max_snapshot_bytes() + MAX_QUEUED_MESSAGE_BYTES
+        {
             return Err(ReceiveError::QueueFull);
         }
-        let message = wire::decode_message(&message).map_err(|e| ReceiveError::Undecodable(e.to_string()))?;
+        let message = wire::decode_message(message).map_err(|e| ReceiveError::Undecodable(e.to_string()))?;
         if message.to != self.inner.id {
             return Err(ReceiveError::WrongRecipient(message.to));
         }
@@ -288,7 +311,22 @@ impl Store {
     /// Appends the metrics of Raft and its log.
     pub fn append_metrics(&self, text: &mut MetricsText) {
         let pending_commits = MAX_PENDING_COMMITS - self.inner.commit_permits.available_permits();
-        self.inner.metrics.append_to(text, &self.inner.status.borrow(), pending_commits);
+        let space = self.space();
+        self.inner.metrics.append_to(text, &self.inner.status.borrow(), space, pending_commits);
+    }
+
+    /// Sets the quota that [`Kv::space`] reports. The store opens and commits whatever its size is.
+    pub fn set_quota(&self, bytes: u64) {
+        if self.inner.quota_bytes.swap(bytes, Ordering::Relaxed) != bytes {
+            let _ = self.send_command(RaftCommand::LimitSnapshots(self.max_snapshot_bytes() as u64));
+        }
+    }
+
+    /// The size of the largest state that this member sends or receives as a whole, which needs memory for two
+    /// further copies.
+    pub fn max_snapshot_bytes(&self) -> usize {
+        let bytes = self.inner.quota_bytes.load(Ordering::Relaxed).saturating_mul(2);
+        usize::try_from(bytes).unwrap_or(usize::MAX).clamp(MIN_SNAPSHOT_LIMIT_BYTES, MAX_MESSAGE_BYTES)
     }
 
     /// Waits until reads on this node are up to date, or until it no longer leads. A leader without contact to
@@ -411,6 +449,16 @@ impl Kv for Store {
         self.inner.keyspace.revision()
     }
 
+    fn space(&self) -> StoreSpace {
+        let (used_bytes, own_disk) = (self.inner.keyspace.used_bytes(), self.inner.disk_gauge.get().space);
+        let status = self.inner.status.borrow();
+        StoreSpace {
+            used_bytes,
+            quota_bytes: Some(self.inner.quota_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0),
+            disk: status.majority_disk_space.unwrap_or(own_disk),
+        }
+    }
+
     fn leader_term(&self) -> Option<u64> {
         let status = self.inner.status.borrow();
         status.leading.then_some(status.term)
@@ -434,6 +482,14 @@ impl Kv for Store {
             }
             if let Some(error) = &status.disk_error {
                 return Err(CommitError::Disk(error.clone()));
+            }
+            // An entry that does not fit would stay before all later ones, also before small deletions.
+            let is_too_large = inner.disk_gauge.get().max_txn_bytes.is_some_and(|limit| size as u64 > limit);
+            match status.majority_disk_space {
+                Some(DiskSpace::Unwritable) => return Err(CommitError::Disk(UNWRITABLE_MAJORITY.to_owned())),
+                Some(DiskSpace::Available) => {}
+                _ if is_too_large => return Err(CommitError::Disk("the leader's disk is full".to_owned())),
+                _ => {}
             }
         }
         let txn = if inner.supported_format.load(Ordering::Relaxed) < txn.required_format() {

@@ -2,13 +2,14 @@
 
 use std::io;
 
-use raft::eraftpb::{Message, Snapshot};
+use raft::eraftpb::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::in_memory_log::LogPosition;
 use crate::kv::{CommitError, Revision};
 use crate::membership_change::{BootstrapError, MembershipChangeError, RaftMembershipChange};
 use crate::raft_core::DiskJob;
+use crate::wire::StoreSnapshot;
 
 /// What the Raft thread receives.
 pub(crate) enum RaftCommand {
@@ -21,6 +22,8 @@ pub(crate) enum RaftCommand {
     TransferLeader(u64),
     Bootstrap(oneshot::Sender<Result<(), BootstrapError>>),
     WriterReport(WriterReport),
+    /// The size of the largest state that is sent to a follower.
+    LimitSnapshots(u64),
     Close,
 }
 
@@ -36,7 +39,7 @@ pub(crate) struct Proposal {
 pub(crate) enum WriterTask {
     Job(DiskJob),
     /// Write the first snapshot of a new cluster.
-    Bootstrap(Snapshot),
+    Bootstrap(StoreSnapshot),
 }
 
 /// What the writer reports to the Raft thread.

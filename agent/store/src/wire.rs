@@ -6,11 +6,18 @@
 //! agent with an older format then stops before the entry. The leader writes only what all members support
 //! ([`crate::Store::set_supported_format`]), and [`crate::kv::Txn`] converts transactions until then.
 
+mod snapshots;
+
+pub(crate) use snapshots::{
+    StoreSnapshot, encode_keyspace, encode_snapshot_message, encoded_snapshot_length, read_snapshot,
+    write_snapshot,
+};
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use raft::eraftpb::{Entry, Message, Snapshot};
+use raft::eraftpb::{Entry, Message};
 
 use crate::kv::{KvRecord, KvWrite, Precondition, Revision, Txn};
 
@@ -158,30 +165,25 @@ pub(crate) fn max_encoded_size(txn: &Txn) -> usize {
     txn.writes.iter().map(|w| w.key.len() + w.value.as_ref().map_or(0, Bytes::len) + 32).sum()
 }
 
-pub(crate) fn encode_keyspace(snapshot: KeyspaceSnapshot) -> Vec<u8> {
-    let records = snapshot.records.into_iter().map(|record| RecordMessage {
-        key: record.key.to_string(),
-        value: record.value,
-        created: record.create_revision,
-        modified: record.mod_revision,
-    });
-    KeyspaceMessage { revision: snapshot.revision, records: records.collect(), needs: 0 }.encode_to_vec()
-}
-
 pub(crate) fn decode_keyspace(bytes: &[u8]) -> Result<KeyspaceSnapshot, DecodeError> {
     // Decoding from a slice copies each value. Values that share one large buffer would keep all of it in
     // memory.
-    let message = KeyspaceMessage::decode(bytes).map_err(malformed("snapshot"))?;
-    if message.needs > LOG_FORMAT_VERSION {
-        return Err(DecodeError::NewerFormat { needs: message.needs });
+    KeyspaceMessage::decode(bytes).map_err(malformed("snapshot"))?.into_snapshot()
+}
+
+impl KeyspaceMessage {
+    fn into_snapshot(self) -> Result<KeyspaceSnapshot, DecodeError> {
+        if self.needs > LOG_FORMAT_VERSION {
+            return Err(DecodeError::NewerFormat { needs: self.needs });
+        }
+        let records = self.records.into_iter().map(|record| KvRecord {
+            key: Arc::from(record.key),
+            value: record.value,
+            create_revision: record.created,
+            mod_revision: record.modified,
+        });
+        Ok(KeyspaceSnapshot { revision: self.revision, records: records.collect() })
     }
-    let records = message.records.into_iter().map(|record| KvRecord {
-        key: Arc::from(record.key),
-        value: record.value,
-        create_revision: record.created,
-        mod_revision: record.modified,
-    });
-    Ok(KeyspaceSnapshot { revision: message.revision, records: records.collect() })
 }
 
 pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
@@ -192,19 +194,12 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     Entry::decode(bytes).map_err(malformed("log entry"))
 }
 
-pub(crate) fn encode_snapshot(snapshot: &Snapshot) -> Vec<u8> {
-    snapshot.encode_to_vec()
-}
-
-pub(crate) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
-    Snapshot::decode(bytes).map_err(malformed("snapshot"))
-}
-
 pub(crate) fn encode_message(message: &Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-pub(crate) fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
+/// Decoding from a slice would copy the records of a snapshot twice.
+pub(crate) fn decode_message(bytes: Bytes) -> Result<Message, DecodeError> {
     Message::decode(bytes).map_err(malformed("Raft message"))
 }
 
@@ -219,8 +214,8 @@ mod tests {
         fn any_bytes_decode_or_fail_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_txn(Bytes::from(bytes.clone()));
             let _ = decode_keyspace(&bytes);
-            let _ = decode_message(&bytes);
-            let _ = decode_snapshot(&bytes);
+            let _ = read_snapshot(&mut bytes.as_slice());
+            let _ = decode_message(bytes.into());
         }
 
         #[test]

@@ -386,8 +386,8 @@ async fn an_idle_cluster_writes_nothing() {
     let mut configs = store_configs(&dir, 3);
     for config in &mut configs {
         let counter = Arc::clone(&operations);
-        config.disk_fault = Some(Arc::new(move |_| {
-            *counter.lock().unwrap() += 1;
+        config.disk_fault = Some(Arc::new(move |operation| {
+            *counter.lock().unwrap() += usize::from(operation != DiskOperation::Reserve);
             Ok(())
         }));
     }

@@ -13,14 +13,9 @@ fn hard_state(term: u64, commit: u64) -> HardState {
     HardState { term, vote: 1, commit }
 }
 
-fn empty_snapshot(index: u64, term: u64) -> Snapshot {
-    let mut snapshot =
-        Snapshot { data: wire::encode_keyspace(wire::KeyspaceSnapshot::default()), ..Snapshot::default() };
-    let metadata = snapshot.mut_metadata();
-    metadata.index = index;
-    metadata.term = term;
-    metadata.set_conf_state(ConfState { voters: vec![1], ..ConfState::default() });
-    snapshot
+fn empty_snapshot(index: u64, term: u64) -> StoreSnapshot {
+    let conf_state = ConfState { voters: vec![1], ..ConfState::default() };
+    StoreSnapshot { position: LogPosition { index, term }, conf_state, ..StoreSnapshot::default() }
 }
 
 fn open_disk(dir: &TempDir) -> (DiskStorage, PersistedState) {
@@ -40,10 +35,10 @@ fn write_five_entries(dir: &TempDir) -> (u64, u64) {
     (last_frame_offset, disk.log.unwrap().end.next_offset)
 }
 
-fn save_snapshot(disk: &mut DiskStorage, snapshot: &Snapshot, later_entries: &[Entry]) {
+fn save_snapshot(disk: &mut DiskStorage, snapshot: &StoreSnapshot, later_entries: &[Entry]) {
     let file = disk.begin_snapshot(later_entries.to_vec());
-    let write_result = file.write(&wire::encode_snapshot(snapshot));
-    disk.finish_snapshot(snapshot_position(snapshot), write_result).unwrap();
+    let write_result = file.write(snapshot);
+    disk.finish_snapshot(snapshot.position, write_result).unwrap();
 }
 
 fn entry_positions(state: &PersistedState) -> Vec<(u64, u64)> {
@@ -165,7 +160,7 @@ fn a_snapshot_removes_the_log_up_to_the_previous_snapshot() {
     let (_, state) = open_disk(&dir);
     assert_eq!(state.base, LogPosition { index: 3, term: 1 });
     assert_eq!(entry_positions(&state), [(4, 1), (5, 1), (6, 1)]);
-    assert_eq!(snapshot_position(state.snapshot.as_ref().unwrap()).index, 5);
+    assert_eq!(state.snapshot.as_ref().unwrap().position.index, 5);
 }
 
 #[test]
@@ -175,7 +170,7 @@ fn entries_that_are_appended_during_a_snapshot_are_in_the_new_log() {
     let (mut disk, _) = open_disk(&dir);
     let file = disk.begin_snapshot(vec![build_entry(4, 1), build_entry(5, 1)]);
     disk.append(&hard_state(2, 3), &[build_entry(5, 2), build_entry(6, 2)]).unwrap();
-    let write_result = file.write(&wire::encode_snapshot(&empty_snapshot(3, 1)));
+    let write_result = file.write(&empty_snapshot(3, 1));
     disk.append(&hard_state(2, 5), &[build_entry(7, 2)]).unwrap();
     disk.finish_snapshot(LogPosition { index: 3, term: 1 }, write_result).unwrap();
     disk.append(&hard_state(2, 6), &[build_entry(8, 2)]).unwrap();
@@ -213,7 +208,7 @@ fn one_corrupt_snapshot_loses_nothing_but_two_are_an_error() {
     drop(write_two_snapshots(&dir));
     flip_bit(&dir, "snapshot", 25);
     let (disk, state) = open_disk(&dir);
-    assert_eq!(snapshot_position(state.snapshot.as_ref().unwrap()).index, 3);
+    assert_eq!(state.snapshot.as_ref().unwrap().position.index, 3);
     assert_eq!(entry_positions(&state), [(4, 1), (5, 1)]);
     drop(disk);
     flip_bit(&dir, "snapshot", 25);
@@ -317,7 +312,7 @@ fn an_installed_snapshot_exists_twice() {
     drop(disk);
     flip_bit(&dir, "snapshot", 25);
     let (_, state) = open_disk(&dir);
-    assert_eq!(snapshot_position(state.snapshot.as_ref().unwrap()).index, 100);
+    assert_eq!(state.snapshot.as_ref().unwrap().position.index, 100);
     assert_eq!(entry_positions(&state), [(101, 7)]);
 }
 
@@ -343,7 +338,7 @@ fn a_power_failure_during_installation_leaves_the_old_or_the_new_state() {
         let (_, state) = open_disk(&dir);
         match state.snapshot {
             Some(snapshot) => {
-                assert_eq!(snapshot_position(&snapshot).index, 100);
+                assert_eq!(snapshot.position.index, 100);
                 assert_eq!((state.base.index, state.entries.len()), (100, 0));
                 assert!(state.hard_state.commit >= 100 && state.hard_state.term >= 7);
             }
@@ -380,4 +375,38 @@ fn a_failed_append_can_be_tried_again() {
     disk.append(&hard_state(1, 5), &[build_entry(6, 1), build_entry(7, 1)]).unwrap();
     drop(disk);
     assert_eq!(open_disk(&dir).1.entries.len(), 7);
+}
+
+#[test]
+fn the_log_has_its_reserve_after_reopening_and_after_a_snapshot() {
+    let dir = TempDir::new().unwrap();
+    let remaining_bytes = |disk: &DiskStorage| disk.log.as_ref().unwrap().file.remaining_bytes();
+    write_five_entries(&dir);
+    open_disk(&dir).0.keep_reserve(2 << 20);
+    let (mut disk, _) = open_disk(&dir);
+    assert!(remaining_bytes(&disk) >= 2 << 20);
+    disk.keep_reserve(2 << 20);
+    save_snapshot(&mut disk, &empty_snapshot(5, 1), &[]);
+    drop(disk);
+    assert!(remaining_bytes(&open_disk(&dir).0) >= 2 << 20);
+}
+
+#[test]
+fn a_full_disk_reuses_the_previous_snapshot_only_while_the_current_one_is_valid() {
+    let dir = TempDir::new().unwrap();
+    drop(write_two_snapshots(&dir));
+    let full_disk: DiskFaultInjector = Arc::new(|operation| match operation {
+        DiskOperation::Reserve => Err(io::ErrorKind::StorageFull.into()),
+        _ => Ok(()),
+    });
+    let (mut disk, _) = DiskStorage::open(dir.path(), true, Some(full_disk)).unwrap();
+    let file_number = |name: &str| fs::metadata(dir.path().join(name)).unwrap().ino();
+    let previous_file = file_number("snapshot.prev");
+    save_snapshot(&mut disk, &empty_snapshot(5, 1), &[]);
+    assert_eq!(file_number("snapshot"), previous_file);
+    flip_bit(&dir, "snapshot", 25);
+    let error = disk.begin_snapshot(Vec::new()).write(&empty_snapshot(5, 1)).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+    drop(disk);
+    assert_eq!(open_disk(&dir).1.snapshot.unwrap().position.index, 5);
 }

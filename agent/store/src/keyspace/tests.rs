@@ -221,7 +221,7 @@ fn restoring_a_keyspace_ends_watches_and_clears_the_history() {
     assert_eq!(keyspace.get("/a").unwrap().value, "1");
     assert!(keyspace.watch("", 0).is_err());
     assert_eq!(
-        crate::wire::decode_keyspace(&crate::wire::encode_keyspace(snapshot.clone())).unwrap().records,
+        crate::wire::decode_keyspace(&crate::wire::encode_keyspace(&snapshot)).unwrap().records,
         snapshot.records
     );
 }

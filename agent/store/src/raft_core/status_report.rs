@@ -66,6 +66,8 @@ impl RaftCore {
             incoming_voters: sorted(&incoming_ids),
             progress,
             disk_error: None,
+            disk_space: self.disk_space,
+            majority_disk_space: self.majority_disk_space(),
             halt_reason: self.halt_reason.clone(),
             has_lost_entries: self.has_lost_entries,
         }

@@ -4,6 +4,7 @@
 mod durability;
 mod elections;
 mod fake_disk;
+mod full_disks;
 mod injected_bugs;
 mod invariants;
 mod log_formats;
@@ -20,6 +21,7 @@ use crate::keyspace::WatchLimits;
 use crate::kv::{KvRecord, KvWrite, Precondition, Txn};
 use crate::membership_change::RaftMembershipChange;
 use crate::status::{RaftRole, StoreStatus};
+use crate::wire;
 
 use fake_disk::{FakeDisk, FinishedJob};
 use injected_bugs::InjectedBug;
@@ -217,6 +219,10 @@ impl Simulation {
         }
         node.disk.queue.extend(output.jobs);
         self.messages_in_transit.extend(output.messages);
+        for (message, keyspace) in output.snapshot_messages {
+            let bytes = wire::encode_snapshot_message(&message, &keyspace);
+            self.messages_in_transit.push(wire::decode_message(bytes).unwrap());
+        }
         self.history.check_committed_entries(core);
         if status.role == RaftRole::Leader {
             let is_new = !self.leader_by_term.contains_key(&status.term);

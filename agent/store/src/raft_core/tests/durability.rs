@@ -51,7 +51,11 @@ fn damaged_files_are_written_again_from_memory() {
     // The first attempt fails.
     for result in [None, Some(core.applied)] {
         let output = core.take_output();
-        let [DiskJob::WriteSnapshot { at, .. }] = output.jobs.as_slice() else { panic!("{output:?}") };
+        let [DiskJob::WriteSnapshot { snapshot: StoreSnapshot { position: at, .. }, .. }] =
+            output.jobs.as_slice()
+        else {
+            panic!("{output:?}")
+        };
         assert_eq!(at.index, applied);
         assert!(core.take_output().jobs.is_empty());
         core.on_snapshot_written(result);

@@ -27,17 +27,13 @@ impl FakeDisk {
             }
             DiskJob::InstallSnapshot { number, hard_state, snapshot } => {
                 self.saved.hard_state = hard_state;
-                self.saved.base = crate::replica_files::snapshot_position(&snapshot);
+                self.saved.base = snapshot.position;
                 self.saved.entries.clear();
                 self.saved.snapshot = Some(snapshot);
                 Some(FinishedJob::Persisted(number))
             }
-            DiskJob::WriteSnapshot { conf_state, at: position, later_entries, keyspace } => {
-                let mut snapshot = Snapshot { data: wire::encode_keyspace(keyspace), ..Snapshot::default() };
-                let metadata = snapshot.mut_metadata();
-                metadata.index = position.index;
-                metadata.term = position.term;
-                metadata.set_conf_state(conf_state);
+            DiskJob::WriteSnapshot { snapshot, later_entries } => {
+                let position = snapshot.position;
                 self.saved.snapshot = Some(snapshot);
                 self.saved.entries.retain(|e| e.index > position.index);
                 assert_eq!(self.saved.entries, later_entries, "the new log continues the old one");

@@ -46,7 +46,7 @@ const MAX_SEEDS: u64 = 300;
 impl InjectedBug {
     /// Damages what a restarted node reads from its disk.
     pub(super) fn damage_disk(self, saved: &mut PersistedState) {
-        let snapshot_index = saved.snapshot.as_ref().map_or(0, |s| s.get_metadata().index);
+        let snapshot_index = saved.snapshot.as_ref().map_or(0, |s| s.position.index);
         match self {
             Self::ForgottenVote => saved.hard_state.vote = 0,
             Self::LostTail => {
@@ -61,7 +61,7 @@ impl InjectedBug {
 
     /// Damages the state of a node that was just started from `saved`.
     pub(super) fn damage_started_node(self, saved: &PersistedState, keyspace: &Keyspace) {
-        let snapshot_index = saved.snapshot.as_ref().map_or(0, |s| s.get_metadata().index);
+        let snapshot_index = saved.snapshot.as_ref().map_or(0, |s| s.position.index);
         let is_next = |e: &&Entry| e.index == snapshot_index + 1 && e.index <= saved.hard_state.commit;
         let next_entry = saved.entries.iter().find(is_next);
         if let Some(entry) = next_entry.filter(|e| self == Self::DoubleApply && !e.data.is_empty())
@@ -72,7 +72,7 @@ impl InjectedBug {
     }
 
     pub(super) fn damage_disk_job(self, job: &mut DiskJob) {
-        if let DiskJob::WriteSnapshot { keyspace, .. } = job
+        if let DiskJob::WriteSnapshot { snapshot: StoreSnapshot { keyspace, .. }, .. } = job
             && self == Self::IncompleteSnapshot
         {
             let newest_revision = keyspace.records.iter().map(|r| r.mod_revision).max();
