@@ -32,4 +32,5 @@ mod registry;
 mod responsiveness;
 mod security;
 mod static_pods;
+mod store_space;
 mod versions;

@@ -35,7 +35,7 @@ pub use authorization::User;
 pub use bootstrap::ApiBootstrapError;
 pub use config::ApiServerConfig;
 pub use service_account_tokens::SERVICE_ACCOUNT_STORE_KEY;
-pub use storage::csr_storage_key;
+pub use storage::{CONTROLLER_USER, csr_storage_key};
 pub use webhook_client::BidirectionalStream;
 
 use crate::http::RequestHandler;

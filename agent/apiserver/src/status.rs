@@ -309,7 +309,9 @@ impl From<store::CommitError> for Status {
             // twice.
             OutcomeUnknown => Self::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", error.to_string()),
             TooLarge { limit, .. } => Self::request_too_large(limit),
-            Disk(_) => Self::new(StatusCode::INSUFFICIENT_STORAGE, "InternalError", error.to_string()),
+            Disk(_) | NoSpace(_) => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "InternalError", error.to_string())
+            }
             Encryption(_) => Self::internal_error(error),
         }
     }

@@ -7,6 +7,7 @@ mod kinds;
 mod record;
 mod record_cache;
 mod review_kinds;
+mod write_limits;
 
 pub(crate) use conversion::{needs_conversion, stored_api_version};
 pub(crate) use kinds::{APISERVICE_GROUP, APISERVICE_PLURAL, is_custom_resource_definition};
@@ -17,15 +18,18 @@ pub(crate) use record::{
 };
 pub(crate) use record_cache::RecordCache;
 pub(crate) use review_kinds::{BINDINGS_RESOURCE, REVIEWS, ReviewKind, review_descriptors};
+pub use write_limits::CONTROLLER_USER;
+pub(crate) use write_limits::WriteKind;
 
-use crate::request::record_change;
+use crate::request::{RequestContext, record_change};
 use crate::status::{Result, Status};
 use crate::webhook_client::{ServiceObjects, WebhookClient};
 use kinds::CustomKinds;
 use resources::KindDescriptor;
 use serde_json::Value;
 use std::sync::Arc;
-use store::{CommitError, Kv, KvRecord, KvWrite, Revision, Txn};
+use store::{CommitError, Kv, KvRecord, KvWrite, Revision};
+use write_limits::WriteLimits;
 
 /// The stored objects of all kinds.
 pub(crate) struct ObjectStorage {
@@ -33,6 +37,8 @@ pub(crate) struct ObjectStorage {
     durable: Arc<dyn Kv>,
     /// The leader's memory, which contains kinds such as Leases.
     volatile: Arc<dyn Kv>,
+    durable_limits: WriteLimits,
+    volatile_limits: WriteLimits,
     custom_kinds: CustomKinds,
     /// Calls conversion webhooks.
     webhook_client: Arc<WebhookClient>,
@@ -40,7 +46,14 @@ pub(crate) struct ObjectStorage {
 
 impl ObjectStorage {
     pub fn new(durable: Arc<dyn Kv>, volatile: Arc<dyn Kv>, webhook_client: Arc<WebhookClient>) -> Self {
-        Self { durable, volatile, custom_kinds: CustomKinds::default(), webhook_client }
+        Self {
+            durable,
+            volatile,
+            durable_limits: WriteLimits::new("the cluster's objects"),
+            volatile_limits: WriteLimits::new("Leases"),
+            custom_kinds: CustomKinds::default(),
+            webhook_client,
+        }
     }
 
     /// Returns the replicated store. It also contains what no API path reaches, such as keys and allocations.
@@ -53,13 +66,16 @@ impl ObjectStorage {
         if kind.memory_only { self.volatile.as_ref() } else { self.durable.as_ref() }
     }
 
-    /// Applies the writes of a request to the store for this kind, in one transaction.
+    /// Applies the writes of a request to the store for its kind, in one transaction, if there is room for them.
     pub async fn commit(
         &self,
-        kind: &KindDescriptor,
+        context: &RequestContext,
+        change: WriteKind,
         writes: Vec<KvWrite>,
     ) -> std::result::Result<Revision, CommitError> {
-        self.store_for_kind(kind).commit(Txn { writes }).await.inspect(|_| record_change())
+        let kind = &context.target.kind;
+        let limits = if kind.memory_only { &self.volatile_limits } else { &self.durable_limits };
+        limits.commit(self.store_for_kind(kind), context, change, writes).await.inspect(|_| record_change())
     }
 
     /// Reads several objects from the store for this kind. Secrets are decrypted, which would delay other

@@ -24,6 +24,7 @@ mod watch;
 pub(crate) use create::CreatedObject;
 pub(crate) use delete::DeleteOptions;
 pub(crate) use field_validation::{check_fields, report_unknown_fields};
+pub(crate) use list::RecordList;
 pub(crate) use patch::PatchType;
 pub(crate) use selection::SelectionPredicate;
 pub(crate) use server_fields::{ObjectPart, check_object_identity};

@@ -58,6 +58,7 @@ use crate::replica_recovery;
 use crate::runtime_watchdog::transfer_leadership_when_blocked;
 use crate::serving_certificate::ServingCertificate;
 use crate::state_backup::StateExporter;
+use crate::store_space::start_space_monitor;
 
 /// The version that the API reports. Its behaviour and types are those of this Kubernetes version.
 pub const KUBERNETES_VERSION: &str = concat!("v1.36.0+bramble.", env!("CARGO_PKG_VERSION"));
@@ -147,6 +148,7 @@ impl ControlPlane {
         let store = replica_recovery::open_store(files, state, transport).await;
         let store = store.context("cannot open the cluster's state on this node")?;
         peers.set_store(&store);
+        let space_monitor = start_space_monitor(store.clone(), roster.clone(), faults.clone()).await;
         let storage_keys = NodeStorageKeys::load(files.clone())?;
         let encrypted_kv = EncryptedKv::new(Arc::new(store.clone()), storage_keys.clone());
         let cluster_keys = ClusterKeys {
@@ -260,6 +262,7 @@ impl ControlPlane {
             state.settings.clone(),
             private_key,
         ));
+        spawner.spawn_until_shutdown(space_monitor);
         spawner.spawn_until_shutdown(key_sync.run());
         spawner.spawn_until_shutdown(follow_trusted_cas(tls.clone(), ca_certificates));
         let listener = move_to_runtime(listener, &raft_runtime).context("cannot use the API port")?;

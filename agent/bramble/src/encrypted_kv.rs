@@ -13,8 +13,8 @@ use apiserver::{FRONT_PROXY_STORE_KEY, SERVICE_ACCOUNT_STORE_KEY};
 use bytes::Bytes;
 use cluster::storage_keys::{StorageKeyError, storage_key_id};
 use store::{
-    CommitError, CompactedError, Kv, KvEvent, KvRecord, KvWrite, Precondition, RecordPage, Revision, Txn,
-    Watch,
+    CommitError, CompactedError, Kv, KvEvent, KvRecord, KvWrite, Precondition, RecordPage, Revision,
+    StoreSpace, Txn, Watch,
 };
 
 use crate::node_storage_keys::NodeStorageKeys;
@@ -30,6 +30,8 @@ const ENCRYPTED_PREFIXES: [&str; 5] = [
     SERVICE_ACCOUNT_STORE_KEY,
     FRONT_PROXY_STORE_KEY,
 ];
+/// A page of a list with a limit ends after this many bytes, because decrypted values are copies.
+const MAX_DECRYPTED_PAGE_BYTES: usize = 16 << 20;
 
 /// A key-value store with encrypted values. It is cheap to clone.
 #[derive(Clone)]
@@ -120,8 +122,17 @@ impl EncryptedKv {
         self.reported_errors.lock().unwrap_or_else(PoisonError::into_inner).insert(identity)
     }
 
-    fn decrypt_page(&self, prefix: &str, mut page: RecordPage) -> RecordPage {
+    fn decrypt_page(&self, prefix: &str, limit: usize, mut page: RecordPage) -> RecordPage {
         if may_contain_encrypted_keys(prefix) {
+            let mut bytes = 0;
+            let is_last = |record: &KvRecord| {
+                bytes += record.value.len();
+                limit > 0 && bytes >= MAX_DECRYPTED_PAGE_BYTES
+            };
+            if let Some(last) = page.records.iter().position(is_last) {
+                page.remaining += page.records.split_off(last + 1).len();
+                page.has_more = page.remaining > 0;
+            }
             page.records = page.records.into_iter().map(|record| self.decrypt_record(record)).collect();
         }
         page
@@ -159,7 +170,7 @@ impl Kv for EncryptedKv {
     }
 
     fn list(&self, prefix: &str, after_key: Option<&str>, limit: usize) -> RecordPage {
-        self.decrypt_page(prefix, self.inner.list(prefix, after_key, limit))
+        self.decrypt_page(prefix, limit, self.inner.list(prefix, after_key, limit))
     }
 
     fn list_at(
@@ -169,11 +180,15 @@ impl Kv for EncryptedKv {
         limit: usize,
         revision: Revision,
     ) -> Result<RecordPage, CompactedError> {
-        Ok(self.decrypt_page(prefix, self.inner.list_at(prefix, after_key, limit, revision)?))
+        Ok(self.decrypt_page(prefix, limit, self.inner.list_at(prefix, after_key, limit, revision)?))
     }
 
     fn revision(&self) -> Revision {
         self.inner.revision()
+    }
+
+    fn space(&self) -> StoreSpace {
+        self.inner.space()
     }
 
     fn leader_term(&self) -> Option<u64> {
@@ -312,6 +327,18 @@ mod tests {
         assert_eq!(kv.get(SECRET).unwrap().value, "value", "a node without the key changes nothing");
         let error = other_node.commit(write(SECRET, "x", Precondition::Any)).await;
         assert!(matches!(error, Err(CommitError::Encryption(_))), "{error:?}");
+    }
+
+    #[test]
+    fn pages_of_large_secrets_are_short() {
+        let value = Bytes::from(vec![0; MAX_DECRYPTED_PAGE_BYTES / 2]);
+        let record = KvRecord { key: SECRET.into(), value, create_revision: 1, mod_revision: 1 };
+        let (kv, _dir) = encrypted_kv(&InMemoryKv::default());
+        for (limit, expected) in [(500, (2, 3, true)), (0, (5, 0, false))] {
+            let page = RecordPage { records: vec![record.clone(); 5], ..RecordPage::default() };
+            let page = kv.decrypt_page(SECRET, limit, page);
+            assert_eq!((page.records.len(), page.remaining, page.has_more), expected);
+        }
     }
 
     #[test]

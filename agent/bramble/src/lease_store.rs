@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use store::{
-    CommitError, CompactedError, InMemoryKv, Kv, KvRecord, KvWrite, Precondition, RecordPage, Revision, Txn,
-    Watch,
+    CommitError, CompactedError, InMemoryKv, Kv, KvRecord, KvWrite, Precondition, RecordPage, Revision,
+    StoreSpace, Txn, Watch,
 };
 
 /// Prefix of the store's keys for Leases.
@@ -19,6 +19,8 @@ const LEASE_KEY_PREFIX: &str = "/registry/coordination.k8s.io/leases/";
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease/";
 /// The keys in the replicated store that remember the holders of Leases. No API path reaches them.
 const LEASE_HOLDER_KEY_PREFIX: &str = "/bramble/leases/";
+/// The quota of Leases is that of the replicated store divided by this number.
+const QUOTA_DIVISOR: u64 = 16;
 
 /// A store for Leases: in memory, with the holders in the replicated store.
 pub struct LeaseStore {
@@ -96,6 +98,12 @@ impl Kv for LeaseStore {
 
     fn revision(&self) -> Revision {
         self.volatile_store.revision()
+    }
+
+    /// Leases are renewed while the disks are full.
+    fn space(&self) -> StoreSpace {
+        let quota_bytes = self.replicated_store.space().quota_bytes.map(|bytes| bytes / QUOTA_DIVISOR);
+        StoreSpace { quota_bytes, ..self.volatile_store.space() }
     }
 
     async fn commit(&self, txn: Txn) -> Result<Revision, CommitError> {

@@ -93,6 +93,7 @@ mod state_backup;
 mod state_copies;
 mod status_pages;
 mod status_port;
+mod store_space;
 mod system_clock;
 
 use std::ffi::{OsStr, OsString};

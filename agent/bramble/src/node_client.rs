@@ -37,7 +37,8 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user as which components of the leader access the API.
 pub fn system_user() -> User {
-    User { name: "system:bramble".into(), groups: vec![MASTERS_GROUP.into()], ..User::default() }
+    let name = apiserver::CONTROLLER_USER.into();
+    User { name, groups: vec![MASTERS_GROUP.into()], ..User::default() }
 }
 
 /// The user as which components of a node access the API.

@@ -255,7 +255,7 @@ pub async fn receive_messages(
     loop {
         let length = stream.read_u32().await? as usize;
         ensure!(
-            length <= MAX_MESSAGE_BYTES,
+            length <= store.max_snapshot_bytes(),
             "{name} sent a raft message of {length} bytes, which is too large"
         );
         ensure!(may_send(), "rejecting raft messages from {name}, which is not in the raft configuration");

@@ -51,6 +51,8 @@ pub struct StateExporter {
 impl StateExporter {
     /// Returns a backup of the state that this node's replica has now.
     pub async fn export(&self) -> Result<StateBackup> {
+        let space = self.kv.space();
+        crate::store_space::ensure_memory_for_backup(space.used_bytes, space)?;
         let this = self.clone();
         runtime::run_blocking(move || {
             let snapshot = KeyspaceSnapshot::from_kv(&*this.kv);

@@ -235,8 +235,15 @@ impl StateCopyTask {
         }
     }
 
+    /// Reads a copy, unless that could use up the memory. Such a copy is replaced like a damaged one.
+    async fn read_if_small(&self, copy: &StateCopy) -> Result<cluster::backup::StateBackup> {
+        let (path, space) = (copy.path.clone(), self.fetcher.exporter.kv.space());
+        runtime::run_blocking(move || crate::store_space::ensure_memory_for_copy(&path, space)).await?;
+        read_copy(copy).await
+    }
+
     async fn has_dropped_ca(&self, copy: &StateCopy) -> Result<bool> {
-        let (backup, files) = (read_copy(copy).await?, self.fetcher.exporter.files.clone());
+        let (backup, files) = (self.read_if_small(copy).await?, self.fetcher.exporter.files.clone());
         let credentials = self.credentials.borrow().clone();
         let check = move || cluster_restore::has_dropped_ca(&files, &backup, &credentials.trusted_cas);
         runtime::run_blocking(check).await
@@ -247,7 +254,7 @@ impl StateCopyTask {
         let known_revision = match newest_copy {
             // A damaged copy is replaced.
             Some(copy) => {
-                let manifest = read_copy(copy).await.ok().map(|backup| backup.manifest);
+                let manifest = self.read_if_small(copy).await.ok().map(|backup| backup.manifest);
                 let manifest = manifest.filter(|m| m.incarnation == self.fetcher.exporter.incarnation);
                 manifest.map(|manifest| manifest.revision)
             }

@@ -6,7 +6,7 @@ use super::audit::AuditTrail;
 use super::raw_list::RawList;
 use super::request_body;
 use super::request_options::{read_patch_options, read_write_options};
-use super::response_format::ResponseFormat;
+use super::response_format::{ResponseEncoding, ResponseFormat};
 use super::responses::add_warning_headers;
 use super::watch_response::watch_response;
 use super::websocket;
@@ -15,13 +15,15 @@ use crate::object::{metadata_mut, str_at};
 use crate::request::{QueryParams, RequestContext, ResourceTarget, record_change};
 use crate::status::{Result, Status, success_status};
 use crate::verbs::{
-    DeleteOptions, PatchType, SelectionPredicate, check_fields, check_object_identity, report_unknown_fields,
+    DeleteOptions, PatchType, RecordList, SelectionPredicate, check_fields, check_object_identity,
+    report_unknown_fields,
 };
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use resources::{KindDescriptor, Subresource};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// Returns the warning for a new object of a kind that no controller handles.
 fn no_controller_warning(kind: &KindDescriptor) -> Option<String> {
@@ -129,8 +131,8 @@ impl RequestHandler {
             _ => {
                 let (body, _) = self.read_body(request).await?;
                 let options = DeleteOptions::read(&body, context)?;
-                let (items, metadata) = self.verbs.delete_collection(context, &options).await?;
-                Ok(format.value_response(StatusCode::OK, &format.convert_list(&kind, items, metadata)))
+                let (list, metadata) = self.verbs.delete_collection(context, &options).await?;
+                list_response(&kind, list, metadata, &format).await
             }
         }
     }
@@ -139,11 +141,7 @@ impl RequestHandler {
         let kind = &context.target.kind;
         let list = self.verbs.list(context).await?;
         let metadata = list.metadata();
-        if format.is_compact() {
-            return RawList::new(kind, list.records, metadata, format).await?.into_response(format).await;
-        }
-        let objects = list.decode_objects(kind).await?;
-        Ok(format.value_response(StatusCode::OK, &format.convert_list(kind, objects, metadata)))
+        list_response(kind, list, metadata, format).await
     }
 
     async fn serve_subresource(
@@ -336,4 +334,21 @@ fn authorization_verb(method: &Method, target: &ResourceTarget, query: &QueryPar
         Method::DELETE => "deletecollection",
         _ => return Err(Status::method_not_allowed()),
     })
+}
+
+async fn list_response(
+    kind: &Arc<KindDescriptor>,
+    list: RecordList,
+    metadata: Value,
+    format: &ResponseFormat,
+) -> Result<Response<Body>> {
+    /// Larger lists are not indented, because that needs all objects and the whole response in memory.
+    const MAX_PRETTY_LIST_BYTES: usize = 4 << 20;
+    let is_large =
+        || list.records.iter().map(|record| record.value.len()).sum::<usize>() > MAX_PRETTY_LIST_BYTES;
+    if format.is_compact() || (format.encoding == ResponseEncoding::Pretty && is_large()) {
+        return RawList::new(kind, list.records, metadata, format).await?.into_response(format).await;
+    }
+    let objects = list.decode_objects(kind).await?;
+    Ok(format.value_response(StatusCode::OK, &format.convert_list(kind, objects, metadata)))
 }

@@ -9,7 +9,7 @@ use crate::authorization::check_privilege_escalation;
 use crate::object::{generate_name, metadata_mut, object_name, set_resource_version};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
-use crate::storage::storage_key;
+use crate::storage::{WriteKind, storage_key};
 use resources::KindDescriptor;
 use serde_json::Value;
 use store::{CommitError, KvRecord, KvWrite, Precondition};
@@ -93,7 +93,7 @@ impl ResourceVerbs {
             writes.extend(mutation_writes);
             writes.extend(validation_writes);
             writes.extend(kind_condition);
-            match self.storage.commit(kind, writes).await {
+            match self.storage.commit(context, WriteKind::Create, writes).await {
                 Ok(revision) => {
                     set_resource_version(&mut new, revision);
                     let record = KvRecord {

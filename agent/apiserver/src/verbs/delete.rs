@@ -1,13 +1,15 @@
 //! The verbs delete and deletecollection, with preconditions, grace periods and finalizers.
 
 use super::ResourceVerbs;
+use super::list::RecordList;
 use super::selection::SelectionPredicate;
 use super::server_fields::is_ready_to_remove;
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
 use crate::object::{self, is_deleting, metadata_mut, str_at};
+use crate::processing_budget::ProcessingBudget;
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{self, Result, Status};
-use crate::storage::{decode_record, is_custom_resource_definition};
+use crate::storage::{WriteKind, decode_record, is_custom_resource_definition};
 use resources::{KindDescriptor, Subresource};
 use serde_json::{Value, json};
 use store::{CommitError, KvWrite, Precondition};
@@ -186,7 +188,7 @@ impl ResourceVerbs {
             if next.is_none() {
                 writes.extend(self.service_allocator.release(kind, &object));
             }
-            match (self.storage.commit(kind, writes).await, next) {
+            match (self.storage.commit(context, WriteKind::Deletion, writes).await, next) {
                 (Ok(revision), Some(mut next)) => {
                     object::set_resource_version(&mut next, revision);
                     return Ok(next);
@@ -204,12 +206,14 @@ impl ResourceVerbs {
         &self,
         context: &RequestContext,
         options: &DeleteOptions,
-    ) -> Result<(Vec<Value>, Value)> {
+    ) -> Result<(RecordList, Value)> {
         let kind = &context.target.kind;
         let selection = SelectionPredicate::from_query(kind, &context.query)?;
         let list = self.select_records(&context.target, &context.query, &selection).await?;
-        let objects = list.decode_objects(kind).await?;
-        for object in &objects {
+        let mut budget = ProcessingBudget::default();
+        for record in &list.records {
+            budget.consume(record.value.len()).await;
+            let object = &decode_record(kind, record)?;
             let namespace = object.pointer("/metadata/namespace").and_then(Value::as_str);
             let target = ResourceTarget::collection(kind, namespace).with_name(object::object_name(object));
             match self.delete(&context.for_target(target), options).await {
@@ -219,7 +223,7 @@ impl ResourceVerbs {
             }
         }
         let revision = self.storage.store_for_kind(kind).revision();
-        Ok((objects, json!({"resourceVersion": revision.to_string()})))
+        Ok((list, json!({"resourceVersion": revision.to_string()})))
     }
 }
 

@@ -227,6 +227,8 @@ impl ListReader<'_> {
             list_revision = Some(revision);
             last_key = records.last().filter(|_| has_more).map(|record| record.key.to_string());
             let mut unread_count = records.len();
+            // The store returns fewer Secrets than requested if their decrypted copies would need much memory.
+            let is_short_page = has_more && unread_count < chunk;
             for record in records {
                 unread_count -= 1;
                 if !selects_all {
@@ -237,7 +239,8 @@ impl ListReader<'_> {
                 }
                 let key = Arc::clone(&record.key);
                 matching_records.push(record);
-                if limit > 0 && matching_records.len() == limit && (has_more || unread_count > 0) {
+                let is_complete = matching_records.len() == limit || (is_short_page && unread_count == 0);
+                if is_complete && (has_more || unread_count > 0) {
                     return Ok(RecordList {
                         records: matching_records,
                         revision,

@@ -6,7 +6,7 @@ use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest}
 use crate::object::{self, str_at};
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
-use crate::storage::{decode_record, encode_object};
+use crate::storage::{WriteKind, decode_record, encode_object};
 use resources::KindDescriptor;
 use resources::label_selector::Selector;
 use serde_json::{Value, json};
@@ -121,7 +121,7 @@ impl ResourceVerbs {
                 precondition: Precondition::ModRevision(record.mod_revision),
                 value,
             };
-            match self.storage.commit(kind, vec![write]).await {
+            match self.storage.commit(context, WriteKind::Update, vec![write]).await {
                 Ok(_) => return Ok(()),
                 Err(CommitError::Conflict { .. }) => {}
                 Err(error) => return Err(error.into()),

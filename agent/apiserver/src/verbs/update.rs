@@ -6,10 +6,10 @@ use super::server_fields::{ObjectPart, check_object_identity, is_ready_to_remove
 use super::subresources::{SCALE_GVK, set_at_pointer, to_scale};
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
 use crate::authorization::check_privilege_escalation;
-use crate::object::{metadata_mut, set_resource_version, str_at};
+use crate::object::{is_deleting, metadata_mut, set_resource_version, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
-use crate::storage::{decode_record, stored_api_version};
+use crate::storage::{WriteKind, decode_record, stored_api_version};
 use resources::StatusCause;
 use serde_json::Value;
 use std::borrow::Cow;
@@ -113,7 +113,8 @@ impl ResourceVerbs {
             };
             let precondition = Precondition::ModRevision(record.mod_revision);
             writes.insert(0, KvWrite { key: record.key.to_string(), precondition, value });
-            match self.storage.commit(kind, writes).await {
+            let change = if is_deleting(&old) { WriteKind::Deletion } else { WriteKind::Update };
+            match self.storage.commit(context, change, writes).await {
                 Ok(revision) => {
                     set_resource_version(&mut new, revision);
                     return Ok(new);

@@ -35,6 +35,7 @@ mod resource_classes;
 mod server_side_apply;
 mod service_account_tokens;
 mod services;
+mod store_space;
 mod watches;
 mod websockets;
 
