@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
+pub(crate) use crate::log_position::LogPosition;
 use crate::wire::StoreSnapshot;
 
 /// The Raft state that a node finds on its disk when it starts.
@@ -17,12 +18,6 @@ pub(crate) struct PersistedState {
     pub base: LogPosition,
     pub entries: Vec<Entry>,
     pub snapshot: Option<StoreSnapshot>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LogPosition {
-    pub index: u64,
-    pub term: u64,
 }
 
 pub(crate) struct InMemoryLog {

@@ -22,6 +22,7 @@ mod keyspace;
 mod kv;
 mod lease_clock;
 mod log_format;
+mod log_position;
 mod membership_change;
 mod message_validation;
 mod metrics;

@@ -9,8 +9,8 @@ use prost::encoding::{self, WireType};
 use raft::eraftpb::{ConfState, Message, Snapshot, SnapshotMetadata};
 
 use super::{KeyspaceMessage, KeyspaceSnapshot, RecordMessage, malformed};
-use crate::in_memory_log::LogPosition;
 use crate::kv::KvRecord;
+use crate::log_position::LogPosition;
 
 /// The numbers of the protobuf fields `Message.snapshot`, `Snapshot.data` and `KeyspaceMessage.records`.
 const SNAPSHOT_FIELD: u32 = 9;
