@@ -143,8 +143,8 @@ pub fn find_issuer(certificate: &CertificateDer<'_>, ca_certificates: &str) -> O
     })
 }
 
-fn sha256_hex(der: &[u8]) -> String {
-    ring::digest::digest(&ring::digest::SHA256, der).as_ref().iter().map(|b| format!("{b:02x}")).collect()
+pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
+    ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// The common parameters of all leaf certificates, following RFC 5280. They are valid from 2016, since a Pi

@@ -28,8 +28,17 @@ pub enum StateFileError {
 /// Replaces the content of a file: writes a temporary file, syncs it, renames it and syncs the directory.
 /// `mode` contains the permission bits of the file.
 pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> Result<(), StateFileError> {
+    replace_through(path, &path.with_extension("new"), content, mode)
+}
+
+/// Like [`write_atomically`], with another temporary file in the same directory.
+pub(crate) fn replace_through(
+    path: &Path,
+    temporary_path: &Path,
+    content: &[u8],
+    mode: u32,
+) -> Result<(), StateFileError> {
     let directory = path.parent().unwrap_or(Path::new("."));
-    let temporary_path = path.with_extension("new");
     let io_error = |action, path: &Path| {
         let path = path.to_owned();
         move |source| StateFileError::Io { action, path, source }
@@ -40,15 +49,15 @@ pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> Result<(), St
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&temporary_path)
-        .map_err(io_error("create", &temporary_path))?;
+        .open(temporary_path)
+        .map_err(io_error("create", temporary_path))?;
     let result = file.write_all(content).and_then(|()| file.sync_all());
     if let Err(source) = result {
         // On a full disk, the temporary file would use the last free bytes.
-        let _ = fs::remove_file(&temporary_path);
-        return Err(StateFileError::Io { action: "write", path: temporary_path, source });
+        let _ = fs::remove_file(temporary_path);
+        return Err(StateFileError::Io { action: "write", path: temporary_path.to_owned(), source });
     }
-    fs::rename(&temporary_path, path).map_err(io_error("replace", path))?;
+    fs::rename(temporary_path, path).map_err(io_error("replace", path))?;
     File::open(directory).and_then(|f| f.sync_all()).map_err(io_error("sync directory", directory))
 }
 

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use cluster::protected_file::{InvalidContent, ProtectedFile, ProtectedFileError};
+use cluster::state_file::StateFileError;
 use oci_spec::distribution::Reference;
 use serde::{Deserialize, Serialize};
 
@@ -32,19 +34,37 @@ pub(crate) struct ImageRecord {
 #[derive(Debug)]
 pub(crate) struct ImageStore {
     dir: PathBuf,
+    list_file: ProtectedFile,
     records: Mutex<Vec<ImageRecord>>,
+}
+
+/// Reads the list, and repairs it from its second copy if it is damaged.
+fn read_list(file: &ProtectedFile) -> io::Result<Vec<ImageRecord>> {
+    let validate = |bytes: &[u8]| -> Result<(), InvalidContent> {
+        Ok(serde_json::from_slice::<Vec<ImageRecord>>(bytes).map(drop)?)
+    };
+    if file.repair(&validate).is_ok_and(|is_repaired| is_repaired) {
+        tracing::warn!(file = %file.path().display(), "repaired damaged file");
+    }
+    match file.read(&validate) {
+        Ok(Some(bytes)) => serde_json::from_slice(&bytes).map_err(io::Error::other),
+        Ok(None) => Ok(Vec::new()),
+        Err(ProtectedFileError::Unreadable { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(io::Error::other(format!(
+            "{error}: delete it and reboot. The node then pulls its images again; repeat kube-config load for others"
+        ))),
+    }
 }
 
 impl ImageStore {
     /// Reads the list of images. If there is none yet, starts with an empty one.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir.join("blobs/sha256"))?;
-        let records = match fs::read(dir.join("images.json")) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other)?,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(e) => return Err(e),
-        };
-        let store = Self { dir: dir.to_owned(), records: Mutex::new(records) };
+        let list_file = ProtectedFile::new(dir.join("images.json"), "images.tmp", dir, 0o644);
+        let records = read_list(&list_file)?;
+        let store = Self { dir: dir.to_owned(), list_file, records: Mutex::new(records) };
         store.remove_unused_blobs()?;
         Ok(store)
     }
@@ -163,7 +183,11 @@ impl ImageStore {
 
     fn write_list(&self, records: &[ImageRecord]) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(records).map_err(io::Error::other)?;
-        sys::write_atomic(&self.dir.join("images.json"), &text)
+        self.list_file.write(&text).map_err(|error| match error {
+            // Callers recognize a full disk by the kind of the error.
+            StateFileError::Io { source, .. } => source,
+            error => io::Error::other(error),
+        })
     }
 
     pub(crate) fn records(&self) -> Vec<ImageRecord> {
@@ -282,6 +306,23 @@ mod tests {
         assert_eq!((is_pinned(&store, &old_id), is_pinned(&store, &new_id)), (false, true));
         assert!(store.set_pinned(&new_id, false).unwrap());
         assert!(!is_pinned(&ImageStore::open(dir.path()).unwrap(), &new_id));
+    }
+
+    #[test]
+    fn damaged_list_is_repaired_or_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("images.json");
+        ImageStore::open(dir.path()).unwrap().add_image(test_image_record("1", "a"), &[]).unwrap();
+        let list = fs::read_to_string(&path).unwrap();
+        for damaged_list in ["", &list.replace("\"a\"", "\"c\"")] {
+            fs::write(&path, damaged_list).unwrap();
+            assert_eq!(ImageStore::open(dir.path()).unwrap().images()[0].tags, ["a"]);
+        }
+        fs::remove_dir_all(dir.path().join("second-copies")).unwrap();
+        fs::write(&path, "").unwrap();
+        assert!(ImageStore::open(dir.path()).unwrap_err().to_string().contains("images.json is damaged"));
+        fs::remove_file(&path).unwrap();
+        assert!(ImageStore::open(dir.path()).unwrap().images().is_empty());
     }
 
     #[test]

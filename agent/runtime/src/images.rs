@@ -241,6 +241,7 @@ mod tests {
         let saved_image = images.add_image(new_record("arm64"), &[]).unwrap();
         // Opening a pipe blocks until it has a reader, as a slow SD card would.
         let slow_file = config.images_dir().join("images.tmp");
+        fs::remove_file(&slow_file).unwrap();
         let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
         rustix::fs::mknodat(rustix::fs::CWD, &slow_file, rustix::fs::FileType::Fifo, mode, 0).unwrap();
         let record = new_record("arm");
