@@ -151,11 +151,21 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     cluster.run(2, "kubectl create configmap from-node2");
     assert_eq!(pod_identity(&cluster, 2, "survivor"), Some(survivor));
 
+    // The copies from before the takeover have the incarnation 0 in their names.
+    let new_copies = "ls /var/lib/bramble/copies | grep -v -e -00000000000000000000-";
+    cluster.wait_for_output(2, new_copies, ".tar.gz", 20);
+
     // The old master was only switched off. It has a majority of its own, but joins the cluster of node 2.
     cluster.run_node_actions(1, "--start");
     cluster.wait_for_output(1, "kube-config info", "leader: node2", 60);
     cluster.wait_for_output(2, "kubectl get node node1", " Ready ", 60);
     cluster.wait_for_output(1, "kubectl get configmap from-node2", "from-node2", 60);
+
+    // The next takeover does not return to the state that node 1 has abandoned.
+    cluster.wait_for_output(1, new_copies, ".tar.gz", 90);
+    cluster.run_node_actions(2, "--kill");
+    cluster.run(1, "kube-config enable-master --from-copy");
+    cluster.run(1, "kubectl get configmap from-node2");
 }
 
 /// The backup cannot tell whether a node that joined later was revoked afterwards, so this node has to join again.

@@ -1,5 +1,7 @@
 //! Copies of the cluster's state on damaged disks and failed nodes.
 
+mod node_files;
+
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest};
 
@@ -94,4 +96,6 @@ fn a_single_node_continues_with_what_it_can_read() {
     assert!(version.parse::<u64>().is_ok_and(|version| version > 1_000_000_000), "{version}");
     let events = "kubectl get events -A --field-selector reason=ClusterStateRecovered";
     cluster.wait_for_output(1, events, "node/node1", 60);
+
+    node_files::check_remedies_of_a_single_node(cluster);
 }

@@ -8,7 +8,6 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::pki::{CertificateAndKey, CertificateAuthority, MASTERS_GROUP};
-use cluster::state_file;
 
 use crate::ca_rotation::ClusterCas;
 use crate::join_tokens::current_unix_time;
@@ -31,7 +30,7 @@ pub fn write_administrator_kubeconfig(
     let authority = cas.signing_authority()?.with_limited_lifetime(current_unix_time());
     let kubeconfig = create_kubeconfig(cas, &authority, api_address)?;
     let _write_guard = WRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    write_file(files, &kubeconfig)
+    files.save_kubeconfig(&kubeconfig)
 }
 
 fn create_kubeconfig(
@@ -41,10 +40,6 @@ fn create_kubeconfig(
 ) -> Result<String> {
     let administrator = authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?;
     Ok(render_kubeconfig(&format!("https://{api_address}"), &cas.trusted_certificates(), &administrator))
-}
-
-fn write_file(files: &NodeFiles, kubeconfig: &str) -> Result<()> {
-    Ok(state_file::write_atomically(&files.kubeconfig_path(), kubeconfig.as_bytes(), 0o600)?)
 }
 
 /// Renders a kubeconfig with a client certificate.
@@ -74,7 +69,7 @@ pub struct NodeKubeconfig {
 impl NodeKubeconfig {
     /// Returns `None` if there is no kubeconfig, or if its structure was changed.
     pub fn load(files: &NodeFiles) -> Option<Self> {
-        Self::parse(&std::fs::read_to_string(files.kubeconfig_path()).ok()?)
+        Self::parse(&files.load_kubeconfig()?)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -97,7 +92,7 @@ impl NodeKubeconfig {
         if Self::load(files).as_ref() != Some(self) {
             return Ok(());
         }
-        write_file(files, &render_kubeconfig(&self.server, ca_certificates, client))
+        files.save_kubeconfig(&render_kubeconfig(&self.server, ca_certificates, client))
     }
 }
 
@@ -114,7 +109,9 @@ mod tests {
             key: "key".to_owned(),
         };
         assert!(NodeKubeconfig::load(&files).is_none());
-        write_file(&files, &render_kubeconfig("https://127.0.0.1:6443", "old CA", &client("old"))).unwrap();
+        files
+            .save_kubeconfig(&render_kubeconfig("https://127.0.0.1:6443", "old CA", &client("old")))
+            .unwrap();
         let kubeconfig = NodeKubeconfig::load(&files).unwrap();
         assert_eq!((&*kubeconfig.ca_certificates, &*kubeconfig.certificate), ("old CA", "old"));
         kubeconfig.renew(&files, "new CA", &client("new")).unwrap();

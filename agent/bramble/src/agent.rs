@@ -180,6 +180,10 @@ impl NodeAgent {
     /// Starts the node's services, or restarts them if the node's address, Raft id or incarnation changed, or its
     /// replica is damaged. Does nothing if the node is in no cluster. The caller holds `change_lock`.
     async fn start_from_files(&self) -> Result<()> {
+        if self.running_node().is_none() {
+            let files = self.files.clone();
+            runtime::run_blocking(move || files.repair_for_start()).await?;
+        }
         let Some(state) = self.files.load_state()? else { return Ok(()) };
         let mut state = add_configured_ipv6_ranges(&self.config, &self.files, state)?;
         let new_address = node_address::changed_address(&self.config, &state);
@@ -238,13 +242,8 @@ impl NodeAgent {
 
     /// Returns an error if the node is in a cluster.
     fn ensure_not_in_cluster(&self) -> Result<()> {
-        match self.files.load_state() {
-            Ok(None) => Ok(()),
-            Ok(Some(state)) => bail!("{}", already_in_cluster_error(&state)),
-            Err(error) => Err(error.context(
-                "cannot read the state of the cluster that this node was in; kube-config disable-node --force deletes it",
-            )),
-        }
+        self.files.verify_identity()?;
+        self.files.load_state()?.map_or(Ok(()), |state| bail!("{}", already_in_cluster_error(&state)))
     }
 
     fn check_container_support(&self) -> Result<()> {
@@ -399,7 +398,12 @@ impl NodeAgent {
         progress: &ProgressReporter,
     ) -> Result<Value> {
         let _change = self.change_lock.lock().await;
-        self.ensure_not_in_cluster()?;
+        // A node with a damaged identity joins again, and keeps its pods.
+        let is_rejoining = self.running_node().is_none() && self.files.verify_identity().is_err();
+        if !is_rejoining {
+            self.ensure_not_in_cluster()?;
+        }
+        let had_no_vote = self.files.load_state().ok().flatten().is_some_and(|state| !state.member.vote);
         self.check_container_support()?;
         ensure!(
             std::net::UdpSocket::bind((options.master, 0)).is_err(),
@@ -432,14 +436,20 @@ impl NodeAgent {
             csr: pki::create_signing_request(&key)?,
             addresses: vec![address],
             networks: network::connected_networks().await?,
-            vote: !options.no_vote,
+            vote: !options.no_vote && !had_no_vote,
             format: store::LOG_FORMAT_VERSION,
             renews_certificates: true,
         };
         let join_response = join_client.send_join_request(&token, &request).await?;
         system_clock::set_clock_if_behind(join_response.now);
+        if is_rejoining {
+            self.files.set_membership_aside()?;
+        } else {
+            self.files.delete_cluster_files()?;
+        }
         let node = match self.finish_join(join_response, key, ports).await {
             Ok(node) => node,
+            Err(error) if is_rejoining => return Err(error),
             Err(error) => {
                 self.files.delete_cluster_files().context("cannot delete the files of the failed attempt")?;
                 return Err(error);
@@ -456,7 +466,6 @@ impl NodeAgent {
         key: String,
         ports: NodeListeners,
     ) -> Result<RunningNode> {
-        self.files.delete_cluster_files()?;
         let own_fingerprint = pki::public_key_fingerprint(&key)?;
         ensure!(
             join_response.member.key == own_fingerprint,

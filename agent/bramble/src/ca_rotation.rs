@@ -243,6 +243,13 @@ impl ClusterCas {
         }
     }
 
+    /// How long the old CA is still valid, if all members have certificates of the new one.
+    pub fn seconds_until_drop(&self, members: &[MemberKeys], now: i64) -> Option<u64> {
+        let rotation = self.rotation.as_ref().filter(|rotation| rotation.phase == Phase::Replacing)?;
+        let is_ready = self.unfinished_members(rotation, members).is_empty();
+        is_ready.then(|| u64::try_from(rotation.drop_at.saturating_sub(now)).unwrap_or(0))
+    }
+
     /// Describes a rotation for `kube-config info`.
     pub fn describe_rotation(&self, members: &[MemberKeys]) -> Option<String> {
         let rotation = self.rotation.as_ref()?;
@@ -344,7 +351,9 @@ mod tests {
 
         advance(&members, i64::MAX).await;
         assert!(cas().is_rotating(), "the members have certificates of the old CA");
+        assert_eq!(cas().seconds_until_drop(&members, 1_000), None);
         members.iter_mut().for_each(|member| sync(member, &cas()));
+        assert_eq!(cas().seconds_until_drop(&members, 1_000 + GRACE_PERIOD - 5), Some(5));
         advance(&members, 1_000 + GRACE_PERIOD - 1).await;
         assert!(cas().is_rotating(), "other clients need time");
         advance(&members, 1_000 + GRACE_PERIOD).await;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cluster::key_sync::{KeyReport, KeySyncRequest, KeySyncResponse, MemberKeys, members_without};
 use cluster::members::ClusterMember;
 use cluster::pki::MASTERS_GROUP;
+use cluster::storage_keys::{StorageKey, StorageKeyError};
 use store::{Kv, KvWrite, Precondition, Txn};
 use tokio::sync::Notify;
 
@@ -62,6 +63,7 @@ impl ClusterKeys {
         member: &ClusterMember,
         request: KeySyncRequest,
     ) -> Result<KeySyncResponse> {
+        self.check_storage_keys().context("the leader cannot decrypt the cluster's state")?;
         self.store_report(member, &request.report).await?;
         let cas = ClusterCas::load(&self.kv)?;
         let authority = cas.signing_authority()?.with_limited_lifetime(current_unix_time());
@@ -77,6 +79,7 @@ impl ClusterKeys {
             certificates: request.csr.map(issue).transpose()?,
             administrator: needs_administrator.then(issue_administrator).transpose()?,
             is_rotating: cas.is_rotating() || self.next_storage_key().is_some(),
+            old_ca_dropped_in: cas.seconds_until_drop(&self.members(), current_unix_time()),
             status: self.describe(&cas),
         })
     }
@@ -168,12 +171,24 @@ impl ClusterKeys {
         Ok(())
     }
 
-    /// Describes the problem of a node that cannot decrypt the cluster's state.
-    pub fn describe_missing_key(&self) -> Option<String> {
-        let key_id = self.kv.active_key_id().filter(|key_id| !self.storage_keys.get().contains(key_id))?;
-        Some(format!(
-            "this node can read neither Secrets nor the CA, because it lacks the storage key {key_id}: if that does not change, restore pki/storage-keys.json in its data directory from another node or a backup"
-        ))
+    /// Returns an error if this node's storage keys do not decrypt its replica.
+    pub fn check_storage_keys(&self) -> Result<(), StorageKeyError> {
+        self.kv.check_keys(&self.storage_keys.get())
+    }
+
+    /// Whether this node could decrypt its replica if these keys replaced its own with the same ids.
+    pub fn can_decrypt_with(&self, keys: Vec<StorageKey>) -> bool {
+        self.kv.check_keys(&self.storage_keys.get().overridden_by(keys)).is_ok()
+    }
+
+    /// Stores keys from the leader or from a copy. They replace differing keys of this node, unless the replica shows
+    /// that they are wrong. This waits for the disk.
+    pub fn install_storage_keys(&self, keys: Vec<StorageKey>) -> Result<()> {
+        if self.can_decrypt_with(keys.clone()) {
+            self.storage_keys.override_with(keys)
+        } else {
+            self.storage_keys.merge(keys)
+        }
     }
 
     /// Describes the state of keys and CAs for `kube-config info`.

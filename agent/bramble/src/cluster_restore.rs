@@ -7,17 +7,14 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use cluster::backup::StateBackup;
-use cluster::join::ClusterSettings;
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki::{self, CertificateAndKey};
-use cluster::storage_keys::StorageKeys;
 use serde_json::Value;
-use store::{KeyspaceSnapshot, Kv, KvRecord, Revision};
+use store::{KeyspaceSnapshot, KvRecord, Revision};
 
-use crate::ca_rotation::ClusterCas;
-use crate::encrypted_kv::EncryptedKv;
-use crate::member_roster::{CLUSTER_SETTINGS_KEY, MEMBER_KEY_PREFIX};
-use crate::node_files::{NodeFiles, NodeMembershipState, STORAGE_KEYS_FILE};
+use crate::backup_verification::{VerifiedState, storage_keys_in_backup, verify_state};
+use crate::member_roster::MEMBER_KEY_PREFIX;
+use crate::node_files::{NodeFiles, NodeMembershipState};
 use crate::node_storage_keys::NodeStorageKeys;
 
 /// How far the store's revision jumps ahead at least. Clients may know revisions that the lost store had after
@@ -26,7 +23,7 @@ const REVISION_JUMP: Revision = 1_000_000_000;
 /// The first revision of an incarnation is at least its number times this. So a backup can be restored again
 /// although the cluster has continued from it before. As the number is a time in seconds, revisions stay below
 /// 2^53, the limit of JSON in JavaScript, until the year 2242.
-const REVISIONS_PER_INCARNATION: Revision = 1 << 20;
+pub const REVISIONS_PER_INCARNATION: Revision = 1 << 20;
 const NODE_KEY_PREFIX: &str = "/registry/core/nodes/";
 /// Prefix of the store's keys for PersistentVolumes.
 pub const VOLUME_KEY_PREFIX: &str = "/registry/core/persistentvolumes/";
@@ -45,11 +42,6 @@ pub struct RestoringNode {
     pub replaced_node: Option<String>,
 }
 
-/// Returns the members of the cluster that a backup contains.
-pub fn members_in_backup(backup: &StateBackup) -> Result<Vec<ClusterMember>> {
-    Ok(decode_members(&KeyspaceSnapshot::decode(&backup.state)?.records))
-}
-
 /// Writes the files with which this node starts as the only voter of the restored cluster. `node.json` is
 /// written last. Until then, a power failure changes nothing.
 pub fn install_backup(
@@ -58,19 +50,11 @@ pub fn install_backup(
     node: RestoringNode,
 ) -> Result<NodeMembershipState> {
     let snapshot = KeyspaceSnapshot::decode(&backup.state)?;
-    // The state's Secrets and CA are encrypted. This node may already have newer storage keys.
-    let storage_keys = NodeStorageKeys::load(files.clone())?;
-    if let Some(keys) = backup.files.get(STORAGE_KEYS_FILE) {
-        let keys: StorageKeys =
-            serde_json::from_slice(keys).context("the backup has invalid storage keys")?;
-        storage_keys.merge(keys.to_vec())?;
-    }
-    let kv = EncryptedKv::new(Arc::new(snapshot.clone().into_kv()), storage_keys);
-    let cas = ClusterCas::load(&kv).context("the backup does not contain the CA")?;
+    let storage_keys = storage_keys_in_backup(backup)?;
+    let VerifiedState { cluster_id, settings, cas, .. } = verify_state(&snapshot, &storage_keys)?;
+    // This node may already have newer storage keys.
+    NodeStorageKeys::load(files.clone()).override_with(storage_keys.to_vec())?;
     let authority = cas.signing_authority()?;
-    let settings =
-        kv.get(CLUSTER_SETTINGS_KEY).context("the backup does not contain the cluster's settings")?;
-    let (cluster_id, settings): (String, ClusterSettings) = serde_json::from_slice(&settings.value)?;
     let (certificate, fingerprint) =
         authority.sign_node_certificate(&pki::create_signing_request(&node.key)?, &node.name)?;
     let member = ClusterMember {
@@ -82,7 +66,7 @@ pub fn install_backup(
         key: fingerprint,
         format: store::LOG_FORMAT_VERSION,
     };
-    let known_incarnation = files.load_state()?.map_or(0, |state| state.incarnation);
+    let known_incarnation = files.load_state().ok().flatten().map_or(0, |state| state.incarnation);
     let known_incarnation = known_incarnation.max(backup.manifest.incarnation);
     let now = jiff::Timestamp::now().as_second();
     let incarnation = next_incarnation(known_incarnation, backup.manifest.created, now);
@@ -115,17 +99,6 @@ fn next_incarnation(known_incarnation: u64, backup_time: i64, now: i64) -> u64 {
 
 fn first_revision(incarnation: u64, revision_in_backup: Revision) -> Revision {
     (revision_in_backup + REVISION_JUMP).max(incarnation.saturating_mul(REVISIONS_PER_INCARNATION))
-}
-
-/// Whether the cluster has replaced a CA that a copy of this node contains. `trusted_cas` are the current ones in
-/// PEM. Nodes that trust only these could not follow a cluster that continues with the copy, and a thief may have
-/// the old CA's key.
-pub fn has_dropped_ca(files: &NodeFiles, copy: &StateBackup, trusted_cas: &str) -> Result<bool> {
-    let kv = KeyspaceSnapshot::decode(&copy.state)?.into_kv();
-    let cas = ClusterCas::load(&EncryptedKv::new(Arc::new(kv), NodeStorageKeys::load(files.clone())?))?;
-    // All nodes trust this CA until it is dropped. They may not know others yet.
-    let oldest_ca = cas.serving_authority()?.id();
-    Ok(!pki::ca_ids(trusted_cas).contains(&oldest_ca))
 }
 
 fn decode_members(records: &[KvRecord]) -> Vec<ClusterMember> {
@@ -217,12 +190,17 @@ mod tests {
     use std::collections::BTreeMap;
 
     use cluster::backup::Manifest;
+    use cluster::join::ClusterSettings;
     use cluster::pki::CertificateAuthority;
+    use cluster::storage_keys::StorageKeys;
     use compatibility::recorded_interfaces;
     use serde_json::json;
+    use store::Kv;
 
     use super::*;
-    use crate::member_roster::CA_KEY;
+    use crate::backup_verification::verify_backup;
+    use crate::member_roster::{CA_KEY, CLUSTER_SETTINGS_KEY};
+    use crate::node_files::STORAGE_KEYS_FILE;
 
     fn member(name: &str, id: u64) -> ClusterMember {
         ClusterMember {
@@ -329,15 +307,32 @@ mod tests {
     }
 
     #[test]
-    fn copy_is_outdated_when_its_ca_was_dropped() {
-        let [old_ca, new_ca] = ["old", "new"].map(|name| CertificateAuthority::create(name).unwrap());
-        let copy = backup_of_two_nodes(&old_ca);
+    fn backup_with_a_damaged_storage_key_is_refused() {
+        let mut backup = backup_of_two_nodes(&CertificateAuthority::create("cafe").unwrap());
+        assert_eq!(verify_backup(&backup).unwrap().unreadable_records, [""; 0]);
+        let mut keys: Value = serde_json::from_slice(&backup.files[STORAGE_KEYS_FILE]).unwrap();
+        keys[0]["secret"][7] = (keys[0]["secret"][7].as_u64().unwrap() ^ 1).into();
+        for damaged_keys in [keys.to_string(), "[]".to_owned(), String::new()] {
+            backup.files.insert(STORAGE_KEYS_FILE.to_owned(), damaged_keys.into_bytes());
+            let error = format!("{:#}", verify_backup(&backup).err().unwrap());
+            assert!(error.contains("cannot be restored") && error.contains("storage-keys.json"), "{error}");
+            let dir = tempfile::tempdir().unwrap();
+            assert!(install_backup(&NodeFiles::new(dir.path()), &backup, restoring_node("a", None)).is_err());
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        }
+    }
+
+    #[test]
+    fn secret_that_cannot_be_decrypted_is_named_but_does_not_prevent_the_restore() {
+        const SECRET: &str = "/registry/core/secrets/default/db";
+        let mut backup = backup_of_two_nodes(&CertificateAuthority::create("cafe").unwrap());
+        let mut snapshot = KeyspaceSnapshot::decode(&backup.state).unwrap();
+        // The value of the CA was encrypted for another key in the store.
+        snapshot.records.push(KvRecord { key: SECRET.into(), ..snapshot.records[0].clone() });
+        backup.state = snapshot.encode();
+        assert_eq!(verify_backup(&backup).unwrap().unreadable_records, [SECRET]);
         let dir = tempfile::tempdir().unwrap();
-        let files = NodeFiles::new(dir.path());
-        files.save_storage_keys(&serde_json::from_slice(&copy.files[STORAGE_KEYS_FILE]).unwrap()).unwrap();
-        let [old_ca, new_ca] = [old_ca, new_ca].map(|ca| ca.certificate_and_key().certificate.clone());
-        assert!(!has_dropped_ca(&files, &copy, &format!("{new_ca}{old_ca}")).unwrap());
-        assert!(has_dropped_ca(&files, &copy, &new_ca).unwrap());
+        install_backup(&NodeFiles::new(dir.path()), &backup, restoring_node("a", None)).unwrap();
     }
 
     #[test]

@@ -33,6 +33,7 @@ use crate::config::AgentConfig;
 use crate::control_plane_options::ControlPlaneOptions;
 use crate::encrypted_kv::EncryptedKv;
 use crate::fault_registry::FaultRegistry;
+use crate::file_monitor::keep_files_intact;
 use crate::health_check;
 use crate::image_node_stream::NodeBlobRouter;
 use crate::join_tokens;
@@ -58,6 +59,7 @@ use crate::replica_recovery;
 use crate::runtime_watchdog::transfer_leadership_when_blocked;
 use crate::serving_certificate::ServingCertificate;
 use crate::state_backup::StateExporter;
+use crate::storage_key_recovery::StorageKeyRecovery;
 use crate::store_space::start_space_monitor;
 
 /// The version that the API reports. Its behaviour and types are those of this Kubernetes version.
@@ -149,7 +151,7 @@ impl ControlPlane {
         let store = store.context("cannot open the cluster's state on this node")?;
         peers.set_store(&store);
         let space_monitor = start_space_monitor(store.clone(), roster.clone(), faults.clone()).await;
-        let storage_keys = NodeStorageKeys::load(files.clone())?;
+        let storage_keys = NodeStorageKeys::load(files.clone());
         let encrypted_kv = EncryptedKv::new(Arc::new(store.clone()), storage_keys.clone());
         let cluster_keys = ClusterKeys {
             kv: encrypted_kv.clone(),
@@ -187,8 +189,7 @@ impl ControlPlane {
         let state_exporter = StateExporter {
             // Secrets stay encrypted.
             kv: Arc::new(store.clone()),
-            files: files.clone(),
-            cluster_id: state.cluster_id.clone(),
+            storage_keys: cluster_keys.storage_keys.clone(),
             incarnation: state.incarnation,
         };
         let membership_api = MembershipApi::new(
@@ -233,11 +234,19 @@ impl ControlPlane {
             status: watch::Sender::default(),
         };
         let key_status = key_sync.status.subscribe();
+        let key_recovery = StorageKeyRecovery {
+            keys: cluster_keys.clone(),
+            store: store.clone(),
+            files: files.clone(),
+            faults: faults.clone(),
+        };
+        let own_keys = cluster_keys.clone();
         let leadership = follow_leadership(
             store.status(),
             lease_store.clone(),
             leadership_sender,
             accepts_requests.clone(),
+            move || own_keys.check_storage_keys().is_ok(),
         );
         let leader_tasks = LeaderTasks {
             api_server: api.clone(),
@@ -264,6 +273,8 @@ impl ControlPlane {
         ));
         spawner.spawn_until_shutdown(space_monitor);
         spawner.spawn_until_shutdown(key_sync.run());
+        spawner.spawn_until_shutdown(key_recovery.run());
+        spawner.spawn_until_shutdown(keep_files_intact(files.clone(), faults.clone()));
         spawner.spawn_until_shutdown(follow_trusted_cas(tls.clone(), ca_certificates));
         let listener = move_to_runtime(listener, &raft_runtime).context("cannot use the API port")?;
         tasks.spawn_on(api_listener.run(listener, stop_accepting.clone(), shutdown.clone()), &raft_runtime);

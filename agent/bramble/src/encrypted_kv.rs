@@ -11,25 +11,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use apiserver::{FRONT_PROXY_STORE_KEY, SERVICE_ACCOUNT_STORE_KEY};
 use bytes::Bytes;
-use cluster::storage_keys::{StorageKeyError, storage_key_id};
+use cluster::storage_keys::{StorageKeyError, StorageKeys, storage_key_id};
 use store::{
     CommitError, CompactedError, Kv, KvEvent, KvRecord, KvWrite, Precondition, RecordPage, Revision,
     StoreSpace, Txn, Watch,
 };
 
+use crate::member_roster::CA_KEY;
 use crate::node_storage_keys::NodeStorageKeys;
 
 /// The store's key for the id of the storage key that encrypts new values.
-const ACTIVE_STORAGE_KEY: &str = "/bramble/storage-key";
+pub const ACTIVE_STORAGE_KEY: &str = "/bramble/storage-key";
 /// Values below these keys are encrypted: Secrets, the CA and its successor, join tokens, and the keys of
 /// service accounts and aggregated APIs.
-const ENCRYPTED_PREFIXES: [&str; 5] = [
-    "/registry/core/secrets/",
-    "/bramble/ca",
-    "/bramble/tokens/",
-    SERVICE_ACCOUNT_STORE_KEY,
-    FRONT_PROXY_STORE_KEY,
-];
+const ENCRYPTED_PREFIXES: [&str; 5] =
+    ["/registry/core/secrets/", CA_KEY, "/bramble/tokens/", SERVICE_ACCOUNT_STORE_KEY, FRONT_PROXY_STORE_KEY];
 /// A page of a list with a limit ends after this many bytes, because decrypted values are copies.
 const MAX_DECRYPTED_PAGE_BYTES: usize = 16 << 20;
 
@@ -52,6 +48,15 @@ impl EncryptedKv {
     pub fn active_key_id(&self) -> Option<String> {
         let record = self.inner.get(ACTIVE_STORAGE_KEY)?;
         String::from_utf8(record.value.to_vec()).ok()
+    }
+
+    /// Returns an error unless these keys contain the active one and decrypt the CAs, without which no API works.
+    pub fn check_keys(&self, keys: &StorageKeys) -> Result<(), StorageKeyError> {
+        if let Some(id) = self.active_key_id().filter(|id| !keys.contains(id)) {
+            return Err(StorageKeyError::MissingKey(id));
+        }
+        let records = self.inner.list(CA_KEY, None, 0).records;
+        records.iter().try_for_each(|record| keys.decrypt(&record.key, &record.value).map(drop))
     }
 
     /// Encrypts all new values with this key from now on.
@@ -262,7 +267,7 @@ mod tests {
 
     fn encrypted_kv(store: &InMemoryKv) -> (EncryptedKv, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
-        let keys = NodeStorageKeys::load(NodeFiles::new(dir.path())).unwrap();
+        let keys = NodeStorageKeys::load(NodeFiles::new(dir.path()));
         (EncryptedKv::new(Arc::new(store.clone()), keys), dir)
     }
 
@@ -317,7 +322,7 @@ mod tests {
         store.commit(write("/registry/core/secrets/default/late", "x", Precondition::Absent)).await.unwrap();
         assert_eq!(kv.outdated_records().len(), 1);
         // Another process of this node has the same keys, and another node has none.
-        let keys = NodeStorageKeys::load(NodeFiles::new(dir.path())).unwrap();
+        let keys = NodeStorageKeys::load(NodeFiles::new(dir.path()));
         let same_node = EncryptedKv::new(Arc::new(store.clone()), keys);
         assert_eq!(same_node.get(SECRET).unwrap().value, "value");
         let (other_node, _other_dir) = encrypted_kv(&store);

@@ -114,9 +114,8 @@ impl KeySync {
 
     fn report_error(&self, error: &anyhow::Error) {
         tracing::debug!(error = format_args!("{error:#}"), "cannot synchronize keys yet");
-        let ca_replaced = is_unknown_ca(error).then(|| CA_REPLACED.to_owned());
-        if let Some(problem) = ca_replaced.or_else(|| self.cluster_keys.describe_missing_key()) {
-            self.status.send_replace(vec![problem]);
+        if is_unknown_ca(error) {
+            self.status.send_replace(vec![CA_REPLACED.to_owned()]);
         }
     }
 
@@ -164,6 +163,9 @@ impl KeySync {
             return Ok(Duration::ZERO);
         }
         let interval = state.next_pause(response.is_rotating, has_progressed);
+        // This node accepts the old CA until it asks again.
+        let until_drop = response.old_ca_dropped_in.map(|seconds| Duration::from_secs(seconds.max(1)));
+        let interval = interval.min(until_drop.unwrap_or(interval));
         let requirements = self.requirements(&credentials, state.signing_ca.as_deref());
         if requirements.are_met_by(&credentials.certificates) {
             state.renewal_pause = FIRST_RETRY_PAUSE;
@@ -179,9 +181,8 @@ impl KeySync {
         current: &NodeCredentials,
         response: &KeySyncResponse,
     ) -> Result<NodeCredentials> {
-        let (storage_keys, new_keys) =
-            (self.cluster_keys.storage_keys.clone(), response.storage_keys.clone());
-        runtime::run_blocking(move || storage_keys.merge(new_keys)).await?;
+        let (cluster_keys, new_keys) = (self.cluster_keys.clone(), response.storage_keys.clone());
+        runtime::run_blocking(move || cluster_keys.install_storage_keys(new_keys)).await?;
         let mut new = current.clone();
         if response.ca_certificates != current.trusted_cas {
             let (files, cas) = (self.files.clone(), response.ca_certificates.clone());
@@ -262,8 +263,10 @@ impl KeySync {
 
 /// Describes the keys and certificates of this node.
 pub fn key_report(cluster_keys: &ClusterKeys, credentials: &NodeCredentials) -> KeyReport {
+    let are_keys_usable = cluster_keys.check_storage_keys().is_ok();
     KeyReport {
-        storage_keys: cluster_keys.storage_keys.get().ids(),
+        // The leader gives a vote only to members that report the active key.
+        storage_keys: if are_keys_usable { cluster_keys.storage_keys.get().ids() } else { Vec::new() },
         trusted_cas: pki::ca_ids(&credentials.trusted_cas),
         issuer: find_issuer(&credentials.certificates.node, &credentials.trusted_cas),
     }

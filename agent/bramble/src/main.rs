@@ -19,6 +19,7 @@ mod api_listener;
 #[cfg(test)]
 mod api_outage_test;
 mod audit_config;
+mod backup_verification;
 mod ca_rotation;
 mod certificate_renewal;
 mod client_addresses;
@@ -30,9 +31,12 @@ mod config;
 mod control_plane_core;
 mod control_plane_options;
 mod csr_signer;
+#[cfg(test)]
+mod damaged_files_test;
 mod dns_settings;
 mod encrypted_kv;
 mod fault_registry;
+mod file_monitor;
 mod forwarder_process;
 mod health_check;
 mod heap_trim;
@@ -73,6 +77,7 @@ mod node_storage_keys;
 mod node_stream;
 mod node_tls;
 mod node_upgrader;
+mod offline_replica;
 mod pod_network;
 mod poll_monitor;
 #[cfg(test)]
@@ -93,6 +98,7 @@ mod state_backup;
 mod state_copies;
 mod status_pages;
 mod status_port;
+mod storage_key_recovery;
 mod store_space;
 mod system_clock;
 
@@ -101,6 +107,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+
+use crate::backup_verification::find_unreadable_records;
 
 /// Bramble: a Kubernetes cluster of Raspberry Pis.
 #[derive(Debug, Parser)]
@@ -140,7 +148,7 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().map(Path::new).and_then(Path::file_name).unwrap_or(OsStr::new("bramble"));
     match name.to_str() {
-        Some("kube-config") => kube_config::main(args),
+        Some("kube-config") => kube_config::main(args, find_unreadable_records),
         Some("kubectl") => kube_config::kubectl::main(args),
         _ => run_bramble_command(args),
     }
@@ -158,9 +166,10 @@ fn run_bramble_command(args: Vec<OsString>) -> ExitCode {
         return log_error_and_exit_code(result);
     }
     match BrambleCli::parse_from(args).command {
-        BrambleCommand::KubeConfig { args } => {
-            kube_config::main(std::iter::once(OsString::from("kube-config")).chain(args))
-        }
+        BrambleCommand::KubeConfig { args } => kube_config::main(
+            std::iter::once(OsString::from("kube-config")).chain(args),
+            find_unreadable_records,
+        ),
         BrambleCommand::Kubectl { args } => {
             kube_config::kubectl::main(std::iter::once(OsString::from("kubectl")).chain(args))
         }

@@ -1,15 +1,18 @@
-//! The files in which a node stores its membership: `node.json`, keys and certificates.
+//! The files in which a node stores its membership: `node.json`, keys and certificates. Each is verified when it
+//! is read, see [`cluster::protected_file`].
+
+mod verification;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use cluster::address_ranges::DualStackCidr;
 use cluster::join::ClusterSettings;
 use cluster::members::ClusterMember;
-use cluster::pki::CertificateAndKey;
-use cluster::state_file;
+use cluster::pki::{self, CertificateAndKey};
+use cluster::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
 use cluster::storage_keys::StorageKeys;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +20,69 @@ use serde::{Deserialize, Serialize};
 pub const STORAGE_KEYS_FILE: &str = "pki/storage-keys.json";
 /// The directory of a prepared store has this name, followed by the Raft id.
 const PENDING_RAFT_PREFIX: &str = "raft-new.";
+/// Contains the keys, and the second copies of all files. All versions delete it when the node leaves its cluster.
+const PKI_DIRECTORY: &str = "pki";
+/// What to do if `node.json`, the key or a certificate is lost.
+const LOST_IDENTITY_REMEDY: &str = "this node's identity is damaged, but the cluster's state and the volumes are kept. If other nodes run the cluster, run `kube-config enable-worker ADDRESS` with the address of one, and a token if it needed one before. If this node was the only voter, run `kube-config enable-master --from-copy`, which continues with its replica";
+
+/// The files that are verified and repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NodeFile {
+    State,
+    Key,
+    Cas,
+    Certificate,
+    KubeletCertificate,
+    StorageKeys,
+    Kubeconfig,
+}
+
+impl NodeFile {
+    /// In the order of the declaration.
+    const ALL: [Self; 7] = [
+        Self::State,
+        Self::Key,
+        Self::Cas,
+        Self::Certificate,
+        Self::KubeletCertificate,
+        Self::StorageKeys,
+        Self::Kubeconfig,
+    ];
+
+    fn protect(self, data_dir: &Path) -> ProtectedFile {
+        let file = |path, temporary_name, mode| {
+            ProtectedFile::new(data_dir.join(path), temporary_name, &data_dir.join(PKI_DIRECTORY), mode)
+        };
+        match self {
+            Self::State => file("node.json", "node.new", 0o600),
+            // Earlier versions use `node.new`, but change the key only after they have deleted the directory.
+            Self::Key => file("pki/node.key", "node-key.new", 0o600),
+            Self::Cas => file("pki/ca.crt", "ca.new", 0o644),
+            Self::Certificate => file("pki/node.crt", "node.new", 0o644).editable(),
+            Self::KubeletCertificate => file("pki/kubelet.crt", "kubelet.new", 0o644),
+            Self::StorageKeys => file(STORAGE_KEYS_FILE, "storage-keys.new", 0o600),
+            // `kubectl config` changes this file.
+            Self::Kubeconfig => file("kubeconfig", "kubeconfig.new", 0o600).editable(),
+        }
+    }
+
+    fn remedy(self, error: &ProtectedFileError) -> &'static str {
+        match (self, error) {
+            (_, ProtectedFileError::RepairFailed(_)) => "free space on this disk, or replace it if it fails",
+            (Self::State | Self::Key | Self::Cas | Self::Certificate, _) => LOST_IDENTITY_REMEDY,
+            (Self::KubeletCertificate | Self::StorageKeys, _) => "wait until the leader has sent it again",
+            (Self::Kubeconfig, _) => "write a new one with `kube-config kubeconfig`",
+        }
+    }
+}
+
+/// A file that cannot be read or repaired, and what the user can do.
+#[derive(Debug, thiserror::Error)]
+#[error("{remedy}")]
+pub struct NodeFileError {
+    pub remedy: &'static str,
+    pub source: ProtectedFileError,
+}
 
 /// The content of `node.json`, which marks the node as a member of a cluster. It is written last when joining
 /// and deleted first when leaving.
@@ -70,12 +136,15 @@ impl NodeMembershipState {
 #[derive(Clone, Debug)]
 pub struct NodeFiles {
     data_dir: PathBuf,
+    /// In the order of [`NodeFile::ALL`].
+    protected_files: Arc<[ProtectedFile; NodeFile::ALL.len()]>,
     write_lock: Arc<Mutex<()>>,
 }
 
 impl NodeFiles {
     pub fn new(data_dir: &Path) -> Self {
-        Self { data_dir: data_dir.to_owned(), write_lock: Arc::default() }
+        let protected_files = Arc::new(NodeFile::ALL.map(|file| file.protect(data_dir)));
+        Self { data_dir: data_dir.to_owned(), protected_files, write_lock: Arc::default() }
     }
 
     /// The directory of the replicated store.
@@ -125,25 +194,113 @@ impl NodeFiles {
 
     /// The administrator's kubeconfig. It exists where the cluster was created or `kube-config kubeconfig`
     /// ran.
-    pub fn kubeconfig_path(&self) -> PathBuf {
-        self.data_dir.join("kubeconfig")
+    pub fn kubeconfig_path(&self) -> &Path {
+        self.protected(NodeFile::Kubeconfig).path()
     }
 
-    fn node_state_path(&self) -> PathBuf {
-        self.data_dir.join("node.json")
+    pub fn storage_keys_path(&self) -> &Path {
+        self.protected(NodeFile::StorageKeys).path()
     }
 
-    fn pki_path(&self, name: &str) -> PathBuf {
-        self.data_dir.join("pki").join(name)
+    fn protected(&self, file: NodeFile) -> &ProtectedFile {
+        &self.protected_files[file as usize]
+    }
+
+    /// Checks content that has no checksum.
+    fn validate(&self, file: NodeFile, content: &[u8]) -> Result<()> {
+        let text = std::str::from_utf8(content)?;
+        match file {
+            NodeFile::State => Ok(serde_json::from_str::<NodeMembershipState>(text).map(drop)?),
+            NodeFile::Key => Ok(pki::public_key_fingerprint(text).map(drop)?),
+            NodeFile::Cas => verification::verify_cas(text),
+            NodeFile::Certificate | NodeFile::KubeletCertificate => {
+                let [key, cas] = [NodeFile::Key, NodeFile::Cas].map(|file| self.read(file).ok().flatten());
+                verification::verify_certificate(text, key.as_deref(), cas.as_deref())
+            }
+            // Only the cluster's state shows whether they are right, see `storage_key_recovery`.
+            NodeFile::StorageKeys => Ok(serde_json::from_str::<StorageKeys>(text).map(drop)?),
+            NodeFile::Kubeconfig => verification::verify_kubeconfig(text),
+        }
+    }
+
+    fn read(&self, file: NodeFile) -> Result<Option<String>, NodeFileError> {
+        let content = self.protected(file).read(&|content| Ok(self.validate(file, content)?));
+        let content = content.map_err(|source| NodeFileError { remedy: file.remedy(&source), source })?;
+        Ok(content.map(|content| String::from_utf8_lossy(&content).into_owned()))
+    }
+
+    fn read_required(&self, file: NodeFile) -> Result<String, NodeFileError> {
+        self.read(file)?.ok_or_else(|| {
+            let path = self.protected(file).path().to_owned();
+            let source = ProtectedFileError::Unreadable { path, source: std::io::ErrorKind::NotFound.into() };
+            NodeFileError { remedy: file.remedy(&source), source }
+        })
+    }
+
+    fn write(&self, file: NodeFile, content: &str) -> Result<()> {
+        if self.read(file).is_err() {
+            self.protected(file).keep_damaged_content();
+        }
+        Ok(self.protected(file).write(content.as_bytes())?)
+    }
+
+    /// Repairs all files that have an intact copy, and adds missing copies. Returns the errors of the others.
+    pub fn repair(&self) -> Vec<NodeFileError> {
+        let mut errors = Vec::new();
+        for file in NodeFile::ALL {
+            let protected_file = self.protected(file);
+            match protected_file.repair(&|content| Ok(self.validate(file, content)?)) {
+                Ok(true) => tracing::warn!(file = %protected_file.path().display(), "repaired damaged file"),
+                Ok(false) => {}
+                Err(source) => errors.push(NodeFileError { remedy: file.remedy(&source), source }),
+            }
+        }
+        errors
+    }
+
+    /// Repairs what can be repaired, and returns an error if the node cannot start. A running node reports the rest.
+    pub fn repair_for_start(&self) -> Result<()> {
+        self.repair();
+        self.verify_identity()
+    }
+
+    /// Describes repaired files for `kube-config info`, as long as their damaged content exists.
+    pub fn describe_repairs(&self) -> Option<String> {
+        let directory = self.data_dir.join(PKI_DIRECTORY).join(DAMAGED_DIRECTORY);
+        let entries = std::fs::read_dir(&directory).ok()?.flatten();
+        let mut names: Vec<String> =
+            entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        names.sort();
+        (!names.is_empty()).then(|| {
+            let (names, directory) = (names.join(", "), directory.display());
+            format!(
+                "{names}: replaced after damage. The damaged content is in {directory}, until you delete it"
+            )
+        })
+    }
+
+    /// Returns an error with the remedy if the node is in a cluster, but cannot prove to be its member.
+    pub fn verify_identity(&self) -> Result<()> {
+        let Some(state) = self.load_state()? else { return Ok(()) };
+        ensure!(
+            pki::public_key_fingerprint(&self.load_pki()?.0.key)? == state.member.key,
+            "{LOST_IDENTITY_REMEDY}: {} does not match {}",
+            self.protected(NodeFile::State).path().display(),
+            self.protected(NodeFile::Key).path().display()
+        );
+        Ok(())
     }
 
     /// Returns `None` if the node is in no cluster.
     pub fn load_state(&self) -> Result<Option<NodeMembershipState>> {
-        Ok(state_file::load_json(&self.node_state_path())?)
+        let state = self.read(NodeFile::State)?.map(|text| serde_json::from_str(&text)).transpose();
+        state.with_context(|| {
+            format!("this version cannot read {}", self.protected(NodeFile::State).path().display())
+        })
     }
 
     pub fn save_state(&self, state: &NodeMembershipState) -> Result<()> {
-        Ok(state_file::save_json(&self.node_state_path(), state, 0o600)?)
+        self.write(NodeFile::State, &serde_json::to_string_pretty(state)?)
     }
 
     /// Changes `node.json` and returns the new state, or `None` if the file does not exist. Concurrent
@@ -164,58 +321,96 @@ impl NodeFiles {
 
     /// Returns the node's certificate and key, and the certificates of the CAs that it trusts.
     pub fn load_pki(&self) -> Result<(CertificateAndKey, String)> {
-        let read_file = |name| {
-            let path = self.pki_path(name);
-            std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
-        };
-        Ok((
-            CertificateAndKey { certificate: read_file("node.crt")?, key: read_file("node.key")? },
-            read_file("ca.crt")?,
-        ))
+        let (key, cas) = (self.load_key()?, self.read_required(NodeFile::Cas)?);
+        Ok((CertificateAndKey { certificate: self.read_required(NodeFile::Certificate)?, key }, cas))
+    }
+
+    pub fn load_key(&self) -> Result<String> {
+        Ok(self.read_required(NodeFile::Key)?)
     }
 
     /// Writes the node's certificate and key, and the CA's certificate.
     pub fn save_pki(&self, node: &CertificateAndKey, ca: &str) -> Result<()> {
-        state_file::write_atomically(&self.pki_path("node.key"), node.key.as_bytes(), 0o600)?;
-        state_file::write_atomically(&self.pki_path("node.crt"), node.certificate.as_bytes(), 0o644)?;
+        if self.load_key().ok().as_ref() != Some(&node.key) {
+            self.protected(NodeFile::KubeletCertificate).remove()?;
+        }
+        self.write(NodeFile::Key, &node.key)?;
+        self.write(NodeFile::Certificate, &node.certificate)?;
         self.save_ca_certificates(ca)
     }
 
     /// Replaces the certificates of the CAs that this node trusts.
     pub fn save_ca_certificates(&self, ca_certificates: &str) -> Result<()> {
-        Ok(state_file::write_atomically(&self.pki_path("ca.crt"), ca_certificates.as_bytes(), 0o644)?)
+        self.write(NodeFile::Cas, ca_certificates)
     }
 
     /// The keys that decrypt Secrets in the cluster's state. There are none before the node has joined.
     pub fn load_storage_keys(&self) -> Result<StorageKeys> {
-        Ok(state_file::load_json(&self.data_dir.join(STORAGE_KEYS_FILE))?.unwrap_or_default())
+        let keys = self.read(NodeFile::StorageKeys)?.map(|text| serde_json::from_str(&text)).transpose()?;
+        Ok(keys.unwrap_or_default())
+    }
+
+    /// The keys in outdated or rejected versions of their file, such as one that a user has put there.
+    pub fn unverified_storage_keys(&self) -> Vec<StorageKeys> {
+        let versions = self.protected(NodeFile::StorageKeys).read_unverified_versions();
+        versions.iter().filter_map(|content| serde_json::from_slice(content).ok()).collect()
     }
 
     pub fn save_storage_keys(&self, keys: &StorageKeys) -> Result<()> {
-        Ok(state_file::save_json(&self.data_dir.join(STORAGE_KEYS_FILE), keys, 0o600)?)
+        // A key never changes, so a different one with the same id was damaged.
+        if self.load_storage_keys().is_ok_and(|old_keys| keys.overridden_by(old_keys.to_vec()) != *keys) {
+            self.protected(NodeFile::StorageKeys).keep_damaged_content();
+        }
+        self.write(NodeFile::StorageKeys, &serde_json::to_string_pretty(keys)?)
     }
 
-    /// The certificate with which the kubelet serves its port, if it has its own. It uses the node's key.
+    /// The certificate with which the kubelet serves its port, if it has its own. It uses the node's key. The node
+    /// requests a new one if it is lost.
     pub fn load_kubelet_certificate(&self) -> Option<String> {
-        std::fs::read_to_string(self.pki_path("kubelet.crt")).ok()
+        self.read(NodeFile::KubeletCertificate).ok().flatten()
     }
 
     /// Replaces the certificates of the node and of its kubelet. The key stays the same.
     pub fn save_certificates(&self, node: &str, kubelet: &str) -> Result<()> {
-        state_file::write_atomically(&self.pki_path("node.crt"), node.as_bytes(), 0o644)?;
-        Ok(state_file::write_atomically(&self.pki_path("kubelet.crt"), kubelet.as_bytes(), 0o644)?)
+        self.write(NodeFile::Certificate, node)?;
+        self.write(NodeFile::KubeletCertificate, kubelet)
+    }
+
+    /// Returns `None` if the administrator's kubeconfig does not exist or is lost.
+    pub fn load_kubeconfig(&self) -> Option<String> {
+        self.read(NodeFile::Kubeconfig).ok().flatten()
+    }
+
+    pub fn save_kubeconfig(&self, kubeconfig: &str) -> Result<()> {
+        self.write(NodeFile::Kubeconfig, kubeconfig)
+    }
+
+    /// Prepares a node with a damaged identity to join again. Its replica and its storage keys move to
+    /// [`Self::damaged_raft_directory`], and the files of its pods stay.
+    pub fn set_membership_aside(&self) -> Result<()> {
+        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let damaged_directory = self.damaged_raft_directory();
+        store::set_replica_aside(&self.raft_directory(), &damaged_directory)?;
+        if let Ok(Some(keys)) = self.read(NodeFile::StorageKeys) {
+            cluster::state_file::write_atomically(
+                &damaged_directory.join(STORAGE_KEYS_FILE),
+                keys.as_bytes(),
+                0o600,
+            )?;
+        }
+        for file in NodeFile::ALL.into_iter().filter(|file| *file != NodeFile::Kubeconfig) {
+            self.protected(file).remove()?;
+        }
+        self.delete_pending_stores()
     }
 
     /// Deletes everything that belongs to the membership of the node. `node.json` goes first: if the power
     /// fails afterwards, the node is in no cluster.
     pub fn delete_cluster_files(&self) -> Result<()> {
         let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        for file in [self.node_state_path(), self.kubeconfig_path()] {
-            ignore_not_found(std::fs::remove_file(&file))
-                .with_context(|| format!("cannot delete {}", file.display()))?;
-        }
+        self.protected_files.iter().try_for_each(ProtectedFile::remove)?;
         self.delete_pending_stores()?;
-        for name in ["raft", "raft.damaged", "pki", "pods", "network"] {
+        for name in ["raft", "raft.damaged", PKI_DIRECTORY, "pods", "network"] {
             let directory = self.data_dir.join(name);
             runtime::unmount_below(&directory)
                 .with_context(|| format!("cannot unmount what is below {}", directory.display()))?;
@@ -223,13 +418,6 @@ impl NodeFiles {
                 .with_context(|| format!("cannot delete {}", directory.display()))?;
         }
         Ok(())
-    }
-}
-
-fn ignore_not_found(result: std::io::Result<()>) -> std::io::Result<()> {
-    match result {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        other => other,
     }
 }
 

@@ -17,9 +17,10 @@ pub struct NodeStorageKeys {
 }
 
 impl NodeStorageKeys {
-    pub fn load(files: NodeFiles) -> Result<Arc<Self>> {
-        let keys = RwLock::new(Arc::new(files.load_storage_keys()?));
-        Ok(Arc::new(Self { files, keys, write_lock: Mutex::default() }))
+    /// If the file is lost, the node starts without keys, see [`crate::storage_key_recovery`].
+    pub fn load(files: NodeFiles) -> Arc<Self> {
+        let keys = RwLock::new(Arc::new(files.load_storage_keys().unwrap_or_default()));
+        Arc::new(Self { files, keys, write_lock: Mutex::default() })
     }
 
     pub fn get(&self) -> Arc<StorageKeys> {
@@ -37,6 +38,11 @@ impl NodeStorageKeys {
         self.update(|own_keys| {
             own_keys.merge(keys);
         })
+    }
+
+    /// Like [`Self::merge`], but also replaces keys that differ.
+    pub fn override_with(&self, keys: Vec<StorageKey>) -> Result<()> {
+        self.update(|own_keys| *own_keys = own_keys.overridden_by(keys))
     }
 
     /// Changes the keys. They are on disk before anything is encrypted with them.

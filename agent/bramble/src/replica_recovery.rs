@@ -183,8 +183,13 @@ fn describe_loss(loss: &DataLoss) -> String {
     )
 }
 
-/// Describes the last recovery for `kube-config info`, as long as the damaged files exist.
+/// Describes the last recovery and repaired files for `kube-config info`, as long as the damaged files exist.
 pub fn describe_recovery(files: &NodeFiles) -> Option<String> {
+    let descriptions = [describe_replica_recovery(files), files.describe_repairs()];
+    descriptions.into_iter().flatten().reduce(|first, second| format!("{first}. {second}"))
+}
+
+fn describe_replica_recovery(files: &NodeFiles) -> Option<String> {
     let report: RecoveryReport = state_file::load_json(&report_path(files)).ok()??;
     let directory = files.damaged_raft_directory();
     let (time, message) = (report.time, report.message);

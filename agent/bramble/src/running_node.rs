@@ -157,6 +157,7 @@ impl RunningNode {
             copies: StateCopies::new(files.state_copies_directory(), &state),
             config: config.state_copies.clone(),
             fetcher: state_fetcher.clone(),
+            roster: roster.clone(),
             credentials: plane.tls.credentials.subscribe(),
             may_store_state: state.member.vote,
         };

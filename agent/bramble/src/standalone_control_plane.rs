@@ -148,6 +148,10 @@ pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
 async fn finish_startup(plane: &ControlPlane, files: &NodeFiles, listen_address: SocketAddr) -> Result<()> {
     let mut status = plane.store.status();
     status.wait_for(|status| status.leading).await?;
+    // The log says what to do meanwhile.
+    while plane.cluster_keys.check_storage_keys().is_err() {
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    }
     let own_member = files.load_state()?.context("node.json no longer exists")?.member;
     for update in [
         MemberUpdate::Addresses(member_addresses(listen_address)),
@@ -183,6 +187,7 @@ async fn open_or_create_cluster(
     listener: TcpListener,
 ) -> Result<ControlPlane> {
     let listen_address = listener.local_addr()?;
+    files.repair_for_start()?;
     let Some(state) = files.load_state()? else {
         return create_cluster(config, files, options, listener).await;
     };
@@ -265,8 +270,8 @@ async fn create_cluster(
 /// Refuses a data directory that contains other files, because creating a cluster deletes files in it. This
 /// protects against a mistyped `--data-dir`.
 fn ensure_no_foreign_files(data_dir: &Path) -> Result<()> {
-    const EXPECTED_ENTRIES: [&str; 6] =
-        ["raft", "raft.damaged", "pki", "kubeconfig", "node.json", "node.new"];
+    const EXPECTED_ENTRIES: [&str; 7] =
+        ["raft", "raft.damaged", "pki", "kubeconfig", "kubeconfig.new", "node.json", "node.new"];
     let entries = match std::fs::read_dir(data_dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -297,7 +302,7 @@ pub mod tests {
 
     use super::*;
 
-    fn copy_directory(source: &Path, destination: &Path) {
+    pub fn copy_directory(source: &Path, destination: &Path) {
         std::fs::create_dir_all(destination).unwrap();
         for entry in std::fs::read_dir(source).unwrap() {
             let entry = entry.unwrap();
@@ -321,11 +326,11 @@ pub mod tests {
         let (config, files) = (Arc::new(config), NodeFiles::new(data_dir));
         let plane = open_or_create_cluster(&config, &files, Arc::new(options), listener).await?;
         finish_startup(&plane, &files, listen_address).await?;
-        Ok((plane, client_from_kubeconfig(&files.kubeconfig_path())?))
+        Ok((plane, client_from_kubeconfig(files.kubeconfig_path())?))
     }
 
     /// Returns the values of the ConfigMaps in a data directory.
-    async fn read_config_maps(data_dir: &Path) -> Result<Vec<String>> {
+    pub async fn read_config_maps(data_dir: &Path) -> Result<Vec<String>> {
         let options = ControlPlaneOptions {
             run_controllers: false,
             run_scheduler: false,

@@ -8,12 +8,15 @@ use anyhow::{Context, Result};
 use axum::body::Body;
 use bytes::Bytes;
 use cluster::backup::{BACKUP_FORMAT, Manifest, StateBackup};
+use cluster::storage_keys::StorageKeys;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use store::{KeyspaceSnapshot, Kv, Store};
 
+use crate::backup_verification::{VerifiedState, verify_backup, verify_state};
 use crate::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
-use crate::node_files::{NodeFiles, STORAGE_KEYS_FILE};
+use crate::node_files::STORAGE_KEYS_FILE;
+use crate::node_storage_keys::NodeStorageKeys;
 
 /// Why the leader did not return the cluster's state.
 #[derive(Debug, thiserror::Error)]
@@ -43,8 +46,7 @@ fn read_response(status: StatusCode, body: Bytes) -> Result<Option<Bytes>, Fetch
 #[derive(Clone)]
 pub struct StateExporter {
     pub kv: Arc<dyn Kv>,
-    pub files: NodeFiles,
-    pub cluster_id: String,
+    pub storage_keys: Arc<NodeStorageKeys>,
     pub incarnation: u64,
 }
 
@@ -56,18 +58,7 @@ impl StateExporter {
         let this = self.clone();
         runtime::run_blocking(move || {
             let snapshot = KeyspaceSnapshot::from_kv(&*this.kv);
-            let manifest = Manifest {
-                format: BACKUP_FORMAT,
-                created: jiff::Timestamp::now().as_second(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
-                cluster_id: this.cluster_id,
-                revision: snapshot.revision,
-                incarnation: this.incarnation,
-                volumes: None,
-            };
-            let storage_keys = serde_json::to_vec(&this.files.load_storage_keys()?)?;
-            let files = BTreeMap::from([(STORAGE_KEYS_FILE.to_owned(), storage_keys)]);
-            Ok(StateBackup { manifest, state: snapshot.encode(), files })
+            assemble_backup(snapshot, &this.storage_keys.get(), this.incarnation)
         })
         .await
     }
@@ -81,15 +72,40 @@ impl StateExporter {
     }
 }
 
+/// Returns a backup of these records, or an error if it could not be restored.
+pub fn assemble_backup(
+    snapshot: KeyspaceSnapshot,
+    keys: &StorageKeys,
+    incarnation: u64,
+) -> Result<StateBackup> {
+    let state = verify_state(&snapshot, keys).context("a backup of this node could not be restored")?;
+    let manifest = Manifest {
+        format: BACKUP_FORMAT,
+        created: jiff::Timestamp::now().as_second(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster_id: state.cluster_id,
+        revision: snapshot.revision,
+        incarnation,
+        volumes: None,
+    };
+    let files = BTreeMap::from([(STORAGE_KEYS_FILE.to_owned(), serde_json::to_vec(keys)?)]);
+    Ok(StateBackup { manifest, state: snapshot.encode(), files })
+}
+
 /// Compresses a backup on a thread where this may take long.
 pub async fn encode_backup(backup: StateBackup) -> Result<Bytes> {
     let bytes = runtime::run_blocking(move || backup.encode()).await;
     Ok(bytes.context("cannot encode the backup")?.into())
 }
 
-/// Decompresses and verifies a backup on a thread where this may take long.
-pub async fn decode_backup(bytes: Bytes) -> Result<StateBackup> {
-    Ok(runtime::run_blocking(move || StateBackup::read(&mut &*bytes)).await?)
+/// Decompresses a backup and verifies that it can be restored, on a thread where this may take long.
+pub async fn decode_backup(bytes: Bytes) -> Result<(StateBackup, VerifiedState)> {
+    runtime::run_blocking(move || {
+        let backup = StateBackup::read(&mut &*bytes)?;
+        let state = verify_backup(&backup)?;
+        Ok((backup, state))
+    })
+    .await
 }
 
 /// Gets backups of the cluster's current state, from this node if it leads.

@@ -3,17 +3,21 @@
 //!
 //! A copy has the format of a backup. Its modification time says when the cluster last had this state.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result};
-use bytes::Bytes;
-use cluster::state_file;
+use anyhow::{Context, Result, ensure};
+use cluster::backup::StateBackup;
+use cluster::members::ClusterMember;
+use cluster::storage_keys::StorageKeys;
+use cluster::{pki, state_file};
 use serde::Deserialize;
 use tokio::sync::watch;
 
-use crate::cluster_restore;
+use crate::backup_verification::{VerifiedState, storage_keys_in_backup, verify_backup};
+use crate::member_roster::MemberRoster;
 use crate::node_files::NodeMembershipState;
 use crate::node_tls::NodeCredentials;
 use crate::state_backup::{self, StateFetcher};
@@ -22,8 +26,10 @@ use crate::state_backup::{self, StateFetcher};
 const FIRST_COPY_DELAY: Duration = Duration::from_secs(30);
 /// The longest interval while a node has fewer copies than it should keep. A new cluster changes often.
 const FIRST_COPIES_INTERVAL: Duration = Duration::from_secs(3600);
-/// Pause after a failed attempt.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long a node waits at least until it replaces an outdated copy. Several nodes often join together.
+const RENEWAL_DELAY: Duration = Duration::from_secs(2);
+/// The longest pause after a failed attempt. The first one is [`RENEWAL_DELAY`].
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 const FILE_EXTENSION: &str = ".tar.gz";
 
 /// The table `[state_copies]` of the configuration file.
@@ -98,12 +104,19 @@ impl StateCopies {
         Self { directory, cluster_id: state.cluster_id.clone(), incarnation: state.incarnation }
     }
 
-    /// Returns the copies, with the newest one last. Those of later incarnations belong to another cluster: this
-    /// node has tested a backup before it joined.
+    /// Returns the copies of this incarnation, with the newest one last. A cluster that continued with another one
+    /// would compete with the current cluster for its nodes.
     pub fn list(&self) -> Result<Vec<StateCopy>> {
+        let mut copies = self.list_all_incarnations()?;
+        copies.retain(|copy| self.incarnation_of(&copy.path) == Some(self.incarnation));
+        Ok(copies)
+    }
+
+    /// Also returns the copies from before a restore, and those of a restore that was only a test.
+    fn list_all_incarnations(&self) -> Result<Vec<StateCopy>> {
         let mut copies = Vec::new();
         for path in list_files(&self.directory)? {
-            if self.incarnation_of(&path).is_some_and(|incarnation| incarnation <= self.incarnation) {
+            if self.incarnation_of(&path).is_some() {
                 let confirmed = std::fs::metadata(&path)?.modified()?;
                 copies.push(StateCopy { path, confirmed });
             }
@@ -148,6 +161,16 @@ impl StateCopies {
         let old_copies = &copies[..copies.len().saturating_sub(count)];
         old_copies.iter().try_for_each(|copy| delete_file(&copy.path))
     }
+
+    /// Deletes all copies of this cluster but the newest one, also those of other incarnations.
+    fn delete_all_but_newest(&self) -> Result<()> {
+        let newest_copy = self.newest()?;
+        let copies = self.list_all_incarnations()?;
+        copies
+            .iter()
+            .filter(|copy| Some(*copy) != newest_copy.as_ref())
+            .try_for_each(|copy| delete_file(&copy.path))
+    }
 }
 
 fn delete_file(path: &Path) -> Result<()> {
@@ -172,11 +195,56 @@ pub fn delete_all_copies(directory: &Path) -> Result<()> {
     }
 }
 
+/// What decides whether the newest copy has to be replaced.
+struct CopySummary {
+    revision: u64,
+    member_keys: BTreeSet<String>,
+    /// The id of the CA that all nodes trust until it is dropped. They may not know others yet.
+    oldest_ca: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CopyStatus {
+    /// The next copy is made at the usual time.
+    Current,
+    /// The copy is damaged, or the current members would not all follow a cluster that continued with it.
+    Outdated,
+    /// No node would follow a cluster that continued with the copy, and a thief may have the key of its CA.
+    HasDroppedCa,
+}
+
+impl CopySummary {
+    /// Fails if reading the copy could use up the memory. Such a copy is replaced like a damaged one.
+    async fn read(copy: &StateCopy, space: store::StoreSpace) -> Result<Self> {
+        let path = copy.path.clone();
+        runtime::run_blocking(move || crate::store_space::ensure_memory_for_copy(&path, space)).await?;
+        let (backup, state) = read_verified_copy(copy).await?;
+        let oldest_ca = state.cas.serving_authority()?.id();
+        Ok(Self { revision: backup.manifest.revision, member_keys: member_keys(&state.members), oldest_ca })
+    }
+
+    /// `trusted_cas` are in PEM.
+    fn status(&self, member_keys: &BTreeSet<String>, trusted_cas: &str) -> CopyStatus {
+        if !pki::ca_ids(trusted_cas).contains(&self.oldest_ca) {
+            CopyStatus::HasDroppedCa
+        } else if self.member_keys != *member_keys {
+            CopyStatus::Outdated
+        } else {
+            CopyStatus::Current
+        }
+    }
+}
+
+fn member_keys(members: &[ClusterMember]) -> BTreeSet<String> {
+    members.iter().map(|member| member.key.clone()).collect()
+}
+
 /// Makes the copies of this node.
 pub struct StateCopyTask {
     pub copies: StateCopies,
     pub config: StateCopiesConfig,
     pub fetcher: StateFetcher,
+    pub roster: MemberRoster,
     /// Contains the CAs that this node trusts.
     pub credentials: watch::Receiver<Arc<NodeCredentials>>,
     /// Nodes that joined with `--no-vote` never store the cluster's state.
@@ -199,70 +267,77 @@ impl StateCopyTask {
             return;
         }
         let mut last_check: Option<Instant> = None;
+        let mut members = self.roster.subscribe();
+        // The member list of a node without a replica may lag behind the newest copy. One copy per list is enough.
+        let mut last_copied_members = None;
+        let mut retry_delay = RENEWAL_DELAY;
         loop {
-            self.credentials.mark_unchanged();
-            let copies = self.copies.clone();
-            let copies = runtime::run_blocking(move || copies.list()).await.unwrap_or_default();
-            let has_dropped_ca = match copies.last() {
-                // A damaged copy is replaced at the usual time.
-                Some(copy) => self.has_dropped_ca(copy).await.unwrap_or(false),
-                None => false,
+            let trusted_cas = self.credentials.borrow_and_update().trusted_cas.clone();
+            let current_members = member_keys(&members.borrow_and_update());
+            let state_copies = self.copies.clone();
+            let list = move || (state_copies.list(), state_copies.list_all_incarnations());
+            let (copies, all_copies) = runtime::run_blocking(list).await;
+            let (copies, all_copies) = (copies.unwrap_or_default(), all_copies.unwrap_or_default());
+            let summary = match copies.last().or(all_copies.last()) {
+                Some(copy) => CopySummary::read(copy, self.fetcher.exporter.kv.space()).await.ok(),
+                None => None,
+            };
+            let status = match summary.map(|summary| summary.status(&current_members, &trusted_cas)) {
+                Some(CopyStatus::HasDroppedCa) => CopyStatus::HasDroppedCa,
+                Some(CopyStatus::Current) if !copies.is_empty() => CopyStatus::Current,
+                _ if all_copies.is_empty() || last_copied_members.as_ref() == Some(&current_members) => {
+                    CopyStatus::Current
+                }
+                _ => CopyStatus::Outdated,
             };
             let time_since_check = last_check.map_or(Duration::MAX, |check| check.elapsed());
             let newest_age = copies.last().map(|copy| copy.age().min(time_since_check));
-            let delay = if has_dropped_ca {
-                Duration::ZERO
-            } else {
-                self.config.delay_until_next_copy(copies.len(), newest_age, rand::random())
+            let delay = match status {
+                CopyStatus::HasDroppedCa => Duration::ZERO,
+                CopyStatus::Outdated => RENEWAL_DELAY.mul_f64(1.0 + rand::random::<f64>()),
+                CopyStatus::Current => {
+                    self.config.delay_until_next_copy(copies.len(), newest_age, rand::random())
+                }
             };
+            let member_change =
+                async { members.wait_for(|members| member_keys(members) != current_members).await.is_ok() };
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 Ok(()) = self.credentials.changed() => continue,
+                true = member_change => continue,
             }
             let result = match self.copy_state(copies.last()).await {
-                Ok(()) if has_dropped_ca => {
+                Ok(()) if status == CopyStatus::HasDroppedCa => {
                     let copies = self.copies.clone();
-                    runtime::run_blocking(move || copies.delete_all_but(1)).await
+                    runtime::run_blocking(move || copies.delete_all_but_newest()).await
                 }
                 result => result,
             };
             if let Err(error) = result {
                 tracing::debug!(error = format_args!("{error:#}"), "cannot copy the cluster's state now");
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(retry_delay).await;
+                retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
             } else {
-                last_check = Some(Instant::now());
+                (last_check, last_copied_members) = (Some(Instant::now()), Some(current_members));
+                retry_delay = RENEWAL_DELAY;
             }
         }
-    }
-
-    /// Reads a copy, unless that could use up the memory. Such a copy is replaced like a damaged one.
-    async fn read_if_small(&self, copy: &StateCopy) -> Result<cluster::backup::StateBackup> {
-        let (path, space) = (copy.path.clone(), self.fetcher.exporter.kv.space());
-        runtime::run_blocking(move || crate::store_space::ensure_memory_for_copy(&path, space)).await?;
-        read_copy(copy).await
-    }
-
-    async fn has_dropped_ca(&self, copy: &StateCopy) -> Result<bool> {
-        let (backup, files) = (self.read_if_small(copy).await?, self.fetcher.exporter.files.clone());
-        let credentials = self.credentials.borrow().clone();
-        let check = move || cluster_restore::has_dropped_ca(&files, &backup, &credentials.trusted_cas);
-        runtime::run_blocking(check).await
     }
 
     /// Copies the cluster's state, unless it has not changed since the newest copy.
     async fn copy_state(&self, newest_copy: Option<&StateCopy>) -> Result<()> {
         let known_revision = match newest_copy {
             // A damaged copy is replaced.
-            Some(copy) => {
-                let manifest = self.read_if_small(copy).await.ok().map(|backup| backup.manifest);
-                let manifest = manifest.filter(|m| m.incarnation == self.fetcher.exporter.incarnation);
-                manifest.map(|manifest| manifest.revision)
-            }
+            Some(copy) => CopySummary::read(copy, self.fetcher.exporter.kv.space()).await.ok().map(|summary| summary.revision),
             None => None,
         };
         match (self.fetcher.fetch_if_changed(known_revision).await?, newest_copy) {
             (Some(bytes), _) => {
-                let manifest = state_backup::decode_backup(bytes.clone()).await?.manifest;
+                let manifest = state_backup::decode_backup(bytes.clone()).await?.0.manifest;
+                ensure!(
+                    manifest.incarnation == self.copies.incarnation,
+                    "the leader has another incarnation"
+                );
                 let (copies, count) = (self.copies.clone(), self.config.count);
                 runtime::run_blocking(move || copies.add(&bytes, manifest.revision, count)).await?;
                 tracing::debug!(revision = manifest.revision, "copied the cluster's state");
@@ -278,10 +353,26 @@ impl StateCopyTask {
     }
 }
 
-/// Reads and verifies a copy.
-pub async fn read_copy(copy: &StateCopy) -> Result<cluster::backup::StateBackup> {
-    let bytes = Bytes::from(tokio::fs::read(&copy.path).await?);
-    state_backup::decode_backup(bytes).await.with_context(|| copy.path.display().to_string())
+/// Reads a copy, and verifies that it can be restored.
+pub async fn read_verified_copy(copy: &StateCopy) -> Result<(StateBackup, VerifiedState)> {
+    let path = copy.path.clone();
+    let read = move || {
+        let backup = read_copy(&path)?;
+        let state = verify_backup(&backup)?;
+        anyhow::Ok((backup, state))
+    };
+    runtime::run_blocking(read).await.with_context(|| copy.path.display().to_string())
+}
+
+fn read_copy(path: &Path) -> Result<StateBackup> {
+    Ok(StateBackup::read(&mut std::io::BufReader::new(std::fs::File::open(path)?))?)
+}
+
+/// Reads the storage keys in all copies in a directory, those of the newest copy first. This waits for the disk.
+pub fn storage_keys_in_copies(directory: &Path) -> Vec<StorageKeys> {
+    let mut paths = list_files(directory).unwrap_or_default();
+    paths.sort();
+    paths.iter().rev().filter_map(|path| storage_keys_in_backup(&read_copy(path).ok()?).ok()).collect()
 }
 
 #[cfg(test)]
@@ -314,21 +405,37 @@ mod tests {
         assert_eq!(contents(&b), ["1000", "1001"]);
         let newest = b.newest().unwrap().unwrap();
         assert_eq!(std::fs::metadata(newest.path).unwrap().permissions().mode() & 0o777, 0o600);
-        b.delete_all_but(1).unwrap();
+        b.delete_all_but_newest().unwrap();
         assert_eq!(contents(&b), ["1001"]);
         delete_all_copies(&b.directory).unwrap();
         assert_eq!(b.newest().unwrap(), None);
     }
 
     #[test]
-    fn restored_cluster_has_newer_copies_than_the_one_before() {
+    fn copies_of_other_incarnations_are_kept_but_not_used() {
         let dir = tempfile::tempdir().unwrap();
         let (lost, restored) = (copies_of(&dir, "a", 8), copies_of(&dir, "a", 9));
         lost.add(b"lost", 5_000, 3).unwrap();
+        assert_eq!(restored.newest().unwrap(), None);
         restored.add(b"restored", 4_000, 3).unwrap();
-        assert_eq!(contents(&restored), ["lost", "restored"]);
+        assert_eq!(contents(&restored), ["restored"]);
         // The restore was a test, and the node is in its old cluster again.
         assert_eq!(contents(&lost), ["lost"]);
+        restored.delete_all_but_newest().unwrap();
+        assert_eq!((contents(&lost).len(), contents(&restored).len()), (0, 1));
+    }
+
+    #[test]
+    fn copy_is_outdated_when_the_members_or_the_ca_change() {
+        let [old_ca, new_ca] = ["old", "new"].map(|name| pki::CertificateAuthority::create(name).unwrap());
+        let keys = |keys: &[&str]| keys.iter().map(|key| (*key).to_owned()).collect::<BTreeSet<_>>();
+        let copy = CopySummary { revision: 1, member_keys: keys(&["a", "b"]), oldest_ca: old_ca.id() };
+        let [old_ca, new_ca] = [old_ca, new_ca].map(|ca| ca.certificate_and_key().certificate.clone());
+        assert_eq!(copy.status(&keys(&["a", "b"]), &format!("{new_ca}{old_ca}")), CopyStatus::Current);
+        assert_eq!(copy.status(&keys(&["a", "b"]), &new_ca), CopyStatus::HasDroppedCa);
+        for members in [&["a"][..], &["a", "b", "c"], &["a", "b after a new join"]] {
+            assert_eq!(copy.status(&keys(members), &old_ca), CopyStatus::Outdated, "{members:?}");
+        }
     }
 
     #[test]

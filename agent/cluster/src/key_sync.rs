@@ -48,6 +48,9 @@ pub struct KeySyncResponse {
     /// Whether keys or CAs are being replaced, so that the member should ask again soon.
     #[serde(default)]
     pub is_rotating: bool,
+    /// Seconds until the old CA is dropped, if the rotation waits for nothing else. The member asks again then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_ca_dropped_in: Option<u64>,
     /// What `kube-config info` shows about keys and CAs.
     #[serde(default)]
     pub status: Vec<String>,

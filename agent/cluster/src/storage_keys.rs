@@ -14,9 +14,9 @@ const SECRET_LENGTH: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageKeyError {
-    #[error("this node does not have the storage key {0}")]
+    #[error("the storage key {0} is missing")]
     MissingKey(String),
-    #[error("the value is damaged, or was encrypted for another object")]
+    #[error("the value or its storage key is damaged, or the value was encrypted for another object")]
     InvalidValue,
     #[error("cannot encrypt with the storage key {0}")]
     Encryption(String),
@@ -87,6 +87,13 @@ impl StorageKeys {
         }
         self.0.sort_by(|a, b| (b.created, &b.id).cmp(&(a.created, &a.id)));
         self.0 != before
+    }
+
+    /// Returns these keys together with `preferred_keys`, which replace those with the same id.
+    pub fn overridden_by(&self, preferred_keys: Vec<StorageKey>) -> Self {
+        let mut keys = Self::default();
+        keys.merge(preferred_keys.into_iter().chain(self.to_vec()));
+        keys
     }
 
     /// Encrypts the value of a key in the store.

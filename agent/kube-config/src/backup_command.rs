@@ -29,6 +29,13 @@ const TAR_OPTIONS: [&str; 4] = ["--numeric-owner", "--xattrs", "--xattrs-include
 /// GNU tar exits with this code if files changed while it read them.
 const TAR_FILES_CHANGED: i32 = 1;
 
+/// How many unreadable records a message names.
+const MAX_NAMED_RECORDS: usize = 10;
+
+/// Reads a backup as a restore does, without a running agent. Returns an error if it cannot be restored, and
+/// otherwise the keys of the records that cannot be decrypted.
+pub type BackupVerifier = fn(&StateBackup) -> Result<Vec<String>>;
+
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     /// The file to write, or - for the standard output.
@@ -85,7 +92,12 @@ impl<'a> From<&'a Manifest> for BackupDocument<'a> {
 }
 
 /// Executes `kube-config backup`.
-pub(crate) async fn run_backup(args: &BackupArgs, socket: &Path, json: bool) -> Result<()> {
+pub(crate) async fn run_backup(
+    args: &BackupArgs,
+    socket: &Path,
+    json: bool,
+    verify: BackupVerifier,
+) -> Result<()> {
     let is_stdout = args.file == Path::new("-");
     ensure!(!json || !is_stdout, "--json needs the standard output: write the backup to a file");
     ensure!(
@@ -97,7 +109,11 @@ pub(crate) async fn run_backup(args: &BackupArgs, socket: &Path, json: bool) -> 
     let response = call_agent(socket, "/backup", &request, |line| eprintln!("{line}")).await;
     let response = response.map_err(AgentCommandError::from)?;
     let archive = BASE64.decode(response.as_str().unwrap_or_default())?;
-    let manifest = StateBackup::read(&mut &*archive)?.manifest;
+    let (unreadable_records, manifest) = {
+        let backup = StateBackup::read(&mut &*archive)?;
+        (verify(&backup)?, backup.manifest)
+    };
+    let ensure_complete = || ensure_all_readable(&unreadable_records).context("the backup was written");
     let write = |mut output: &mut dyn Write| {
         output.write_all(&archive)?;
         if let Some(volumes) = &manifest.volumes {
@@ -106,15 +122,27 @@ pub(crate) async fn run_backup(args: &BackupArgs, socket: &Path, json: bool) -> 
         anyhow::Ok(output.flush()?)
     };
     if is_stdout {
-        return write(&mut io::stdout().lock()).context("cannot write the backup");
+        write(&mut io::stdout().lock()).context("cannot write the backup")?;
+        return ensure_complete();
     }
     // It contains the CA's key and all Secrets, and only root can read it.
     write_new_file(&args.file, write).with_context(|| format!("cannot write {}", args.file.display()))?;
+    ensure_complete()?;
     if json {
         print_json(&BackupDocument::from(&manifest))?;
     } else {
         println!("{}: {}", args.file.display(), describe_backup(&manifest));
     }
+    Ok(())
+}
+
+fn ensure_all_readable(unreadable_records: &[String]) -> Result<()> {
+    ensure!(
+        unreadable_records.is_empty(),
+        "it can be restored, but {} of its values cannot be decrypted and have to be created again: {}",
+        unreadable_records.len(),
+        unreadable_records[..unreadable_records.len().min(MAX_NAMED_RECORDS)].join(", ")
+    );
     Ok(())
 }
 
@@ -138,21 +166,31 @@ fn append_volumes(directory: &Path, volumes: &IncludedVolumes, output: &mut dyn 
 }
 
 /// Executes `kube-config restore`.
-pub(crate) async fn run_restore(args: &RestoreArgs, socket: &Path, json: bool) -> Result<()> {
+pub(crate) async fn run_restore(
+    args: &RestoreArgs,
+    socket: &Path,
+    json: bool,
+    verify: BackupVerifier,
+) -> Result<()> {
     let mut source = open_backup(&args.file)?;
     let backup = StateBackup::read(&mut source)?;
     let manifest = &backup.manifest;
-    if args.check && json {
-        backup::read_volumes(manifest, source, io::sink())?;
-        return Ok(print_json(&BackupDocument::from(manifest))?);
+    if !(args.check && json) {
+        println!("{}", describe_backup(manifest));
     }
-    println!("{}", describe_backup(manifest));
     if args.check {
         backup::read_volumes(manifest, source, io::sink())?;
+        ensure_all_readable(&verify(&backup)?).context("the backup is incomplete")?;
+        if json {
+            return Ok(print_json(&BackupDocument::from(manifest))?);
+        }
         println!("The backup is complete.");
         return Ok(());
     }
     if !args.only_volumes {
+        if let Err(error) = ensure_all_readable(&verify(&backup)?) {
+            eprintln!("warning: the backup is incomplete: {error}");
+        }
         install::require_memory_controller()?;
     }
     let info = request_agent_info(socket).await?;

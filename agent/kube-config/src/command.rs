@@ -185,7 +185,10 @@ impl KubeConfigCommand {
 }
 
 /// Runs `kube-config`; `args` begins with the program's name.
-pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub fn main(
+    args: impl IntoIterator<Item = OsString>,
+    verify_backup: backup_command::BackupVerifier,
+) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
@@ -195,7 +198,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(output) => output,
         Err(error) => return print_error(&error.to_string()),
     };
-    let result = require_root(&cli, &args).and_then(|()| run(&cli));
+    let result = require_root(&cli, &args).and_then(|()| run(&cli, verify_backup));
     let error = result.as_ref().err().map(|error| format!("{error:#}"));
     match (collected_output, error) {
         (Some(output), error) => {
@@ -232,12 +235,12 @@ fn require_root(cli: &Cli, args: &[OsString]) -> Result<()> {
     Ok(())
 }
 
-fn run(cli: &Cli) -> Result<ExitCode> {
+fn run(cli: &Cli, verify_backup: backup_command::BackupVerifier) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run_command(cli))
+    runtime.block_on(run_command(cli, verify_backup))
 }
 
-async fn run_command(cli: &Cli) -> Result<ExitCode> {
+async fn run_command(cli: &Cli, verify_backup: backup_command::BackupVerifier) -> Result<ExitCode> {
     let (socket, json) = (&cli.socket, cli.json);
     match &cli.command {
         KubeConfigCommand::Install { undo: true } => install::undo_install()?,
@@ -290,8 +293,12 @@ async fn run_command(cli: &Cli) -> Result<ExitCode> {
         KubeConfigCommand::DisableAddon { names } => addon_command::disable(names, socket).await?,
         KubeConfigCommand::Addons => addon_command::list(json, socket).await?,
         KubeConfigCommand::Services => service_command::list_services(socket, json).await?,
-        KubeConfigCommand::Backup(args) => backup_command::run_backup(args, socket, json).await?,
-        KubeConfigCommand::Restore(args) => backup_command::run_restore(args, socket, json).await?,
+        KubeConfigCommand::Backup(args) => {
+            backup_command::run_backup(args, socket, json, verify_backup).await?
+        }
+        KubeConfigCommand::Restore(args) => {
+            backup_command::run_restore(args, socket, json, verify_backup).await?
+        }
         KubeConfigCommand::RevokeNode { name, force } => {
             let command = KeyCommand::RevokeNode { name: name.clone(), force: *force };
             run_key_command(socket, command).await?;

@@ -41,4 +41,5 @@ mod table;
 mod uninstall;
 mod upgrade_command;
 
+pub use backup_command::BackupVerifier;
 pub use command::main;

@@ -10,48 +10,62 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::backup::{IncludedVolumes, StateBackup};
 use resources::storage::LOCAL_VOLUMES_DIR;
 use serde_json::{Value, json};
-use store::{KeyspaceSnapshot, Kv};
+use store::KeyspaceSnapshot;
 
 use super::NodeAgent;
 use crate::administrator_kubeconfig::write_administrator_kubeconfig;
+use crate::backup_verification::{VerifiedState, verify_backup};
 use crate::ca_rotation::ClusterCas;
 use crate::cluster_restore::{self, RestoringNode, VOLUME_KEY_PREFIX};
 use crate::config::validate_node_name;
 use crate::incarnation::is_cluster_running;
-use crate::member_roster::CA_KEY;
 use crate::node_address;
 use crate::node_files::NodeMembershipState;
 use crate::node_listeners::NodeListeners;
+use crate::offline_replica::export_offline_replica;
 use crate::replica_recovery;
 use crate::state_backup::{self, FetchStateError};
 use crate::state_copies::{self, StateCopies, StateCopy};
+
+const HAS_LEADER: &str =
+    "the cluster still has a leader, which kube-config info names: there is nothing to take over";
 
 impl NodeAgent {
     /// Executes `kube-config backup`. If the cluster does not answer, the backup has the newest state that
     /// this node knows.
     pub async fn create_backup(&self, request: BackupRequest, progress: &ProgressReporter) -> Result<Value> {
-        let state = self.files.load_state()?.context("this node is in no cluster")?;
-        let mut backup = self.newest_state(&state, progress).await?;
+        let state = self.load_state_unless_lost("this node is in no cluster")?;
+        let mut backup = self.newest_state(state.as_ref(), progress).await?;
         if request.volumes {
             let names = local_volumes_in_backup(&backup, Path::new(LOCAL_VOLUMES_DIR))?;
-            backup.manifest.volumes = Some(IncludedVolumes { node: state.member.name, names });
+            let node = state.map_or_else(|| self.config.node_name_or_hostname(), |state| state.member.name);
+            backup.manifest.volumes = Some(IncludedVolumes { node, names });
         }
         Ok(json!(BASE64.encode(state_backup::encode_backup(backup).await?)))
     }
 
+    /// Returns `None` if `node.json` is lost, and an error with this text if the node is in no cluster.
+    fn load_state_unless_lost(&self, no_cluster_error: &'static str) -> Result<Option<NodeMembershipState>> {
+        self.files.load_state().ok().map(|state| state.context(no_cluster_error)).transpose()
+    }
+
     async fn newest_state(
         &self,
-        state: &NodeMembershipState,
+        state: Option<&NodeMembershipState>,
         progress: &ProgressReporter,
     ) -> Result<StateBackup> {
         let problem = match self.running_node() {
             Some(node) => match node.state_fetcher.fetch_if_changed(None).await {
-                Ok(bytes) => return state_backup::decode_backup(bytes.unwrap_or_default()).await,
+                Ok(bytes) => match state_backup::decode_backup(bytes.unwrap_or_default()).await {
+                    Ok((backup, _)) => return Ok(backup),
+                    Err(error) => format!("the leader's state is unusable: {error:#}"),
+                },
                 Err(error @ FetchStateError::Refused(_)) => return Err(error.into()),
                 Err(error) => error.to_string(),
             },
             None => self.describe_start_error(),
         };
+        let _change = self.change_lock.lock().await;
         let Some((backup, description)) = self.newest_local_state(state).await? else {
             bail!("{problem}; and this node has no copy of the cluster's state");
         };
@@ -60,17 +74,26 @@ impl NodeAgent {
     }
 
     /// The newest state that this node can read without others, and what it is: its replica if it has one, or
-    /// an automatic copy.
-    async fn newest_local_state(&self, state: &NodeMembershipState) -> Result<Option<(StateBackup, String)>> {
-        let newest_copy = self.newest_valid_copy(state).await?;
-        let running_node = self.running_node().filter(|node| node.store.get(CA_KEY).is_some());
-        if let Some(node) = running_node
-            && newest_copy.as_ref().is_none_or(|(copy, _)| {
-                let copied_state = (copy.manifest.incarnation, copy.manifest.revision);
-                copied_state <= (node.state.incarnation, node.store.revision())
+    /// an automatic copy. The caller holds `change_lock`.
+    async fn newest_local_state(
+        &self,
+        state: Option<&NodeMembershipState>,
+    ) -> Result<Option<(StateBackup, String)>> {
+        let replica = match self.running_node() {
+            Some(node) => node.state_fetcher.exporter.export().await,
+            None => export_offline_replica(&self.files, state).await,
+        };
+        let replica = replica
+            .inspect_err(|error| {
+                tracing::info!(error = format_args!("{error:#}"), "found no usable replica on this node")
             })
-        {
-            let replica = node.state_fetcher.exporter.export().await?;
+            .ok();
+        let newest_copy = match state {
+            Some(state) => self.newest_valid_copy(state).await?,
+            None => None,
+        };
+        let copied_revision = newest_copy.as_ref().map_or(0, |(backup, _)| backup.manifest.revision);
+        if let Some(replica) = replica.filter(|replica| replica.manifest.revision >= copied_revision) {
             return Ok(Some((replica, "the state that this node's replica has".to_owned())));
         }
         Ok(newest_copy.map(|(backup, copy)| {
@@ -85,8 +108,14 @@ impl NodeAgent {
     ) -> Result<Option<(StateBackup, StateCopy)>> {
         let copies = self.state_copies(state).list()?;
         for copy in copies.into_iter().rev() {
-            match state_copies::read_copy(&copy).await {
-                Ok(backup) => return Ok(Some((backup, copy))),
+            match state_copies::read_verified_copy(&copy).await {
+                Ok((backup, copied_state))
+                    if copied_state.members.iter().any(|m| m.key == state.member.key) =>
+                {
+                    return Ok(Some((backup, copy)));
+                }
+                // The copy is from before this node joined again.
+                Ok(_) => {}
                 Err(error) => {
                     let error = format_args!("{error:#}");
                     tracing::warn!(error, "ignored damaged copy of the cluster's state");
@@ -115,13 +144,12 @@ impl NodeAgent {
         self.check_container_support()?;
         let started_at = Instant::now();
         let archive = BASE64.decode(request.archive).context("the request is invalid")?;
-        let backup = state_backup::decode_backup(archive.into()).await?;
+        let (backup, VerifiedState { members, .. }) = state_backup::decode_backup(archive.into()).await?;
         let name = self.config.node_name_or_hostname();
         validate_node_name(&name)?;
         let configured_address = request.address.or(self.config.address);
         node_address::wait_for_network(node_address::ROUTE_PROBE_ADDRESS, configured_address, progress).await;
         let address = node_address::own_address(configured_address)?;
-        let members = cluster_restore::members_in_backup(&backup)?;
         ensure!(
             request.force || !is_cluster_running(members, backup.manifest.incarnation).await,
             "the cluster of this backup still runs. To add this node to it, use kube-config enable-worker. To \
@@ -154,28 +182,36 @@ impl NodeAgent {
     /// Executes `kube-config enable-master --from-copy` on a node whose cluster has lost its voters.
     pub(super) async fn enable_master_from_copy(&self, progress: &ProgressReporter) -> Result<Value> {
         let _change = self.change_lock.lock().await;
-        let state = self.files.load_state()?.context(
+        let state = self.load_state_unless_lost(
             "this node is in no cluster, so it has no copy of one: kube-config restore FILE restores a backup",
         )?;
         let started_at = Instant::now();
-        let is_leading = self.running_node().is_some_and(|node| node.store.status().borrow().leading);
-        ensure!(
-            !is_leading && !is_cluster_running(state.other_members(), state.incarnation).await,
-            "the cluster still has a leader, which kube-config info names: there is nothing to take over"
-        );
-        let (backup, description) = self
-            .newest_local_state(&state)
-            .await?
-            .context(
-                "this node has no copy of the cluster's state, because it joined recently or with --no-vote: take it out of the cluster (kube-config disable-node --force), and restore a backup",
-            )?;
+        if let Some(state) = &state {
+            let is_leading = self.running_node().is_some_and(|node| node.store.status().borrow().leading);
+            ensure!(
+                !is_leading && !is_cluster_running(state.other_members(), state.incarnation).await,
+                HAS_LEADER
+            );
+        }
+        let (backup, description) = self.newest_local_state(state.as_ref()).await?.context(
+            "this node has no current copy of the cluster's state, because it joined or was restored recently, or joined with --no-vote: use another node. If none has a copy, take this one out of the cluster (kube-config disable-node --force), and restore a backup",
+        )?;
+        if state.is_none() {
+            // Nodes of all incarnations answer a node of the first one.
+            ensure!(!is_cluster_running(verify_backup(&backup)?.members, 0).await, HAS_LEADER);
+        }
         progress.report(format!("Continuing with {description}"));
         let node = RestoringNode {
-            name: state.member.name.clone(),
-            key: self.files.load_pki()?.0.key,
-            address: state.address()?,
+            name: state
+                .as_ref()
+                .map_or_else(|| self.config.node_name_or_hostname(), |state| state.member.name.clone()),
+            key: self.files.load_key().or_else(|_| cluster::pki::generate_private_key())?,
+            address: state.as_ref().map_or_else(
+                || node_address::own_address(self.config.address),
+                NodeMembershipState::address,
+            )?,
             api_port: self.config.api_port,
-            pod_cidr: state.pod_cidr,
+            pod_cidr: state.and_then(|state| state.pod_cidr),
             replaced_node: None,
         };
         let running_node = self.replace_status(super::AgentStatus::default()).running_node;

@@ -61,6 +61,10 @@ impl NodeAgent {
             (Some(node), Some(drain)) => {
                 drain_and_leave(node, drain, &self.config.data_dir, &options, progress).await
             }
+            // The error of the start names the remedy that keeps the state.
+            _ if !options.force && self.files.verify_identity().is_err() => {
+                bail!("the node stays in its cluster: {}", self.describe_start_error())
+            }
             _ => Err(anyhow::anyhow!(
                 "the services of this node are not running: {}",
                 self.describe_start_error()
