@@ -4,6 +4,47 @@ use std::time::{Duration, Instant};
 
 use tests::TestCluster;
 
+/// A Deployment whose pod can only run on node 2.
+const PINNED_DEPLOYMENT: &str = "
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: pinned}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: pinned}
+spec:
+  selector: {matchLabels: {app: pinned}}
+  template:
+    metadata: {labels: {app: pinned}}
+    spec:
+      containers: [{name: c, image: busybox, command: [sleep, '600'], volumeMounts: [{name: data, mountPath: /data}]}]
+      volumes: [{name: data, persistentVolumeClaim: {claimName: pinned}}]
+";
+
+/// Starts two Deployments on node 2. The pod of `movable` could run on node 1 as well.
+fn start_deployments_on_second_node(cluster: &TestCluster) {
+    cluster.write_file("pinned.yaml", PINNED_DEPLOYMENT);
+    cluster.run(1, "kubectl cordon node1 && kubectl wait node node1 --for=jsonpath='{.spec.taints[0].key}'");
+    cluster
+        .run(1, "kubectl apply -f pinned.yaml && kubectl create deployment movable --image=luxas/nginx-test");
+    cluster.wait_for_deployment("pinned", 1);
+    cluster.wait_for_deployment("movable", 1);
+    cluster.run(1, "kubectl uncordon node1");
+    assert_eq!(cluster.run(1, "kubectl get events --field-selector reason=FailedMount -o name"), "");
+}
+
+/// The leader hears nothing while it is stopped, for longer than nodes may be silent. That is not their fault.
+fn check_stalled_leader(cluster: &TestCluster) {
+    cluster.run(1, "kill -STOP $(cat /run/agent.pid); sleep 16; kill -CONT $(cat /run/agent.pid)");
+    let renew_time = "kubectl get lease -n kube-node-lease node2 -o jsonpath={.spec.renewTime}";
+    let old_time = cluster.run(1, renew_time);
+    cluster.wait_until("node 2 reports", 30, |_| (cluster.run(1, renew_time) != old_time).then_some(()));
+    let events = cluster.run(1, "kubectl get events");
+    assert!(!events.contains("TaintManagerEviction") && !events.contains("NodeNotReady"), "{events}");
+}
+
 /// The API server keeps 8 MB of history for watches. The test writes more than that during the outage, so the
 /// node has to list all objects again.
 #[test]
@@ -19,6 +60,11 @@ fn node_catches_up_within_ten_seconds_after_an_outage() {
     for pod in ["web", "before"] {
         cluster.wait_for_output(1, &format!("kubectl get pod {pod}"), "Running", 60);
     }
+    start_deployments_on_second_node(&cluster);
+    check_stalled_leader(&cluster);
+    let kept_pods =
+        "kubectl get pods -l 'app!=movable,run notin (after)' -o jsonpath='{.items[*].metadata.uid}'";
+    let kept_uids = cluster.run(1, kept_pods);
     cluster.run_node_actions(2, "--cut");
     let cut_time = Instant::now();
     cluster.run(1, "kubectl expose pod web --name=fresh --port=80");
@@ -29,6 +75,7 @@ fn node_catches_up_within_ten_seconds_after_an_outage() {
     );
     cluster.run(1, "kubectl delete configmap $(seq -f 'filler-%.0f' 14)");
     std::thread::sleep(Duration::from_secs(30).saturating_sub(cut_time.elapsed()));
+    cluster.wait_for_output(1, "kubectl get pods -l app=movable -o wide", "node1", 30);
     // This pod arrives while the node still has the taints of the outage.
     run_pod_on("after", 2, "--image=busybox:latest -- sleep 600");
     cluster.run_node_actions(2, "--mend");
@@ -43,6 +90,7 @@ fn node_catches_up_within_ten_seconds_after_an_outage() {
     assert!(recovery < Duration::from_secs(10), "the node caught up only after {recovery:?}");
     cluster.wait_for_output(1, "kubectl get pod after", "Running", 60);
     cluster.wait_for_output(1, "kubectl get node node2", " Ready ", 20);
+    assert_eq!(cluster.run(1, kept_pods), kept_uids, "pods that node 1 cannot take stay");
 }
 
 /// The client runs on one node, the API's leader on another, and the pod on the third. Then the client's node

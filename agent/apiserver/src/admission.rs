@@ -18,6 +18,7 @@ mod request_authorizer;
 mod resource_quota;
 mod runtime_class;
 mod service_account;
+mod storage_protection;
 mod webhooks;
 
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
@@ -39,7 +40,7 @@ use store::KvWrite;
 /// disabling them has no effect, so that command lines written for upstream work.
 ///
 /// `DefaultTolerationSeconds` is left out on purpose. Its tolerations would keep pods on a dead node for five
-/// minutes, whereas they are evicted within seconds here.
+/// minutes, whereas those that another node can take are evicted within seconds here.
 pub const ADMISSION_PLUGINS: &[&str] = &[
     "CertificateApproval",
     "CertificateSigning",
@@ -84,6 +85,7 @@ fn ordered_plugins(
         ("Priority", Box::new(priority::PodPriority)),
         ("DefaultStorageClass", Box::new(default_classes::DefaultStorageClass)),
         ("PersistentVolumeClaimResize", Box::new(default_classes::PersistentVolumeClaimResize)),
+        ("StorageObjectInUseProtection", Box::new(storage_protection::StorageObjectInUseProtection)),
         ("RuntimeClass", Box::new(runtime_class::RuntimeClassAdmission)),
         ("CertificateApproval", Box::new(certificates::SignerPermission::TO_APPROVE)),
         ("CertificateSigning", Box::new(certificates::SignerPermission::TO_SIGN)),

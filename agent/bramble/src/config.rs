@@ -48,8 +48,10 @@ pub struct AgentConfig {
     pub domain: String,
     /// Seconds after the last heartbeat until a node is NotReady.
     pub node_monitor_grace_seconds: u64,
-    /// Seconds after a node became NotReady until its pods are evicted.
+    /// Seconds after a node became NotReady until the pods that another node can take are evicted.
     pub pod_eviction_seconds: u64,
+    /// Services of type LoadBalancer get the addresses of the nodes while this node leads.
+    pub load_balancer: bool,
     /// Seconds for which a voter may be unhealthy before another node replaces it.
     pub voter_replacement_seconds: u64,
     /// The servers to which cluster DNS forwards names outside the cluster. If empty, it uses the node's own.
@@ -108,6 +110,7 @@ impl Default for AgentConfig {
             domain: settings.domain,
             node_monitor_grace_seconds: 10,
             pod_eviction_seconds: 5,
+            load_balancer: true,
             voter_replacement_seconds: cluster::members::DEFAULT_VOTER_REPLACEMENT_DELAY.as_secs(),
             upstream_dns: Vec::new(),
             dns: DnsSettings::default(),

@@ -168,6 +168,7 @@ impl LeaderTasks {
                 .into_iter()
                 .map(|(port, holder)| controllers::ReservedPort { port, holder })
                 .collect(),
+            load_balancer: self.config.load_balancer,
             node_monitor_grace: self.config.node_monitor_grace(),
             pod_eviction_timeout: self.config.pod_eviction_timeout(),
             api_addresses: self.options.api_addresses.clone(),

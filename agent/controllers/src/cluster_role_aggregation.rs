@@ -38,11 +38,14 @@ fn aggregate_cluster_role(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOut
     }
     // A patch, because an update would create the role again if it was deleted.
     let metadata = json!({"uid": role.metadata.uid, "resourceVersion": role.metadata.resource_version});
+    let message = "Another client keeps changing the rules of this role, so they are written less and less often. \
+        Remove either the rules or the aggregationRule from its manifest.";
     ReconcileOutcome::new(vec![ApiWrite::Patch {
         target: TargetObject::from_object(role),
         patch: json!({"metadata": metadata, "rules": rules}),
         success_event: None,
     }])
+    .with_rewrite_backoff(CLUSTER_ROLE_AGGREGATION_CONTROLLER.name, role, message)
 }
 
 /// Adds the rules of all roles that a role selects, directly or through other aggregated roles.

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
+    time::Duration,
 };
 
 use api_client::node::is_node_ready;
@@ -43,6 +44,10 @@ impl<K: Resource> Cache<K> {
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
         self.0.values().map(Arc::as_ref)
+    }
+
+    pub(crate) fn all_shared(&self) -> impl Iterator<Item = &Arc<K>> {
+        self.0.values()
     }
 
     pub(crate) fn in_namespace<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a K> {
@@ -138,6 +143,10 @@ macro_rules! define_cluster_state {
             pub(crate) pod_failures: HashMap<(String, String), PodFailures>,
             /// By node name.
             pub(crate) heartbeats: HashMap<String, NodeHeartbeat>,
+            /// When heartbeats could be received again after an interruption. No node counts as silent before its
+            /// grace period has passed since then.
+            pub(crate) monitoring_resumed: Option<Instant>,
+            node_monitor_grace: Duration,
             /// When each event was last seen to change, by uid.
             pub(crate) events_last_seen: HashMap<String, Instant>,
             /// For each Secret that still needs a service account token, the name of the service account, by
@@ -178,8 +187,8 @@ macro_rules! define_cluster_state {
 with_typed_kinds!(define_cluster_state);
 
 impl ClusterState {
-    pub(crate) fn new(kinds: Kinds) -> Self {
-        Self { kinds: Some(kinds), ..Self::default() }
+    pub(crate) fn new(kinds: Kinds, node_monitor_grace: Duration) -> Self {
+        Self { kinds: Some(kinds), node_monitor_grace, ..Self::default() }
     }
 
     /// Whether every typed kind has been listed once. Other kinds may never be listed: their webhook or API
@@ -293,18 +302,19 @@ impl ClusterState {
                 if let (Some(node::LEASE_NAMESPACE), Some(name)) =
                     (lease.metadata.namespace.as_deref(), &lease.metadata.name)
                 {
-                    self.node_heartbeat(name, now).last_change = now;
+                    self.record_heartbeat(name, now);
                 }
             }
             Object::Node(node) => {
                 let Some(name) = &node.metadata.name else { return };
                 let is_ready = is_node_ready(node);
                 let reported_heartbeat = node::last_reported_heartbeat(node);
-                let heartbeat = self.node_heartbeat(name, now);
-                if reported_heartbeat.is_some() && heartbeat.reported_time != reported_heartbeat {
-                    heartbeat.last_change = now;
-                    heartbeat.reported_time = reported_heartbeat;
+                if reported_heartbeat.is_some()
+                    && self.node_heartbeat(name, now).reported_time != reported_heartbeat
+                {
+                    self.record_heartbeat(name, now).reported_time = reported_heartbeat;
                 }
+                let heartbeat = self.node_heartbeat(name, now);
                 heartbeat.not_ready_since =
                     if is_ready { None } else { heartbeat.not_ready_since.or(Some(now)) };
                 let keys = node.spec.iter().flat_map(|s| s.taints.iter().flatten()).map(|t| t.key.clone());
@@ -357,6 +367,17 @@ impl ClusterState {
             let failures = PodFailures::with_another_failure(self.pod_failures.get(&key), &termination, now);
             self.pod_failures.insert(key, failures);
         }
+    }
+
+    /// If no node at all has reported for a whole grace period, the fault was on this machine or in its network.
+    fn record_heartbeat(&mut self, node: &str, now: Instant) -> &mut NodeHeartbeat {
+        let last_of_all = self.heartbeats.values().map(|heartbeat| heartbeat.last_change).max();
+        if last_of_all.is_some_and(|last| now.saturating_duration_since(last) >= self.node_monitor_grace) {
+            self.monitoring_resumed = Some(now);
+        }
+        let heartbeat = self.node_heartbeat(node, now);
+        heartbeat.last_change = now;
+        heartbeat
     }
 
     fn node_heartbeat(&mut self, node: &str, now: Instant) -> &mut NodeHeartbeat {

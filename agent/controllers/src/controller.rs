@@ -13,7 +13,7 @@ use crate::{
     kind::{KindId, Object, TypedKind},
     pod,
     reconcile::ReconcileContext,
-    write::ReconcileOutcome,
+    write::{ApiWrite, ReconcileOutcome},
 };
 
 /// A controller. Each one is a static next to its reconcile function, and an entry of `CONTROLLERS`.
@@ -162,8 +162,16 @@ impl ReconcileKey {
         Self { controller, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
+    /// Runs the reconcile function. The reconciled object is the reason for its writes, so the API has to confirm
+    /// the cached version before anything is destroyed.
     pub(crate) fn reconcile(&self, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
-        (self.controller.reconcile)(&self.namespace, &self.name, cx)
+        let mut outcome = (self.controller.reconcile)(&self.namespace, &self.name, cx);
+        if let Some(kind) = self.controller.kind
+            && outcome.writes.iter().any(ApiWrite::is_destructive)
+        {
+            outcome.writes.insert(0, ApiWrite::confirm_cached(cx.cluster, kind, &self.namespace, &self.name));
+        }
+        outcome
     }
 }
 

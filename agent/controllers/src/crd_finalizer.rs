@@ -11,7 +11,7 @@ use k8s_openapi::{
 };
 use kube_core::{
     ApiResource, DynamicObject, GroupVersionKind, PartialObjectMeta,
-    params::{DeleteParams, ListParams},
+    params::{DeleteParams, ListParams, Preconditions},
 };
 use resources::custom::{CRD_CLEANUP_FINALIZER, CRD_GROUP};
 use serde_json::Value;
@@ -72,7 +72,10 @@ fn finalize_definition(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcom
         return ReconcileOutcome::default();
     };
     ReconcileOutcome::new(vec![
-        ApiWrite::Perform(Arc::new(DeleteCustomResources { definition: name.to_owned() })),
+        ApiWrite::Perform(Arc::new(DeleteCustomResources {
+            definition: name.to_owned(),
+            uid: definition.uid.clone(),
+        })),
         ApiWrite::remove_finalizer(definition, CRD_CLEANUP_FINALIZER),
     ])
 }
@@ -82,6 +85,8 @@ fn finalize_definition(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcom
 #[derive(Debug)]
 struct DeleteCustomResources {
     definition: String,
+    /// The uid of the deleted definition. A new definition with its name keeps its objects.
+    uid: String,
 }
 
 impl ReconcileAction for DeleteCustomResources {
@@ -89,7 +94,9 @@ impl ReconcileAction for DeleteCustomResources {
         &'a self,
         client: &'a ApiClient,
     ) -> BoxFuture<'a, Result<Option<ApiWrite>, ApiWriteError>> {
-        Box::pin(async move { delete_custom_resources(client, &self.definition).await.map(|()| None) })
+        Box::pin(
+            async move { delete_custom_resources(client, &self.definition, &self.uid).await.map(|()| None) },
+        )
     }
 
     #[cfg(test)]
@@ -109,10 +116,15 @@ impl ReconcileAction for DeleteCustomResources {
 /// Returns only the metadata of objects, which is enough to delete them.
 type CustomResourceApi = ResourceApi<PartialObjectMeta<DynamicObject>>;
 
-async fn delete_custom_resources(client: &ApiClient, definition: &str) -> Result<(), ApiWriteError> {
+async fn delete_custom_resources(
+    client: &ApiClient,
+    definition: &str,
+    uid: &str,
+) -> Result<(), ApiWriteError> {
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(CRD_GROUP, "v1", CRD_KIND));
     let definitions: ResourceApi<DynamicObject> = ResourceApi::all_with(client.clone(), &kind);
     let definition_object = definitions.get_opt(definition).await.map_err(ApiWriteError::Api)?;
+    let definition_object = definition_object.filter(|object| object.metadata.uid.as_deref() == Some(uid));
     let Some(resource) = definition_object.and_then(|object| served_resource(&object.data["spec"])) else {
         return Ok(());
     };
@@ -167,8 +179,10 @@ async fn delete_custom_resource(
         Some(namespace) => ResourceApi::namespaced_with(client.clone(), namespace, resource),
         None => ResourceApi::all_with(client.clone(), resource),
     };
-    match api.delete(metadata.name.as_deref().unwrap_or_default(), &DeleteParams::default()).await {
-        Err(error) if error.status_code() != Some(404) => Err(ApiWriteError::Api(error)),
+    let params =
+        DeleteParams::default().preconditions(Preconditions { uid: metadata.uid, resource_version: None });
+    match api.delete(metadata.name.as_deref().unwrap_or_default(), &params).await {
+        Err(error) if !matches!(error.status_code(), Some(404 | 409)) => Err(ApiWriteError::Api(error)),
         _ => Ok(()),
     }
 }
@@ -188,6 +202,10 @@ fn served_resource(spec: &Value) -> Option<ApiResource> {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use bytes::Bytes;
+    use http_body_util::Full;
     use serde_json::json;
 
     use super::*;
@@ -215,6 +233,17 @@ mod tests {
         fixture.sim.remove(&(toys, "home".to_owned(), "a".to_owned()));
         fixture.reconcile_until_idle();
         assert!(!has_definition(&fixture));
+    }
+
+    #[tokio::test]
+    async fn objects_of_a_new_definition_with_the_same_name_are_kept() {
+        let client = ApiClient::new(tower::service_fn(|request: http::Request<Full<Bytes>>| async move {
+            assert!(request.uri().path().ends_with("/toys.example.com"), "{request:?}");
+            let definition = json!({"metadata": {"uid": "new"}, "spec": {"group": "example.com",
+                "names": {"kind": "Toy", "plural": "toys"}, "versions": [{"name": "v1", "served": true}]}});
+            Ok::<_, Infallible>(http::Response::new(Full::<Bytes>::from(definition.to_string())))
+        }));
+        delete_custom_resources(&client, "toys.example.com", "old").await.unwrap();
     }
 
     #[test]

@@ -9,7 +9,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{APIGroup, ObjectMeta},
     kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec},
 };
-use kube_core::params::DeleteParams;
+use kube_core::params::{DeleteParams, Preconditions};
 use resources::custom::CRD_GROUP;
 
 use crate::{
@@ -72,6 +72,10 @@ fn register_group(group: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     let registered_versions = api_services.map(|api_service| RegisteredVersion {
         version: api_service.spec.as_ref().and_then(|spec| spec.version.clone()).unwrap_or_default(),
         is_automanaged: is_automanaged(api_service),
+        preconditions: Preconditions {
+            uid: api_service.metadata.uid.clone(),
+            resource_version: api_service.metadata.resource_version.clone(),
+        },
     });
     let sync = SyncApiServices { group: group.to_owned(), registered: registered_versions.collect() };
     ReconcileOutcome::new(vec![ApiWrite::Perform(Arc::new(sync))])
@@ -82,6 +86,8 @@ fn register_group(group: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
 struct RegisteredVersion {
     version: String,
     is_automanaged: bool,
+    /// The cached version. A user may have replaced it with the APIService of an aggregated server.
+    preconditions: Preconditions,
 }
 
 /// Creates and deletes APIServices, so that each served version of a group has one.
@@ -124,8 +130,9 @@ impl SyncApiServices {
         let obsolete_versions = self.registered.iter().filter(|registered_version| {
             registered_version.is_automanaged && !versions.contains(&registered_version.version)
         });
-        for RegisteredVersion { version, .. } in obsolete_versions {
-            match api_services.delete(&format!("{version}.{}", self.group), &DeleteParams::default()).await {
+        for RegisteredVersion { version, preconditions, .. } in obsolete_versions {
+            let params = DeleteParams::default().preconditions(preconditions.clone());
+            match api_services.delete(&format!("{version}.{}", self.group), &params).await {
                 Err(error) if error.status_code() == Some(404) => {}
                 result => result?,
             }

@@ -96,8 +96,11 @@ fn reconcile_endpoint_slices(namespace: &str, name: &str, cx: &mut ReconcileCont
         Some(service) => source_from_endpoints(service, cluster.endpoints.get(namespace, name)),
         None => None,
     };
-    match source {
-        Some(source) => ReconcileOutcome::new(sync_slices(namespace, name, source, &slices, cx)),
+    let message = "Another controller keeps changing the EndpointSlices of this service, so they are written less and \
+        less often. That controller has to use slices of its own.";
+    match source.zip(service) {
+        Some((source, service)) => ReconcileOutcome::new(sync_slices(namespace, name, source, &slices, cx))
+            .with_rewrite_backoff(ENDPOINT_SLICE_CONTROLLER.name, service, message),
         None => ReconcileOutcome::new(
             slices.into_iter().map(|s| ApiWrite::delete(TargetObject::from_object(s))).collect(),
         ),

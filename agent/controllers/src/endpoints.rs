@@ -312,7 +312,9 @@ fn reconcile_endpoints(namespace: &str, name: &str, cx: &mut ReconcileContext<'_
             }
         }
     };
-    ReconcileOutcome::new(writes)
+    let message = "Another controller keeps changing the Endpoints of this service, so they are written less and less \
+        often. Remove the service's selector to leave them to that controller.";
+    ReconcileOutcome::new(writes).with_rewrite_backoff(ENDPOINTS_CONTROLLER.name, service, message)
 }
 
 fn group_into_subsets(service: &Service, backends: &[ServiceBackend]) -> Vec<EndpointSubset> {

@@ -1,12 +1,13 @@
 //! Executes the writes of a reconcile through the API.
 
-use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, convert_json};
+use api_client::{ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi, convert_json};
 use futures::{StreamExt, stream};
 use kube_core::{
-    DynamicObject,
-    params::{DeleteParams, Patch, Preconditions, PropagationPolicy},
+    ApiResource, DynamicObject, PartialObjectMeta, Resource,
+    params::{DeleteParams, ListParams, Patch, Preconditions, PropagationPolicy},
     request,
 };
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::{
@@ -18,6 +19,10 @@ use crate::{
 
 /// Maximum number of creates and deletes that run at the same time for one reconcile key.
 const MAX_CONCURRENT_WRITES: usize = 16;
+/// Maximum number of objects in the response to one list request.
+const LIST_PAGE_SIZE: u32 = 200;
+
+type MetadataApi = ResourceApi<PartialObjectMeta<DynamicObject>>;
 
 #[derive(Clone)]
 pub(crate) struct WriteExecutor {
@@ -39,6 +44,7 @@ impl WriteExecutor {
                     batch.push(next);
                 }
             }
+            let batch: Vec<ApiWrite> = batch.into_iter().map(|write| write.after_changes(&changes)).collect();
             let mut results = stream::iter(batch)
                 .map(|write| self.execute_write(write))
                 .buffer_unordered(MAX_CONCURRENT_WRITES);
@@ -91,7 +97,7 @@ impl WriteExecutor {
                 self.delete_object(target, grace_seconds, propagation, success_event, failure_event).await
             }
             ApiWrite::DeletePod { target, status, grace_seconds, success_event } => {
-                self.patch_pod_status(&target, status).await?;
+                let target = self.patch_pod_status(target, status).await?;
                 self.delete_object(
                     target,
                     grace_seconds,
@@ -101,7 +107,17 @@ impl WriteExecutor {
                 )
                 .await
             }
-            ApiWrite::RequireAbsent { target } => self.require_absent(&target).await,
+            ApiWrite::RequireAbsent { target } => {
+                let exists = self.exists(&target.clone().in_any_version()).await?;
+                if exists { Err(ApiWriteError::OutdatedCache(target.name)) } else { Ok(None) }
+            }
+            ApiWrite::RequireUnchanged { target } => {
+                let is_unchanged = self.exists(&target).await?;
+                if is_unchanged { Ok(None) } else { Err(ApiWriteError::OutdatedCache(target.name)) }
+            }
+            ApiWrite::RequireNoDependents { owner } => {
+                self.require_no_dependents(&owner).await.map(|()| None)
+            }
             ApiWrite::DeleteVolumeData { node, volume } => {
                 let path = format!("/api/v1/nodes/{node}/proxy/volumes/{volume}");
                 let request = http::Request::delete(path).body(Vec::new());
@@ -185,7 +201,10 @@ impl WriteExecutor {
                 DeletionPropagation::Foreground => PropagationPolicy::Foreground,
                 DeletionPropagation::Orphan => PropagationPolicy::Orphan,
             }),
-            preconditions: Some(Preconditions { uid: Some(target.uid.clone()), resource_version: None }),
+            preconditions: Some(Preconditions {
+                uid: Some(target.uid.clone()),
+                resource_version: target.resource_version.clone(),
+            }),
             ..DeleteParams::default()
         };
         match api.delete(&target.name, &params).await.map_err(ApiWriteError::Api) {
@@ -193,6 +212,8 @@ impl WriteExecutor {
                 self.record_event(success_event);
                 Ok(Some(Change::DeleteAccepted { uid: target.uid }))
             }
+            // The object has changed, so the controller has to decide again.
+            Err(error) if error.is_conflict() && target.resource_version.is_some() => Err(error),
             // The object is gone, or a different object has its name. In both cases it has been deleted.
             Err(error) if matches!(error.status_code(), Some(404 | 409)) => {
                 Ok(Some(Change::DeleteAccepted { uid: target.uid }))
@@ -205,29 +226,54 @@ impl WriteExecutor {
     }
 
     /// Merges `status` into a pod's status. Conditions are merged by their type, because the kubelet may
-    /// write other conditions at the same time.
-    async fn patch_pod_status(&self, target: &TargetObject, status: Value) -> Result<(), ApiWriteError> {
+    /// write other conditions at the same time. Returns the target of the deletion: a pod that has been marked as
+    /// disrupted is deleted in any version.
+    async fn patch_pod_status(
+        &self,
+        target: TargetObject,
+        status: Value,
+    ) -> Result<TargetObject, ApiWriteError> {
         if status.as_object().is_none_or(serde_json::Map::is_empty) {
-            return Ok(());
+            return Ok(target);
         }
         let api = self.resource_api(target.kind, &target.namespace)?;
-        let patch = json!({"metadata": {"uid": target.uid}, "status": status});
-        let response = api.patch_status(&target.name, &Patch::Strategic(patch)).await;
-        match response.map_err(ApiWriteError::Api) {
-            // The pod is gone, or a different pod has its name. The deletion that follows handles both cases.
-            Err(error) if matches!(error.status_code(), Some(404 | 409)) => Ok(()),
-            result => result.map(drop),
+        let metadata = json!({"uid": target.uid, "resourceVersion": target.resource_version});
+        let patch = Patch::Strategic(json!({"metadata": metadata, "status": status}));
+        match api.patch_status(&target.name, &patch).await {
+            Err(error) if error.status_code() != Some(404) => Err(ApiWriteError::Api(error)),
+            _ => Ok(target.in_any_version()),
         }
     }
 
-    async fn require_absent(&self, target: &TargetObject) -> Result<Option<Change>, ApiWriteError> {
-        let api = self.resource_api(target.kind, &target.namespace)?;
-        match api.get_opt(&target.name).await.map_err(ApiWriteError::Api)? {
-            Some(o) if target.uid.is_empty() || o.metadata.uid.as_deref() == Some(target.uid.as_str()) => {
-                Err(ApiWriteError::StillExists(target.name.clone()))
+    /// Asks the API whether it has an object that matches `target`.
+    async fn exists(&self, target: &TargetObject) -> Result<bool, ApiWriteError> {
+        let api: MetadataApi = self.typed_api(target.kind, &target.namespace)?;
+        let object = api.get_opt(&target.name).await.map_err(ApiWriteError::Api)?;
+        Ok(object.is_some_and(|o| {
+            target.matches(o.metadata.uid.as_deref(), o.metadata.resource_version.as_deref())
+        }))
+    }
+
+    /// Lists all kinds that can have this owner. The API has no index of owners.
+    async fn require_no_dependents(&self, owner: &TargetObject) -> Result<(), ApiWriteError> {
+        let can_depend = |kind: &KindId| {
+            owner.namespace.is_empty() || self.kinds.get(*kind).is_some_and(|info| info.namespaced)
+        };
+        let is_dependent = |object: &mut PartialObjectMeta<DynamicObject>| {
+            object.metadata.owner_references.iter().flatten().any(|reference| reference.uid == owner.uid)
+        };
+        for kind in (0..self.kinds.len()).map(KindId).filter(can_depend) {
+            let api: MetadataApi = self.typed_api(kind, &owner.namespace)?;
+            match any_object(&api, is_dependent).await {
+                Ok(true) => {
+                    return Err(ApiWriteError::OutdatedCache(format!("a dependent of {}", owner.name)));
+                }
+                // The API answers 404 for a kind that it no longer serves.
+                Err(error) if error.status_code() != Some(404) => return Err(ApiWriteError::Api(error)),
+                _ => {}
             }
-            _ => Ok(None),
         }
+        Ok(())
     }
 
     fn resource_api(
@@ -235,6 +281,14 @@ impl WriteExecutor {
         kind: KindId,
         namespace: &str,
     ) -> Result<ResourceApi<DynamicObject>, ApiWriteError> {
+        self.typed_api(kind, namespace)
+    }
+
+    fn typed_api<K: Resource<DynamicType = ApiResource>>(
+        &self,
+        kind: KindId,
+        namespace: &str,
+    ) -> Result<ResourceApi<K>, ApiWriteError> {
         let info = self.kinds.get(kind).ok_or(ApiWriteError::UnknownKind(kind))?;
         Ok(if info.namespaced && !namespace.is_empty() {
             ResourceApi::namespaced_with(self.client.clone(), namespace, &info.resource)
@@ -265,6 +319,22 @@ impl WriteExecutor {
             message: format!("{}{}", event.message, error.display_message()),
             ..event
         }));
+    }
+}
+
+/// Asks the API whether any of its objects satisfies `predicate`.
+pub(crate) async fn any_object<K: Resource + Clone + DeserializeOwned>(
+    api: &ResourceApi<K>,
+    predicate: impl Fn(&mut K) -> bool,
+) -> Result<bool, ApiError> {
+    let mut page = ListParams::default().limit(LIST_PAGE_SIZE);
+    loop {
+        let mut list = api.list(&page).await?;
+        if list.items.iter_mut().any(&predicate) {
+            return Ok(true);
+        }
+        let Some(token) = list.metadata.continue_.filter(|token| !token.is_empty()) else { return Ok(false) };
+        page = page.continue_token(&token);
     }
 }
 

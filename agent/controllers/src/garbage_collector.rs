@@ -20,11 +20,11 @@ pub(crate) const ORPHAN_FINALIZER: &str = "orphan";
 const UNLISTED_KINDS_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The state of the object to which an owner reference refers.
-enum OwnerState<'a> {
+enum OwnerState {
     /// The owner exists and is not waiting for its dependents.
     Exists,
     /// The owner is in foreground deletion, which waits for its dependents.
-    WaitingForDependents(&'a OwnerReference),
+    WaitingForDependents(TargetObject),
     /// The owner is not in the cache, so the API has to be asked.
     NotCached(TargetObject),
     /// The owner's kind or namespace cannot be looked up. The dependent is then kept.
@@ -78,6 +78,8 @@ fn process_deleting_owner(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> V
     if entry.finalizers.iter().any(|f| f == ORPHAN_FINALIZER) {
         let mut writes: Vec<ApiWrite> =
             dependents().map(|d| remove_owner_references(d, &[&entry.uid])).collect();
+        // A dependent that the cache does not have yet would be deleted once its owner is gone.
+        writes.push(ApiWrite::RequireNoDependents { owner: TargetObject::from_entry(entry) });
         writes.push(ApiWrite::remove_finalizer(entry, ORPHAN_FINALIZER));
         return writes;
     }
@@ -94,19 +96,20 @@ fn blocks_owner_deletion(dependent: &MetadataEntry, owner: &str) -> bool {
 }
 
 fn process_dependent(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
-    let owners: Vec<(OwnerState<'_>, &OwnerReference)> =
+    let owners: Vec<(OwnerState, &OwnerReference)> =
         entry.owners.iter().map(|owner| (find_owner_state(entry, owner, cx), owner)).collect();
     if owners.is_empty() || owners.iter().any(|(o, _)| matches!(o, OwnerState::Unresolvable)) {
         return Vec::new();
     }
-    let uncached_owners = || {
-        owners.iter().filter_map(|(o, _)| match o {
-            OwnerState::NotCached(target) => Some(target.clone()),
-            _ => None,
-        })
-    };
-    let mut writes: Vec<ApiWrite> =
-        uncached_owners().map(|target| ApiWrite::RequireAbsent { target }).collect();
+    let owner_checks = owners.iter().filter_map(|(o, _)| match o {
+        OwnerState::NotCached(target) => Some(ApiWrite::RequireAbsent { target: target.clone() }),
+        // A second deletion of the owner may have changed its policy to Orphan.
+        OwnerState::WaitingForDependents(target) => {
+            Some(ApiWrite::RequireUnchanged { target: target.clone() })
+        }
+        OwnerState::Exists | OwnerState::Unresolvable => None,
+    });
+    let mut writes: Vec<ApiWrite> = owner_checks.collect();
     if owners.iter().any(|(o, _)| matches!(o, OwnerState::Exists)) {
         let obsolete_uids: Vec<&str> = owners
             .iter()
@@ -119,9 +122,9 @@ fn process_dependent(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> Vec<Ap
         writes.push(remove_owner_references(entry, &obsolete_uids));
         return writes;
     }
-    let blocks_owner = owners.iter().any(
-        |(o, _)| matches!(o, OwnerState::WaitingForDependents(r) if r.block_owner_deletion == Some(true)),
-    );
+    let blocks_owner = owners.iter().any(|(o, r)| {
+        matches!(o, OwnerState::WaitingForDependents(_)) && r.block_owner_deletion == Some(true)
+    });
     let has_dependents = cx.cluster.metadata.dependents(&entry.uid).next().is_some();
     let is_waiting = |d: &MetadataEntry| d.deleting && d.finalizers.iter().any(|f| f == FOREGROUND_FINALIZER);
     if blocks_owner && cx.cluster.metadata.dependents(&entry.uid).any(is_waiting) {
@@ -146,11 +149,7 @@ fn process_dependent(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> Vec<Ap
     writes
 }
 
-fn find_owner_state<'a>(
-    entry: &MetadataEntry,
-    owner: &'a OwnerReference,
-    cx: &ReconcileContext<'_>,
-) -> OwnerState<'a> {
+fn find_owner_state(entry: &MetadataEntry, owner: &OwnerReference, cx: &ReconcileContext<'_>) -> OwnerState {
     let kinds = cx.cluster.kinds.as_ref();
     let Some(kind) = kinds.and_then(|kinds| kinds.find(&owner.api_version, &owner.kind)) else {
         return OwnerState::Unresolvable;
@@ -162,15 +161,12 @@ fn find_owner_state<'a>(
     let namespace = if is_namespaced { entry.namespace.clone() } else { String::new() };
     match cx.cluster.metadata.get(&owner.uid).filter(|o| o.namespace == namespace) {
         Some(o) if o.deleting && o.finalizers.iter().any(|f| f == FOREGROUND_FINALIZER) => {
-            OwnerState::WaitingForDependents(owner)
+            OwnerState::WaitingForDependents(TargetObject::from_entry(o))
         }
         Some(_) => OwnerState::Exists,
-        None => OwnerState::NotCached(TargetObject {
-            kind,
-            namespace,
-            name: owner.name.clone(),
-            uid: owner.uid.clone(),
-        }),
+        None => {
+            OwnerState::NotCached(TargetObject::named(kind, &namespace, &owner.name).with_uid(&owner.uid))
+        }
     }
 }
 

@@ -6,17 +6,18 @@
 
 mod job_template;
 mod release_plan;
+mod release_status;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use api_client::{ApiClient, ApiError, ResourceApi};
 use futures::future::BoxFuture;
 use k8s_openapi::{api::batch::v1::Job, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use kube_core::{
-    ApiResource, DynamicObject, GroupVersionKind,
-    params::{DeleteParams, Patch},
+    ApiResource, DynamicObject, GroupVersionKind, PartialObjectMeta,
+    params::{DeleteParams, ListParams, Patch},
 };
 use serde_json::{Value, json};
 
@@ -30,6 +31,7 @@ use crate::{
     write_error::ApiWriteError,
 };
 use release_plan::{ChartSources, ReleaseJobs, ReleasePlan};
+use release_status::ReleaseStorage;
 
 const HELM_GROUP: &str = "helm.cattle.io";
 const HELM_API_VERSION: &str = "helm.cattle.io/v1";
@@ -39,6 +41,8 @@ const COMPONENT: &str = "helm-controller";
 const FIELD_MANAGER: &str = "bramble-helm-controller";
 /// Secrets with these prefixes belong to Helm or to this controller, and contain no values of users.
 const OWN_SECRET_PREFIXES: [&str; 2] = ["sh.helm.release.", "chart-values-"];
+/// With the failure policy `retry`, a Job that left a failed release is replaced this long after its end.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 pub(crate) static HELM_CHART_CONTROLLER: Controller = Controller {
     name: COMPONENT,
@@ -49,6 +53,8 @@ pub(crate) static HELM_CHART_CONTROLLER: Controller = Controller {
         &WatchMetadata { group: HELM_GROUP, kind: CHART_KIND, map: chart_with_same_name },
         &WatchMetadata { group: HELM_GROUP, kind: CONFIG_KIND, map: chart_with_same_name },
         &WatchMetadata { group: "", kind: "Secret", map: charts_beside_secret },
+        &WatchMetadata { group: "", kind: "Secret", map: charts_of_release },
+        &WatchMetadata { group: "", kind: "ConfigMap", map: charts_of_release },
         &Watch(chart_of_job),
     ],
 };
@@ -72,6 +78,14 @@ fn charts_beside_secret(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName
     charts.map(|entry| ObjectName::new(&entry.namespace, &entry.name)).collect()
 }
 
+/// Returns the charts whose status may depend on a revision of a release.
+fn charts_of_release(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName> {
+    let Some(release) = release_status::release_name(change.object) else { return Vec::new() };
+    let job_name = job_template::install_job_name(release);
+    let jobs = change.cluster.jobs.all().filter(|job| job.metadata.name.as_ref() == Some(&job_name));
+    jobs.filter_map(|job| ObjectName::of_managing_controller(&job.metadata, CHART_KIND)).collect()
+}
+
 fn chart_of_job(change: &ObjectChange<'_, Job>) -> Vec<ObjectName> {
     let owner = pod::controller_of(&change.object.metadata);
     // Other controllers can have a kind with this name.
@@ -89,18 +103,25 @@ fn reconcile_chart(namespace: &str, name: &str, cx: &ReconcileContext<'_>) -> Re
         let job = cx.cluster.jobs.get(namespace, &job_name);
         job.filter(|job| is_controlled_by(&job.metadata, &entry.uid)).cloned()
     };
+    let install = find_job(job_template::install_job_name(name));
+    let completion_time = install.as_ref().and_then(|job| job.status.as_ref()?.completion_time.as_ref());
+    let retry_wait = completion_time.map(|time| {
+        RETRY_DELAY.saturating_sub(cx.wall_time.duration_since(time.0).try_into().unwrap_or_default())
+    });
     let action = ReleaseChart {
         kind: entry.kind,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         jobs: ReleaseJobs {
-            install: find_job(job_template::install_job_name(name)),
+            install,
+            is_retry_due: retry_wait.is_some_and(|wait| wait.is_zero()),
             delete: find_job(job_template::delete_job_name(name)),
         },
         api_port: cx.config.api_port,
         is_namespace_terminating: is_namespace_terminating(cx.cluster, namespace),
     };
-    ReconcileOutcome::new(vec![ApiWrite::Perform(Arc::new(action))])
+    let requeue_after = retry_wait.filter(|wait| !wait.is_zero());
+    ReconcileOutcome { requeue_after, ..ReconcileOutcome::new(vec![ApiWrite::Perform(Arc::new(action))]) }
 }
 
 /// Does the next step of a chart's release.
@@ -139,8 +160,17 @@ impl ReconcileAction for ReleaseChart {
             api.objects.get(&key).cloned()
         };
         let Some(chart) = object(CHART_KIND) else { return Ok(None) };
-        let sources = ChartSources { chart, config: object(CONFIG_KIND), secrets: Vec::new() };
-        Ok(self.plan_release(&sources).map_err(|_| (400, "Invalid"))?.next_write)
+        let objects = api.objects.values().filter_map(|o| api_client::convert_json(&o["metadata"]).ok());
+        let release_status =
+            release_status::latest_status(&self.name, objects.collect::<Vec<ObjectMeta>>().iter());
+        let sources =
+            ChartSources { chart, config: object(CONFIG_KIND), secrets: Vec::new(), release_status };
+        let plan = self.plan_release(&sources).map_err(|_| (400, "Invalid"))?;
+        let status_write = plan.status.filter(|status| *status != sources.chart["status"]).map(|status| {
+            let target = crate::write::TargetObject::named(self.kind, &self.namespace, &self.name);
+            ApiWrite::Patch { target, patch: json!({"status": status}), success_event: None }
+        });
+        Ok(plan.next_write.or(status_write))
     }
 }
 
@@ -157,11 +187,25 @@ impl ReleaseChart {
             return Ok(None);
         };
         let config = self.read_object(client, HELM_API_VERSION, CONFIG_KIND, &self.name).await?;
-        let mut sources = ChartSources { chart, config, secrets: Vec::new() };
+        let release_status = self.read_release_status(client, &chart).await?;
+        let mut sources = ChartSources { chart, config, secrets: Vec::new(), release_status };
         for name in sources.watched_secrets() {
             sources.secrets.extend(self.read_object(client, "v1", "Secret", &name).await?);
         }
         Ok(Some(sources))
+    }
+
+    async fn read_release_status(
+        &self,
+        client: &ApiClient,
+        chart: &Value,
+    ) -> Result<Option<String>, ApiError> {
+        let storage = ReleaseStorage::of_chart(chart);
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", storage.kind));
+        let api: ResourceApi<PartialObjectMeta<DynamicObject>> =
+            ResourceApi::namespaced_with(client.clone(), storage.namespace, &resource);
+        let revisions = api.list(&ListParams::default().labels("owner=helm")).await?;
+        Ok(release_status::latest_status(&self.name, revisions.items.iter().map(|object| &object.metadata)))
     }
 
     async fn read_object(

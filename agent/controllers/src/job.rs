@@ -308,11 +308,6 @@ fn reconcile_orphaned_job_pod(
     if job.is_some_and(|job| job.metadata.uid.as_deref() == Some(owner.uid.as_str())) {
         return ReconcileOutcome::default();
     }
-    let target = TargetObject {
-        kind: Job::KIND,
-        namespace: namespace.to_owned(),
-        name: owner.name.clone(),
-        uid: owner.uid.clone(),
-    };
+    let target = TargetObject::named(Job::KIND, namespace, &owner.name).with_uid(&owner.uid);
     ReconcileOutcome::new(vec![ApiWrite::RequireAbsent { target }, remove_tracking_finalizer(p)])
 }

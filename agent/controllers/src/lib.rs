@@ -15,6 +15,9 @@
 //! therefore always sees its own writes and never creates too many pods. Nothing is reconciled before every
 //! typed kind has been listed once.
 //!
+//! The cache lags behind the API, and by a different amount for each kind. So a deletion has the cached version of
+//! its object as a precondition, and follows a read of the objects that are the reason for it.
+//!
 //! Each module of a controller declares a [`Controller`]: the reconcile function, and the changes after which
 //! it runs.
 //!
@@ -60,6 +63,7 @@ mod reconcile;
 mod replica_set;
 mod resource_quota;
 mod revision;
+mod rewrite_backoff;
 mod runner;
 mod service_account_tokens;
 mod slice_index;
@@ -141,7 +145,7 @@ pub struct ControllerManagerConfig {
     pub only_api_controllers: bool,
     /// A node is NotReady when its lease has not changed for this long.
     pub node_monitor_grace: Duration,
-    /// Pods are evicted from a NotReady node after this long.
+    /// Pods that another node can take are evicted from a NotReady node after this long.
     pub pod_eviction_timeout: Duration,
     /// The networks from which every node gets addresses for its pods, one for each IP family. The first one is IPv4.
     pub cluster_cidrs: Vec<IpNet>,
@@ -150,6 +154,8 @@ pub struct ControllerManagerConfig {
     /// The port on which every node serves the API, for the endpoints of the service `kubernetes`.
     pub api_port: u16,
     pub reserved_ports: Vec<ReservedPort>,
+    /// Whether services of type LoadBalancer get the addresses of the nodes.
+    pub load_balancer: bool,
     /// Endpoints of the service `kubernetes` while there are no nodes.
     pub api_addresses: Vec<IpAddr>,
     /// The cluster's CA certificate in PEM format. Every namespace gets it in the ConfigMap
@@ -174,6 +180,7 @@ impl ControllerManagerConfig {
                 ReservedPort { port: 22, holder: "SSH" },
                 ReservedPort { port: api_port, holder: "the Kubernetes API" },
             ],
+            load_balancer: true,
             api_addresses: Vec::new(),
             ca_pem: String::new(),
             terminated_pod_limit: 500,

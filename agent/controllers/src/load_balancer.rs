@@ -33,6 +33,8 @@ const COMPONENT: &str = "service-controller";
 const PORTS_ERROR_CONDITION: &str = "LoadBalancerPortsError";
 const PORT_UNAVAILABLE: &str = "PortUnavailable";
 const PROTOCOL_UNSUPPORTED: &str = "ProtocolUnsupported";
+const CONFLICT_MESSAGE: &str = "Another controller keeps changing the addresses of this service, so they are written \
+    less and less often. To use another load balancer, set load_balancer = false in /etc/bramble/config.toml.";
 
 /// Whether this controller assigns the addresses of a service. A load balancer class selects a different
 /// controller.
@@ -71,9 +73,15 @@ fn load_balancers_of_pod(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
 
 fn reconcile_load_balancer(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
     let Some(service) = cx.cluster.services.get(namespace, name) else { return ReconcileOutcome::default() };
-    if !is_served_by_nodes(service, cx) {
-        return ReconcileOutcome::new(clear_load_balancer_status(service, cx).into_iter().collect());
-    }
+    let writes = if is_served_by_nodes(service, cx) {
+        update_load_balancer_status(service, cx)
+    } else {
+        clear_load_balancer_status(service, cx).into_iter().collect()
+    };
+    ReconcileOutcome::new(writes).with_rewrite_backoff(COMPONENT, service, CONFLICT_MESSAGE)
+}
+
+fn update_load_balancer_status(service: &Service, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
     let (ingress, message) = assign_ingress(service, cx);
     let old_status = service.status.clone().unwrap_or_default();
     let status = ServiceStatus {
@@ -91,24 +99,27 @@ fn reconcile_load_balancer(namespace: &str, name: &str, cx: &mut ReconcileContex
         && old_status.conditions.as_deref().unwrap_or_default()
             == status.conditions.as_deref().unwrap_or_default();
     if is_same {
-        return ReconcileOutcome::default();
+        return Vec::new();
     }
     let event = message.filter(|_| is_new).map(|event_message| {
         ApiWrite::RecordEvent(ApiEvent::warning(COMPONENT, service, PORT_UNAVAILABLE, event_message))
     });
     let update = ApiWrite::update_status(Service { status: Some(status), ..service.clone() });
-    ReconcileOutcome::new([update].into_iter().chain(event).collect())
+    [update].into_iter().chain(event).collect()
 }
 
-/// Removes what a service no longer needs: the addresses of nodes if it is no longer a load balancer, and the
-/// condition.
+/// Removes what a service no longer needs: the addresses of nodes if it is no longer a load balancer or this
+/// controller is turned off, and the condition.
 fn clear_load_balancer_status(service: &Service, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
     let mut status = service.status.clone()?;
     let is_balancer = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
-    let has_node_addresses = !is_balancer
-        && load_balancer_ingress(service)
-            .iter()
-            .any(|ingress| ingress.ip_mode.as_deref() == Some(NODE_ADDRESS_IP_MODE));
+    let is_obsolete = |ingress: &LoadBalancerIngress| {
+        let is_of_node = || ingress.ip.as_deref().is_some_and(|ip| is_node_address(ip, cx));
+        ingress.ip_mode.as_deref() == Some(NODE_ADDRESS_IP_MODE)
+            && (!is_balancer
+                || (!cx.config.load_balancer && uses_default_load_balancer(service) && is_of_node()))
+    };
+    let has_node_addresses = load_balancer_ingress(service).iter().any(is_obsolete);
     if service.metadata.deletion_timestamp.is_some()
         || (!has_node_addresses && ports_error_message(status.conditions.as_deref()).is_none())
     {
@@ -126,7 +137,8 @@ fn clear_load_balancer_status(service: &Service, cx: &ReconcileContext<'_>) -> O
 /// address, or has been asked for one.
 fn is_served_by_nodes(service: &Service, cx: &ReconcileContext<'_>) -> bool {
     let is_foreign = |ingress: &LoadBalancerIngress| ingress.ip_mode.as_deref() != Some(NODE_ADDRESS_IP_MODE);
-    uses_default_load_balancer(service)
+    cx.config.load_balancer
+        && uses_default_load_balancer(service)
         && !load_balancer_ingress(service).iter().any(is_foreign)
         && !requests_other_address(service, cx)
 }
@@ -140,11 +152,12 @@ fn requests_other_address(service: &Service, cx: &ReconcileContext<'_>) -> bool 
         return true;
     }
     let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
-    let is_of_node = |ip: &str| {
-        let addresses = cx.cluster.nodes.all().filter_map(|node| node.status.as_ref()?.addresses.as_ref());
-        addresses.flatten().any(|address| address.address == ip)
-    };
-    requested_ip.is_some_and(|ip| !ip.is_empty() && !is_of_node(ip))
+    requested_ip.is_some_and(|ip| !ip.is_empty() && !is_node_address(ip, cx))
+}
+
+fn is_node_address(ip: &str, cx: &ReconcileContext<'_>) -> bool {
+    let addresses = cx.cluster.nodes.all().filter_map(|node| node.status.as_ref()?.addresses.as_ref());
+    addresses.flatten().any(|address| address.address == ip)
 }
 
 fn load_balancer_ingress(service: &Service) -> &[LoadBalancerIngress] {
@@ -380,217 +393,4 @@ fn update_ports_error_condition(
 }
 
 #[cfg(test)]
-mod tests {
-    use api_client::node::EXCLUDE_NODE_LABEL;
-    use serde_json::json;
-    use tokio::time::Instant;
-
-    use super::*;
-    use crate::{
-        ControllerManagerConfig, ReservedPort,
-        controller::ReconcileKey,
-        testing::{SimulatedApi, run_reconcile, test_config},
-    };
-
-    /// Reconciles until nothing changes. Returns the messages of the recorded events.
-    fn settle_and_collect_events(sim: &mut SimulatedApi, name: &str) -> Vec<String> {
-        let now = Instant::now();
-        let key = ReconcileKey::new(&SERVICE_LOAD_BALANCER_CONTROLLER, "default", name);
-        let status_page_port = ReservedPort { port: 8080, holder: "the status page" };
-        let config = ControllerManagerConfig {
-            reserved_ports: vec![ReservedPort { port: 22, holder: "SSH" }, status_page_port],
-            ..test_config()
-        };
-        let mut messages = Vec::new();
-        loop {
-            let writes = run_reconcile(&sim.cluster_state(now), &key, &config, now, 1).writes;
-            if writes.is_empty() {
-                return messages;
-            }
-            messages.extend(writes.iter().filter_map(|write| match write {
-                ApiWrite::RecordEvent(event) => Some(event.message.clone()),
-                _ => None,
-            }));
-            sim.execute(writes).1.unwrap();
-        }
-    }
-
-    fn settle_and_get_addresses(sim: &mut SimulatedApi, name: &str) -> Vec<String> {
-        settle_and_collect_events(sim, name);
-        let service: Service = sim.get("default", name).unwrap();
-        load_balancer_ingress(&service).iter().filter_map(|i| i.ip.clone()).collect()
-    }
-
-    fn load_balancer_service(name: &str, ports: serde_json::Value) -> serde_json::Value {
-        json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"type": "LoadBalancer",
-            "clusterIP": "10.0.0.7", "selector": {"app": name}, "ports": ports}})
-    }
-
-    fn service_status(sim: &SimulatedApi, name: &str) -> serde_json::Value {
-        let service: Service = sim.get("default", name).unwrap();
-        serde_json::to_value(service.status).unwrap()
-    }
-
-    /// For example, UniFi access points report to port 8080, which the status page uses.
-    #[test]
-    fn other_ports_are_served_if_one_is_in_use() {
-        let mut sim = SimulatedApi::new();
-        add_ready_node(&mut sim, "n1", "192.168.1.1");
-        let ports = json!([{"name": "inform", "port": 8080}, {"name": "https", "port": 8443},
-            {"name": "stun", "port": 3478, "protocol": "UDP"}]);
-        sim.add::<Service>(load_balancer_service("unifi", ports));
-        let message = "port 8080 (TCP) is not served: used by the status page";
-        assert_eq!(settle_and_collect_events(&mut sim, "unifi"), [message]);
-        assert!(settle_and_collect_events(&mut sim, "unifi").is_empty(), "the event is recorded only once");
-        let status = service_status(&sim, "unifi");
-        assert_eq!(
-            status["loadBalancer"]["ingress"],
-            json!([{"ip": "192.168.1.1", "ipMode": "Proxy", "ports": [
-                {"port": 3478, "protocol": "UDP"},
-                {"port": 8080, "protocol": "TCP", "error": "PortUnavailable"},
-                {"port": 8443, "protocol": "TCP"}]}])
-        );
-        assert_eq!(status["conditions"][0]["message"], message);
-        sim.edit::<Service>("default", "unifi", |service| service["spec"]["type"] = json!("ClusterIP"));
-        assert!(
-            settle_and_get_addresses(&mut sim, "unifi").is_empty(),
-            "the service is no longer a load balancer"
-        );
-        assert!(self::service_status(&sim, "unifi")["conditions"].is_null());
-    }
-
-    #[test]
-    fn service_port_may_equal_its_own_node_port() {
-        let mut sim = SimulatedApi::new();
-        add_ready_node(&mut sim, "n1", "192.168.1.1");
-        sim.add::<Service>(load_balancer_service("game", json!([{"port": 30080, "nodePort": 30080}])));
-        assert_eq!(settle_and_get_addresses(&mut sim, "game"), ["192.168.1.1"]);
-        let ports = json!([{"name": "a", "port": 30081, "nodePort": 30082}, {"name": "b", "port": 81, "nodePort": 30081}]);
-        sim.add::<Service>(load_balancer_service("crossed", ports));
-        let message = "port 30081 (TCP) is not served: used by service default/crossed";
-        assert_eq!(settle_and_collect_events(&mut sim, "crossed"), [message]);
-    }
-
-    #[test]
-    fn host_port_of_pod_blocks_port_on_its_node() {
-        let mut sim = SimulatedApi::new();
-        add_ready_node(&mut sim, "n1", "192.168.1.1");
-        add_ready_node(&mut sim, "n2", "192.168.1.2");
-        sim.add::<Service>(load_balancer_service("web", json!([{"port": 80}, {"port": 443}])));
-        sim.add::<Service>(load_balancer_service("single", json!([{"port": 81}])));
-        assert_eq!(settle_and_get_addresses(&mut sim, "web").len(), 2);
-        let pod = |name: &str, app: &str, port: i32, host_ip: &str| {
-            json!({"metadata": {"name": name, "namespace": "default", "labels": {"app": app}}, "spec": {
-                "nodeName": "n2", "containers": [{"name": "c", "ports": [
-                    {"containerPort": 80, "hostPort": port, "hostIP": host_ip}]}]}})
-        };
-        sim.add::<Pod>(pod("local", "x", 443, "127.0.0.1"));
-        sim.add::<Pod>(pod("own", "web", 443, ""));
-        sim.add::<Pod>(pod("proxy", "x", 80, ""));
-        let message = "port 80 (TCP) is not served on n2: used by pod default/proxy";
-        assert_eq!(settle_and_collect_events(&mut sim, "web"), [message]);
-        let ports = &service_status(&sim, "web")["loadBalancer"]["ingress"];
-        assert_eq!((&ports[0]["ports"], &ports[1]["ports"][0]["port"]), (&json!(null), &json!(80)));
-        assert_eq!(settle_and_get_addresses(&mut sim, "single").len(), 2);
-        sim.add::<Pod>(pod("other", "x", 81, "192.168.1.2"));
-        assert_eq!(
-            settle_and_get_addresses(&mut sim, "single"),
-            ["192.168.1.1"],
-            "an address without a port is left out"
-        );
-        // Finished pods free their host ports.
-        for name in ["proxy", "other"] {
-            sim.edit::<Pod>("default", name, |pod| pod["status"] = json!({"phase": "Succeeded"}));
-        }
-        assert_eq!(settle_and_get_addresses(&mut sim, "single").len(), 2);
-        assert!(settle_and_collect_events(&mut sim, "web").is_empty());
-        assert!(service_status(&sim, "web")["conditions"].is_null());
-    }
-
-    #[test]
-    fn services_of_other_load_balancers_are_left_alone() {
-        let mut sim = SimulatedApi::new();
-        add_ready_node(&mut sim, "n1", "192.168.1.1");
-        add_ready_node(&mut sim, "n2", "192.168.1.2");
-        for (name, path, value, expected) in [
-            ("class", "/spec/loadBalancerClass", json!("metallb.io/metallb"), vec![]),
-            ("address", "/spec/loadBalancerIP", json!("192.168.1.240"), vec![]),
-            ("node", "/spec/loadBalancerIP", json!("192.168.1.2"), vec!["192.168.1.2"]),
-            ("vip", "/metadata/annotations", json!({"kube-vip.io/loadbalancerIPs": "192.168.1.240"}), vec![]),
-            (
-                "metal",
-                "/metadata/annotations",
-                json!({"metallb.io/loadBalancerIPs": "192.168.1.240"}),
-                vec![],
-            ),
-        ] {
-            let mut service = load_balancer_service(name, json!([{"port": 80}]));
-            let (parent, field) = path.rsplit_once('/').unwrap();
-            service.pointer_mut(parent).unwrap()[field] = value;
-            sim.add::<Service>(service);
-            assert_eq!(settle_and_get_addresses(&mut sim, name), expected, "{name}");
-            sim.edit::<Service>("default", name, |service| service["spec"]["ports"][0]["port"] = json!(9000));
-        }
-        sim.add::<Service>(load_balancer_service(
-            "sctp",
-            json!([{"port": 80}, {"port": 81, "protocol": "SCTP"}]),
-        ));
-        let message = "port 81 (SCTP) is not served: SCTP is not supported";
-        assert_eq!(settle_and_collect_events(&mut sim, "sctp"), [message]);
-    }
-
-    #[test]
-    fn load_balancer_gets_addresses_of_its_ip_families() {
-        let mut sim = SimulatedApi::new();
-        add_ready_node(&mut sim, "n1", "192.168.1.1");
-        sim.edit::<Node>("", "n1", |node| {
-            let ipv6_address = json!({"type": "InternalIP", "address": "fd99::1"});
-            node["status"]["addresses"].as_array_mut().unwrap().push(ipv6_address);
-        });
-        sim.add::<Service>(load_balancer_service("web", json!([{"port": 80}])));
-        assert_eq!(settle_and_get_addresses(&mut sim, "web"), ["192.168.1.1"]);
-        sim.edit::<Service>("default", "web", |service| {
-            service["spec"]["ipFamilies"] = json!(["IPv4", "IPv6"]);
-        });
-        assert_eq!(settle_and_get_addresses(&mut sim, "web"), ["192.168.1.1", "fd99::1"]);
-    }
-
-    fn add_ready_node(sim: &mut SimulatedApi, name: &str, ip: &str) {
-        sim.add::<Node>(json!({"metadata": {"name": name}, "status": {
-            "addresses": [{"type": "InternalIP", "address": ip}],
-            "conditions": [{"type": "Ready", "status": "True"}]}}));
-    }
-
-    #[test]
-    fn load_balancers_get_addresses_of_ready_nodes() {
-        let mut sim = SimulatedApi::new();
-        add_ready_node(&mut sim, "n2", "192.168.1.2");
-        add_ready_node(&mut sim, "n1", "192.168.1.1");
-        let service = |name: &str, port: i32| {
-            json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"type": "LoadBalancer",
-                "clusterIP": "10.0.0.7", "ports": [{"port": port}]}})
-        };
-        for (name, port) in [("a", 80), ("b", 80), ("c", 81)] {
-            sim.add::<Service>(service(name, port));
-        }
-        assert_eq!(settle_and_get_addresses(&mut sim, "a"), ["192.168.1.1", "192.168.1.2"]);
-        assert!(settle_and_get_addresses(&mut sim, "b").is_empty(), "the port is taken");
-        assert_eq!(settle_and_get_addresses(&mut sim, "c").len(), 2);
-        sim.edit::<Node>("", "n2", |node| node["metadata"]["labels"] = json!({EXCLUDE_NODE_LABEL: ""}));
-        assert_eq!(settle_and_get_addresses(&mut sim, "a"), ["192.168.1.1"]);
-        sim.edit::<Service>("default", "a", |s| s["spec"]["externalTrafficPolicy"] = json!("Local"));
-        assert!(settle_and_get_addresses(&mut sim, "a").is_empty(), "no node has an endpoint");
-        sim.add::<Service>(service("ssh", 22));
-        assert!(settle_and_get_addresses(&mut sim, "ssh").is_empty(), "the nodes use this port themselves");
-        // Another load balancer has assigned this address.
-        let foreign_status = json!({"loadBalancer": {"ingress": [{"ip": "192.168.1.200"}]}});
-        sim.edit::<Service>("default", "c", |service| service["status"] = foreign_status);
-        assert_eq!(settle_and_get_addresses(&mut sim, "c"), ["192.168.1.200"]);
-        sim.add::<Service>(service("d", 81));
-        assert_eq!(
-            settle_and_get_addresses(&mut sim, "d").len(),
-            1,
-            "the other load balancer does not use the port on the nodes"
-        );
-    }
-}
+mod tests;

@@ -60,8 +60,9 @@ fn reconcile_namespace(name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOu
     let has_pods = contents.iter().any(|entry| entry.kind == Pod::KIND);
     let entries_to_delete =
         contents.iter().filter(|entry| !entry.deleting && (!has_pods || entry.kind == Pod::KIND));
-    let deletes: Vec<ApiWrite> =
-        entries_to_delete.map(|entry| ApiWrite::delete(TargetObject::from_entry(entry))).collect();
+    let deletes: Vec<ApiWrite> = entries_to_delete
+        .map(|entry| ApiWrite::delete(TargetObject::from_entry(entry).in_any_version()))
+        .collect();
     if !deletes.is_empty() {
         return ReconcileOutcome::new(deletes);
     }
@@ -183,7 +184,7 @@ mod tests {
         let reconcile_once = |sim: &mut SimulatedApi| {
             let (key, now) = (ReconcileKey::new(&NAMESPACE_CONTROLLER, "", "a"), Instant::now());
             let writes = run_reconcile(&sim.cluster_state(now), &key, &test_config(), now, 1).writes;
-            let count = writes.len();
+            let count = writes.iter().filter(|w| !matches!(w, ApiWrite::RequireUnchanged { .. })).count();
             sim.execute(writes).1.unwrap();
             count
         };

@@ -36,9 +36,9 @@ fn namespace_of_default_object(change: &ObjectChange<'_, ObjectMeta>) -> Vec<Obj
 }
 
 fn reconcile_namespace_defaults(namespace: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
-    let is_terminating =
-        cx.cluster.namespaces.get("", namespace).map(|ns| ns.metadata.deletion_timestamp.is_some());
-    let Some(kinds) = cx.cluster.kinds.as_ref().filter(|_| is_terminating == Some(false)) else {
+    let active_namespace =
+        cx.cluster.namespaces.get("", namespace).filter(|ns| ns.metadata.deletion_timestamp.is_none());
+    let Some((kinds, namespace_object)) = cx.cluster.kinds.as_ref().zip(active_namespace) else {
         return ReconcileOutcome::default();
     };
     let account = ("ServiceAccount", DEFAULT_SERVICE_ACCOUNT, json!({}));
@@ -65,7 +65,10 @@ fn reconcile_namespace_defaults(namespace: &str, cx: &mut ReconcileContext<'_>) 
             Some(_) => None,
         }
     };
+    let message = "Another client keeps changing the ConfigMap kube-root-ca.crt, so it is restored less and less \
+        often. Exclude it from what that client manages.";
     ReconcileOutcome::new(default_objects.into_iter().flatten().filter_map(create_or_correct).collect())
+        .with_rewrite_backoff(NAMESPACE_DEFAULTS_CONTROLLER.name, namespace_object, message)
 }
 
 #[cfg(test)]

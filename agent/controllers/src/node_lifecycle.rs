@@ -2,7 +2,12 @@
 //!
 //! A node is silent if its lease does not change, measured with the local monotonic clock. After a change of
 //! the leader, every node therefore gets the full grace period. If all nodes seem to be silent, this machine
-//! has probably lost its connection, so no pods are evicted.
+//! has probably lost its connection, so no pods are evicted. After that, and after a stall of this process, the
+//! grace periods start again.
+//!
+//! Only pods that another node can take are evicted within seconds. All others stay as long as upstream.
+
+mod replacement;
 
 use std::time::Duration;
 
@@ -28,6 +33,7 @@ use crate::{
     taints::update_managed_taints,
     write::{ApiWrite, ReconcileOutcome, TargetObject},
 };
+use replacement::ReplacementFinder;
 
 const COMPONENT: &str = "node-controller";
 const NODE_STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
@@ -36,6 +42,8 @@ const NODE_STATUS_UNKNOWN_MESSAGE: &str = "Kubelet stopped posting node status."
 const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
 /// How long a new node may take to report its first condition. Upstream waits for the same time.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long a pod that no other node can take stays on a failed node. This is upstream's default toleration.
+const IRREPLACEABLE_POD_TOLERATION: Duration = Duration::from_secs(300);
 
 fn node_name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
@@ -50,7 +58,9 @@ fn silent_since(node: &Node, cx: &ReconcileContext<'_>) -> Option<Instant> {
 fn grace_period_end(node: &Node, cx: &ReconcileContext<'_>) -> Option<Instant> {
     let heartbeat = cx.cluster.heartbeats.get(node_name(node))?;
     let is_new = ready_condition(node).is_none();
-    Some(heartbeat.last_change + if is_new { STARTUP_GRACE_PERIOD } else { cx.config.node_monitor_grace })
+    let grace = cx.config.node_monitor_grace;
+    let end = heartbeat.last_change + if is_new { STARTUP_GRACE_PERIOD } else { grace };
+    Some(cx.cluster.monitoring_resumed.map_or(end, |resumed| end.max(resumed + grace)))
 }
 
 pub(crate) static NODE_LIFECYCLE_CONTROLLER: Controller = Controller {
@@ -101,6 +111,12 @@ fn reconcile_node(node_name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOu
         outcome.writes.extend(update_node_taints(node, silent_start.is_some(), cx));
     }
     evict_pods(node, silent_start, &pods, cx, &mut outcome);
+    if silent_start.is_some() && !outcome.writes.is_empty() {
+        // The node may only seem to be silent because the watch of the leases lags.
+        outcome
+            .writes
+            .insert(0, ApiWrite::confirm_cached(cx.cluster, Lease::KIND, LEASE_NAMESPACE, node_name));
+    }
     outcome
 }
 
@@ -179,29 +195,37 @@ fn evict_pods(
     }
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     let is_out_of_service = taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT);
+    let replacements = ReplacementFinder::new(node_name(node), cx);
     for taint in taints.iter().filter(|t| t.effect == NO_EXECUTE) {
         let Some((taint_start, default_period)) =
             taint_start_and_default_period(node, taint, silent_start, cx)
         else {
             continue;
         };
+        let is_outage = [NOT_READY_TAINT, UNREACHABLE_TAINT].contains(&taint.key.as_str());
         for p in pods {
             let Some(toleration_period) =
                 toleration_period_of_pod(p, taint, default_period, silent_start.is_some())
             else {
                 continue;
             };
-            match (pod_creation_instant(p, cx).map_or(taint_start, |creation| taint_start.max(creation))
-                + toleration_period)
-                .checked_duration_since(cx.now)
-            {
-                Some(remaining_time) if remaining_time > Duration::ZERO => {
-                    outcome.requeue_within(remaining_time)
-                }
-                _ => {
-                    let force = silent_start.is_some() && (is_out_of_service || !must_not_run_twice(p));
-                    outcome.writes.extend(evict_pod(p, force, cx));
-                }
+            let start = pod_creation_instant(p, cx).map_or(taint_start, |creation| taint_start.max(creation));
+            let remaining_time = |period: Duration| (start + period).saturating_duration_since(cx.now);
+            let may_start_again = silent_start.is_none() || is_out_of_service || !must_not_run_twice(p);
+            // Tolerations and deletions are decisions of the user.
+            let may_stay = is_outage
+                && p.metadata.deletion_timestamp.is_none()
+                && toleration_for(p, taint) == TolerationPeriod::NotTolerated
+                && !remaining_time(IRREPLACEABLE_POD_TOLERATION).is_zero();
+            if !remaining_time(toleration_period).is_zero() {
+                outcome.requeue_within(remaining_time(toleration_period));
+            } else if may_stay && !(may_start_again && replacements.can_replace(p)) {
+                // Another node may become able to take the pod in the meantime.
+                outcome.requeue_within(
+                    remaining_time(IRREPLACEABLE_POD_TOLERATION).min(cx.config.node_monitor_grace),
+                );
+            } else {
+                outcome.writes.extend(evict_pod(p, silent_start.is_some() && may_start_again, cx));
             }
         }
     }

@@ -95,12 +95,7 @@ fn reconcile_orphaned_pod(namespace: &str, name: &str, cx: &mut ReconcileContext
                     ..ReconcileOutcome::default()
                 };
             }
-            let target = TargetObject {
-                kind: Node::KIND,
-                namespace: String::new(),
-                name: node.to_owned(),
-                uid: String::new(),
-            };
+            let target = TargetObject::named(Node::KIND, "", node);
             let deletion = ApiWrite::delete_pod(p, Some(&Disruption::PodGc), true, cx.wall_time, None);
             ReconcileOutcome::new(vec![ApiWrite::RequireAbsent { target }, deletion])
         }

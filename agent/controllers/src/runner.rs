@@ -21,6 +21,7 @@ use crate::{
     kind::{KindId, KindInfo, Kinds, Object, TypedKind, typed, with_typed_kinds},
     listwatch::list_watch,
     reconcile::{ReconcileContext, ReconcileFailure},
+    rewrite_backoff::RewriteBackoff,
     work_queue::WorkQueue,
     write_error::ApiWriteError,
 };
@@ -33,12 +34,16 @@ const MAX_CONCURRENT_RECONCILES: usize = 32;
 /// Maximum time for executing all writes of one reconcile.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCOVERY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The main loop runs at least this often, so that a longer pause shows that the process was stalled.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of executing the writes for one key.
 struct FinishedReconcile {
     key: ReconcileKey,
     changes: Vec<Change>,
     result: Result<(), ApiWriteError>,
+    /// Identifies the content of the writes, if they are subject to the [`RewriteBackoff`].
+    fingerprint: Option<u64>,
 }
 
 /// Owns the cluster state and the work queue, in one task.
@@ -49,6 +54,7 @@ pub(crate) struct ControllerManager {
     cluster: ClusterState,
     queue: WorkQueue<ReconcileKey>,
     last_failures: HashMap<ReconcileKey, ReconcileFailure>,
+    rewrite_backoff: RewriteBackoff,
     in_progress: JoinSet<FinishedReconcile>,
     rng: StdRng,
     /// Set when the API may serve kinds that are not watched yet.
@@ -68,6 +74,7 @@ impl ControllerManager {
             cluster: ClusterState::default(),
             queue: WorkQueue::new(),
             last_failures: HashMap::new(),
+            rewrite_backoff: RewriteBackoff::default(),
             in_progress: JoinSet::new(),
             rng: StdRng::from_os_rng(),
             rediscover_kinds: false,
@@ -77,7 +84,7 @@ impl ControllerManager {
     /// Runs until `shutdown` is cancelled, then stops all tasks that it started.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let Some(kinds) = shutdown.run_until_cancelled(discover_kinds(&self.client)).await else { return };
-        self.cluster = ClusterState::new(kinds.clone());
+        self.cluster = ClusterState::new(kinds.clone(), self.config.node_monitor_grace);
         let mut tasks = JoinSet::new();
         let (events, event_writer) = EventRecorder::new(self.client.clone());
         tasks.spawn(event_writer);
@@ -86,13 +93,15 @@ impl ControllerManager {
         let mut executor = WriteExecutor { client: self.client.clone(), kinds: Arc::new(kinds), events };
         let mut discovery_tasks = JoinSet::new();
         let mut batch = Vec::with_capacity(MAX_CHANGES_PER_BATCH);
+        let mut last_iteration = Instant::now();
         loop {
             if self.rediscover_kinds && discovery_tasks.is_empty() {
                 self.rediscover_kinds = false;
                 let client = self.client.clone();
                 discovery_tasks.spawn(async move { discover_kinds(&client).await });
             }
-            let due_time = self.queue.next_due().unwrap_or_else(|| Instant::now() + RECONCILE_TIMEOUT);
+            let next_check = Instant::now() + STALL_CHECK_INTERVAL;
+            let due_time = self.queue.next_due().map_or(next_check, |time| time.min(next_check));
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 count = changes.recv_many(&mut batch, MAX_CHANGES_PER_BATCH) => {
@@ -120,8 +129,19 @@ impl ControllerManager {
                 }
                 () = tokio::time::sleep_until(due_time) => {}
             }
-            self.queue.queue_due_keys(Instant::now());
-            self.start_reconciles(&executor);
+            let now = Instant::now();
+            self.detect_stall(now.saturating_duration_since(last_iteration), now);
+            last_iteration = now;
+            self.queue.queue_due_keys(now);
+            self.start_reconciles(&executor, now);
+        }
+    }
+
+    /// A stalled process receives no heartbeats, so the nodes get time to report afterwards.
+    fn detect_stall(&mut self, pause: Duration, now: Instant) {
+        if pause > STALL_CHECK_INTERVAL + self.config.node_monitor_grace / 4 {
+            tracing::warn!(?pause, "restarting the grace periods of all nodes after a stall");
+            self.cluster.monitoring_resumed = Some(now);
         }
     }
 
@@ -143,7 +163,7 @@ impl ControllerManager {
 
     /// Reconciles the keys that are ready, up to `MAX_CONCURRENT_RECONCILES` at a time. Waits until all typed
     /// kinds have been listed once.
-    fn start_reconciles(&mut self, executor: &WriteExecutor) {
+    fn start_reconciles(&mut self, executor: &WriteExecutor, now: Instant) {
         if !self.cluster.has_synced() {
             return;
         }
@@ -155,7 +175,6 @@ impl ControllerManager {
                 namespace = key.namespace,
                 name = key.name
             );
-            let now = Instant::now();
             let mut context = ReconcileContext {
                 cluster: &self.cluster,
                 config: &self.config,
@@ -164,7 +183,8 @@ impl ControllerManager {
                 rng: &mut self.rng,
                 last_failure: self.last_failures.get(&key),
             };
-            let outcome = span.in_scope(|| key.reconcile(&mut context));
+            let mut outcome = span.in_scope(|| key.reconcile(&mut context));
+            let fingerprint = self.rewrite_backoff.delay_rewrite(&key, &mut outcome, now);
             if let Some(delay) = outcome.requeue_after {
                 self.queue.add_at(key.clone(), now + delay);
             }
@@ -188,7 +208,7 @@ impl ControllerManager {
                 if let Err(error) = &result {
                     tracing::debug!(%error, "reconcile failed, will retry");
                 }
-                FinishedReconcile { key, changes, result }
+                FinishedReconcile { key, changes, result, fingerprint }
             };
             self.in_progress.spawn(task.instrument(span));
         }
@@ -197,7 +217,10 @@ impl ControllerManager {
     /// Applies the responses before the key can be reconciled again, so that no controller repeats its own
     /// writes.
     fn finish_reconcile(&mut self, finished_reconcile: FinishedReconcile) {
-        let FinishedReconcile { key, changes, result } = finished_reconcile;
+        let FinishedReconcile { key, changes, result, fingerprint } = finished_reconcile;
+        if let Some(fingerprint) = fingerprint.filter(|_| !changes.is_empty()) {
+            self.rewrite_backoff.record_write(&key, fingerprint, Instant::now());
+        }
         changes.into_iter().for_each(|change| self.apply_change(change));
         match result {
             Ok(()) => {

@@ -126,7 +126,7 @@ impl SimulatedApi {
     ) -> Result<(), ApiStatusError> {
         let key = (target.kind, target.namespace.clone(), target.name.clone());
         let mut value = self.objects.get(&key).ok_or((404, "NotFound"))?.clone();
-        if !target.uid.is_empty() && value["metadata"]["uid"] != json!(target.uid) {
+        if !self.has_object(target) {
             return Err((409, "Conflict"));
         }
         let finalizer = match propagation {
@@ -149,6 +149,26 @@ impl SimulatedApi {
             self.remove(&key);
         }
         Ok(())
+    }
+
+    fn has_object(&self, target: &TargetObject) -> bool {
+        let object = self.objects.get(&(target.kind, target.namespace.clone(), target.name.clone()));
+        object.is_some_and(|o| {
+            target.matches(o["metadata"]["uid"].as_str(), o["metadata"]["resourceVersion"].as_str())
+        })
+    }
+
+    /// Deletes an object, and treats the response like `WriteExecutor`.
+    fn execute_delete(
+        &mut self,
+        target: TargetObject,
+        grace_seconds: Option<u32>,
+        propagation: DeletionPropagation,
+    ) -> Result<Option<Change>, ApiStatusError> {
+        match self.delete(&target, grace_seconds, propagation) {
+            Err(error @ (409, _)) if target.resource_version.is_some() => Err(error),
+            _ => Ok(Some(Change::DeleteAccepted { uid: target.uid })),
+        }
     }
 
     /// Removes an object at once, as the API does when a kubelet has stopped a deleted pod.
@@ -183,7 +203,7 @@ impl SimulatedApi {
     pub(crate) fn execute(&mut self, writes: Vec<ApiWrite>) -> (Vec<Change>, Result<(), ApiStatusError>) {
         let mut changes = Vec::new();
         for write in writes {
-            match self.execute_write(write) {
+            match self.execute_write(write.after_changes(&changes)) {
                 Ok(change) => changes.extend(change),
                 Err(error) => return (changes, Err(error)),
             }
@@ -209,19 +229,38 @@ impl SimulatedApi {
                 (target.kind, self.patch(target.kind, &target.namespace, &target.name, &patch)?)
             }
             ApiWrite::Delete { target, grace_seconds, propagation, .. } => {
-                let _ = self.delete(&target, grace_seconds, propagation);
-                return Ok(Some(Change::DeleteAccepted { uid: target.uid }));
+                return self.execute_delete(target, grace_seconds, propagation);
             }
             ApiWrite::DeletePod { target, status, grace_seconds, .. } => {
-                let _ = self.patch(target.kind, &target.namespace, &target.name, &json!({"status": status}));
-                let _ = self.delete(&target, grace_seconds, DeletionPropagation::Background);
-                return Ok(Some(Change::DeleteAccepted { uid: target.uid }));
+                let patch =
+                    json!({"metadata": {"resourceVersion": target.resource_version}, "status": status});
+                if let Err(error @ (409, _)) =
+                    self.patch(target.kind, &target.namespace, &target.name, &patch)
+                {
+                    return Err(error);
+                }
+                return self.execute_delete(
+                    target.in_any_version(),
+                    grace_seconds,
+                    DeletionPropagation::Background,
+                );
             }
             ApiWrite::RequireAbsent { target } => {
-                let object = self.objects.get(&(target.kind, target.namespace, target.name));
-                let is_present = object
-                    .is_some_and(|v| target.uid.is_empty() || v["metadata"]["uid"] == json!(target.uid));
-                return if is_present { Err((409, "Present")) } else { Ok(None) };
+                return if self.has_object(&target.in_any_version()) {
+                    Err((409, "Present"))
+                } else {
+                    Ok(None)
+                };
+            }
+            ApiWrite::RequireUnchanged { target } => {
+                return if self.has_object(&target) { Ok(None) } else { Err((409, "Changed")) };
+            }
+            ApiWrite::RequireNoDependents { owner } => {
+                let references =
+                    self.objects.values().filter_map(|o| o["metadata"]["ownerReferences"].as_array());
+                let has_dependents =
+                    references.flatten().any(|reference| reference["uid"] == owner.uid.as_str());
+                return if has_dependents { Err((409, "HasDependents")) } else { Ok(None) };
             }
             ApiWrite::Perform(action) => {
                 return match action.simulate(self)? {
@@ -243,7 +282,7 @@ impl SimulatedApi {
 
     /// Returns a cluster state that contains all objects.
     pub(crate) fn cluster_state(&self, now: Instant) -> ClusterState {
-        let mut cluster = ClusterState::new(self.kinds.clone());
+        let mut cluster = ClusterState::new(self.kinds.clone(), test_config().node_monitor_grace);
         for id in 0..self.kinds.len() {
             cluster.apply(self.list_objects(KindId(id)), now);
         }

@@ -11,6 +11,8 @@
 //! Each reconcile takes one step, and its writes cause the next reconcile. If the class waits for the first
 //! consumer, the scheduler chooses the volume together with the node.
 
+mod protection;
+
 use std::collections::BTreeMap;
 
 use api_client::ApiEvent;
@@ -38,16 +40,13 @@ use crate::{
     reconcile::ReconcileContext,
     write::{ApiWrite, ReconcileOutcome, TargetObject},
 };
+use protection::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER, add_finalizer, remove_finalizer};
 
 const COMPONENT: &str = "persistentvolume-controller";
 const EXPAND_COMPONENT: &str = "volume_expand";
 /// The annotations in which an external provisioner looks for its name before it creates a volume.
 const PROVISIONER_ANNOTATIONS: [&str; 2] =
     ["volume.beta.kubernetes.io/storage-provisioner", "volume.kubernetes.io/storage-provisioner"];
-/// The finalizer that keeps a claim while a pod uses it.
-const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
-/// The finalizer that keeps a volume until its directory is deleted.
-const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
 const BIND_COMPLETED_ANNOTATION: &str = "pv.kubernetes.io/bind-completed";
 const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// The reason in the status of a Released volume if its claim was deleted in this cluster.
@@ -111,25 +110,31 @@ fn reconcile_claim(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
     let Some(claim) = cx.cluster.persistent_volume_claims.get(namespace, name) else {
         return ReconcileOutcome::default();
     };
-    if let Some(volume) = bound_volume_name(claim).filter(|_| claim.metadata.deletion_timestamp.is_none()) {
-        return ReconcileOutcome::new(sync_bound_claim(
-            claim,
-            cx.cluster.persistent_volumes.get("", volume),
-            cx,
-        ));
-    }
-    let write = if claim.metadata.deletion_timestamp.is_some() {
-        // A pod without a node does not use the claim yet, but waits for it.
-        let users = cx.cluster.pods.in_namespace(namespace);
-        let users = users.filter(|p| !pod::is_pod_finished(p) && pod::assigned_node(p).is_some());
-        let is_in_use = users.flat_map(pod_claim_names).any(|claim| claim == name);
-        if is_in_use { None } else { remove_finalizer(claim, PVC_PROTECTION_FINALIZER) }
+    let writes = if claim.metadata.deletion_timestamp.is_some() {
+        protection::unprotect_claim(claim, cx.cluster)
+    } else if let Some(write) = add_finalizer(claim, PVC_PROTECTION_FINALIZER) {
+        vec![write]
+    } else if let Some(volume) = bound_volume_name(claim) {
+        sync_bound_claim(claim, volume, cx)
     } else if let Some(volume) = find_volume_for_claim(claim, cx) {
-        bind_claim(claim, volume)
+        bind_claim(claim, volume).into_iter().collect()
+    } else if let Some(node) = removed_selected_node(claim, cx) {
+        // The scheduler has to select another node.
+        let metadata = json!({"annotations": {SELECTED_NODE_ANNOTATION: null}});
+        vec![
+            ApiWrite::confirm_cached(cx.cluster, Node::KIND, "", node),
+            patch_unless_changed(claim, metadata, json!({})),
+        ]
     } else {
-        provision_volume(claim, cx)
+        provision_volume(claim, cx).into_iter().collect()
     };
-    ReconcileOutcome::new(write.into_iter().collect())
+    ReconcileOutcome::new(writes)
+}
+
+/// Returns the node on which a local volume was to be created, if this node no longer exists.
+fn removed_selected_node<'a>(claim: &'a PersistentVolumeClaim, cx: &ReconcileContext<'_>) -> Option<&'a str> {
+    let is_local = is_locally_provisioned(cx.cluster.storage_classes.get("", storage_class_name(claim)));
+    selected_node(claim).filter(|node| is_local && cx.cluster.nodes.get("", node).is_none())
 }
 
 /// Returns the volume that is reserved for the claim. Otherwise returns the smallest free volume that
@@ -158,8 +163,7 @@ fn volume_capacity(volume: &PersistentVolume) -> i64 {
     storage_bytes(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
 }
 
-/// Sets the claim in the volume, and then the volume in the claim, together with the finalizer that protects
-/// the claim. Returns `None` once both are set.
+/// Sets the claim in the volume, and then the volume in the claim. Returns `None` once both are set.
 fn bind_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<ApiWrite> {
     let meta = &claim.metadata;
     if claim_reference(volume).and_then(|reference| reference.uid.as_ref()) != meta.uid.as_ref() {
@@ -167,13 +171,12 @@ fn bind_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Optio
             "name": meta.name, "uid": meta.uid});
         return Some(patch_unless_changed(volume, json!({}), json!({"claimRef": reference})));
     }
-    let mut finalizers = meta.finalizers.clone().unwrap_or_default();
-    if !finalizers.iter().any(|finalizer| finalizer == PVC_PROTECTION_FINALIZER) {
-        finalizers.push(PVC_PROTECTION_FINALIZER.to_owned());
-    } else if bound_volume_name(claim) == volume.metadata.name.as_deref() {
+    let is_completed =
+        meta.annotations.as_ref().is_some_and(|map| map.contains_key(BIND_COMPLETED_ANNOTATION));
+    if is_completed && bound_volume_name(claim) == volume.metadata.name.as_deref() {
         return None;
     }
-    let metadata = json!({"finalizers": finalizers, "annotations": {BIND_COMPLETED_ANNOTATION: "yes"}});
+    let metadata = json!({"annotations": {BIND_COMPLETED_ANNOTATION: "yes"}});
     Some(patch_unless_changed(claim, metadata, json!({"volumeName": volume.metadata.name})))
 }
 
@@ -192,30 +195,16 @@ fn patch_unless_changed<K: TypedKind>(
     }
 }
 
-fn remove_finalizer<K: TypedKind>(object: &K, finalizer: &str) -> Option<ApiWrite> {
-    let old_finalizers = object.meta().finalizers.as_deref().unwrap_or_default();
-    let remaining_finalizers: Vec<&String> =
-        old_finalizers.iter().filter(|name| *name != finalizer).collect();
-    let version = object.meta().resource_version.as_deref();
-    (remaining_finalizers.len() < old_finalizers.len()).then(|| {
-        ApiWrite::patch_metadata(
-            TargetObject::from_object(object),
-            version,
-            json!({"finalizers": remaining_finalizers}),
-        )
-    })
-}
-
 /// Updates the size and the status of a claim that has a volume.
 fn sync_bound_claim(
     claim: &PersistentVolumeClaim,
-    volume: Option<&PersistentVolume>,
+    volume_name: &str,
     cx: &ReconcileContext<'_>,
 ) -> Vec<ApiWrite> {
     let old_status = claim.status.clone().unwrap_or_default();
     let was_bound = old_status.phase.as_deref() == Some("Bound");
     let mut writes = Vec::new();
-    let status = match volume {
+    let status = match cx.cluster.persistent_volumes.get("", volume_name) {
         Some(volume) if claim_reference(volume).is_none() || is_volume_reserved_for(volume, claim) => {
             if let Some(write) = bind_claim(claim, volume) {
                 return vec![write];
@@ -237,6 +226,7 @@ fn sync_bound_claim(
             }
         }
         None if was_bound => {
+            writes.push(ApiWrite::confirm_cached(cx.cluster, PersistentVolume::KIND, "", volume_name));
             PersistentVolumeClaimStatus { phase: Some("Lost".to_owned()), ..old_status.clone() }
         }
         // The volume belongs to a different claim, or the claim has never been bound.
@@ -320,17 +310,7 @@ fn provision_volume(claim: &PersistentVolumeClaim, cx: &ReconcileContext<'_>) ->
         return Some(ApiWrite::RecordEvent(event("WaitForFirstConsumer", message)));
     }
     match (node, class.provisioner.as_str()) {
-        (Some(node), _) if is_locally_provisioned(Some(class)) => {
-            if cx.cluster.nodes.get("", node).is_none() {
-                // The node was removed, so the scheduler has to select another one.
-                return Some(patch_unless_changed(
-                    claim,
-                    json!({"annotations": {SELECTED_NODE_ANNOTATION: null}}),
-                    json!({}),
-                ));
-            }
-            create_local_volume(claim, class, node, cx)
-        }
+        (Some(node), _) if is_locally_provisioned(Some(class)) => create_local_volume(claim, class, node, cx),
         (_, provisioner) if provisioner.starts_with("kubernetes.io/") => {
             Some(new_failure_event(format!("no volume plugin matched name: {provisioner}")))
         }
@@ -476,16 +456,22 @@ fn reconcile_volume(name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutco
             last_phase_transition_time: Some(cx.api_timestamp()),
             ..old_status
         };
+        // External provisioners delete the data of a volume as soon as it is Released.
+        let claim_check = protection::confirm_claim(volume, cx.cluster).filter(|_| phase == "Released");
         let volume = PersistentVolume { status: Some(status), ..volume.clone() };
-        return ReconcileOutcome::new(vec![ApiWrite::update_status(volume)]);
+        return ReconcileOutcome::new(
+            claim_check.into_iter().chain([ApiWrite::update_status(volume)]).collect(),
+        );
     }
     let reclaim_writes = claim_reference(volume)
         .filter(|_| reason == Some(CLAIM_DELETED_REASON))
         .and_then(|claim| reclaim(volume, claim, cx));
     let is_deleting = volume.metadata.deletion_timestamp.is_some() && phase != "Bound";
-    let remove_protection =
-        || remove_finalizer(volume, PV_PROTECTION_FINALIZER).filter(|_| is_deleting).into_iter().collect();
-    ReconcileOutcome::new(reclaim_writes.unwrap_or_else(remove_protection))
+    ReconcileOutcome::new(match reclaim_writes {
+        Some(writes) => writes,
+        None if is_deleting => protection::unprotect_volume(volume, cx.cluster),
+        None => add_finalizer(volume, PV_PROTECTION_FINALIZER).into_iter().collect(),
+    })
 }
 
 /// Returns the node that has a volume's directory.
@@ -512,12 +498,9 @@ fn reclaim(
         return None;
     }
     // Ask the API itself, not the cache, whether the claim is gone: this deletes a user's data.
-    let claim_target = TargetObject {
-        kind: PersistentVolumeClaim::KIND,
-        namespace: claim.namespace.clone().unwrap_or_default(),
-        name: claim.name.clone().unwrap_or_default(),
-        uid: claim.uid.clone().unwrap_or_default(),
-    };
+    let (namespace, name) = (claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref()?);
+    let claim_target = TargetObject::named(PersistentVolumeClaim::KIND, namespace, name)
+        .with_uid(claim.uid.as_deref().unwrap_or_default());
     let mut writes = vec![ApiWrite::RequireAbsent { target: claim_target }];
     let node = node_of_volume(volume, cx);
     let volume_name = volume.metadata.name.clone()?;

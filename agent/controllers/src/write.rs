@@ -11,6 +11,7 @@ use resources::Disruption;
 use serde_json::{Value, json};
 
 use crate::{
+    cluster_state::{Change, ClusterState},
     kind::{KindId, Object, TypedKind},
     metadata_index::MetadataEntry,
     pod,
@@ -31,10 +32,33 @@ pub(crate) struct TargetObject {
     pub(crate) kind: KindId,
     pub(crate) namespace: String,
     pub(crate) name: String,
+    /// Empty for any object of this name.
     pub(crate) uid: String,
+    /// The version on which the decision to write is based. `None` if the object's content does not matter.
+    pub(crate) resource_version: Option<String>,
 }
 
 impl TargetObject {
+    /// Refers to any object of this name.
+    pub(crate) fn named(kind: KindId, namespace: &str, name: &str) -> Self {
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        Self { kind, namespace, name, uid: String::new(), resource_version: None }
+    }
+
+    pub(crate) fn with_uid(self, uid: &str) -> Self {
+        Self { uid: uid.to_owned(), ..self }
+    }
+
+    pub(crate) fn in_any_version(self) -> Self {
+        Self { resource_version: None, ..self }
+    }
+
+    /// Whether an object of this name has the expected uid and resource version.
+    pub(crate) fn matches(&self, uid: Option<&str>, resource_version: Option<&str>) -> bool {
+        (self.uid.is_empty() || uid == Some(self.uid.as_str()))
+            && self.resource_version.as_deref().is_none_or(|expected| resource_version == Some(expected))
+    }
+
     pub(crate) fn from_object<K: TypedKind>(object: &K) -> Self {
         let meta = object.meta();
         Self {
@@ -42,6 +66,7 @@ impl TargetObject {
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().unwrap_or_default(),
             uid: meta.uid.clone().unwrap_or_default(),
+            resource_version: meta.resource_version.clone(),
         }
     }
 
@@ -51,6 +76,7 @@ impl TargetObject {
             namespace: entry.namespace.clone(),
             name: entry.name.clone(),
             uid: entry.uid.clone(),
+            resource_version: Some(entry.resource_version.clone()),
         }
     }
 }
@@ -91,7 +117,7 @@ pub(crate) enum ApiWrite {
         target: TargetObject,
         patch: Value,
     },
-    /// Deletes the object of this name only if its uid matches.
+    /// Deletes an object, unless it differs from `target` in its uid or resource version.
     Delete {
         target: TargetObject,
         grace_seconds: Option<u32>,
@@ -99,7 +125,7 @@ pub(crate) enum ApiWrite {
         success_event: Option<ApiEvent>,
         failure_event: Option<ApiEvent>,
     },
-    /// Merges `status` into a pod's status, and then deletes the pod.
+    /// Merges `status` into a pod's status, and then deletes the pod, unless it has changed since it was read.
     DeletePod {
         target: TargetObject,
         status: Value,
@@ -110,6 +136,14 @@ pub(crate) enum ApiWrite {
     /// skipped.
     RequireAbsent {
         target: TargetObject,
+    },
+    /// Fails unless the API has this version of the object, so that the writes that follow are skipped.
+    RequireUnchanged {
+        target: TargetObject,
+    },
+    /// Fails if the API has an object that refers to this owner, so that the writes that follow are skipped.
+    RequireNoDependents {
+        owner: TargetObject,
     },
     /// Asks a node to delete the directory of a local volume.
     DeleteVolumeData {
@@ -203,6 +237,40 @@ impl ApiWrite {
         }
     }
 
+    /// Fails unless the cache is right about the object of this name: about its version, or that it does not exist.
+    pub(crate) fn confirm_cached(cluster: &ClusterState, kind: KindId, namespace: &str, name: &str) -> Self {
+        match cluster.metadata.get_by_name(kind, namespace, name) {
+            Some(entry) => Self::RequireUnchanged { target: TargetObject::from_entry(entry) },
+            None => Self::RequireAbsent { target: TargetObject::named(kind, namespace, name) },
+        }
+    }
+
+    /// Whether the write deletes something or can lead to a deletion: by a change of owners or of replicas.
+    pub(crate) fn is_destructive(&self) -> bool {
+        match self {
+            Self::Delete { .. } | Self::DeletePod { .. } | Self::DeleteVolumeData { .. } => true,
+            Self::Patch { patch, .. } => ["/metadata/ownerReferences", "/spec/replicas"]
+                .iter()
+                .any(|field| patch.pointer(field).is_some()),
+            _ => false,
+        }
+    }
+
+    /// Makes a deletion expect the version that an earlier write of the same reconcile has produced. That write had
+    /// the cached version as its own precondition.
+    pub(crate) fn after_changes(mut self, changes: &[Change]) -> Self {
+        if let Self::Delete { target, .. } | Self::DeletePod { target, .. } = &mut self {
+            let written_object = changes.iter().rev().find_map(|change| match change {
+                Change::Applied(object) if object.meta().uid.as_ref() == Some(&target.uid) => Some(object),
+                _ => None,
+            });
+            if let Some(object) = written_object {
+                target.resource_version.clone_from(&object.meta().resource_version);
+            }
+        }
+        self
+    }
+
     /// Patches an object's metadata, unless the object has changed since `resource_version`.
     pub(crate) fn patch_metadata(
         target: TargetObject,
@@ -233,11 +301,27 @@ pub(crate) struct ReconcileOutcome {
     pub(crate) requeue_after: Option<Duration>,
     /// Pod CIDRs that the writes request, by node. They are stored before the writes are sent.
     pub(crate) cidr_allocations: Vec<(String, Vec<IpNet>)>,
+    /// Set if the writes are delayed while another client keeps undoing them. The event reports that.
+    pub(crate) rewrite_warning: Option<ApiEvent>,
 }
 
 impl ReconcileOutcome {
     pub(crate) fn new(writes: Vec<ApiWrite>) -> Self {
         Self { writes, ..Self::default() }
+    }
+
+    /// Delays the writes if another client keeps undoing them. `object` then gets an event with `message`.
+    pub(crate) fn with_rewrite_backoff(
+        mut self,
+        component: &str,
+        object: &impl TypedKind,
+        message: &str,
+    ) -> Self {
+        if !self.writes.is_empty() {
+            self.rewrite_warning =
+                Some(ApiEvent::warning(component, object, "ControllerConflict", message.to_owned()));
+        }
+        self
     }
 
     /// Requests another reconcile after this long, unless an earlier one is already requested.

@@ -13,6 +13,9 @@ pub(crate) enum ApiWriteError {
     Api(#[source] ApiError),
     #[error("{0} still exists")]
     StillExists(String),
+    /// The API contradicts the cache. The watch delivers the change soon.
+    #[error("{0} has changed since it was read")]
+    OutdatedCache(String),
     /// The cluster state contains no objects of the namespace, but the API does. They are of a kind that is not
     /// watched yet.
     #[error("namespace {namespace} still has {plural}")]
@@ -42,7 +45,7 @@ impl ApiWriteError {
     /// Whether another client changed the object first. The key is reconciled again, and no failure is
     /// reported.
     pub(crate) fn is_conflict(&self) -> bool {
-        self.status_code() == Some(409)
+        matches!(self, Self::OutdatedCache(_)) || self.status_code() == Some(409)
     }
 
     /// The number of seconds that the API server asks clients to wait before the next attempt.

@@ -198,8 +198,12 @@ impl ManifestSource {
         let field_manager = self.field_manager();
         let is_only_in_this_source = !has_other_source(&object.metadata, &field_manager);
         let result = if manifest_annotation(&object.metadata).is_some() && is_only_in_this_source {
-            let preconditions = Preconditions { uid, resource_version: None };
-            api.delete(&id.name, &DeleteParams::background().preconditions(preconditions)).await
+            // Another source may apply the object just now. After a conflict, the next attempt decides again.
+            let preconditions = Preconditions { uid, resource_version: object.metadata.resource_version };
+            match api.delete(&id.name, &DeleteParams::background().preconditions(preconditions)).await {
+                Err(error) if error.status_code() == Some(409) => return Err(error.into()),
+                result => result,
+            }
         } else {
             let no_fields = json!({
                 "apiVersion": id.api_version, "kind": id.kind, "metadata": {"name": id.name, "uid": uid},

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use api_client::{ApiClient, ApiError, ResourceApi};
+use api_client::{
+    ApiClient, ApiError, ResourceApi,
+    pod::{assigned_node, is_pod_active},
+};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod, PodCondition},
@@ -12,8 +15,11 @@ use kube_core::{
     ResourceExt,
     params::{DeleteParams, Patch, Preconditions},
 };
+use list_watch::{ListWatch, ObjectEvent};
 use resources::{Disruption, storage::SELECTED_NODE_ANNOTATION};
 use serde_json::json;
+
+use crate::volume_cache::is_claim_bound;
 
 /// The finalizer of pods that the Job controller has not counted yet.
 const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -51,6 +57,59 @@ pub(crate) async fn reserve_volumes(
         api.patch(name, &Patch::Merge(&patch)).await?;
     }
     Ok(())
+}
+
+/// Waits until the volume controller has bound these claims of a pod.
+pub(crate) async fn wait_for_bound_claims(client: ApiClient, pod: &Pod, claims: &[String]) {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    for name in claims {
+        let api: ResourceApi<PersistentVolumeClaim> = ResourceApi::namespaced(client.clone(), namespace);
+        let mut watch = ListWatch::new(api).with_field_selector(&format!("metadata.name={name}"));
+        while !matches!(watch.next().await, Ok(ObjectEvent::InitApply(claim) | ObjectEvent::Apply(claim)) if is_claim_bound(&claim))
+        {
+        }
+    }
+}
+
+/// Why the scheduler deletes a pod.
+pub(crate) enum DeletionCause {
+    /// The pod makes room for this one.
+    PreemptedBy(Arc<Pod>),
+    /// The pod's status says that its image has no variant for its node.
+    UnsuitableNode,
+}
+
+/// Deletes a pod, if the API confirms the cause that the cache has shown. Returns whether it did.
+pub(crate) async fn delete_pod_for_cause(
+    client: ApiClient,
+    pod: &Pod,
+    cause: &DeletionCause,
+    scheduler: &str,
+) -> Result<bool, ApiError> {
+    match cause {
+        DeletionCause::PreemptedBy(preemptor) => {
+            let is_waiting = |live: Pod| assigned_node(&live).is_none() && is_pod_active(&live);
+            if !read_live_pod(client.clone(), preemptor).await?.is_some_and(is_waiting) {
+                return Ok(false);
+            }
+            set_preempted_condition(client.clone(), pod, scheduler).await?;
+        }
+        DeletionCause::UnsuitableNode => {
+            let is_unchanged = |live: Pod| live.resource_version() == pod.resource_version();
+            if !read_live_pod(client.clone(), pod).await?.is_some_and(is_unchanged) {
+                return Ok(false);
+            }
+            remove_job_finalizer(client.clone(), pod).await?;
+        }
+    }
+    delete_pod(client, pod).await.map(|()| true)
+}
+
+/// Returns `None` if the pod is gone, or another pod has its name.
+async fn read_live_pod(client: ApiClient, pod: &Pod) -> Result<Option<Pod>, ApiError> {
+    let api: ResourceApi<Pod> =
+        ResourceApi::namespaced(client, pod.metadata.namespace.as_deref().unwrap_or_default());
+    Ok(api.get_opt(&pod.name_any()).await?.filter(|live| live.metadata.uid == pod.metadata.uid))
 }
 
 pub(crate) async fn bind_pod(client: ApiClient, pod: &Pod, node: &str) -> Result<(), ApiError> {
@@ -110,11 +169,7 @@ pub(crate) fn with_unschedulable_status(
 }
 
 /// Sets the condition `DisruptionTarget` on a preempted pod, so that a Job does not count it as failed.
-pub(crate) async fn set_preempted_condition(
-    client: ApiClient,
-    pod: &Pod,
-    scheduler: &str,
-) -> Result<(), ApiError> {
+async fn set_preempted_condition(client: ApiClient, pod: &Pod, scheduler: &str) -> Result<(), ApiError> {
     let condition = Disruption::Preemption(scheduler.to_owned());
     let condition = condition.to_pod_condition(pod.metadata.generation, Timestamp::now());
     // A strategic patch merges conditions by type, so it keeps those that the kubelet writes at the same
@@ -132,7 +187,7 @@ pub(crate) async fn set_preempted_condition(
 
 /// Removes the Job controller's finalizer from a pod, so that the Job does not count the deletion as a
 /// failure.
-pub(crate) async fn remove_job_finalizer(client: ApiClient, pod: &Pod) -> Result<(), ApiError> {
+async fn remove_job_finalizer(client: ApiClient, pod: &Pod) -> Result<(), ApiError> {
     if !pod.finalizers().iter().any(|finalizer| finalizer == JOB_TRACKING_FINALIZER) {
         return Ok(());
     }
@@ -148,7 +203,7 @@ pub(crate) async fn remove_job_finalizer(client: ApiClient, pod: &Pod) -> Result
 }
 
 /// Deletes a pod, if it still exists with the same UID.
-pub(crate) async fn delete_pod(client: ApiClient, pod: &Pod) -> Result<(), ApiError> {
+async fn delete_pod(client: ApiClient, pod: &Pod) -> Result<(), ApiError> {
     let api: ResourceApi<Pod> =
         ResourceApi::namespaced(client, pod.metadata.namespace.as_deref().unwrap_or_default());
     let preconditions = Preconditions { uid: pod.metadata.uid.clone(), ..Preconditions::default() };
@@ -179,6 +234,31 @@ mod tests {
     use http_body_util::{BodyExt, Full};
 
     use super::*;
+
+    #[tokio::test]
+    async fn no_pod_is_preempted_for_a_pod_that_no_longer_waits() {
+        let pod = |name: &str, extra| crate::tests::build_pod(name, &extra);
+        for (changes, is_deleted) in [
+            (json!({}), true),
+            (json!({"spec": {"nodeName": "n2"}}), false),
+            (json!({"metadata": {"uid": "another"}}), false),
+            (json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}), false),
+        ] {
+            let live_preemptor = json!(pod("urgent", changes.clone())).to_string();
+            let methods = Arc::new(Mutex::new(Vec::new()));
+            let method_log = Arc::clone(&methods);
+            let client = ApiClient::new(tower::service_fn(move |request: http::Request<Full<Bytes>>| {
+                method_log.lock().unwrap().push(request.method().to_string());
+                std::future::ready(Ok::<_, Infallible>(http::Response::new(Full::<Bytes>::from(
+                    live_preemptor.clone(),
+                ))))
+            }));
+            let cause = DeletionCause::PreemptedBy(Arc::new(pod("urgent", json!({}))));
+            let result = delete_pod_for_cause(client, &pod("victim", json!({})), &cause, "s").await;
+            assert_eq!(result.unwrap(), is_deleted, "{changes}");
+            assert_eq!(methods.lock().unwrap().len(), if is_deleted { 3 } else { 1 }, "{changes}");
+        }
+    }
 
     #[tokio::test]
     async fn a_replaced_pod_is_not_a_failure_of_its_job() {

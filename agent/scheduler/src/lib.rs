@@ -32,6 +32,7 @@ mod scheduling_cycle;
 mod score;
 mod simulation;
 mod snapshot;
+mod spare_capacity;
 #[cfg(test)]
 mod tests;
 mod topology_spread;
@@ -40,6 +41,7 @@ mod volume_cache;
 pub use admission::{AdmissionFailure, check_admission, pod_requests};
 #[doc(hidden)]
 pub use simulation::{PodBinding, SimulatedScheduler};
+pub use spare_capacity::SpareCapacity;
 
 use api_client::ApiClient;
 use tokio_util::sync::CancellationToken;

@@ -28,6 +28,8 @@ pub(crate) struct PodVolumes {
     pub(crate) bound_volumes: Vec<Arc<PersistentVolume>>,
     /// Claims that get a volume when the pod has a node.
     pub(crate) unbound_claims: Vec<UnboundClaim>,
+    /// The names of all claims whose phase is not `Bound` yet. A kubelet cannot mount them.
+    pub(crate) pending_claims: Vec<String>,
 }
 
 /// A claim that gets its volume when the first pod that uses it is scheduled.
@@ -56,11 +58,12 @@ pub(crate) struct VolumePlan {
     pub(crate) bindings: Vec<(Arc<PersistentVolumeClaim>, Arc<PersistentVolume>)>,
     /// Claims for which Bramble creates a volume on the node, and which do not name the node yet.
     pub(crate) claims_to_provision: Vec<String>,
-    /// Claims of external provisioners. The pod is bound to its node only after these claims are bound.
+    /// Claims of external provisioners, and local ones that have no volume although they name a node. This can take
+    /// long, so the pod is scheduled again once these claims are bound.
     pub(crate) external_claims: Vec<ExternalClaim>,
 }
 
-/// A claim whose volume an external provisioner creates.
+/// A claim whose volume is not created during the binding of its pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExternalClaim {
     pub(crate) name: String,
@@ -124,14 +127,14 @@ impl UnboundClaim {
             return Err(REASON_NOT_ENOUGH_SPACE);
         }
         let name = self.claim.metadata.name.clone().unwrap_or_default();
-        if !is_locally_provisioned(Some(&self.class)) {
+        if self.is_node_in_claim || !is_locally_provisioned(Some(&self.class)) {
             let provisioner = provisioner.to_owned();
             plan.external_claims.push(ExternalClaim {
                 name,
                 provisioner,
                 is_node_in_claim: self.is_node_in_claim,
             });
-        } else if !self.is_node_in_claim {
+        } else {
             plan.claims_to_provision.push(name);
         }
         Ok(())

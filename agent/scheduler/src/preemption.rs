@@ -30,7 +30,7 @@ pub(crate) fn can_preempt(pod: &Pod) -> bool {
 
 /// Whether a pod can make room for one of this priority. Static pods continue to run when their mirror pods are
 /// deleted.
-fn is_preemptable(pod: &Pod, priority: i32) -> bool {
+pub(crate) fn is_preemptable(pod: &Pod, priority: i32) -> bool {
     pod_priority(pod) < priority && !is_mirror_pod(pod)
 }
 

@@ -32,7 +32,7 @@ use tracing::Instrument;
 use crate::{
     SchedulerConfig,
     api_writes::{
-        bind_pod, delete_pod, remove_job_finalizer, reserve_volumes, set_preempted_condition,
+        DeletionCause, bind_pod, delete_pod_for_cause, reserve_volumes, wait_for_bound_claims,
         with_unschedulable_status, write_pod_status, write_selected_node,
     },
     pod_volumes::{PodVolumes, VolumePlan},
@@ -71,11 +71,12 @@ enum FinishedWrite {
         node: String,
         result: Result<(), ApiWriteError>,
     },
-    /// `requesting_pod` is the pod for which `pod` was deleted.
-    PodDeleted {
+    /// Contains the event that reports the deletion.
+    PodDeleted(ApiEvent),
+    /// `requesting_pod` is the pod for which `pod` was to be deleted.
+    PodNotDeleted {
         requesting_pod: NamespacedName,
         pod: Arc<Pod>,
-        result: Result<(), ApiWriteError>,
     },
     SelectedNodeWritten {
         key: NamespacedName,
@@ -264,7 +265,6 @@ impl SchedulerLoop {
                         &key,
                         &pod,
                         snapshot_with_competing_pods.as_ref().unwrap_or(&snapshot),
-                        pod_events,
                     );
                     let message =
                         preemption_message.map_or(message.clone(), |reason| format!("{message} {reason}"));
@@ -290,7 +290,7 @@ impl SchedulerLoop {
         if plan.external_claims.is_empty() {
             self.cache.assume_pod(key.clone(), &pod, node);
             snapshot.add_pod(node, pod.clone());
-            self.start_binding(key, pod, node.to_owned(), plan);
+            self.start_binding(key, pod, node.to_owned(), plan, volumes.pending_claims.clone());
             return;
         }
         // The provisioner either creates the volumes or removes the node from the claims. Both changes cause
@@ -381,21 +381,20 @@ impl SchedulerLoop {
             return;
         }
         let reason = reason.trim_start_matches("node(s) had ");
-        let message = match controller_of(&pod.metadata).map(|owner| owner.kind.as_str()) {
-            Some("ReplicaSet" | "ReplicationController" | "StatefulSet" | "Job") => {
-                self.cache.set_being_deleted(&pod, true);
-                self.start_deleting_pod(key.clone(), pod.clone(), false);
-                format!(
-                    "Node {current_node} has {reason}. The pod is deleted, so that another one starts on a suitable node."
-                )
-            }
-            _ => format!(
-                "Node {current_node} has {reason}. Create the pod again: it will go to a suitable node."
-            ),
+        let owner_kind = controller_of(&pod.metadata).map(|owner| owner.kind.as_str());
+        let is_replaced =
+            matches!(owner_kind, Some("ReplicaSet" | "ReplicationController" | "StatefulSet" | "Job"));
+        let consequence = if is_replaced {
+            "The pod is deleted, so that another one starts on a suitable node."
+        } else {
+            "Create the pod again: it will go to a suitable node."
         };
-        if self.is_new_message(key, &pod, &message) {
-            let component = &self.scheduler_name;
-            pod_events.record(ApiEvent::warning(component, &*pod, "ImagePlatformMismatch", message));
+        let message = format!("Node {current_node} has {reason}. {consequence}");
+        let event = ApiEvent::warning(&self.scheduler_name, &*pod, "ImagePlatformMismatch", message);
+        if is_replaced {
+            self.start_deleting_pod(key.clone(), pod, DeletionCause::UnsuitableNode, event);
+        } else if self.is_new_message(key, &pod, &event.message) {
+            pod_events.record(event);
         }
     }
 
@@ -405,7 +404,6 @@ impl SchedulerLoop {
         key: &NamespacedName,
         pod: &Arc<Pod>,
         snapshot: &ClusterSnapshot,
-        pod_events: &EventRecorder,
     ) -> Option<String> {
         if !can_preempt(pod) {
             return Some(PREEMPTION_NEVER_MESSAGE.to_owned());
@@ -425,38 +423,50 @@ impl SchedulerLoop {
             if victim.metadata.deletion_timestamp.is_none() && !self.cache.is_being_deleted(&victim) {
                 let message =
                     format!("Preempted by pod {} on node {}", pod.uid().unwrap_or_default(), plan.node);
-                self.cache.set_being_deleted(&victim, true);
-                self.start_deleting_pod(key.clone(), victim.clone(), true);
-                pod_events.record(ApiEvent::normal(&self.scheduler_name, &*victim, "Preempted", message));
+                let event = ApiEvent::normal(&self.scheduler_name, &*victim, "Preempted", message);
+                self.start_deleting_pod(key.clone(), victim, DeletionCause::PreemptedBy(pod.clone()), event);
             }
         }
         self.cache.set_nominated_node(key, Some(plan.node));
         None
     }
 
-    fn start_deleting_pod(&mut self, requesting_pod: NamespacedName, pod: Arc<Pod>, is_preempted: bool) {
+    fn start_deleting_pod(
+        &mut self,
+        requesting_pod: NamespacedName,
+        pod: Arc<Pod>,
+        cause: DeletionCause,
+        event: ApiEvent,
+    ) {
+        self.cache.set_being_deleted(&pod, true);
         let (client, scheduler) = (self.client.clone(), self.scheduler_name.clone());
         let write = async move {
-            let work = async {
-                if is_preempted {
-                    set_preempted_condition(client.clone(), &pod, &scheduler).await?;
-                } else {
-                    remove_job_finalizer(client.clone(), &pod).await?;
-                }
-                delete_pod(client, &pod).await
-            };
-            let result = with_write_timeout("delete pod", work).await;
-            FinishedWrite::PodDeleted { requesting_pod, pod, result }
+            let result =
+                with_write_timeout("delete pod", delete_pod_for_cause(client, &pod, &cause, &scheduler))
+                    .await;
+            match result {
+                Ok(true) => FinishedWrite::PodDeleted(event),
+                Ok(false) | Err(_) => FinishedWrite::PodNotDeleted { requesting_pod, pod },
+            }
         };
         self.running_writes.spawn(write.in_current_span());
     }
 
-    fn start_binding(&mut self, key: NamespacedName, pod: Arc<Pod>, node: String, plan: VolumePlan) {
+    /// The pod is bound last, because its kubelet would report a failure while a claim has no volume.
+    fn start_binding(
+        &mut self,
+        key: NamespacedName,
+        pod: Arc<Pod>,
+        node: String,
+        plan: VolumePlan,
+        pending_claims: Vec<String>,
+    ) {
         let client = self.client.clone();
         let write = async move {
             let work = async {
                 reserve_volumes(client.clone(), &plan.bindings).await?;
                 write_selected_node(client.clone(), &pod, &plan.claims_to_provision, &node).await?;
+                wait_for_bound_claims(client.clone(), &pod, &pending_claims).await;
                 bind_pod(client, &pod, &node).await
             };
             let result = with_write_timeout("bind pod", work).await;
@@ -512,7 +522,8 @@ impl SchedulerLoop {
     fn handle_finished_write(&mut self, finished_write: FinishedWrite, pod_events: &EventRecorder) {
         let (key, pod, node, result) = match finished_write {
             FinishedWrite::PodBound { key, pod, node, result } => (key, pod, node, result),
-            FinishedWrite::PodDeleted { requesting_pod, pod, result: Err(_) } => {
+            FinishedWrite::PodDeleted(event) => return pod_events.record(event),
+            FinishedWrite::PodNotDeleted { requesting_pod, pod } => {
                 self.cache.set_being_deleted(&pod, false);
                 self.retry_queue.insert((Instant::now() + MAX_BIND_BACKOFF, requesting_pod));
                 return;
@@ -522,9 +533,7 @@ impl SchedulerLoop {
                 self.retry_queue.insert((Instant::now() + MAX_BIND_BACKOFF, key));
                 return;
             }
-            FinishedWrite::PodDeleted { .. }
-            | FinishedWrite::SelectedNodeWritten { .. }
-            | FinishedWrite::StatusWritten => return,
+            FinishedWrite::SelectedNodeWritten { .. } | FinishedWrite::StatusWritten => return,
         };
         match result {
             Ok(()) => {
@@ -549,10 +558,10 @@ impl SchedulerLoop {
 }
 
 /// Waits for an API write, and logs why it failed.
-async fn with_write_timeout(
+async fn with_write_timeout<T>(
     action: &str,
-    work: impl Future<Output = Result<(), ApiError>>,
-) -> Result<(), ApiWriteError> {
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiWriteError> {
     let timeout_result = tokio::time::timeout(API_WRITE_TIMEOUT, work).await;
     let result = timeout_result.map_err(ApiWriteError::from).and_then(|result| Ok(result?));
     result.inspect_err(|error| tracing::debug!(%error, "cannot {action}"))

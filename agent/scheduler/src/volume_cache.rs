@@ -135,9 +135,17 @@ impl VolumeCache {
             if modes.iter().any(|mode| mode == "ReadWriteOncePod") && node_using_claim(name).is_some() {
                 return Err(PodVolumesError::ClaimInUse);
             }
+            let is_bound = is_claim_bound(&claim);
+            if !is_bound {
+                pod_volumes.pending_claims.push(name.to_owned());
+            }
             if let Some(name) = bound_volume_name(&claim) {
                 let volume = self.volumes.get_shared("", name);
                 let volume = volume.ok_or_else(|| PodVolumesError::VolumeNotFound(name.to_owned()))?;
+                let has_claim = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_some());
+                if !is_bound && has_claim && !is_volume_reserved_for(&volume, &claim) {
+                    return Err(PodVolumesError::UnboundImmediateClaims);
+                }
                 pod_volumes.bound_volumes.push(volume);
                 continue;
             }
@@ -195,6 +203,10 @@ impl VolumeCache {
             candidates,
         }
     }
+}
+
+pub(crate) fn is_claim_bound(claim: &PersistentVolumeClaim) -> bool {
+    claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
 }
 
 /// Whether a claim belongs to a generic ephemeral volume of the pod.

@@ -54,11 +54,12 @@ impl DeleteOptions {
         } else {
             body_policy
         };
-        let orphan_dependents =
-            body["orphanDependents"].as_bool().unwrap_or(query.get_bool("orphanDependents"));
+        let orphan_parameter = query.get("orphanDependents").map(|_| query.get_bool("orphanDependents"));
+        let orphan_dependents = body["orphanDependents"].as_bool().or(orphan_parameter);
         let propagation = match policy {
-            "" if orphan_dependents => Some(DeletionPropagation::Orphan),
-            "" => None,
+            "" => orphan_dependents.map(|orphan| {
+                if orphan { DeletionPropagation::Orphan } else { DeletionPropagation::Background }
+            }),
             "Background" => Some(DeletionPropagation::Background),
             "Foreground" => Some(DeletionPropagation::Foreground),
             "Orphan" => Some(DeletionPropagation::Orphan),
@@ -108,11 +109,22 @@ impl DeleteOptions {
     }
 }
 
+/// Whether a deletion without a policy keeps the dependents. Upstream does that for the kinds whose API versions are
+/// older than its garbage collector.
+fn orphans_by_default(kind: &KindDescriptor) -> bool {
+    matches!((&*kind.group, &*kind.plural), ("", "replicationcontrollers") | ("batch", "jobs"))
+}
+
 /// Returns the object with its deletion timestamp and finalizers, or `None` if it can be removed at once.
 fn mark_deleting(kind: &KindDescriptor, object: &Value, options: &DeleteOptions) -> Option<Value> {
     let mut next = object.clone();
     let mut finalizers: Vec<&str> = object::finalizers(object);
-    if let Some(propagation) = options.propagation {
+    // A finalizer of the garbage collector and an earlier deletion both take precedence over the kind's default.
+    let has_policy = is_deleting(object)
+        || finalizers.iter().any(|f| [FOREGROUND_FINALIZER, ORPHAN_FINALIZER].contains(f));
+    let default_propagation =
+        (orphans_by_default(kind) && !has_policy).then_some(DeletionPropagation::Orphan);
+    if let Some(propagation) = options.propagation.or(default_propagation) {
         finalizers.retain(|f| *f != FOREGROUND_FINALIZER && *f != ORPHAN_FINALIZER);
         match propagation {
             DeletionPropagation::Background => {}

@@ -13,6 +13,7 @@ mod autoscaling;
 mod client_compatibility;
 mod crd_conversion;
 mod custom_resources;
+mod deletion;
 mod fuzz;
 mod health_endpoints;
 mod kubelet_requests;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use api_client::ApiEvent;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::{COMPONENT, DaemonNode, DaemonPlacement, DaemonSetView, node_placement};
 use crate::{
     controller_utils::{self, BURST_REPLICAS},
     generated_names::random_name,
+    kind::TypedKind,
     pod,
     reconcile::ReconcileContext,
     revision::CONTROLLER_REVISION_HASH_LABEL,
@@ -38,15 +39,33 @@ pub(super) fn manage_daemon_pods(
             DaemonPlacement::MustNotRun => {
                 let undeleted_pods =
                     daemon_node.pods.iter().filter(|p| p.metadata.deletion_timestamp.is_none());
-                writes.extend(undeleted_pods.map(|p| controller_utils::delete_pod(COMPONENT, view.set, p)));
+                writes.extend(undeleted_pods.flat_map(|p| delete_pod_because_of_node(view, node, p, cx)));
             }
         }
     }
     let pods_without_node = view.pods_without_node.iter().filter(|p| pod::is_pod_active(p));
-    writes.extend(pods_without_node.map(|p| controller_utils::delete_pod(COMPONENT, view.set, p)));
+    for p in pods_without_node {
+        match node_placement::target_node(p) {
+            Some(node) => writes.extend(delete_pod_because_of_node(view, node, p, cx)),
+            None => writes.push(controller_utils::delete_pod(COMPONENT, view.set, p)),
+        }
+    }
     writes.extend(nodes_without_pod.into_iter().map(|node| create_daemon_pod(view, node, cx)));
     writes.truncate(BURST_REPLICAS);
     writes
+}
+
+/// Deletes a pod whose node is gone or not eligible, if the API confirms that.
+fn delete_pod_because_of_node(
+    view: &DaemonSetView<'_>,
+    node: &str,
+    p: &Pod,
+    cx: &ReconcileContext<'_>,
+) -> [ApiWrite; 2] {
+    [
+        ApiWrite::confirm_cached(cx.cluster, Node::KIND, "", node),
+        controller_utils::delete_pod(COMPONENT, view.set, p),
+    ]
 }
 
 /// Deletes failed pods after their backoff. A later reconcile then creates new ones.

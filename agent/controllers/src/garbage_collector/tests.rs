@@ -121,6 +121,20 @@ fn dependent_is_kept_if_api_still_has_its_owner() {
 }
 
 #[test]
+fn dependent_is_kept_if_foreground_deletion_was_changed_to_orphaning() {
+    let mut sim = deployment_with_dependents();
+    delete_deployment(&mut sim, DeletionPropagation::Foreground);
+    let now = Instant::now();
+    let cluster = sim.cluster_state(now);
+    sim.edit::<Deployment>("d", "web", |v| v["metadata"]["finalizers"] = json!(["orphan"]));
+    let uid = sim.get::<ReplicaSet>("d", "web-1").unwrap().metadata.uid.unwrap();
+    let writes =
+        run_reconcile(&cluster, &ReconcileKey::new(&GARBAGE_COLLECTOR, "", &uid), &test_config(), now, 1)
+            .writes;
+    assert_eq!(sim.execute(writes).1, Err((409, "Changed")));
+}
+
+#[test]
 fn namespace_is_deleted_after_its_contents() {
     let mut sim = deployment_with_dependents();
     sim.add::<Namespace>(json!({"metadata": {"name": "d"}, "spec": {"finalizers": ["kubernetes"]}}));
@@ -155,7 +169,8 @@ fn pods_of_deleted_node_are_deleted_once_api_confirms() {
     sim.remove(&(Node::KIND, String::new(), "n1".into()));
     // A Job's finalizer keeps the pod until the Job has counted it.
     sim.edit::<Pod>("d", "p", |v| v["metadata"]["finalizers"] = json!(["batch.kubernetes.io/job-tracking"]));
-    sim.execute(writes).1.unwrap();
+    assert_eq!(sim.execute(writes).1, Err((409, "Conflict")));
+    sim.execute(run_reconcile(&sim.cluster_state(now), &key, &test_config(), now, 1).writes).1.unwrap();
     let pod = sim.get::<Pod>("d", "p").unwrap();
     assert_eq!(crate::pod::pod_phase(&pod), "Failed");
     let condition = crate::pod::pod_condition(&pod, "DisruptionTarget").unwrap();
@@ -198,7 +213,8 @@ fn cycle_of_owner_references_is_deleted() {
             "uid": owner.metadata.uid, "controller": true, "blockOwnerDeletion": true}]);
         sim.edit::<Pod>("d", dependent, |pod| pod["metadata"]["ownerReferences"] = owner);
     }
-    sim.delete(&TargetObject::from_object(&pods[0]), None, DeletionPropagation::Foreground).unwrap();
+    sim.delete(&TargetObject::from_object(&pods[0]).in_any_version(), None, DeletionPropagation::Foreground)
+        .unwrap();
     collect_garbage(&mut sim);
     assert!(sim.objects.is_empty());
 }

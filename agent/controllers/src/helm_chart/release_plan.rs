@@ -36,12 +36,16 @@ pub(super) struct ChartSources {
     pub(super) config: Option<Value>,
     /// The Secrets with values whose changes upgrade the chart.
     pub(super) secrets: Vec<Value>,
+    /// Helm's status of the newest revision. `None` if there is no release.
+    pub(super) release_status: Option<String>,
 }
 
 /// The Jobs of a chart that exist.
 #[derive(Debug, Default)]
 pub(super) struct ReleaseJobs {
     pub(super) install: Option<Job>,
+    /// Whether the installation ended long enough ago to be tried again.
+    pub(super) is_retry_due: bool,
     pub(super) delete: Option<Job>,
 }
 
@@ -74,6 +78,13 @@ impl ChartSources {
         let secrets: Vec<&Value> = self.secrets.iter().map(|secret| &secret["data"]).collect();
         let text = json!([self.chart["spec"], config, secrets]).to_string();
         digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// Whether a failed release is upgraded again. A HelmChartConfig takes precedence.
+    fn retries_failures(&self) -> bool {
+        let mut policies =
+            self.config.iter().chain([&self.chart]).map(|object| &object["spec"]["failurePolicy"]);
+        policies.find(|policy| !policy.is_null()).is_some_and(|policy| policy == "retry")
     }
 
     /// Whether another controller handles this chart.
@@ -110,6 +121,7 @@ impl ReleasePlan {
                 namespace: metadata.namespace.clone().unwrap_or_default(),
                 name: metadata.name.clone().unwrap_or_default(),
                 uid: metadata.uid.clone().unwrap_or_default(),
+                resource_version: metadata.resource_version.clone(),
             };
             let patch = json!({"finalizers": finalizers});
             Some(ApiWrite::patch_metadata(target, metadata.resource_version.as_deref(), patch))
@@ -156,13 +168,21 @@ impl ReleasePlan {
         if annotations.and_then(|map| map.get(CONFIG_HASH_ANNOTATION)) != Some(&sources.config_hash()) {
             return Ok(Self::replace_job(job));
         }
-        let job_name = job.metadata.name.as_deref();
+        let (job_name, release_status) = (job.metadata.name.as_deref(), sources.release_status.as_deref());
         let status = if is_condition_true(job.status.as_ref(), "Failed") {
             failed_status(
                 job_name,
                 "Job failed",
                 "Job has reached configured number of retries without succeeding",
             )
+        } else if is_condition_true(job.status.as_ref(), "Complete") && release_status != Some("deployed") {
+            if release_status == Some("failed") && sources.retries_failures() && jobs.is_retry_due {
+                return Ok(Self::replace_job(job));
+            }
+            let state = release_status
+                .map_or("does not exist".to_owned(), |status| format!("has the status {status}"));
+            let message = format!("The Job has ended, but the release {state}. The log of the Job says why.");
+            failed_status(job_name, "Release failed", &message)
         } else {
             created_status(&metadata, job_name.unwrap_or_default())
         };

@@ -52,7 +52,7 @@ impl ChartFixture {
 
     /// Reports that a Job has ended with this condition.
     fn finish_job(&mut self, name: &str, condition: &str) {
-        let status = json!({"conditions": [{"type": condition, "status": "True"}]});
+        let status = json!({"completionTime": self.fixture.wall_time.to_string(), "conditions": [{"type": condition, "status": "True"}]});
         self.fixture.sim.edit::<Job>("default", name, |job| job["status"] = status);
         self.fixture.reconcile_until_idle();
     }
@@ -84,6 +84,42 @@ fn chart_is_installed_upgraded_and_uninstalled() {
     assert!(api.chart().is_some(), "the chart stays until Helm has uninstalled it");
     api.finish_job("helm-delete-web", "Complete");
     assert!(api.chart().is_none());
+}
+
+#[test]
+fn failed_release_is_reported_and_retried_although_its_job_succeeded() {
+    let mut api = ChartFixture::new();
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Secret"));
+    api.fixture.sim.kinds.push(KindInfo { resource, namespaced: true });
+    api.fixture.change_leader();
+    let add_revision = |api: &mut ChartFixture, version: &str, status: &str| {
+        let labels = json!({"owner": "helm", "name": "web", "version": version, "status": status});
+        let metadata = json!({"name": format!("sh.helm.release.v1.web.v{version}"), "namespace": "default", "labels": labels});
+        let secrets = api.fixture.sim.kinds.find("v1", "Secret").unwrap();
+        api.fixture.sim.create(secrets, json!({"metadata": metadata})).unwrap();
+        api.fixture.reconcile_until_idle();
+    };
+    let failed_condition = |api: &ChartFixture| api.chart().unwrap()["status"]["conditions"][1].clone();
+    api.create(api.chart_kind, json!({"chart": "nginx", "failurePolicy": "retry"}));
+    add_revision(&mut api, "9", "deployed");
+    add_revision(&mut api, "10", "failed");
+    api.finish_job("helm-install-web", "Complete");
+    assert_eq!(failed_condition(&api)["reason"], "Release failed");
+    let first_job = api.jobs()[0].metadata.uid.clone();
+    api.fixture.advance_time(super::RETRY_DELAY / 2);
+    assert_eq!(api.jobs()[0].metadata.uid, first_job);
+    api.fixture.advance_time(super::RETRY_DELAY / 2);
+    let second_job = api.jobs()[0].metadata.uid.clone();
+    assert_ne!(second_job, first_job);
+    api.finish_job("helm-install-web", "Complete");
+    assert_eq!(failed_condition(&api)["status"], "True");
+    // The user repairs the release with Helm.
+    add_revision(&mut api, "11", "deployed");
+    api.fixture.advance_time(super::RETRY_DELAY);
+    assert_eq!(
+        (&failed_condition(&api)["status"], &api.jobs()[0].metadata.uid),
+        (&json!("False"), &second_job)
+    );
 }
 
 #[test]

@@ -1,10 +1,12 @@
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use k8s_openapi::api::{
+    apps::v1::ReplicaSet,
+    batch::v1::Job,
     coordination::v1::Lease,
-    core::v1::{Node, Pod},
+    core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::NODE_LIFECYCLE_CONTROLLER;
@@ -24,19 +26,31 @@ struct NodeFixture {
     start: Instant,
 }
 
+fn owned_by(api_version: &str, kind: &str) -> Value {
+    json!([{"apiVersion": api_version, "kind": kind, "name": "owner", "uid": "u", "controller": true}])
+}
+
 impl NodeFixture {
+    /// Lets the second node report and the controller run during this range of seconds.
+    fn run_with_healthy_second_node(&mut self, seconds: RangeInclusive<u64>) {
+        for second in seconds {
+            self.renew_lease("n2", second);
+            self.reconcile_until_idle(second);
+        }
+    }
+
     fn new() -> Self {
         let mut sim = SimulatedApi::new();
         for name in ["n1", "n2"] {
-            sim.add::<Node>(json!({"metadata": {"name": name}, "spec": {},
-                "status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+            sim.add::<Node>(json!({"metadata": {"name": name, "labels": {"host": name}}, "spec": {},
+                "status": {"allocatable": {"cpu": "2"}, "conditions": [{"type": "Ready", "status": "True"}]}}));
             sim.add::<Lease>(json!({"metadata": {"name": name, "namespace": "kube-node-lease"}, "spec": {}}));
         }
         let all_taints_toleration = json!([{"operator": "Exists"}]);
         for (name, tolerations) in
             [("plain", json!([])), ("daemon", all_taints_toleration), ("ending", json!([]))]
         {
-            sim.add::<Pod>(json!({"metadata": {"name": name, "namespace": "d"},
+            sim.add::<Pod>(json!({"metadata": {"name": name, "namespace": "d", "ownerReferences": owned_by("example.com/v1", "Pool")},
                 "spec": {"nodeName": "n1", "containers": [], "tolerations": tolerations},
                 "status": {"phase": "Running", "podIP": "10.1.0.2", "conditions": [{"type": "Ready", "status": "True"}]}}));
         }
@@ -158,18 +172,16 @@ fn stateful_set_pod_on_silent_node_is_not_deleted_by_force() {
         "spec": {"nodeName": "n1", "containers": []}, "status": {"phase": "Running"}}));
     fixture.renew_lease("n1", 3);
     fixture.reconcile_until_idle(3);
-    for seconds in [13, 18] {
-        fixture.renew_lease("n2", seconds);
-        fixture.reconcile_until_idle(seconds);
-    }
+    fixture.run_with_healthy_second_node(4..=312);
+    assert!(fixture.sim.get::<Pod>("d", "db-0").unwrap().metadata.deletion_timestamp.is_none());
+    fixture.run_with_healthy_second_node(313..=313);
     assert_eq!(fixture.pod_names(), ["daemon", "db-0"], "it may still run on the silent node");
     assert!(fixture.sim.get::<Pod>("d", "db-0").unwrap().metadata.deletion_timestamp.is_some());
     fixture.sim.edit::<Node>("", "n1", |v| {
         let taints = v["spec"]["taints"].as_array_mut().unwrap();
         taints.push(json!({"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}));
     });
-    fixture.renew_lease("n2", 19);
-    fixture.reconcile_until_idle(19);
+    fixture.run_with_healthy_second_node(314..=314);
     assert_eq!(fixture.pod_names(), ["daemon"]);
 }
 
@@ -180,8 +192,9 @@ fn no_pods_are_evicted_while_all_nodes_are_silent() {
     fixture.reconcile_until_idle(1000);
     assert_eq!(fixture.ready_status(), "Unknown");
     assert_eq!(fixture.pod_names().len(), 3);
-    fixture.renew_lease("n2", 1001);
-    fixture.reconcile_until_idle(1001);
+    fixture.run_with_healthy_second_node(1001..=1015);
+    assert_eq!(fixture.pod_names().len(), 3, "the other nodes get time to report");
+    fixture.run_with_healthy_second_node(1016..=1016);
     assert_eq!(fixture.pod_names(), ["daemon"], "another node is alive, so this one has really failed");
 }
 
@@ -279,9 +292,59 @@ fn new_node_has_one_minute_to_report() {
     let mut fixture = NodeFixture::new();
     fixture.sim.edit::<Node>("", "n1", |v| v["status"] = json!({}));
     fixture.deliver_changes(0);
-    fixture.renew_lease("n2", 59);
+    (1..60).for_each(|second| fixture.renew_lease("n2", second));
     assert_eq!(fixture.reconcile_until_idle(59), Some(Duration::from_secs(1)));
     assert_eq!(fixture.node_taints(), Vec::<String>::new());
     fixture.reconcile_until_idle(60);
     assert_eq!((fixture.ready_status().as_str(), fixture.node_taints().len()), ("Unknown", 2));
+}
+
+#[test]
+fn pods_that_no_other_node_can_take_stay_for_five_minutes() {
+    let mut fixture = NodeFixture::new();
+    let sim = &mut fixture.sim;
+    let metadata = json!({"name": "owner", "namespace": "d"});
+    let template = |node: &str| json!({"spec": {"containers": [], "nodeName": node}});
+    sim.add::<ReplicaSet>(
+        json!({"metadata": metadata, "spec": {"selector": {}, "template": template("n1")}}),
+    );
+    sim.add::<Job>(json!({"metadata": metadata, "spec": {"backoffLimit": 0, "template": template("")}}));
+    let on_first_node = json!({"nodeSelectorTerms": [{"matchExpressions": [{"key": "host", "operator": "In", "values": ["n1"]}]}]});
+    for (name, spec) in [
+        ("local", json!({"nodeAffinity": {"required": on_first_node}})),
+        ("directory", json!({"hostPath": {"path": "/mnt"}})),
+        ("shared", json!({"nfs": {"server": "nas", "path": "/"}})),
+    ] {
+        sim.add::<PersistentVolume>(json!({"metadata": {"name": name}, "spec": spec}));
+        sim.add::<PersistentVolumeClaim>(
+            json!({"metadata": {"name": name, "namespace": "d"}, "spec": {"volumeName": name}}),
+        );
+    }
+    let claim =
+        |name: &str| json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]});
+    let pool = || owned_by("example.com/v1", "Pool");
+    for (name, owners, mut spec) in [
+        ("bare", json!([]), json!({})),
+        ("directory", pool(), claim("directory")),
+        ("large", pool(), json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "3"}}}]})),
+        ("last-try", owned_by("batch/v1", "Job"), json!({})),
+        ("local", pool(), claim("local")),
+        ("named-node", owned_by("apps/v1", "ReplicaSet"), json!({})),
+        ("selector", pool(), json!({"nodeSelector": {"host": "n1"}})),
+        ("shared", pool(), claim("shared")),
+        ("toleration", json!([]), json!({"tolerations": [{"operator": "Exists", "tolerationSeconds": 2}]})),
+    ] {
+        spec["nodeName"] = json!("n1");
+        sim.add::<Pod>(
+            json!({"metadata": {"name": name, "namespace": "d", "ownerReferences": owners}, "spec": spec}),
+        );
+    }
+    fixture.run_with_healthy_second_node(0..=15);
+    let kept_pods = ["bare", "daemon", "directory", "large", "last-try", "local", "named-node", "selector"];
+    assert_eq!(fixture.pod_names(), kept_pods);
+    fixture.sim.edit::<Node>("", "n2", |v| v["status"]["allocatable"]["cpu"] = json!("4"));
+    fixture.run_with_healthy_second_node(16..=309);
+    assert!(fixture.pod_names().iter().eq(kept_pods.iter().filter(|name| **name != "large")));
+    fixture.run_with_healthy_second_node(310..=310);
+    assert_eq!(fixture.pod_names(), ["daemon"]);
 }

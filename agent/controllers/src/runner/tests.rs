@@ -238,8 +238,12 @@ fn handle_write(
         "PUT" => sim.replace(route.kind, body, route.subresource.as_deref()),
         "PATCH" => sim.patch(route.kind, &route.namespace, &name, &body),
         "DELETE" => {
-            let uid = body["preconditions"]["uid"].as_str().unwrap_or_default().to_owned();
-            let target = TargetObject { kind: route.kind, namespace: route.namespace.clone(), name, uid };
+            let preconditions = &body["preconditions"];
+            let target = TargetObject {
+                resource_version: preconditions["resourceVersion"].as_str().map(str::to_owned),
+                ..TargetObject::named(route.kind, &route.namespace, &name)
+                    .with_uid(preconditions["uid"].as_str().unwrap_or_default())
+            };
             let grace_seconds = body["gracePeriodSeconds"].as_u64().and_then(|g| u32::try_from(g).ok());
             sim.delete(&target, grace_seconds, DeletionPropagation::Background)?;
             Ok(json!({"kind": "Status", "apiVersion": "v1", "status": "Success", "code": 200}))
@@ -362,10 +366,10 @@ async fn ensure_fields_only_writes_if_values_differ() {
     let (target, kinds) = api.with_api(|sim| {
         sim.kinds.push(KindInfo { resource: ApiResource::erase::<ConfigMap>(&()), namespaced: true });
         let kind = sim.kinds.find("v1", "ConfigMap").unwrap();
-        let (namespace, name, uid) = ("home".to_owned(), "ca".to_owned(), String::new());
+        let (namespace, name) = ("home", "ca");
         let map = json!({"metadata": {"name": name, "namespace": namespace}, "data": {"a": "1", "b": "2"}});
         sim.create(kind, map).unwrap();
-        (TargetObject { kind, namespace, name, uid }, sim.kinds.clone())
+        (TargetObject::named(kind, namespace, name), sim.kinds.clone())
     });
     let events = EventRecorder::new(api.client()).0;
     let executor = WriteExecutor { client: api.client(), kinds: Arc::new(kinds), events };
@@ -374,4 +378,48 @@ async fn ensure_fields_only_writes_if_values_differ() {
         executor.execute(vec![ApiWrite::EnsureFields { target: target.clone(), patch }]).await.1.unwrap();
         assert_eq!(*api.write_count.lock().unwrap(), expected_writes, "{value}");
     }
+}
+
+#[tokio::test]
+async fn outdated_writes_fail_with_a_conflict() {
+    let api = SimulatedApiServer::new(0);
+    let (cached_pod, owner, kinds) = api.with_api(|sim| {
+        let owner: Service = sim.add(json!({"metadata": {"name": "owner", "namespace": "d"}}));
+        let cached_pod: Pod = sim.add(json!({"metadata": {"name": "p", "namespace": "d"}}));
+        let references = json!([crate::controller_utils::owner_reference(&owner)]);
+        sim.edit::<Pod>("d", "p", |p| p["metadata"]["ownerReferences"] = references);
+        (cached_pod, TargetObject::from_object(&owner), sim.kinds.clone())
+    });
+    let events = EventRecorder::new(api.client()).0;
+    let executor = WriteExecutor { client: api.client(), kinds: Arc::new(kinds), events };
+    let target = TargetObject::from_object(&cached_pod);
+    for write in [
+        ApiWrite::delete(target.clone()),
+        ApiWrite::delete_pod(&cached_pod, None, true, jiff::Timestamp::UNIX_EPOCH, None),
+        ApiWrite::RequireUnchanged { target: target.clone() },
+        ApiWrite::RequireAbsent { target },
+        ApiWrite::RequireNoDependents { owner },
+    ] {
+        let (changes, result) = executor.execute(vec![write.clone()]).await;
+        assert!(changes.is_empty() && result.is_err_and(|error| error.is_conflict()), "{write:?}");
+    }
+    assert_eq!(api.with_api(|sim| sim.get::<Pod>("d", "p")).unwrap().status, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_get_time_to_report_after_a_stall_of_the_controllers() {
+    let api = SimulatedApiServer::new(0);
+    let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    api.with_api(|sim| sim.add::<Node>(json!({"metadata": {"name": "n1"}, "spec": {}, "status": status})));
+    let shutdown = CancellationToken::new();
+    tokio::spawn(crate::run(crate::testing::test_config(), api.client(), shutdown.clone()));
+    let is_ready = || api_client::node::is_node_ready(&api.sim.lock().unwrap().get("", "n1").unwrap());
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    // No task runs while the clock jumps.
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_secs(9)).await;
+    assert!(is_ready());
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(!is_ready());
+    shutdown.cancel();
 }

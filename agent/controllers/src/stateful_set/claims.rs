@@ -116,7 +116,9 @@ fn update_owners_of_claim(
         o.uid == set_uid || (o.kind == "Pod" && Some(o.name.as_str()) == p.metadata.name.as_deref())
     };
     let mut owners: Vec<OwnerReference> = old_owners.iter().filter(|o| !is_managed(o)).cloned().collect();
-    if is_owned_by_pod {
+    if owners.iter().any(|o| o.controller == Some(true)) {
+        // The claim belongs to another controller, such as an operator, so the retention policy does not apply.
+    } else if is_owned_by_pod {
         owners.push(OwnerReference { block_owner_deletion: None, ..owner_reference(p) });
     } else if deleted_with_set {
         owners.push(set_owner_reference(view));

@@ -212,6 +212,19 @@ fn claim_retention_policy_sets_owners_of_claims() {
     assert_eq!(owner_kinds(&fixture, "data-web-0").len(), 0);
 }
 
+#[test]
+fn claim_of_another_controller_is_not_deleted_with_its_pod() {
+    let mut fixture =
+        fixture_with_stateful_set(json!({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}));
+    let owners = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "operator", "uid": "u", "controller": true}]);
+    fixture.sim.edit::<PersistentVolumeClaim>("default", "data-web-0", |c| {
+        c["metadata"]["ownerReferences"] = owners.clone()
+    });
+    edit_spec(&mut fixture, "replicas", json!(0));
+    let claim = fixture.sim.get::<PersistentVolumeClaim>("default", "data-web-0").unwrap();
+    assert_eq!((json!(claim.metadata.owner_references), fixture.sim.all::<Pod>().len()), (owners, 0));
+}
+
 #[derive(Clone, Debug)]
 enum StatefulSetTestEvent {
     Reconcile(usize),

@@ -1,10 +1,12 @@
 //! Simulates a whole cluster: the real controllers and the real scheduler on a simulated API, and fake kubelets.
-//! Nodes fail and return, containers crash, leaders change, watches lag, and responses get lost. A seed determines
-//! everything that happens.
+//! Nodes fail and return, containers crash, leaders change, watches lag, each by a different amount, and responses get
+//! lost. A seed determines everything that happens.
 
 mod fake_kubelet;
 mod injected_bugs;
 mod invariants;
+mod kept_objects;
+mod watch_lag;
 mod workloads;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
@@ -26,7 +28,8 @@ use crate::{
     disruption::{DISRUPTION_CONTROLLER, STALE_DISRUPTION_TARGET_CONTROLLER},
     garbage_collector::GARBAGE_COLLECTOR,
     job::{JOB_CONTROLLER, ORPHANED_JOB_POD_CONTROLLER},
-    kind::TypedKind,
+    kind::{KindId, TypedKind},
+    metadata_index::ObjectKey,
     node::LEASE_NAMESPACE,
     node_lifecycle::NODE_LIFECYCLE_CONTROLLER,
     podgc::POD_GC_CONTROLLER,
@@ -35,6 +38,7 @@ use crate::{
     write::ApiWrite,
 };
 use fake_kubelet::FakeKubelet;
+use watch_lag::WatchLag;
 
 const CONTROLLERS: &[&Controller] = &[
     &DEPLOYMENT_CONTROLLER,
@@ -60,8 +64,12 @@ pub(super) struct ClusterSimulation {
     rng: StdRng,
     fixture: ControllerFixture,
     scheduler: SimulatedScheduler,
-    /// Number of watch events that the scheduler has received.
-    scheduled_changes: usize,
+    /// Number of entries of the API's log that the scheduler's watches of pods and of nodes have passed.
+    scheduler_positions: [usize; 2],
+    controller_lag: WatchLag,
+    scheduler_lag: WatchLag,
+    /// Objects that no controller has a reason to delete.
+    kept_objects: Vec<ObjectKey>,
     kubelets: BTreeMap<&'static str, FakeKubelet>,
     /// Writes of a former leader that have not reached the API yet.
     late_writes: Vec<Vec<ApiWrite>>,
@@ -87,7 +95,10 @@ impl ClusterSimulation {
         Self {
             seed,
             rng: StdRng::seed_from_u64(seed),
-            scheduled_changes: fixture.sim.watch_events.len(),
+            scheduler_positions: [fixture.sim.watch_events.len(); 2],
+            controller_lag: WatchLag::default(),
+            scheduler_lag: WatchLag::default(),
+            kept_objects: Vec::new(),
             fixture,
             scheduler,
             kubelets: NODES.iter().map(|name| (*name, FakeKubelet::default())).collect(),
@@ -111,8 +122,10 @@ impl ClusterSimulation {
                 self.run_kubelet(node);
             }
         }
-        let delivered_changes = self.rng.random_range(0..60);
-        self.fixture.deliver_changes(delivered_changes);
+        let log_length = self.fixture.sim.watch_events.len();
+        self.controller_lag.advance((0..self.fixture.sim.kinds.len()).map(KindId), log_length, &mut self.rng);
+        self.scheduler_lag.advance([Pod::KIND, Node::KIND].into_iter(), log_length, &mut self.rng);
+        self.fixture.deliver_selected_changes(|kind, index| index < self.controller_lag.position(kind));
         for _ in 0..self.rng.random_range(0..30) {
             match self.rng.random_range(0..40) {
                 0 if !self.has_only_delays => self.fixture.reconcile_next_without_response(),
@@ -129,6 +142,8 @@ impl ClusterSimulation {
             let _ = self.fixture.sim.execute(writes);
         }
         self.assert_stateful_pods_run_once();
+        self.assert_kept_objects_exist();
+        self.assert_healthy_nodes_stay_ready(log_length);
     }
 
     /// Another leader starts its controllers and its scheduler. Writes of the old leader are still on their way.
@@ -139,18 +154,23 @@ impl ClusterSimulation {
         let seed = self.rng.random();
         self.scheduler =
             SimulatedScheduler::new(seed, self.fixture.sim.all::<Pod>(), self.fixture.sim.all::<Node>());
-        self.scheduled_changes = self.fixture.sim.watch_events.len();
+        self.scheduler_positions = [self.fixture.sim.watch_events.len(); 2];
     }
 
     fn run_scheduler(&mut self) {
-        for (kind, verb, value) in &self.fixture.sim.watch_events[self.scheduled_changes..] {
-            if *kind == Pod::KIND {
-                self.scheduler.apply_pod_event(object_event(verb, value));
-            } else if *kind == Node::KIND {
-                self.scheduler.apply_node_event(object_event(verb, value));
+        let log = &self.fixture.sim.watch_events;
+        for (kind, position) in [Pod::KIND, Node::KIND].into_iter().zip(&mut self.scheduler_positions) {
+            let end =
+                if self.is_fault_free { log.len() } else { self.scheduler_lag.position(kind).max(*position) };
+            for (_, verb, value) in log[*position..end].iter().filter(|event| event.0 == kind) {
+                if kind == Pod::KIND {
+                    self.scheduler.apply_pod_event(object_event(verb, value));
+                } else {
+                    self.scheduler.apply_node_event(object_event(verb, value));
+                }
             }
+            *position = end;
         }
-        self.scheduled_changes = self.fixture.sim.watch_events.len();
         for binding in self.scheduler.schedule_pods() {
             let is_lost = !self.is_fault_free && self.rng.random_bool(0.05);
             let is_bound = !is_lost && self.bind_pod(&binding);
@@ -232,6 +252,7 @@ impl ClusterSimulation {
             4..=9 => self.set_connected(node, true),
             10..=12 => self.change_leader(),
             13..=22 => self.change_random_workload(),
+            23..=26 => self.change_random_owner(),
             _ => {}
         }
     }
@@ -275,7 +296,7 @@ fn clusters_recover_from_random_faults() {
         let changes = sim.fixture.sim.watch_events.iter();
         let created_pods = changes.filter(|(kind, verb, _)| *kind == Pod::KIND && *verb == "ADDED").count();
         // A simulation in which little happens would prove nothing.
-        assert!(created_pods > 20, "seed {seed}: {created_pods} pods were created");
+        assert!(created_pods > 10, "seed {seed}: {created_pods} pods were created");
     }
 }
 

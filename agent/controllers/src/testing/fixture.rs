@@ -17,7 +17,9 @@ use crate::{
     ControllerManagerConfig,
     cluster_state::{Change, ClusterState},
     controller::{Controller, ReconcileKey, keys_to_reconcile},
+    kind::KindId,
     reconcile::{ReconcileContext, ReconcileFailure},
+    rewrite_backoff::RewriteBackoff,
     write::{ApiWrite, ReconcileOutcome},
 };
 
@@ -29,8 +31,14 @@ pub(crate) struct ControllerFixture {
     /// The recorded events, as `reason: message`.
     pub(crate) recorded_events: Vec<String>,
     active_controllers: Vec<&'static Controller>,
-    delivered_changes: usize,
+    /// Number of watch events that are delivered or in `waiting_changes`.
+    collected_changes: usize,
+    /// The indexes of the watch events that have not been delivered yet.
+    waiting_changes: Vec<usize>,
     queued_keys: BTreeSet<ReconcileKey>,
+    /// Keys whose writes failed. They wait for a delivery or an empty queue, so that they do not block other keys.
+    failed_keys: BTreeSet<ReconcileKey>,
+    rewrite_backoff: RewriteBackoff,
     due_times: BTreeMap<ReconcileKey, Instant>,
     last_failures: BTreeMap<ReconcileKey, ReconcileFailure>,
     /// Changes the writes of each reconcile, to inject a bug.
@@ -51,8 +59,11 @@ impl ControllerFixture {
             wall_time: "2026-01-01T00:00:00Z".parse().unwrap(),
             recorded_events: Vec::new(),
             active_controllers: active_controllers.to_vec(),
-            delivered_changes: 0,
+            collected_changes: 0,
+            waiting_changes: Vec::new(),
             queued_keys: BTreeSet::new(),
+            failed_keys: BTreeSet::new(),
+            rewrite_backoff: RewriteBackoff::default(),
             due_times: BTreeMap::new(),
             last_failures: BTreeMap::new(),
             damage_writes: |_| {},
@@ -69,22 +80,36 @@ impl ControllerFixture {
 
     /// Delivers at most `count` of the waiting changes.
     pub(crate) fn deliver_changes(&mut self, count: usize) {
-        let watch_events: Vec<_> =
-            self.sim.watch_events.iter().skip(self.delivered_changes).take(count).cloned().collect();
-        self.delivered_changes += watch_events.len();
-        watch_events
-            .into_iter()
-            .for_each(|(kind, verb, value)| self.apply_change(watch_event_to_change(kind, verb, &value)));
+        let mut numbers = 0..count;
+        self.deliver_selected_changes(|_, _| numbers.next().is_some());
+    }
+
+    /// Delivers the waiting changes that `is_due` selects by their kind and their index in the API's log.
+    pub(crate) fn deliver_selected_changes(&mut self, mut is_due: impl FnMut(KindId, usize) -> bool) {
+        self.waiting_changes.extend(self.collected_changes..self.sim.watch_events.len());
+        self.collected_changes = self.sim.watch_events.len();
+        self.queued_keys.append(&mut self.failed_keys);
+        for index in std::mem::take(&mut self.waiting_changes) {
+            let (kind, verb, value) = &self.sim.watch_events[index];
+            if is_due(*kind, index) {
+                self.apply_change(watch_event_to_change(*kind, verb, value));
+            } else {
+                self.waiting_changes.push(index);
+            }
+        }
     }
 
     /// Reconciles the next key and executes at most `max_writes` of its writes. Returns `false` if no key is
     /// waiting.
     pub(crate) fn reconcile_next(&mut self, max_writes: usize) -> bool {
-        let Some((key, mut outcome)) = self.reconcile_next_key() else { return false };
+        let Some((key, mut outcome, fingerprint)) = self.reconcile_next_key() else { return false };
         let is_interrupted = outcome.writes.len() > max_writes;
         outcome.writes.truncate(max_writes);
         self.record_events(&outcome.writes);
         let (changes, result) = self.sim.execute(outcome.writes);
+        if let Some(fingerprint) = fingerprint.filter(|_| !changes.is_empty()) {
+            self.rewrite_backoff.record_write(&key, fingerprint, self.now);
+        }
         changes.into_iter().for_each(|change| self.apply_change(change));
         match result {
             Ok(()) if is_interrupted => {
@@ -97,7 +122,7 @@ impl ControllerFixture {
                 if code != 409 {
                     self.record_failure(&key, reason);
                 }
-                self.queued_keys.insert(key);
+                self.failed_keys.insert(key);
             }
         }
         true
@@ -105,7 +130,7 @@ impl ControllerFixture {
 
     /// Reconciles the next key. Its writes are executed, but the responses are lost, so it is reconciled again.
     pub(crate) fn reconcile_next_without_response(&mut self) {
-        let Some((key, outcome)) = self.reconcile_next_key() else { return };
+        let Some((key, outcome, _)) = self.reconcile_next_key() else { return };
         self.record_events(&outcome.writes);
         let _ = self.sim.execute(outcome.writes);
         self.record_failure(&key, "Timeout");
@@ -114,7 +139,7 @@ impl ControllerFixture {
 
     /// Reconciles up to `count` keys and returns their writes, which have not reached the API yet.
     pub(crate) fn take_pending_writes(&mut self, count: usize) -> Vec<Vec<ApiWrite>> {
-        (0..count).map_while(|_| self.reconcile_next_key()).map(|(_, outcome)| outcome.writes).collect()
+        (0..count).map_while(|_| self.reconcile_next_key()).map(|(_, outcome, _)| outcome.writes).collect()
     }
 
     fn record_failure(&mut self, key: &ReconcileKey, reason: &str) {
@@ -122,15 +147,15 @@ impl ControllerFixture {
         self.last_failures.insert(key.clone(), failure);
     }
 
-    /// Reconciles the next key without executing its writes.
-    fn reconcile_next_key(&mut self) -> Option<(ReconcileKey, ReconcileOutcome)> {
+    /// Reconciles the next key without executing its writes. Also returns their fingerprint.
+    fn reconcile_next_key(&mut self) -> Option<(ReconcileKey, ReconcileOutcome, Option<u64>)> {
         let due_keys: Vec<ReconcileKey> =
             self.due_times.iter().filter(|(_, time)| **time <= self.now).map(|(k, _)| k.clone()).collect();
         for key in due_keys {
             self.due_times.remove(&key);
             self.queued_keys.insert(key);
         }
-        let key = self.queued_keys.pop_first()?;
+        let key = self.queued_keys.pop_first().or_else(|| self.failed_keys.pop_first())?;
         let mut cx = ReconcileContext {
             cluster: &self.cluster,
             config: &self.config,
@@ -141,12 +166,13 @@ impl ControllerFixture {
         };
         let mut outcome = key.reconcile(&mut cx);
         (self.damage_writes)(&mut outcome.writes);
+        let fingerprint = self.rewrite_backoff.delay_rewrite(&key, &mut outcome, self.now);
         if let Some(delay) = outcome.requeue_after {
             let due_time = self.now + delay;
             let entry = self.due_times.entry(key.clone()).or_insert(due_time);
             *entry = (*entry).min(due_time);
         }
-        Some((key, outcome))
+        Some((key, outcome, fingerprint))
     }
 
     fn record_events(&mut self, writes: &[ApiWrite]) {
@@ -166,12 +192,14 @@ impl ControllerFixture {
 
     /// Simulates a new leader, which has to list all objects again.
     pub(crate) fn change_leader(&mut self) {
-        self.cluster = ClusterState::new(self.sim.kinds.clone());
+        self.cluster = ClusterState::new(self.sim.kinds.clone(), self.config.node_monitor_grace);
         (self.due_times, self.last_failures) = (BTreeMap::new(), BTreeMap::new());
         self.queued_keys.clear();
-        self.delivered_changes = self.sim.watch_events.len();
+        self.failed_keys.clear();
+        self.waiting_changes.clear();
+        self.collected_changes = self.sim.watch_events.len();
         for id in 0..self.sim.kinds.len() {
-            let change = self.sim.list_objects(crate::kind::KindId(id));
+            let change = self.sim.list_objects(KindId(id));
             self.apply_change(change);
         }
     }
@@ -180,13 +208,13 @@ impl ControllerFixture {
     pub(crate) fn reconcile_until_idle(&mut self) {
         for _ in 0..2000 {
             self.deliver_changes(usize::MAX);
-            if !self.reconcile_next(usize::MAX) && self.delivered_changes == self.sim.watch_events.len() {
+            if !self.reconcile_next(usize::MAX) && self.collected_changes == self.sim.watch_events.len() {
                 return;
             }
         }
         panic!(
             "controllers did not become idle; waiting keys: {:?}, last change: {:?}",
-            self.queued_keys,
+            self.queued_keys.union(&self.failed_keys),
             self.sim.watch_events.last()
         );
     }

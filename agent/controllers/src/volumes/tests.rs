@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::{PERSISTENT_VOLUME_CLAIM_CONTROLLER, PERSISTENT_VOLUME_CONTROLLER};
 use crate::{
     controller::ReconcileKey,
+    kind::TypedKind,
     testing::{SimulatedApi, run_reconcile, test_config},
     write::ApiWrite,
 };
@@ -60,7 +61,7 @@ fn cluster_with_local_path_class() -> SimulatedApi {
 }
 
 fn add_claim(sim: &mut SimulatedApi, name: &str, class: &str, size: &str) {
-    sim.add::<PersistentVolumeClaim>(json!({"metadata": {"name": name, "namespace": "d"}, "spec": {
+    sim.add::<PersistentVolumeClaim>(json!({"metadata": {"name": name, "namespace": "d", "finalizers": ["kubernetes.io/pvc-protection"]}, "spec": {
         "storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}}));
 }
 
@@ -318,5 +319,85 @@ fn claim_expansion_is_limited_by_disk_of_node() {
         request_size(&mut sim, "other", "2Gi"),
         (vec!["ExternalExpanding"], "1Gi".to_owned()),
         "its file system has not grown yet"
+    );
+}
+
+/// Returns a cluster with a claim and a volume, both named `data`, which have no finalizers yet.
+fn cluster_with_volume_of_user() -> SimulatedApi {
+    let mut sim = SimulatedApi::new();
+    sim.add::<PersistentVolume>(
+        json!({"metadata": {"name": "data"}, "spec": {"capacity": {"storage": "1Gi"},
+        "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/mnt"}}}),
+    );
+    add_claim(&mut sim, "data", "", "1Gi");
+    sim.edit::<PersistentVolumeClaim>("d", "data", |claim| claim["metadata"]["finalizers"] = Value::Null);
+    sim
+}
+
+fn mark_deleted(object: &mut Value) {
+    object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:01Z");
+}
+
+#[test]
+fn volume_of_user_stays_while_it_is_bound() {
+    let mut sim = cluster_with_volume_of_user();
+    settle_volumes(&mut sim);
+    sim.edit::<PersistentVolume>("", "data", mark_deleted);
+    settle_volumes(&mut sim);
+    assert!(sim.get::<PersistentVolume>("", "data").is_some());
+    assert_eq!(claim_phase(&sim, "data"), "Bound");
+    sim.edit::<PersistentVolumeClaim>("d", "data", mark_deleted);
+    settle_volumes(&mut sim);
+    assert!(sim.objects.is_empty());
+}
+
+#[test]
+fn claim_stays_for_a_pod_that_the_cache_does_not_have_yet() {
+    let mut sim = cluster_with_volume_of_user();
+    settle_volumes(&mut sim);
+    sim.edit::<PersistentVolumeClaim>("d", "data", mark_deleted);
+    let now = Instant::now();
+    let cluster = sim.cluster_state(now);
+    sim.add::<Pod>(json!({"metadata": {"name": "p", "namespace": "d"}, "spec": {
+        "nodeName": "n1", "containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}}));
+    let key = ReconcileKey::new(&PERSISTENT_VOLUME_CLAIM_CONTROLLER, "d", "data");
+    assert_eq!(
+        sim.execute(run_reconcile(&cluster, &key, &test_config(), now, 1).writes).1,
+        Err((409, "InUse"))
+    );
+}
+
+#[test]
+fn volume_is_not_released_from_a_claim_that_the_cache_does_not_have_yet() {
+    let mut sim = cluster_with_volume_of_user();
+    let now = Instant::now();
+    let mut cluster = sim.cluster_state(now);
+    add_claim(&mut sim, "new", "", "1Gi");
+    let uid = sim.get::<PersistentVolumeClaim>("d", "new").unwrap().metadata.uid;
+    sim.edit::<PersistentVolume>("", "data", |v| {
+        v["spec"]["claimRef"] = json!({"namespace": "d", "name": "new", "uid": uid})
+    });
+    cluster.apply(sim.list_objects(PersistentVolume::KIND), now);
+    let key = ReconcileKey::new(&PERSISTENT_VOLUME_CONTROLLER, "", "data");
+    assert_eq!(
+        sim.execute(run_reconcile(&cluster, &key, &test_config(), now, 1).writes).1,
+        Err((409, "Present"))
+    );
+}
+
+#[test]
+fn data_stays_if_the_reclaim_policy_has_just_become_retain() {
+    let mut sim = SimulatedApi::new();
+    sim.add::<PersistentVolume>(json!({
+        "metadata": {"name": "v", "annotations": {"pv.kubernetes.io/provisioned-by": "bramble.io/local-path"}},
+        "spec": {"claimRef": {"namespace": "d", "name": "data", "uid": "u"}, "persistentVolumeReclaimPolicy": "Delete"},
+        "status": {"phase": "Released", "reason": "ClaimDeleted"}}));
+    let now = Instant::now();
+    let cluster = sim.cluster_state(now);
+    sim.edit::<PersistentVolume>("", "v", |v| v["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain"));
+    let key = ReconcileKey::new(&PERSISTENT_VOLUME_CONTROLLER, "", "v");
+    assert_eq!(
+        sim.execute(run_reconcile(&cluster, &key, &test_config(), now, 1).writes).1,
+        Err((409, "Changed"))
     );
 }

@@ -8,6 +8,7 @@ use k8s_openapi::api::{
 };
 use rand::Rng;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::ClusterSimulation;
 use crate::{
@@ -20,13 +21,14 @@ pub(super) struct FakeKubelet {
     pub(super) has_power: bool,
     /// Whether the node reaches the API. Its containers run without it, too.
     pub(super) is_connected: bool,
+    pub(super) last_heartbeat: Option<Instant>,
     /// The pods whose containers run, by uid.
     pub(super) running_pods: BTreeMap<String, Arc<Pod>>,
 }
 
 impl Default for FakeKubelet {
     fn default() -> Self {
-        Self { has_power: true, is_connected: true, running_pods: BTreeMap::new() }
+        Self { has_power: true, is_connected: true, last_heartbeat: None, running_pods: BTreeMap::new() }
     }
 }
 
@@ -49,6 +51,7 @@ impl ClusterSimulation {
         if !self.kubelets[node].is_connected {
             return;
         }
+        self.kubelets.get_mut(node).unwrap().last_heartbeat = Some(self.fixture.now);
         let heartbeat = json!(self.fixture.wall_time.to_string());
         self.fixture.sim.edit::<Lease>(LEASE_NAMESPACE, node, |lease| {
             lease["metadata"]["annotations"] = json!({"renewed": heartbeat});
@@ -88,7 +91,7 @@ impl ClusterSimulation {
                 self.fixture.end_pod(&name, "Failed");
             }
             if pod["metadata"]["deletionGracePeriodSeconds"] != json!(0) {
-                let target = TargetObject { kind: Pod::KIND, namespace: "default".to_owned(), name, uid };
+                let target = TargetObject::named(Pod::KIND, "default", &name).with_uid(&uid);
                 let _ = self.fixture.sim.delete(&target, Some(0), DeletionPropagation::Background);
             }
         } else if is_finished {

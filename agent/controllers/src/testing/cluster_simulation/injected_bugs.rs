@@ -2,16 +2,44 @@
 
 use std::{cell::Cell, panic};
 
-use super::{Pod, simulate_faults};
-use crate::{kind::TypedKind, write::ApiWrite};
+use k8s_openapi::api::apps::v1::ReplicaSet;
+
+use super::{Lease, Pod, simulate_faults};
+use crate::{
+    kind::{KindId, TypedKind},
+    write::ApiWrite,
+};
 
 /// Number of seeds after which a bug counts as undetected.
 const MAX_SEEDS: u64 = 30;
 
 type InjectedBug = fn(&mut Vec<ApiWrite>);
 
-const INJECTED_BUGS: [(&str, InjectedBug); 3] =
-    [("ForcedEviction", force_evictions), ("KeptPods", keep_pods), ("KeptFinalizers", keep_finalizers)];
+const INJECTED_BUGS: [(&str, InjectedBug); 7] = [
+    ("ForcedEviction", force_evictions),
+    ("KeptPods", keep_pods),
+    ("KeptFinalizers", keep_finalizers),
+    ("UnconditionalDeletion", delete_any_version),
+    ("TrustedOwners", |writes| trust_cache_of(ReplicaSet::KIND, writes)),
+    ("TrustedLeases", |writes| trust_cache_of(Lease::KIND, writes)),
+    ("TrustedDependents", |writes| {
+        writes.retain(|write| !matches!(write, ApiWrite::RequireNoDependents { .. }))
+    }),
+];
+
+/// Deletes objects even if they have changed since they were cached.
+fn delete_any_version(writes: &mut Vec<ApiWrite>) {
+    for write in writes {
+        if let ApiWrite::Delete { target, .. } = write {
+            target.resource_version = None;
+        }
+    }
+}
+
+/// Does not ask the API whether the cached objects of a kind are current.
+fn trust_cache_of(kind: KindId, writes: &mut Vec<ApiWrite>) {
+    writes.retain(|write| !matches!(write, ApiWrite::RequireUnchanged { target } if target.kind == kind));
+}
 
 /// Evicts pods without waiting until their kubelet has stopped them.
 fn force_evictions(writes: &mut Vec<ApiWrite>) {

@@ -29,6 +29,29 @@ impl ClusterSimulation {
         }
     }
 
+    pub(super) fn assert_kept_objects_exist(&self) {
+        for key in &self.kept_objects {
+            let object = self.fixture.sim.objects.get(key);
+            let is_kept = object.is_some_and(|object| object["metadata"]["deletionTimestamp"].is_null());
+            assert!(is_kept, "seed {}: {} was deleted without a reason", self.seed, key.2);
+        }
+    }
+
+    /// Asserts that the changes after the first `count` mark no node as unknown that has just reported.
+    pub(super) fn assert_healthy_nodes_stay_ready(&self, count: usize) {
+        for (_, node) in self.changes_since(count).into_iter().filter(|(_, object)| object["kind"] == "Node")
+        {
+            let name = node["metadata"]["name"].as_str().unwrap();
+            let has_reported = self.kubelets[name].last_heartbeat == Some(self.fixture.now);
+            let is_unknown = node["status"]["conditions"][0]["status"] == "Unknown";
+            assert!(
+                !(has_reported && is_unknown),
+                "seed {}: {name} is unknown, but has just reported",
+                self.seed
+            );
+        }
+    }
+
     /// Asserts that at most one pod of the Deployment is unavailable.
     pub(super) fn assert_budget_holds(&self) {
         let deployment = self.fixture.sim.get::<Deployment>("default", "web").unwrap();
@@ -39,6 +62,7 @@ impl ClusterSimulation {
     }
 
     pub(super) fn assert_settled(&self) {
+        self.assert_kept_objects_exist();
         self.assert_owners_exist();
         self.assert_pods_run_on_their_nodes();
         self.assert_workloads_are_complete();
@@ -64,7 +88,8 @@ impl ClusterSimulation {
     /// Asserts that all pods are ready, and that their nodes run them and have room for them.
     fn assert_pods_run_on_their_nodes(&self) {
         let pods = self.fixture.sim.all::<Pod>();
-        for p in pods.iter().filter(|p| pod::is_pod_active(p)) {
+        let is_workload = |p: &&Pod| p.metadata.namespace.as_deref() == Some("default");
+        for p in pods.iter().filter(is_workload).filter(|p| pod::is_pod_active(p)) {
             let (name, uid) = (p.metadata.name.as_deref().unwrap(), p.metadata.uid.as_ref().unwrap());
             let is_running =
                 pod::assigned_node(p).is_some_and(|node| self.kubelets[node].running_pods.contains_key(uid));
@@ -114,10 +139,20 @@ impl ClusterSimulation {
                 pods.len()
             );
         }
-        if let Some(status) = sim.get::<Job>("default", "pi").and_then(|job| job.status) {
+        if let Some(Job { metadata, status: Some(status), .. }) = sim.get::<Job>("default", "pi") {
+            // After a lost response, surplus pods can succeed before a lagging watch shows them. None may count twice.
+            let versions = sim.watch_events.iter().map(|(_, _, object)| object);
+            let succeeded_pods: BTreeSet<_> = versions
+                .filter(|p| p["status"]["phase"] == "Succeeded")
+                .filter(|p| p["metadata"]["ownerReferences"][0]["uid"].as_str() == metadata.uid.as_deref())
+                .map(|p| p["metadata"]["uid"].as_str())
+                .collect();
+            let possible_counts = JOB_COMPLETIONS..=i32::try_from(succeeded_pods.len()).unwrap();
             let is_complete = status.conditions.iter().flatten().any(|c| c.type_ == "Complete");
             assert!(
-                is_complete && status.succeeded == Some(JOB_COMPLETIONS) && status.active.unwrap_or(0) == 0,
+                is_complete
+                    && possible_counts.contains(&status.succeeded.unwrap_or(0))
+                    && status.active.unwrap_or(0) == 0,
                 "seed {}: the Job did not complete: {status:?}",
                 self.seed
             );

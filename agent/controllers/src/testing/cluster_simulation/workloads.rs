@@ -34,11 +34,15 @@ fn deployment(replicas: i32) -> Value {
 }
 
 fn stateful_set(replicas: i32) -> Value {
+    // Few simulated outages last for the five minutes after which these pods are evicted by default.
+    let mut template = pod_template("db");
+    template["spec"]["tolerations"] =
+        json!([{"effect": "NoExecute", "operator": "Exists", "tolerationSeconds": 5}]);
     json!({"metadata": {"name": "db", "namespace": "default"}, "spec": {
         "replicas": replicas, "serviceName": "db", "podManagementPolicy": "OrderedReady", "revisionHistoryLimit": 1,
         "selector": {"matchLabels": {"app": "db"}},
         "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}},
-        "template": pod_template("db")}})
+        "template": template}})
 }
 
 fn daemon_set() -> Value {

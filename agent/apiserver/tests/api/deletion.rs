@@ -1,0 +1,90 @@
+//! Tests of what a deletion keeps: dependents, and storage that is in use.
+
+use super::*;
+
+#[tokio::test]
+async fn replication_controllers_and_jobs_orphan_their_pods_by_default() {
+    let server = TestApiServer::new().await;
+    let template =
+        json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let mut job_template = template.clone();
+    job_template["spec"]["restartPolicy"] = "Never".into();
+    for (collection, spec, orphans_by_default) in [
+        ("/api/v1/namespaces/default/replicationcontrollers", json!({"template": template}), true),
+        ("/apis/batch/v1/namespaces/default/jobs", json!({"template": job_template}), true),
+        (
+            "/apis/apps/v1/namespaces/default/replicasets",
+            json!({"selector": {"matchLabels": {"a": "b"}}, "template": template}),
+            false,
+        ),
+    ] {
+        for (name, query, options, is_orphaning) in [
+            ("none", "", Value::Null, orphans_by_default),
+            ("policy", "", json!({"propagationPolicy": "Background"}), false),
+            ("field", "", json!({"orphanDependents": false}), false),
+            ("parameter", "?orphanDependents=false", Value::Null, false),
+        ] {
+            server.create_object(collection, json!({"metadata": {"name": name}, "spec": spec})).await;
+            let response =
+                server.delete(&format!("{collection}/{name}{query}"), options).await.expect_code(200);
+            assert_eq!(
+                response["metadata"]["finalizers"] == json!(["orphan"]),
+                is_orphaning,
+                "{collection}/{name}"
+            );
+        }
+    }
+    let _controllers = server.run_controllers();
+    let controller = "/api/v1/namespaces/default/replicationcontrollers";
+    server
+        .create_object(controller, json!({"metadata": {"name": "web"}, "spec": {"template": template}}))
+        .await;
+    server.wait_for(PODS_PATH, |pods| !pods.body["items"][0].is_null()).await;
+    server.delete(&format!("{controller}/web"), Value::Null).await.expect_code(200);
+    server.wait_for(&format!("{controller}/web"), |response| response.body["reason"] == "NotFound").await;
+    let pod = &server.get(PODS_PATH).await.expect_code(200)["items"][0];
+    assert_eq!(
+        (&pod["metadata"]["generateName"], &pod["metadata"]["ownerReferences"][0]),
+        (&json!("web-"), &Value::Null)
+    );
+}
+
+#[tokio::test]
+async fn volume_stays_while_it_is_bound_and_claim_while_it_is_used() {
+    const VOLUME: &str = "/api/v1/persistentvolumes/kept";
+    const CLAIM: &str = "/api/v1/namespaces/default/persistentvolumeclaims/kept";
+    let server = TestApiServer::new().await;
+    let (size, modes) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
+    for (path, spec, finalizer) in [
+        (
+            VOLUME,
+            json!({"capacity": size, "accessModes": modes, "hostPath": {"path": "/mnt"}}),
+            "kubernetes.io/pv-protection",
+        ),
+        (
+            CLAIM,
+            json!({"resources": {"requests": size}, "accessModes": modes, "storageClassName": ""}),
+            "kubernetes.io/pvc-protection",
+        ),
+    ] {
+        let object = json!({"metadata": {"name": "kept"}, "spec": spec});
+        let created = server.create_object(path.trim_end_matches("/kept"), object).await;
+        assert_eq!(created["metadata"]["finalizers"], json!([finalizer]));
+    }
+    let _controllers = server.run_controllers();
+    for path in [CLAIM, VOLUME] {
+        server.wait_for(path, |response| response.body["status"]["phase"] == "Bound").await;
+    }
+    let mut pod = pod_manifest("user");
+    pod["spec"]["nodeName"] = "n1".into();
+    pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "kept"}}]);
+    server.create_object(PODS_PATH, pod).await;
+    for path in [CLAIM, VOLUME] {
+        server.delete(path, Value::Null).await.expect_code(200);
+        assert_eq!(server.get(path).await.expect_code(200)["status"]["phase"], "Bound");
+    }
+    server.delete(&format!("{PODS_PATH}/user"), json!({"gracePeriodSeconds": 0})).await.expect_code(200);
+    for path in [CLAIM, VOLUME] {
+        server.wait_for(path, |response| response.body["reason"] == "NotFound").await;
+    }
+}

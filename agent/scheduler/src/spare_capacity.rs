@@ -1,0 +1,47 @@
+//! Tells the node lifecycle controller whether the scheduler could place a pod on another node.
+
+use std::sync::Arc;
+
+use api_client::pod::{assigned_node, is_pod_finished};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+
+use crate::{
+    filter::{PodInfo, filter_node},
+    preemption::{can_preempt, is_preemptable, pod_priority},
+    snapshot::{ClusterSnapshot, NodeInfo},
+};
+
+/// The nodes of a cluster with the pods that run on them.
+pub struct SpareCapacity(ClusterSnapshot);
+
+impl SpareCapacity {
+    pub fn new<'a>(
+        nodes: impl Iterator<Item = &'a Node>,
+        pods: impl Iterator<Item = &'a Arc<Pod>>,
+        namespaces: impl Iterator<Item = &'a Namespace>,
+    ) -> Self {
+        let placed_pods = pods
+            .filter(|pod| !is_pod_finished(pod))
+            .filter_map(|pod| Some((assigned_node(pod)?, Arc::clone(pod))));
+        let labels = namespaces.map(|namespace| {
+            let meta = &namespace.metadata;
+            (meta.name.clone().unwrap_or_default(), meta.labels.clone().unwrap_or_default())
+        });
+        let namespace_labels = Arc::new(labels.collect());
+        Self(ClusterSnapshot { namespace_labels, ..ClusterSnapshot::new(nodes, placed_pods, Vec::new()) })
+    }
+
+    /// Whether the pod passes the scheduler's filters on one of these nodes, if necessary after a preemption. The
+    /// caller has to check the pod's volumes.
+    pub fn fits_on_any(&self, pod: &Pod, nodes: &[&str]) -> bool {
+        let pod_info = PodInfo::new(pod, &self.0);
+        let fits = |node: &NodeInfo| filter_node(&pod_info, node).is_empty();
+        let fits_after_preemption = |node: &NodeInfo| {
+            let mut node = node.clone();
+            node.retain_pods(|other| !is_preemptable(other, pod_priority(pod)));
+            fits(&node)
+        };
+        let mut candidates = self.0.nodes.iter().filter(|node| nodes.contains(&node.name.as_str()));
+        candidates.any(|node| fits(node) || (can_preempt(pod) && fits_after_preemption(node)))
+    }
+}
