@@ -1,15 +1,16 @@
-//! Decides which events are written, and when: a repeated event increases the count of the first one, and a
-//! rate limit applies to each object.
+//! Decides which events are written, and when, like client-go's `EventCorrelator`: a repeated event increases the
+//! count of the first one, events that differ only in their messages are combined, and a rate limit applies to all
+//! writes about an object.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
-use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Event, ObjectReference};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Event;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use tokio::time::Instant;
 
 use crate::ApiEvent;
+use crate::event_rate_limiter::{EventRateLimiter, REFILL_INTERVAL, SpamKey};
 
 /// Maximum number of events whose repetitions are counted. If there are more, the event whose last repetition
 /// is the oldest is forgotten.
@@ -17,17 +18,19 @@ const MAX_REMEMBERED_EVENTS: usize = 512;
 /// Repetitions within this time after a write are written together. A waiting claim, for example, repeats its
 /// event whenever a volume changes. The interval doubles with each write, up to the maximum.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// An object can have this many different events at once, and one more after each refill interval.
-const EVENT_BURST_PER_OBJECT: f64 = 25.0;
-const EVENT_REFILL_INTERVAL: Duration = Duration::from_secs(60);
-const MAX_REMEMBERED_OBJECTS: usize = 1024;
+const MAX_REPEAT_INTERVAL: Duration = REFILL_INTERVAL;
+/// An object can have this many events with one reason and different messages. Further ones are combined. The
+/// message of `FailedCreate`, for example, contains a new pod name each time.
+const MAX_SIMILAR_EVENTS: usize = 9;
+/// Events are not similar if the last one was longer ago.
+const SIMILARITY_WINDOW: SignedDuration = SignedDuration::from_mins(10);
+const COMBINED_MESSAGE_PREFIX: &str = "(combined from similar events): ";
 
 /// A write that is due.
 #[derive(Debug)]
 pub(crate) enum EventWrite {
     Create(Event),
-    /// Writes `count` and `lastTimestamp` of an event that exists.
+    /// Writes `count`, `lastTimestamp` and `message` of an event that exists.
     UpdateCount(Event),
 }
 
@@ -41,33 +44,47 @@ pub(crate) struct EventAggregator {
 impl EventAggregator {
     /// Counts an event that happened at `time`. Ignores it if its object has too many events.
     pub(crate) fn add(&mut self, event: ApiEvent, time: Timestamp, now: Instant) {
-        if let Some(series) = self.series.iter_mut().find(|series| series.is_repeated_by(&event)) {
-            series.count = series.count.saturating_add(1);
-            series.last_time = time;
-            series.has_unwritten_count = true;
+        let key = SpamKey::of(&event);
+        if let Some(series) = self.series.iter_mut().find(|series| series.is_repeated_by(&key, &event)) {
+            return series.count_repetition(time);
+        }
+        let mut similar_events = 0;
+        for series in self.series.iter_mut().filter(|series| series.is_similar_to(&key, &event, time)) {
+            if series.is_combined {
+                series.event = event;
+                return series.count_repetition(time);
+            }
+            similar_events += 1;
+        }
+        if !self.rate_limiter.allows_new_event(&key, now) {
             return;
         }
-        if !self.rate_limiter.take_token(&event.involved_object, now) {
-            return;
-        }
+        self.rate_limiter.take_token(&key, now);
         if self.series.len() >= MAX_REMEMBERED_EVENTS {
             let oldest = self.series.iter().enumerate().min_by_key(|(_, series)| series.last_time);
             if let Some((index, _)) = oldest {
                 self.series.swap_remove(index);
             }
         }
-        self.series.push(EventSeries::new(event, time, now));
+        let is_combined = similar_events >= MAX_SIMILAR_EVENTS;
+        self.series.push(EventSeries { is_combined, ..EventSeries::new(event, time, now) });
     }
 
     /// Returns when the next write is due. `None` if everything is written.
     pub(crate) fn next_write_at(&self) -> Option<Instant> {
-        let unwritten = self.series.iter().filter(|series| series.has_unwritten_count);
-        unwritten.map(|series| series.next_write_at).min()
+        self.series.iter().filter_map(|series| series.write_due_at(&self.rate_limiter)).min()
     }
 
     pub(crate) fn take_due_write(&mut self, now: Instant) -> Option<EventWrite> {
-        let is_due = |series: &&mut EventSeries| series.has_unwritten_count && series.next_write_at <= now;
-        let series = self.series.iter_mut().find(is_due)?;
+        // The series that has waited longest is first, so that the events of an object share its tokens.
+        let series = self
+            .series
+            .iter_mut()
+            .filter(|series| series.write_due_at(&self.rate_limiter).is_some_and(|due_at| due_at <= now))
+            .min_by_key(|series| series.next_write_at)?;
+        if series.is_created {
+            self.rate_limiter.take_token(&series.key, now);
+        }
         let event = series.to_event();
         let write =
             if series.is_created { EventWrite::UpdateCount(event) } else { EventWrite::Create(event) };
@@ -86,7 +103,8 @@ impl EventAggregator {
     /// Restarts the count of an event at one, in a new API object, because the old object has expired.
     pub(crate) fn restart(&mut self, name: &str, now: Instant) {
         if let Some(series) = self.series.iter_mut().find(|series| series.name == name) {
-            *series = EventSeries::new(series.event.clone(), series.last_time, now);
+            let restarted = EventSeries::new(series.event.clone(), series.last_time, now);
+            *series = EventSeries { is_combined: series.is_combined, ..restarted };
         }
     }
 }
@@ -99,6 +117,9 @@ pub(crate) fn single_event(event: ApiEvent, time: Timestamp) -> Event {
 /// An event with its repetitions, which are one object in the API.
 struct EventSeries {
     event: ApiEvent,
+    key: SpamKey,
+    /// True if the series counts events with different messages. `event` is the latest of them.
+    is_combined: bool,
     /// The name of the API object.
     name: String,
     count: i32,
@@ -118,7 +139,9 @@ impl EventSeries {
             // The name ends with the time, so that a list sorted by name shows the events of an object in
             // chronological order.
             name: format!("{object}.{:x}", time.as_nanosecond()),
+            key: SpamKey::of(&event),
             event,
+            is_combined: false,
             count: 1,
             first_time: time,
             last_time: time,
@@ -129,19 +152,40 @@ impl EventSeries {
         }
     }
 
-    /// Whether `event` equals the first event of this series. The object may have changed since then.
-    fn is_repeated_by(&self, event: &ApiEvent) -> bool {
-        let (object, other_object) = (&self.event.involved_object, &event.involved_object);
+    /// Whether `event`, which has the key `key`, equals the event of this series. The object may have changed.
+    fn is_repeated_by(&self, key: &SpamKey, event: &ApiEvent) -> bool {
         self.event.message == event.message
             && self.event.reason == event.reason
-            && self.event.source == event.source
-            && (&object.uid, &object.field_path) == (&other_object.uid, &other_object.field_path)
-            && (&object.namespace, &object.name) == (&other_object.namespace, &other_object.name)
+            && self.key == *key
+            && self.event.involved_object.field_path == event.involved_object.field_path
+    }
+
+    /// Whether `event` differs at most in its message. Each container of a pod has its own events.
+    fn is_similar_to(&self, key: &SpamKey, event: &ApiEvent, time: Timestamp) -> bool {
+        self.event.reason == event.reason
+            && self.key == *key
+            && self.event.involved_object.field_path == event.involved_object.field_path
+            && time.duration_since(self.last_time) < SIMILARITY_WINDOW
+    }
+
+    fn count_repetition(&mut self, time: Timestamp) {
+        self.count = self.count.saturating_add(1);
+        self.last_time = time;
+        self.has_unwritten_count = true;
+    }
+
+    /// Returns `None` if everything is written. The first write has taken its token when the series began.
+    fn write_due_at(&self, rate_limiter: &EventRateLimiter) -> Option<Instant> {
+        self.has_unwritten_count.then(|| match self.is_created {
+            true => rate_limiter.next_repetition_at(&self.key, self.next_write_at),
+            false => self.next_write_at,
+        })
     }
 
     fn to_event(&self) -> Event {
         let ApiEvent { source, involved_object, is_warning, reason, message, annotations } = &self.event;
         let namespace = involved_object.namespace.clone().unwrap_or_else(|| "default".to_owned());
+        let prefix = if self.is_combined { COMBINED_MESSAGE_PREFIX } else { "" };
         Event {
             metadata: ObjectMeta {
                 name: Some(self.name.clone()),
@@ -152,7 +196,7 @@ impl EventSeries {
             involved_object: (**involved_object).clone(),
             type_: Some(if *is_warning { "Warning" } else { "Normal" }.to_owned()),
             reason: Some(reason.to_string()),
-            message: Some(message.clone()),
+            message: Some(format!("{prefix}{message}")),
             count: Some(self.count),
             first_timestamp: Some(Time(self.first_time)),
             last_timestamp: Some(Time(self.last_time)),
@@ -161,34 +205,6 @@ impl EventSeries {
             source: Some(source.clone()),
             ..Event::default()
         }
-    }
-}
-
-/// Kind, namespace and name of an object.
-type ObjectKey = (Option<String>, Option<String>, Option<String>);
-
-/// A token bucket for each object with events.
-#[derive(Default)]
-struct EventRateLimiter {
-    /// The remaining tokens of each object, and when they were counted.
-    buckets: HashMap<ObjectKey, (f64, Instant)>,
-}
-
-impl EventRateLimiter {
-    /// Returns whether the object can have another event now.
-    fn take_token(&mut self, object: &ObjectReference, now: Instant) -> bool {
-        let key = (object.kind.clone(), object.namespace.clone(), object.name.clone());
-        if self.buckets.len() >= MAX_REMEMBERED_OBJECTS && !self.buckets.contains_key(&key) {
-            self.buckets.clear();
-        }
-        let (tokens, counted_at) = self.buckets.entry(key).or_insert((EVENT_BURST_PER_OBJECT, now));
-        let new_tokens = now.duration_since(*counted_at).as_secs_f64() / EVENT_REFILL_INTERVAL.as_secs_f64();
-        (*tokens, *counted_at) = ((*tokens + new_tokens).min(EVENT_BURST_PER_OBJECT), now);
-        let has_token = *tokens >= 1.0;
-        if has_token {
-            *tokens -= 1.0;
-        }
-        has_token
     }
 }
 
@@ -245,17 +261,84 @@ mod tests {
         assert_eq!((second.count, second.first_timestamp), (Some(1), Some(Time(later))));
     }
 
+    /// Adds `event(n)` every `period` seconds for some hours. Returns the writes of each hour.
+    fn writes_by_hour(
+        aggregator: &mut EventAggregator,
+        start: Instant,
+        hours: u64,
+        period: u64,
+        event: impl Fn(u64) -> ApiEvent,
+    ) -> Vec<Vec<EventWrite>> {
+        let writes_of_hour = |hour: u64| {
+            let mut writes = Vec::new();
+            for second in (hour * 3600..(hour + 1) * 3600).step_by(5) {
+                let elapsed = Duration::from_secs(second);
+                if second % period == 0 {
+                    aggregator.add(event(second / period), START + elapsed, start + elapsed);
+                }
+                writes.extend(std::iter::from_fn(|| aggregator.take_due_write(start + elapsed)));
+            }
+            writes
+        };
+        (0..hours).map(writes_of_hour).collect()
+    }
+
+    #[test]
+    fn error_with_a_new_message_each_time_becomes_one_event() {
+        for period in [5, 60, 1000] {
+            let event = |number| pod_event("p", &format!("pods \"web-{number}\" is forbidden"));
+            let hours = writes_by_hour(&mut EventAggregator::default(), Instant::now(), 4, period, event);
+            let counts: Vec<usize> = hours.iter().map(Vec::len).collect();
+            assert!(counts[0] <= 27 && counts[1..].iter().all(|count| *count <= 12), "{period}: {counts:?}");
+            if period == 1000 {
+                // Too rare to be combined: at most four events exist at a time.
+                continue;
+            }
+            let writes: Vec<&EventWrite> = hours.iter().flatten().collect();
+            assert_eq!(writes.iter().filter(|write| matches!(write, EventWrite::Create(_))).count(), 10);
+            let Some(EventWrite::UpdateCount(last)) = writes.last() else { panic!("no update") };
+            // The first nine events have their own objects, and the numbers begin at zero.
+            let expected = format!(
+                "(combined from similar events): pods \"web-{}\" is forbidden",
+                last.count.unwrap() + 8
+            );
+            assert_eq!(last.message, Some(expected));
+        }
+    }
+
+    #[test]
+    fn repetitions_share_the_limit_and_do_not_hide_a_new_event() {
+        let (mut aggregator, start) = (EventAggregator::default(), Instant::now());
+        let event = |number| pod_event("p", &format!("error {}", number % 4));
+        let hours = writes_by_hour(&mut aggregator, start, 2, 5, event);
+        for number in 0..4 {
+            let is_update = |write: &&EventWrite| matches!(write, EventWrite::UpdateCount(update) if update.message == Some(event(number).message));
+            assert_eq!(hours[1].iter().filter(is_update).count(), 3);
+        }
+        let (elapsed, new_event) = (Duration::from_secs(7199), pod_event("p", "another error"));
+        aggregator.add(new_event, START + elapsed, start + elapsed);
+        assert_eq!(due_writes(&mut aggregator, start + elapsed), [None]);
+    }
+
     #[test]
     fn events_of_an_object_are_limited() {
         let (mut aggregator, start) = (EventAggregator::default(), Instant::now());
-        let mut created_events = |pod: &str, now| {
-            (0..30)
-                .for_each(|number| aggregator.add(pod_event(pod, &format!("{now:?} {number}")), START, now));
+        let mut created_events = |event: &ApiEvent, now| {
+            for number in 0..30 {
+                let reason = format!("{now:?} {number}").into();
+                aggregator.add(ApiEvent { reason, ..event.clone() }, START, now);
+            }
             due_writes(&mut aggregator, now).len()
         };
-        assert_eq!(created_events("p", start), 25);
-        assert_eq!(created_events("q", start), 25);
-        assert_eq!(created_events("p", start + 2 * EVENT_REFILL_INTERVAL), 2);
+        let event = pod_event("p", "m");
+        let mut of_recreated_pod = event.clone();
+        of_recreated_pod.involved_object.uid = Some("new".to_owned());
+        for event in
+            [&event, &pod_event("q", "m"), &of_recreated_pod, &ApiEvent { is_warning: true, ..event.clone() }]
+        {
+            assert_eq!(created_events(event, start), 25);
+        }
+        assert_eq!(created_events(&event, start + 2 * REFILL_INTERVAL), 2);
     }
 
     #[test]
@@ -267,6 +350,5 @@ mod tests {
         }
         assert_eq!(aggregator.series.len(), MAX_REMEMBERED_EVENTS);
         assert!(aggregator.series.iter().all(|series| series.first_time.as_second() >= 1488));
-        assert!(aggregator.rate_limiter.buckets.len() <= MAX_REMEMBERED_OBJECTS);
     }
 }

@@ -87,7 +87,7 @@ async fn write_event(client: &ApiClient, write: EventWrite, aggregator: &mut Eve
         match &write {
             EventWrite::Create(event) => api.create(event).await,
             EventWrite::UpdateCount(event) => {
-                let patch = json!({"count": event.count, "lastTimestamp": event.last_timestamp});
+                let patch = json!({"count": event.count, "lastTimestamp": event.last_timestamp, "message": event.message});
                 api.patch(name, &Patch::Merge(patch)).await
             }
         }

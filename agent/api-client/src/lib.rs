@@ -14,6 +14,7 @@ mod compile_once;
 pub mod endpoint_slice;
 mod error;
 mod event_aggregator;
+mod event_rate_limiter;
 mod event_recorder;
 mod json;
 pub mod node;
