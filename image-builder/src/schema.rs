@@ -91,7 +91,7 @@ impl TomlDocument {
             if size > MAX_INPUT_FILE_SIZE {
                 return Err(std::io::Error::other(format!("{size} bytes: more than {MAX_INPUT_FILE_SIZE}")));
             }
-            std::fs::read_to_string(path)
+            text_file::read_text(path)
         };
         let text = read().map_err(|source| SchemaError::Read { path: path.to_owned(), source })?;
         Ok(Self { path: path.to_owned(), text })

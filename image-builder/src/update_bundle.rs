@@ -2,7 +2,7 @@
 //!
 //! A bundle contains the system of slot A, so updated and newly written cards run the same files.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ pub fn create_bundle_file(args: &BundleArgs) -> Result<()> {
 
 fn read_signing_key(path: &Path) -> Result<SigningKey> {
     let display_path = path.display().to_string();
-    let text = fs::read_to_string(path).with_context(|| display_path.clone())?;
+    let text = text_file::read_pem_text(path).with_context(|| display_path.clone())?;
     Ok(SigningKey::from_pem(&display_path, &text)?)
 }
 
@@ -218,6 +218,8 @@ impl Read for CardRangeReader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::test_card::{self, TEST_CMDLINE, fake_squashfs};
 

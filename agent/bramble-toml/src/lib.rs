@@ -20,7 +20,7 @@ use serde::Serialize;
 
 pub use imager::{IMAGER_FILES, ImagerSettings, import_imager_settings};
 pub use node_role::{NodeRole, NodeRoleError};
-pub use text_decoding::{SettingsDecodeError, decode_settings_file};
+pub use text_decoding::decode_settings_file;
 use toml_reader::{Diagnostics, SettingValue, TableReader};
 pub use toml_reader::{SettingsProblem, blank_secrets};
 

@@ -1,20 +1,12 @@
 //! Decodes settings files: handles the encodings that editors save, and replaces the typographic quotes and
 //! spaces that word processors and mail programs insert.
 
+use text_file::{TextDecodeError, decode_text};
+
 /// Characters that look like a space and that TOML refuses. Outside of strings they become plain spaces.
 const TYPOGRAPHIC_SPACES: [char; 5] = ['\u{a0}', '\u{2007}', '\u{202f}', '\u{200b}', '\u{2060}'];
 const TYPOGRAPHIC_DOUBLE_QUOTES: [char; 5] = ['“', '”', '„', '‟', '″'];
 const TYPOGRAPHIC_SINGLE_QUOTES: [char; 5] = ['‘', '’', '‚', '‛', '′'];
-
-/// Why a settings file is not text.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SettingsDecodeError {
-    #[error("invalid UTF-16: save the file as UTF-8")]
-    InvalidUtf16,
-    /// The line is counted from 1.
-    #[error("line {line}: invalid UTF-8 character; save the file as UTF-8")]
-    InvalidUtf8 { line: usize },
-}
 
 /// Decodes a settings file and replaces typographic quotes and spaces.
 ///
@@ -23,39 +15,15 @@ pub enum SettingsDecodeError {
 ///
 /// # Errors
 /// If the encoding is not UTF-8 or UTF-16.
-pub fn decode_settings_file(bytes: Vec<u8>) -> Result<String, SettingsDecodeError> {
+pub fn decode_settings_file(bytes: Vec<u8>) -> Result<String, TextDecodeError> {
     let length = bytes.len();
-    let mut text = match utf16_units(&bytes) {
-        Some(units) => {
-            let text: Result<String, _> = char::decode_utf16(units).collect();
-            text.map_err(|_| SettingsDecodeError::InvalidUtf16)?
-        }
-        None => String::from_utf8(bytes).map_err(|error| {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            SettingsDecodeError::InvalidUtf8 { line: valid.iter().filter(|byte| **byte == b'\n').count() + 1 }
-        })?,
-    };
+    let mut text = decode_text(&bytes)?.into_owned();
     // In an invalid file, a new quote can combine with its neighbors, which changes where later strings begin.
     while let Some(plain) = Some(replace_typographic_characters(&text)).filter(|plain| *plain != text) {
         text = plain;
     }
     text.extend(std::iter::repeat_n('\n', length.saturating_sub(text.len())));
     Ok(text)
-}
-
-/// Returns the code units of a UTF-16 file, without its byte order mark. A file without a mark is UTF-16 if
-/// one byte of the first pair is zero, because settings in UTF-8 have no zero bytes.
-fn utf16_units(bytes: &[u8]) -> Option<Vec<u16>> {
-    let (from_bytes, mark_length): (fn([u8; 2]) -> u16, usize) = match bytes {
-        [0xff, 0xfe, ..] => (u16::from_le_bytes, 2),
-        [0xfe, 0xff, ..] => (u16::from_be_bytes, 2),
-        [first, 0, ..] if *first != 0 => (u16::from_le_bytes, 0),
-        [0, second, ..] if *second != 0 => (u16::from_be_bytes, 0),
-        _ => return None,
-    };
-    // An odd last byte becomes a lone surrogate, which is then refused.
-    let pair = |pair: &[u8]| pair.try_into().map_or(0xd800, from_bytes);
-    Some(bytes.get(mark_length..).unwrap_or_default().chunks(2).map(pair).collect())
 }
 
 /// Replaces typographic spaces and quotes outside of strings and comments. A typographic quote without a
@@ -157,9 +125,6 @@ mod tests {
                 assert!(decoded.len() >= bytes.len(), "the text has to cover the whole old file");
             }
         }
-        let error = |bytes: &[u8]| decode_settings_file(bytes.to_vec()).unwrap_err();
-        assert_eq!(error(&[0xff, 0xfe, b'a']), SettingsDecodeError::InvalidUtf16);
-        assert_eq!(error(b"a\nb = \"\xe4\""), SettingsDecodeError::InvalidUtf8 { line: 2 });
     }
 
     #[test]

@@ -73,15 +73,18 @@ impl NodeKubeconfig {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let field = |name: &str| {
-            let mut values = text.lines().filter_map(|line| line.trim().strip_prefix(name));
-            values.next().filter(|_| values.next().is_none()).map(|value| value.trim().to_owned())
+        let document = resources::yaml::read_document(text).ok();
+        let document = document.filter(|document| document.duplicate_keys.is_empty())?.value;
+        let field = |entry: &str, name: &str| {
+            let entries = document[format!("{entry}s")].as_array()?;
+            let mut values = entries.iter().filter_map(|named| named[entry][name].as_str());
+            values.next().filter(|_| values.next().is_none()).map(str::to_owned)
         };
         let decode = |value: String| String::from_utf8(BASE64.decode(value).ok()?).ok();
         Some(Self {
-            server: field("server:")?,
-            ca_certificates: decode(field("certificate-authority-data:")?)?,
-            certificate: decode(field("client-certificate-data:")?)?,
+            server: field("cluster", "server")?,
+            ca_certificates: decode(field("cluster", "certificate-authority-data")?)?,
+            certificate: decode(field("user", "client-certificate-data")?)?,
         })
     }
 

@@ -56,7 +56,7 @@ impl AuditLogConfig {
 
 fn read_audit_policy(path: &Path) -> Result<AuditPolicy> {
     let error_context = || format!("cannot load the audit policy {}", path.display());
-    let text = std::fs::read_to_string(path).with_context(error_context)?;
+    let text = text_file::read_text(path).with_context(error_context)?;
     AuditPolicy::parse(&text).with_context(error_context)
 }
 

@@ -1,7 +1,7 @@
 //! Applies the manifests in a directory of this node, and follows its changes.
 
 use std::collections::{BTreeSet, HashSet};
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -156,17 +156,25 @@ fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Reads all manifests, sorted by path.
+/// Reads all manifests, sorted by path. Follows links, and reads each directory once.
 fn read_directory(
     root: &Path,
     open_files: &HashSet<PathBuf>,
     known_identity: Option<&DirectoryIdentity>,
 ) -> io::Result<DirectoryContent> {
     let identity = load_identity(root, known_identity)?;
-    let mut content = DirectoryContent { identity, directories: vec![root.to_owned()], files: Vec::new() };
-    let mut next_directory = 0;
-    while let Some(directory) = content.directories.get(next_directory).cloned() {
-        next_directory += 1;
+    let mut content = DirectoryContent { identity, directories: Vec::new(), files: Vec::new() };
+    let real_root = root.canonicalize()?;
+    // Links come last, so that a directory with two paths is read under its own name.
+    let (mut directories, mut linked_directories) = (vec![root.to_owned()], BTreeSet::new());
+    let mut visited = HashSet::new();
+    while let Some(directory) = directories.pop().or_else(|| linked_directories.pop_first()) {
+        let real_path = directory.canonicalize()?;
+        // A link to a directory above the manifests would include all of the node's data.
+        let is_above_root = real_path != real_root && real_root.starts_with(&real_path);
+        if is_above_root || !visited.insert(real_path) {
+            continue;
+        }
         for entry in std::fs::read_dir(&directory)? {
             let entry = entry?;
             let path = entry.path();
@@ -174,15 +182,25 @@ fn read_directory(
             if entry.file_name().as_encoded_bytes().starts_with(b".") {
                 continue;
             }
-            if entry.file_type()?.is_dir() {
-                content.directories.push(path);
-            } else if is_manifest(&path) && !is_missing(&path) {
-                let relative_path = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
-                content
-                    .files
-                    .push(ManifestFile { path: relative_path, content: read_manifest(&path, open_files) });
-            }
+            let is_link = entry.file_type()?.is_symlink();
+            let file_content = match std::fs::metadata(&path) {
+                Ok(metadata) if metadata.is_dir() => {
+                    if is_link {
+                        linked_directories.insert(path);
+                    } else {
+                        directories.push(path);
+                    }
+                    continue;
+                }
+                Ok(metadata) if is_manifest(&path) => read_manifest(&path, &metadata, open_files),
+                // The target of a link can be a directory on a disk that is not mounted.
+                Err(error) if !is_missing(&path) => unreadable(&error),
+                _ => continue,
+            };
+            let relative_path = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
+            content.files.push(ManifestFile { path: relative_path, content: file_content });
         }
+        content.directories.push(directory);
     }
     content.files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(content)
@@ -237,23 +255,24 @@ fn is_manifest(path: &Path) -> bool {
 }
 
 /// Reads a file. If that is impossible, its objects stay as they are: the card may be failing.
-fn read_manifest(path: &Path, open_files: &HashSet<PathBuf>) -> FileContent {
+fn read_manifest(path: &Path, metadata: &Metadata, open_files: &HashSet<PathBuf>) -> FileContent {
     let mut skip_file = path.as_os_str().to_owned();
     skip_file.push(SKIP_SUFFIX);
     if open_files.contains(path) || Path::new(&skip_file).exists() {
         return FileContent::Ignored;
     }
-    let result = std::fs::metadata(path).and_then(|metadata| match metadata.len() {
-        0..=MAX_MANIFEST_BYTES => std::fs::read(path),
-        size => Err(io::Error::other(format!("the file has {} MiB, and at most 8 are possible", size >> 20))),
-    });
-    match result {
-        Ok(bytes) => FileContent::Text(String::from_utf8_lossy(&bytes).into_owned()),
-        Err(error) => {
-            tracing::warn!(file = %path.display(), %error, "cannot read manifest");
-            FileContent::Ignored
-        }
-    }
+    let invalid = |message: String| Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    let result = match metadata.len() {
+        _ if !metadata.is_file() => invalid("it is not a regular file".to_owned()),
+        0..=MAX_MANIFEST_BYTES => text_file::read_text(path),
+        size => invalid(format!("the file has {} MiB, and at most 8 are possible", size >> 20)),
+    };
+    result.map_or_else(|error| unreadable(&error), FileContent::Text)
+}
+
+fn unreadable(error: &io::Error) -> FileContent {
+    let is_temporary = error.kind() != io::ErrorKind::InvalidData;
+    FileContent::Unreadable { message: format!("cannot be read: {error}"), is_temporary }
 }
 
 #[cfg(test)]
@@ -292,12 +311,47 @@ mod tests {
         let expected_files = [
             ("apps/a.json", text("apps/a.json")),
             ("b.yml", text("b.yml")),
-            ("dangling.yaml", FileContent::Ignored),
+            ("dangling.yaml", unreadable(&rustix::io::Errno::NOENT.into())),
             ("link.yaml", text("notes.txt")),
             ("open.yaml", FileContent::Ignored),
             ("skipped.yaml", FileContent::Ignored),
         ];
         assert_eq!(files, expected_files.map(|(path, content)| (path.to_owned(), content)));
+    }
+
+    #[test]
+    fn linked_directories_are_read_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["manifests/own", "repo"] {
+            create_directory(&path(name)).unwrap();
+            std::fs::write(path(name).join("a.yaml"), b"\xff\xfea\0\r\0\n\0").unwrap();
+        }
+        std::fs::write(path("state.json"), "{}").unwrap();
+        std::fs::write(path("repo/latin1.yaml"), b"a: \xe4").unwrap();
+        for (link, target) in [
+            ("manifests/alias", "own"),
+            ("manifests/disk", "../missing"),
+            ("manifests/repo", "../repo"),
+            ("manifests/up", ".."),
+            ("repo/back", "../manifests"),
+            ("repo/itself", "."),
+        ] {
+            std::os::unix::fs::symlink(target, path(link)).unwrap();
+        }
+        let content = read_directory(&path("manifests"), &HashSet::new(), None).unwrap();
+        assert_eq!(content.directories, ["manifests", "manifests/own", "manifests/repo"].map(path));
+        let describe = |file: &ManifestFile| match &file.content {
+            FileContent::Unreadable { is_temporary, .. } => format!("{} temporary={is_temporary}", file.path),
+            content => format!("{} {content:?}", file.path),
+        };
+        let expected = [
+            "disk temporary=true",
+            r#"own/a.yaml Text("a\n")"#,
+            r#"repo/a.yaml Text("a\n")"#,
+            "repo/latin1.yaml temporary=false",
+        ];
+        assert_eq!(content.files.iter().map(describe).collect::<Vec<_>>(), expected);
     }
 
     #[test]

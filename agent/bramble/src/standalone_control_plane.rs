@@ -73,7 +73,7 @@ impl ControlPlaneArgs {
         let tokens = match &self.token_file {
             Some(path) => {
                 let error_context = || format!("cannot load --token-file {}", path.display());
-                let text = std::fs::read_to_string(path).with_context(error_context)?;
+                let text = text_file::read_text(path).with_context(error_context)?;
                 apiserver::StaticTokens::parse(&text).with_context(error_context)?
             }
             None => apiserver::StaticTokens::default(),

@@ -99,7 +99,7 @@ impl TrustedKeys {
             if size > MAX_PEM_SIZE {
                 return Err(UpdateKeyError::InvalidKey { what: key_name, kind: "public key" });
             }
-            keys.add_pem(&key_name, &std::fs::read_to_string(&path).map_err(|e| read_error(&path, e))?)?;
+            keys.add_pem(&key_name, &text_file::read_pem_text(&path).map_err(|e| read_error(&path, e))?)?;
         }
         if keys.0.is_empty() { Err(UpdateKeyError::NoTrustedKeys(directory.to_owned())) } else { Ok(keys) }
     }

@@ -1,7 +1,6 @@
 //! Reads the settings in the agent's `config.toml` that other programs on the node have to know. Works without an
 //! agent, and if other settings are invalid.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -51,7 +50,7 @@ impl Default for AgentSettings {
 impl AgentSettings {
     /// Reads the file below `root`. Without it, all settings have their defaults.
     pub(crate) fn load(root: &Path) -> Result<Self, AgentSettingsError> {
-        match fs::read_to_string(root.join(AGENT_CONFIG_FILE)) {
+        match text_file::read_text(&root.join(AGENT_CONFIG_FILE)) {
             Ok(text) => Self::parse(&text),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(AgentSettingsError::Read(error)),

@@ -184,7 +184,7 @@ mod tests {
         let files = (addon.manifests)(AddonSettings { status_port: 8088 });
         let parse = |file: ManifestFile| {
             let FileContent::Text(text) = file.content else { panic!("{} has no text", file.path) };
-            parse_manifest(&text, file.path.ends_with(".json")).unwrap()
+            parse_manifest(&text).unwrap()
         };
         files.into_iter().flat_map(parse).collect()
     }
@@ -221,7 +221,7 @@ mod tests {
         let texts = objects.iter().filter_map(|object| object.content["data"]["scrape.yaml"].as_str());
         let text: String = texts.collect();
         assert!(text.contains(":8088\n") && !text.contains("STATUS_PORT"), "{text}");
-        serde_yaml_ng::from_str::<Value>(&text).unwrap();
+        resources::yaml::read_document(&text).unwrap();
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub async fn apply_builtin_definitions(client: &ApiClient) -> Result<(), ApiErro
         ResourceApi::all_with(client.clone(), &ApiResource::from_gvk(&kind));
     let checksum = hex_digest(HELM_DEFINITIONS);
     // The file is part of this program, and a test reads it.
-    for mut object in parse_manifest(HELM_DEFINITIONS, false).unwrap_or_default() {
+    for mut object in parse_manifest(HELM_DEFINITIONS).unwrap_or_default() {
         let name = &object.id.name;
         let existing_object = definitions.get_opt(name).await?;
         let annotations = existing_object.and_then(|object| object.metadata.annotations);
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn definitions_are_valid() {
-        let objects = parse_manifest(HELM_DEFINITIONS, false).unwrap();
+        let objects = parse_manifest(HELM_DEFINITIONS).unwrap();
         let names: Vec<&str> = objects.iter().map(|object| object.id.name.as_str()).collect();
         assert_eq!(names, ["helmcharts.helm.cattle.io", "helmchartconfigs.helm.cattle.io"]);
     }

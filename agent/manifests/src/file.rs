@@ -4,7 +4,7 @@ use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManifestFile {
-    /// The path in the source. A file is JSON if its path ends with `.json`, and YAML otherwise.
+    /// The path in the source.
     pub path: String,
     pub content: FileContent,
 }
@@ -14,6 +14,11 @@ pub enum FileContent {
     Text(String),
     /// Changes of the file have no effect for now. Its objects stay as they are.
     Ignored,
+    /// The path cannot be read. The objects of the file, or of all files below the path, stay as they are.
+    Unreadable {
+        message: String,
+        is_temporary: bool,
+    },
 }
 
 /// Why a file, or one of its objects, was not applied.

@@ -48,11 +48,18 @@ impl SyncPlan {
         for ManifestFile { path, content } in files {
             let old_record = inventory.files.get(path);
             let mut new_record = old_record.cloned();
+            if let FileContent::Unreadable { message, is_temporary } = content {
+                let (message, is_temporary) = (message.clone(), *is_temporary);
+                plan.problems.push(ManifestProblem { file: path.clone(), message, is_temporary });
+                let prefix = format!("{path}/");
+                let files_below = inventory.files.iter().filter(|(other, _)| other.starts_with(&prefix));
+                plan.target.files.extend(files_below.map(|(path, record)| (path.clone(), record.clone())));
+            }
             if let FileContent::Text(text) = content {
                 let checksum = hex_digest(text);
                 let unchanged_record = old_record.filter(|record| record.checksum == checksum);
                 if unchanged_record.is_none_or(|record| !record.failed_objects.is_empty()) {
-                    match parse_manifest(text, path.ends_with(".json")) {
+                    match parse_manifest(text) {
                         Ok(objects) => {
                             let ids = objects.iter().map(|object| object.id.clone()).collect();
                             new_record =
@@ -138,6 +145,22 @@ pub(crate) fn hex_digest(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn objects_below_an_unreadable_path_stay() {
+        let files = ["repo/a.yaml", "repo2/b.yaml"].map(|path| ManifestFile {
+            path: path.to_owned(),
+            content: FileContent::Text(format!(
+                "{{apiVersion: v1, kind: Secret, metadata: {{name: {path}}}}}"
+            )),
+        });
+        let inventory = SyncPlan::new(&Inventory::default(), &files).target;
+        let content = FileContent::Unreadable { message: "no target".to_owned(), is_temporary: true };
+        let plan = SyncPlan::new(&inventory, &[ManifestFile { path: "repo".to_owned(), content }]);
+        let missing = inventory.objects_missing_in(&plan.target);
+        assert_eq!(missing.iter().map(|(path, _)| path).collect::<Vec<_>>(), ["repo2/b.yaml"]);
+        assert_eq!(plan.problems[0].to_string(), "repo: no target");
+    }
 
     fn config_map(name: &str) -> String {
         format!("---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n")

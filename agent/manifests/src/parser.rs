@@ -1,6 +1,6 @@
 //! Reads the objects of a manifest: YAML or JSON with any number of documents.
 
-use serde::Deserialize;
+use resources::yaml::{self, YamlError};
 use serde_json::Value;
 
 use crate::object::{ManifestObject, ObjectId};
@@ -21,9 +21,7 @@ pub(crate) struct InvalidDocument {
 enum DocumentProblem {
     /// The message contains the line and the column in the file.
     #[error(transparent)]
-    Yaml(#[from] serde_yaml_ng::Error),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
+    Yaml(#[from] YamlError),
     #[error("{0} is missing or not a text")]
     MissingText(&'static str),
     #[error("metadata.annotations is not a map")]
@@ -31,27 +29,16 @@ enum DocumentProblem {
 }
 
 /// Reads all objects. Lists are replaced by their items, and empty documents are ignored.
-pub(crate) fn parse_manifest(text: &str, is_json: bool) -> Result<Vec<ManifestObject>, InvalidDocument> {
-    let documents: Box<dyn Iterator<Item = Result<Value, DocumentProblem>>> = if is_json {
-        let documents = serde_json::Deserializer::from_str(text).into_iter::<Value>();
-        Box::new(documents.map(|result| result.map_err(DocumentProblem::from)))
-    } else {
-        Box::new(serde_yaml_ng::Deserializer::from_str(text).map(read_yaml_document))
-    };
+pub(crate) fn parse_manifest(text: &str) -> Result<Vec<ManifestObject>, InvalidDocument> {
     let mut objects = Vec::new();
-    for (index, document) in documents.enumerate() {
+    for (index, document) in yaml::read_documents(text).into_iter().enumerate() {
         let document_number = index + 1;
-        let result = document.and_then(|value| collect_objects(value, document_number, &mut objects));
+        let result = document
+            .map_err(DocumentProblem::from)
+            .and_then(|document| collect_objects(document.value, document_number, &mut objects));
         result.map_err(|problem| InvalidDocument { document: document_number, problem })?;
     }
     Ok(objects)
-}
-
-fn read_yaml_document(document: serde_yaml_ng::Deserializer<'_>) -> Result<Value, DocumentProblem> {
-    let mut value = serde_yaml_ng::Value::deserialize(document)?;
-    value.apply_merge()?;
-    // This also converts keys such as `80` to text.
-    Ok(serde_json::to_value(value)?)
 }
 
 fn collect_objects(
@@ -97,13 +84,12 @@ fn text_at(value: &Value, pointer: &str, field: &'static str) -> Result<String, 
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
 
-    fn names(text: &str, is_json: bool) -> Vec<String> {
-        let objects = parse_manifest(text, is_json).unwrap();
+    fn names(text: &str) -> Vec<String> {
+        let objects = parse_manifest(text).unwrap();
         objects.iter().map(|object| format!("{}:{}", object.document, object.id)).collect()
     }
 
@@ -112,27 +98,29 @@ mod tests {
         let text = "# Comment\n---\napiVersion: v1\nkind: Namespace\nmetadata: {name: a}\n---\n---\n\
             apiVersion: v1\nkind: List\nitems:\n- {apiVersion: v1, kind: Secret, metadata: {name: b, namespace: a}}\n\
             - {apiVersion: v1, kind: Secret, metadata: {name: c}}\n";
-        let objects = parse_manifest(text, false).unwrap();
+        let objects = parse_manifest(text).unwrap();
         let ids: Vec<String> = objects.iter().map(|object| object.id.to_string()).collect();
         assert_eq!(ids, ["Namespace a", "Secret a/b", "Secret c"]);
         let json = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}}
             {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "b"}}"#;
-        assert_eq!(names(json, true), ["1:Pod a", "2:Pod b"]);
-        assert!(names("", false).is_empty() && names("", true).is_empty());
+        assert_eq!(names(json), ["1:Pod a", "2:Pod b"]);
+        assert!(names("").is_empty());
     }
 
     #[test]
     fn yaml_becomes_json_as_with_kubectl() {
         let text = "x: &common {app: web}\napiVersion: v1\nkind: ConfigMap\n\
-            metadata: {name: a, uid: u, resourceVersion: '7', labels: {<<: *common, tier: front}}\ndata: {80: web}\n";
-        let object = parse_manifest(text, false).unwrap().remove(0).content;
+            metadata: {name: a, uid: u, resourceVersion: '7', labels: {<<: *common, tier: front}}\ndata: {80: web}\n\
+            immutable: no\nimmutable: yes\nmode: 0644\n";
+        let object = parse_manifest(text).unwrap().remove(0).content;
         assert_eq!(object["metadata"], json!({"name": "a", "labels": {"app": "web", "tier": "front"}}));
         assert_eq!(object["data"], json!({"80": "web"}));
+        assert_eq!((&object["immutable"], &object["mode"]), (&json!(true), &json!(420)));
     }
 
     #[test]
     fn mistakes_name_document_and_field() {
-        let error = |text: &str| parse_manifest(text, false).unwrap_err().to_string();
+        let error = |text: &str| parse_manifest(text).unwrap_err().to_string();
         let valid = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\n";
         assert_eq!(
             error(&format!("{valid}---\napiVersion: v1\nkind: Pod\n")),
@@ -143,12 +131,5 @@ mod tests {
         assert!(error("kind: 'a\n").contains("line "));
         let annotations = "apiVersion: v1\nkind: Pod\nmetadata: {name: a, annotations: x}\n";
         assert_eq!(error(annotations), "document 1: metadata.annotations is not a map");
-    }
-
-    proptest! {
-        #[test]
-        fn any_text_is_read_or_refused(text in "[-a-z{}\\[\\]:,&*<'\"#!|> \n]{0,80}", is_json: bool) {
-            let _ = parse_manifest(&text, is_json);
-        }
     }
 }

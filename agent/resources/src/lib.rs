@@ -3,7 +3,7 @@
 //!
 //! An object is a [`serde_json::Value`], so that one engine serves all kinds. A [`KindDescriptor`] holds what
 //! differs between kinds: built-in ones are constants in `kinds`, custom ones come from their definitions.
-//! Both have a `schema` of their fields. A request body is decoded ([`protobuf::decode_object`], or as JSON),
+//! Both have a `schema` of their fields. A request body is decoded ([`protobuf::decode_object`], [`yaml`] or JSON),
 //! changed by a [`patch`], checked against the fields of its kind ([`normalization::normalize_object`]),
 //! given its defaults and validated. A response holds the object itself or a row of a [`table`].
 //!
@@ -42,6 +42,7 @@ pub mod storage;
 mod subresource;
 pub mod table;
 pub mod time;
+pub mod yaml;
 
 pub use builtin_kind::{BuiltinKind, CellContext, StorageVersion, TableColumn};
 pub use descriptor::{KindDescriptor, api_version};

@@ -329,9 +329,9 @@ fn build_http_client(
         builder = builder.no_proxy();
     }
     if let Some(path) = ca_file {
-        let pem = std::fs::read(path)
+        let pem = text_file::read_pem_text(path)
             .map_err(|e| RegistryError::unreadable(format!("read certificate {}", path.display()), e))?;
-        builder = builder.tls_certs_merge([reqwest::Certificate::from_pem(&pem)?]);
+        builder = builder.tls_certs_merge([reqwest::Certificate::from_pem(pem.as_bytes())?]);
     }
     Ok(builder.build()?)
 }

@@ -18,11 +18,12 @@ use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilde
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use resources::yaml::{self, YamlError};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
-use serde_yaml_ng::Value;
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tower::BoxError;
 
@@ -92,7 +93,7 @@ impl BearerToken {
     fn authorization(&self) -> Result<HeaderValue, KubeconfigProblem> {
         let token = match self {
             Self::Text(text) => text.clone(),
-            Self::File(path) => std::fs::read_to_string(path).map_err(read_error(path))?,
+            Self::File(path) => text_file::read_text(path).map_err(read_error(path))?,
         };
         Ok(HeaderValue::try_from(format!("Bearer {}", token.trim()))?)
     }
@@ -116,7 +117,7 @@ enum KubeconfigProblem {
         source: io::Error,
     },
     #[error("it is not a valid kubeconfig")]
-    InvalidYaml(#[from] serde_yaml_ng::Error),
+    InvalidYaml(#[from] YamlError),
     #[error("it has no {kind} {name:?}")]
     MissingEntry { kind: &'static str, name: String },
     #[error(
@@ -152,8 +153,8 @@ pub fn client_from_kubeconfig(kubeconfig: &Path) -> Result<ApiClient, Kubeconfig
 }
 
 fn load_kubeconfig(kubeconfig: &Path) -> Result<ApiClient, KubeconfigProblem> {
-    let text = std::fs::read(kubeconfig).map_err(read_error(kubeconfig))?;
-    let settings: KubeconfigFile = serde_yaml_ng::from_slice(&text)?;
+    let text = text_file::read_text(kubeconfig).map_err(read_error(kubeconfig))?;
+    let settings: KubeconfigFile = yaml::read_document(&text)?.into_typed()?;
     let context = find_entry(settings.contexts, "context", &settings.current_context)?;
     let cluster = find_entry(settings.clusters, "cluster", &context.cluster)?;
     let user = find_entry(settings.users, "user", &context.user)?;
@@ -169,7 +170,7 @@ fn load_kubeconfig(kubeconfig: &Path) -> Result<ApiClient, KubeconfigProblem> {
         (Some(data), _) => Ok(Some(BASE64_STANDARD.decode(data)?)),
         (None, Some(file)) => {
             let path = directory.join(file);
-            std::fs::read(&path).map_err(read_error(&path)).map(Some)
+            text_file::read_pem_text(&path).map_err(read_error(&path)).map(|text| Some(text.into_bytes()))
         }
         (None, None) => Ok::<_, KubeconfigProblem>(None),
     };

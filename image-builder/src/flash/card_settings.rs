@@ -67,7 +67,7 @@ impl CardSettings {
 /// Reads the cluster secret of a batch of cards. If the file does not exist, creates it with a new secret.
 pub(crate) fn read_or_create_secret(file: &Path) -> Result<String> {
     let name = || file.display().to_string();
-    let text = match std::fs::read_to_string(file) {
+    let text = match text_file::read_text(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let mut bytes = [0_u8; 20];
             ring::rand::SystemRandom::new()

@@ -6,19 +6,17 @@ use axum::body::{Body, HttpBody};
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use resources::yaml::{self, YamlLimits};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use std::cell::{Cell, RefCell};
+use std::fmt::Display;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 /// Memory that a decoded document may use, as a multiple of the size limit of bodies.
 const MAX_MEMORY_FACTOR: usize = 8;
-
-/// The YAML library buffers a whole document as events of about 150 bytes each. This limits the memory that
-/// they take.
-const MAX_YAML_INDICATORS: usize = 100_000;
 
 const ACCEPTED_MEDIA_TYPES: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 
@@ -85,24 +83,7 @@ pub(super) fn decode_body(media_type: &str, bytes: &[u8], limit: usize) -> Resul
                 Status::bad_request(format!("couldn't get version/kind; json parse error: {e}"))
             })?
         }
-        "application/yaml" | "application/x-yaml" | "text/yaml" => {
-            if count_yaml_indicators(bytes) > MAX_YAML_INDICATORS {
-                return Err(Status::bad_request(format!(
-                    "error converting YAML to JSON: the document may have more than {MAX_YAML_INDICATORS} parts: \
-                     send it as JSON"
-                )));
-            }
-            let yaml = serde_yaml_ng::Deserializer::from_slice(bytes);
-            let value = seed
-                .deserialize(yaml)
-                .map_err(|e| Status::bad_request(format!("error converting YAML to JSON: yaml: {e}")))?;
-            let duplicate_message = if state.duplicates.borrow().is_empty() {
-                None
-            } else {
-                yaml_duplicate_key_message(bytes, limit)
-            };
-            return Ok((value, duplicate_message.into_iter().collect()));
-        }
+        "application/yaml" | "application/x-yaml" | "text/yaml" => return decode_yaml(bytes, limit),
         "application/vnd.kubernetes.protobuf" => resources::protobuf::decode_object(bytes)
             .map_err(|e| Status::bad_request(format!("the protobuf body cannot be read: {e}")))?,
         other => {
@@ -116,41 +97,40 @@ pub(super) fn decode_body(media_type: &str, bytes: &[u8], limit: usize) -> Resul
     Ok((value, duplicates.into_iter().map(|field| format!("duplicate field {field:?}")).collect()))
 }
 
-/// Returns upstream's message about the first duplicate key of a YAML document. The parser reports line
-/// numbers only in errors, so the document is parsed again and fails at that key.
-fn yaml_duplicate_key_message(bytes: &[u8], limit: usize) -> Option<String> {
-    let state = DecodeState { fail_on_duplicate: true, ..DecodeState::new(limit) };
-    let seed = ValueSeed { state: &state, depth: MAX_NESTING_DEPTH };
-    let error = seed.deserialize(serde_yaml_ng::Deserializer::from_slice(bytes)).err()?;
-    let (line, name) = (error.location()?.line(), state.duplicates.take().pop()?);
-    Some(format!("yaml: unmarshal errors:\n  line {line}: key {name:?} already set in map"))
+/// Decodes a patch like [`decode_body`]. It is JSON, or for an apply also YAML.
+pub(super) fn decode_patch(media_type: &str, bytes: &[u8], limit: usize) -> Result<(Value, Vec<String>)> {
+    // Most clients apply JSON, which is faster to decode. But YAML in flow style begins with a brace too.
+    match decode_body("application/json", bytes, limit) {
+        Err(_) if media_type.ends_with("+yaml") => decode_yaml(bytes, limit),
+        result => result,
+    }
 }
 
-/// Counts the characters that can start a YAML event. There are at most four events for each of them.
-fn count_yaml_indicators(bytes: &[u8]) -> usize {
-    bytes.iter().filter(|byte| matches!(byte, b',' | b':' | b'[' | b'{' | b'-' | b'?')).count()
+fn decode_yaml(bytes: &[u8], limit: usize) -> Result<(Value, Vec<String>)> {
+    let invalid =
+        |error: &dyn Display| Status::bad_request(format!("error converting YAML to JSON: yaml: {error}"));
+    let text = text_file::decode_text(bytes).map_err(|error| invalid(&error))?;
+    let limits =
+        YamlLimits { memory_bytes: limit.saturating_mul(MAX_MEMORY_FACTOR), depth: MAX_NESTING_DEPTH };
+    let document = yaml::read_request_document(&text, limits).map_err(|error| invalid(&error))?;
+    let lines: String = document.duplicate_keys.iter().map(|duplicate| format!("\n  {duplicate}")).collect();
+    let message = (!lines.is_empty()).then(|| format!("yaml: unmarshal errors:{lines}"));
+    Ok((document.value, message.into_iter().collect()))
 }
 
-/// State of decoding one document. It limits the memory of the result, because `[1,1,...]` takes many times
-/// its size, and aliases can make a small YAML document huge.
+/// State of decoding one JSON document. It limits the memory of the result, because `[1,1,...]` takes many
+/// times its size.
 struct DecodeState {
     bytes_left: Cell<usize>,
     /// The path of the current value, for error messages.
     path: RefCell<Vec<PathSegment>>,
     duplicates: RefCell<Vec<String>>,
-    /// Fail at the first duplicate field, and store its name only.
-    fail_on_duplicate: bool,
 }
 
 impl DecodeState {
     fn new(limit: usize) -> Self {
         let bytes_left = Cell::new(limit.saturating_mul(MAX_MEMORY_FACTOR));
-        Self {
-            bytes_left,
-            path: RefCell::default(),
-            duplicates: RefCell::default(),
-            fail_on_duplicate: false,
-        }
+        Self { bytes_left, path: RefCell::default(), duplicates: RefCell::default() }
     }
 
     fn reserve_memory<E: Error>(&self, bytes: usize) -> std::result::Result<(), E> {
@@ -265,9 +245,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Value, A::Error> {
         let mut fields = Map::new();
-        while let Some(name) =
-            map.next_key_seed(FieldNameSeed { state: self.state, previous_fields: &fields })?
-        {
+        while let Some(name) = map.next_key::<String>()? {
             self.state.reserve_memory(
                 CAPACITY_FACTOR * (size_of::<String>() + size_of::<Value>())
                     + ALLOCATOR_OVERHEAD
@@ -282,35 +260,6 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             fields.insert(name, value);
         }
         Ok(fields.into())
-    }
-}
-
-struct FieldNameSeed<'a> {
-    state: &'a DecodeState,
-    previous_fields: &'a Map<String, Value>,
-}
-
-impl<'de> DeserializeSeed<'de> for FieldNameSeed<'_> {
-    type Value = String;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> std::result::Result<String, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for FieldNameSeed<'_> {
-    type Value = String;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_str<E: Error>(self, name: &str) -> std::result::Result<String, E> {
-        if self.state.fail_on_duplicate && self.previous_fields.contains_key(name) {
-            self.state.duplicates.replace(vec![name.to_owned()]);
-            return Err(E::custom("already set"));
-        }
-        Ok(name.to_owned())
     }
 }
 
@@ -334,6 +283,19 @@ mod tests {
     }
 
     #[test]
+    fn yaml_is_read_as_kubectl_reads_it() {
+        let expected = json!({"a": {"mode": 420}, "b": {"mode": 420, "set": true}});
+        let flow = "{a: &a {mode: 0644}, b: {<<: *a, set: yes}}";
+        let utf16: Vec<u8> =
+            format!("\u{feff}{flow}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for body in [flow.as_bytes(), &utf16, expected.to_string().as_bytes()] {
+            assert_eq!(decode_body("application/yaml", body, LIMIT).unwrap().0, expected);
+            assert_eq!(decode_patch("application/apply-patch+yaml", body, LIMIT).unwrap().0, expected);
+        }
+        assert!(decode_patch("application/merge-patch+json", flow.as_bytes(), LIMIT).is_err());
+    }
+
+    #[test]
     fn syntax_errors_have_a_position() {
         assert!(decode_error("application/json", "{\"a\": tru}").contains("line 1 column"));
         assert!(decode_error("application/yaml", "a: [1,\nb: {").contains("line"));
@@ -353,9 +315,7 @@ mod tests {
         assert!(decode_error("application/yaml", &yaml_with_aliases).contains("too large"));
         let flat_list = format!("[{}1]", "1,".repeat(LIMIT / 2 - 2));
         assert!(decode_error("application/json", &flat_list).contains("too large"));
-        assert!(
-            decode_error("application/yaml", &flat_list).contains("more than 100000 parts: send it as JSON")
-        );
+        assert!(decode_error("application/yaml", &flat_list).contains("too large"));
         let empty_objects = format!("{{{}\"x\":1}}", "\"a\":{},".repeat(LIMIT / 8));
         assert!(decode_error("application/json", &empty_objects).contains("too large"));
         let ordinary_object: Map<String, Value> =

@@ -280,9 +280,7 @@ impl RequestHandler {
     async fn read_patch(&self, request: Request<Body>) -> Result<(Value, Vec<String>)> {
         let trail = AuditTrail::from_request(&request);
         let (media_type, bytes) = self.read_body_bytes(request).await?;
-        let is_json = !media_type.ends_with("+yaml") || bytes.trim_ascii_start().starts_with(b"{");
-        let base_media_type = if is_json { "application/json" } else { "application/yaml" };
-        let decoded_body = request_body::decode_body(base_media_type, &bytes, self.config.max_body_bytes)?;
+        let decoded_body = request_body::decode_patch(&media_type, &bytes, self.config.max_body_bytes)?;
         trail.record_request_object(&decoded_body.0);
         Ok(decoded_body)
     }

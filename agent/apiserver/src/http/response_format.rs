@@ -251,7 +251,7 @@ impl ResponseFormat {
     fn encode(&self, value: &Value) -> Result<(&'static str, Vec<u8>)> {
         let bytes = match self.encoding {
             ResponseEncoding::Yaml => {
-                let text = serde_yaml_ng::to_string(value).map_err(Status::internal_error)?;
+                let text = resources::yaml::write_document(value).map_err(Status::internal_error)?;
                 return Ok(("application/yaml", text.into_bytes()));
             }
             ResponseEncoding::Protobuf => {

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use bramble_toml::{MAX_SETTINGS_FILE_SIZE, SettingsDecodeError, decode_settings_file};
+use bramble_toml::{MAX_SETTINGS_FILE_SIZE, decode_settings_file};
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::{MountFlags, mount_remount};
 
@@ -35,7 +35,7 @@ pub enum SettingsFileError {
     InvalidEncoding {
         name: &'static str,
         #[source]
-        source: SettingsDecodeError,
+        source: text_file::TextDecodeError,
     },
     #[error("there is a {0} but no {SETTINGS_FILE}: rename it")]
     Misnamed(&'static str),

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use resources::yaml::{self, YamlError};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -30,10 +31,8 @@ pub enum PodFileError {
     Read(#[source] io::Error),
     #[error("the file is larger than {limit} bytes", limit = MAX_FILE_BYTES)]
     TooLarge,
-    #[error("the file is not valid JSON")]
-    Json(#[source] serde_json::Error),
-    #[error("the file is not valid YAML")]
-    Yaml(#[source] serde_yaml_ng::Error),
+    #[error("the file is not valid YAML or JSON")]
+    Syntax(#[source] YamlError),
     #[error("the file does not define a Pod (apiVersion: v1, kind: Pod)")]
     NotAPod,
     #[error("{path} refers to {plural}: static pods run without the API, so they cannot use its objects")]
@@ -54,16 +53,12 @@ pub fn read_pod_file(path: &Path, node_name: &str) -> Result<Option<PodFile>, Po
     if metadata.len() > MAX_FILE_BYTES {
         return Err(PodFileError::TooLarge);
     }
-    let text = std::fs::read_to_string(path).map_err(PodFileError::Read)?;
+    let text = text_file::read_text(path).map_err(PodFileError::Read)?;
     parse_pod(&text, node_name, Timestamp::now()).map(Some)
 }
 
 fn parse_pod(text: &str, node_name: &str, now: Timestamp) -> Result<PodFile, PodFileError> {
-    let mut object: Value = if text.trim_start().starts_with('{') {
-        serde_json::from_str(text).map_err(PodFileError::Json)?
-    } else {
-        serde_yaml_ng::from_str(text).map_err(PodFileError::Yaml)?
-    };
+    let mut object = yaml::read_document(text).map_err(PodFileError::Syntax)?.value;
     let kind = resources::find_builtin_by_resource("", "v1", "pods")
         .filter(|_| object["apiVersion"] == "v1" && object["kind"] == "Pod")
         .ok_or(PodFileError::NotAPod)?;
@@ -84,7 +79,7 @@ fn parse_pod(text: &str, node_name: &str, now: Timestamp) -> Result<PodFile, Pod
             causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect();
         return Err(PodFileError::Invalid(causes.join("; ")));
     }
-    let pod = api_client::convert_json(&object).map_err(PodFileError::Json)?;
+    let pod = api_client::convert_json(&object).map_err(|error| PodFileError::Invalid(error.to_string()))?;
     Ok(PodFile { pod, unknown_fields: violations.unknown_fields })
 }
 
@@ -170,10 +165,10 @@ mod tests {
     fn invalid_files_are_refused_with_the_reason() {
         for (text, expected) in [
             (String::new(), "the file"),
-            ("kind: Pod\nmetadata: {".to_owned(), "the file is not valid YAML: "),
-            ("{\"kind\": \"Pod\"".to_owned(), "the file is not valid JSON: "),
+            ("kind: Pod\nmetadata: {".to_owned(), "the file is not valid YAML or JSON: line 2"),
+            ("{\"kind\": \"Pod\"".to_owned(), "the file is not valid YAML or JSON: invalid JSON"),
             ("apiVersion: apps/v1\nkind: Deployment\n".to_owned(), "the file does not define a Pod"),
-            (format!("{WEB_POD}---\n{WEB_POD}"), "the file is not valid YAML: "),
+            (format!("{WEB_POD}---\n{WEB_POD}"), "the file is not valid YAML or JSON: expected one document"),
             (WEB_POD.replace("name: web, labels", "labels"), "metadata.name: Required value"),
             (WEB_POD.replace("containers", "contianers"), "spec.containers: Required value"),
             (WEB_POD.replace("{name: web, image: 'nginx:1'}", "web"), "json: cannot unmarshal string"),
@@ -185,6 +180,19 @@ mod tests {
             let error = parse(&text).unwrap_err();
             assert!(error.starts_with(expected), "{text}\n{error}");
         }
+    }
+
+    #[test]
+    fn file_is_read_as_kubectl_reads_it() {
+        let text = format!(
+            "\u{feff}{WEB_POD}  <<: {{hostNetwork: yes}}\n  volumes: [{{name: v, downwardAPI: {{defaultMode: 0400}}}}]\n---\n"
+        );
+        let bytes: Vec<u8> = text.replace('\n', "\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        let spec = json!(read_pod_file(file.path(), "n1").unwrap().unwrap().pod.spec);
+        assert_eq!(spec["hostNetwork"], true);
+        assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o400);
     }
 
     #[test]

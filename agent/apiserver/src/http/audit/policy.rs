@@ -2,13 +2,14 @@
 //! I/O.
 
 use crate::authorization::resource_with_subresource;
+use resources::yaml::{self, YamlError};
 use serde::Deserialize;
 
 /// Why an audit policy cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum AuditPolicyError {
     #[error("cannot parse the audit policy")]
-    Syntax(#[from] serde_yaml_ng::Error),
+    Syntax(#[from] YamlError),
     #[error("{api_version} {kind} is not a Policy of audit.k8s.io/v1")]
     OtherKind { api_version: String, kind: String },
     /// Has the name of the field, and what is wrong with it.
@@ -144,7 +145,11 @@ pub(crate) struct AuditDecision {
 impl AuditPolicy {
     /// Parses and validates a policy in YAML or JSON. Errors name the invalid field.
     pub fn parse(text: &str) -> Result<Self, AuditPolicyError> {
-        let policy: Self = serde_yaml_ng::from_str(text)?;
+        let document = yaml::read_document(text)?;
+        if let Some(duplicate) = document.duplicate_keys.first() {
+            return Err(AuditPolicyError::InvalidField(duplicate.to_string()));
+        }
+        let policy: Self = document.into_typed()?;
         if (policy.api_version.as_str(), policy.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
             return Err(AuditPolicyError::OtherKind { api_version: policy.api_version, kind: policy.kind });
         }
@@ -287,7 +292,7 @@ rules:
 - level: Request
   resources: [{resources: [configmaps], resourceNames: [seen]}]
   namespaces: [kube-system]
-  omitManagedFields: true
+  omitManagedFields: yes
 - level: Metadata
   resources: [{resources: [secrets, pods/log, '*/scale']}, {group: apps}]
   omitStages: [ResponseStarted]
@@ -351,7 +356,11 @@ rules:
         for (text, why) in [
             ("apiVersion: v1\nkind: Policy\nrules: [{level: None}]", "not a Policy"),
             ("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: []", "rules: between"),
-            ("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: All}]", "unknown variant `All`"),
+            (
+                "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: All}]",
+                "rules[0].level: unknown variant `All`",
+            ),
+            ("rules: []\nrules: []", "line 2: key \"rules\" already set"),
             (
                 "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: None, user: [a]}]",
                 "unknown field `user`",
