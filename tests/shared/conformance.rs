@@ -63,6 +63,31 @@ spec:
     ports: [{containerPort: 80, hostPort: 8088}]
 ---
 apiVersion: v1
+kind: Pod
+metadata: {name: node-sysctl}
+spec:
+  securityContext: {sysctls: [{name: vm.no_such_parameter, value: "1"}]}
+  containers: [{name: main, image: busybox}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: apparmor}
+spec:
+  containers: [{name: main, image: busybox, securityContext: {appArmorProfile: {type: RuntimeDefault}}}]
+---
+apiVersion: node.k8s.io/v1
+kind: RuntimeClass
+metadata: {name: conformance-gvisor}
+handler: runsc
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: gvisor}
+spec:
+  runtimeClassName: conformance-gvisor
+  containers: [{name: main, image: busybox}]
+---
+apiVersion: v1
 kind: Service
 metadata: {name: own}
 spec: {ports: [{port: 80}]}
@@ -80,6 +105,11 @@ fn volumes_are_updated_and_ports_and_endpoints_reach_pods() {
     wait_for_file_content("/proc/sys/kernel/shm_rmid_forced", "1");
     let error = cluster.expect_failure(1, "kubectl exec reader -- sh -c 'echo x > /changed/one'");
     assert!(error.to_lowercase().contains("read-only"), "{error}");
+
+    // Pods do not run with less isolation than they request.
+    cluster.wait_for_output(1, "kubectl get pod node-sysctl", "SysctlForbidden", 60);
+    cluster.wait_for_output(1, "kubectl describe pod apparmor", "remove securityContext.appArmorProfile", 60);
+    cluster.wait_for_output(1, "kubectl describe pod gvisor", "does not have the handler \"runsc\"", 60);
 
     // An image volume holds the whole image, or a part of it with `subPath`.
     wait_for_file_content("/image/www/index.html", "Hello from a container");

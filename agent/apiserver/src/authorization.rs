@@ -258,7 +258,7 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
         ("", "configmaps" | "secrets" | "persistentvolumeclaims", "") if is_read => {
             authorize_referenced_object(node, a, facts)
         }
-        ("", "persistentvolumes", "") => allow_if(a.verb == "get"),
+        ("", "persistentvolumes", "") | ("node.k8s.io", "runtimeclasses", "") => allow_if(a.verb == "get"),
         ("", "serviceaccounts", "token") if a.verb == "create" => authorize_referenced_object(node, a, facts),
         ("", "pods" | "services" | "endpoints" | "namespaces", "") => allow_if(is_read),
         ("discovery.k8s.io", "endpointslices", "") | ("networking.k8s.io", "networkpolicies", "") => {

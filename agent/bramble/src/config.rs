@@ -69,6 +69,8 @@ pub struct AgentConfig {
     pub reserved: kubelet::ReservedSettings,
     /// The most processes and threads of one pod, or -1 for no limit.
     pub pod_pids_limit: i64,
+    /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
+    pub allowed_unsafe_sysctls: Vec<String>,
     /// The directory of static pods. If empty, there are none.
     pub static_pod_path: PathBuf,
     /// Settings of image registries by host.
@@ -122,6 +124,7 @@ impl Default for AgentConfig {
             ingress: IngressSettings::default(),
             reserved: kubelet::ReservedSettings::default(),
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
+            allowed_unsafe_sysctls: kubelet::DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             static_pod_path: "/etc/bramble/static-pods".into(),
             registries: BTreeMap::new(),
         }
@@ -131,7 +134,7 @@ impl Default for AgentConfig {
 impl AgentConfig {
     /// Reads the configuration file. If it does not exist, all settings have their defaults.
     pub fn from_file(path: &Path) -> Result<Self> {
-        let text = match std::fs::read_to_string(path) {
+        let text = match text_file::read_text(path) {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
             Err(e) => {
@@ -260,6 +263,9 @@ mod tests {
             config.runtime_config().registries.hosts["docker.io"].mirrors,
             ["http://192.168.1.1:5000"]
         );
+        let utf16 = "\u{feff}api_port = 1\r\n".encode_utf16().flat_map(u16::to_le_bytes);
+        std::fs::write(&path, utf16.collect::<Vec<u8>>()).unwrap();
+        assert_eq!(AgentConfig::from_file(&path).unwrap().api_port, 1);
         std::fs::write(&path, "node_nam = \"pi\"").unwrap();
         assert!(format!("{:#}", AgentConfig::from_file(&path).unwrap_err()).contains("node_nam"));
         for (text, expected) in [

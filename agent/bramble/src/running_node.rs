@@ -567,6 +567,7 @@ impl NodeComponents<'_> {
             eviction: self.config.eviction_config()?,
             reserved: self.config.reserved_resources()?,
             pod_pids_limit: u64::try_from(self.config.pod_pids_limit).ok(),
+            allowed_unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
             static_pod_path: Some(self.config.static_pod_path.clone())
                 .filter(|path| !path.as_os_str().is_empty()),
             ..kubelet::KubeletConfig::default()

@@ -14,6 +14,7 @@ use scheduler::AdmissionFailure;
 use crate::eviction::{EVICTED_REASON, NodePressure, PressureCondition};
 use crate::local_node::LocalNode;
 use crate::machine_info::MachineInfo;
+use crate::pod_security::check_sysctls_are_allowed;
 use crate::pod_source::is_static_pod;
 use crate::preemption;
 use crate::resource_limits::qos_class;
@@ -41,6 +42,10 @@ impl LocalNode {
         }
         check_node_pressure(pod, &self.pressure.borrow())?;
         check_pod_os(pod)?;
+        if let Some(spec) = &pod.spec {
+            check_sysctls_are_allowed(spec, &self.config.allowed_unsafe_sysctls)
+                .map_err(|error| new_rejection("SysctlForbidden", &error.to_string()))?;
+        }
         let is_static = is_static_pod(pod);
         let api_node = if is_static {
             tokio::time::timeout(STATIC_POD_NODE_TIMEOUT, self.read_node_object()).await.ok()

@@ -71,8 +71,6 @@ pub enum ContainerSpecError {
     NoPodSpec,
     #[error("no command specified")]
     NoCommand,
-    #[error("this node does not support {0}")]
-    UnsupportedIsolation(&'static str),
     #[error("container's runAsUser breaks non-root policy")]
     RunsAsRoot,
     #[error("container has runAsNonRoot and image will run as root")]
@@ -105,7 +103,6 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
     let vars: BTreeMap<String, String> = input.env_vars.iter().cloned().collect();
     let uid = input.pod.metadata.uid.as_deref().unwrap_or_default();
     let pod_cgroup = resource_limits::pod_cgroup_path(Some(spec), uid);
-    reject_unsupported_isolation(spec, &container_context, &pod_context)?;
     let args = env::container_command_line(input.container, input.image, &vars);
     if args.is_empty() {
         return Err(ContainerSpecError::NoCommand);
@@ -124,6 +121,7 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
         working_dir: working_dir.unwrap_or_else(|| input.image.working_dir.clone()),
         user: container_user(&container_context, &pod_context, input.image)?,
         supplemental_groups: supplemental_groups(&pod_context),
+        ignores_image_groups: pod_context.supplemental_groups_policy.as_deref() == Some("Strict"),
         mounts: make_mounts(&input, spec, &vars)?,
         cgroup: format!("{pod_cgroup}/{}", input.container_id),
         resources: resource_limits::container_cgroup_settings(spec, input.container, input.node_memory_bytes),
@@ -141,28 +139,6 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
         labels: container_labels(&input, spec, &pod_cgroup),
         sandbox: input.sandbox,
     })
-}
-
-/// Rejects security settings that nodes do not support. Ignoring them would run the container with less
-/// isolation than requested.
-fn reject_unsupported_isolation(
-    spec: &PodSpec,
-    container_context: &SecurityContext,
-    pod_context: &PodSecurityContext,
-) -> Result<(), ContainerSpecError> {
-    let seccomp = container_context.seccomp_profile.as_ref().or(pod_context.seccomp_profile.as_ref());
-    let app_armor = container_context.app_armor_profile.as_ref().or(pod_context.app_armor_profile.as_ref());
-    let feature = match () {
-        () if spec.host_users == Some(false) => "user namespaces (hostUsers: false)",
-        () if seccomp.is_some_and(|profile| profile.type_ == "Localhost") => {
-            "seccomp profiles of the node (Localhost)"
-        }
-        () if app_armor.is_some_and(|profile| profile.type_ == "Localhost") => {
-            "AppArmor profiles (Localhost)"
-        }
-        () => return Ok(()),
-    };
-    Err(ContainerSpecError::UnsupportedIsolation(feature))
 }
 
 /// Whether a container of the pod can install packet filters. Service meshes and VPN clients select packets by the
@@ -234,11 +210,12 @@ fn verify_run_as_non_root(uid: Option<i64>, image_user: &str) -> Result<(), Cont
     match (uid, name) {
         (Some(0), _) => Err(ContainerSpecError::RunsAsRoot),
         (Some(_), _) => Ok(()),
-        (None, "" | "0" | "root") => Err(ContainerSpecError::ImageRunsAsRoot),
-        (None, name) if name.parse::<u32>().is_err() => {
-            Err(ContainerSpecError::NonNumericUser(name.to_owned()))
-        }
-        _ => Ok(()),
+        (None, "" | "root") => Err(ContainerSpecError::ImageRunsAsRoot),
+        (None, name) => match name.parse::<u32>() {
+            Ok(0) => Err(ContainerSpecError::ImageRunsAsRoot),
+            Ok(_) => Ok(()),
+            Err(_) => Err(ContainerSpecError::NonNumericUser(name.to_owned())),
+        },
     }
 }
 
@@ -264,18 +241,23 @@ fn make_mounts(
             read_only: mount.read_only == Some(true)
                 || consists_of_api_objects(volume)
                 || volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true))
+                || volume.nfs.as_ref().is_some_and(|nfs| nfs.read_only == Some(true))
                 || image.is_some(),
             recursive_read_only: is_recursive_read_only(mount)?,
             propagation: mount_propagation(mount)?,
             image,
         });
     }
+    let context = input.container.security_context.as_ref();
+    let has_read_only_root = context.is_some_and(|context| context.read_only_root_filesystem == Some(true));
     let files = [("/etc/hosts", "hosts"), ("/etc/resolv.conf", "resolv.conf"), ("/etc/hostname", "hostname")];
     for (path, name) in files {
         // A volume that the container mounts at this path takes precedence.
         if !volume_mounts.iter().any(|mount| absolute_mount_path(&mount.mount_path) == Path::new(path)) {
             let (host_path, container_path) = (input.pod_dir.etc_file(name), PathBuf::from(path));
-            mounts.push(Mount { host_path, container_path, ..Mount::default() });
+            // As upstream, /etc/hosts is always writable.
+            let read_only = has_read_only_root && name != "hosts";
+            mounts.push(Mount { host_path, container_path, read_only, ..Mount::default() });
         }
     }
     let path = input.container.termination_message_path.as_deref().filter(|path| path.starts_with('/'));
@@ -428,21 +410,6 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_isolation_is_rejected() {
-        let local_profile = serde_json::json!({"type": "Localhost", "localhostProfile": "p.json"});
-        for (field, value, expected_message) in [
-            ("hostUsers", false.into(), "user namespaces"),
-            ("securityContext", serde_json::json!({"seccompProfile": local_profile}), "seccomp"),
-            ("securityContext", serde_json::json!({"appArmorProfile": local_profile}), "AppArmor"),
-        ] {
-            let mut spec = serde_json::json!({"containers": [{"name": "c"}]});
-            assert!(build_test_spec(spec.clone(), &test_image("")).is_ok());
-            spec[field] = value;
-            assert!(build_test_spec(spec, &test_image("")).unwrap_err().contains(expected_message));
-        }
-    }
-
-    #[test]
     fn pods_that_can_filter_packets_keep_service_addresses() {
         let keeps_addresses = |kind: &str, security_context: serde_json::Value| {
             let spec = serde_json::json!({"containers": [{"name": "c"}],
@@ -522,6 +489,7 @@ mod tests {
                 .contains("non-numeric user (www)")
         );
         assert!(build_test_spec(spec(serde_json::json!({"runAsUser": 0})), &test_image("5")).is_err());
+        assert!(build_test_spec(spec(no_fields.clone()), &test_image("00")).is_err());
         assert_eq!(build_test_spec(spec(no_fields), &test_image("5:6")).unwrap().user, "5:6");
         assert_eq!(
             build_test_spec(spec(serde_json::json!({"runAsGroup": 9})), &test_image("5:6")).unwrap().user,

@@ -20,6 +20,7 @@ use crate::image_pull;
 use crate::local_node::LocalNode;
 use crate::pod_cgroups;
 use crate::pod_files::{self, HostnameTooLong, PodDir};
+use crate::pod_security::{self, PodSecurityError};
 use crate::pod_settings::namespaced_name;
 use crate::state_machine_types::{ContainerStartError, ContainerTermination, KubernetesEvent};
 use crate::{KubeletConfig, PodNetworkError};
@@ -141,6 +142,8 @@ enum ContainerConfigError {
     #[error("open {subpaths}")]
     OpenSubpaths { subpaths: String, source: io::Error },
     #[error(transparent)]
+    Security(#[from] PodSecurityError),
+    #[error(transparent)]
     Spec(#[from] ContainerSpecError),
 }
 
@@ -204,6 +207,14 @@ async fn prepare_container(
     image: Image,
     volume_images: BTreeMap<String, Image>,
 ) -> Result<ContainerSpec, ContainerConfigError> {
+    pod_security::check_container_security(&job.pod, &job.container)?;
+    if let Some(warning) = pod_security::selinux_warning(&job.pod, &job.container) {
+        record_container_event(job, true, "SELinuxNotSupported", warning.to_owned());
+    }
+    // A restart must not depend on the API.
+    if job.attempt == 0 {
+        pod_security::check_runtime_class(&job.node.client, &job.pod).await?;
+    }
     let env_vars = make_container_environment(job).await?;
     let create_files = {
         let (job, id) = (job.clone(), id.to_owned());

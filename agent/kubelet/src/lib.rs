@@ -40,6 +40,7 @@ mod pod_containers;
 mod pod_files;
 mod pod_logs;
 mod pod_problem;
+mod pod_security;
 mod pod_settings;
 mod pod_source;
 mod pod_state_machine;
@@ -80,6 +81,7 @@ use k8s_openapi::api::core::v1::{Pod, Taint};
 use list_watch::WatchHealth;
 pub use node_allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
 pub use pod_logs::LogDirectories;
+pub use pod_security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
 pub use pod_source::is_static_pod_uid;
 pub use recovery::stop_container;
 pub use resource_limits::PODS_CGROUP;
@@ -112,6 +114,8 @@ pub struct KubeletConfig {
     pub max_pods: usize,
     /// The most processes and threads that one pod may have. `None` and 0 mean no limit.
     pub pod_pids_limit: Option<u64>,
+    /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
+    pub allowed_unsafe_sysctls: Vec<String>,
     /// What the system and the agent need.
     pub reserved: ReservedConfig,
     pub node_labels: BTreeMap<String, String>,
@@ -159,6 +163,7 @@ impl Default for KubeletConfig {
             cluster_domain: "cluster.local".to_owned(),
             max_pods: 110,
             pod_pids_limit: Some(DEFAULT_POD_PIDS_LIMIT),
+            allowed_unsafe_sysctls: DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             reserved: ReservedConfig::default(),
             node_labels: BTreeMap::new(),
             register_with_taints: Vec::new(),

@@ -58,8 +58,8 @@ pub enum VolumeError {
     InvalidName(String),
     #[error("Bramble's nodes cannot mount volumes of type {0}")]
     UnsupportedType(String),
-    #[error("a projected source of this kind is not supported on this node")]
-    UnsupportedProjection,
+    #[error("Bramble's nodes cannot project sources of type {0}")]
+    UnsupportedProjection(String),
     #[error(transparent)]
     ReadObject(#[from] ObjectReadError),
     #[error("references non-existent key: {0}")]
@@ -292,7 +292,7 @@ impl VolumeMounter<'_> {
             } else if let Some(part) = &part.service_account_token {
                 files.push(self.make_token_file(part, mode).await?);
             } else {
-                return Err(VolumeError::UnsupportedProjection);
+                return Err(VolumeError::UnsupportedProjection(list_volume_types(part, &[])));
             }
         }
         Ok(Some((files, true)))

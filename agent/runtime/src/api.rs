@@ -136,6 +136,9 @@ pub struct ContainerSpec {
     /// Same format as `Image::user`. Names are looked up in the container's `/etc/passwd` and `/etc/group`.
     pub user: String,
     pub supplemental_groups: Vec<u32>,
+    /// True if the user does not get the groups that the container's `/etc/group` lists for it.
+    #[serde(default)]
+    pub ignores_image_groups: bool,
     /// The mounts can be in any order. A mount point inside another mount is always mounted after it.
     pub mounts: Vec<Mount>,
     /// Cgroup path below `RuntimeConfig::cgroup_root`, such as `/kubepods/burstable/pod<uid>/<id>`.

@@ -176,7 +176,8 @@ fn oci_process(spec: &ContainerSpec, context: &SpecContext, capabilities: &[Stri
     // The primary group is included: a process that drops it could otherwise access files that deny access to
     // this group (CVE-2023-25173).
     let mut groups = vec![context.user.gid];
-    for group in context.user.supplementary_groups.iter().chain(&spec.supplemental_groups) {
+    let image_groups = context.user.supplementary_groups.iter().filter(|_| !spec.ignores_image_groups);
+    for group in image_groups.chain(&spec.supplemental_groups) {
         if !groups.contains(group) {
             groups.push(*group);
         }
@@ -435,6 +436,7 @@ mod tests {
             working_dir: String::new(),
             user: String::new(),
             supplemental_groups: vec![7],
+            ignores_image_groups: false,
             mounts: vec![Mount {
                 host_path: "/h".into(),
                 container_path: "/c".into(),
@@ -537,6 +539,14 @@ mod tests {
             capabilities.contains(&"CAP_MKNOD".into())
         };
         assert!(can_mknod(true) && !can_mknod(false));
+    }
+
+    #[test]
+    fn groups_of_the_image_can_be_ignored() {
+        for (ignores_image_groups, expected) in [(false, json!([6, 9, 7])), (true, json!([6, 7]))] {
+            let spec = ContainerSpec { ignores_image_groups, ..container_spec() };
+            assert_eq!(oci_process(&spec, &spec_context(true), &[])["user"]["additionalGids"], expected);
+        }
     }
 
     #[test]

@@ -93,6 +93,7 @@ fn single_container_spec(command: &str) -> Value {
 mod admission;
 mod eviction;
 mod recovery;
+mod security_fields;
 mod static_pods;
 
 #[tokio::test(start_paused = true)]

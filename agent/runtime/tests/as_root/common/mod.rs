@@ -429,6 +429,7 @@ pub fn container_spec(dir: &Path, image: &str, id: &str, script: &str) -> Contai
         drop_capabilities: vec![],
         seccomp_unconfined: false,
         keeps_service_addresses: false,
+        ignores_image_groups: false,
         sysctls: BTreeMap::new(),
         tty: false,
         stdin: false,
