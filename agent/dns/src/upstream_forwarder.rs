@@ -10,12 +10,16 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, future::LocalBoxFuture, future::Shared};
+use futures::{
+    FutureExt, StreamExt,
+    future::{LocalBoxFuture, Shared, select_ok},
+    stream::FuturesUnordered,
+};
 use hickory_proto::op::ResponseCode;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -28,9 +32,15 @@ use crate::{
     },
 };
 
-/// Maximum time until a server responds.
-const SERVER_TIMEOUT: Duration = Duration::from_millis(1500);
-/// After this time without a response, the query is repeated without EDNS.
+/// Maximum time until a server responds. It allows two queries of 2 s each, such as one over UDP and one over TCP.
+/// The resolvers of glibc and musl wait for 5 s.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
+/// After this time without a response, the next server is asked too.
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
+/// A server counts as failed after later servers have answered this many queries in a row before it. One slow
+/// response must not change the order: the first server may filter names, or know more of them.
+const MAX_MISSED_QUERIES: u32 = 3;
+/// After this time without a response, the query is also sent without EDNS.
 const EDNS_TIMEOUT: Duration = Duration::from_millis(700);
 /// For this time, a server that did not respond is asked after all other servers.
 const FAILED_SERVER_BACKOFF: Duration = Duration::from_secs(30);
@@ -65,7 +75,7 @@ impl UpstreamForwarder {
         own_addresses: Vec<SocketAddr>,
         metrics: Arc<DnsMetrics>,
     ) -> Self {
-        let servers = ServerSelector { upstream, own_addresses, failed_servers: RefCell::default() };
+        let servers = ServerSelector { upstream, own_addresses, failures: RefCell::default() };
         Self {
             servers: Rc::new(servers),
             cache: RefCell::default(),
@@ -126,8 +136,14 @@ impl UpstreamForwarder {
 struct ServerSelector {
     upstream: UpstreamServers,
     own_addresses: Vec<SocketAddr>,
-    /// The servers that did not respond recently, with the time of the failure.
-    failed_servers: RefCell<HashMap<SocketAddr, Instant>>,
+    /// The servers that did not respond recently.
+    failures: RefCell<HashMap<SocketAddr, ServerFailures>>,
+}
+
+struct ServerFailures {
+    /// The number of queries since the server's last response.
+    missed_queries: u32,
+    last_missed_at: Instant,
 }
 
 impl ServerSelector {
@@ -140,13 +156,22 @@ impl ServerSelector {
             (None, UpstreamServers::FromNode(read_servers)) => read_servers(),
         };
         servers.retain(|server| !is_own_address(server, &self.own_addresses));
-        let mut failed_servers = self.failed_servers.borrow_mut();
-        failed_servers.retain(|_, failed_at| failed_at.elapsed() < FAILED_SERVER_BACKOFF);
-        servers.sort_by_key(|server| failed_servers.contains_key(server));
+        let mut failures = self.failures.borrow_mut();
+        failures.retain(|_, failures| failures.last_missed_at.elapsed() < FAILED_SERVER_BACKOFF);
+        let has_failed = |failures: &ServerFailures| failures.missed_queries >= MAX_MISSED_QUERIES;
+        servers.sort_by_key(|server| failures.get(server).is_some_and(has_failed));
         servers
     }
 
-    /// Asks one server after another until one gives a useful response.
+    fn record_missed_queries(&self, server: SocketAddr, count: u32) {
+        let mut failures = self.failures.borrow_mut();
+        let earlier_count = failures.get(&server).map_or(0, |failures| failures.missed_queries);
+        let missed_queries = earlier_count.saturating_add(count);
+        failures.insert(server, ServerFailures { missed_queries, last_missed_at: Instant::now() });
+    }
+
+    /// Asks one server after another, and returns the first useful response. The queries to slow servers stay open while
+    /// the next ones are asked.
     async fn ask_one_after_another(
         &self,
         query: &DnsQuery,
@@ -156,21 +181,43 @@ impl ServerSelector {
         if servers.is_empty() {
             return Err(ForwardError::NoUpstream);
         }
+        let ask = |server: SocketAddr| async move {
+            let result = timeout(SERVER_TIMEOUT, query_server(server, query)).await;
+            (server, result.unwrap_or_else(|elapsed| Err(elapsed.into())))
+        };
+        let (mut remaining_servers, mut open_queries) = (servers.into_iter(), FuturesUnordered::new());
+        let mut silent_servers = Vec::new();
         let mut error_response = None;
-        for server in servers {
-            match timeout(SERVER_TIMEOUT, query_server(server, query)).await {
+        loop {
+            if let Some(server) = remaining_servers.next() {
+                silent_servers.push(server);
+                open_queries.push(ask(server));
+            }
+            let finished_query = tokio::select! {
+                biased;
+                finished_query = open_queries.next() => finished_query,
+                () = sleep(NEXT_SERVER_DELAY), if remaining_servers.len() > 0 => continue,
+            };
+            let Some((server, result)) = finished_query else { break };
+            match result {
                 // The next server may be able to answer: this one may have lost its own upstream server, or
                 // refuse this client.
-                Ok(Ok(response)) if is_error_response(&response) => {
+                Ok(response) if is_error_response(&response) => {
                     error_response.get_or_insert(response);
                 }
-                Ok(Ok(response)) => return Ok(Rc::new(response.into_relayed())),
-                result => {
-                    let error = result.map_or_else(|_| "timed out".to_owned(), |e| format!("{:?}", e.err()));
+                Ok(response) => {
+                    for earlier_server in silent_servers.into_iter().take_while(|other| *other != server) {
+                        self.record_missed_queries(earlier_server, 1);
+                    }
+                    self.failures.borrow_mut().remove(&server);
+                    return Ok(Rc::new(response.into_relayed()));
+                }
+                Err(error) => {
                     tracing::debug!(%server, %error, "upstream server failed");
-                    self.failed_servers.borrow_mut().insert(server, Instant::now());
+                    self.record_missed_queries(server, MAX_MISSED_QUERIES);
                 }
             }
+            silent_servers.retain(|other| *other != server);
         }
         error_response.map(|response| Rc::new(response.into_relayed())).ok_or(ForwardError::NoResponse)
     }
@@ -190,13 +237,21 @@ fn is_own_address(server: &SocketAddr, own_addresses: &[SocketAddr]) -> bool {
 }
 
 /// Sends a query. If the server does not understand EDNS, or does not respond, the query is repeated without
-/// it: some routers drop queries with EDNS, and packets can get lost.
+/// it: some routers drop queries with EDNS, and packets can get lost. A late response to the first query still counts.
 async fn query_server(server: SocketAddr, query: &DnsQuery) -> io::Result<EncodedResponse> {
-    match timeout(EDNS_TIMEOUT, query_server_once(server, query, true)).await {
-        Ok(Ok(response)) if !matches!(response.code, ResponseCode::FormErr | ResponseCode::NotImp) => {
-            Ok(response)
+    let with_edns = async {
+        let response = query_server_once(server, query, true).await?;
+        match response.code {
+            ResponseCode::FormErr | ResponseCode::NotImp => Err(io::Error::other("EDNS is not supported")),
+            _ => Ok(response),
         }
-        _ => query_server_once(server, query, false).await,
+    };
+    let mut with_edns = with_edns.boxed_local();
+    let without_edns = || query_server_once(server, query, false).boxed_local();
+    match timeout(EDNS_TIMEOUT, &mut with_edns).await {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(_)) => without_edns().await,
+        Err(_) => select_ok([with_edns, without_edns()]).await.map(|(response, _)| response),
     }
 }
 

@@ -119,15 +119,23 @@ struct UpstreamServer {
 
 impl UpstreamServer {
     async fn start(respond: fn(&Message) -> Message) -> Self {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        Self::start_with_delay(respond, |_| Duration::ZERO).await
+    }
+
+    async fn start_with_delay(respond: fn(&Message) -> Message, delay: fn(&Message) -> Duration) -> Self {
+        let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let (address, queries) = (socket.local_addr().unwrap(), Arc::<Mutex<Vec<Message>>>::default());
         let recorded_queries = queries.clone();
         tokio::spawn(async move {
             let mut buffer = [0; 2048];
             while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
                 let query = Message::from_vec(&buffer[..length]).unwrap();
-                socket.send_to(&respond(&query).to_vec().unwrap(), client).await.unwrap();
+                let (socket, response, delay) = (socket.clone(), respond(&query), delay(&query));
                 recorded_queries.lock().unwrap().push(query);
+                tokio::spawn(async move {
+                    tokio::time::sleep(delay).await;
+                    socket.send_to(&response.to_vec().unwrap(), client).await.unwrap();
+                });
             }
         });
         Self { address, queries }
@@ -178,6 +186,39 @@ async fn other_names_are_forwarded_and_cached() {
     assert_eq!(upstream.query_count(), 1, "the second response must come from the cache");
     let response = server.query("out.default.svc.cluster.local.").await;
     assert_eq!(response.answers.len(), 2, "the CNAME record and the address of its target");
+}
+
+/// Longer than any test.
+const NO_RESPONSE: Duration = Duration::from_secs(3600);
+
+#[tokio::test]
+async fn responses_of_slow_upstream_servers_arrive() {
+    const DELAY: Duration = Duration::from_millis(1900);
+    let delays: [fn(&Message) -> Duration; 3] = [
+        |_| DELAY,
+        |query| if query.edns.is_some() { DELAY } else { NO_RESPONSE },
+        |query| if query.edns.is_some() { NO_RESPONSE } else { DELAY },
+    ];
+    let lookups = delays.map(|delay| async move {
+        let slow_server = UpstreamServer::start_with_delay(address_response, delay).await;
+        let failing_server = UpstreamServer::start(|query| new_response(query, ResponseCode::ServFail)).await;
+        let server = start_server(vec![slow_server.address, failing_server.address]).await;
+        server.query("example.org.").await.answers.len()
+    });
+    assert_eq!(futures::future::join_all(lookups).await, [1, 1, 1]);
+}
+
+#[tokio::test]
+async fn dead_first_server_delays_only_a_few_lookups_and_only_briefly() {
+    let dead_server = UpstreamServer::start_with_delay(address_response, |_| NO_RESPONSE).await;
+    let upstream = UpstreamServer::start(address_response).await;
+    let server = start_server(vec![dead_server.address, upstream.address]).await;
+    for number in 0..6 {
+        assert_eq!(server.query(&format!("host{number}.example.org.")).await.answers.len(), 1);
+    }
+    // A lookup that waited for the timeout of the dead server would move it to the end at once.
+    let queries = dead_server.queries.lock().unwrap();
+    assert_eq!(queries.iter().filter(|query| query.edns.is_some()).count(), 3);
 }
 
 #[tokio::test]
