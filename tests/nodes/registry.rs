@@ -91,6 +91,21 @@ fn run_pod(cluster: &TestCluster, kubectl_node: usize, name: &str, node: usize, 
     cluster.wait_for_output(kubectl_node, &format!("kubectl get pod {name}"), "Running", 90);
 }
 
+/// Other machines can read public images over plain HTTP, and are never asked for credentials.
+fn check_plain_http(cluster: &TestCluster, address: &str) {
+    for (method, path, status) in [
+        ("GET", "v2/web/tags/list", 200),
+        ("GET", "v2/", 403),
+        ("GET", "token", 403),
+        ("POST", "v2/web/blobs/uploads/", 403),
+    ] {
+        let response = cluster.run("lan", &format!("curl -si -X {method} http://{address}:5000/{path}"));
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response}");
+        assert!(!response.to_lowercase().contains("www-authenticate"), "{path}: {response}");
+    }
+    cluster.run("lan", &format!("skopeo inspect --raw --tls-verify=false docker://{address}:5000/web:1"));
+}
+
 #[test]
 fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     // The registry refuses images if a node's disk is nearly full, so the nodes do not share this machine's.
@@ -126,6 +141,7 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     }
     let repositories = cluster.run(1, "kubectl get imagerepositories");
     assert!(repositories.contains("team/spare"), "{repositories}");
+    check_plain_http(&cluster, &address);
 
     // Private images need credentials, except on the nodes.
     let settings = r#"{"data": {"anonymousPull": "false"}}"#;

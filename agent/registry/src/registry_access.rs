@@ -43,6 +43,28 @@ pub struct RegistryConnection {
     pub is_local: bool,
 }
 
+impl RegistryConnection {
+    /// Whether other machines cannot read what the client sends.
+    fn is_confidential(&self) -> bool {
+        self.is_encrypted || self.is_local
+    }
+
+    /// Refuses the steps of a login if other machines could read the credentials.
+    ///
+    /// crane and cosign also send `/v2/` over plain HTTP, and use the scheme that responds first. After the status 200
+    /// or 401 they send their credentials with that scheme, whatever the challenge says. Any other status ends the
+    /// attempt.
+    fn require_confidentiality(&self) -> Result<(), RegistryApiError> {
+        if self.is_confidential() {
+            return Ok(());
+        }
+        Err(RegistryApiError::denied(
+            "this request needs HTTPS, because others in the network could read passwords and tokens: let the \
+             client trust the cluster's CA",
+        ))
+    }
+}
+
 /// What a client does with a repository, as a verb of the Kubernetes API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RepositoryAccess {
@@ -114,7 +136,7 @@ impl AccessControl {
             let user = connection.certificate_user.clone();
             return Ok(user.map_or(ClientIdentity::Anonymous, ClientIdentity::User));
         };
-        if !connection.is_encrypted && !connection.is_local {
+        if !connection.is_confidential() {
             return Err(RegistryApiError::denied(
                 "passwords and tokens are only accepted over HTTPS: trust the cluster's CA instead of \
                  declaring this registry insecure. Change this token now, because others could read it",
@@ -166,6 +188,7 @@ impl AccessControl {
             return Ok(());
         }
         let ClientIdentity::User(user) = identity else {
+            connection.require_confidentiality()?;
             return Err(RegistryApiError::unauthorized(
                 "log in with a token of the cluster, for example from `kubectl -n kube-system create token \
                  registry-push`",
@@ -227,6 +250,7 @@ impl AccessControl {
         headers: &HeaderMap,
     ) -> Result<(), RegistryApiError> {
         let identity = self.authenticate(connection, headers).await?;
+        connection.require_confidentiality()?;
         let has_token = headers.contains_key(header::AUTHORIZATION);
         let is_accepted =
             identity != ClientIdentity::Anonymous || has_token && self.settings.borrow().anonymous_pull;
@@ -244,6 +268,7 @@ impl AccessControl {
         headers: &HeaderMap,
     ) -> Result<Value, RegistryApiError> {
         self.authenticate(connection, headers).await?;
+        connection.require_confidentiality()?;
         let token = read_token(headers).unwrap_or_else(|| ANONYMOUS_TOKEN.to_owned());
         Ok(json!({"token": token, "access_token": token, "expires_in": 3600}))
     }
@@ -372,6 +397,31 @@ mod tests {
         assert!(pull.await.is_ok());
         let push = access.authorize(&local, &runtime_password, RepositoryAccess::Push, "app");
         assert!(push.await.is_err());
+    }
+
+    #[tokio::test]
+    async fn other_machines_are_not_asked_for_credentials_without_encryption() {
+        let (settings, receiver) = watch::channel(RegistrySettings::default());
+        let access = AccessControl::new(test_client(), receiver, "secret");
+        let plain = RegistryConnection::default();
+        for anonymous_pull in [true, false] {
+            settings.send_modify(|settings| settings.anonymous_pull = anonymous_pull);
+            for headers in [headers(None), headers(Some("Bearer anonymous"))] {
+                let pull = access.authorize(&plain, &headers, RepositoryAccess::Pull, "app").await;
+                assert_eq!(pull.is_ok(), anonymous_pull);
+                let errors = [
+                    access.check_version_request(&plain, &headers).await.unwrap_err(),
+                    access.issue_token(&plain, &headers).await.unwrap_err(),
+                    access.authorize(&plain, &headers, RepositoryAccess::Push, "app").await.unwrap_err(),
+                    access.authorize(&plain, &headers, RepositoryAccess::Delete, "app").await.unwrap_err(),
+                ];
+                for error in errors.into_iter().chain(pull.err()) {
+                    let response = axum::response::IntoResponse::into_response(error);
+                    assert_eq!(response.status(), StatusCode::FORBIDDEN);
+                    assert!(!response.headers().contains_key(header::WWW_AUTHENTICATE));
+                }
+            }
+        }
     }
 
     #[tokio::test]
