@@ -139,6 +139,19 @@ fn log_on_the_status_page_needs_a_permission() {
         &format!("curl -sk -D - -o /dev/null --data-urlencode 'token={token}' https://127.0.0.1:8080/login"),
     );
     assert!(headers.contains(" 303 ") && headers.contains("HttpOnly; SameSite=Strict; Secure"), "{headers}");
+    check_sign_in_from_another_machine(&cluster, &token);
+}
+
+/// The form is only shown over HTTPS, and leads to no other site.
+fn check_sign_in_from_another_machine(cluster: &TestCluster, token: &str) {
+    let address = format!("{}:8080/login", cluster.node_address(2));
+    for (scheme, has_form) in [("http", false), ("https", true)] {
+        let page = cluster.run("lan", &format!("curl -fsk {scheme}://{address}"));
+        assert_eq!(page.contains(r#"name="token""#), has_form, "{page}");
+    }
+    let sign_in = format!("curl -sk -D - -d 'token={token}&next=/%09/example.org' https://{address}");
+    let headers = cluster.run("lan", &sign_in);
+    assert!(headers.contains("location: /\r\n"), "{headers}");
 }
 
 /// Moves an event with this reason into the future. The page shows only the newest 50 events, and other tests cause

@@ -8,7 +8,8 @@ use crate::{ClientAddress, EncryptedConnection};
 use axum::body::to_bytes;
 use axum::extract::{Query, Request, State};
 use axum::response::{IntoResponse, Response};
-use http::{HeaderMap, StatusCode, Uri};
+use http::uri::Authority;
+use http::{HeaderMap, StatusCode, Uri, header};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -21,6 +22,8 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct LoginQuery {
     #[serde(default)]
     next: String,
+    /// Present if the user has chosen to sign in without encryption.
+    unencrypted: Option<String>,
 }
 
 #[derive(serde::Deserialize)]
@@ -35,19 +38,25 @@ pub(crate) async fn get_login_page(
     Query(query): Query<LoginQuery>,
     request: Request,
 ) -> Response {
-    login_page(&state, &query.next, "", is_encrypted(&request))
+    let is_confidential = is_confidential(&request);
+    html_response(&LoginTemplate {
+        has_form: is_confidential || query.unencrypted.is_some(),
+        host: requested_host(&request),
+        ..login_template(&state, &query.next, is_confidential)
+    })
 }
 
 /// Checks the token with the API, and starts a session.
 pub(crate) async fn sign_in(State(state): State<HandlerState>, request: Request) -> Response {
-    let is_encrypted = is_encrypted(&request);
+    let (is_encrypted, is_confidential) = (is_encrypted(&request), is_confidential(&request));
     let client = request.extensions().get::<ClientAddress>().copied();
     let Some(form) = read_form(request).await else {
         return (StatusCode::BAD_REQUEST, "the form is incomplete\n").into_response();
     };
     let token = form.token.trim();
     if let Err(error) = check_token(&state, token).await {
-        return login_page(&state, &form.next, &error, is_encrypted);
+        let template = login_template(&state, &form.next, is_confidential);
+        return html_response(&LoginTemplate { error: &error, ..template });
     }
     let id = state.sessions.start(token, client);
     redirect(local_path(&form.next), session_cookie(Some(id), is_encrypted))
@@ -91,21 +100,37 @@ async fn read_form(request: Request) -> Option<LoginForm> {
     Some(form)
 }
 
-fn login_page(state: &HandlerState, next: &str, error: &str, is_encrypted: bool) -> Response {
-    html_response(&LoginTemplate {
+fn login_template<'a>(state: &'a HandlerState, next: &'a str, is_confidential: bool) -> LoginTemplate<'a> {
+    LoginTemplate {
         config: &state.config,
         next: local_path(next),
-        error,
-        is_encrypted,
+        error: "",
+        has_form: true,
+        host: None,
+        is_confidential,
         is_signed_in: false,
-    })
+    }
 }
 
 /// Returns the path if it is one of this server, and otherwise the start page. A link to the sign-in must not send
-/// users to another site.
+/// users to another site. Browsers remove tabs and line breaks from a URL, and read a backslash as a slash.
 fn local_path(path: &str) -> &str {
-    let is_local = path.starts_with('/') && !path.starts_with("//") && !path.contains(['\\', '\r', '\n']);
-    if is_local { path } else { "/" }
+    let has_plain_characters = path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+    if has_plain_characters && path.starts_with('/') && !path.starts_with("//") { path } else { "/" }
+}
+
+/// The host and the port in the browser's address bar.
+fn requested_host(request: &Request) -> Option<Authority> {
+    Authority::try_from(request.headers().get(header::HOST)?.as_bytes()).ok()
+}
+
+/// Whether other machines cannot read what the browser sends. A client that falsely claims to be a proxy with TLS
+/// only exposes its own token.
+fn is_confidential(request: &Request) -> bool {
+    let client = request.extensions().get::<ClientAddress>();
+    is_encrypted(request)
+        || client.is_some_and(|client| client.0.to_canonical().is_loopback())
+        || request.headers().get("x-forwarded-proto").is_some_and(|scheme| scheme == "https")
 }
 
 fn is_encrypted(request: &Request) -> bool {
@@ -134,6 +159,13 @@ mod tests {
             ("//example.org/", "/"),
             ("/\\example.org/", "/"),
             ("/a\r\nset-cookie: b", "/"),
+            ("/\t/example.org/", "/"),
+            ("/\t\\example.org/", "/"),
+            ("\t//example.org/", "/"),
+            (" //example.org/", "/"),
+            ("/\0/example.org/", "/"),
+            ("/\u{feff}/example.org/", "/"),
+            ("/pods/default/web?container=c&previous=true", "/pods/default/web?container=c&previous=true"),
         ] {
             assert_eq!(local_path(path), expected, "{path}");
         }

@@ -61,8 +61,12 @@ pub(crate) struct LoginTemplate<'a> {
     pub(crate) next: &'a str,
     /// Why the last token was not accepted. Empty at the first attempt.
     pub(crate) error: &'a str,
-    /// Whether others in the network can read the token.
-    pub(crate) is_encrypted: bool,
+    /// Whether the page asks for the token. Otherwise it has links to HTTPS and to the form without encryption.
+    pub(crate) has_form: bool,
+    /// The host and the port for the link to HTTPS.
+    pub(crate) host: Option<http::uri::Authority>,
+    /// False if others in the network can read the token.
+    pub(crate) is_confidential: bool,
     pub(crate) is_signed_in: bool,
 }
 

@@ -119,7 +119,8 @@ fn sign_in_response(request: &Request) -> Response {
         return redirect(&format!("/login?next={}", request.uri().path()), None);
     }
     let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
-    (StatusCode::UNAUTHORIZED, challenge, "send the token of a user who may list all pods\n").into_response()
+    let message = "send the token of a user who may list all pods, with https:// at this port\n";
+    (StatusCode::UNAUTHORIZED, challenge, message).into_response()
 }
 
 async fn get_page(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {

@@ -528,6 +528,23 @@ async fn sign_in_starts_a_session_without_storing_the_token_in_the_browser() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn token_is_requested_without_encryption_only_after_the_user_chose_that() {
+    const TOKEN_FIELD: &str = r#"name="token""#;
+    let dashboard = test_dashboard();
+    let get_page = async |path: &str, header: (&str, &str)| {
+        read_text(dashboard.send_request_with(Method::GET, path, &[header], "").await).await
+    };
+    let host = ("host", "pi.local:8080");
+    let page = get_page("/login?next=/nodes/a", host).await;
+    assert!(!page.contains(TOKEN_FIELD), "{page}");
+    assert!(page.contains(r#"href="https://pi.local:8080/login?next=%2Fnodes%2Fa""#), "{page}");
+    assert!(page.contains(r#"href="/login?unencrypted=true&amp;next=%2Fnodes%2Fa""#), "{page}");
+    let page = get_page("/login?unencrypted=true", host).await;
+    assert!(page.contains(TOKEN_FIELD) && page.contains("is not encrypted"), "{page}");
+    assert!(get_page("/login", ("x-forwarded-proto", "https")).await.contains(TOKEN_FIELD));
+}
+
+#[tokio::test(start_paused = true)]
 async fn anonymous_access_can_be_disabled() {
     let dashboard = test_dashboard_with(DashboardConfig { allows_anonymous: false, ..test_config() });
     let status = async |path: &str, headers: &[(&str, &str)]| {
