@@ -57,6 +57,41 @@ fn check_dashboard_queries(cluster: &TestCluster) {
     }
 }
 
+/// Clients without the key can neither change the data nor use the administrative endpoints.
+fn check_store_is_read_only(cluster: &TestCluster) {
+    let address = cluster.cluster_ip("victoria-metrics -n monitoring");
+    let request = |path: &str, options: &str| {
+        cluster.run(1, &format!("curl -gsS -w ' %{{http_code}}' 'http://{address}:8428/{path}' {options}"))
+    };
+    let delete_series = "api/v1/admin/tsdb/delete_series?match[]=up";
+    for path in [
+        delete_series,
+        "tags/delSeries?path=up",
+        "snapshot/create",
+        "snapshot/delete_all",
+        "internal/force_merge",
+        "internal/force_flush",
+        "internal/resetRollupResultCache",
+        "config",
+        "flags",
+        "debug/pprof/cmdline",
+    ] {
+        // The second key is what the store would get if the variable were not expanded.
+        for options in ["", "-d 'authKey=$(deleteAuthKey)'"] {
+            let response = request(path, options);
+            assert!(response.contains("authKey") && !response.ends_with(" 200"), "{path}: {response}");
+        }
+    }
+    for path in
+        ["api/v1/write", "api/v1/import", "api/v1/import/prometheus", "write", "datadog/api/v1/series"]
+    {
+        let response = request(path, "-d 'pushed 1'");
+        assert!(response.ends_with(" 503"), "{path}: {response}");
+    }
+    let key = "kubectl get secret -n monitoring victoria-metrics-admin -o jsonpath={.data.token} | base64 -d";
+    assert_eq!(request(delete_series, &format!("-d authKey=$({key})")), " 204");
+}
+
 #[test]
 fn addons_are_started_and_stopped() {
     let cluster = TestCluster::start("addons", "--nodes 1");
@@ -78,6 +113,7 @@ fn addons_are_started_and_stopped() {
     assert!(output.contains("Started addon: monitoring") && output.contains(":3000"), "{output}");
     cluster.run(1, "kubectl rollout status deployment victoria-metrics -n monitoring --timeout 120s");
     check_dashboard_queries(&cluster);
+    check_store_is_read_only(&cluster);
     let addons: Value = serde_json::from_str(&cluster.run(1, "kube-config addons --json")).expect("JSON");
     let monitoring =
         addons.as_array().and_then(|addons| addons.iter().find(|addon| addon["name"] == "monitoring"));

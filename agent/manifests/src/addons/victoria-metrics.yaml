@@ -7,6 +7,20 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {name: victoria-metrics, namespace: monitoring}
 ---
+# This account has no permissions. Its token is the key of the store's administrative endpoints: the API server
+# generates it, so each cluster has its own.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: victoria-metrics-admin, namespace: monitoring}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: victoria-metrics-admin
+  namespace: monitoring
+  annotations: {kubernetes.io/service-account.name: victoria-metrics-admin}
+type: kubernetes.io/service-account-token
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: monitoring}
@@ -116,6 +130,20 @@ spec:
         - -memory.allowedBytes=64MiB
         - -promscrape.config=/etc/victoria-metrics/scrape.yaml
         - -promscrape.configCheckInterval=1m
+        # All pods reach the store, and so do the anonymous users of Grafana, through its data source proxy. This
+        # version has no key for pushing samples, so all pushes are refused. The limit does not apply to scraping.
+        - -maxConcurrentInserts=0
+        - -insert.maxQueueDuration=1ms
+        - -envflag.enable
+        env:
+        - {name: deleteAuthKey, valueFrom: {secretKeyRef: {name: victoria-metrics-admin, key: token}}}
+        - {name: snapshotAuthKey, value: $(deleteAuthKey)}
+        - {name: forceMergeAuthKey, value: $(deleteAuthKey)}
+        - {name: forceFlushAuthKey, value: $(deleteAuthKey)}
+        - {name: search_resetCacheAuthKey, value: $(deleteAuthKey)}
+        - {name: configAuthKey, value: $(deleteAuthKey)}
+        - {name: flagsAuthKey, value: $(deleteAuthKey)}
+        - {name: pprofAuthKey, value: $(deleteAuthKey)}
         ports: [{name: http, containerPort: 8428}]
         readinessProbe: {httpGet: {path: /health, port: http}}
         resources:
