@@ -10,6 +10,7 @@ mod kernel;
 mod machine;
 mod network;
 mod other_node;
+mod pod_connection;
 mod ports;
 mod power;
 
@@ -148,6 +149,7 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
     checks.push(network::check_networks(&settings));
     checks.extend(ports::check_ports(&settings));
     checks.extend(ports::check_firewall(root, settings.api_port));
+    checks.extend(pod_connection::check_pod_connection(settings.api_port));
     checks.extend(check_agent(&agent, is_service_installed()));
     if let Some(address) = other_node {
         let own_name = (!is_member).then(|| settings.node_name_or_hostname());

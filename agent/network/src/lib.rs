@@ -258,7 +258,7 @@ impl NodeNetwork {
                 tracing::warn!(error, "pods do not see client addresses");
             })
             .ok();
-        tasks.spawn(firewall::keep_forwarding_allowed());
+        tasks.spawn(firewall::keep_pods_accepted(config.bridge_name.clone()));
         let removals = rule_watch::watch_rule_removals()?;
         let ipam = pod_links::read_leases(&handle, config.pod_cidr).await?;
         let isolates_pods = pod_links::enable_proxy_arp(&config.bridge_name)

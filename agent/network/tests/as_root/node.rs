@@ -116,6 +116,31 @@ fn pods_can_communicate_if_the_firewall_drops_forwarded_packets() {
     assert!(!node.ns.run_command("iptables", "-S FORWARD").contains("bram"));
 }
 
+/// These are the rules of ufw after `ufw allow from 192.168.77.0/24`, and one that the user has added for pods.
+#[test]
+fn pods_reach_their_node_after_a_firewall_is_enabled() {
+    let (_lan, node, config) = new_single_node();
+    let network = node.start_network(&config);
+    let pod = TestNamespace::new();
+    let pod_ip = node.attach_pod(&network, "pod", &pod);
+    for command in [
+        "-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+        "-A INPUT -s 192.168.77.0/24 -j ACCEPT",
+        "-A INPUT -s 10.1.0.0/16 -p tcp --dport 22 -j REJECT",
+        "-P INPUT DROP",
+    ] {
+        node.ns.run_command("iptables", command);
+    }
+    let list_rules = || node.ns.run_command("iptables", "-S INPUT");
+    wait_until(|| list_rules().contains("bramble0"), list_rules);
+    assert_eq!(client_ip_seen_by_server(&pod, &node.ns, config.node_ip), pod_ip);
+    let _listener = node.ns.bind_tcp_listener("0.0.0.0:22");
+    assert!(pod.connect_tcp((config.node_ip, 22).into()).is_err(), "the user's rule applies");
+    node.retire_network(network);
+    node.block_on(async { network::remove_node_network().await.unwrap() });
+    assert!(!list_rules().contains("bram"));
+}
+
 #[test]
 fn repeated_attach_keeps_the_address_and_repairs_the_link() {
     let (_lan, node, config) = new_single_node();
