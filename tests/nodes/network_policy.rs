@@ -71,6 +71,27 @@ metadata: {name: no-egress}
 spec: {podSelector: {matchLabels: {role: closed}}, policyTypes: [Egress]}
 ";
 
+const HOST_SERVICE: &str = r"
+apiVersion: v1
+kind: Service
+metadata: {name: host}
+spec: {ipFamilies: [IPv6], ports: [{port: 80}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: host, labels: {kubernetes.io/service-name: host}}
+addressType: IPv6
+ports: [{name: '', port: 8080}]
+endpoints: [{addresses: ['ADDRESS']}]
+";
+
+const RESTRICTED_SERVICE: &str = r"
+apiVersion: v1
+kind: Service
+metadata: {name: restricted, annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: 'RANGES'}}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 8099, targetPort: 80}]}
+";
+
 /// Its first command connects to the API server, which is on another node.
 const CLIENT_POD: &str = r#"
 apiVersion: v1
@@ -173,7 +194,8 @@ fn network_policies_are_enforced() {
     );
     let route = cluster.run("lan", &format!("ip -o route get {}", cluster.node_address(1)));
     let lan_client = route.split(" src ").nth(1).and_then(|text| text.split_whitespace().next());
-    test.apply(&LAN_POLICY.replace("LAN_CLIENT", lan_client.expect("a source address")));
+    let lan_client = lan_client.expect("a source address");
+    test.apply(&LAN_POLICY.replace("LAN_CLIENT", lan_client));
     test.expect_from_lan(true);
     test.expect_from_pods(true, false);
 
@@ -181,6 +203,7 @@ fn network_policies_are_enforced() {
     cluster.run(1, "kubectl label pod neighbor role=friend && kubectl label pod friend role-");
     test.expect_from_pods(false, true);
 
+    check_saved_ruleset(&test);
     check_rules_during_agent_restart(&test);
     test.apply(EGRESS_POLICY);
     for (role, result) in [("open", "Completed"), ("closed", "Error")] {
@@ -188,14 +211,77 @@ fn network_policies_are_enforced() {
         cluster.wait_for_output(1, &format!("kubectl get pod {role}"), result, 60);
     }
 
+    check_egress_to_ipv6_host(&test);
+
     cluster.run(1, "kubectl delete networkpolicy --all");
     test.expect_from_pods(true, true);
-    for node in [1, 2] {
+    let wait_for_removal = |node| {
         cluster.wait_until("the rules are removed", 30, |cluster| {
             (!cluster.run(node, "nft list tables").contains("bramble-policy")).then_some(())
         });
-    }
+    };
+    [1, 2].into_iter().for_each(wait_for_removal);
+    cluster.run(2, "nft -f saved.nft");
+    wait_for_removal(2);
     assert!(!cluster.run(2, "kube-config info").contains("network policies:"));
+    check_source_ranges(&test, lan_client);
+    check_firewall_of_node(&test);
+}
+
+/// A saved firewall loads, and its outdated copy of the policies does not stay.
+fn check_saved_ruleset(test: &PolicyTest<'_>) {
+    let cluster = test.cluster;
+    cluster.run(2, "{ echo flush ruleset; nft list ruleset; } > saved.nft");
+    cluster.run(1, "kubectl label pod neighbor role-");
+    test.expect_from_pods(false, false);
+    cluster.run(2, "nft -f saved.nft");
+    test.expect_from_pods(false, false);
+    cluster.run(1, "kubectl label pod neighbor role=friend");
+    test.expect_from_pods(false, true);
+}
+
+/// The forwarder connects from the node's address to an endpoint that is not a pod: here, the status page of node 2.
+fn check_egress_to_ipv6_host(test: &PolicyTest<'_>) {
+    test.apply(&HOST_SERVICE.replace("ADDRESS", &test.node_addresses[3]));
+    let urls = [format!("{}/healthz", url(&test.cluster.cluster_ip("host")))];
+    test.expect("friend", &urls, true);
+    test.cluster.run(1, "kubectl label pod friend role=closed");
+    test.expect("friend", &urls, false);
+}
+
+fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
+    let urls: Vec<String> =
+        test.node_addresses.iter().map(|address| format!("{}:8099", url(address))).collect();
+    let (ipv4_urls, ipv6_urls) = urls.split_at(2);
+    test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!(" {lan_client}/32 , fd77::1/128")));
+    test.expect("lan", &urls, true);
+    test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!("{lan_client}/32")));
+    test.expect("lan", ipv6_urls, false);
+    test.expect("lan", ipv4_urls, true);
+    // An address without a prefix length is no range.
+    test.apply(&RESTRICTED_SERVICE.replace("RANGES", lan_client));
+    test.expect("lan", &urls, false);
+    test.cluster.wait_for_output(1, "kubectl describe service restricted", "InvalidSourceRange", 30);
+}
+
+/// The agent adds a rule for pods to a firewall like ufw. `check` names the rule that other firewalls need.
+fn check_firewall_of_node(test: &PolicyTest<'_>) {
+    let cluster = test.cluster;
+    let status_page = [format!("{}:8080/healthz", url(&cluster.node_address(2)))];
+    let script = format!(
+        "iptables -A INPUT -i lo -j ACCEPT && iptables -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT \
+         && iptables -A INPUT -s {} -j ACCEPT && iptables -P INPUT DROP && iptables -P FORWARD DROP",
+        cluster.cluster_setting("SUBNET")
+    );
+    cluster.run(2, &script);
+    test.expect("neighbor", &status_page, true);
+    let check = || cluster.try_run(2, "kube-config check | grep 'pod network'").stdout;
+    assert!(check().starts_with("ok "), "{}", check());
+    let chain =
+        "chain input { type filter hook input priority filter; ip saddr 10.1.0.0/16 iif != lo reject; }";
+    cluster.run(2, &format!("nft 'add table inet firewall {{ {chain}; }}'"));
+    let result = check();
+    assert!(result.starts_with("problem ") && result.contains(r#"iifname "bramble0" accept"#), "{result}");
 }
 
 /// The rules stay while the agent is away, and return if another program removes them.

@@ -60,4 +60,4 @@ pub use forwarder_end::stop_forwarder;
 pub use launcher::ForwarderLauncher;
 pub use protocol::{BindFailure, EndpointStatistics, ForwarderStatistics, FrontendStatistics, RuleChanges};
 pub use rules::{ForwardingRule, Frontend, Protocol};
-pub use settings::ForwarderSettings;
+pub use settings::{ForwarderSettings, mark_of_pod_address};

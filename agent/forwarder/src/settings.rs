@@ -85,16 +85,14 @@ impl ForwarderSettings {
         (replies_return && client != endpoint && !self.is_node_address(client)).then_some(client)
     }
 
-    /// Returns the firewall mark for a connection of a pod that has the node's address as its source. It contains the
-    /// IPv4 address of the pod, whose network policies also apply to such connections.
+    /// Returns the firewall mark for a connection of a pod that has the node's address as its source. It identifies the
+    /// pod, whose network policies also apply to such connections.
     pub(crate) fn pod_mark(&self, client: IpAddr, endpoint: IpAddr) -> Option<u32> {
-        let IpAddr::V4(address) = client else { return None };
         let is_checked = self.client_address_mark != 0
             && contains(&self.cluster_cidrs, client)
             && client != endpoint
             && !self.is_bridged(client, endpoint);
-        // The address alone can be the mark of a node.
-        is_checked.then(|| u32::from_ne_bytes(address.octets()) ^ self.client_address_mark)
+        is_checked.then(|| mark_of_pod_address(client, self.client_address_mark))
     }
 
     /// Whether a failed connection to the endpoint says nothing about other clients. A network policy may refuse only
@@ -105,6 +103,20 @@ impl ForwarderSettings {
 
     fn is_bridged(&self, client: IpAddr, endpoint: IpAddr) -> bool {
         self.bridged_networks.iter().any(|bridge| bridge.contains(&client) && bridge.contains(&endpoint))
+    }
+}
+
+/// Returns the firewall mark of the sockets that connect for a pod from the node's address. No two addresses of the
+/// cluster's pods have the same mark.
+pub fn mark_of_pod_address(address: IpAddr, client_address_mark: u32) -> u32 {
+    match address {
+        // The address alone can be the mark of a node.
+        IpAddr::V4(address) => u32::from_ne_bytes(address.octets()) ^ client_address_mark,
+        // The end of the node's /64, and the host number. No IPv4 address of a pod or node begins or ends with 255.
+        IpAddr::V6(address) => {
+            let octets = address.octets();
+            u32::from_be_bytes([u8::MAX, octets[6], octets[7], octets[15]])
+        }
     }
 }
 
@@ -169,6 +181,8 @@ mod tests {
         assert_eq!(address("10.1.1.9", "192.168.1.7").as_deref(), Some("10.1.1.9"));
         assert_eq!(address("10.1.1.9", "10.1.1.9"), None);
         assert_eq!(address("192.168.1.50", "192.168.1.7"), None);
+        assert_eq!(settings.pod_mark(parse_ip("fd01:0:0:103::9"), parse_ip("fd77::1")), Some(0xff01_0309));
+        assert_eq!(settings.pod_mark(parse_ip("fd77::2"), parse_ip("fd77::1")), None);
         assert_eq!(test_settings().pod_mark(parse_ip("10.1.1.9"), parse_ip("192.168.1.7")), None);
     }
 

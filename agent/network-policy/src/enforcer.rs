@@ -31,7 +31,9 @@ const RULE_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// The rules of a new pod did not exist in time.
 #[derive(Debug, thiserror::Error)]
-#[error("the NetworkPolicies of the pod are not known yet")]
+#[error(
+    "the NetworkPolicies of the pod are not in effect yet: `kube-config info` shows if its node cannot enforce them"
+)]
 pub struct EnforcementTimeout;
 
 /// A pod of this node that has an address, and whose containers have not started yet.
@@ -159,9 +161,7 @@ impl PolicyEnforcer {
                     if result.is_err() {
                         ruleset_changes = None;
                     }
-                    if !self.policies.is_empty() {
-                        self.next_check.get_or_insert(Instant::now() + RULE_CHECK_DELAY);
-                    }
+                    self.next_check.get_or_insert(Instant::now() + RULE_CHECK_DELAY);
                     continue;
                 }
                 () = &mut event_writer => continue,
@@ -178,8 +178,8 @@ impl PolicyEnforcer {
     }
 
     async fn check_rules(&mut self) {
-        let are_installed = nft_table::are_rules_installed(&self.cluster_cidrs).await;
-        self.are_rules_current &= are_installed.unwrap_or(false);
+        let networks = if self.policies.is_empty() { &[] } else { &self.cluster_cidrs[..] };
+        self.are_rules_current &= nft_table::are_tables_intact(networks).await.unwrap_or(false);
     }
 
     /// Installs what has changed.
@@ -190,7 +190,14 @@ impl PolicyEnforcer {
         events: &EventRecorder,
     ) {
         // Until the policies are known, the rules from before a restart remain.
-        let Some(policies) = self.policies.current() else { return };
+        let Some(policies) = self.policies.current() else {
+            // A leader with an older version does not let nodes read policies, and pods must start nevertheless. If the
+            // node has rules, the cluster has policies, and the refusal has another reason.
+            if self.policies.is_forbidden && nft_table::are_tables_intact(&[]).await.unwrap_or(false) {
+                self.starting_pods.drain(..).for_each(StartingPod::start);
+            }
+            return;
+        };
         if policies.is_empty() {
             let had_policies = peers.take().is_some();
             self.state.clear();
@@ -221,8 +228,18 @@ impl PolicyEnforcer {
             let result = self.install(change).await;
             self.finish(result, &policies, events);
         }
-        // If the kernel does not support the rules, pods run without them.
-        known_pods.into_iter().for_each(StartingPod::start);
+        self.start_protected_pods(known_pods);
+    }
+
+    /// Without current rules, the pods that a policy selects wait for the next attempt.
+    fn start_protected_pods(&mut self, pods: Vec<StartingPod>) {
+        for pod in pods {
+            if self.are_rules_current || !self.state.is_isolated(&pod.uid) {
+                pod.start();
+            } else {
+                self.starting_pods.push(pod);
+            }
+        }
     }
 
     /// Returns what has to change in the kernel, and the pods that can start after that.
@@ -240,22 +257,23 @@ impl PolicyEnforcer {
     }
 
     async fn install(&self, change: TableChange) -> io::Result<()> {
+        let table = self.state.table();
         if let TableChange::Elements { added, removed } = change
             && self.are_rules_current
         {
             if added.is_empty() && removed.is_empty() {
                 return Ok(());
             }
-            match nft_table::change_elements(&self.cluster_cidrs, &added, &removed).commit().await {
+            match nft_table::change_elements(&self.cluster_cidrs, table, &added, &removed).commit().await {
                 Ok(()) => return Ok(()),
                 // Another program may have removed the table.
                 Err(error) => tracing::debug!(%error, "cannot change the pods of network policies"),
             }
         }
-        let table = self.state.table();
         nft_table::replace_rules(&self.cluster_cidrs, self.cluster_dns, table, self.state.elements())
             .commit()
-            .await
+            .await?;
+        nft_table::remove_other_tables(&self.cluster_cidrs).await
     }
 
     fn finish(&mut self, result: io::Result<()>, policies: &[Arc<NetworkPolicy>], events: &EventRecorder) {
@@ -378,6 +396,8 @@ struct PolicyList {
     /// `None` until the first list is complete.
     current: Option<PoliciesByName>,
     incomplete_list: PoliciesByName,
+    /// Whether the API server has refused a list.
+    is_forbidden: bool,
 }
 
 impl PolicyList {
@@ -403,9 +423,8 @@ impl PolicyList {
             Ok(ObjectEvent::Delete(policy)) => {
                 self.current.get_or_insert_default().remove(&key(&policy));
             }
-            // The leader has an older version, which does not let nodes read policies. Pods must start nevertheless.
             Err(ListWatchError::InitialListFailed(error)) if error.status_code() == Some(403) => {
-                self.current.get_or_insert_default();
+                self.is_forbidden = true;
             }
             Err(_) => {}
         }
@@ -458,5 +477,47 @@ mod tests {
         assert_eq!(add_pod("c").1, 2);
         drop(waiting_kubelet);
         assert_eq!(add_pod("d").1, 1);
+    }
+
+    #[test]
+    fn selected_pod_does_not_start_without_its_rules() {
+        let (mut enforcer, _handle) = PolicyEnforcer::new("node1", Vec::new(), IpAddr::from([10, 0, 0, 10]));
+        let policy = json!({
+            "metadata": {"namespace": "closed", "name": "deny-all"},
+            "spec": {"podSelector": {}, "policyTypes": ["Egress"]},
+        });
+        let mut objects = PolicyObjects {
+            policies: vec![Arc::new(from_value(policy).unwrap())],
+            ..PolicyObjects::default()
+        };
+        let [mut selected_pod, mut other_pod] = [("closed", 2), ("open", 3)].map(|(name, host)| {
+            let pod = json!({
+                "metadata": {"namespace": name, "name": name, "uid": name},
+                "spec": {"nodeName": "node1", "containers": []},
+            });
+            objects.pods.push(Arc::new(from_value(pod).unwrap()));
+            let (enforced, is_enforced) = oneshot::channel();
+            let addresses = vec![IpAddr::from([10, 1, 0, host])];
+            enforcer.add_starting_pod(StartingPod { uid: name.into(), addresses, enforced });
+            is_enforced
+        });
+        let mut synchronize = |are_rules_current| {
+            let (_, known_pods) = enforcer.update_state(objects.clone());
+            enforcer.are_rules_current = are_rules_current;
+            enforcer.start_protected_pods(known_pods);
+        };
+        synchronize(false);
+        assert!(selected_pod.try_recv().is_err() && other_pod.try_recv().is_ok());
+        synchronize(true);
+        assert!(selected_pod.try_recv().is_ok());
+    }
+
+    #[test]
+    fn refused_list_does_not_mean_that_there_are_no_policies() {
+        let status = kube_core::Status::failure("forbidden", "Forbidden").with_code(403);
+        let error = ListWatchError::InitialListFailed(api_client::ApiError::Status(Box::new(status)));
+        let mut policies = PolicyList::default();
+        policies.apply_event(Err(error));
+        assert!(policies.is_forbidden && policies.current().is_none());
     }
 }

@@ -9,13 +9,16 @@
 //! sets. While the cluster has no policies, there is no table, and the enforcer watches neither pods nor namespaces.
 //!
 //! The kubelet calls [`PolicyEnforcerHandle::wait_until_enforced`] before it starts the containers of a pod, so a pod is
-//! isolated from its first packet on. The rules remain while the agent restarts.
+//! isolated from its first packet on. If the rules cannot be installed, the pods that a policy selects do not start. The
+//! rules remain while the agent restarts.
 //!
 //! The packets of a pod pass these rules because the node routes them, also between pods of the same node (see the crate
 //! `network`). Connections through a Service are checked with the address of the client, from which the forwarder
 //! connects to the pod. Packets of the node itself are never checked.
 
 mod enforcer;
+#[cfg(test)]
+mod field_audit_test;
 mod nft_table;
 mod policy_state;
 mod policy_table;

@@ -12,7 +12,7 @@
 //!     chain output {                                 # sockets of the forwarder
 //!         type filter hook output priority filter;
 //!         meta mark CLIENT_ADDRESS_MARK goto connection
-//!         meta mark ^ CLIENT_ADDRESS_MARK @ISOLATED_FOR_EGRESS goto egress-from-node
+//!         meta mark @MARKS_OF_ISOLATED_PODS goto egress-from-node
 //!     }
 //!     chain connection {
 //!         ct state established,related accept
@@ -23,9 +23,9 @@
 //!         ip saddr @SELECTED_PODS jump egress/NAMESPACE/POLICY
 //!         goto refuse
 //!     }
-//!     chain egress-from-node {                       # the mark contains the pod, since the source is the node
+//!     chain egress-from-node {                       # the mark identifies the pod, since the source is the node
 //!         ct state established,related accept
-//!         meta mark ^ CLIENT_ADDRESS_MARK @SELECTED_PODS jump egress/NAMESPACE/POLICY
+//!         meta mark @MARKS_OF_SELECTED_PODS jump egress/NAMESPACE/POLICY
 //!         goto refuse
 //!     }
 //!     chain egress/NAMESPACE/POLICY {
@@ -52,11 +52,13 @@
 //! pod has just started, and the client repeats the packet after its address has become known.
 //!
 //! If an endpoint of a Service is not a pod, such as the API server, it cannot reply to the address of a pod. So the
-//! forwarder connects from the address of the node, and the mark of its socket contains the IPv4 address of the pod.
+//! forwarder connects from the address of the node, and the mark of its socket identifies the pod. The pod and the
+//! endpoint can have different IP versions, so each table has the marks of both.
 
 use crate::policy_table::{
-    Direction, PeerMatch, PolicyChain, PolicyRule, PolicyTable, PortMatch, SetElement,
+    Direction, PeerMatch, PolicyChain, PolicyRule, PolicyTable, PortMatch, SetElement, SetIndex,
 };
+use forwarder::mark_of_pod_address;
 use ipnet::IpNet;
 use network::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator, SetKeyField,
@@ -77,6 +79,7 @@ const REFUSE_CHAIN: &str = "refuse";
 /// The kernel allows 255 bytes.
 const MAX_CHAIN_NAME_LEN: usize = 200;
 const PROTOCOL_TCP: u8 = 6;
+const ALL_FAMILIES: [NftFamily; 2] = [NftFamily::Ipv4, NftFamily::Ipv6];
 
 /// The IP versions of the cluster's pods.
 pub(crate) fn families_of(cluster_cidrs: &[IpNet]) -> BTreeSet<NftFamily> {
@@ -85,20 +88,31 @@ pub(crate) fn families_of(cluster_cidrs: &[IpNet]) -> BTreeSet<NftFamily> {
 
 /// Removes the rules of all policies from this node.
 pub async fn remove_policy_rules() -> io::Result<()> {
-    for family in [NftFamily::Ipv4, NftFamily::Ipv6] {
-        let table = policy_table(family);
-        // On a kernel without IPv6, the table cannot exist, and its removal would fail.
-        if nft::is_chain_installed(table, FORWARD_CHAIN).await.unwrap_or(false) {
-            nft::remove_table(table).await?;
-        }
+    remove_other_tables(&[]).await
+}
+
+/// Removes the tables of the IP versions that these networks do not have. A saved ruleset can contain them.
+pub(crate) async fn remove_other_tables(cluster_cidrs: &[IpNet]) -> io::Result<()> {
+    let families = families_of(cluster_cidrs);
+    for family in ALL_FAMILIES.into_iter().filter(|family| !families.contains(family)) {
+        nft::remove_table_with_chain(policy_table(family), FORWARD_CHAIN).await?;
     }
     Ok(())
 }
 
-/// Whether the rules exist. Another program may have removed them.
-pub(crate) async fn are_rules_installed(cluster_cidrs: &[IpNet]) -> io::Result<bool> {
-    for family in families_of(cluster_cidrs) {
-        if !nft::is_chain_installed(policy_table(family), FORWARD_CHAIN).await? {
+/// Whether exactly the IP versions of these networks have a table, and it comes from an agent. Another program may have
+/// removed it, or loaded an outdated copy.
+pub(crate) async fn are_tables_intact(cluster_cidrs: &[IpNet]) -> io::Result<bool> {
+    let families = families_of(cluster_cidrs);
+    for family in ALL_FAMILIES {
+        let table = policy_table(family);
+        let is_as_expected = if families.contains(&family) {
+            nft::is_chain_intact(table, FORWARD_CHAIN).await?
+        } else {
+            // The request fails on a kernel without IPv6.
+            !nft::is_chain_installed(table, FORWARD_CHAIN).await.unwrap_or(false)
+        };
+        if !is_as_expected {
             return Ok(false);
         }
     }
@@ -113,7 +127,7 @@ pub(crate) fn replace_rules<'a>(
     elements: impl Iterator<Item = &'a SetElement>,
 ) -> NftBatch {
     let mut batch = NftBatch::new();
-    let elements = encode_elements(elements);
+    let elements = encode_elements(policies, elements);
     for family in families_of(cluster_cidrs) {
         let mut writer = TableWriter { batch: &mut batch, table: policy_table(family) };
         writer.add_sets(policies, &elements);
@@ -126,19 +140,20 @@ pub(crate) fn replace_rules<'a>(
 /// Adds and removes elements of the sets.
 pub(crate) fn change_elements(
     cluster_cidrs: &[IpNet],
+    policies: &PolicyTable,
     added: &[SetElement],
     removed: &[SetElement],
 ) -> NftBatch {
     let mut batch = NftBatch::new();
     let families = families_of(cluster_cidrs);
-    for ((family, set), keys) in &encode_elements(removed.iter()) {
+    for ((family, set), keys) in &encode_elements(policies, removed.iter()) {
         if families.contains(family) {
-            batch.delete_set_elements(policy_table(*family), &set_name(*set), keys);
+            batch.delete_set_elements(policy_table(*family), set, keys);
         }
     }
-    for ((family, set), keys) in &encode_elements(added.iter()) {
+    for ((family, set), keys) in &encode_elements(policies, added.iter()) {
         if families.contains(family) {
-            batch.add_set_elements(policy_table(*family), &set_name(*set), keys);
+            batch.add_set_elements(policy_table(*family), set, keys);
         }
     }
     batch
@@ -152,10 +167,25 @@ fn set_name(set: usize) -> String {
     format!("pods-{set}")
 }
 
-/// The keys of elements, by family and set.
-type EncodedElements = BTreeMap<(NftFamily, usize), Vec<Vec<u8>>>;
+fn mark_set_name(set: SetIndex) -> String {
+    format!("marks-{set}")
+}
 
-fn encode_elements<'a>(elements: impl Iterator<Item = &'a SetElement>) -> EncodedElements {
+/// The sets whose pods are also matched by their marks. `nft` does not compare a mark with a set of addresses.
+fn sets_with_marks(policies: &PolicyTable) -> BTreeSet<SetIndex> {
+    let egress_chains = policies.chains.iter().filter(|chain| chain.direction == Direction::Egress);
+    let isolated_pods = policies.isolated_pods.get(&Direction::Egress).copied();
+    egress_chains.map(|chain| chain.selected_pods).chain(isolated_pods).collect()
+}
+
+/// The keys of elements, by family and name of the set.
+type EncodedElements = BTreeMap<(NftFamily, String), Vec<Vec<u8>>>;
+
+fn encode_elements<'a>(
+    policies: &PolicyTable,
+    elements: impl Iterator<Item = &'a SetElement>,
+) -> EncodedElements {
+    let sets_with_marks = sets_with_marks(policies);
     let mut keys = EncodedElements::new();
     for element in elements {
         let mut key = match element.address {
@@ -166,7 +196,13 @@ fn encode_elements<'a>(elements: impl Iterator<Item = &'a SetElement>) -> Encode
             key.extend(port.to_be_bytes());
             key.extend([0; 2]);
         }
-        keys.entry((NftFamily::of_address(&element.address), element.set)).or_default().push(key);
+        keys.entry((NftFamily::of_address(&element.address), set_name(element.set))).or_default().push(key);
+        if sets_with_marks.contains(&element.set) {
+            let mark = mark_of_pod_address(element.address, CLIENT_ADDRESS_MARK).to_ne_bytes();
+            for family in ALL_FAMILIES {
+                keys.entry((family, mark_set_name(element.set))).or_default().push(mark.to_vec());
+            }
+        }
     }
     keys
 }
@@ -184,10 +220,17 @@ impl TableWriter<'_> {
         for (index, set) in policies.sets.iter().enumerate() {
             let key = [SetKeyField::Address(family), SetKeyField::Port];
             let field_count = if set.named_port.is_some() { 2 } else { 1 };
-            self.batch.add_set(self.table, &set_name(index), &key[..field_count]);
-            let keys = elements.get(&(family, index)).map(Vec::as_slice).unwrap_or_default();
-            self.batch.add_set_elements(self.table, &set_name(index), keys);
+            self.add_set(&set_name(index), &key[..field_count], elements);
         }
+        for index in sets_with_marks(policies) {
+            self.add_set(&mark_set_name(index), &[SetKeyField::Mark], elements);
+        }
+    }
+
+    fn add_set(&mut self, name: &str, key: &[SetKeyField], elements: &EncodedElements) {
+        self.batch.add_set(self.table, name, key);
+        let keys = elements.get(&(self.table.family, name.to_owned())).map(Vec::as_slice).unwrap_or_default();
+        self.batch.add_set_elements(self.table, name, keys);
     }
 
     fn add_common_chains(&mut self, policies: &PolicyTable, cluster_cidrs: &[IpNet], cluster_dns: IpAddr) {
@@ -221,9 +264,7 @@ impl TableWriter<'_> {
             self.add_rule(chain, NftRule::new().match_established_connection().accept());
         }
         if let Some(set) = policies.isolated_pods.get(&Direction::Egress) {
-            if family == NftFamily::Ipv4 {
-                self.add_rule(OUTPUT_CHAIN, match_pod_in_mark(*set).go_to(EGRESS_FROM_NODE_CHAIN));
-            }
+            self.add_rule(OUTPUT_CHAIN, match_pod_in_mark(*set).go_to(EGRESS_FROM_NODE_CHAIN));
             self.add_rule(
                 CONNECTION_CHAIN,
                 match_set(IpField::Source, Operator::Equal, *set).go_to(EGRESS_CHAIN),
@@ -266,7 +307,7 @@ impl TableWriter<'_> {
                 .load_address(family, field)
                 .look_up(Operator::Equal, &set_name(chain.selected_pods));
             self.add_rule(parent, match_pods.jump(&name));
-            if chain.direction == Direction::Egress && family == NftFamily::Ipv4 {
+            if chain.direction == Direction::Egress {
                 self.add_rule(EGRESS_FROM_NODE_CHAIN, match_pod_in_mark(chain.selected_pods).jump(&name));
             }
         }
@@ -280,12 +321,9 @@ impl TableWriter<'_> {
     }
 }
 
-/// Matches sockets of the forwarder whose mark contains the address of a pod in the set.
-fn match_pod_in_mark(set: usize) -> NftRule {
-    NftRule::new()
-        .load_meta(MetaField::Mark)
-        .xor(&CLIENT_ADDRESS_MARK.to_ne_bytes())
-        .look_up(Operator::Equal, &set_name(set))
+/// Matches sockets of the forwarder whose mark identifies a pod in the set.
+fn match_pod_in_mark(set: SetIndex) -> NftRule {
+    NftRule::new().load_meta(MetaField::Mark).look_up(Operator::Equal, &mark_set_name(set))
 }
 
 fn policy_chain_name(index: usize, chain: &PolicyChain) -> String {
@@ -321,6 +359,10 @@ fn encode_rule(family: NftFamily, direction: Direction, rule: &PolicyRule) -> Op
     let match_port = match &rule.port {
         PortMatch::Any => match_peer,
         PortMatch::Range { protocol, first: 0, last: u16::MAX } => match_protocol(*protocol),
+        // `nft` prints two comparisons as a range, and refuses to load a range such as 80-80.
+        PortMatch::Range { protocol, first, last } if first == last => {
+            match_protocol(*protocol).load_destination_port().compare(Operator::Equal, &first.to_be_bytes())
+        }
         PortMatch::Range { protocol, first, last } => match_protocol(*protocol)
             .load_destination_port()
             .compare(Operator::GreaterOrEqual, &first.to_be_bytes())
@@ -334,4 +376,76 @@ fn encode_rule(family: NftFamily, direction: Direction, rule: &PolicyRule) -> Op
         // A connection between two pods needs the permission of both.
         Direction::Egress => match_port.go_to(INGRESS_CHAIN),
     })
+}
+
+#[cfg(test)]
+mod as_root {
+    use super::*;
+    use crate::policy_table::PolicyPod;
+    use k8s_openapi::api::networking::v1::NetworkPolicy;
+    use nix::sched::{CloneFlags, unshare};
+    use serde_json::{from_value, json};
+    use std::process::Command;
+
+    /// Runs a script that gets `argument` as `$0`, and returns its output.
+    fn run_script(script: &str, argument: &str) -> String {
+        let output = Command::new("sh").args(["-c", script, argument]).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The policies have each kind of peer and port in both directions. One has the longest possible name.
+    fn policies_with_all_rules() -> PolicyTable {
+        let peers = json!([
+            {"podSelector": {}},
+            {"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.1.0.0/16", "10.2.0.0/15", "10.4.0.1/32"]}},
+            {"ipBlock": {"cidr": "::/0", "except": ["fd01::/56", "fd02::1/128"]}},
+        ]);
+        let ports = ["TCP", "UDP", "SCTP"].map(|protocol| {
+            [json!({}), json!({"port": 80}), json!({"port": 1, "endPort": 65535}), json!({"port": "http"})]
+                .map(|mut port| {
+                    port["protocol"] = protocol.into();
+                    port
+                })
+        });
+        let ports = ports.concat();
+        let spec = json!({
+            "policyTypes": ["Ingress", "Egress"],
+            "ingress": [{"from": peers, "ports": ports}, {"from": peers}, {"ports": ports}, {}],
+            "egress": [{"to": peers, "ports": ports}, {"to": peers}, {"ports": ports}, {}],
+        });
+        let policies = ["0.drop".to_owned(), "a".repeat(253)].map(|name| {
+            let policy = json!({"metadata": {"namespace": "1", "name": name}, "spec": spec});
+            from_value::<NetworkPolicy>(policy).unwrap()
+        });
+        PolicyTable::new(&policies)
+    }
+
+    #[tokio::test]
+    async fn nft_loads_its_own_listing_and_the_copy_is_recognized() {
+        // The runtime starts its other threads from this one, so they are in the namespace too.
+        unshare(CloneFlags::CLONE_NEWNET).expect("root is needed");
+        let cidrs = ["10.1.0.0/16", "fd01::/56"].map(|cidr| cidr.parse::<IpNet>().unwrap());
+        let policies = policies_with_all_rules();
+        let container = json!({"name": "c", "ports": [{"name": "http", "containerPort": 8080}]});
+        let pod =
+            from_value(json!({"metadata": {"namespace": "1"}, "spec": {"containers": [container]}})).unwrap();
+        let addresses = ["10.1.0.2", "fd01::2"].map(|address| address.parse::<IpAddr>().unwrap());
+        let pod = PolicyPod { pod: &pod, namespace_labels: None, addresses: &addresses, is_local: true };
+        let elements = policies.elements_of_pod(&pod);
+        replace_rules(&cidrs, [10, 0, 0, 10].into(), &policies, elements.iter()).commit().await.unwrap();
+        assert!(are_tables_intact(&cidrs).await.unwrap());
+        assert!(!are_tables_intact(&cidrs[..1]).await.unwrap());
+
+        let ruleset = run_script("nft list ruleset", "");
+        for address in addresses {
+            let mark = format!("{:#010x}", mark_of_pod_address(address, CLIENT_ADDRESS_MARK));
+            assert!(ruleset.contains(&mark), "{mark} is not in {ruleset}");
+        }
+        let load = r#"printf 'flush ruleset\n%s' "$0" | nft -f - && nft list ruleset"#;
+        assert_eq!(run_script(load, &ruleset), ruleset);
+        assert!(!are_tables_intact(&cidrs).await.unwrap());
+        remove_policy_rules().await.unwrap();
+        assert!(are_tables_intact(&[]).await.unwrap());
+    }
 }

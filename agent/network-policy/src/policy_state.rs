@@ -62,6 +62,13 @@ impl PolicyState {
         self.elements.keys()
     }
 
+    /// Whether a policy selects the pod with this UID.
+    pub(crate) fn is_isolated(&self, uid: &str) -> bool {
+        let isolates =
+            |element: &SetElement| self.table.isolated_pods.values().any(|set| *set == element.set);
+        self.pods.get(uid).is_some_and(|pod| pod.elements.iter().any(isolates))
+    }
+
     /// Forgets all policies and pods.
     pub(crate) fn clear(&mut self) {
         *self = Self::new(&self.node_name);

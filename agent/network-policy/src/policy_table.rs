@@ -38,9 +38,11 @@ pub(crate) struct AddressBlock {
 }
 
 impl AddressBlock {
-    /// The API server accepts only valid networks.
+    /// Returns `None` if a network is invalid. The block then allows nothing, because a missing exception would allow
+    /// too much.
     fn parse(block: &IPBlock) -> Option<Self> {
-        let except = block.except.iter().flatten().filter_map(|network| network.parse().ok()).collect();
+        let except =
+            block.except.iter().flatten().map(|network| network.parse().ok()).collect::<Option<_>>()?;
         Some(Self { cidr: block.cidr.parse().ok()?, except })
     }
 

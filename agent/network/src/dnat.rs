@@ -39,7 +39,8 @@ pub type DnatCounters = Vec<(SocketAddrV4, u64)>;
 /// What the service proxy has requested, and what the kernel has.
 #[derive(Debug, Default)]
 pub(crate) struct DnatState {
-    /// `None` until the ports are known: then the rules from before a restart remain, unless there is a firewall.
+    /// `None` until the ports are known: then the rules from before a restart remain, unless there is a firewall or
+    /// they come from a saved ruleset.
     requested: Option<DnatPorts>,
     /// `None` before the first change, and after an error.
     installed: Option<DnatPorts>,
@@ -75,7 +76,7 @@ impl NodeNetwork {
         Ok(connections)
     }
 
-    /// Restores the table if another program has removed it, and removes it if a firewall was enabled.
+    /// Restores the table if another program has removed or replaced it, and removes it if a firewall was enabled.
     pub(crate) async fn restore_dnat_rules(&self) -> Result<(), NetworkError> {
         let mut state = self.dnat.lock().await;
         // A failed attempt removes the table, which causes another call. That must not repeat the attempt.
@@ -112,15 +113,23 @@ impl DnatState {
             tracing::info!("found a firewall, forwarding all connections from outside in userspace");
         }
         self.has_firewall = has_firewall;
-        let ports = if has_firewall { Some(DnatPorts::new()) } else { self.requested.clone() };
-        let Some(ports) = ports else { return Ok(()) };
         let has_table = chains.iter().any(|chain| chain.table == DNAT_TABLE.name);
+        let is_intact = has_table && nft::is_chain_intact(DNAT_TABLE, DNAT_CHAIN).await?;
+        let ports = match &self.requested {
+            _ if has_firewall => DnatPorts::new(),
+            Some(ports) => ports.clone(),
+            // Other pods may have the addresses in a saved ruleset by now.
+            None if has_table && !is_intact => DnatPorts::new(),
+            None => return Ok(()),
+        };
         let is_current =
-            if ports.is_empty() { !has_table } else { has_table && self.installed.as_ref() == Some(&ports) };
+            if ports.is_empty() { !has_table } else { is_intact && self.installed.as_ref() == Some(&ports) };
         if !is_current {
-            // Lost counters must not prevent the change.
-            let counters = self.read_counters().await.unwrap_or_default();
-            self.earlier_counters.extend(counters.into_iter().filter(|(_, count)| *count > 0));
+            if is_intact {
+                // Lost counters must not prevent the change.
+                let counters = self.read_counters().await.unwrap_or_default();
+                self.earlier_counters.extend(counters.into_iter().filter(|(_, count)| *count > 0));
+            }
             if ports.is_empty() {
                 nft::remove_table(DNAT_TABLE).await?;
             } else {

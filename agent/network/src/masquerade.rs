@@ -38,15 +38,19 @@ pub(crate) async fn replace_masquerade_rule(
     batch.commit().await.map_err(NetworkError::MasqueradeRule)
 }
 
-/// Whether the rule for this IP version exists.
+/// Whether the rule for this IP version exists, and does not come from a saved ruleset.
 pub(crate) async fn is_masquerade_rule_installed(family: NftFamily) -> Result<bool, NetworkError> {
-    let result = nft::is_chain_installed(masquerade_table(family), MASQUERADE_CHAIN).await;
+    let result = nft::is_chain_intact(masquerade_table(family), MASQUERADE_CHAIN).await;
+    result.map_err(NetworkError::MasqueradeRule)
+}
+
+pub(crate) async fn remove_ipv6_masquerade_rule() -> Result<(), NetworkError> {
+    let result = nft::remove_table_with_chain(masquerade_table(NftFamily::Ipv6), MASQUERADE_CHAIN).await;
     result.map_err(NetworkError::MasqueradeRule)
 }
 
 pub(crate) async fn remove_masquerade_rules() -> Result<(), NetworkError> {
-    // A kernel without IPv6 has no tables for it.
-    let _ = nft::remove_table(masquerade_table(NftFamily::Ipv6)).await;
+    remove_ipv6_masquerade_rule().await?;
     nft::remove_table(masquerade_table(NftFamily::Ipv4)).await.map_err(NetworkError::MasqueradeRule)
 }
 

@@ -1,11 +1,15 @@
 //! Installs packet-filter rules with nf_tables over netlink. An [`NftBatch`] is one transaction: its messages take
 //! effect together or not at all. [`NftRule`] builds the rules in it.
+//!
+//! Users save their firewall with `nft list ruleset`, which includes these tables. `nft` has to accept its own output
+//! for each of them, or it loads nothing of the file. The kernel is less strict than `nft`: it compares values of any
+//! type, and accepts ranges with a single value.
 
 mod queries;
 mod rule;
 
-pub use self::queries::DnatConnection;
 pub(crate) use self::queries::{BaseChain, list_dnat_connections, list_ipv4_base_chains, read_rule_counters};
+pub use self::queries::{DnatConnection, is_chain_intact};
 pub use self::rule::{ConntrackField, IpField, MetaField, NftRule, Operator, PayloadBase};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -40,6 +44,15 @@ const NLMSG_ERROR: u16 = 2;
 const NLMSG_HDRLEN: usize = 16;
 const MSG_DONTWAIT: i32 = 0x40;
 const ENOBUFS: i32 = nix::errno::Errno::ENOBUFS as i32;
+
+/// The user data of each rule: one field of libnftnl's format, with a type that `nft` does not know and does not print.
+/// So a rule without it comes from another program, or from a saved copy of the ruleset.
+const OWN_RULE_TAG: [u8; 3] = [0x62, 1, 1];
+const NFTA_RULE_USERDATA: u16 = 7;
+const NFTA_SET_USERDATA: u16 = 13;
+// From udata.h of libnftnl, and datatype.h of nftables.
+const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
+const BYTEORDER_HOST_ENDIAN: u32 = 1;
 
 /// The list of elements in a message is one netlink attribute, which has at most 64 KiB.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 1000;
@@ -103,6 +116,8 @@ impl NftHook {
 pub enum SetKeyField {
     Address(NftFamily),
     Port,
+    /// The mark of a packet, in the byte order of the machine.
+    Mark,
 }
 
 impl SetKeyField {
@@ -112,13 +127,14 @@ impl SetKeyField {
             Self::Address(NftFamily::Ipv4) => 7,
             Self::Address(NftFamily::Ipv6) => 8,
             Self::Port => 13,
+            Self::Mark => 19,
         }
     }
 
     fn padded_len(self) -> u32 {
         match self {
             Self::Address(NftFamily::Ipv6) => 16,
-            Self::Address(NftFamily::Ipv4) | Self::Port => 4,
+            Self::Address(NftFamily::Ipv4) | Self::Port | Self::Mark => 4,
         }
     }
 }
@@ -141,6 +157,15 @@ pub async fn remove_table(table: NftTable) -> io::Result<()> {
     let mut batch = NftBatch::new();
     batch.delete_table(table);
     batch.commit().await
+}
+
+/// Removes a table if it has this chain. Otherwise the ruleset does not change, and kernels without the table's IP
+/// version cause no error.
+pub async fn remove_table_with_chain(table: NftTable, chain: &str) -> io::Result<()> {
+    if is_chain_installed(table, chain).await.unwrap_or(false) {
+        remove_table(table).await?;
+    }
+    Ok(())
 }
 
 /// Notifications of the kernel that a program changed the nf_tables rules.
@@ -240,6 +265,7 @@ impl NftBatch {
             a.put_string(1, table.name);
             a.put_string(2, chain);
             a.put_nested(4, |expressions| expressions.0.extend(rule.into_expressions()));
+            a.put_bytes(NFTA_RULE_USERDATA, &OWN_RULE_TAG);
         });
     }
 
@@ -255,6 +281,11 @@ impl NftBatch {
             a.put_u32(4, key_type);
             a.put_u32(5, key_len);
             a.put_u32(10, id);
+            if key == [SetKeyField::Mark] {
+                // Otherwise `nft` prints the elements with their bytes reversed.
+                let header = [NFTNL_UDATA_SET_KEYBYTEORDER, 4];
+                a.put_bytes(NFTA_SET_USERDATA, &[&header[..], &BYTEORDER_HOST_ENDIAN.to_ne_bytes()].concat());
+            }
         });
     }
 

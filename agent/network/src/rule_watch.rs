@@ -1,5 +1,6 @@
-//! Restores packet-filter and routing rules that other programs remove. A restart of `nftables.service`
-//! flushes all nf_tables rules, and systemd-networkd deletes unknown routing rules when it starts.
+//! Restores packet-filter and routing rules that other programs remove or replace. `nftables.service` flushes all
+//! nf_tables rules and loads a saved ruleset, which can have outdated copies of this crate's tables. systemd-networkd
+//! deletes unknown routing rules when it starts.
 
 use crate::address_monitor::EVENT_BURST_DURATION;
 use crate::nft::NftFamily;
@@ -66,6 +67,13 @@ pub(crate) async fn maintain_rules(network: Weak<NodeNetwork>, mut removals: wat
         .inspect_err(|error| tracing::debug!(%error, "cannot watch nf_tables rules"))
         .ok();
     loop {
+        // Programs usually change several rules at once, so wait for their other changes.
+        tokio::time::sleep(EVENT_BURST_DURATION).await;
+        let Some(current_network) = network.upgrade() else { return };
+        if let Err(error) = restore_missing_rules(&current_network).await {
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot restore packet rules");
+        }
+        drop(current_network);
         tokio::select! {
             result = removals.changed() => if result.is_err() { return },
             result = nft::wait_for_ruleset_change(notifications.as_ref()) => if let Err(error) = result {
@@ -73,25 +81,19 @@ pub(crate) async fn maintain_rules(network: Weak<NodeNetwork>, mut removals: wat
                 notifications = None;
             },
         }
-        // Programs usually change several rules at once, so wait for their other changes.
-        tokio::time::sleep(EVENT_BURST_DURATION).await;
-        let Some(network) = network.upgrade() else { return };
-        if let Err(error) = restore_missing_rules(&network).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot restore packet rules");
-        }
     }
 }
 
 async fn restore_missing_rules(network: &NodeNetwork) -> Result<(), NetworkError> {
     if !masquerade::is_masquerade_rule_installed(NftFamily::Ipv4).await? {
         masquerade::replace_masquerade_rule(network.config.pod_cidr, network.config.cluster_cidr).await?;
-        tracing::info!("restored packet rules that another program removed");
+        tracing::info!("restored packet rules that another program changed");
     }
-    if ipv6::needs_ipv6_masquerade(&network.config)
-        && !masquerade::is_masquerade_rule_installed(NftFamily::Ipv6).await?
-    {
+    if !ipv6::needs_ipv6_masquerade(&network.config) {
+        masquerade::remove_ipv6_masquerade_rule().await?;
+    } else if !masquerade::is_masquerade_rule_installed(NftFamily::Ipv6).await? {
         ipv6::masquerade_ipv6(&network.config).await?;
-        tracing::info!("restored IPv6 packet rules that another program removed");
+        tracing::info!("restored IPv6 packet rules that another program changed");
     }
     if let Some(rules) = &network.transparent_socket_rules {
         rules.restore(&network.handle).await?;

@@ -145,18 +145,25 @@ impl TransparentSocketRules {
         Ok(())
     }
 
-    /// Adds the rules that are missing, for example because another program has removed them.
+    /// Restores the rules that another program has removed, or replaced with a saved copy.
     pub(crate) async fn restore(&self, handle: &Handle) -> Result<(), NetworkError> {
         let peers = self.peers.lock().await;
         let mut missing_tables = Vec::new();
         for table in self.nft_tables() {
-            let is_installed = nft::is_chain_installed(table, SOURCE_NAT_CHAIN).await;
+            let is_installed = match *peers {
+                Some(_) => nft::is_chain_intact(table, PREROUTING_CHAIN).await,
+                // The tables of an earlier version are never intact, and remain until the first update.
+                None => nft::is_chain_installed(table, SOURCE_NAT_CHAIN).await,
+            };
             if !is_installed.map_err(NetworkError::TransparentSocketRule)? {
                 missing_tables.push(table);
             }
         }
         if !missing_tables.is_empty() {
             self.replace_packet_rules(missing_tables, peers.as_deref()).await?;
+        }
+        if !self.has_ipv6 {
+            remove_ipv6_packet_rules().await?;
         }
         self.reconcile_routing_rules(handle, peers.as_deref()).await
     }
@@ -230,9 +237,13 @@ fn node_addresses(peer: &PeerNode) -> impl Iterator<Item = IpAddr> {
     [peer.address].into_iter().chain(ipv6_addresses.map(|address| IpAddr::V6(*address)))
 }
 
+async fn remove_ipv6_packet_rules() -> Result<(), NetworkError> {
+    let result = nft::remove_table_with_chain(IPV6_CLIENT_TABLE, PREROUTING_CHAIN).await;
+    result.map_err(NetworkError::TransparentSocketRule)
+}
+
 pub(crate) async fn remove_packet_rules() -> Result<(), NetworkError> {
-    // A kernel without IPv6 has no tables for it.
-    let _ = nft::remove_table(IPV6_CLIENT_TABLE).await;
+    remove_ipv6_packet_rules().await?;
     nft::remove_table(CLIENT_TABLE).await.map_err(NetworkError::TransparentSocketRule)
 }
 

@@ -2,6 +2,7 @@
 
 use crate::forwarding_table::{ForwardingTable, Frontend, FrontendConflict, FrontendOwner, Protocol};
 use crate::port_holder;
+use crate::service_info::ServiceWarning;
 use crate::service_report::protocol_name;
 use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
@@ -107,6 +108,10 @@ impl BindFailureReporter {
         self.record_events(ports);
     }
 
+    pub(crate) fn report_warning(&self, owner: &FrontendOwner, warning: ServiceWarning) {
+        self.events.record(warning_event(owner, warning.reason, warning.message, self.node_name.clone()));
+    }
+
     /// Records an event for each port, on a thread for blocking work.
     fn record_events(&mut self, ports: Vec<UnavailablePort>) {
         if ports.is_empty() {
@@ -122,7 +127,7 @@ impl BindFailureReporter {
                     name = owner.name,
                     "{message}"
                 );
-                events.record(port_unavailable_event(owner, message, node.clone()));
+                events.record(warning_event(owner, "PortUnavailable", message, node.clone()));
             }
         });
     }
@@ -147,7 +152,7 @@ impl UnavailablePort {
     }
 }
 
-fn port_unavailable_event(owner: &FrontendOwner, message: String, node: String) -> ApiEvent {
+fn warning_event(owner: &FrontendOwner, reason: &'static str, message: String, node: String) -> ApiEvent {
     ApiEvent {
         source: EventSource { component: Some(COMPONENT_NAME.to_owned()), host: Some(node) },
         involved_object: Box::new(ObjectReference {
@@ -159,7 +164,7 @@ fn port_unavailable_event(owner: &FrontendOwner, message: String, node: String) 
             ..ObjectReference::default()
         }),
         is_warning: true,
-        reason: "PortUnavailable".into(),
+        reason: reason.into(),
         message,
         annotations: BTreeMap::new(),
     }

@@ -26,6 +26,8 @@
 mod connect_redirect;
 mod dnat_sync;
 mod failure_reporter;
+#[cfg(test)]
+mod field_audit_test;
 mod forwarder_session;
 mod forwarding_table;
 mod health_check;

@@ -1,5 +1,6 @@
 //! The node for which the service proxy computes frontends.
 
+use crate::forwarding_table::Protocol;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,6 +18,11 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
+    /// The nodes need the protected ports to reach each other, and every user can set an external IP.
+    pub(crate) fn may_serve_external_ip(&self, ip: IpAddr, protocol: Protocol, port: u16) -> bool {
+        protocol != Protocol::Tcp || !self.protected_ports.contains(&port) || self.node_ips.contains(&ip)
+    }
+
     pub(crate) fn is_cluster_ip(&self, ip: IpAddr) -> bool {
         self.service_cidrs.iter().any(|network| network.contains(&ip))
     }

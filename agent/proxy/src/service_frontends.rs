@@ -46,13 +46,11 @@ impl<'a> ServiceFrontends<'a> {
             frontends.extend(
                 service.cluster_ips.iter().map(|ip| (frontend_at(*ip, number), cluster_ip_backends.clone())),
             );
-            // The nodes need these ports to reach each other, and every user can set an external IP.
-            let is_protected = protocol == Protocol::Tcp && self.node.protected_ports.contains(&number);
             let external_ips = service
                 .external_ips
                 .iter()
-                .filter(|ip| !is_protected || self.node.node_ips.contains(*ip))
-                .map(|ip| (*ip, Vec::new()));
+                .filter(|ip| self.node.may_serve_external_ip(**ip, protocol, number))
+                .map(|ip| (*ip, service.source_ranges_at(Some(*ip))));
             let ingress = service.load_balancer_ingress.iter().filter(|ingress| !ingress.has_proxy_ip_mode);
             let ingress_ips = ingress.map(|ingress| (ingress.ip, service.source_ranges.to_vec()));
             let endpoints = self.select_endpoints(port, EndpointScope::Cluster);
@@ -64,6 +62,7 @@ impl<'a> ServiceFrontends<'a> {
             }
             if let Some(node_port) = port.node_port {
                 let backends = self.port_backends(port, service.is_external_policy_local);
+                let backends = Backends { source_ranges: service.source_ranges_at(None), ..backends };
                 let all_addresses = self.unspecified_addresses();
                 frontends.extend(all_addresses.map(|ip| (frontend_at(ip, node_port), backends.clone())));
             }
@@ -84,9 +83,6 @@ impl<'a> ServiceFrontends<'a> {
     /// the node serve them.
     pub(crate) fn node_ip_frontends(&self) -> Vec<(Frontend, Backends)> {
         let service = self.service;
-        if !service.is_load_balancer {
-            return Vec::new();
-        }
         let is_on_node =
             |ingress: &&IngressInfo| ingress.has_proxy_ip_mode && self.node.node_ips.contains(&ingress.ip);
         let Some(ingress) = service.load_balancer_ingress.iter().find(is_on_node) else {

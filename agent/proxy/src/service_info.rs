@@ -7,6 +7,7 @@ use api_client::endpoint_slice::service_name;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, EndpointPort, EndpointSlice};
+use kube_core::ResourceExt;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -21,6 +22,10 @@ const LEAST_CONNECTIONS_ANNOTATIONS: [(&str, &str); 2] =
 /// ingress controller.
 const PROXY_PROTOCOL_ANNOTATIONS: [(&str, &str); 2] =
     [("bramble.io/proxy-protocol", "v2"), ("haproxy.org/send-proxy-protocol", "proxy-v2")];
+/// The earlier form of `spec.loadBalancerSourceRanges`, with commas. The API server does not validate it.
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+/// Services with this label belong to another service proxy.
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct ServiceInfo {
@@ -38,6 +43,14 @@ pub(crate) struct ServiceInfo {
     pub(crate) publishes_unready_endpoints: bool,
     pub(crate) uses_least_connections: bool,
     pub(crate) sends_proxy_protocol: bool,
+    pub(crate) warnings: Box<[ServiceWarning]>,
+}
+
+/// A part of a Service that is not served as it is written. It becomes an event.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ServiceWarning {
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
 }
 
 #[derive(Debug, PartialEq)]
@@ -60,13 +73,16 @@ pub(crate) struct IngressInfo {
 }
 
 impl ServiceInfo {
-    /// Returns `None` for Services without a cluster IP in the service CIDR, which have no frontends.
+    /// Returns `None` for Services without a cluster IP in the service CIDR and for those of another service proxy,
+    /// which have no frontends.
     pub(crate) fn new(service: &Service, node: &NodeContext) -> Option<Self> {
         let (meta, spec) = (&service.metadata, service.spec.as_ref()?);
         let cluster_ips = spec.cluster_ip.iter().chain(spec.cluster_ips.iter().flatten());
         let cluster_ips: BTreeSet<IpAddr> =
             parse_ip_addresses(cluster_ips).filter(|ip| node.is_cluster_ip(*ip)).collect();
-        if cluster_ips.is_empty() || spec.type_.as_deref() == Some("ExternalName") {
+        let has_other_proxy =
+            meta.labels.as_ref().is_some_and(|labels| labels.contains_key(PROXY_NAME_LABEL));
+        if cluster_ips.is_empty() || has_other_proxy || spec.type_.as_deref() == Some("ExternalName") {
             return None;
         }
         let owner = FrontendOwner {
@@ -75,8 +91,13 @@ impl ServiceInfo {
             name: meta.name.clone().unwrap_or_default(),
             uid: meta.uid.clone().unwrap_or_default(),
         };
-        let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+        let is_load_balancer = spec.type_.as_deref() == Some("LoadBalancer");
+        // After a change of the type, the status can still have addresses, while the source ranges are gone.
+        let status = service.status.as_ref().filter(|_| is_load_balancer);
+        let balancer = status.and_then(|status| status.load_balancer.as_ref());
         let ingress = balancer.and_then(|balancer| balancer.ingress.as_ref()).into_iter().flatten();
+        let mut warnings = unserved_port_warnings(spec, node);
+        let source_ranges = parse_source_ranges(service, spec, &mut warnings);
         Some(Self {
             owner: Arc::new(owner),
             cluster_ips: cluster_ips.into_iter().collect(),
@@ -84,15 +105,25 @@ impl ServiceInfo {
             load_balancer_ingress: ingress.filter_map(IngressInfo::new).collect(),
             ports: spec.ports.iter().flatten().filter_map(ServicePortInfo::new).collect(),
             health_check_node_port: spec.health_check_node_port.and_then(parse_port_number),
-            source_ranges: parse_source_ranges(spec),
+            source_ranges,
             session_affinity_timeout: session_affinity_timeout(spec),
-            is_load_balancer: spec.type_.as_deref() == Some("LoadBalancer"),
+            is_load_balancer,
             is_internal_policy_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             is_external_policy_local: spec.external_traffic_policy.as_deref() == Some("Local"),
             publishes_unready_endpoints: spec.publish_not_ready_addresses == Some(true),
             uses_least_connections: has_annotation(service, &LEAST_CONNECTIONS_ANNOTATIONS),
             sends_proxy_protocol: has_annotation(service, &PROXY_PROTOCOL_ANNOTATIONS),
+            warnings: warnings.into(),
         })
+    }
+
+    /// The clients that may use an external IP, or the node ports if `external_ip` is `None`. As in Kubernetes, source
+    /// ranges protect only the addresses of a load balancer. Services of other types can have the annotation, and have no
+    /// other addresses that it could mean.
+    pub(crate) fn source_ranges_at(&self, external_ip: Option<IpAddr>) -> Vec<IpNet> {
+        let is_restricted = !self.is_load_balancer
+            || self.load_balancer_ingress.iter().any(|ingress| Some(ingress.ip) == external_ip);
+        if is_restricted { self.source_ranges.to_vec() } else { Vec::new() }
     }
 
     /// Whether new clients may use an endpoint.
@@ -202,10 +233,43 @@ impl EndpointInfo {
 }
 
 /// An invalid source range matches no client. Ignoring it could open the Service to all clients.
-fn parse_source_ranges(spec: &ServiceSpec) -> Box<[IpNet]> {
+fn parse_source_ranges(
+    service: &Service,
+    spec: &ServiceSpec,
+    warnings: &mut Vec<ServiceWarning>,
+) -> Box<[IpNet]> {
+    let mut ranges: Vec<&str> =
+        spec.load_balancer_source_ranges.iter().flatten().map(String::as_str).collect();
+    let annotation = service.annotations().get(SOURCE_RANGES_ANNOTATION);
+    // As in Kubernetes, the field takes precedence, and an empty annotation allows all clients.
+    if let Some(annotation) = annotation.filter(|text| ranges.is_empty() && !text.trim().is_empty()) {
+        ranges.extend(annotation.split(','));
+    }
+    if let Some(range) = ranges.iter().find(|range| range.trim().parse::<IpNet>().is_err()) {
+        let message = format!("the source range {range:?} matches no client: write it like 192.168.1.0/24");
+        warnings.push(ServiceWarning { reason: "InvalidSourceRange", message });
+    }
     let match_no_client = IpNet::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-    let ranges = spec.load_balancer_source_ranges.iter().flatten();
-    ranges.map(|range| range.trim().parse().unwrap_or(match_no_client)).collect()
+    ranges.iter().map(|range| range.trim().parse().unwrap_or(match_no_client)).collect()
+}
+
+fn unserved_port_warnings(spec: &ServiceSpec, node: &NodeContext) -> Vec<ServiceWarning> {
+    let mut warnings = Vec::new();
+    for port in spec.ports.iter().flatten() {
+        let Some(ServicePortInfo { protocol, number, .. }) = ServicePortInfo::new(port) else {
+            let message = format!("port {} is not served: only TCP and UDP are supported", port.port);
+            warnings.push(ServiceWarning { reason: "ProtocolUnsupported", message });
+            continue;
+        };
+        let mut external_ips = parse_ip_addresses(spec.external_ips.iter().flatten());
+        if let Some(ip) = external_ips.find(|ip| !node.may_serve_external_ip(*ip, protocol, number)) {
+            let message = format!(
+                "port {number} of the external IP {ip} is not served: nodes reach each other at this port"
+            );
+            warnings.push(ServiceWarning { reason: "PortUnavailable", message });
+        }
+    }
+    warnings
 }
 
 fn session_affinity_timeout(spec: &ServiceSpec) -> Option<Duration> {

@@ -4,11 +4,13 @@
 //! Several objects can claim a frontend. The first in the order of [`ClaimKind`], namespace and name gets it.
 
 use crate::ProxyConfig;
-use crate::forwarding_table::{Backends, ForwardingTable, Frontend, FrontendConflict, Protocol};
+use crate::forwarding_table::{
+    Backends, ForwardingTable, Frontend, FrontendConflict, FrontendOwner, Protocol,
+};
 use crate::host_ports::{host_network_frontends, host_port_frontends};
 use crate::node_context::NodeContext;
 use crate::service_frontends::ServiceFrontends;
-use crate::service_info::{EndpointSliceInfo, ServiceInfo};
+use crate::service_info::{EndpointSliceInfo, ServiceInfo, ServiceWarning};
 use forwarder::RuleChanges;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -89,6 +91,8 @@ pub(crate) struct ServiceTable {
     surplus_frontends: BTreeSet<Frontend>,
     /// Frontends that have changed since the last call of [`ServiceTable::take_changes`].
     changed_frontends: BTreeSet<Frontend>,
+    /// Warnings that Services have got since the last call of [`ServiceTable::take_new_warnings`].
+    new_warnings: Vec<(Arc<FrontendOwner>, ServiceWarning)>,
 }
 
 impl ServiceTable {
@@ -128,7 +132,16 @@ impl ServiceTable {
     /// Sets a Service, or removes it.
     pub(crate) fn set_service(&mut self, name: ObjectName, service: Option<Service>) {
         let service = service.and_then(|service| ServiceInfo::new(&service, &self.node)).map(Box::new);
-        if self.services.get(&name) != service.as_ref() {
+        let old_service = self.services.get(&name);
+        if old_service != service.as_ref() {
+            if let Some(service) = &service {
+                let is_known = |warning: &ServiceWarning| {
+                    old_service
+                        .is_some_and(|old| old.owner == service.owner && old.warnings.contains(warning))
+                };
+                let warnings = service.warnings.iter().filter(|warning| !is_known(warning));
+                self.new_warnings.extend(warnings.map(|warning| (service.owner.clone(), warning.clone())));
+            }
             set_object(&mut self.services, name.clone(), service);
             self.outdated_claimants.insert(Claimant::Service(name));
         }
@@ -367,6 +380,10 @@ impl ServiceTable {
 
     pub(crate) fn conflicts(&self) -> impl Iterator<Item = &FrontendConflict> + Clone {
         self.conflicts.values().flatten()
+    }
+
+    pub(crate) fn take_new_warnings(&mut self) -> Vec<(Arc<FrontendOwner>, ServiceWarning)> {
+        std::mem::take(&mut self.new_warnings)
     }
 
     /// Returns the rules that have changed since the last call.

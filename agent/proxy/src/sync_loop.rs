@@ -68,6 +68,9 @@ pub(crate) async fn run_sync_loop(
         let networks = config.client_address_networks.borrow_and_update().clone();
         sync.set_node_networks(addresses.current_addresses(), networks);
         sync.update_table().await;
+        for (owner, warning) in sync.table.take_new_warnings() {
+            reporter.report_warning(&owner, warning);
+        }
         let result = sync.update_forwarder().await;
         let failures = result.is_ok().then_some(&sync.failures[..]);
         sync.dnat_sync.update(sync.table.table(), failures, &sync.settings.node_addresses).await;

@@ -4,7 +4,7 @@
 //! `configuration_docs` compares `docs/configuration.md` with the settings that a program accepts.
 //! `metrics_docs` does the same for `docs/metrics.md`.
 //! `recorded_interfaces` checks that a program still accepts what is recorded in `fixtures/`. `manual_page` generates the
-//! manual page of a program.
+//! manual page of a program. `schema_fields` lists the fields of a kind, for tests that none of them is ignored.
 
 pub mod configuration_docs;
 #[cfg(test)]
@@ -12,3 +12,4 @@ mod environment_variables;
 pub mod manual_page;
 pub mod metrics_docs;
 pub mod recorded_interfaces;
+pub mod schema_fields;

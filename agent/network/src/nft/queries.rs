@@ -1,8 +1,9 @@
 //! Reads chains, counters and tracked connections from the kernel.
 
 use super::{
-    NFNL_SUBSYS_NFTABLES, NFT_MSG_GETCHAIN, NLA_F_NESTED, NLMSG_ERROR, NLMSG_HDRLEN, NetlinkAttributes,
-    NftBatch, NftFamily, NftTable, align_to_four_bytes, open_socket, read_u32,
+    NFNL_SUBSYS_NFTABLES, NFT_MSG_GETCHAIN, NFTA_RULE_USERDATA, NLA_F_NESTED, NLMSG_ERROR, NLMSG_HDRLEN,
+    NetlinkAttributes, NftBatch, NftFamily, NftTable, OWN_RULE_TAG, align_to_four_bytes, open_socket,
+    read_u32,
 };
 use std::io;
 use std::net::SocketAddrV4;
@@ -58,18 +59,29 @@ pub(crate) async fn list_ipv4_base_chains() -> io::Result<Vec<BaseChain>> {
 
 /// Returns the number of packets of each rule that has a counter, in the order of the chain.
 pub(crate) async fn read_rule_counters(table: NftTable, chain: &str) -> io::Result<Vec<u64>> {
-    let family = table.family.protocol_number();
-    let request = dump_request(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE, family, |a| {
-        a.put_string(1, table.name);
-        a.put_string(2, chain);
-    });
     let parse_counter = |_, attributes: &[u8]| {
         let mut expressions = split_attributes(find_attribute(attributes, &[4])?);
         let (_, counter) =
             expressions.find(|(_, expression)| find_attribute(expression, &[1]) == Some(b"counter\0"))?;
         read_attribute(counter, &[2, 2]).map(u64::from_be_bytes)
     };
-    read_netlink_dump(request, parse_counter).await
+    read_netlink_dump(rules_request(table, chain), parse_counter).await
+}
+
+/// Whether a chain has rules, and an agent has added all of them. That is false after another program has removed or
+/// flushed the table, or has loaded a saved copy of it.
+pub async fn is_chain_intact(table: NftTable, chain: &str) -> io::Result<bool> {
+    let has_tag =
+        |_, attributes: &[u8]| Some(read_attribute(attributes, &[NFTA_RULE_USERDATA]) == Some(OWN_RULE_TAG));
+    let tags = read_netlink_dump(rules_request(table, chain), has_tag).await?;
+    Ok(!tags.is_empty() && !tags.contains(&false))
+}
+
+fn rules_request(table: NftTable, chain: &str) -> Vec<u8> {
+    dump_request(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE, table.family.protocol_number(), |a| {
+        a.put_string(1, table.name);
+        a.put_string(2, chain);
+    })
 }
 
 /// Lists the open TCP connections that the DNAT rules of any program have translated.

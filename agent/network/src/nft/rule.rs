@@ -178,21 +178,12 @@ impl NftRule {
 
     /// Sets the bits of the loaded value to zero that are not in `mask`.
     pub fn mask(self, mask: &[u8]) -> Self {
-        self.mask_and_xor(mask, &vec![0; mask.len()])
-    }
-
-    /// Inverts the bits of the loaded value that are in `value`.
-    pub fn xor(self, value: &[u8]) -> Self {
-        self.mask_and_xor(&vec![u8::MAX; value.len()], value)
-    }
-
-    fn mask_and_xor(self, mask: &[u8], xor: &[u8]) -> Self {
         self.expression("bitwise", |e| {
             e.put_u32(1, NFT_REG_1);
             e.put_u32(2, NFT_REG_1);
             e.put_u32(3, mask.len() as u32);
             e.put_nested(4, |a| a.put_bytes(1, mask));
-            e.put_nested(5, |a| a.put_bytes(1, xor));
+            e.put_nested(5, |a| a.put_bytes(1, &vec![0; mask.len()]));
         })
     }
 

@@ -7,7 +7,9 @@ use crate::common::{
 };
 use ipnet::IpNet;
 use network::{Ipv6Config, NetworkConfig, NodeNetwork, PeerIpv6, PeerNode};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::process::Command;
 use std::sync::Arc;
 
 struct DualStackNode {
@@ -153,6 +155,42 @@ fn deleted_ipv6_tables_are_restored() {
             || format!("{table} is not restored"),
         );
     }
+}
+
+#[test]
+fn tables_of_a_saved_ruleset_load_and_are_replaced() {
+    let (_lan, a, b) = start_nodes_on_one_lan();
+    a.node.set_peers(&a.network, vec![b.as_peer(true)]);
+    let ports = [("192.168.77.2:80".parse().unwrap(), "10.1.0.2:80".parse().unwrap())].into();
+    let network = a.network.clone();
+    a.node.block_on(async move { network.set_dnat_ports(ports).await }).unwrap();
+    let list_tables = |node: &SimulatedNode| -> BTreeSet<String> {
+        node.ns.run_command("nft", "list ruleset").split_inclusive("\n}\n").map(str::to_owned).collect()
+    };
+    let tables = list_tables(&a.node);
+    assert_eq!(tables.len(), 5, "{tables:?}");
+    let saved_ruleset: String = tables.iter().map(String::as_str).collect();
+    let outdated_ruleset = saved_ruleset.replace("10.1.0.", "10.9.0.").replace("bramble.client", "outdated");
+    let load = |node: &SimulatedNode, ruleset: &str| {
+        let script = ["-c", r#"printf %s "$0" | nft -f -"#, ruleset];
+        let output = node.ns.run_inside(|| Command::new("sh").args(script).output().unwrap());
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    };
+    for ruleset in [saved_ruleset.clone(), format!("flush ruleset\n{outdated_ruleset}")] {
+        load(&a.node, &ruleset);
+        wait_until(|| list_tables(&a.node) == tables, || format!("{:?}", list_tables(&a.node)));
+    }
+
+    // A machine loads the file at boot. Its pods have no IPv6 addresses now, and its ports are not known yet.
+    let (lan, node) = (TestLan::new(), SimulatedNode::new());
+    lan.connect_machine(&node.ns, "eth0", "node", "192.168.77.2/24");
+    load(&node, &saved_ruleset);
+    assert_eq!(list_tables(&node), tables);
+    let network = node.start_network(&new_config("192.168.77.2", "10.1.7.0/24"));
+    node.set_peers(&network, Vec::new());
+    let list_names = || node.ns.run_command("nft", "list tables");
+    wait_until(|| list_names().lines().count() == 2, list_names);
+    assert!(list_tables(&node).is_disjoint(&tables), "{:?}", list_tables(&node));
 }
 
 /// The kernel of a machine that forwards packets ignores router advertisements by default.

@@ -308,6 +308,7 @@ fn address_of_another_load_balancer_is_served() {
         let a = EchoServer::start("127.1.0.1:80").await;
         let (api, _events) = MockApiServer::new();
         let mut service = new_service("web", "10.0.0.5");
+        service["spec"]["type"] = json!("LoadBalancer");
         service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.168.9.9", "ipMode": "VIP"}]}});
         api.set_objects(vec![service], vec![new_endpoint_slice("web", &["127.1.0.1"])]);
         let file = std::fs::File::open("/proc/thread-self/ns/net").unwrap();
