@@ -8,6 +8,62 @@ fn containers_keep_running_without_the_agent() {
     let cluster = &TestCluster::start("agent", "--nodes 1");
     check_containers_after_agent_crash(cluster);
     check_rejected_pods_after_agent_restart(cluster);
+    check_overwritten_status_is_repaired(cluster);
+    check_pods_wait_for_missing_disk(cluster);
+}
+
+/// The agent has restarted, so it has never written this pod's status. The node controller makes the same change if
+/// a node is silent.
+fn check_overwritten_status_is_repaired(cluster: &TestCluster) {
+    cluster.wait_for_output(1, "kubectl exec small -- echo known", "known", 30);
+    let patch = r#"{"status":{"reason":"NodeLost","conditions":[{"type":"Ready","status":"False"}]}}"#;
+    let show_status = "-o jsonpath='<{.status.reason}{.status.conditions[?(@.type==\"Ready\")].status}>'";
+    let output =
+        cluster.run(1, &format!("kubectl patch pod small --subresource=status -p '{patch}' {show_status}"));
+    assert_eq!(output, "<NodeLostFalse>");
+    cluster.wait_for_output(1, &format!("kubectl get pod small {show_status}"), "<True>", 30);
+}
+
+/// The node boots without the disk of its volumes, then also without its records of them, as after an upgrade from a
+/// version that kept none.
+fn check_pods_wait_for_missing_disk(cluster: &TestCluster) {
+    const MOUNT_DISK: &str =
+        "mkdir -p /root/usb /var/lib/bramble/volumes && mount --bind /root/usb /var/lib/bramble/volumes";
+    let create_pod = |name: &str| {
+        let pod = pod_manifest(
+            name,
+            "echo started >> /data/log; exec sleep 1000000",
+            "volumeMounts: [{name: d, mountPath: /data}]",
+        );
+        let volumes = "spec:\n  volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]\n";
+        apply_manifest(cluster, &pod.replace("spec:\n", volumes).replace("Never", "Always"));
+    };
+    let wait_for_event = |pod: &str, text: &str| {
+        let events =
+            format!("kubectl get events --field-selector reason=FailedMount,involvedObject.name={pod}");
+        cluster.wait_for_output(1, &events, text, 60);
+    };
+    cluster.run(1, "kubectl delete pods --all --force");
+    cluster.run(1, MOUNT_DISK);
+    apply_manifest(
+        cluster,
+        "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: data}\n\
+         spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}\n",
+    );
+    create_pod("db");
+    cluster.wait_for_output(1, "cat /root/usb/*/log", "started", 60);
+    cluster.run_node_actions(1, "--kill --start");
+    wait_for_event("db", "on the disk at /var/lib/bramble/volumes, which is not mounted");
+
+    cluster.run(1, "rm -r /var/lib/bramble/volume-records");
+    cluster.run_node_actions(1, "--restart-agent");
+    wait_for_event("db", "is missing: mount its disk");
+    create_pod("successor");
+    wait_for_event("successor", "is missing: mount its disk");
+    assert_eq!(cluster.run(1, "ls /var/lib/bramble/volumes"), "");
+
+    cluster.run(1, MOUNT_DISK);
+    cluster.wait_for_output(1, "grep -c started /root/usb/*/log", "3", 90);
 }
 
 /// After a crash, the next agent finds the running containers, and reports those that have exited in the

@@ -5,6 +5,7 @@ mod addon_commands;
 mod backup_commands;
 mod disable_node;
 mod image_commands;
+mod node_shutdown;
 mod service_commands;
 
 use std::net::{IpAddr, SocketAddr};

@@ -44,6 +44,7 @@ async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
     }
     // Without the socket, `kube-config` reports that no agent runs.
     let _ = std::fs::remove_file(&path);
+    agent.stop_pods_if_machine_shuts_down().await;
     agent.stop().await;
     Ok(())
 }

@@ -71,6 +71,8 @@ pub struct AgentConfig {
     pub pod_pids_limit: i64,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
+    /// Seconds that all pods together get to stop before a reboot or power-off. With 0 they are not stopped first.
+    pub shutdown_grace_seconds: u32,
     /// The directory of static pods. If empty, there are none.
     pub static_pod_path: PathBuf,
     /// Settings of image registries by host.
@@ -125,6 +127,7 @@ impl Default for AgentConfig {
             reserved: kubelet::ReservedSettings::default(),
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
             allowed_unsafe_sysctls: kubelet::DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
+            shutdown_grace_seconds: 120,
             static_pod_path: "/etc/bramble/static-pods".into(),
             registries: BTreeMap::new(),
         }

@@ -22,7 +22,9 @@ use crate::pod_cgroups;
 use crate::pod_files::{self, HostnameTooLong, PodDir};
 use crate::pod_security::{self, PodSecurityError};
 use crate::pod_settings::namespaced_name;
-use crate::state_machine_types::{ContainerStartError, ContainerTermination, KubernetesEvent};
+use crate::state_machine_types::{
+    ContainerStartError, ContainerTermination, KubernetesEvent, NODE_SHUTDOWN_REASON,
+};
 use crate::{KubeletConfig, PodNetworkError};
 
 pub const SIGKILL: i32 = 9;
@@ -362,10 +364,12 @@ async fn remove_old_containers(job: &StartContainerJob) {
         }
         let logs = job.node.config.log_directories.clone();
         let message_path = job.pod_dir.termination_message_path(&container.id);
+        let shutdown_marker = job.pod_dir.node_shutdown_marker(&container.id);
         let remove_files = move || {
             logs.remove_container_log(&container);
-            // The container may have no file for a termination message.
+            // Most containers lack one of these files.
             let _ = std::fs::remove_file(message_path);
+            let _ = std::fs::remove_file(shutdown_marker);
         };
         runtime::run_blocking(remove_files).await;
     }
@@ -419,10 +423,13 @@ pub async fn describe_termination(
     });
     let runtime_container = node.runtime.get_container(id).await.ok();
     let parse_time = |text: &str| text.parse::<Timestamp>().ok();
+    let shutdown_marker = dir.node_shutdown_marker(id);
+    let is_stopped_by_shutdown = runtime::run_blocking(move || shutdown_marker.exists()).await;
     let reason = match &exit {
         ContainerExit { oom_killed: true, .. } => "OOMKilled",
         ContainerExit { error: Some(_), .. } if exit.code == START_ERROR_EXIT_CODE => "StartError",
         ContainerExit { error: Some(_), .. } => "ContainerStatusUnknown",
+        _ if is_stopped_by_shutdown => NODE_SHUTDOWN_REASON,
         ContainerExit { code: 0, .. } => "Completed",
         _ => "Error",
     };

@@ -206,7 +206,7 @@ impl ContainerState {
     }
 
     pub(crate) fn has_succeeded(&self) -> bool {
-        matches!(&self.phase, ContainerPhase::Terminated(termination) if termination.exit_code == 0)
+        matches!(&self.phase, ContainerPhase::Terminated(termination) if termination.effective_exit_code() == 0)
     }
 
     pub(crate) fn has_started(&self) -> bool {
@@ -227,7 +227,7 @@ impl ContainerState {
         self.running_id() == Some(&termination.container_id)
             && self
                 .settings
-                .find_restart_rule(termination.exit_code)
+                .find_restart_rule(termination.effective_exit_code())
                 .is_some_and(|rule| rule.restarts_all_containers)
     }
 
@@ -237,7 +237,7 @@ impl ContainerState {
 
     /// Whether the container has exited and its restart policy does not start it again.
     pub(crate) fn is_finished(&self) -> bool {
-        matches!(&self.phase, ContainerPhase::Terminated(termination) if !self.should_restart(termination.exit_code))
+        matches!(&self.phase, ContainerPhase::Terminated(termination) if !self.should_restart(termination.effective_exit_code()))
     }
 
     pub(crate) fn start_if_due(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
@@ -245,7 +245,7 @@ impl ContainerState {
             ContainerPhase::Waiting { not_before: start_time, .. } => {
                 start_time.is_none_or(|time| now.monotonic >= time)
             }
-            ContainerPhase::Terminated(termination) => self.should_restart(termination.exit_code),
+            ContainerPhase::Terminated(termination) => self.should_restart(termination.effective_exit_code()),
             ContainerPhase::Starting | ContainerPhase::Running { .. } => false,
         };
         if !is_due {
@@ -363,7 +363,7 @@ impl ContainerState {
         }
         (self.has_passed_startup_probe, self.has_passed_readiness_probe) = (false, false);
         let delay = self.crash_backoff;
-        if is_terminating || !self.should_restart(termination.exit_code) || delay.is_zero() {
+        if is_terminating || !self.should_restart(termination.effective_exit_code()) || delay.is_zero() {
             self.crash_backoff = next_backoff(delay);
             self.phase = ContainerPhase::Terminated(termination);
             return;

@@ -5,7 +5,7 @@
 //! carries them out with the [`runtime::ContainerRuntime`] and the [`PodNetwork`]. `pod_status` derives the pod's
 //! status from the state machine, and `status_manager` writes it to the API and retries until it succeeds.
 //! `node_status` maintains the Node object and its Lease; `eviction` evicts pods when the node runs out of resources;
-//! `server` serves logs, exec, attach and port-forward.
+//! `node_shutdown` stops them before a reboot; `server` serves logs, exec, attach and port-forward.
 //!
 //! To recover from a power loss or a restart, the kubelet relies only on the runtime, the volumes'
 //! directories and the API. It finds running containers by their labels and continues to manage them, and it
@@ -32,6 +32,7 @@ mod machine_info;
 mod mirror_pod_cache;
 mod mirror_pods;
 mod node_allocatable;
+mod node_shutdown;
 mod node_status;
 mod object_sources;
 mod pod_cgroups;
@@ -80,6 +81,7 @@ pub use image_usage::find_pods_by_image;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 use list_watch::WatchHealth;
 pub use node_allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
+pub use node_shutdown::NodeShutdown;
 pub use pod_logs::LogDirectories;
 pub use pod_security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
 pub use pod_source::is_static_pod_uid;

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use api_client::pod::is_pod_finished;
 use api_client::{ApiClient, ApiEvent, EventRecorder};
@@ -25,6 +26,7 @@ use crate::pod_settings::namespaced_name;
 use crate::resize::{self, CpuAndMemory, PendingResize};
 use crate::state_machine_types::{KubernetesEvent, PodFailure};
 use crate::stats::CpuUsageHistory;
+use crate::volumes::LocalVolumes;
 use crate::{KubeletConfig, PodNetwork};
 
 /// This node, as its kubelet sees it.
@@ -34,6 +36,7 @@ pub struct LocalNode {
     pub(crate) runtime: Arc<dyn runtime::ContainerRuntime>,
     pub(crate) network: Arc<dyn PodNetwork>,
     pub(crate) sources: Arc<dyn ObjectSources>,
+    pub(crate) local_volumes: LocalVolumes,
     pub(crate) recorder: EventRecorder,
     pub(crate) services: ObjectStore<Service>,
     pub(crate) capacity: NodeCapacity,
@@ -41,6 +44,8 @@ pub struct LocalNode {
     has_listed_pods: AtomicBool,
     /// New pods are rejected, because all pods of the node are being terminated.
     is_shutting_down: AtomicBool,
+    /// No further pod gets a worker, because the machine shuts down. Changed while `pod_workers` is locked.
+    has_stopped_starting_pods: AtomicBool,
     /// The resources that the node is running out of.
     pub(crate) pressure: watch::Sender<NodePressure>,
     /// When each image was last seen in use, by image ID. Locked while images are removed.
@@ -64,6 +69,8 @@ pub enum PodUpdate {
     Deleted,
     /// The node ends the pod with phase `Failed`.
     Fail(PodFailure),
+    /// The machine shuts down, and the pod's containers have to stop within this time.
+    NodeShutdown(Duration),
 }
 
 /// The channel to the worker of a pod, and the latest version of the pod.
@@ -91,6 +98,7 @@ impl LocalNode {
         let (recorder, events) = EventRecorder::new(client.clone());
         let capacity = config.node_allocatable(&MachineInfo::read(&config)).node_capacity();
         LocalNode {
+            local_volumes: LocalVolumes::new(&config.state_dir),
             config: Arc::new(config),
             sources: Arc::new(ApiObjectSources::new(client.clone())),
             client,
@@ -102,6 +110,7 @@ impl LocalNode {
             cpu_usage_history: CpuUsageHistory::default(),
             has_listed_pods: AtomicBool::new(false),
             is_shutting_down: AtomicBool::new(false),
+            has_stopped_starting_pods: AtomicBool::new(false),
             pressure: watch::Sender::default(),
             image_use_times: tokio::sync::Mutex::default(),
             burstable_cpu_shares: tokio::sync::Mutex::default(),
@@ -129,6 +138,11 @@ impl LocalNode {
     /// Whether the API has sent a complete list of this node's pods.
     pub(crate) fn has_listed_pods(&self) -> bool {
         self.has_listed_pods.load(Ordering::Relaxed)
+    }
+
+    pub(crate) async fn wait_until_pods_listed(&self) {
+        // The wait cannot fail, because `self` holds the sender.
+        let _ = self.resources_released.subscribe().wait_for(|()| self.has_listed_pods()).await;
     }
 
     pub(crate) fn mark_pods_listed(&self) {
@@ -279,6 +293,18 @@ impl LocalNode {
         self.resources_released.send_replace(());
     }
 
+    /// Leaves new pods pending until the next boot. Returns the pods that have a worker.
+    pub(crate) fn stop_starting_pods(&self) -> Vec<Arc<Pod>> {
+        let pods = lock_ignoring_poison(&self.pod_workers);
+        self.has_stopped_starting_pods.store(true, Ordering::Relaxed);
+        pods.values().map(|handle| handle.pod.clone()).collect()
+    }
+
+    /// Stops a pod's containers until the next boot.
+    pub(crate) fn stop_pod_for_shutdown(&self, uid: &str, limit: Duration) {
+        self.notify_worker(uid, PodUpdate::NodeShutdown(limit));
+    }
+
     /// Returns the pods that use resources of the node.
     pub(crate) fn active_pods(&self) -> Vec<Arc<Pod>> {
         let pods = lock_ignoring_poison(&self.pod_workers);
@@ -296,6 +322,9 @@ impl LocalNode {
             if handle.updates.send(PodUpdate::Changed(pod.clone())).is_ok() {
                 return None;
             }
+        }
+        if self.has_stopped_starting_pods.load(Ordering::Relaxed) {
+            return None;
         }
         let (updates, worker_updates) = mpsc::unbounded_channel();
         // A pod from before a restart of the agent keeps its resources, so that they are not given to a new

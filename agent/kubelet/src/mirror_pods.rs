@@ -3,20 +3,21 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use api_client::pod::MIRROR_POD_ANNOTATION;
+use api_client::pod::{MIRROR_POD_ANNOTATION, has_final_phase, is_pod_finished};
 use api_client::{ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube_core::ResourceExt;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::local_node::LocalNode;
 use crate::pod_settings::namespaced_name;
 use crate::pod_source::is_static_pod;
 use crate::status_manager::{
-    self, DesiredPodStatus, INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, STATUS_WRITE_TIMEOUT, WrittenPodStatus,
+    self, DesiredPodStatus, INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, PodStatusWriter, StatusSyncOutcome,
+    sleep_until, with_timeout,
 };
 
 /// The failure that is logged as a warning. The first ones can be due to a node that is not registered yet, or to a
@@ -31,7 +32,7 @@ pub async fn run_mirror_pod_writer(
 ) {
     let (mut mirror_pods, name) = (node.mirror_pods.subscribe(), namespaced_name(&pod));
     let api = ResourceApi::namespaced(node.client.clone(), &pod.namespace().unwrap_or_default());
-    let mut writer = MirrorPodWriter { node, api, pod, last_write: None };
+    let mut writer = MirrorPodWriter { node, api, pod, status_writer: None };
     let mut failures = 0;
     loop {
         let status = desired_status.borrow_and_update().status.clone();
@@ -39,11 +40,13 @@ pub async fn run_mirror_pod_writer(
         let result = match mirror_pod {
             Some(mirror_pod) => with_timeout(writer.sync(mirror_pod, status)).await,
             // The API has not answered since the agent started.
-            None => Ok(()),
+            None => Ok(None),
         };
-        let mut retry_delay = None;
-        match result {
-            Ok(()) => failures = 0,
+        let wake_time = match result {
+            Ok(repair_time) => {
+                failures = 0;
+                repair_time
+            }
             Err(error) => {
                 failures += 1;
                 // An API server that cannot be reached is not a problem of the pod.
@@ -53,27 +56,14 @@ pub async fn run_mirror_pod_writer(
                     tracing::debug!(pod = name, %error, "cannot update mirror pod, retrying");
                 }
                 let delay = INITIAL_RETRY_DELAY.saturating_mul(1 << failures.min(10));
-                retry_delay = Some(delay.min(MAX_RETRY_DELAY));
+                Some(Instant::now() + delay.min(MAX_RETRY_DELAY))
             }
-        }
+        };
         tokio::select! {
             result = desired_status.changed() => if result.is_err() { return },
             _ = mirror_pods.changed() => {}
-            () = sleep_if_needed(retry_delay) => {}
+            () = sleep_until(wake_time) => {}
         }
-    }
-}
-
-async fn with_timeout(request: impl Future<Output = Result<(), ApiError>>) -> Result<(), ApiError> {
-    let result = tokio::time::timeout(STATUS_WRITE_TIMEOUT, request).await;
-    result.unwrap_or_else(|elapsed| Err(ApiError::Service(Box::new(elapsed))))
-}
-
-/// Waits forever if there is no delay.
-async fn sleep_if_needed(delay: Option<Duration>) {
-    match delay {
-        Some(delay) => tokio::time::sleep(delay).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -82,34 +72,37 @@ struct MirrorPodWriter {
     api: ResourceApi<Pod>,
     /// The static pod.
     pod: Arc<Pod>,
-    last_write: Option<MirrorStatusWrite>,
-}
-
-/// A status that was written to a mirror pod.
-struct MirrorStatusWrite {
-    mirror_uid: Option<String>,
-    requested_status: PodStatus,
-    written_status: WrittenPodStatus,
+    /// The UID of the current mirror pod, and the writer of its status.
+    status_writer: Option<(Option<String>, PodStatusWriter)>,
 }
 
 impl MirrorPodWriter {
-    /// Brings the API up to date, of which `mirror_pod` is the last known state.
+    /// Brings the API up to date, of which `mirror_pod` is the last known state. Returns when to do so again.
     async fn sync(
         &mut self,
         mirror_pod: Option<Arc<Pod>>,
         status: Option<PodStatus>,
-    ) -> Result<(), ApiError> {
-        match mirror_pod {
-            Some(mirror_pod) if is_mirror_of(&mirror_pod, &self.pod) => match status {
-                Some(status) => self.write_status(&mirror_pod, status).await,
-                None => Ok(()),
-            },
-            // The file has changed, or a user deletes the mirror pod, which only the kubelet can complete.
-            Some(outdated_pod) => {
-                status_manager::delete_pod_object(&self.api, &outdated_pod).await?;
-                self.create_mirror_pod().await
-            }
-            None => self.create_mirror_pod().await,
+    ) -> Result<Option<Instant>, ApiError> {
+        let Some(mirror_pod) = mirror_pod else { return self.create_mirror_pod().await.map(|()| None) };
+        // A final phase cannot be taken back, but the static pod continues whatever its mirror pod says.
+        let has_ended_early =
+            is_pod_finished(&mirror_pod) && status.as_ref().is_some_and(|status| !has_final_phase(status));
+        // The file may have changed, or a user deletes the mirror pod, which only the kubelet can complete.
+        if has_ended_early || !is_mirror_of(&mirror_pod, &self.pod) {
+            status_manager::delete_pod_object(&self.api, &mirror_pod).await?;
+            return self.create_mirror_pod().await.map(|()| None);
+        }
+        let Some(mut status) = status else { return Ok(None) };
+        let uid = &mirror_pod.metadata.uid;
+        self.status_writer.take_if(|(writer_uid, _)| writer_uid != uid);
+        let (_, writer) = self
+            .status_writer
+            .get_or_insert_with(|| (uid.clone(), PodStatusWriter::new(self.api.clone(), &mirror_pod)));
+        keep_times(&mut status, Some(writer.stored_status()));
+        match writer.sync(&mirror_pod, &status).await? {
+            StatusSyncOutcome::RepairAt(time) => Ok(Some(time)),
+            // The watch will report a deletion.
+            StatusSyncOutcome::UpToDate | StatusSyncOutcome::PodDeleted => Ok(None),
         }
     }
 
@@ -118,29 +111,6 @@ impl MirrorPodWriter {
         let nodes: ResourceApi<Node> = ResourceApi::all(self.node.client.clone());
         let node_object = nodes.get(&self.node.config.node_name).await?;
         self.api.create(&new_mirror_pod(&self.pod, &node_object)).await.map(drop)
-    }
-
-    async fn write_status(&mut self, mirror_pod: &Pod, status: PodStatus) -> Result<(), ApiError> {
-        let last_write = self.last_write.as_ref().filter(|last| last.mirror_uid == mirror_pod.metadata.uid);
-        let is_current = last_write.is_some_and(|last| {
-            last.requested_status == status && !last.written_status.is_overwritten_in(mirror_pod)
-        });
-        if is_current {
-            return Ok(());
-        }
-        let last_version = last_write.map_or(0, |last| last.written_status.resource_version);
-        let version = last_version.max(status_manager::resource_version_number(mirror_pod));
-        let mut new_status = status.clone();
-        keep_times(&mut new_status, mirror_pod.status.as_ref());
-        // `None` means that the mirror pod was deleted. The watch will report that.
-        if let Some(written_status) =
-            status_manager::write_status(&self.api, mirror_pod, new_status, version).await?
-        {
-            let mirror_uid = mirror_pod.metadata.uid.clone();
-            self.last_write =
-                Some(MirrorStatusWrite { mirror_uid, requested_status: status, written_status });
-        }
-        Ok(())
     }
 }
 
@@ -197,19 +167,19 @@ pub async fn delete_orphaned_mirror_pods(node: &LocalNode) {
         let mut orphans: Vec<Arc<Pod>> =
             mirror_pods.borrow_and_update().iter().flat_map(HashMap::values).cloned().collect();
         orphans.retain(|pod| !static_pods.contains(&namespaced_name(pod)));
-        let mut retry_delay = None;
+        let mut retry_time = None;
         for pod in orphans {
             let api = ResourceApi::namespaced(node.client.clone(), &pod.namespace().unwrap_or_default());
             if let Err(error) = with_timeout(status_manager::delete_pod_object(&api, &pod)).await {
                 tracing::debug!(pod = namespaced_name(&pod), %error, "cannot delete mirror pod, retrying");
-                retry_delay = Some(MAX_RETRY_DELAY);
+                retry_time = Some(Instant::now() + MAX_RETRY_DELAY);
             }
         }
         // The node holds both senders.
         tokio::select! {
             _ = mirror_pods.changed() => {}
             _ = removed_pods.changed() => {}
-            () = sleep_if_needed(retry_delay) => {}
+            () = sleep_until(retry_time) => {}
         }
     }
 }

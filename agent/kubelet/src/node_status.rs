@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use kube_core::params::Patch;
 use tokio::sync::watch;
@@ -34,6 +35,8 @@ const NODE_STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// other requests.
 const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_REPORTED_IMAGES: usize = 50;
+
+type ResourceList = BTreeMap<String, Quantity>;
 
 /// Keeps the Node object in the API up to date.
 pub struct NodeStatusUpdater {
@@ -269,24 +272,27 @@ fn node_conditions(
     conditions.collect()
 }
 
-/// Whether the Node's status need not be written again. Heartbeat times are ignored, and so are conditions
-/// that only `old_status` has.
+/// Whether the Node's status need not be written again. Heartbeat times are ignored, and so are conditions and
+/// resources that only `old_status` has: they belong to other clients, and a patch would not remove them.
 fn is_status_unchanged(old_status: &NodeStatus, new_status: &NodeStatus) -> bool {
-    let comparable_conditions = |status: &NodeStatus| {
-        let conditions = status.conditions.iter().flatten();
-        let mut conditions: Vec<_> =
-            conditions.map(|c| (c.type_.clone(), c.status.clone(), c.message.clone())).collect();
-        conditions.sort();
-        conditions
+    let has_condition = |new: &NodeCondition| {
+        let mut old_conditions = old_status.conditions.iter().flatten();
+        old_conditions.any(|old| {
+            (&old.type_, &old.status, &old.reason, &old.message)
+                == (&new.type_, &new.status, &new.reason, &new.message)
+        })
     };
-    let (old_conditions, new_conditions) =
-        (comparable_conditions(old_status), comparable_conditions(new_status));
-    new_conditions.iter().all(|condition| old_conditions.contains(condition))
+    let has_resources = |old: &Option<ResourceList>, new: &Option<ResourceList>| {
+        new.iter().flatten().all(|(name, amount)| old.as_ref().and_then(|old| old.get(name)) == Some(amount))
+    };
+    new_status.conditions.iter().flatten().all(has_condition)
+        && has_resources(&old_status.capacity, &new_status.capacity)
+        && has_resources(&old_status.allocatable, &new_status.allocatable)
         && old_status.addresses == new_status.addresses
-        && old_status.capacity == new_status.capacity
-        && old_status.allocatable == new_status.allocatable
-        && old_status.images == new_status.images
+        && old_status.daemon_endpoints == new_status.daemon_endpoints
+        && old_status.images.iter().flatten().eq(new_status.images.iter().flatten())
         && old_status.node_info == new_status.node_info
+        && old_status.runtime_handlers == new_status.runtime_handlers
 }
 
 /// Whether a node may set this label on itself after it has joined. Only the cluster's administrators may

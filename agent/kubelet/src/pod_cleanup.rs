@@ -10,6 +10,7 @@ use runtime::{RuntimeContainer, RuntimeError};
 use crate::container_spec::{label, restart_count_of};
 use crate::local_node::LocalNode;
 use crate::pod_files::PodDir;
+use crate::pod_source::is_static_pod_uid;
 use crate::{LogDirectories, PodNetworkError, volumes};
 
 /// Why a pod's resources on the node cannot be released.
@@ -52,12 +53,15 @@ pub async fn tear_down_pod(
 pub async fn remove_dead_containers(node: &LocalNode) {
     let containers = node.runtime.list_containers().await;
     // Read after the containers. Otherwise, those of a new pod would seem to have none.
+    let has_listed_pods = node.has_listed_pods();
     let pods = node.pods().into_iter().filter(|pod| !is_pod_finished(pod));
     let unfinished_uids: HashSet<String> = pods.filter_map(|pod| pod.uid()).collect();
+    // After a start of the agent, a pod has no worker until the API or its file has been read.
+    let may_be_unfinished =
+        |uid: &String| unfinished_uids.contains(uid) || !has_listed_pods || is_static_pod_uid(uid);
     for container in &containers {
         let uid = container.labels.get(label::POD_UID_LABEL);
-        let is_needed =
-            uid.is_some_and(|uid| unfinished_uids.contains(uid)) && is_last_ended_run(container, &containers);
+        let is_needed = uid.is_some_and(may_be_unfinished) && is_last_ended_run(container, &containers);
         let result = match &container.exit {
             None => Ok(false),
             Some(_) if is_needed => node.runtime.remove_writable_layer(&container.id).await.map(|()| false),
@@ -172,6 +176,14 @@ mod tests {
         add_run("live", "10", None);
         add_run("finished", "0", Some(0));
         add_run("deleted", "0", Some(0));
+        remove_dead_containers(&node).await;
+        let has_container = |id: &str| runtime.lock_state().containers.contains_key(id);
+        assert!(
+            has_container("deleted-0"),
+            "without a list from the API, the pod may still need its exit code"
+        );
+        runtime.lock_state().removed_writable_layers.clear();
+        node.mark_pods_listed();
         remove_dead_containers(&node).await;
         let state = runtime.lock_state();
         assert_eq!(state.containers.keys().collect::<Vec<_>>(), ["live-10", "live-9"]);

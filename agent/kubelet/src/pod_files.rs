@@ -55,6 +55,11 @@ impl PodDir {
         self.0.join("termination").join(id)
     }
 
+    /// A marker file. It exists if a shutdown of the node has stopped this container run.
+    pub fn node_shutdown_marker(&self, id: &str) -> PathBuf {
+        self.0.join("node-shutdown").join(id)
+    }
+
     /// Where the subPath of a volume mount is bind-mounted. The bind mount keeps other containers from
     /// replacing the subPath.
     pub fn subpath_mount_point(&self, container: &str, index: usize) -> PathBuf {

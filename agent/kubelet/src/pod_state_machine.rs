@@ -38,6 +38,8 @@ pub struct PodStateMachine {
     pub(crate) is_initialized: bool,
     /// A restart rule restarts all containers of the pod, and some of them still run.
     is_restarting_all: bool,
+    /// The containers stop, but the pod does not end: it keeps its phase and its volumes for the next boot.
+    pub(crate) is_node_shutting_down: bool,
     termination_grace_period: Duration,
     active_deadline: Option<Duration>,
     stop_deadline: Option<Duration>,
@@ -87,6 +89,7 @@ impl PodStateMachine {
             is_complete: settings.is_terminal,
             is_initialized: is_initialized || settings.is_terminal,
             is_restarting_all: false,
+            is_node_shutting_down: false,
             termination_grace_period: settings.termination_grace_period,
             active_deadline: settings.remaining_active_deadline.map(|remaining| now.monotonic + remaining),
             stop_deadline: None,
@@ -113,6 +116,11 @@ impl PodStateMachine {
         self.is_complete || self.failure.is_some() || self.deletion != DeletionPhase::NotRequested
     }
 
+    /// Whether all containers have to stop, and none may start.
+    fn is_stopping(&self) -> bool {
+        self.is_terminating() || self.is_node_shutting_down
+    }
+
     /// Whether all containers have stopped and the sandbox is removed.
     pub fn is_torn_down(&self) -> bool {
         self.teardown.is_done()
@@ -133,10 +141,10 @@ impl PodStateMachine {
     pub fn next_wake_time(&self) -> Option<Duration> {
         let operations = [&self.volume_mount.state, &self.sandbox_creation.state];
         let retry_times =
-            operations.into_iter().filter(|_| !self.is_terminating()).filter_map(OperationState::retry_time);
-        let deadline = self.active_deadline.filter(|_| !self.is_terminating());
+            operations.into_iter().filter(|_| !self.is_stopping()).filter_map(OperationState::retry_time);
+        let deadline = self.active_deadline.filter(|_| !self.is_stopping());
         let containers =
-            self.containers.iter().filter_map(|container| container.next_wake_time(self.is_terminating()));
+            self.containers.iter().filter_map(|container| container.next_wake_time(self.is_stopping()));
         retry_times.chain(self.teardown.state.retry_time()).chain(deadline).chain(containers).min()
     }
 
@@ -170,6 +178,10 @@ impl PodStateMachine {
                     actions.push(StateMachineAction::RecordFailure(failure.clone()));
                     self.failure = Some(failure);
                 }
+            }
+            StateMachineEvent::NodeShutdown(limit) => {
+                self.is_node_shutting_down = true;
+                self.limit_stop_deadline(now.monotonic + limit.min(self.termination_grace_period));
             }
             StateMachineEvent::RemovedFromApi => {
                 self.is_removed_from_api = true;
@@ -209,7 +221,7 @@ impl PodStateMachine {
         actions: &mut Vec<StateMachineAction>,
     ) {
         let (is_terminating, pod, grace) =
-            (self.is_terminating(), self.display_name.clone(), self.termination_grace_period);
+            (self.is_stopping(), self.display_name.clone(), self.termination_grace_period);
         match event {
             StateMachineEvent::ContainerStarted { container, id, image_id } => {
                 if let Some(state) = self.container_mut(&container) {
@@ -283,7 +295,7 @@ impl PodStateMachine {
     }
 
     fn add_due_actions(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
-        if self.active_deadline.is_some_and(|deadline| now.monotonic >= deadline) && !self.is_terminating() {
+        if self.active_deadline.is_some_and(|deadline| now.monotonic >= deadline) && !self.is_stopping() {
             self.failure = Some(PodFailure {
                 reason: "DeadlineExceeded".into(),
                 message: "Pod was active on the node longer than the specified deadline".into(),
@@ -296,15 +308,17 @@ impl PodStateMachine {
                 container: None,
             }));
         }
-        if self.is_restarting_all && !self.is_terminating() {
+        if self.is_restarting_all && !self.is_stopping() {
             self.restart_all_containers(now, actions);
         }
-        if !self.is_terminating() && !self.is_restarting_all {
+        if !self.is_stopping() && !self.is_restarting_all {
             self.advance_pod_start(now, actions);
         }
         if self.is_terminating() {
             self.stop_all_containers(now, actions);
             self.tear_down_stopped_pod(now, actions);
+        } else if self.is_node_shutting_down {
+            self.stop_all_containers(now, actions);
         } else {
             let grace = self.termination_grace_period;
             self.containers.iter_mut().for_each(|container| container.resize_if_needed(now, actions));

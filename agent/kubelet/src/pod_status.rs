@@ -17,6 +17,9 @@ use crate::resource_limits::qos_class;
 use crate::retryable_operation::OperationState;
 use crate::state_machine_types::{ContainerKind, ContainerTermination};
 
+/// The reason of the condition `DisruptionTarget` if the kubelet ends the pod.
+pub const TERMINATION_BY_KUBELET_REASON: &str = "TerminationByKubelet";
+
 /// Values that a pod's status needs and its state machine does not have.
 #[derive(Clone, Debug)]
 pub struct PodStatusContext {
@@ -78,7 +81,7 @@ pub fn pod_phase(machine: &PodStateMachine) -> &'static str {
     let main_containers =
         || machine.containers.iter().filter(|container| container.settings.kind == ContainerKind::Main);
     let final_exit_code = |container: &ContainerState| {
-        final_termination(machine, container).map(|termination| termination.exit_code)
+        final_termination(machine, container).map(ContainerTermination::effective_exit_code)
     };
     // A pod that the node ended is `Failed` after its cleanup, regardless of its containers' exit codes.
     if machine.containers.iter().any(ContainerState::is_starting_or_running)
@@ -234,7 +237,7 @@ fn generate_conditions(
     own_conditions.extend(disruption.map(|message| ConditionValue {
         condition_type: "DisruptionTarget",
         is_true: true,
-        reason: Some("TerminationByKubelet"),
+        reason: Some(TERMINATION_BY_KUBELET_REASON),
         message: Some(message.to_string()),
     }));
     let no_conditions = Vec::new();
@@ -291,7 +294,9 @@ fn lifecycle_conditions(machine: &PodStateMachine, pod: &Pod, phase: &str) -> Ve
         conditions.into_iter().flatten().any(|c| c.type_ == gate.condition_type && c.status == "True")
     });
     let is_initialized = uninitialized_containers.is_empty();
-    let are_containers_ready = unready_containers.is_empty() && phase == "Running";
+    // Services stop sending requests to a pod as soon as the shutdown of its node begins to stop it.
+    let are_containers_ready =
+        unready_containers.is_empty() && phase == "Running" && !machine.is_node_shutting_down;
     let unready_reason = if is_completed {
         "PodCompleted"
     } else if phase == "Failed" {

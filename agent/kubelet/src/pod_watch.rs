@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
+use crate::error_message::ErrorMessage;
 use crate::local_node::LocalNode;
 use crate::pod_source::{CONFIG_SOURCE_ANNOTATION, is_static_pod};
 use crate::static_pods;
@@ -76,6 +77,9 @@ impl PodWatch {
                     listed_pods.insert(pod.uid().unwrap_or_default(), pod);
                 }
                 Ok(ObjectEvent::InitDone) => {
+                    if is_first_list && let Ok(revision) = objects.list_resource_version().parse() {
+                        self.spawn_until_shutdown(record_existing_volumes(self.node.clone(), revision));
+                    }
                     self.sync_pod_list(std::mem::take(&mut listed_pods), std::mem::take(&mut is_first_list));
                 }
                 Ok(ObjectEvent::Apply(pod)) if is_mirror_pod(&pod) => self.node.mirror_pods.insert(pod),
@@ -124,6 +128,13 @@ impl PodWatch {
             node.remove_pod(&uid);
         };
         self.spawn_until_shutdown(worker.instrument(span));
+    }
+}
+
+async fn record_existing_volumes(node: Arc<LocalNode>, revision: u64) {
+    let volumes = node.local_volumes.clone();
+    if let Err(error) = runtime::run_blocking(move || volumes.record_existing_volumes(revision)).await {
+        tracing::warn!(error = %ErrorMessage::new(&error), "cannot record local volumes");
     }
 }
 

@@ -32,9 +32,11 @@ use crate::pod_state_machine::PodStateMachine;
 use crate::pod_status::{self, PodStatusContext};
 use crate::resize::{self, PendingResize, ResourcesByContainer};
 use crate::state_machine_types::{ClockReading, KubernetesEvent, StateMachineAction, StateMachineEvent};
-use crate::status_manager::{self, DesiredPodStatus, WrittenPodStatus};
+use crate::status_manager::{self, DesiredPodStatus, sleep_until};
 use crate::volume_sync::{self, volume_mounter};
-use crate::{mirror_pods, pod_cgroups, pod_cleanup, pod_settings, recovery, resource_limits, volumes};
+use crate::{
+    mirror_pods, node_shutdown, pod_cgroups, pod_cleanup, pod_settings, recovery, resource_limits, volumes,
+};
 
 /// Result of a task that a worker has started.
 enum TaskResult {
@@ -61,9 +63,8 @@ struct PodWorker {
     sandbox: Option<PodSandbox>,
     /// The main address is the first one.
     pod_ips: Vec<IpAddr>,
-    published_status: PodStatus,
     status_request: watch::Sender<DesiredPodStatus>,
-    written_status: watch::Receiver<WrittenPodStatus>,
+    is_api_object_deleted: watch::Receiver<bool>,
     task_results: mpsc::UnboundedSender<TaskResult>,
     tasks: JoinSet<()>,
     probe_tasks: HashMap<String, AbortHandle>,
@@ -79,8 +80,8 @@ pub async fn run_pod_worker(
 ) {
     let (result_sender, mut results) = mpsc::unbounded_channel();
     let mut worker = PodWorker::new(node, pod, result_sender).await;
-    let (mut written_status, mut released_resources) =
-        (worker.written_status.clone(), worker.node.resources_released.subscribe());
+    let (mut is_api_object_deleted, mut released_resources) =
+        (worker.is_api_object_deleted.clone(), worker.node.resources_released.subscribe());
     worker.resume();
     while !worker.state_machine.is_finished() {
         let wake_time = worker.state_machine.next_wake_time().map(|time| worker.clock_start + time);
@@ -90,24 +91,13 @@ pub async fn run_pod_worker(
                 None => return,
             },
             Some(result) = results.recv() => worker.handle_task_result(result),
-            Ok(()) = written_status.changed() => {
-                if written_status.borrow_and_update().is_pod_deleted {
-                    worker.handle_event(StateMachineEvent::ApiObjectDeleted);
-                }
-            }
+            Ok(()) = is_api_object_deleted.changed() => worker.handle_event(StateMachineEvent::ApiObjectDeleted),
             Ok(()) = released_resources.changed(), if worker.pending_resize.is_some() => {
                 worker.handle_update(PodUpdate::Changed(worker.api_pod.clone()));
             }
             () = sleep_until(wake_time) => worker.handle_event(StateMachineEvent::Tick),
             Some(_) = worker.tasks.join_next(), if !worker.tasks.is_empty() => {}
         }
-    }
-}
-
-async fn sleep_until(wake_time: Option<Instant>) {
-    match wake_time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -136,8 +126,9 @@ impl PodWorker {
             (pod.clone(), Arc::new(resize::with_container_resources(&pod, &granted_resources)));
         let machine =
             PodStateMachine::new(pod_settings::read_pod_settings(&pod, now.wall_clock), recovered_pod, now);
-        let (status_request, status_requests) = watch::channel(DesiredPodStatus::default());
-        let (written_status_sender, written_status) = watch::channel(WrittenPodStatus::default());
+        let (status_request, status_requests) =
+            watch::channel(DesiredPodStatus { status: None, pod: api_pod.clone(), delete_pod: false });
+        let (deletion_sender, is_api_object_deleted) = watch::channel(false);
         let mut tasks = JoinSet::new();
         if is_static_pod(&pod) {
             let writer = mirror_pods::run_mirror_pod_writer(node.clone(), pod.clone(), status_requests);
@@ -145,12 +136,11 @@ impl PodWorker {
         } else {
             let api = ResourceApi::namespaced(node.client.clone(), &pod.namespace().unwrap_or_default());
             let writer =
-                status_manager::run_status_writer(api, pod.clone(), status_requests, written_status_sender);
+                status_manager::run_status_writer(api, api_pod.clone(), status_requests, deletion_sender);
             tasks.spawn(writer.in_current_span().boxed());
         }
-        let published_status = pod.status.clone().unwrap_or_default();
-        let pod_ips =
-            published_status.pod_ips.iter().flatten().filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect();
+        let reported_ips = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
+        let pod_ips = reported_ips.filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect();
         PodWorker {
             node,
             uid,
@@ -159,9 +149,8 @@ impl PodWorker {
             clock_start: Instant::now(),
             sandbox: None,
             pod_ips,
-            published_status,
             status_request,
-            written_status,
+            is_api_object_deleted,
             task_results,
             tasks,
             probe_tasks: HashMap::new(),
@@ -203,6 +192,7 @@ impl PodWorker {
         match update {
             PodUpdate::Deleted => self.handle_event(StateMachineEvent::RemovedFromApi),
             PodUpdate::Fail(failure) => self.handle_event(StateMachineEvent::PodFailed(failure)),
+            PodUpdate::NodeShutdown(limit) => self.handle_event(StateMachineEvent::NodeShutdown(limit)),
             PodUpdate::Changed(pod) => {
                 self.api_pod = pod;
                 self.allocate_resources();
@@ -225,7 +215,6 @@ impl PodWorker {
                         pod_settings::duration_from_seconds(grace),
                     ));
                 }
-                self.restore_overwritten_status();
             }
         }
     }
@@ -246,16 +235,6 @@ impl PodWorker {
             self.granted_resources = requested_resources;
             self.api_pod.clone()
         };
-    }
-
-    /// Reports the status again if another client has overwritten it.
-    fn restore_overwritten_status(&self) {
-        let version = status_manager::resource_version_number(&self.api_pod);
-        if self.written_status.borrow().is_overwritten_in(&self.api_pod) {
-            self.status_request.send_modify(|request| {
-                (request.resource_version, request.rewrite_count) = (version, request.rewrite_count + 1)
-            });
-        }
     }
 
     fn handle_task_result(&mut self, result: TaskResult) {
@@ -322,7 +301,7 @@ impl PodWorker {
         }
     }
 
-    /// Requests that the pod's status is written to the API, if it has changed.
+    /// Passes the pod's status and its version from the API to the writer, if one of them has changed.
     fn publish_status(&mut self) {
         let context = PodStatusContext {
             host_ips: self.node.config.current_addresses(),
@@ -330,14 +309,18 @@ impl PodWorker {
             pending_resize: self.pending_resize.clone(),
             now: Timestamp::now(),
         };
-        let status =
-            pod_status::generate_pod_status(&self.state_machine, &self.pod, &self.published_status, &context);
-        if status != self.published_status {
-            self.published_status = status.clone();
-            let version = status_manager::resource_version_number(&self.api_pod);
-            self.status_request
-                .send_modify(|request| (request.status, request.resource_version) = (Some(status), version));
-        }
+        let no_status = PodStatus::default();
+        self.status_request.send_if_modified(|request| {
+            let previous_status = request.status.as_ref().or(self.pod.status.as_ref()).unwrap_or(&no_status);
+            let status =
+                pod_status::generate_pod_status(&self.state_machine, &self.pod, previous_status, &context);
+            let is_changed =
+                request.status.as_ref() != Some(&status) || !Arc::ptr_eq(&request.pod, &self.api_pod);
+            if is_changed {
+                (request.status, request.pod) = (Some(status), self.api_pod.clone());
+            }
+            is_changed
+        });
     }
 
     fn main_pod_ip(&self) -> Option<IpAddr> {
@@ -466,9 +449,23 @@ impl PodWorker {
         });
     }
 
+    /// Records on disk if the node's shutdown is the reason to stop a container. The container can end as soon as
+    /// its preStop hook runs.
+    fn record_stop_reason(&self, id: &str) -> impl Future<Output = ()> + use<> {
+        let (is_node_shutting_down, dir, id) =
+            (self.state_machine.is_node_shutting_down, self.pod_dir.clone(), id.to_owned());
+        async move {
+            if is_node_shutting_down {
+                node_shutdown::mark_stopped_by_shutdown(&dir, &id).await;
+            }
+        }
+    }
+
     fn signal_container(&mut self, container: String, id: String, is_kill: bool) {
         let (node, pod) = (self.node.clone(), namespaced_name(&self.pod));
+        let record_stop_reason = self.record_stop_reason(&id);
         self.spawn(async move {
+            record_stop_reason.await;
             let signal = if is_kill {
                 container_start::SIGKILL
             } else {
@@ -496,7 +493,7 @@ impl PodWorker {
     }
 
     fn delete_api_object(&mut self) {
-        if self.written_status.borrow().is_pod_deleted {
+        if *self.is_api_object_deleted.borrow() {
             self.handle_event(StateMachineEvent::ApiObjectDeleted);
         } else {
             self.status_request.send_modify(|request| request.delete_pod = true);

@@ -213,9 +213,11 @@ async fn remove_unknown_pods(
     containers: &[RuntimeContainer],
     known_uids: &HashSet<String>,
 ) {
-    // Waiting for the pod network takes time. Pods that started meanwhile are not orphans.
-    let current_uids: HashSet<String> = node.pods().iter().filter_map(|pod| pod.uid()).collect();
-    for uid in found_uids.into_iter().filter(|uid| !known_uids.contains(uid) && !current_uids.contains(uid)) {
+    for uid in found_uids.into_iter().filter(|uid| !known_uids.contains(uid)) {
+        // Waiting for the pod network and stopping other orphans take time. A pod that appeared meanwhile is no orphan.
+        if node.pods().iter().any(|pod| pod.metadata.uid.as_ref() == Some(&uid)) {
+            continue;
+        }
         tracing::debug!(uid, "removing pod that was deleted while the agent was stopped");
         let pod_containers: Vec<_> =
             containers.iter().filter(|c| c.labels.get(label::POD_UID_LABEL) == Some(&uid)).cloned().collect();
@@ -240,6 +242,15 @@ async fn remove_orphaned_pod(node: &LocalNode, uid: &str, containers: Vec<Runtim
 
 /// Sends the image's stop signal, and SIGKILL after the pod's grace period.
 pub async fn stop_container(runtime: &dyn ContainerRuntime, container: &RuntimeContainer) {
+    stop_container_within(runtime, container, Duration::MAX).await;
+}
+
+/// Like [`stop_container`], with a grace period of at most `limit`.
+pub async fn stop_container_within(
+    runtime: &dyn ContainerRuntime,
+    container: &RuntimeContainer,
+    limit: Duration,
+) {
     let grace = container
         .labels
         .get(label::GRACE_PERIOD_LABEL)
@@ -247,7 +258,9 @@ pub async fn stop_container(runtime: &dyn ContainerRuntime, container: &RuntimeC
         .unwrap_or(DEFAULT_GRACE_SECONDS);
     // If the signal fails, the container does not exit and is killed below.
     let _ = runtime.signal_container(&container.id, container_start::stop_signal(container)).await;
-    let result = tokio::time::timeout(Duration::from_secs(grace), runtime.wait_for_exit(&container.id)).await;
+    let result =
+        tokio::time::timeout(Duration::from_secs(grace).min(limit), runtime.wait_for_exit(&container.id))
+            .await;
     if result.is_err() {
         let _ = runtime.signal_container(&container.id, SIGKILL).await;
         let _ = runtime.wait_for_exit(&container.id).await;

@@ -9,18 +9,19 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, Request};
+use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, delete, get};
 use k8s_openapi::api::core::v1::Pod;
-use resources::storage::LOCAL_VOLUMES_DIR;
 use runtime::RuntimeContainer;
 use tracing::Instrument;
 
 use crate::container_spec::label;
+use crate::error_message::ErrorMessage;
 use crate::local_node::LocalNode;
+use crate::volumes::LocalVolumeError;
 
 mod exec;
 mod logs;
@@ -75,20 +76,22 @@ async fn trace_request(request: Request, next: Next) -> Response {
 }
 
 /// Deletes the files of a persistent volume that Bramble provisioned on this node.
-async fn delete_volume_data(Path(name): Path<String>) -> Response {
+async fn delete_volume_data(State(node): State<Arc<LocalNode>>, Path(name): Path<String>) -> Response {
     let is_provisioned =
         name.starts_with("pvc-") && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     if !is_provisioned {
         return error_response(StatusCode::BAD_REQUEST, "not a volume that Bramble provisioned on this node");
     }
-    let path = std::path::Path::new(LOCAL_VOLUMES_DIR).join(name);
-    let deletion = runtime::run_blocking(move || {
-        // Containers may have mounted remote file systems in the volume, whose files must not be deleted.
-        runtime::unmount_below(&path).and_then(|()| runtime::remove_tree(&path))
-    });
-    match deletion.await {
+    let (path, volumes) = (node.local_volumes.provisioned_path(&name), node.local_volumes.clone());
+    match runtime::run_blocking(move || volumes.delete_directory(&path)).await {
         Ok(()) => StatusCode::OK.into_response(),
-        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        // The controller tries again.
+        Err(error @ LocalVolumeError::InUse(_)) => {
+            error_response(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+        }
+        Err(error) => {
+            error_response(StatusCode::INTERNAL_SERVER_ERROR, ErrorMessage::new(&error).to_string())
+        }
     }
 }
 

@@ -181,6 +181,23 @@ pub struct ContainerTermination {
     pub finished_at: Option<Timestamp>,
 }
 
+/// The reason of a container that was stopped because its node shut down.
+pub const NODE_SHUTDOWN_REASON: &str = "NodeShutdown";
+/// The exit code of a process that SIGTERM ended.
+const SIGTERM_EXIT_CODE: i32 = 143;
+
+impl ContainerTermination {
+    /// The exit code that decides about restarts and the pod's phase. A container that a node shutdown interrupted
+    /// has not completed its work, even if it exited with 0.
+    pub fn effective_exit_code(&self) -> i32 {
+        if self.exit_code == 0 && self.reason == NODE_SHUTDOWN_REASON {
+            SIGTERM_EXIT_CODE
+        } else {
+            self.exit_code
+        }
+    }
+}
+
 /// An input of a pod's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateMachineEvent {
@@ -190,6 +207,8 @@ pub enum StateMachineEvent {
     DeletionRequested(Duration),
     /// The node terminates the pod, whose phase becomes Failed.
     PodFailed(PodFailure),
+    /// The machine shuts down. The containers stop within this time, and the pod continues after the boot.
+    NodeShutdown(Duration),
     /// The API no longer has the pod.
     RemovedFromApi,
     /// The pod's volumes are mounted, or mounting them failed.

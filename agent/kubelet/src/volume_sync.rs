@@ -57,5 +57,14 @@ pub fn volume_mounter<'a>(
 ) -> VolumeMounter<'a> {
     let sources = &*node.sources;
     let (node_name, can_mount) = (&*node.config.node_name, node.config.can_mount);
-    VolumeMounter { pod, pod_dir: dir, sources, node_name, host_ip, node_capacity: node.capacity, can_mount }
+    VolumeMounter {
+        pod,
+        pod_dir: dir,
+        sources,
+        local_volumes: &node.local_volumes,
+        node_name,
+        host_ip,
+        node_capacity: node.capacity,
+        can_mount,
+    }
 }

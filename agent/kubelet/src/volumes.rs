@@ -3,6 +3,7 @@
 //! Setup can be repeated safely: after a restart of the agent, existing volumes and mounts are reused.
 
 mod host_path;
+mod local;
 mod memory_file_system;
 mod nfs;
 
@@ -17,7 +18,7 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeSpec, Pod, ServiceAccountTokenProjection, Volume,
 };
 use kube_core::ResourceExt;
-use resources::storage::{LOCAL_VOLUMES_DIR, ephemeral_volume_claim};
+use resources::storage::ephemeral_volume_claim;
 use runtime::is_mount_point;
 use rustix::mount::MountFlags;
 
@@ -30,6 +31,8 @@ use crate::pod_files::PodDir;
 use crate::subpath::remove_subpath_mount;
 use crate::volume_ownership::{self, GroupAccess};
 use crate::volumes::host_path::set_up_host_path;
+use crate::volumes::local::VolumeHistory;
+pub use crate::volumes::local::{LocalVolumeError, LocalVolumes};
 use crate::volumes::memory_file_system::MemoryFileSystem;
 use crate::volumes::nfs::NfsError;
 
@@ -78,6 +81,8 @@ pub enum VolumeError {
     MountNotPermitted,
     #[error(transparent)]
     Nfs(#[from] NfsError),
+    #[error(transparent)]
+    Local(#[from] LocalVolumeError),
 }
 
 /// Sets up the volumes of one pod and keeps their files up to date.
@@ -85,6 +90,7 @@ pub struct VolumeMounter<'a> {
     pub pod: &'a Pod,
     pub pod_dir: &'a PodDir,
     pub sources: &'a dyn ObjectSources,
+    pub local_volumes: &'a LocalVolumes,
     pub node_name: &'a str,
     pub host_ip: &'a str,
     pub node_capacity: NodeCapacity,
@@ -171,9 +177,16 @@ impl VolumeMounter<'_> {
         let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
         let linked_path = tokio::fs::read_link(link).await.ok();
         let volume = match self.sources.get_claimed_volume(namespace, claim, owner).await {
-            Err(ObjectReadError::Unavailable { .. }) if linked_path.is_some() => return Ok(()),
-            result => result?,
+            Ok(volume) => volume,
+            Err(error) => {
+                let is_unavailable = matches!(error, ObjectReadError::Unavailable { .. });
+                return match linked_path.filter(|_| is_unavailable) {
+                    Some(ref path) if self.is_linked_volume_present(path.clone()).await? => Ok(()),
+                    _ => Err(error.into()),
+                };
+            }
         };
+        let history = VolumeHistory::new(&volume, self.pod);
         let spec = volume.spec.unwrap_or_default();
         if let Some(node_names) =
             required_node_names(&spec).filter(|nodes| !nodes.iter().any(|node| node == self.node_name))
@@ -187,11 +200,14 @@ impl VolumeMounter<'_> {
             (Some(local), _) => {
                 let path = PathBuf::from(&local.path);
                 let file_error = |source| VolumeError::File { path: path.display().to_string(), source };
-                let creation = runtime::run_file_operation(&path, {
-                    let path = path.clone();
-                    move || create_local_volume(&path)
-                });
-                creation.await.flatten().map_err(file_error)?;
+                let (volumes, directory) = (self.local_volumes.clone(), path.clone());
+                // An ephemeral volume needs no record, because the status of its only pod tells whether it was used.
+                let needs_record = owner.is_none();
+                let prepare = move || {
+                    volumes.prepare_directory(&directory, history)?;
+                    if needs_record { volumes.record_directory(&directory) } else { Ok(()) }
+                };
+                runtime::run_file_operation(&path, prepare).await.map_err(file_error)??;
                 // The link is created last. If it exists, the pod's containers may have changed the files
                 // already, so their group stays.
                 if !read_only && linked_path.as_ref() != Some(&path) {
@@ -226,17 +242,29 @@ impl VolumeMounter<'_> {
         Ok(runtime::run_blocking(replace_link).await?)
     }
 
+    /// Whether the target of a claim's link still has the volume's files. The link survives a reboot, but mounts
+    /// do not.
+    async fn is_linked_volume_present(&self, path: PathBuf) -> Result<bool, VolumeError> {
+        if path.starts_with(self.pod_dir.path()) {
+            return Ok(runtime::run_blocking(move || is_mount_point(&path)).await?);
+        }
+        let (volumes, directory) = (self.local_volumes.clone(), path.clone());
+        runtime::run_file_operation(&path, move || volumes.check_directory(&directory)).await??;
+        Ok(true)
+    }
+
     /// Gives a persistent volume to the pod's `fsGroup`. Like upstream, the kubelet does so for volumes of
     /// type `local`, not `hostPath`, and only if no other pod on this node uses the volume.
     async fn apply_fs_group(&self, volume: &Path) -> io::Result<()> {
         let Some(group) = volume_ownership::pod_fs_group(self.pod) else { return Ok(()) };
-        let (pod_dir, volume) = (self.pod_dir.clone(), volume.to_owned());
+        let (volumes, pod_dir, volume) =
+            (self.local_volumes.clone(), self.pod_dir.clone(), volume.to_owned());
         let only_on_mismatch = volume_ownership::has_on_root_mismatch_policy(self.pod);
         // Changing the files of a large volume takes minutes.
         let change_group = move || {
             let has_group_access =
                 only_on_mismatch && volume_ownership::has_group_access(&volume, group, GroupAccess::Write);
-            if has_group_access || is_used_by_other_pod(&pod_dir, &volume) {
+            if has_group_access || volumes.is_used_by_other_pod(&volume, &pod_dir) {
                 Ok(())
             } else {
                 volume_ownership::grant_group_access(&volume, group, GroupAccess::Write)
@@ -475,25 +503,6 @@ fn token_projections(
         let tokens = source.sources.iter().flatten().filter_map(|part| part.service_account_token.as_ref());
         tokens.map(move |token| (volume, token, source.default_mode))
     })
-}
-
-/// Creates the directory of a persistent volume that Bramble provisioned. Any other directory must exist: if
-/// it does not, its disk may not be mounted.
-fn create_local_volume(path: &Path) -> io::Result<()> {
-    if path.parent() == Some(Path::new(LOCAL_VOLUMES_DIR)) && !path.exists() {
-        fs::create_dir_all(path)?;
-        // Like in k3s, any user in any container may write.
-        fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
-    }
-    fs::metadata(path).map(drop)
-}
-
-fn is_used_by_other_pod(pod_dir: &PodDir, volume: &Path) -> bool {
-    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let pods_dir = pod_dir.path().parent().unwrap_or(pod_dir.path());
-    let other_pods = entries(pods_dir).filter(|pod| pod != pod_dir.path());
-    let mut links = other_pods.flat_map(|pod| entries(&pod.join("claims")));
-    links.any(|link| fs::read_link(link).is_ok_and(|target| target == volume))
 }
 
 /// Names of the nodes that can access the volume. `None`: all nodes.

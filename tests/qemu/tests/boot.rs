@@ -8,6 +8,7 @@ use qemu::guest_checks::{
     print_measurement, used_memory, wait_for_network,
 };
 use qemu::{Guest, GuestNetwork, MachineType};
+use serde_json::json;
 
 /// The script that Raspberry Pi Imager writes to a card.
 const IMAGER_FIRST_RUN_SCRIPT: &[u8] = b"#!/bin/bash\n\nset +e\n\n\
@@ -16,7 +17,7 @@ const IMAGER_FIRST_RUN_SCRIPT: &[u8] = b"#!/bin/bash\n\nset +e\n\n\
     /usr/lib/raspberrypi-sys-mods/imager_custom set_timezone 'Europe/Helsinki'\nexit 0\n";
 
 /// The only boot test that does not need `--full`: settings for the first boot, a master, a pod, and a
-/// reboot.
+/// reboot that stops pods first.
 #[test]
 #[ignore = "boots an image in QEMU: hack/image rpi-3 first; hack/test does both"]
 fn smoke_virt_master_is_ready_after_reboot() -> Result<()> {
@@ -41,9 +42,52 @@ fn smoke_virt_master_is_ready_after_reboot() -> Result<()> {
     check_pod_with_loaded_image(&mut guest)?;
     check_agent_keeps_its_resources(&mut guest)?;
     check_shell_of_card(&mut guest)?;
+    start_pods_that_log_their_stop(&mut guest)?;
+    // A restart of the agent alone must not add a line to the log.
+    guest.run_successfully("systemctl restart bramble", 2 * MINUTE)?;
+    guest.wait_for_output("kubectl exec regular -- /bin/bash -c 'echo $((6 * 7))'", "42", 4 * MINUTE)?;
     guest.reboot()?;
     check_system_is_healthy(&mut guest)?;
     guest.wait_for_output("kubectl get nodes", " Ready ", 4 * MINUTE)?;
+    check_pods_were_stopped_and_run_again(&mut guest)
+}
+
+/// Starts a regular and a critical pod without a controller. When they stop, they use a volume in memory, cluster DNS
+/// and the node's network. The regular one is slower, so it ends first only if the critical one waits for it.
+fn start_pods_that_log_their_stop(guest: &mut Guest) -> Result<()> {
+    let gateway = guest.run_successfully("ip -4 route show default | cut -d' ' -f3", MINUTE)?;
+    // The host forwards this port back to the guest.
+    let outside_port = format!("/dev/tcp/{}/{}", gateway.trim(), guest.host_api_port());
+    for (name, priority_class, seconds) in [("regular", "", 2), ("critical", "system-node-critical", 0)] {
+        let script = format!(
+            "stop() {{ echo {name} TERM; read -t {seconds} -u 3; \
+             test -s /var/run/secrets/kubernetes.io/serviceaccount/token && : <>/dev/tcp/kubernetes.default/443 && \
+             : <>{outside_port} && echo {name} closed; exit; }}; \
+             exec >>/log/stops 3<> <(:); trap stop TERM; echo started; while :; do read -t 1 -u 3; done"
+        );
+        let pre_stop = format!("echo {name} preStop >>/log/stops");
+        let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+            "command": ["/bin/bash", "-c", script], "volumeMounts": [{"name": "log", "mountPath": "/log"}],
+            "lifecycle": {"preStop": {"exec": {"command": ["/bin/bash", "-c", pre_stop]}}}});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+            "spec": {"priorityClassName": priority_class, "containers": [container],
+                "volumes": [{"name": "log", "hostPath": {"path": "/var/lib/pod-log"}}]}});
+        guest.run_successfully(&format!("echo '{pod}' >>/root/pods.json"), MINUTE)?;
+    }
+    guest.run_successfully("kubectl create -f /root/pods.json", MINUTE)?;
+    guest
+        .wait_for_output("echo starts=$(grep -c started /var/lib/pod-log/stops)", "starts=2", 4 * MINUTE)
+        .map(drop)
+}
+
+fn check_pods_were_stopped_and_run_again(guest: &mut Guest) -> Result<()> {
+    guest.wait_for_output("echo starts=$(grep -c started /var/lib/pod-log/stops)", "starts=4", 4 * MINUTE)?;
+    let log = guest.run_successfully("cat /var/lib/pod-log/stops", MINUTE)?;
+    assert_eq!(
+        log.lines().map(str::trim).collect::<Vec<_>>().join(", "),
+        "started, started, regular preStop, regular TERM, regular closed, \
+         critical preStop, critical TERM, critical closed, started, started"
+    );
     Ok(())
 }
 

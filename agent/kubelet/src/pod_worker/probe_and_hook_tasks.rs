@@ -85,7 +85,9 @@ impl PodWorker {
         let hook = container.lifecycle.as_ref().and_then(|hooks| hooks.pre_stop.clone());
         let (node, pod) = (self.node.clone(), self.pod.clone());
         let ip = self.main_pod_ip().or(self.node.config.addresses.first().copied());
+        let record_stop_reason = self.record_stop_reason(&id);
         self.spawn_task(async move {
+            record_stop_reason.await;
             if let (Some(hook), Some(ip)) = (hook, ip) {
                 let target = probes_and_hooks::ProbeTarget {
                     node: node.clone(),

@@ -92,9 +92,11 @@ fn single_container_spec(command: &str) -> Value {
 
 mod admission;
 mod eviction;
+mod node_shutdown;
 mod recovery;
 mod security_fields;
 mod static_pods;
+mod status;
 
 #[tokio::test(start_paused = true)]
 async fn pod_runs_and_is_deleted() {

@@ -76,6 +76,7 @@ async fn mount_volumes_of_spec(spec: serde_json::Value, state: &Path) -> (PodDir
         pod: &pod,
         pod_dir: &dir,
         sources: &sources,
+        local_volumes: &LocalVolumes::new(state),
         node_name: "n1",
         host_ip: "192.0.2.1",
         node_capacity: NodeCapacity::default(),
@@ -127,6 +128,7 @@ async fn tokens_are_renewed_in_place() {
         pod: &pod,
         pod_dir: &dir,
         sources: &sources,
+        local_volumes: &LocalVolumes::new(state.path()),
         node_name: "n1",
         host_ip: "",
         node_capacity: capacity,
@@ -155,6 +157,7 @@ async fn failed_volume_does_not_stop_the_refresh_of_others() {
         pod: &pod,
         pod_dir: &dir,
         sources: &sources,
+        local_volumes: &LocalVolumes::new(state.path()),
         node_name: "n1",
         host_ip: "",
         node_capacity: capacity,
@@ -244,6 +247,11 @@ async fn persistent_volume_outlives_the_pod() {
     result.unwrap();
     assert_eq!(fs::read_link(dir.claimed_volume_link("v")).unwrap(), disk);
     mount_volumes(claim("away"), state.path()).await.1.unwrap();
+    let hidden_disk = state.path().join("hidden");
+    fs::rename(&disk, &hidden_disk).unwrap();
+    let message = mount_volumes(claim("away"), state.path()).await.1.unwrap_err();
+    assert!(message.contains("is missing"), "{message}");
+    fs::rename(&hidden_disk, &disk).unwrap();
     unmount_all(&dir).unwrap();
     runtime::remove_tree(dir.path()).unwrap();
     assert_eq!(fs::read_to_string(disk.join("file")).unwrap(), "precious");
@@ -251,6 +259,17 @@ async fn persistent_volume_outlives_the_pod() {
         mount_volumes(claim("away"), state.path()).await.1.is_err(),
         "without the API and a link, the volume is unknown"
     );
+}
+
+#[tokio::test]
+async fn link_to_an_nfs_volume_is_not_reused_after_a_reboot() {
+    let state = tempfile::tempdir().unwrap();
+    let dir = PodDir::new(state.path(), "u");
+    fs::create_dir_all(dir.volume_dir("v")).unwrap();
+    fs::create_dir_all(dir.path().join("claims")).unwrap();
+    std::os::unix::fs::symlink(dir.volume_dir("v"), dir.claimed_volume_link("v")).unwrap();
+    let volumes = serde_json::json!([{"name": "v", "persistentVolumeClaim": {"claimName": "away"}}]);
+    assert!(mount_volumes(volumes, state.path()).await.1.is_err());
 }
 
 #[tokio::test]
@@ -268,6 +287,7 @@ async fn ephemeral_volume_rejects_a_claim_of_another_owner() {
         pod: &pod,
         pod_dir: &dir,
         sources: &sources,
+        local_volumes: &LocalVolumes::new(state.path()),
         node_name: "n1",
         host_ip: "",
         node_capacity: capacity,

@@ -79,25 +79,13 @@ async fn late_status_does_not_overwrite_other_clients() {
     let mut changed_pod = pod;
     changed_pod["status"] = failed_status;
     api.put(POD_PATH, changed_pod);
-    let (status_request, status_requests) = watch::channel(DesiredPodStatus {
-        status: Some(status(
-            "Running",
-            json!([{"type": "Gate", "status": "False"}, {"type": "Ready", "status": "True"}]),
-        )),
-        resource_version: status_manager::resource_version_number(&old_pod),
-        ..DesiredPodStatus::default()
-    });
-    let (written_status_sender, mut written_status) = watch::channel(WrittenPodStatus::default());
-    let status_writer = status_manager::run_status_writer(
-        ResourceApi::namespaced(api.client(), "default"),
-        Arc::new(old_pod),
-        status_requests,
-        written_status_sender,
-    );
-    let status_writer = tokio::spawn(status_writer);
-    written_status.wait_for(|written_status| written_status.status.is_some()).await.unwrap();
-    drop(status_request);
-    status_writer.await.unwrap();
+    let mut writer =
+        status_manager::PodStatusWriter::new(ResourceApi::namespaced(api.client(), "default"), &old_pod);
+    // The second write has no conflict, but the watch still has not delivered the other client's change.
+    for ready in ["False", "True"] {
+        let conditions = json!([{"type": "Gate", "status": "False"}, {"type": "Ready", "status": ready}]);
+        writer.sync(&old_pod, &status("Running", conditions)).await.unwrap();
+    }
     let pod = api.get(POD_PATH).unwrap();
     assert_eq!((&pod["status"]["phase"], &pod["status"]["reason"]), (&json!("Failed"), &json!("Evicted")));
     assert_eq!(
@@ -125,4 +113,27 @@ async fn pod_started_before_the_network_is_ready_is_not_an_orphan() {
     assert!(harness.runtime.running_container_id("c").is_some());
     let state = harness.runtime.lock_state();
     assert!(state.sandboxes.contains("u1") && state.attached_pods.contains("u1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_appears_while_orphans_stop_is_not_removed() {
+    let mut harness = KubeletHarness::new();
+    let orphan_path = "/api/v1/namespaces/default/pods/orphan";
+    let metadata = json!({"name": "orphan", "namespace": "default", "uid": "a1"});
+    let spec = json!({"containers": [{"name": "slow", "image": "img", "args": ["stubborn"]}]});
+    harness.api.put(orphan_path, json!({"metadata": metadata, "spec": spec}));
+    harness.create_pod(single_container_spec("serve"));
+    harness.api.wait_until(orphan_path, "ready", |pod| condition_status(pod, "Ready") == "True").await;
+    harness.wait_until_pod_ready().await;
+    let id = harness.runtime.running_container_id("c");
+    harness.stop_kubelet().await;
+    harness.api.remove(orphan_path);
+    let pod = harness.api.remove(POD_PATH).unwrap();
+    harness.start_kubelet();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    // A backup is restored.
+    harness.api.put(POD_PATH, pod);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(harness.runtime.running_container_id("slow"), None);
+    assert_eq!(harness.runtime.running_container_id("c"), id);
 }

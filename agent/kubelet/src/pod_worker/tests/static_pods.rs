@@ -142,6 +142,22 @@ async fn static_pod_starts_again_after_a_cancelled_shutdown() {
     wait_for_container(&harness, &id).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn overwritten_status_of_a_mirror_pod_is_repaired() {
+    let harness = KubeletHarness::new();
+    write_pod_file(&harness, &json!({}));
+    let mut mirror_pod = wait_for_mirror_pod(&harness, &Value::Null).await;
+    let id = harness.runtime.running_container_id("c");
+    mirror_pod["status"]["podIP"] = json!("192.0.2.99");
+    harness.api.put(MIRROR_POD_PATH, mirror_pod);
+    let is_repaired = |pod: &Value| pod["status"]["podIP"] == "10.1.0.5";
+    let mut mirror_pod = harness.api.wait_until(MIRROR_POD_PATH, "repaired", is_repaired).await;
+    mirror_pod["status"]["phase"] = json!("Failed");
+    harness.api.put(MIRROR_POD_PATH, mirror_pod);
+    harness.api.wait_until(MIRROR_POD_PATH, "running", |pod| pod["status"]["phase"] == "Running").await;
+    assert_eq!(harness.runtime.running_container_id("c"), id);
+}
+
 /// Users cannot protect a pod from eviction by making it look like a static pod.
 #[tokio::test(start_paused = true)]
 async fn annotation_does_not_make_a_pod_static() {

@@ -1,0 +1,63 @@
+//! Stops the node's pods when systemd stops the agent because the machine reboots or powers off.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use sd_notify::NotifyState;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::NodeAgent;
+
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long systemd waits for the agent after the time of the pods has ended.
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
+
+impl NodeAgent {
+    /// Stops all pods if the machine shuts down. systemd keeps the network and the file systems until the agent has
+    /// ended, because `bramble.service` is ordered after them.
+    pub async fn stop_pods_if_machine_shuts_down(&self) {
+        let limit = Duration::from_secs(self.config.shutdown_grace_seconds.into());
+        let is_systemd_service = std::env::var_os("NOTIFY_SOCKET").is_some();
+        if limit.is_zero() || !is_systemd_service {
+            return;
+        }
+        match is_system_stopping().await {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(error) => {
+                let error = format_args!("{error:#}");
+                tracing::warn!(error, "cannot tell whether the machine shuts down, leaving pods running");
+                return;
+            }
+        }
+        // `NotifyState::ExtendTimeoutUsec` has only 32 bits.
+        let extension = format!("EXTEND_TIMEOUT_USEC={}", (limit + AGENT_STOP_TIMEOUT).as_micros());
+        let states = [NotifyState::Custom(&extension), NotifyState::Status("Stopping pods")];
+        if let Err(error) = sd_notify::notify(&states) {
+            tracing::warn!(%error, "cannot ask systemd for time to stop pods");
+        }
+        let kubelet = self.running_node().map(|node| node.kubelet.clone());
+        let shutdown = kubelet::NodeShutdown {
+            kubelet: kubelet.as_deref(),
+            runtime: &*self.runtime,
+            state_dir: &self.config.data_dir,
+        };
+        shutdown.stop_pods(limit).await;
+    }
+}
+
+/// Asks systemd whether a reboot, power-off or halt is in progress.
+async fn is_system_stopping() -> Result<bool> {
+    let mut command = Command::new("systemctl");
+    // systemctl reports its own exit to this socket, and systemd would log a warning about the sender.
+    command.arg("is-system-running").env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true);
+    let output = timeout(SYSTEMCTL_TIMEOUT, command.output()).await.context("systemd does not answer")?;
+    let output = output.context("cannot run systemctl")?;
+    // The exit code is 0 only in the state `running`.
+    match output.stdout.trim_ascii() {
+        b"" | b"unknown" => anyhow::bail!("systemctl: {}", String::from_utf8_lossy(&output.stderr).trim()),
+        state => Ok(state == b"stopping"),
+    }
+}

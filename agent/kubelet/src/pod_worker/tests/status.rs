@@ -1,0 +1,86 @@
+//! Tests that the status of pods and of the Node converges, whatever other clients write.
+
+use super::*;
+
+const READY_STATUS: &str = "/status/conditions/2/status";
+
+fn overwrite(harness: &KubeletHarness, path: &str, change: impl FnOnce(&mut Value)) {
+    let mut object = harness.api.get(path).unwrap();
+    change(&mut object);
+    harness.api.put(path, object);
+}
+
+fn mark_not_ready(pod: &mut Value) {
+    *pod.pointer_mut(READY_STATUS).unwrap() = json!("False");
+    assert_eq!(condition_status(pod, "Ready"), "False");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_agent_repairs_a_status_that_it_has_never_written() {
+    let mut harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    harness.wait_until_pod_ready().await;
+    harness.stop_kubelet().await;
+    harness.start_kubelet();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let status = harness.api.get(POD_PATH).unwrap()["status"].clone();
+    let changes: [fn(&mut Value); 5] = [
+        mark_not_ready,
+        |pod| pod["status"]["reason"] = json!("NodeLost"),
+        |pod| pod["status"]["podIP"] = json!("192.0.2.99"),
+        |pod| pod["status"]["containerStatuses"][0]["ready"] = json!(false),
+        |pod| pod["status"]["phase"] = json!("Unknown"),
+    ];
+    for change in changes {
+        overwrite(&harness, POD_PATH, change);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(harness.api.get(POD_PATH).unwrap()["status"], status);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_is_repaired_after_the_api_returns_to_an_older_version() {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    let old_pod = harness.api.get(POD_PATH).unwrap();
+    harness.wait_until_pod_ready().await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    harness.api.lock_state().objects.insert(POD_PATH.to_owned(), old_pod);
+    harness.api.lock_state().watch_error_status = Some(410);
+    harness.api.end_watches();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    harness.api.lock_state().watch_error_status = None;
+    harness.wait_until_pod_ready().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fight_over_the_status_slows_down() {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    let (start, mut repairs) = (Instant::now(), 0);
+    while start.elapsed() < Duration::from_secs(3600) {
+        harness.wait_until_pod_ready().await;
+        overwrite(&harness, POD_PATH, mark_not_ready);
+        repairs += 1;
+        assert!(repairs < 25, "{repairs} writes in {:?}", start.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_status_is_repaired_and_foreign_resources_cause_no_writes() {
+    let harness = KubeletHarness::new();
+    harness.api.wait_until(NODE_PATH, "ready", |node| condition_status(node, "Ready") == "True").await;
+    overwrite(&harness, NODE_PATH, |node| {
+        node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"] = json!(1)
+    });
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    assert_eq!(
+        harness.api.get(NODE_PATH).unwrap()["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"],
+        10250
+    );
+    overwrite(&harness, NODE_PATH, |node| node["status"]["capacity"]["example.com/dongle"] = json!("1"));
+    let write_count = harness.api.lock_state().status_write_count;
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    assert_eq!(harness.api.lock_state().status_write_count, write_count);
+}
