@@ -1,8 +1,15 @@
-//! Reads the annotations of ingress-nginx, which many charts set.
+//! Reads the annotations of ingress controllers, which many charts set.
 //!
-//! An annotation that limits who may use an application, but is invalid or not supported, blocks all requests. Other
-//! annotations that are invalid or not supported are ignored. In both cases the Ingress gets an event.
+//! Each of them is implemented, or is known to be harmless, or makes the routes of its Ingress answer with an error. An
+//! invalid access rule has that effect too. In all cases but the first, the Ingress gets an event.
 
+mod catalog;
+mod snippet;
+mod snippet_syntax;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -10,41 +17,18 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::Ingress;
 
+pub(crate) use self::catalog::RefusalScope;
+use self::catalog::{AnnotationDialect, NGINX_DOMAIN, is_harmless, refusal_scope, split_key};
+use self::snippet::{SnippetLocation, apply_snippet};
 use crate::backend_protocol::BackendProtocol;
 use crate::cors::CorsPolicy;
 use crate::namespaced_name::NamespacedName;
 use crate::password_file::PasswordSecretFormat;
-use crate::route_policy::{CookieAffinity, HttpsRedirect, RoutePolicy};
+use crate::route_policy::{ClientAddressRules, CookieAffinity, HttpsRedirect, RoutePolicy};
+use crate::url_path::UrlRedirect;
 
-const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
-const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
-/// A middleware of Traefik can ask for a password, or allow only some addresses.
-const TRAEFIK_MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
-/// These annotations tune how nginx buffers, logs and repeats requests. Here, bodies are never buffered.
-const IRRELEVANT_ANNOTATIONS: &[&str] = &[
-    "affinity-mode",
-    "client-body-buffer-size",
-    "connection-proxy-header",
-    "enable-access-log",
-    "enable-rewrite-log",
-    "preserve-trailing-slash",
-    "proxy-buffer-size",
-    "proxy-buffering",
-    "proxy-buffers-number",
-    "proxy-busy-buffers-size",
-    "proxy-http-version",
-    "proxy-max-temp-file-size",
-    "proxy-next-upstream",
-    "proxy-next-upstream-timeout",
-    "proxy-next-upstream-tries",
-    "proxy-request-buffering",
-    "proxy-ssl-server-name",
-    "service-upstream",
-    "session-cookie-change-on-failure",
-    "websocket-services",
-];
-/// These annotations limit who may use an application.
-const UNSUPPORTED_ACCESS_RULES: &[&str] = &["auth-url", "auth-tls-secret", "auth-tls-match-cn"];
+/// Lists the annotations without which the user wants an Ingress to be served, separated by commas.
+pub(crate) const WAIVER_ANNOTATION: &str = "bramble.io/ignore-annotations";
 
 /// What the annotations of an Ingress say.
 #[derive(Debug, Default)]
@@ -52,23 +36,20 @@ pub(crate) struct IngressAnnotations {
     pub policy: RoutePolicy,
     pub uses_regex: bool,
     pub rewrite_target: Option<String>,
-    pub redirect: Option<AnnotationRedirect>,
+    pub redirect: Option<UrlRedirect>,
     pub basic_auth: Option<BasicAuthAnnotations>,
     pub backend_protocol: Option<BackendProtocol>,
     pub server_aliases: Vec<String>,
     pub redirects_from_www: bool,
     /// A canary only adds to another Ingress, which is not supported.
     pub is_canary: bool,
-    /// All requests are refused, because an access rule is invalid or not supported.
-    pub is_blocked: bool,
+    /// The Ingress names only the entry point for HTTP of Traefik.
+    pub is_http_only: bool,
+    /// The paths that snippets refuse or redirect, in the order in which they are tried.
+    pub locations: Vec<SnippetLocation>,
+    /// Set if an annotation that may restrict access is invalid or not supported.
+    pub refusal: Option<RefusalScope>,
     pub problems: Vec<AnnotationProblem>,
-}
-
-/// The target of a redirect. It can contain variables of nginx, such as `$request_uri`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AnnotationRedirect {
-    pub target: String,
-    pub status: StatusCode,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +67,13 @@ pub(crate) struct AnnotationProblem {
 
 /// Why an annotation has no effect.
 enum AnnotationError {
+    /// The value is invalid, and the default is safe. The text says what is expected.
     Invalid(String),
+    InvalidAccessRule(String),
+    /// The catalog says whether the annotation can be ignored.
     Unsupported,
+    /// The snippet has these directives, which may restrict access.
+    UnsupportedDirectives(BTreeSet<String>),
 }
 
 impl AnnotationError {
@@ -101,6 +87,8 @@ impl AnnotationError {
 struct PartialSettings {
     ssl_redirect: Option<bool>,
     force_ssl_redirect: bool,
+    /// An annotation of another controller forbids requests without TLS.
+    requires_tls: bool,
     permanent_redirect: Option<String>,
     permanent_redirect_code: Option<StatusCode>,
     temporal_redirect: Option<String>,
@@ -113,47 +101,152 @@ struct PartialSettings {
     affinity: CookieAffinity,
     has_cors: bool,
     cors: CorsPolicy,
+    /// The harmless annotations and directives that have no effect.
+    ignored: Vec<String>,
 }
 
 impl IngressAnnotations {
     pub fn parse(ingress: &Ingress) -> Self {
         let (mut parsed, mut partial) = (Self::default(), PartialSettings::default());
-        let mut is_blocked = false;
-        for (key, value) in ingress.metadata.annotations.iter().flatten() {
-            let result = match key.strip_prefix(NGINX_PREFIX) {
-                Some(name) => parsed.read_annotation(name, value.trim(), &mut partial),
-                None if key.starts_with(TRAEFIK_PREFIX) => {
-                    parsed.is_blocked = key == TRAEFIK_MIDDLEWARES;
-                    Err(AnnotationError::Unsupported)
+        let no_annotations = BTreeMap::new();
+        let annotations = ingress.metadata.annotations.as_ref().unwrap_or(&no_annotations);
+        let waived: Vec<&str> =
+            annotations.get(WAIVER_ANNOTATION).into_iter().flat_map(|list| parse_list(list)).collect();
+        let verify_client = annotations.get(&format!("{NGINX_DOMAIN}/auth-tls-verify-client"));
+        let has_client_certificates_off = verify_client.is_some_and(|value| value.trim() == "off");
+        for (key, value) in annotations {
+            let Some((dialect, name)) = split_key(key) else { continue };
+            let (name, value) = (name.to_lowercase(), value.trim());
+            let result = match (dialect, name.as_str()) {
+                (_, "configuration-snippet" | "server-snippet" | "location-snippets" | "server-snippets") => {
+                    parsed.read_snippet(key, value, &mut partial)
                 }
-                None => Ok(()),
+                (AnnotationDialect::IngressNginx, name) => {
+                    parsed.read_nginx_annotation(name, value, &mut partial)
+                }
+                (AnnotationDialect::Other, name) => {
+                    parsed.read_other_annotation(key, name, value, &mut partial)
+                }
             };
-            if let Err(error) = result {
-                parsed.report_problem(key, value, &error);
+            let is_disabled = has_client_certificates_off
+                && dialect == AnnotationDialect::IngressNginx
+                && name.starts_with("auth-tls-");
+            match result {
+                Ok(()) => {}
+                Err(AnnotationError::Unsupported) if is_disabled || is_harmless(dialect, &name, value) => {
+                    partial.ignored.push(key.clone());
+                }
+                Err(error) => parsed.report_error(key, value, &error, refusal_scope(&name), &waived),
             }
-            // The text of the next problem must not depend on this one.
-            is_blocked |= std::mem::take(&mut parsed.is_blocked);
         }
-        parsed.is_blocked = is_blocked;
+        let secret_key = format!("{NGINX_DOMAIN}/auth-secret");
+        let has_auth_type = annotations.contains_key(&format!("{NGINX_DOMAIN}/auth-type"));
+        if let Some(secret) = partial.auth_secret.as_ref().filter(|_| !has_auth_type) {
+            let error = AnnotationError::InvalidAccessRule("used with auth-type".to_owned());
+            parsed.report_error(&secret_key, secret, &error, RefusalScope::Paths, &waived);
+        }
         parsed.complete(partial, ingress.metadata.namespace.as_deref().unwrap_or_default());
         parsed
     }
 
-    fn report_problem(&mut self, key: &str, value: &str, error: &AnnotationError) {
-        let consequence = if self.is_blocked { ": nobody gets access, since this limits it" } else { "" };
-        let (reason, message) = match error {
-            AnnotationError::Invalid(expected) => (
-                "InvalidAnnotation",
-                format!("the annotation {key} is {value:?}, but has to be {expected}{consequence}"),
-            ),
-            AnnotationError::Unsupported => {
-                ("UnsupportedAnnotation", format!("the annotation {key} is not supported{consequence}"))
+    /// Whether some clients must not reach the application.
+    pub fn restricts_access(&self) -> bool {
+        self.refusal.is_some()
+            || self.policy.basic_auth.is_some()
+            || self.policy.client_addresses != ClientAddressRules::default()
+    }
+
+    /// Reports an annotation that has no effect, and refuses requests if it may restrict access.
+    fn report_error(
+        &mut self,
+        key: &str,
+        value: &str,
+        error: &AnnotationError,
+        scope: RefusalScope,
+        waived: &[&str],
+    ) {
+        let (reason, problem) = match error {
+            AnnotationError::Invalid(expected) | AnnotationError::InvalidAccessRule(expected) => {
+                ("InvalidAnnotation", format!("is {value:?}, but has to be {expected}"))
+            }
+            AnnotationError::Unsupported => ("UnsupportedAnnotation", "is not supported".to_owned()),
+            AnnotationError::UnsupportedDirectives(names) => {
+                ("UnsupportedAnnotation", format!("has directives that are not supported ({})", join(names)))
             }
         };
+        let consequence = if matches!(error, AnnotationError::Invalid(_)) {
+            String::new()
+        } else if waived.contains(&key) {
+            format!(": the Ingress is served, because {WAIVER_ANNOTATION} names it")
+        } else {
+            self.refusal = self.refusal.max(Some(scope));
+            let refused = match scope {
+                RefusalScope::Paths => "paths",
+                RefusalScope::Hosts => "hosts",
+            };
+            format!(
+                ": it may restrict access, so all requests for the {refused} of this Ingress get an error. To serve them \
+                 without this protection, add {key} to the annotation {WAIVER_ANNOTATION}"
+            )
+        };
+        let message = format!("the annotation {key} {problem}{consequence}");
         self.problems.push(AnnotationProblem { reason, message });
     }
 
-    fn read_annotation(
+    fn read_snippet(
+        &mut self,
+        key: &str,
+        text: &str,
+        partial: &mut PartialSettings,
+    ) -> Result<(), AnnotationError> {
+        let skipped = apply_snippet(text, &mut self.policy, &mut self.locations)
+            .ok_or_else(|| AnnotationError::InvalidAccessRule("valid configuration of nginx".to_owned()))?;
+        if !skipped.harmless.is_empty() {
+            partial.ignored.push(format!("parts of {key} ({})", join(&skipped.harmless)));
+        }
+        if skipped.unsupported.is_empty() {
+            Ok(())
+        } else {
+            Err(AnnotationError::UnsupportedDirectives(skipped.unsupported))
+        }
+    }
+
+    /// Reads the annotations with which other controllers select HTTP or HTTPS.
+    fn read_other_annotation(
+        &mut self,
+        key: &str,
+        name: &str,
+        value: &str,
+        partial: &mut PartialSettings,
+    ) -> Result<(), AnnotationError> {
+        let has_item = |names: [&str; 2]| parse_list(value).any(|item| names.contains(&item));
+        let (has_http, has_https) = (has_item(["web", "http"]), has_item(["websecure", "https"]));
+        let parse_switch = || parse_bool(value).map_err(|_| AnnotationError::Unsupported);
+        match name {
+            // This selects the controller.
+            "class" => {}
+            // Other entry points can be ports that only some clients reach.
+            "router.entrypoints" | "frontend-entry-points" if has_http || has_https => {
+                self.is_http_only = !has_https;
+                partial.requires_tls |= !has_http;
+            }
+            "redirect-entry-point" if has_https => partial.requires_tls = true,
+            "router.tls" if value.is_empty() => partial.requires_tls = true,
+            "router.tls" | "force-ssl-redirect" | "redirect-to-https" => {
+                partial.requires_tls |= parse_switch()?
+            }
+            "allow-http" => partial.requires_tls |= !parse_switch()?,
+            // Traefik serves such a router only with TLS. Here, the certificate comes from a Secret.
+            _ if name == "router.tls.certresolver" || name.starts_with("router.tls.domains.") => {
+                partial.requires_tls = true;
+                partial.ignored.push(key.to_owned());
+            }
+            _ => return Err(AnnotationError::Unsupported),
+        }
+        Ok(())
+    }
+
+    fn read_nginx_annotation(
         &mut self,
         name: &str,
         value: &str,
@@ -188,18 +281,16 @@ impl IngressAnnotations {
                 .set
                 .push((HeaderName::from_static("x-forwarded-prefix"), parse_header_value(value)?)),
             "whitelist-source-range" | "allowlist-source-range" => {
-                let networks = self.read_access_rule(parse_networks(value))?;
-                self.policy.client_addresses.allowed = Some(networks);
+                let (networks, allowed) = (parse_networks(value)?, &mut policy.client_addresses.allowed);
+                // With both names, a client has to be in both lists.
+                *allowed = Some(match allowed.take() {
+                    Some(others) => common_networks(&networks, &others),
+                    None => networks,
+                });
             }
-            "denylist-source-range" => {
-                let networks = self.read_access_rule(parse_networks(value))?;
-                self.policy.client_addresses.denied = networks;
-            }
+            "denylist-source-range" => policy.client_addresses.denied = parse_networks(value)?,
             "auth-type" if value == "basic" => partial.has_basic_auth = true,
-            "auth-type" => {
-                self.is_blocked = true;
-                return Err(AnnotationError::invalid("basic"));
-            }
+            "auth-type" => return Err(AnnotationError::InvalidAccessRule("basic".to_owned())),
             "auth-secret" => partial.auth_secret = Some(value.to_owned()),
             "auth-secret-type" => match value {
                 "auth-file" => partial.auth_format = PasswordSecretFormat::File,
@@ -207,38 +298,44 @@ impl IngressAnnotations {
                 _ => return Err(AnnotationError::invalid("auth-file or auth-map")),
             },
             "auth-realm" => partial.auth_realm = Some(value.to_owned()),
-            "canary" => {
-                self.is_canary = parse_bool(value)?;
-                return if self.is_canary { Err(AnnotationError::Unsupported) } else { Ok(()) };
-            }
-            _ if name.starts_with("canary-") || IRRELEVANT_ANNOTATIONS.contains(&name) => {}
-            _ if UNSUPPORTED_ACCESS_RULES.contains(&name) => {
-                self.is_blocked = true;
-                return Err(AnnotationError::Unsupported);
-            }
+            "canary" => self.is_canary = parse_bool(value)?,
             _ => return partial.read_cors_or_affinity(name, value),
         }
         Ok(())
     }
 
-    fn read_access_rule<T>(&mut self, rule: Result<T, AnnotationError>) -> Result<T, AnnotationError> {
-        self.is_blocked |= rule.is_err();
-        rule
-    }
-
     fn complete(&mut self, partial: PartialSettings, namespace: &str) {
-        self.policy.https_redirect = match (partial.force_ssl_redirect, partial.ssl_redirect) {
-            (true, _) => HttpsRedirect::Always,
-            (false, Some(false)) => HttpsRedirect::Never,
-            (false, _) => HttpsRedirect::WithCertificate,
+        if self.is_canary {
+            // No route of a canary exists, so its other annotations refuse nothing.
+            let message =
+                format!("the annotation {NGINX_DOMAIN}/canary is not supported: the Ingress is not served");
+            self.problems = vec![AnnotationProblem { reason: "UnsupportedAnnotation", message }];
+            return;
+        }
+        if !partial.ignored.is_empty() {
+            let message = format!(
+                "these annotations are not supported and have no effect: {}",
+                partial.ignored.join(", ")
+            );
+            self.problems.push(AnnotationProblem { reason: "UnsupportedAnnotation", message });
+        }
+        self.is_http_only &= !partial.requires_tls;
+        self.policy.https_redirect = if partial.force_ssl_redirect || partial.requires_tls {
+            HttpsRedirect::Always
+        } else if partial.ssl_redirect == Some(false) || self.is_http_only {
+            HttpsRedirect::Never
+        } else {
+            HttpsRedirect::WithCertificate
         };
-        let permanent = partial.permanent_redirect.map(|target| AnnotationRedirect {
+        let permanent = partial.permanent_redirect.map(|target| UrlRedirect {
             target,
             status: partial.permanent_redirect_code.unwrap_or(StatusCode::MOVED_PERMANENTLY),
+            rewrite_pattern: None,
         });
-        let temporary = partial.temporal_redirect.map(|target| AnnotationRedirect {
+        let temporary = partial.temporal_redirect.map(|target| UrlRedirect {
             target,
             status: partial.temporal_redirect_code.unwrap_or(StatusCode::FOUND),
+            rewrite_pattern: None,
         });
         self.redirect = temporary.or(permanent);
         self.policy.affinity = partial.has_affinity.then_some(partial.affinity);
@@ -251,9 +348,12 @@ impl IngressAnnotations {
             };
             // Another namespace's Secret could belong to someone else.
             if secret.name.is_empty() || secret.namespace != namespace {
-                self.is_blocked = true;
-                let error = AnnotationError::invalid("the name of a Secret in the namespace of the Ingress");
-                self.report_problem(&format!("{NGINX_PREFIX}auth-secret"), &secret.to_string(), &error);
+                self.refusal = self.refusal.max(Some(RefusalScope::Paths));
+                let message = format!(
+                    "the annotation {NGINX_DOMAIN}/auth-secret is \"{secret}\", but has to be the name of a Secret in the \
+                     namespace of the Ingress: all requests for its paths get an error"
+                );
+                self.problems.push(AnnotationProblem { reason: "InvalidAnnotation", message });
             }
             let realm = partial.auth_realm.unwrap_or_else(|| "Authentication Required".to_owned());
             self.basic_auth = Some(BasicAuthAnnotations { secret, format: partial.auth_format, realm });
@@ -289,8 +389,17 @@ impl PartialSettings {
     }
 }
 
+fn join(names: &BTreeSet<String>) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// Accepts what Go's `strconv.ParseBool` accepts.
 fn parse_bool(value: &str) -> Result<bool, AnnotationError> {
-    value.parse().map_err(|_| AnnotationError::invalid("\"true\" or \"false\""))
+    match value {
+        "true" | "True" | "TRUE" | "t" | "T" | "1" => Ok(true),
+        "false" | "False" | "FALSE" | "f" | "F" | "0" => Ok(false),
+        _ => Err(AnnotationError::invalid("\"true\" or \"false\"")),
+    }
 }
 
 fn parse_number<T: FromStr>(value: &str) -> Result<T, AnnotationError> {
@@ -346,90 +455,18 @@ fn parse_networks(value: &str) -> Result<Vec<IpNet>, AnnotationError> {
     };
     let networks = parse_list(value).map(parse).collect::<Option<Vec<IpNet>>>();
     networks.filter(|networks| !networks.is_empty()).ok_or_else(|| {
-        AnnotationError::invalid("addresses or networks such as 192.168.1.0/24, separated by commas")
+        let expected = "addresses or networks such as 192.168.1.0/24, separated by commas";
+        AnnotationError::InvalidAccessRule(expected.to_owned())
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(annotations: &[(&str, &str)]) -> IngressAnnotations {
-        let mut ingress = Ingress::default();
-        ingress.metadata.namespace = Some("shop".into());
-        let pairs = annotations.iter().map(|(name, value)| {
-            let prefix = if name.contains('/') { "" } else { NGINX_PREFIX };
-            (format!("{prefix}{name}"), (*value).to_owned())
-        });
-        ingress.metadata.annotations = Some(pairs.collect());
-        IngressAnnotations::parse(&ingress)
-    }
-
-    #[test]
-    fn common_annotations_are_read() {
-        let parsed = parse(&[
-            ("proxy-body-size", "8m"),
-            ("proxy-read-timeout", "600"),
-            ("rewrite-target", "/$2"),
-            ("permanent-redirect", "https://new.example$request_uri"),
-            ("whitelist-source-range", "10.0.0.0/8, 192.168.1.7"),
-            ("auth-type", "basic"),
-            ("auth-secret", "users"),
-            ("affinity", "cookie"),
-            ("session-cookie-name", "route"),
-            ("enable-cors", "true"),
-            ("cors-allow-origin", "https://a.example, https://b.example"),
-            ("proxy-buffering", "off"),
-            ("cert-manager.io/cluster-issuer", "letsencrypt"),
-        ]);
-        assert_eq!(parsed.problems, []);
-        assert_eq!(parsed.policy.max_body_bytes, Some(8 << 20));
-        assert_eq!(parsed.policy.timeouts.read, Duration::from_secs(600));
-        assert_eq!(parsed.rewrite_target.as_deref(), Some("/$2"));
-        assert_eq!(parsed.redirect.unwrap().status, StatusCode::MOVED_PERMANENTLY);
-        assert_eq!(parsed.policy.client_addresses.allowed.unwrap()[1], "192.168.1.7/32".parse().unwrap());
-        assert_eq!(parsed.basic_auth.unwrap().secret, NamespacedName::new("shop", "users"));
-        assert_eq!(parsed.policy.affinity.unwrap().name, "route");
-        assert_eq!(parsed.policy.cors.unwrap().allowed_origins.len(), 2);
-        assert_eq!(parsed.policy.https_redirect, HttpsRedirect::WithCertificate);
-        assert_eq!(parse(&[("proxy-body-size", "0")]).policy.max_body_bytes, None);
-        assert_eq!(parse(&[("ssl-redirect", "false")]).policy.https_redirect, HttpsRedirect::Never);
-        let forced = parse(&[("force-ssl-redirect", "true"), ("ssl-redirect", "false")]);
-        assert_eq!(forced.policy.https_redirect, HttpsRedirect::Always);
-    }
-
-    #[test]
-    fn unknown_annotations_are_reported() {
-        let parsed =
-            parse(&[("server-snippet", "x"), ("traefik.ingress.kubernetes.io/router.priority", "1")]);
-        let reasons: Vec<&str> = parsed.problems.iter().map(|problem| problem.reason).collect();
-        assert_eq!(reasons, ["UnsupportedAnnotation"; 2]);
-        assert!(!parsed.is_blocked);
-        let parsed = parse(&[("proxy-read-timeout", "soon")]);
-        assert_eq!(
-            parsed.problems[0].message,
-            "the annotation nginx.ingress.kubernetes.io/proxy-read-timeout is \"soon\", but has to be a number"
-        );
-    }
-
-    #[test]
-    fn access_rules_without_effect_block_everybody() {
-        for annotation in [
-            ("auth-url", "http://auth.example"),
-            ("auth-tls-secret", "shop/ca"),
-            ("auth-type", "digest"),
-            ("whitelist-source-range", "10.0.0.0/33"),
-            ("whitelist-source-range", ""),
-            ("denylist-source-range", "home"),
-            (TRAEFIK_MIDDLEWARES, "default-auth@kubernetescrd"),
-        ] {
-            let parsed = parse(&[annotation]);
-            assert!(parsed.is_blocked && parsed.problems.len() == 1, "{annotation:?}");
-            assert!(parsed.problems[0].message.contains("nobody gets access"), "{:?}", parsed.problems);
-        }
-        let parsed = parse(&[("auth-url", "http://auth.example"), ("server-snippet", "x")]);
-        assert!(parsed.is_blocked && !parsed.problems[1].message.contains("access"), "{:?}", parsed.problems);
-        assert!(parse(&[("auth-type", "basic")]).is_blocked);
-        assert!(parse(&[("auth-type", "basic"), ("auth-secret", "other/users")]).is_blocked);
-    }
+/// Two networks have common addresses only if one contains the other.
+fn common_networks(first: &[IpNet], second: &[IpNet]) -> Vec<IpNet> {
+    let is_in = |network: &IpNet, list: &[IpNet]| list.iter().any(|other| other.contains(network));
+    first
+        .iter()
+        .chain(second)
+        .filter(|network| is_in(network, first) && is_in(network, second))
+        .copied()
+        .collect()
 }

@@ -1,19 +1,19 @@
 //! Values by host name, with wildcards.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 /// Maps host names and wildcards such as `*.example.com` to values.
 #[derive(Debug)]
 pub(crate) struct HostMap<T> {
-    exact: HashMap<String, T>,
+    exact: BTreeMap<String, T>,
     /// The key of `*.example.com` is `example.com`.
-    wildcards: HashMap<String, T>,
+    wildcards: BTreeMap<String, T>,
     any: Option<T>,
 }
 
 impl<T> Default for HostMap<T> {
     fn default() -> Self {
-        Self { exact: HashMap::new(), wildcards: HashMap::new(), any: None }
+        Self { exact: BTreeMap::new(), wildcards: BTreeMap::new(), any: None }
     }
 }
 
@@ -43,6 +43,12 @@ impl<T> HostMap<T> {
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.exact.values_mut().chain(self.wildcards.values_mut()).chain(&mut self.any)
     }
+}
+
+/// Whether a wildcard includes a host name or another wildcard.
+pub(crate) fn is_below(host: &str, wildcard: &str) -> bool {
+    let Some(domain) = wildcard.strip_prefix('*') else { return false };
+    host.len() > domain.len() && host.ends_with(domain)
 }
 
 #[cfg(test)]

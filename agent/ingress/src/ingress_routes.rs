@@ -1,31 +1,34 @@
 //! Translates Ingresses into routes.
 
+mod paths;
+
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api_client::object_reference;
 use http::StatusCode;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressSpec};
-use regex::Regex;
 
+use self::paths::IngressPath;
 use crate::INGRESS_CONTROLLER_NAME;
-use crate::annotations::IngressAnnotations;
+use crate::annotations::{IngressAnnotations, RefusalScope};
 use crate::namespaced_name::NamespacedName;
 use crate::password_file::PasswordFile;
-use crate::request_matcher::{PathMatcher, RequestMatcher, compile_regex};
+use crate::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, compile_regex};
 use crate::route_policy::{BasicAuth, HttpsRedirect, RoutePolicy};
-use crate::routing_builder::{RoutingBuilder, SecretProblem};
-use crate::routing_table::{RedirectTarget, Route, RouteAction, RouteOrder, WeightedBackend};
+use crate::routing_builder::{IngressRuleKey, RoutingBuilder, SecretProblem};
+use crate::routing_table::{RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
 use crate::service_endpoints::ServicePortRef;
-use crate::url_path::PathRewrite;
+use crate::url_path::{PathRewrite, UrlRedirect, is_url};
 
 /// The deprecated way to set the class of an Ingress.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 pub(crate) const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
-/// ACME servers request these paths without TLS, before the host has a certificate.
-const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge";
-/// Without these characters, a path with `rewrite-target` is an ordinary path.
-const REGEX_CHARACTERS: [char; 14] = ['(', ')', '[', ']', '{', '}', '*', '+', '?', '|', '^', '$', '\\', ' '];
+const REFUSAL: RouteAction = RouteAction::Fail(
+    StatusCode::SERVICE_UNAVAILABLE,
+    "An access rule of this site is invalid or not supported.",
+);
 
 /// Whether this controller serves an Ingress. One without a class belongs to the default class.
 pub(crate) fn is_served_ingress(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
@@ -56,7 +59,7 @@ pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
     }
     let Some(spec) = ingress.spec.as_ref().filter(|_| !annotations.is_canary) else { return };
     let name = NamespacedName::from_metadata(&ingress.metadata);
-    if let Some(auth) = annotations.basic_auth.take().filter(|_| !annotations.is_blocked) {
+    if let Some(auth) = annotations.basic_auth.take().filter(|_| annotations.refusal.is_none()) {
         let users = builder.secret(&auth.secret).and_then(|secret| {
             let users = secret.data.as_ref().and_then(|data| PasswordFile::from_secret(data, auth.format));
             users.ok_or_else(|| SecretProblem::NoUsers(auth.secret.clone()))
@@ -119,68 +122,130 @@ impl IngressTranslation<'_, '_> {
             }
             all_hosts.extend(hosts);
         }
-        if let Some(backend) = &spec.default_backend {
+        // A default backend beside rules is only for their hosts.
+        if all_hosts.is_empty() && spec.default_backend.is_some() {
             all_hosts.push(String::new());
-            let action = self.backend_action(backend);
-            let policy = Arc::new(self.annotations.policy.clone());
-            self.add_route(&all_hosts, PathMatcher::from_prefix("/"), policy, action, true);
+        }
+        if let Some(backend) = &spec.default_backend {
+            let (action, policy) = (self.backend_action(backend), self.annotations.policy.clone());
+            let route = self.new_route(RouteRank::Fallback, PathMatcher::from_prefix("/"), policy, action);
+            self.add_route(&all_hosts, route);
+        }
+        self.add_host_routes(&all_hosts);
+    }
+
+    /// Adds the routes that come before the rules of all Ingresses of these hosts.
+    fn add_host_routes(&mut self, hosts: &[String]) {
+        if self.annotations.refusal == Some(RefusalScope::Hosts) {
+            let root = PathMatcher::from_prefix("/");
+            let route = self.new_route(RouteRank::RefusedHost, root, RoutePolicy::default(), REFUSAL);
+            self.builder.add_ingress_route(hosts, &Arc::new(route), false);
+        }
+        for location in std::mem::take(&mut self.annotations.locations) {
+            let mut route = self.new_route(
+                RouteRank::SnippetLocation,
+                location.path,
+                RoutePolicy::default(),
+                location.action,
+            );
+            // The locations are sorted already.
+            route.order.precedence = Reverse(MatchPrecedence::default());
+            self.builder.add_ingress_route(hosts, &Arc::new(route), false);
         }
     }
 
-    fn add_path(&mut self, hosts: &[String], path: &HTTPIngressPath) {
-        let (matcher, rewrite) = match self.path_matcher(path) {
-            Ok(result) => result,
-            Err(error) => {
-                let path = path.path.as_deref().unwrap_or_default();
-                // The error of the crate has several lines, and the last one says what is wrong.
-                let error = error.to_string();
-                let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-                let message =
-                    format!("the path {path:?} is not served: it is not a valid expression: {reason}");
-                return self.builder.report_problem(&self.object, "InvalidPath", message);
-            }
+    fn add_path(&mut self, hosts: &[String], rule: &HTTPIngressPath) {
+        let path = IngressPath::new(rule);
+        let key = IngressRuleKey {
+            host: hosts.first().cloned().unwrap_or_default(),
+            path: path.text.to_owned(),
+            is_exact: path.is_exact,
+            is_http_only: self.annotations.is_http_only,
         };
-        let mut policy = RoutePolicy { rewrite, ..self.annotations.policy.clone() };
-        if path.path.as_ref().is_some_and(|path| path.starts_with(ACME_CHALLENGE_PATH)) {
-            policy.https_redirect = HttpsRedirect::Never;
+        self.builder.report_duplicate_rule(key, &self.object);
+        if path.is_acme_challenge() {
+            let (policy, action) = (self.acme_challenge_policy(), self.backend_action(&rule.backend));
+            let route = self.new_route(RouteRank::AcmeChallenge, path.literal_matcher(), policy, action);
+            return self.add_route(hosts, route);
         }
-        let action = self.backend_action(&path.backend);
-        self.add_route(hosts, matcher, Arc::new(policy), action, false);
+        let mut route = self
+            .path_route(&path, &rule.backend)
+            .unwrap_or_else(|error| self.invalid_path_route(&path, &error));
+        if self.annotations.restricts_access() {
+            route.protection = Some(path.protection(&route.matcher.path));
+        }
+        self.add_route(hosts, route);
+    }
+
+    /// cert-manager can add the path of its solver to the Ingress of an application.
+    fn acme_challenge_policy(&self) -> RoutePolicy {
+        RoutePolicy {
+            https_redirect: HttpsRedirect::Never,
+            basic_auth: None,
+            // This only resolves `..`, so that no other page is available without the password.
+            rewrite: Some(PathRewrite::ReplacePrefix { prefix: String::new(), replacement: String::new() }),
+            ..self.annotations.policy.clone()
+        }
     }
 
     /// With `use-regex` or `rewrite-target`, paths are expressions without regard to case, as for ingress-nginx.
-    fn path_matcher(
-        &self,
-        path: &HTTPIngressPath,
-    ) -> Result<(PathMatcher, Option<PathRewrite>), regex::Error> {
-        let text = path.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
-        let is_exact = path.path_type == "Exact";
-        let target = self.annotations.rewrite_target.as_ref();
-        let rewrite = |pattern: Regex| {
-            target.map(|template| PathRewrite::ExpandCaptures { pattern, template: template.clone() })
+    fn path_route(
+        &mut self,
+        path: &IngressPath<'_>,
+        backend: &IngressBackend,
+    ) -> Result<Route, regex::Error> {
+        // ingress-nginx does not rewrite if the target is the path.
+        let target = self.annotations.rewrite_target.clone().filter(|target| target != path.text);
+        let is_regex = self.annotations.uses_regex || (target.is_some() && path.has_regex_characters());
+        let regex = is_regex.then(|| path.compile()).transpose()?;
+        let matcher = match regex.clone() {
+            Some(regex) => PathMatcher::Regex { regex, source: path.text.to_owned() },
+            None => path.literal_matcher(),
         };
-        if self.annotations.uses_regex || (target.is_some() && text.contains(REGEX_CHARACTERS)) {
-            let end = if is_exact { "$" } else { "" };
-            let pattern = compile_regex(&format!("(?i)^(?:{text}){end}"))?;
-            return Ok((PathMatcher::Regex(pattern.clone()), rewrite(pattern)));
+        let enables_regex = is_regex || target.is_some();
+        let (mut policy, mut action) = (self.annotations.policy.clone(), None);
+        if path.is_acme_challenge_regex() {
+            policy = self.acme_challenge_policy();
+            // A rewrite could lead to any page of the application.
+            if target.is_some() {
+                policy.basic_auth = self.annotations.policy.basic_auth.clone();
+            }
         }
-        let matcher =
-            if is_exact { PathMatcher::Exact(text.to_owned()) } else { PathMatcher::from_prefix(text) };
-        // An ordinary path has no groups. The empty expression matches each path.
-        let rewrite = if target.is_some() { rewrite(compile_regex("")?) } else { None };
-        Ok((matcher, rewrite))
+        if let Some(target) = target {
+            // An ordinary path has no groups. The empty expression matches each path.
+            let pattern = regex.map_or_else(|| compile_regex(""), Ok)?;
+            if !is_url(&target) {
+                policy.rewrite = Some(PathRewrite::ExpandCaptures { pattern, template: target });
+            } else if self.annotations.refusal.is_none() {
+                let redirect =
+                    UrlRedirect { target, status: StatusCode::FOUND, rewrite_pattern: Some(pattern) };
+                action = Some(RouteAction::Redirect(RedirectTarget::Url(redirect)));
+            }
+        }
+        let action = action.unwrap_or_else(|| self.backend_action(backend));
+        Ok(Route { enables_regex, ..self.new_route(RouteRank::Rule, matcher, policy, action) })
+    }
+
+    /// Refuses the requests that an expression might match. Without access rules, other rules can still serve them.
+    fn invalid_path_route(&mut self, path: &IngressPath<'_>, error: &regex::Error) -> Route {
+        // The error of the crate has several lines, and the last one says what is wrong.
+        let error = error.to_string();
+        let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        let message =
+            format!("the path {:?} is not served: it is not a valid expression: {reason}", path.text);
+        self.builder.report_problem(&self.object, "InvalidPath", message);
+        let rank = if self.annotations.restricts_access() { RouteRank::Rule } else { RouteRank::Fallback };
+        let action = RouteAction::Fail(StatusCode::SERVICE_UNAVAILABLE, "A path of this site is invalid.");
+        let matcher = PathMatcher::from_unsupported_regex(path.text);
+        Route { enables_regex: true, ..self.new_route(rank, matcher, RoutePolicy::default(), action) }
     }
 
     fn backend_action(&mut self, backend: &IngressBackend) -> RouteAction {
-        if self.annotations.is_blocked {
-            return RouteAction::Fail(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "An access rule of this site is invalid or not supported.",
-            );
+        if self.annotations.refusal.is_some() {
+            return REFUSAL;
         }
         if let Some(redirect) = &self.annotations.redirect {
-            let target = redirect.target.clone();
-            return RouteAction::Redirect(RedirectTarget::Url { target, status: redirect.status });
+            return RouteAction::Redirect(RedirectTarget::Url(redirect.clone()));
         }
         let Some(service) = &backend.service else {
             let message = "a backend is a resource, but only services are supported".to_owned();
@@ -212,30 +277,47 @@ impl IngressTranslation<'_, '_> {
     fn add_www_redirect(&mut self, host: &str) {
         let other_host = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
         let target = format!("$scheme://{host}$request_uri");
-        let action =
-            RouteAction::Redirect(RedirectTarget::Url { target, status: StatusCode::PERMANENT_REDIRECT });
-        self.add_route(&[other_host], PathMatcher::from_prefix("/"), Arc::default(), action, true);
+        let redirect = UrlRedirect { target, status: StatusCode::PERMANENT_REDIRECT, rewrite_pattern: None };
+        let action = RouteAction::Redirect(RedirectTarget::Url(redirect));
+        let route = self.new_route(
+            RouteRank::Fallback,
+            PathMatcher::from_prefix("/"),
+            RoutePolicy::default(),
+            action,
+        );
+        self.add_route(&[other_host], route);
     }
 
-    fn add_route(
+    fn new_route(
         &mut self,
-        hosts: &[String],
+        rank: RouteRank,
         path: PathMatcher,
-        policy: Arc<RoutePolicy>,
+        policy: RoutePolicy,
         action: RouteAction,
-        is_default: bool,
-    ) {
+    ) -> Route {
         let matcher = RequestMatcher::from_path(path);
         let order = RouteOrder {
-            is_default,
-            precedence: matcher.precedence(),
+            rank,
+            precedence: Reverse(matcher.precedence()),
             creation_time: self.ingress.metadata.creation_timestamp.as_ref().map(|time| time.0),
             object: self.name.clone(),
             index: self.route_count,
         };
         self.route_count += 1;
-        let owner = format!("ingress {}", self.name);
-        let route = Route { owner, matcher, covers_nested_subdomains: false, policy, action, order };
-        self.builder.add_ingress_route(hosts, &Arc::new(route));
+        Route {
+            owner: format!("ingress {}", self.name),
+            matcher,
+            covers_nested_subdomains: false,
+            excluded_hosts: Vec::new(),
+            enables_regex: false,
+            protection: None,
+            policy: Arc::new(policy),
+            action,
+            order,
+        }
+    }
+
+    fn add_route(&mut self, hosts: &[String], route: Route) {
+        self.builder.add_ingress_route(hosts, &Arc::new(route), self.annotations.is_http_only);
     }
 }

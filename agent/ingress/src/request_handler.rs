@@ -292,7 +292,7 @@ impl RequestHandler {
         }
         policy.request_headers.apply(headers);
         let path_and_query = match &policy.rewrite {
-            Some(rewrite) => PathAndQuery::try_from(rewrite.rewrite(&routed.path, head.uri.query())),
+            Some(rewrite) => PathAndQuery::try_from(rewrite.rewrite(head.uri.path(), head.uri.query())),
             None => Ok(head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/"))),
         };
         let Ok(path_and_query) = path_and_query else { return false };
@@ -409,15 +409,8 @@ fn choose_backend(backends: &[WeightedBackend], random: u32) -> Option<&Weighted
 fn redirect_response(target: &RedirectTarget, routed: &RoutedRequest, uri: &Uri) -> Response<ResponseBody> {
     let request_uri = uri.path_and_query().map_or("/", PathAndQuery::as_str);
     match target {
-        RedirectTarget::Url { target, status } => {
-            let variables = [
-                ("request_uri", request_uri),
-                ("scheme", routed.connection.scheme()),
-                ("host", &routed.host),
-                ("uri", uri.path()),
-                ("args", uri.query().unwrap_or_default()),
-            ];
-            redirect(*status, &expand_variables(target, &variables))
+        RedirectTarget::Url(url) => {
+            redirect(url.status, &url.location(routed.connection.scheme(), &routed.host, uri))
         }
         RedirectTarget::Parts { scheme, hostname, port, path, status } => {
             let own_scheme = routed.connection.scheme();
@@ -429,27 +422,12 @@ fn redirect_response(target: &RedirectTarget, routed: &RoutedRequest, uri: &Uri)
             let port = port.filter(|_| !is_standard).map(|port| format!(":{port}")).unwrap_or_default();
             let host = hostname.as_ref().unwrap_or(&routed.host);
             let path = match path {
-                Some(rewrite) => rewrite.rewrite(&routed.path, uri.query()),
+                Some(rewrite) => rewrite.rewrite(uri.path(), uri.query()),
                 None => request_uri.to_owned(),
             };
             redirect(*status, &format!("{new_scheme}://{host}{port}{path}"))
         }
     }
-}
-
-/// Expands variables of nginx such as `$host`. Their values come from clients, so variables in them are ordinary text.
-fn expand_variables(template: &str, variables: &[(&str, &str)]) -> String {
-    let mut expanded = String::new();
-    let mut rest = template;
-    while let Some((text, after_dollar)) = rest.split_once('$') {
-        expanded.push_str(text);
-        let mut variables = variables.iter();
-        let variable = variables.find_map(|(name, value)| Some((after_dollar.strip_prefix(name)?, value)));
-        let (after_variable, value) = variable.unwrap_or((after_dollar, &"$"));
-        expanded.push_str(value);
-        rest = after_variable;
-    }
-    expanded + rest
 }
 
 fn unauthorized_response(auth: &BasicAuth) -> Response<ResponseBody> {
@@ -482,17 +460,6 @@ mod tests {
             [("A.example:8080", "a.example"), ("a.example.", "a.example"), ("[::1]:80", "[::1]"), ("", "")]
         {
             assert_eq!(host_of_authority(authority), expected);
-        }
-    }
-
-    #[test]
-    fn variables_are_expanded_once() {
-        let variables = [("request_uri", "/$uri$uri"), ("host", "a.example"), ("uri", "/$uri$uri")];
-        for (template, expected) in [
-            ("https://$host$request_uri", "https://a.example/$uri$uri"),
-            ("https://b.example/$other$", "https://b.example/$other$"),
-        ] {
-            assert_eq!(expand_variables(template, &variables), expected);
         }
     }
 

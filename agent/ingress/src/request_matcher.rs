@@ -1,10 +1,10 @@
 //! Decides whether a route applies to a request, and which route takes precedence.
 
-use std::cmp::Reverse;
-
 use http::{HeaderMap, HeaderName, Method};
 use regex::{Regex, RegexBuilder};
 use resources::percent_decode;
+
+use crate::url_path::normalize_rule_path;
 
 /// Maximum size of a compiled expression in bytes. Users could otherwise exhaust the memory of a node.
 const MAX_REGEX_SIZE: usize = 1 << 20;
@@ -12,6 +12,49 @@ const MAX_REGEX_SIZE: usize = 1 << 20;
 /// Compiles a regular expression of a user.
 pub(crate) fn compile_regex(pattern: &str) -> Result<Regex, regex::Error> {
     RegexBuilder::new(pattern).size_limit(MAX_REGEX_SIZE).dfa_size_limit(MAX_REGEX_SIZE).build()
+}
+
+/// Replaces escapes such as `%20` in an expression with their characters, because paths are matched after decoding.
+pub(crate) fn decode_regex_escapes(pattern: &str) -> String {
+    let mut decoded = String::new();
+    let mut rest = pattern;
+    while let Some(first) = rest.chars().next() {
+        // A character of UTF-8 can have several escapes.
+        let mut bytes = Vec::new();
+        while let Some(byte) = rest.get(..3).filter(|text| text.starts_with('%')).and_then(percent_decode) {
+            bytes.extend(byte);
+            rest = &rest[3..];
+        }
+        if bytes.is_empty() {
+            decoded.push(first);
+            rest = &rest[first.len_utf8()..];
+        } else {
+            decoded.push_str(&regex::escape(&String::from_utf8_lossy(&bytes)));
+        }
+    }
+    decoded
+}
+
+/// Returns the start of an expression up to its first operator other than `.`. All matches begin with it. The
+/// expression may have syntax that only PCRE knows.
+pub(crate) fn literal_prefix(pattern: &str) -> &str {
+    let (mut depth, mut is_in_class) = (0_usize, false);
+    let mut characters = pattern.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => drop(characters.next()),
+            '[' | ']' => is_in_class = character == '[',
+            _ if is_in_class => {}
+            '(' => depth += 1,
+            ')' => depth = depth.saturating_sub(1),
+            '|' if depth == 0 => return "",
+            _ => {}
+        }
+    }
+    let end = pattern.find(['(', ')', '[', ']', '{', '}', '*', '+', '?', '^', '$', '\\']);
+    let (prefix, rest) = pattern.split_at(end.unwrap_or(pattern.len()));
+    // These operators can make the last character optional.
+    if rest.starts_with(['*', '?', '{']) { prefix.strip_suffix(|_| true).unwrap_or(prefix) } else { prefix }
 }
 
 /// What a route compares with a request. The path is normalized.
@@ -28,29 +71,45 @@ pub(crate) enum PathMatcher {
     Exact(String),
     /// Matches whole path elements: `/foo` matches `/foo/bar`, but not `/foobar`. It has no slash at the end.
     Prefix(String),
-    Regex(Regex),
+    Regex {
+        regex: Regex,
+        /// The expression as the user wrote it.
+        source: String,
+    },
 }
 
 impl PathMatcher {
-    pub fn from_prefix(path: &str) -> Self {
-        Self::Prefix(path.trim_end_matches('/').to_owned())
+    pub fn from_exact(path: &str) -> Self {
+        Self::Exact(normalize_rule_path(path))
     }
 
-    fn is_match(&self, path: &str) -> bool {
+    pub fn from_prefix(path: &str) -> Self {
+        Self::Prefix(normalize_rule_path(path).trim_end_matches('/').to_owned())
+    }
+
+    /// Matches at least the paths that an expression would match if it could be compiled.
+    pub fn from_unsupported_regex(source: &str) -> Self {
+        let prefix = decode_regex_escapes(literal_prefix(source.trim_start_matches('^')));
+        match compile_regex(&format!("(?is)^{prefix}")) {
+            Ok(regex) => Self::Regex { regex, source: source.to_owned() },
+            Err(_) => Self::from_prefix("/"),
+        }
+    }
+
+    pub fn is_match(&self, path: &str) -> bool {
         match self {
             Self::Exact(expected) => path == expected,
             Self::Prefix(prefix) => path
                 .strip_prefix(prefix.as_str())
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
-            Self::Regex(regex) => regex.is_match(path),
+            Self::Regex { regex, .. } => regex.is_match(path),
         }
     }
 
     /// The path or expression as text.
     pub fn as_str(&self) -> &str {
         match self {
-            Self::Exact(path) | Self::Prefix(path) => path,
-            Self::Regex(regex) => regex.as_str(),
+            Self::Exact(text) | Self::Prefix(text) | Self::Regex { source: text, .. } => text,
         }
     }
 }
@@ -59,6 +118,7 @@ impl PathMatcher {
 pub(crate) enum TextMatcher {
     Exact(String),
     Regex(Regex),
+    Any,
 }
 
 impl TextMatcher {
@@ -66,6 +126,7 @@ impl TextMatcher {
         match self {
             Self::Exact(expected) => text == expected,
             Self::Regex(regex) => regex.is_match(text),
+            Self::Any => true,
         }
     }
 }
@@ -79,8 +140,17 @@ pub(crate) struct RequestMatcher {
     pub query_parameters: Vec<(String, TextMatcher)>,
 }
 
-/// Sorts routes of the same host: the Gateway API defines this order, and that of Ingresses is the same for paths.
-pub(crate) type MatchPrecedence = Reverse<(bool, usize, bool, usize, usize)>;
+/// Routes of the same host with a greater value come first. ingress-nginx sorts paths by their length and then by their
+/// text, and the Gateway API defines the order of the other conditions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MatchPrecedence {
+    pub path_length: usize,
+    is_exact: bool,
+    has_method: bool,
+    header_count: usize,
+    query_parameter_count: usize,
+    path_text: String,
+}
 
 impl RequestMatcher {
     pub fn from_path(path: PathMatcher) -> Self {
@@ -90,7 +160,7 @@ impl RequestMatcher {
     pub fn is_match(&self, request: &RequestFacts<'_>) -> bool {
         let has_header = |(name, matcher): &(HeaderName, TextMatcher)| {
             let mut values = request.headers.get_all(name).iter();
-            values.any(|value| value.to_str().is_ok_and(|text| matcher.is_match(text)))
+            values.any(|value| matcher.is_match(&String::from_utf8_lossy(value.as_bytes())))
         };
         let has_parameter = |(name, matcher): &(String, TextMatcher)| {
             query_parameter(request.query.unwrap_or_default(), name)
@@ -102,14 +172,24 @@ impl RequestMatcher {
             && self.query_parameters.iter().all(has_parameter)
     }
 
+    pub fn has_only_path(&self) -> bool {
+        self.method.is_none() && self.headers.is_empty() && self.query_parameters.is_empty()
+    }
+
     pub fn precedence(&self) -> MatchPrecedence {
-        Reverse((
-            matches!(self.path, PathMatcher::Exact(_)),
-            self.path.as_str().len(),
-            self.method.is_some(),
-            self.headers.len(),
-            self.query_parameters.len(),
-        ))
+        let path_text = match &self.path {
+            PathMatcher::Regex { source, .. } => source.clone(),
+            // ingress-nginx adds this slash to prefixes. An exact path must not be shorter than the same prefix.
+            path => format!("{}/", path.as_str().trim_end_matches('/')),
+        };
+        MatchPrecedence {
+            path_length: path_text.len(),
+            is_exact: matches!(self.path, PathMatcher::Exact(_)),
+            has_method: self.method.is_some(),
+            header_count: self.headers.len(),
+            query_parameter_count: self.query_parameters.len(),
+            path_text,
+        }
     }
 }
 
@@ -177,6 +257,25 @@ mod tests {
         assert!(!is_match(&matcher, "POST", "/a?q+r=1%2B2", Some("v1")));
         assert!(!is_match(&matcher, "POST", "/a?q+r=1%2B2", None));
         assert!(!is_match(&matcher, "POST", "/a?q+r=3&q+r=1%2B2", Some("v2")));
+    }
+
+    #[test]
+    fn literal_prefixes_include_all_matches() {
+        for (pattern, expected) in [
+            ("/admin/(?!public)", "/admin/"),
+            ("/.well-known/(a|b)", "/.well-known/"),
+            ("/admins?(?=/)", "/admin"),
+            ("/café*", "/caf"),
+            ("/a(?!x)|/b", ""),
+            (r"/a[(]\(|/b", ""),
+        ] {
+            assert_eq!(literal_prefix(pattern), expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn escapes_in_expressions_are_decoded() {
+        assert_eq!(decode_regex_escapes("/caf%C3%A9%2E(.*)%é%"), r"/café\.(.*)%é%");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Builds the routing table from the objects of the cluster. It does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
@@ -40,6 +40,15 @@ pub(crate) struct RoutingProblem {
     pub message: String,
 }
 
+/// What makes two rules of Ingresses duplicates.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IngressRuleKey {
+    pub host: String,
+    pub path: String,
+    pub is_exact: bool,
+    pub is_http_only: bool,
+}
+
 /// Collects routes, and the problems of the objects that define them.
 pub(crate) struct RoutingBuilder<'a> {
     pub ports: IngressPorts,
@@ -47,6 +56,7 @@ pub(crate) struct RoutingBuilder<'a> {
     secrets: &'a dyn SecretSource,
     certificates: &'a mut CertificateCache,
     table: RoutingTable,
+    ingress_rules: BTreeMap<IngressRuleKey, ObjectReference>,
     pub wanted_secrets: BTreeSet<NamespacedName>,
     /// Whether a route needs a Secret that was not read yet.
     pub has_unknown_secrets: bool,
@@ -66,6 +76,7 @@ impl<'a> RoutingBuilder<'a> {
             secrets,
             certificates,
             table: RoutingTable::default(),
+            ingress_rules: BTreeMap::new(),
             wanted_secrets: BTreeSet::new(),
             has_unknown_secrets: false,
             problems: Vec::new(),
@@ -84,9 +95,28 @@ impl<'a> RoutingBuilder<'a> {
         (routes.uses_tls == uses_tls).then_some(routes)
     }
 
-    /// Adds a route to both ports of Ingresses.
-    pub fn add_ingress_route(&mut self, hosts: &[String], route: &Arc<Route>) {
-        for (number, uses_tls) in [(self.ports.http, false), (self.ports.https, true)] {
+    /// Tells both Ingresses if another one has the same rule.
+    pub fn report_duplicate_rule(&mut self, key: IngressRuleKey, object: &ObjectReference) {
+        let address = format!("{}{}", key.host, key.path);
+        let first = self.ingress_rules.entry(key).or_insert_with(|| object.clone()).clone();
+        if first == *object {
+            return;
+        }
+        for (reported, other) in [(object, &first), (&first, object)] {
+            let message = format!(
+                "the Ingress {}/{} also has a rule for {address}: the one that restricts access is served, or else the \
+                 older one",
+                other.namespace.as_deref().unwrap_or_default(),
+                other.name.as_deref().unwrap_or_default()
+            );
+            self.report_problem(reported, "DuplicatePath", message);
+        }
+    }
+
+    /// Adds a route to the ports of Ingresses.
+    pub fn add_ingress_route(&mut self, hosts: &[String], route: &Arc<Route>, is_http_only: bool) {
+        let https = (!is_http_only).then_some((self.ports.https, true));
+        for (number, uses_tls) in [(self.ports.http, false)].into_iter().chain(https) {
             let Some(port) = self.port(number, uses_tls) else { continue };
             hosts.iter().for_each(|host| port.add_route(host, route.clone()));
         }

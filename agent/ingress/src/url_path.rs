@@ -5,48 +5,72 @@
 
 use std::fmt::Write;
 
-use regex::{Captures, Regex};
+use http::uri::PathAndQuery;
+use http::{StatusCode, Uri};
+use regex::Regex;
 use resources::percent_decode;
+
+/// The variables of nginx that the target of a redirect can have, apart from groups.
+const REDIRECT_VARIABLES: [&str; 9] =
+    ["scheme", "host", "http_host", "server_name", "request_uri", "uri", "args", "query_string", "is_args"];
 
 /// Decodes a path, merges slashes and resolves `.` and `..`. Returns `None` if the path is invalid or leaves the root.
 pub(crate) fn normalize_path(path: &str) -> Option<String> {
+    Some(String::from_utf8_lossy(&normalize_path_bytes(path)?).into_owned())
+}
+
+/// Gives the path of a rule the form that the paths of requests have. Otherwise `/my%20files` would match nothing.
+pub(crate) fn normalize_rule_path(path: &str) -> String {
+    // A percent sign that begins no escape is an ordinary character.
+    let normalized = normalize_path(path).or_else(|| normalize_path(&path.replace('%', "%25")));
+    normalized.unwrap_or_else(|| path.to_owned())
+}
+
+fn normalize_path_bytes(path: &str) -> Option<Vec<u8>> {
     let decoded = percent_decode(path).filter(|decoded| !decoded.contains(&0))?;
-    let text = String::from_utf8_lossy(&decoded);
-    let mut segments: Vec<&str> = Vec::new();
+    let mut segments: Vec<&[u8]> = Vec::new();
     let mut ends_with_slash = true;
-    for segment in text.split('/') {
-        ends_with_slash = matches!(segment, "" | "." | "..");
+    for segment in decoded.split(|byte| *byte == b'/') {
+        ends_with_slash = matches!(segment, b"" | b"." | b"..");
         match segment {
-            "" | "." => {}
-            ".." => {
+            b"" | b"." => {}
+            b".." => {
                 segments.pop()?;
             }
             name => segments.push(name),
         }
     }
-    let mut normalized = String::with_capacity(text.len() + 1);
+    let mut normalized = Vec::with_capacity(decoded.len() + 1);
     for segment in segments {
-        normalized.push('/');
-        normalized.push_str(segment);
+        normalized.push(b'/');
+        normalized.extend(segment);
     }
     if ends_with_slash {
-        normalized.push('/');
+        normalized.push(b'/');
     }
     Some(normalized)
 }
 
 /// Encodes a decoded path for a request line.
-pub(crate) fn encode_path(path: &str) -> String {
+fn encode_path(path: &[u8]) -> String {
     percent_encode(path, b"/-._~!$&'()*+,;=:@")
 }
 
-fn encode_query_value(value: &str) -> String {
+/// Encodes the path of a filter, which may have escapes already.
+fn encode_filter_path(path: &str) -> String {
+    match percent_decode(path) {
+        Some(_) => percent_encode(path.as_bytes(), b"/-._~!$&'()*+,;=:@%"),
+        None => encode_path(path.as_bytes()),
+    }
+}
+
+fn encode_query_value(value: &[u8]) -> String {
     percent_encode(value, b"/-._~!$'()*,;:@")
 }
 
-fn percent_encode(text: &str, unescaped_characters: &[u8]) -> String {
+fn percent_encode(text: &[u8], unescaped_characters: &[u8]) -> String {
     let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
+    for &byte in text {
         if byte.is_ascii_alphanumeric() || unescaped_characters.contains(&byte) {
             encoded.push(char::from(byte));
         } else {
@@ -72,68 +96,159 @@ pub(crate) enum PathRewrite {
 }
 
 impl PathRewrite {
-    /// Returns the new path with the query, encoded. `path` is normalized.
+    /// Returns the new path with the query, encoded. `path` is as the client sent it, and is valid.
     pub fn rewrite(&self, path: &str, query: Option<&str>) -> String {
-        let (new_path, new_query) = match self {
-            Self::ReplaceFullPath(replacement) => (encode_path(replacement), None),
+        let target = match self {
+            Self::ReplaceFullPath(replacement) => append_query(encode_filter_path(replacement), query),
             Self::ReplacePrefix { prefix, replacement } => {
-                (encode_path(&replace_prefix(path, prefix, replacement)), None)
+                append_query(replace_prefix(path, prefix, &encode_filter_path(replacement)), query)
             }
-            Self::ExpandCaptures { pattern, template } => match pattern.captures(path) {
-                Some(captures) => match template.split_once('?') {
-                    Some((path, query)) => (
-                        expand_captures(path, &captures, encode_path),
-                        Some(expand_captures(query, &captures, encode_query_value)),
-                    ),
-                    None => (expand_captures(template, &captures, encode_path), None),
-                },
-                None => (encode_path(path), None),
+            Self::ExpandCaptures { pattern, template } => match capture_groups(pattern, path) {
+                Some(groups) => append_query(expand_template(template, &groups, |_| None), query),
+                None => append_query(path.to_owned(), query),
             },
         };
-        let slash = if new_path.starts_with('/') { "" } else { "/" };
-        let queries: Vec<&str> = new_query.as_deref().into_iter().chain(query).collect();
-        let separator = if queries.is_empty() { "" } else { "?" };
-        format!("{slash}{new_path}{separator}{}", queries.join("&"))
+        if target.starts_with('/') { target } else { format!("/{target}") }
+    }
+}
+
+/// A redirect to a URL with variables of nginx.
+#[derive(Clone, Debug)]
+pub(crate) struct UrlRedirect {
+    pub target: String,
+    pub status: StatusCode,
+    /// Set for a rewrite. Its target can have the groups of this expression, and gets the query of the request.
+    pub rewrite_pattern: Option<Regex>,
+}
+
+impl UrlRedirect {
+    pub fn location(&self, scheme: &str, host: &str, uri: &Uri) -> String {
+        let query = uri.query().unwrap_or_default();
+        let variable = |name: &str| match name {
+            "scheme" => Some(scheme),
+            "host" | "http_host" | "server_name" => Some(host),
+            "request_uri" => Some(uri.path_and_query().map_or("/", PathAndQuery::as_str)),
+            "uri" => Some(uri.path()),
+            "args" | "query_string" => Some(query),
+            "is_args" => Some(if query.is_empty() { "" } else { "?" }),
+            _ => None,
+        };
+        let Some(pattern) = &self.rewrite_pattern else {
+            return expand_template(&self.target, &[], variable);
+        };
+        let groups = capture_groups(pattern, uri.path()).unwrap_or_default();
+        // `$request_uri` includes the query.
+        let query = uri.query().filter(|_| !self.target.contains("$request_uri"));
+        append_query(expand_template(&self.target, &groups, variable), query)
+    }
+}
+
+/// Whether nginx answers a rewrite to this target with a redirect.
+pub(crate) fn is_url(target: &str) -> bool {
+    ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start))
+}
+
+pub(crate) fn has_only_known_variables(target: &str) -> bool {
+    let mut references = target.split('$').skip(1).filter_map(split_variable);
+    references.all(|(name, _)| REDIRECT_VARIABLES.contains(&name) || name.parse::<usize>().is_ok())
+}
+
+/// As in nginx, a question mark at the end of a target drops the query of the request.
+fn append_query(target: String, query: Option<&str>) -> String {
+    match (target.strip_suffix('?'), query) {
+        (Some(target), _) => target.to_owned(),
+        (None, Some(query)) => format!("{target}{}{query}", if target.contains('?') { '&' } else { '?' }),
+        (None, None) => target,
     }
 }
 
 fn replace_prefix(path: &str, prefix: &str, replacement: &str) -> String {
-    let rest = path.strip_prefix(prefix.trim_end_matches('/')).unwrap_or(path);
-    match (rest, replacement) {
-        ("", "") => "/".to_owned(),
-        ("", replacement) => replacement.to_owned(),
-        (rest, replacement) => format!("{}{rest}", replacement.trim_end_matches('/')),
+    let segment_count = prefix.split('/').filter(|segment| !segment.is_empty()).count();
+    match path_after_segments(path, segment_count) {
+        Some(rest) => format!("{}/{rest}", replacement.trim_end_matches('/')),
+        None => replacement.to_owned(),
     }
 }
 
-/// Replaces `$1` to `$9` and `${1}` to `${9}`. In nginx's syntax a group has one digit, so `$10` is the first group and
-/// a zero. `Captures::expand` would read it as the tenth group.
-fn expand_captures(template: &str, captures: &Captures<'_>, encode: fn(&str) -> String) -> String {
+/// Returns what follows the first segments of the normalized path and the next slash, with the escapes of the client.
+fn path_after_segments(path: &str, segment_count: usize) -> Option<String> {
+    // An application that resolves `..` differently could leave the new prefix, so it is resolved here.
+    let decoded = percent_decode(path)?;
+    let has_dot_segments = decoded.split(|byte| *byte == b'/').any(|segment| matches!(segment, b"." | b".."));
+    let path = if has_dot_segments { encode_path(&normalize_path_bytes(path)?) } else { path.to_owned() };
+    // This text has the same offsets as the path.
+    let with_slashes = path.replace("%2F", "///").replace("%2f", "///");
+    let mut rest = with_slashes.as_str();
+    for _ in 0..segment_count {
+        rest = rest.trim_start_matches('/').trim_start_matches(|character| character != '/');
+    }
+    let rest = &path[path.len() - rest.len()..];
+    let rest = ["/", "%2F", "%2f"].iter().find_map(|slash| rest.strip_prefix(slash))?;
+    Some(rest.trim_start_matches('/').to_owned())
+}
+
+/// Returns the groups of an expression in the normalized path. They keep bytes that are not UTF-8.
+fn capture_groups(pattern: &Regex, path: &str) -> Option<Vec<Vec<u8>>> {
+    let bytes = normalize_path_bytes(path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let byte_offset = |text_offset: usize| {
+        let (mut offset, mut remaining) = (0, text_offset);
+        for chunk in bytes.utf8_chunks() {
+            if remaining <= chunk.valid().len() {
+                break;
+            }
+            remaining -= chunk.valid().len() + char::REPLACEMENT_CHARACTER.len_utf8();
+            offset += chunk.valid().len() + chunk.invalid().len();
+        }
+        offset + remaining
+    };
+    let captures = pattern.captures(&text)?;
+    let groups = captures.iter().map(|group| {
+        group
+            .map(|group| bytes[byte_offset(group.start())..byte_offset(group.end())].to_vec())
+            .unwrap_or_default()
+    });
+    Some(groups.collect())
+}
+
+/// Expands groups and variables. Their values come from clients, so variables in them are ordinary text.
+fn expand_template<'a>(
+    template: &str,
+    groups: &[Vec<u8>],
+    variable: impl Fn(&str) -> Option<&'a str>,
+) -> String {
     let mut expanded = String::new();
     let mut rest = template;
     while let Some((text, after_dollar)) = rest.split_once('$') {
         expanded.push_str(text);
-        let (reference, is_braced) = match after_dollar.strip_prefix('{') {
-            Some(reference) => (reference, true),
-            None => (after_dollar, false),
-        };
-        let digit = reference.chars().next().and_then(|c| c.to_digit(10));
-        let after_digit = digit.and_then(|_| reference.get(1..));
-        let after_reference =
-            if is_braced { after_digit.and_then(|rest| rest.strip_prefix('}')) } else { after_digit };
-        match (digit, after_reference) {
-            (Some(digit), Some(after_reference)) => {
-                let group = usize::try_from(digit).ok().and_then(|index| captures.get(index));
-                expanded.push_str(&encode(group.map_or("", |group| group.as_str())));
-                rest = after_reference;
-            }
-            _ => {
-                expanded.push('$');
-                rest = after_dollar;
-            }
-        }
+        let encode = if expanded.contains('?') { encode_query_value } else { encode_path };
+        let reference = split_variable(after_dollar).and_then(|(name, after_name)| {
+            let value = match name.parse::<usize>() {
+                Ok(index) => groups.get(index).map(|group| encode(group)).unwrap_or_default(),
+                Err(_) => variable(name)?.to_owned(),
+            };
+            Some((value, after_name))
+        });
+        let (value, after_reference) = reference.unwrap_or_else(|| ("$".to_owned(), after_dollar));
+        expanded.push_str(&value);
+        rest = after_reference;
     }
     expanded + rest
+}
+
+/// Splits the text after a dollar sign into a name and the rest. In nginx's syntax a group has one digit, so `$10` is
+/// the first group and a zero. `Captures::expand` would read it as the tenth group.
+fn split_variable(text: &str) -> Option<(&str, &str)> {
+    if let Some(braced) = text.strip_prefix('{') {
+        return braced.split_once('}');
+    }
+    let length = match text.chars().next()? {
+        '0'..='9' => 1,
+        _ => text
+            .find(|character: char| !character.is_ascii_alphanumeric() && character != '_')
+            .unwrap_or(text.len()),
+    };
+    (length > 0).then(|| text.split_at(length))
 }
 
 #[cfg(test)]
@@ -171,7 +286,7 @@ mod tests {
             if let Some(normalized) = normalize_path(&path) {
                 prop_assert!(normalized.starts_with('/'), "{normalized}");
                 prop_assert!(!normalized.contains("//") && !normalized.contains("/../"), "{normalized}");
-                prop_assert_eq!(normalize_path(&encode_path(&normalized)), Some(normalized));
+                prop_assert_eq!(normalize_path(&encode_path(normalized.as_bytes())), Some(normalized));
             }
         }
     }
@@ -190,6 +305,11 @@ mod tests {
             ("/foo", "/foo", "/", "/"),
             ("/foo/bar", "/foo", "/", "/bar"),
             ("/bar", "/", "/xyz", "/xyz/bar"),
+            ("/git/a%2Fb/%FF%3f", "/git", "/", "/a%2Fb/%FF%3f"),
+            ("/git/%2F/https%3A%2F%2Fa//b", "/git", "/", "/%2F/https%3A%2F%2Fa//b"),
+            ("//caf%C3%A9%2f%61%2Fb", "/café/a", "/x%20y z", "/x%20y%20z/b"),
+            ("/git/a%2Fb/../../%FF", "/git", "/public", "/public/%FF"),
+            ("/x/%2e%2e/git/a", "/git", "/public", "/public/a"),
         ] {
             let rewrite =
                 PathRewrite::ReplacePrefix { prefix: prefix.to_owned(), replacement: replacement.to_owned() };
@@ -212,5 +332,32 @@ mod tests {
             "/index.php?page=a%26b&v=2&x=1"
         );
         assert_eq!(rewrite("^/api", "/", "/api/users", Some("x")), "/?x");
+        assert_eq!(rewrite("^/api", "/a?", "/api", Some("x")), "/a");
+        assert_eq!(rewrite("^/(.*)-(.*)", "/$2/$1", "/%FF%C3%A9-%E9%FEb", None), "/%E9%FEb/%FF%C3%A9");
+    }
+
+    #[test]
+    fn full_paths_keep_their_escapes() {
+        for (replacement, expected) in
+            [("/a%20b%2F", "/a%20b%2F?q"), ("/a b", "/a%20b?q"), ("/5%", "/5%25?q")]
+        {
+            assert_eq!(PathRewrite::ReplaceFullPath(replacement.into()).rewrite("/x", Some("q")), expected);
+        }
+    }
+
+    #[test]
+    fn variables_are_expanded_once() {
+        let location = |target: &str, pattern: Option<&str>| {
+            let rewrite_pattern = pattern.map(|pattern| Regex::new(pattern).unwrap());
+            let redirect =
+                UrlRedirect { target: target.to_owned(), status: StatusCode::FOUND, rewrite_pattern };
+            redirect.location("http", "a.example", &Uri::from_static("/$uri?q"))
+        };
+        assert_eq!(location("https://$host$request_uri", None), "https://a.example/$uri?q");
+        assert_eq!(location("https://b.example/$other$", None), "https://b.example/$other$");
+        assert_eq!(location("$scheme://b.example/$1", Some("/(.*)")), "http://b.example/$uri?q");
+        for name in REDIRECT_VARIABLES {
+            assert_ne!(location(&format!("${name}"), None), format!("${name}"));
+        }
     }
 }

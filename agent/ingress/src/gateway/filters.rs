@@ -3,57 +3,73 @@
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use regex::Regex;
 
 use super::types::{
     HeaderField, HeaderModifier, HttpRouteFilter, HttpRouteMatch, HttpRouteTimeouts, NamedValueMatch,
     PathModifier,
 };
-use crate::request_matcher::{PathMatcher, RequestMatcher, TextMatcher, compile_regex};
+use crate::request_matcher::{PathMatcher, RequestMatcher, TextMatcher, compile_regex, decode_regex_escapes};
 use crate::route_policy::{HeaderChanges, ProxyTimeouts, RoutePolicy};
 use crate::routing_table::RedirectTarget;
 use crate::url_path::PathRewrite;
 
-/// Translates a match. The error says which value is invalid.
-pub(super) fn translate_match(route_match: &HttpRouteMatch) -> Result<RequestMatcher, String> {
+/// Translates a match. If a condition is not supported, `problem` names it, and the result matches at least the requests
+/// that the condition could match, so that they do not reach another rule.
+pub(super) fn translate_match(route_match: &HttpRouteMatch, problem: &mut Option<String>) -> RequestMatcher {
+    let mut report = |text: String| {
+        problem.get_or_insert(text);
+    };
+    if let Some(field) = route_match.unsupported.first() {
+        report(format!("field {field}"));
+    }
     let path = route_match.path.clone().unwrap_or_default();
     let value = path.value.unwrap_or_else(|| "/".to_owned());
     let path = match path.match_type.as_deref().unwrap_or("PathPrefix") {
-        "Exact" => PathMatcher::Exact(value),
-        "PathPrefix" => PathMatcher::from_prefix(&value),
-        "RegularExpression" => {
-            // The whole path has to match.
-            PathMatcher::Regex(
-                compile_regex(&format!("^(?:{value})$")).map_err(|_| format!("path {value:?}"))?,
-            )
-        }
-        other => return Err(format!("path type {other:?}")),
+        "Exact" => Some(PathMatcher::from_exact(&value)),
+        "PathPrefix" => Some(PathMatcher::from_prefix(&value)),
+        "RegularExpression" => compile_full_match(&decode_regex_escapes(&value))
+            .map(|regex| PathMatcher::Regex { regex, source: value.clone() }),
+        _ => None,
     };
-    let method = route_match.method.as_ref().map(|method| method.parse::<Method>()).transpose();
-    let headers = route_match.headers.iter().map(|header| -> Result<_, String> {
-        let name: HeaderName = header.name.parse().map_err(|_| format!("header {:?}", header.name))?;
-        Ok((name, translate_value_match(header)?))
-    });
-    let query_parameters = route_match.query_params.iter().map(|parameter| -> Result<_, String> {
-        Ok((parameter.name.clone(), translate_value_match(parameter)?))
-    });
-    Ok(RequestMatcher {
-        path,
-        method: method.map_err(|_| "method".to_owned())?,
-        headers: headers.collect::<Result<_, String>>()?,
-        query_parameters: query_parameters.collect::<Result<_, String>>()?,
+    let mut matcher = RequestMatcher::from_path(path.unwrap_or_else(|| {
+        report(format!("path {value:?}"));
+        PathMatcher::from_unsupported_regex(&value)
+    }));
+    match route_match.method.as_ref().map(|method| method.parse::<Method>()).transpose() {
+        Ok(method) => matcher.method = method,
+        Err(_) => report("method".to_owned()),
+    }
+    for header in &route_match.headers {
+        match header.name.parse::<HeaderName>() {
+            Ok(name) => matcher.headers.push((name, translate_value_match(header, &mut report))),
+            Err(_) => report(format!("header {:?}", header.name)),
+        }
+    }
+    for parameter in &route_match.query_params {
+        matcher
+            .query_parameters
+            .push((parameter.name.clone(), translate_value_match(parameter, &mut report)));
+    }
+    matcher
+}
+
+fn translate_value_match(value_match: &NamedValueMatch, report: &mut impl FnMut(String)) -> TextMatcher {
+    let value = &value_match.value;
+    let matcher = match value_match.match_type.as_deref().unwrap_or("Exact") {
+        "Exact" => Some(TextMatcher::Exact(value.clone())),
+        "RegularExpression" => compile_full_match(value).map(TextMatcher::Regex),
+        _ => None,
+    };
+    matcher.unwrap_or_else(|| {
+        report(format!("value {value:?}"));
+        TextMatcher::Any
     })
 }
 
-fn translate_value_match(value_match: &NamedValueMatch) -> Result<TextMatcher, String> {
-    let value = &value_match.value;
-    match value_match.match_type.as_deref().unwrap_or("Exact") {
-        "Exact" => Ok(TextMatcher::Exact(value.clone())),
-        "RegularExpression" => {
-            let regex = compile_regex(&format!("^(?:{value})$"));
-            Ok(TextMatcher::Regex(regex.map_err(|_| format!("expression {value:?}"))?))
-        }
-        other => Err(format!("match type {other:?}")),
-    }
+/// Compiles an expression that the whole text has to match.
+fn compile_full_match(pattern: &str) -> Option<Regex> {
+    compile_regex(&format!("(?s)^(?:{pattern})$")).ok()
 }
 
 /// Applies filters to the policy of a route. Returns the redirect, if there is one. `path` is the prefix that a filter
@@ -64,7 +80,15 @@ pub(super) fn apply_filters(
     policy: &mut RoutePolicy,
 ) -> Result<Option<RedirectTarget>, String> {
     let mut redirect = None;
+    let changes_url =
+        |filter: &&HttpRouteFilter| ["RequestRedirect", "URLRewrite"].contains(&&*filter.filter_type);
+    if filters.iter().filter(changes_url).count() > 1 {
+        return Err("second redirect or rewrite".to_owned());
+    }
     for filter in filters {
+        if let Some(field) = unused_field(filter) {
+            return Err(format!("field {field}"));
+        }
         match filter.filter_type.as_str() {
             "RequestHeaderModifier" => {
                 add_header_changes(filter.request_header_modifier.as_ref(), &mut policy.request_headers)?;
@@ -79,7 +103,10 @@ pub(super) fn apply_filters(
                     scheme: settings.scheme,
                     hostname: settings.hostname,
                     port: settings.port,
-                    path: settings.path.map(|modifier| translate_path_modifier(modifier, path)),
+                    path: settings
+                        .path
+                        .map(|modifier| translate_path_modifier(modifier, path))
+                        .transpose()?,
                     status: status.map_err(|_| "statusCode".to_owned())?,
                 });
             }
@@ -87,20 +114,37 @@ pub(super) fn apply_filters(
                 let settings = filter.url_rewrite.clone().unwrap_or_default();
                 let host = settings.hostname.map(|host| HeaderValue::from_str(&host)).transpose();
                 policy.upstream_host = host.map_err(|_| "hostname".to_owned())?;
-                policy.rewrite = settings.path.map(|modifier| translate_path_modifier(modifier, path));
+                policy.rewrite =
+                    settings.path.map(|modifier| translate_path_modifier(modifier, path)).transpose()?;
             }
-            other => return Err(format!("filter type {other}")),
+            other => return Err(format!("type {other}")),
         }
     }
     Ok(redirect)
 }
 
-fn translate_path_modifier(modifier: PathModifier, path: &PathMatcher) -> PathRewrite {
-    match modifier.replace_prefix_match {
-        Some(replacement) if modifier.modifier_type == "ReplacePrefixMatch" => {
-            PathRewrite::ReplacePrefix { prefix: path.as_str().to_owned(), replacement }
-        }
-        _ => PathRewrite::ReplaceFullPath(modifier.replace_full_path.unwrap_or_default()),
+/// Returns a field that is not supported, or that belongs to another type of filter.
+fn unused_field(filter: &HttpRouteFilter) -> Option<&str> {
+    let fields = [
+        ("requestHeaderModifier", filter.request_header_modifier.is_some()),
+        ("responseHeaderModifier", filter.response_header_modifier.is_some()),
+        ("requestRedirect", filter.request_redirect.is_some()),
+        ("urlRewrite", filter.url_rewrite.is_some()),
+    ];
+    let mut set_fields = fields.into_iter().filter_map(|(name, is_set)| is_set.then_some(name));
+    filter.unsupported.first().or(set_fields.find(|name| !name.eq_ignore_ascii_case(&filter.filter_type)))
+}
+
+fn translate_path_modifier(modifier: PathModifier, path: &PathMatcher) -> Result<PathRewrite, String> {
+    match (modifier.modifier_type.as_str(), modifier.replace_full_path, modifier.replace_prefix_match, path) {
+        ("ReplaceFullPath", Some(replacement), None, _) => Ok(PathRewrite::ReplaceFullPath(replacement)),
+        (
+            "ReplacePrefixMatch",
+            None,
+            Some(replacement),
+            PathMatcher::Prefix(prefix) | PathMatcher::Exact(prefix),
+        ) => Ok(PathRewrite::ReplacePrefix { prefix: prefix.clone(), replacement }),
+        (modifier_type, ..) => Err(format!("path of the type {modifier_type}")),
     }
 }
 

@@ -6,7 +6,8 @@ use api_client::selector::label_selector_matches;
 use k8s_openapi::api::core::v1::Namespace;
 
 use super::objects::GatewayObjects;
-use super::types::{GATEWAY_GROUP, Gateway, GatewayListener, GrantTo, ObjectRef};
+use super::types::{GATEWAY_GROUP, Gateway, GatewayClass, GatewayListener, GrantTo, ObjectRef, RouteKind};
+use crate::host_map::is_below;
 use crate::namespaced_name::NamespacedName;
 use crate::routing_builder::{RoutingBuilder, SecretProblem};
 
@@ -36,8 +37,10 @@ pub(crate) struct ListenerState {
     pub name: String,
     /// Why the listener is not accepted.
     pub rejection: Option<ConditionReason>,
-    /// What is wrong with its certificates or the kinds of its routes.
-    pub unresolved_reference: Option<ConditionReason>,
+    pub certificate_problem: Option<ConditionReason>,
+    /// Set if the listener allows a kind of route that is not supported. It can still serve HTTPRoutes.
+    pub route_kind_problem: Option<ConditionReason>,
+    pub allows_http_routes: bool,
     pub attached_routes: usize,
     pub(super) protocol: Option<ListenerProtocol>,
     pub(super) port: u16,
@@ -46,22 +49,54 @@ pub(crate) struct ListenerState {
 
 impl ListenerState {
     pub fn is_programmed(&self) -> bool {
-        self.rejection.is_none() && self.unresolved_reference.is_none()
+        self.rejection.is_none() && self.certificate_problem.is_none() && self.allows_http_routes
     }
+
+    pub fn unresolved_reference(&self) -> Option<&ConditionReason> {
+        self.certificate_problem.as_ref().or(self.route_kind_problem.as_ref())
+    }
+}
+
+/// Returns why a GatewayClass of this controller is not accepted.
+pub(super) fn class_rejection(class: &GatewayClass) -> Option<ConditionReason> {
+    let field = class.spec.unsupported.first()?;
+    let message = format!("the field spec.{field} of the GatewayClass is not supported: remove it");
+    Some(ConditionReason::new("InvalidParameters", message))
+}
+
+/// Returns why no listener of a Gateway is served.
+pub(super) fn gateway_rejection(gateway: &Gateway, objects: &GatewayObjects) -> Option<ConditionReason> {
+    let Some(field) = gateway.spec.unsupported.first() else {
+        let name = Some(&gateway.spec.gateway_class_name);
+        return class_rejection(objects.classes.iter().find(|class| class.metadata.name.as_ref() == name)?);
+    };
+    let reason = match field {
+        "addresses" => "UnsupportedAddress",
+        "infrastructure" => "InvalidParameters",
+        _ => "Invalid",
+    };
+    Some(ConditionReason::new(reason, format!("the field spec.{field} is not supported: remove it")))
 }
 
 /// Checks the listeners of a Gateway, and adds their certificates to the routing table.
 pub(super) fn check_listeners(
     builder: &mut RoutingBuilder<'_>,
     gateway: &Gateway,
+    gateway_rejection: Option<&ConditionReason>,
     objects: &GatewayObjects,
 ) -> Vec<ListenerState> {
     let mut states: Vec<ListenerState> = Vec::new();
     for listener in &gateway.spec.listeners {
+        let kinds = listener.allowed_routes.as_ref().map_or(&[][..], |allowed| &allowed.kinds);
+        let other_kind = kinds.iter().find(|kind| !is_http_route_kind(kind));
         let mut state = ListenerState {
             name: listener.name.clone(),
             rejection: None,
-            unresolved_reference: None,
+            certificate_problem: None,
+            route_kind_problem: other_kind.map(|kind| {
+                ConditionReason::new("InvalidRouteKinds", format!("{} is not supported", kind.kind))
+            }),
+            allows_http_routes: kinds.is_empty() || kinds.iter().any(is_http_route_kind),
             attached_routes: 0,
             protocol: match listener.protocol.as_str() {
                 "HTTP" => Some(ListenerProtocol::Http),
@@ -75,10 +110,12 @@ pub(super) fn check_listeners(
                 .map(|name| name.to_lowercase())
                 .filter(|name| !name.is_empty()),
         };
-        state.rejection = find_rejection(builder, &state, listener, &states);
+        state.rejection = match gateway_rejection {
+            Some(rejection) => Some(ConditionReason::new("Invalid", &rejection.message)),
+            None => find_rejection(builder, &state, listener, &states),
+        };
         if state.rejection.is_none() {
-            state.unresolved_reference =
-                resolve_references(builder, gateway, listener, &state, objects).err();
+            state.certificate_problem = add_certificates(builder, gateway, listener, &state, objects).err();
         }
         states.push(state);
     }
@@ -102,6 +139,14 @@ fn find_rejection(
             format!("the TLS mode {mode} is not supported"),
         ));
     }
+    let tls_field = listener.tls.as_ref().and_then(|tls| match protocol {
+        ListenerProtocol::Http => Some("tls".to_owned()),
+        ListenerProtocol::Https => Some(format!("tls.{}", tls.unsupported.first()?)),
+    });
+    if let Some(field) = listener.unsupported.first().or(tls_field.as_deref()) {
+        let message = format!("the field {field} is not supported for this listener: remove it");
+        return Some(ConditionReason::new("UnsupportedValue", message));
+    }
     let has_conflict = |other: &&ListenerState| {
         other.port == state.port && (other.protocol != state.protocol || other.hostname == state.hostname)
     };
@@ -120,18 +165,13 @@ fn find_rejection(
     None
 }
 
-fn resolve_references(
+fn add_certificates(
     builder: &mut RoutingBuilder<'_>,
     gateway: &Gateway,
     listener: &GatewayListener,
     state: &ListenerState,
     objects: &GatewayObjects,
 ) -> Result<(), ConditionReason> {
-    let kinds = listener.allowed_routes.iter().flat_map(|allowed| &allowed.kinds);
-    if let Some(kind) = kinds.into_iter().find(|kind| !is_http_route_kind(kind.group.as_deref(), &kind.kind))
-    {
-        return Err(ConditionReason::new("InvalidRouteKinds", format!("{} is not supported", kind.kind)));
-    }
     if state.protocol != Some(ListenerProtocol::Https) {
         return Ok(());
     }
@@ -168,8 +208,17 @@ fn resolve_references(
     }
 }
 
-fn is_http_route_kind(group: Option<&str>, kind: &str) -> bool {
-    group.unwrap_or(GATEWAY_GROUP) == GATEWAY_GROUP && kind == "HTTPRoute"
+fn is_http_route_kind(kind: &RouteKind) -> bool {
+    kind.group.as_deref().unwrap_or(GATEWAY_GROUP) == GATEWAY_GROUP && kind.kind == "HTTPRoute"
+}
+
+/// Returns the hosts of the more specific listeners on the same port. Their requests must not reach the routes of this
+/// listener, which may have weaker restrictions.
+pub(super) fn hosts_of_other_listeners(listener: &ListenerState, all: &[ListenerState]) -> Vec<String> {
+    let own_host = listener.hostname.as_deref();
+    let hosts =
+        all.iter().filter(|other| other.port == listener.port).filter_map(|other| other.hostname.clone());
+    hosts.filter(|host| own_host.is_none_or(|own| own != host && is_below(host, own))).collect()
 }
 
 /// The name to which an object in `namespace` refers.
@@ -240,12 +289,6 @@ pub(super) fn common_hosts(listener_host: Option<&str>, route_hosts: &[String]) 
         }
     };
     route_hosts.iter().filter_map(common_host).collect()
-}
-
-/// Whether a wildcard includes a host name or another wildcard.
-fn is_below(host: &str, wildcard: &str) -> bool {
-    let Some(domain) = wildcard.strip_prefix('*') else { return false };
-    host.len() > domain.len() && host.ends_with(domain)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Translates HTTPRoutes into routes of the listeners to which they belong.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use http::StatusCode;
@@ -7,7 +8,7 @@ use http::StatusCode;
 use super::filters::{apply_filters, translate_match, translate_timeouts};
 use super::listeners::{
     ConditionReason, ListenerProtocol, ListenerState, accepts_namespace, check_listeners, common_hosts,
-    is_reference_allowed, referenced_name,
+    gateway_rejection, hosts_of_other_listeners, is_reference_allowed, referenced_name,
 };
 use super::objects::GatewayObjects;
 use super::types::{
@@ -19,12 +20,14 @@ use crate::namespaced_name::NamespacedName;
 use crate::request_matcher::{PathMatcher, RequestMatcher};
 use crate::route_policy::RoutePolicy;
 use crate::routing_builder::RoutingBuilder;
-use crate::routing_table::{Route, RouteAction, RouteOrder, WeightedBackend};
+use crate::routing_table::{ProtectedPath, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
 use crate::service_endpoints::ServicePortRef;
 
 /// A Gateway of this controller with the state of its listeners.
 pub(crate) struct GatewayState {
     pub gateway: Arc<Gateway>,
+    /// Why no listener is served.
+    pub rejection: Option<ConditionReason>,
     pub listeners: Vec<ListenerState>,
 }
 
@@ -40,6 +43,13 @@ pub(crate) struct RouteParentState {
 pub(crate) struct RouteState {
     pub route: Arc<HttpRoute>,
     pub parents: Vec<RouteParentState>,
+}
+
+/// The first problems of the rules of an HTTPRoute.
+#[derive(Default)]
+struct RuleProblems {
+    unsupported_value: Option<ConditionReason>,
+    unresolved_reference: Option<ConditionReason>,
 }
 
 /// Returns the Gateways of this controller.
@@ -59,12 +69,13 @@ pub(crate) fn add_gateways(
 ) -> (Vec<GatewayState>, Vec<RouteState>) {
     let mut gateways = Vec::new();
     for gateway in served_gateways(objects) {
-        let listeners = check_listeners(builder, gateway, objects);
-        gateways.push(GatewayState { gateway: gateway.clone(), listeners });
+        let rejection = gateway_rejection(gateway, objects);
+        let listeners = check_listeners(builder, gateway, rejection.as_ref(), objects);
+        gateways.push(GatewayState { gateway: gateway.clone(), rejection, listeners });
     }
     let mut routes = Vec::new();
     for route in objects.routes.iter().filter(|route| route.metadata.deletion_timestamp.is_none()) {
-        let (rules, unresolved_reference) = translate_rules(builder, objects, route);
+        let (rules, problems) = translate_rules(builder, objects, route);
         let mut parents = Vec::new();
         for parent in &route.spec.parent_refs {
             let Some(gateway) = gateways.iter_mut().find(|state| is_parent(parent, route, &state.gateway))
@@ -74,8 +85,8 @@ pub(crate) fn add_gateways(
             let rejection = attach_route(builder, objects, route, parent, gateway, &rules).err();
             parents.push(RouteParentState {
                 parent: parent.clone(),
-                rejection,
-                unresolved_reference: unresolved_reference.clone(),
+                rejection: rejection.or_else(|| problems.unsupported_value.clone()),
+                unresolved_reference: problems.unresolved_reference.clone(),
             });
         }
         routes.push(RouteState { route: route.clone(), parents });
@@ -98,17 +109,32 @@ fn attach_route(
     route: &HttpRoute,
     parent: &ParentRef,
     gateway: &mut GatewayState,
-    rules: &[Arc<Route>],
+    rules: &[Route],
 ) -> Result<(), ConditionReason> {
     let gateway_namespace = gateway.gateway.metadata.namespace.clone().unwrap_or_default();
     let route_namespace = route.metadata.namespace.as_deref().unwrap_or_default();
     let route_hosts: Vec<String> = route.spec.hostnames.iter().map(|host| host.to_lowercase()).collect();
     let mut rejection = ConditionReason::new("NoMatchingParent", "the Gateway has no such listener");
     let mut is_attached = false;
-    for (listener, state) in gateway.gateway.spec.listeners.iter().zip(&mut gateway.listeners) {
+    for (index, listener) in gateway.gateway.spec.listeners.iter().enumerate() {
+        let excluded_hosts = hosts_of_other_listeners(&gateway.listeners[index], &gateway.listeners);
+        let state = &mut gateway.listeners[index];
         let is_selected = parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
             && parent.port.is_none_or(|port| port == listener.port);
-        if !is_selected || state.rejection.is_some() {
+        if !is_selected {
+            continue;
+        }
+        if let Some(problem) = &state.rejection {
+            // The reason of an accepted listener says more about the route.
+            if rejection.reason == "NoMatchingParent" {
+                rejection.message =
+                    format!("the listener {} is not accepted: {}", listener.name, problem.message);
+            }
+            continue;
+        }
+        if !state.allows_http_routes {
+            let message = format!("the listener {} accepts no HTTPRoutes", listener.name);
+            rejection = ConditionReason::new("NotAllowedByListeners", message);
             continue;
         }
         if !accepts_namespace(listener, &gateway_namespace, route_namespace, &objects.namespaces) {
@@ -124,91 +150,106 @@ fn attach_route(
         }
         is_attached = true;
         state.attached_routes += 1;
-        if let Some(port) = builder.port(state.port, state.protocol == Some(ListenerProtocol::Https)) {
-            for (host, rule) in hosts.iter().flat_map(|host| rules.iter().map(move |rule| (host, rule))) {
-                port.add_route(host, rule.clone());
-            }
+        let port = builder.port(state.port, state.protocol == Some(ListenerProtocol::Https));
+        let Some(port) = port.filter(|_| state.is_programmed()) else { continue };
+        for rule in rules {
+            let route = Arc::new(Route { excluded_hosts: excluded_hosts.clone(), ..rule.clone() });
+            hosts.iter().for_each(|host| port.add_route(host, route.clone()));
         }
     }
     if is_attached { Ok(()) } else { Err(rejection) }
 }
 
-/// Translates the rules of an HTTPRoute. Also returns the first problem with a reference or filter.
+/// Translates the rules of an HTTPRoute. The requests of a rule that is not supported get an error.
 fn translate_rules(
     builder: &RoutingBuilder<'_>,
     objects: &GatewayObjects,
     route: &HttpRoute,
-) -> (Vec<Arc<Route>>, Option<ConditionReason>) {
-    let mut problem = None;
+) -> (Vec<Route>, RuleProblems) {
+    let mut problems = RuleProblems::default();
     let mut routes = Vec::new();
+    let object = NamespacedName::from_metadata(&route.metadata);
     for rule in &route.spec.rules {
         let default_match = [HttpRouteMatch::default()];
         let matches = if rule.matches.is_empty() { &default_match[..] } else { &rule.matches[..] };
         for route_match in matches {
-            let matcher = translate_match(route_match).unwrap_or_else(|error| {
-                let message = format!("a match has an invalid {error}");
-                problem.get_or_insert_with(|| ConditionReason::new("UnsupportedValue", message));
-                // This matches no request.
-                RequestMatcher::from_path(PathMatcher::Exact(String::new()))
+            let mut match_problem = None;
+            let matcher = translate_match(route_match, &mut match_problem);
+            let result = match match_problem {
+                Some(problem) => Err(format!("a match has an invalid or unsupported {problem}")),
+                None => translate_rule(builder, objects, route, rule, &matcher, &mut problems),
+            };
+            // An unsupported filter may be the one that asks for a password.
+            let protection = result.is_err().then(|| ProtectedPath::new(&matcher.path));
+            let (policy, action) = result.unwrap_or_else(|message| {
+                problems.unsupported_value.get_or_insert(ConditionReason::new("UnsupportedValue", message));
+                let status = StatusCode::INTERNAL_SERVER_ERROR;
+                (RoutePolicy::default(), RouteAction::Fail(status, "A rule of this site is not supported."))
             });
-            let (policy, action) = translate_rule(builder, objects, route, rule, &matcher, &mut problem);
-            let object = NamespacedName::from_metadata(&route.metadata);
+            let mut precedence = matcher.precedence();
+            // The Gateway API puts exact paths before all others.
+            if matches!(matcher.path, PathMatcher::Exact(_)) {
+                precedence.path_length = usize::MAX;
+            }
             let order = RouteOrder {
-                is_default: false,
-                precedence: matcher.precedence(),
+                rank: RouteRank::Rule,
+                precedence: Reverse(precedence),
                 creation_time: route.metadata.creation_timestamp.as_ref().map(|time| time.0),
                 object: object.clone(),
                 index: routes.len(),
             };
-            let owner = format!("httproute {object}");
-            let policy = Arc::new(policy);
-            routes.push(Arc::new(Route {
-                owner,
+            routes.push(Route {
+                owner: format!("httproute {object}"),
                 matcher,
                 covers_nested_subdomains: true,
-                policy,
+                excluded_hosts: Vec::new(),
+                enables_regex: false,
+                protection,
+                policy: Arc::new(policy),
                 action,
                 order,
-            }));
+            });
         }
     }
-    (routes, problem)
+    (routes, problems)
 }
 
+/// The error says what is not supported.
 fn translate_rule(
     builder: &RoutingBuilder<'_>,
     objects: &GatewayObjects,
     route: &HttpRoute,
     rule: &HttpRouteRule,
     matcher: &RequestMatcher,
-    problem: &mut Option<ConditionReason>,
-) -> (RoutePolicy, RouteAction) {
+    problems: &mut RuleProblems,
+) -> Result<(RoutePolicy, RouteAction), String> {
+    if let Some(field) = route.spec.unsupported.first().or(rule.unsupported.first()) {
+        return Err(format!("the field {field} is not supported"));
+    }
+    if rule.filters.iter().any(|filter| filter.filter_type == "ExtensionRef") {
+        let reason = ConditionReason::new("InvalidKind", "filters cannot refer to other objects");
+        problems.unresolved_reference.get_or_insert(reason);
+    }
     let mut policy =
         RoutePolicy { timeouts: translate_timeouts(rule.timeouts.as_ref()), ..RoutePolicy::default() };
-    let action = match apply_filters(&rule.filters, &matcher.path, &mut policy) {
-        Ok(Some(redirect)) => RouteAction::Redirect(redirect),
-        Ok(None) => {
-            let backends = rule.backend_refs.iter().map(|backend| {
-                resolve_backend(builder, objects, route, backend).unwrap_or_else(|reason| {
-                    problem.get_or_insert(reason);
-                    WeightedBackend {
-                        weight: backend.weight.unwrap_or(1),
-                        protocol: BackendProtocol::default(),
-                        service_uid: String::new(),
-                        endpoints: Vec::new(),
-                        is_invalid: true,
-                    }
-                })
-            });
-            RouteAction::Forward(backends.collect())
-        }
-        Err(error) => {
-            let message = format!("a filter has an invalid or unsupported {error}");
-            problem.get_or_insert_with(|| ConditionReason::new("UnsupportedValue", message));
-            RouteAction::Fail(StatusCode::INTERNAL_SERVER_ERROR, "A filter of this site is not supported.")
-        }
-    };
-    (policy, action)
+    let redirect = apply_filters(&rule.filters, &matcher.path, &mut policy)
+        .map_err(|error| format!("a filter has an invalid or unsupported {error}"))?;
+    if let Some(redirect) = redirect {
+        return Ok((policy, RouteAction::Redirect(redirect)));
+    }
+    let backends = rule.backend_refs.iter().map(|backend| {
+        resolve_backend(builder, objects, route, backend).unwrap_or_else(|reason| {
+            problems.unresolved_reference.get_or_insert(reason);
+            WeightedBackend {
+                weight: backend.weight.unwrap_or(1),
+                protocol: BackendProtocol::default(),
+                service_uid: String::new(),
+                endpoints: Vec::new(),
+                is_invalid: true,
+            }
+        })
+    });
+    Ok((policy, RouteAction::Forward(backends.collect())))
 }
 
 fn resolve_backend(

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use kube_core::Object;
 use serde_json::{Value, json};
 
-use super::listeners::{ConditionReason, ListenerState};
-use super::routes::{GatewayState, RouteParentState, RouteState};
+use super::listeners::{ConditionReason, ListenerState, class_rejection};
+use super::routes::{GatewayState, RouteState};
 use super::types::{GATEWAY_GROUP, GatewayClass};
 use crate::GATEWAY_CONTROLLER_NAME;
 
@@ -50,7 +50,7 @@ fn changed_status<P: Clone>(object: &Object<P, Value>, new_status: Value) -> Opt
 pub(crate) fn gateway_class_status(class: &GatewayClass, now: Timestamp) -> Option<Value> {
     let mut status = class.status.clone().unwrap_or_else(|| json!({}));
     let writer = ConditionWriter::new(class, &status["conditions"], now);
-    let conditions = json!([writer.positive("Accepted", "Accepted", None)]);
+    let conditions = json!([writer.positive("Accepted", "Accepted", class_rejection(class).as_ref())]);
     status["conditions"] = conditions;
     changed_status(class, status)
 }
@@ -60,24 +60,24 @@ pub(crate) fn gateway_status(state: &GatewayState, addresses: &[String], now: Ti
     let old_status = state.gateway.status.clone().unwrap_or_default();
     let writer = ConditionWriter::new(&state.gateway, &old_status["conditions"], now);
     let has_valid_listener = state.listeners.iter().any(ListenerState::is_programmed);
-    let accepted_reason = if state.listeners.iter().all(ListenerState::is_programmed) {
-        "Accepted"
-    } else {
-        "ListenersNotValid"
-    };
+    let is_valid =
+        |listener: &ListenerState| listener.is_programmed() && listener.route_kind_problem.is_none();
+    let accepted_reason = if state.listeners.iter().all(is_valid) { "Accepted" } else { "ListenersNotValid" };
     let no_listener = ConditionReason::new("ListenersNotValid", "no listener is valid");
+    let rejection = state.rejection.as_ref().or(Some(&no_listener).filter(|_| !has_valid_listener));
     let no_address = ConditionReason::new("AddressNotAssigned", "no node is ready");
-    let program_problem = match (has_valid_listener, addresses.is_empty()) {
-        (false, _) => Some(ConditionReason::new("Invalid", "no listener is valid")),
-        (true, true) => Some(no_address),
-        (true, false) => None,
+    let program_problem = match rejection {
+        Some(rejection) => Some(ConditionReason::new("Invalid", &rejection.message)),
+        None => addresses.is_empty().then_some(no_address),
     };
+    // Programs such as external-dns publish the addresses.
+    let addresses = if state.rejection.is_some() { &[] } else { addresses };
     let listeners = state.listeners.iter().map(|listener| listener_status(state, listener, &old_status, now));
     let addresses = addresses.iter().map(|address| json!({"type": "IPAddress", "value": address}));
     let new_status = json!({
         "addresses": addresses.collect::<Vec<_>>(),
         "conditions": [
-            writer.positive("Accepted", accepted_reason, Some(&no_listener).filter(|_| !has_valid_listener)),
+            writer.positive("Accepted", accepted_reason, rejection),
             writer.positive("Programmed", "Programmed", program_problem.as_ref()),
         ],
         "listeners": listeners.collect::<Vec<_>>(),
@@ -101,9 +101,10 @@ fn listener_status(
         None => writer.write("Conflicted", false, "NoConflicts", ""),
     };
     let invalid = ConditionReason::new("Invalid", "see the other conditions");
-    let supported_kinds = match listener.unresolved_reference.as_ref().map(|problem| problem.reason) {
-        Some("InvalidRouteKinds") => json!([]),
-        _ => json!([{"group": GATEWAY_GROUP, "kind": "HTTPRoute"}]),
+    let supported_kinds = if listener.allows_http_routes {
+        json!([{"group": GATEWAY_GROUP, "kind": "HTTPRoute"}])
+    } else {
+        json!([])
     };
     json!({
         "name": listener.name,
@@ -112,7 +113,7 @@ fn listener_status(
         "conditions": [
             writer.positive("Accepted", "Accepted", listener.rejection.as_ref()),
             writer.positive("Programmed", "Programmed", Some(&invalid).filter(|_| !listener.is_programmed())),
-            writer.positive("ResolvedRefs", "ResolvedRefs", listener.unresolved_reference.as_ref()),
+            writer.positive("ResolvedRefs", "ResolvedRefs", listener.unresolved_reference()),
             conflicted,
         ],
     })
@@ -133,7 +134,7 @@ pub(crate) fn route_status(state: &RouteState, now: Timestamp) -> Option<Value> 
             "parentRef": reference,
             "controllerName": GATEWAY_CONTROLLER_NAME,
             "conditions": [
-                writer.positive("Accepted", "Accepted", route_rejection(parent)),
+                writer.positive("Accepted", "Accepted", parent.rejection.as_ref()),
                 writer.positive("ResolvedRefs", "ResolvedRefs", parent.unresolved_reference.as_ref()),
             ],
         })
@@ -143,11 +144,4 @@ pub(crate) fn route_status(state: &RouteState, now: Timestamp) -> Option<Value> 
     let mut new_status = old_status;
     new_status["parents"] = parents.into();
     changed_status(&state.route, new_status).filter(|_| has_parents)
-}
-
-/// A route with an unsupported match or filter is not accepted.
-fn route_rejection(parent: &RouteParentState) -> Option<&ConditionReason> {
-    let unsupported =
-        parent.unresolved_reference.as_ref().filter(|problem| problem.reason == "UnsupportedValue");
-    parent.rejection.as_ref().or(unsupported)
 }

@@ -1,4 +1,6 @@
-//! The types of the Gateway API, as far as this controller reads them.
+//! The types of the Gateway API, as far as this controller implements them.
+
+use std::collections::BTreeMap;
 
 use api_client::ApiClient;
 use api_client::ResourceApi;
@@ -29,10 +31,33 @@ pub(crate) fn gateway_api<P: Clone>(client: &ApiClient, kind: &str) -> ResourceA
     ResourceApi::all_with(client.clone(), &gateway_api_resource(kind))
 }
 
+/// The fields of an object that are not implemented, including those of newer or experimental definitions. Any of them
+/// could restrict access, so what has one is not served.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(transparent)]
+pub(crate) struct UnsupportedFields(BTreeMap<String, Value>);
+
+impl UnsupportedFields {
+    /// Returns the name of the first field that asks for something.
+    pub fn first(&self) -> Option<&str> {
+        let is_default = |name: &str, value: &Value| match (name, value) {
+            ("allowedListeners", _) => value["namespaces"]["from"].as_str().is_none_or(|from| from == "None"),
+            ("defaultScope" | "useDefaultGateways", _) => value == "None",
+            ("addresses", Value::Array(items)) => items.is_empty(),
+            ("infrastructure" | "options" | "tls", Value::Object(fields)) => fields.is_empty(),
+            _ => value.is_null(),
+        };
+        self.0.iter().find(|(name, value)| !is_default(name, value)).map(|(name, _)| name.as_str())
+    }
+}
+
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct GatewayClassSpec {
     pub controller_name: String,
+    pub description: Option<String>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -40,6 +65,8 @@ pub(crate) struct GatewayClassSpec {
 pub(crate) struct GatewaySpec {
     pub gateway_class_name: String,
     pub listeners: Vec<GatewayListener>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -51,6 +78,8 @@ pub(crate) struct GatewayListener {
     pub protocol: String,
     pub tls: Option<ListenerTls>,
     pub allowed_routes: Option<AllowedRoutes>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -58,6 +87,8 @@ pub(crate) struct GatewayListener {
 pub(crate) struct ListenerTls {
     pub mode: Option<String>,
     pub certificate_refs: Vec<ObjectRef>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -120,6 +151,8 @@ pub(crate) struct HttpRouteSpec {
     pub parent_refs: Vec<ParentRef>,
     pub hostnames: Vec<String>,
     pub rules: Vec<HttpRouteRule>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -141,10 +174,13 @@ pub(crate) struct ParentRef {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct HttpRouteRule {
+    pub name: Option<String>,
     pub matches: Vec<HttpRouteMatch>,
     pub filters: Vec<HttpRouteFilter>,
     pub backend_refs: Vec<HttpBackendRef>,
     pub timeouts: Option<HttpRouteTimeouts>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -161,6 +197,8 @@ pub(crate) struct HttpRouteMatch {
     pub headers: Vec<NamedValueMatch>,
     pub query_params: Vec<NamedValueMatch>,
     pub method: Option<String>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -189,6 +227,8 @@ pub(crate) struct HttpRouteFilter {
     pub response_header_modifier: Option<HeaderModifier>,
     pub request_redirect: Option<RequestRedirect>,
     pub url_rewrite: Option<UrlRewrite>,
+    #[serde(flatten)]
+    pub unsupported: UnsupportedFields,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

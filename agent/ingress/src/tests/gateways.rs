@@ -1,14 +1,34 @@
 //! Gateways and HTTPRoutes.
 
+mod schema;
+
 use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::fixture::{
-    TestObjects, TestProxy, build_routes, free_port, get_request, service, start_application,
+    BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, get_request, service, start_application,
 };
+use super::ingresses::{find_route, secret};
 use crate::gateway::status::{gateway_status, route_status};
 use crate::routing_builder::IngressPorts;
+use crate::routing_table::RouteAction;
+
+const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
+
+/// A Secret with a certificate for the host of the same name.
+fn certificate(host: &str) -> Value {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = rcgen::CertificateParams::new([host.to_owned()]).unwrap().self_signed(&key).unwrap();
+    secret(host, &[("tls.crt", &certificate.pem()), ("tls.key", &key.serialize_pem())])
+}
+
+fn is_forwarded(built: &BuiltRoutes, port: u16, host: &str, path: &str) -> bool {
+    find_route(built, port, host, path).is_some_and(|route| match &route.action {
+        RouteAction::Forward(backends) => backends.iter().any(|backend| !backend.is_invalid),
+        _ => false,
+    })
+}
 
 fn gateway(listeners: Value) -> Vec<Value> {
     vec![
@@ -52,6 +72,8 @@ async fn routes_match_requests_and_apply_filters() {
     let response = proxy.get("a.test", "/api/users?x=1").await;
     assert!(response.body.starts_with("first\nGET /v2/users?x=1\n"), "{}", response.body);
     assert!(response.body.contains("x-team: web") && response.header("x-served") == "yes");
+    let response = proxy.get("a.test", "/api/a%2Fb/%FF").await;
+    assert!(response.body.starts_with("first\nGET /v2/a%2Fb/%FF\n"), "{}", response.body);
     let mut request = get_request("a.test", "/api");
     request.headers_mut().insert("x-beta", "1".parse().unwrap());
     assert!(proxy.send(request).await.body.starts_with("second\nGET /api\n"));
@@ -83,8 +105,7 @@ fn conditions_say_what_is_wrong() {
             route("foreign", "other", json!({"rules": []})),
         ],
     ];
-    let ports = IngressPorts { http: 80, https: 443 };
-    let built = build_routes(&TestObjects(objects.concat()), ports);
+    let built = build_routes(&TestObjects(objects.concat()), PORTS);
     let status = gateway_status(&built.gateways[0], &["192.168.1.1".into()], Timestamp::UNIX_EPOCH).unwrap();
     assert_eq!(status["addresses"][0]["value"], "192.168.1.1");
     assert_eq!(condition(&status["conditions"], "Programmed"), ("True", "Programmed"));
@@ -118,11 +139,91 @@ fn references_to_other_namespaces_need_a_grant() {
         service("web", &[]),
     ]
     .concat();
-    let ports = IngressPorts { http: 80, https: 443 };
     let parent =
-        |objects: &[Value]| build_routes(&TestObjects(objects.to_vec()), ports).routes[0].parents[0].clone();
+        |objects: &[Value]| build_routes(&TestObjects(objects.to_vec()), PORTS).routes[0].parents[0].clone();
     assert_eq!(parent(&objects).unresolved_reference.unwrap().reason, "RefNotPermitted");
     objects.push(grant);
     let parent = parent(&objects);
     assert_eq!((parent.rejection, parent.unresolved_reference), (None, None));
+}
+
+/// Builds a Gateway whose listeners all have one route with these rules.
+fn build_gateway(listeners: Value, rules: Value) -> BuiltRoutes {
+    let others =
+        vec![route("web", "shop", json!({"rules": rules})), certificate("a.test"), certificate("b.test")];
+    build_routes(&TestObjects([gateway(listeners), others, service("web", &[])].concat()), PORTS)
+}
+
+fn open_rule() -> Value {
+    json!({"backendRefs": [{"name": "web", "port": 80}]})
+}
+
+#[test]
+fn listener_with_other_kinds_keeps_its_certificate_and_http_routes() {
+    let listeners = json!([
+        {"name": "mixed", "protocol": "HTTPS", "port": 443, "tls": {"certificateRefs": [{"name": "a.test"}]},
+            "allowedRoutes": {"kinds": [{"kind": "HTTPRoute"}, {"kind": "GRPCRoute"}]}},
+        {"name": "grpc", "protocol": "HTTP", "port": 80, "allowedRoutes": {"kinds": [{"kind": "GRPCRoute"}]}}]);
+    let built = build_gateway(listeners, json!([open_rule()]));
+    assert!(built.table.has_certificate(443, "a.test") && is_forwarded(&built, 443, "a.test", "/"));
+    assert!(!is_forwarded(&built, 80, "a.test", "/"));
+    let status = gateway_status(&built.gateways[0], &[], Timestamp::UNIX_EPOCH).unwrap();
+    let (mixed, grpc) = (&status["listeners"][0], &status["listeners"][1]);
+    assert_eq!(condition(&mixed["conditions"], "Programmed").0, "True");
+    assert_eq!(condition(&mixed["conditions"], "ResolvedRefs"), ("False", "InvalidRouteKinds"));
+    assert_eq!(mixed["supportedKinds"][0]["kind"], "HTTPRoute");
+    assert_eq!((&grpc["supportedKinds"], &grpc["attachedRoutes"]), (&json!([]), &json!(0)));
+}
+
+#[test]
+fn listener_selects_among_its_certificates() {
+    let tls = json!({"certificateRefs": [{"name": "a.test"}, {"name": "b.test"}]});
+    let built =
+        build_gateway(json!([{"name": "s", "protocol": "HTTPS", "port": 443, "tls": tls}]), json!([]));
+    let find = |host: &str| &built.table.ports[&443].find_certificate(host).unwrap().cert;
+    assert_ne!(find("a.test"), find("b.test"));
+    assert_eq!(find("a.test"), find("other.test"));
+}
+
+#[test]
+fn hosts_of_a_listener_that_is_not_served_reach_no_other_listener() {
+    let listener = |host: &str, tls: Value| json!({"name": host, "hostname": host, "protocol": "HTTPS", "port": 443, "tls": tls});
+    let references = json!([{"name": "a.test"}]);
+    let listeners = json!([
+        listener("*.test", json!({"certificateRefs": references})),
+        listener(
+            "strict.test",
+            json!({"certificateRefs": references, "options": {"example.com/verify": "on"}})
+        ),
+        listener("*.lost.test", json!({"certificateRefs": [{"name": "missing"}]}))
+    ]);
+    let built = build_gateway(listeners, json!([open_rule()]));
+    for (host, expected) in [("a.test", true), ("strict.test", false), ("a.lost.test", false)] {
+        assert_eq!(is_forwarded(&built, 443, host, "/"), expected, "{host}");
+    }
+}
+
+#[test]
+fn requests_of_an_unsupported_rule_reach_no_other_rule() {
+    let filters =
+        json!([{"type": "ExtensionRef", "extensionRef": {"kind": "Middleware", "name": "password"}}]);
+    let regex = |value: &str| json!({"type": "RegularExpression", "value": value});
+    let missing_backend =
+        json!({"matches": [{"path": {"value": "/x"}}], "backendRefs": [{"name": "missing", "port": 80}]});
+    let mut catch_all = open_rule();
+    catch_all["matches"] = json!([{"path": regex("/(app/)?(.*)(/)?")}]);
+    for (field, value, path) in [
+        ("matches", json!([{"path": regex("/admin/(?!public).*")}]), "/admin/x"),
+        ("filters", filters, "/my%20files/x"),
+        ("sessionPersistence", json!({}), "/my%20files"),
+    ] {
+        let mut rule = open_rule();
+        rule["matches"] = json!([{"path": {"value": "/my%20files"}}]);
+        rule[field] = value;
+        let listeners = json!([{"name": "http", "protocol": "HTTP", "port": 80}]);
+        let built = build_gateway(listeners, json!([missing_backend, catch_all, rule]));
+        assert!(is_forwarded(&built, 80, "a", "/other") && !is_forwarded(&built, 80, "a", path), "{field}");
+        let status = route_status(&built.routes[0], Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(condition(&status["parents"][0]["conditions"], "Accepted"), ("False", "UnsupportedValue"));
+    }
 }

@@ -1,5 +1,7 @@
 //! Rules and annotations of Ingresses.
 
+mod access_rules;
+
 use std::sync::Arc;
 
 use base64::Engine;
@@ -12,21 +14,34 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::fixture::{
-    TestObjects, TestProxy, build_routes, free_port, get_request, ingress, service, start_application,
+    BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, get_request, ingress, service,
+    start_application,
 };
 use crate::INGRESS_CONTROLLER_NAME;
 use crate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, is_served_ingress};
 use crate::request_matcher::RequestFacts;
 use crate::routing_builder::IngressPorts;
+use crate::routing_table::Route;
+use crate::url_path::normalize_path;
 
 const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
 
 /// Returns the path of the rule that gets a request.
 fn find_rule(rules: &[(&str, &str, &str, &str)], host: &str, path: &str) -> Option<String> {
     let built = build_routes(&TestObjects(vec![ingress("web", &[], rules)]), PORTS);
+    find_route(&built, 80, host, path).map(|route| route.matcher.path.as_str().to_owned())
+}
+
+pub(super) fn find_route<'a>(
+    built: &'a BuiltRoutes,
+    port: u16,
+    host: &str,
+    path: &str,
+) -> Option<&'a Arc<Route>> {
     let (method, headers) = (Method::GET, HeaderMap::new());
-    let facts = RequestFacts { path, query: None, method: &method, headers: &headers };
-    built.table.ports.get(&80)?.find_route(host, &facts).map(|route| route.matcher.path.as_str().to_owned())
+    let facts =
+        RequestFacts { path: &normalize_path(path)?, query: None, method: &method, headers: &headers };
+    built.table.ports.get(&port)?.find_route(host, &facts)
 }
 
 #[test]
@@ -52,6 +67,16 @@ fn most_specific_rule_gets_the_request() {
     ] {
         assert_eq!(find_rule(&rules, host, path).as_deref(), expected, "{host}{path}");
     }
+}
+
+#[test]
+fn default_backend_beside_rules_is_only_for_their_hosts() {
+    let mut web = ingress("web", &[], &[]);
+    web["spec"] = json!({"rules": [{"host": "private.test"}],
+        "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});
+    let built = build_routes(&TestObjects(vec![web]), PORTS);
+    assert!(find_route(&built, 80, "private.test", "/x").is_some());
+    assert!(find_route(&built, 80, "other.test", "/x").is_none());
 }
 
 proptest! {
@@ -204,12 +229,17 @@ async fn paths_are_rewritten_and_redirected() {
         &[("c", "Prefix", "/", "web")],
     );
     let root = ingress("root", &[("app-root", "/login")], &[("d", "Prefix", "/", "web")]);
-    let proxy = TestProxy::start([vec![rewrite, plain, moved, root], service("web", &[port])].concat());
+    let same = ingress("same", &[("rewrite-target", "/")], &[("e", "Prefix", "/", "web")]);
+    let url =
+        ingress("url", &[("rewrite-target", "https://new.test/$1")], &[("f", "Prefix", "/old/(.*)", "web")]);
+    let proxy =
+        TestProxy::start([vec![rewrite, plain, moved, root, same, url], service("web", &[port])].concat());
     for (host, path, expected) in [
         ("a", "/App/x/y?z=1", "GET /x/y?z=1"),
         ("a", "/app", "GET /"),
         ("b", "/api/users", "GET /"),
         ("d", "/x", "GET /x"),
+        ("e", "/static/app.js", "GET /static/app.js"),
     ] {
         let response = proxy.get(host, path).await;
         assert_eq!(response.body.lines().nth(1), Some(expected), "{host}{path}");
@@ -217,11 +247,13 @@ async fn paths_are_rewritten_and_redirected() {
     assert_eq!(proxy.get("a", "/application").await.status, StatusCode::NOT_FOUND);
     let response = proxy.get("c", "/a?b").await;
     assert_eq!((response.status.as_u16(), response.header("location")), (301, "https://new.test/a?b"));
+    let response = proxy.get("f", "/old/a%20b?c").await;
+    assert_eq!((response.status.as_u16(), response.header("location")), (302, "https://new.test/a%20b?c"));
     let response = proxy.get("d", "/").await;
     assert_eq!((response.status.as_u16(), response.header("location")), (302, "/login"));
 }
 
-fn secret(name: &str, data: &[(&str, &str)]) -> Value {
+pub(super) fn secret(name: &str, data: &[(&str, &str)]) -> Value {
     let data: serde_json::Map<_, _> =
         data.iter().map(|(key, value)| ((*key).to_owned(), BASE64_STANDARD.encode(value).into())).collect();
     json!({"kind": "Secret", "metadata": {"namespace": "shop", "name": name}, "data": data})

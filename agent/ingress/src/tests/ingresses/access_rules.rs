@@ -1,0 +1,204 @@
+//! Requests for a protected path never reach a route with fewer restrictions.
+
+use serde_json::{Value, json};
+
+use super::{PORTS, find_route, secret};
+use crate::tests::fixture::{
+    TestObjects, TestProxy, build_routes, get_request, ingress, service, start_application,
+};
+
+const REGEX: (&str, &str) = ("use-regex", "true");
+const ALLOW_LIST: (&str, &str) = ("allowlist-source-range", "10.9.9.0/24");
+const SPECIFIC: &str = "ImplementationSpecific";
+const CHALLENGE: &str = "/.well-known/acme-challenge/token";
+
+/// The snippet that the chart of Nextcloud recommends has directives of these forms.
+const NEXTCLOUD_SNIPPET: &str = "
+    server_tokens off;
+    proxy_hide_header X-Powered-By;
+    rewrite ^/.well-known/webfinger /index.php/.well-known/webfinger last;
+    rewrite ^/.well-known/host-meta.json /public.php?service=host-meta-json;
+    rewrite ^/\\.well-known/(nodeinfo) /index.php/$1 permanent;
+    location = /.well-known/carddav {
+      return 301 $scheme://$host/remote.php/dav;
+    }
+    location = /robots.txt { allow all; log_not_found off; access_log off; }
+    location ~ ^/(?:build|tests|config|lib|3rdparty|templates|data)/ { deny all; }
+";
+
+/// An Ingress with one path of the host `a`.
+fn one_path(name: &str, annotations: &[(&str, &str)], path_type: &str, path: &str) -> Value {
+    ingress(name, annotations, &[("a", path_type, path, "web")])
+}
+
+/// Returns the name of the Ingress that gets a request.
+fn find_ingress(ingresses: &[&Value], port: u16, path: &str) -> String {
+    let built = build_routes(&TestObjects(ingresses.iter().copied().cloned().collect()), PORTS);
+    find_route(&built, port, "a", path).map(|route| route.order.object.name.clone()).unwrap_or_default()
+}
+
+#[test]
+fn catch_all_expressions_do_not_take_protected_paths() {
+    for catch_all in ["/", "/(.*)", "/()(.*)", "/?(.*)", "/(app)?(/|$)?(.*)"] {
+        let open = one_path("open", &[REGEX], SPECIFIC, catch_all);
+        for (annotations, path_type, path, requests) in [
+            (&[ALLOW_LIST][..], "Prefix", "/admin", &["/admin", "/admin/x", "/ADMIN/x", "/admin.php"][..]),
+            (&[ALLOW_LIST], "Prefix", "/db/", &["/db", "/DB", "/db/x"]),
+            (&[ALLOW_LIST], "Exact", "/db", &["/db", "/Db"]),
+            (&[ALLOW_LIST, REGEX], SPECIFIC, "/db/.*$", &["/db/x", "/db/x%0Ay"]),
+            (&[("auth-url", "http://auth.test")], "Prefix", "/db", &["/db/x"]),
+        ] {
+            let protected = one_path("protected", annotations, path_type, path);
+            for request in requests {
+                assert_eq!(
+                    find_ingress(&[&open, &protected], 80, request),
+                    "protected",
+                    "{catch_all} {request}"
+                );
+            }
+            assert_eq!(find_ingress(&[&open, &protected], 80, "/other"), "open", "{catch_all} {path}");
+        }
+    }
+}
+
+#[test]
+fn longer_paths_come_first() {
+    let short = one_path("short", &[REGEX], SPECIFIC, "/(.*)");
+    let long = one_path("long", &[], "Prefix", "/images");
+    assert_eq!(find_ingress(&[&short, &long], 80, "/images/a"), "long");
+    // These are deliberate exceptions from an access rule.
+    let protected = one_path("protected", &[ALLOW_LIST], "Prefix", "/");
+    for (annotations, path_type, path, request) in [
+        (&[][..], "Prefix", "/hooks", "/hooks/a"),
+        (&[], "Exact", "/", "/"),
+        (&[REGEX], SPECIFIC, "/.*\\.css", "/a.css"),
+        (&[REGEX], SPECIFIC, "/$", "/"),
+    ] {
+        let open = one_path("open", annotations, path_type, path);
+        assert_eq!(find_ingress(&[&open, &protected], 80, request), "open", "{path}");
+    }
+}
+
+#[test]
+fn unusual_protected_paths_do_not_fall_through() {
+    let open = one_path("open", &[], "Prefix", "/");
+    for (annotations, path_type, path, request, other_request) in [
+        (&[ALLOW_LIST, REGEX][..], SPECIFIC, "/admin/(?!public)", "/admin/x", "/x"),
+        (&[ALLOW_LIST, REGEX], SPECIFIC, "/my%20files/(.*)", "/my%20files/x", "/x"),
+        (&[ALLOW_LIST], "Prefix", "/my%20files", "/my%20files/x", "/my%20files2"),
+        (&[ALLOW_LIST], "Exact", "/caf%C3%A9", "/caf%c3%a9", "/x"),
+        (&[ALLOW_LIST], "Prefix", "/100%", "/100%25", "/100"),
+        (&[ALLOW_LIST], "Prefix", "/admin", "/x/../%61dmin", "/Admin"),
+        (&[ALLOW_LIST], SPECIFIC, "//admin/./x", "/admin/x", "/admin"),
+        (&[ALLOW_LIST], SPECIFIC, "/admin/*", "/admin/x", "/x"),
+        (&[ALLOW_LIST], SPECIFIC, "/admin", "/admin.php", "/x"),
+    ] {
+        let protected = one_path("protected", annotations, path_type, path);
+        assert_eq!(find_ingress(&[&open, &protected], 80, request), "protected", "{path}");
+        assert_eq!(find_ingress(&[&open, &protected], 80, other_request), "open", "{path}");
+    }
+    // Without access rules, an unsupported expression leaves other rules alone.
+    let invalid = one_path("invalid", &[REGEX], SPECIFIC, "/(?!admin)");
+    assert_eq!(find_ingress(&[&open, &invalid], 80, "/x"), "open");
+}
+
+#[test]
+fn duplicate_with_access_rules_wins_and_is_reported() {
+    let mut old = one_path("old", &[], "Prefix", "/admin");
+    old["metadata"]["creationTimestamp"] = "2026-01-01T00:00:00Z".into();
+    for (annotations, expected) in [(&[][..], "old"), (&[ALLOW_LIST], "new")] {
+        let mut new = one_path("new", annotations, "Prefix", "/admin");
+        new["metadata"]["creationTimestamp"] = "2026-01-02T00:00:00Z".into();
+        assert_eq!(find_ingress(&[&old, &new], 80, "/admin"), expected);
+        let built = build_routes(&TestObjects([vec![old.clone(), new], service("web", &[])].concat()), PORTS);
+        let reasons: Vec<&str> = built.problems.iter().map(|problem| problem.reason).collect();
+        assert_eq!(reasons, ["DuplicatePath"; 2]);
+    }
+}
+
+#[test]
+fn annotations_for_whole_hosts_cover_other_ingresses() {
+    let open = one_path("open", &[], "Prefix", "/admin/users");
+    let solver = one_path("solver", &[], "Exact", CHALLENGE);
+    for annotation in [("auth-tls-secret", "shop/ca"), ("server-snippet", "location /admin { deny all; }")] {
+        let protected = one_path("protected", &[annotation], "Prefix", "/app");
+        assert_eq!(find_ingress(&[&open, &protected, &solver], 443, "/admin/users"), "protected");
+        assert_eq!(find_ingress(&[&open, &protected, &solver], 80, CHALLENGE), "solver");
+    }
+}
+
+#[test]
+fn entry_point_for_http_is_not_served_with_tls() {
+    let mut web = one_path("web", &[], "Prefix", "/");
+    web["metadata"]["annotations"] = json!({"traefik.ingress.kubernetes.io/router.entrypoints": "web"});
+    assert_eq!([80, 443].map(|port| find_ingress(&[&web], port, "/")), ["web", ""]);
+}
+
+#[tokio::test]
+async fn password_covers_everything_but_acme_challenges() {
+    let port = start_application("web").await;
+    let annotations = [("auth-type", "basic"), ("auth-secret", "users"), ("rewrite-target", "/app"), REGEX];
+    let rules = [
+        ("a", "Prefix", "/", "web"),
+        ("a", SPECIFIC, CHALLENGE, "web"),
+        ("a", SPECIFIC, "/.well-known/acme-challenge|/admin", "web"),
+    ];
+    let regex = ingress(
+        "regex",
+        &[annotations[0], annotations[1], REGEX],
+        &[("b", SPECIFIC, "/.well-known/acme-challenge/.*", "web")],
+    );
+    let objects =
+        vec![regex, ingress("web", &annotations, &rules), secret("users", &[("auth", "me:{PLAIN}x")])];
+    let proxy = TestProxy::start([objects, service("web", &[port])].concat());
+    for path in [CHALLENGE.to_owned(), format!("/admin/..%2F{CHALLENGE}")] {
+        assert_eq!(
+            proxy.get("a", &path).await.body.lines().nth(1),
+            Some(format!("GET {CHALLENGE}").as_str())
+        );
+    }
+    assert_eq!(proxy.get("b", CHALLENGE).await.status, 200);
+    for path in ["/", "/admin", &format!("{CHALLENGE}/../../../admin")] {
+        assert_eq!(proxy.get("a", path).await.status, 401, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn snippets_change_headers_and_refuse_or_redirect_paths() {
+    let port = start_application("web").await;
+    let headers = r#"
+        more_set_headers "X-Frame-Options: DENY";
+        add_header X-Robots-Tag 'noindex, nofollow' always;
+        proxy_set_header X-Team web;
+        proxy_set_header X-User $remote_user;
+        proxy_set_header X-Trace $http_x_trace;
+        proxy_set_header Connection "upgrade";"#;
+    let annotations = [("server-snippet", NEXTCLOUD_SNIPPET), ("configuration-snippet", headers)];
+    let proxy = TestProxy::start(
+        [vec![one_path("web", &annotations, "Prefix", "/")], service("web", &[port])].concat(),
+    );
+    let mut request = get_request("a", "/");
+    request.headers_mut().insert("x-user", "admin".parse().unwrap());
+    request.headers_mut().insert("x-trace", "7".parse().unwrap());
+    let response = proxy.send(request).await;
+    assert_eq!(
+        [response.header("x-frame-options"), response.header("x-robots-tag")],
+        ["DENY", "noindex, nofollow"]
+    );
+    for (line, expected) in
+        [("x-team: web", true), ("x-trace: 7", true), ("x-user", false), ("upgrade", false)]
+    {
+        assert_eq!(response.body.contains(line), expected, "{line}: {}", response.body);
+    }
+    for (path, status, location) in [
+        ("/.well-known/carddav", 301, "http://a/remote.php/dav"),
+        ("/.well-known/nodeinfo?x", 301, "/index.php/nodeinfo?x"),
+        ("/.well-known/webfinger", 200, ""),
+        ("/robots.txt", 200, ""),
+        ("/config/config.php", 403, ""),
+        ("/x/../%63onfig/", 403, ""),
+    ] {
+        let response = proxy.get("a", path).await;
+        assert_eq!((response.status.as_u16(), response.header("location")), (status, location), "{path}");
+    }
+}
