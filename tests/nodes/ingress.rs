@@ -329,9 +329,37 @@ spec:
         let condition = &route["status"]["parents"][0]["conditions"][0];
         (condition["type"] == "Accepted" && condition["status"] == "True").then_some(())
     });
+    check_unsupported_gateway_fields(cluster, &page);
     // The port belongs to a Service of type LoadBalancer as soon as there is one.
     cluster.run(1, "kubectl create service loadbalancer other --tcp 8000:8000");
     cluster.wait_for_output(1, "kubectl describe gateway web", "used by service default/other", 30);
+}
+
+/// `request` gets the page of the Gateway `web`.
+fn check_unsupported_gateway_fields(cluster: &TestCluster, request: &str) {
+    let client_certificates =
+        r#"{"frontend": {"default": {"validation": {"caCertificateRefs": [{"name": "ca"}]}}}}"#;
+    for (field, value) in [
+        ("tls", client_certificates),
+        ("addresses", r#"[{"value": "192.0.2.1"}]"#),
+        ("infrastructure", r#"{"parametersRef": {"group": "example.org", "kind": "Settings", "name": "x"}}"#),
+    ] {
+        let patch = |value: &str| {
+            cluster.run(
+                1,
+                &format!(r#"kubectl patch gateway web --type merge -p '{{"spec": {{"{field}": {value}}}}}'"#),
+            )
+        };
+        patch(value);
+        let accepted = r#"kubectl get gateway web -o jsonpath='{.status.conditions[0].status} {.status.conditions[0].message}'"#;
+        cluster.wait_for_output(1, accepted, &format!("False the field spec.{field} is not supported"), 30);
+        // curl's exit code 7: the connection is refused.
+        cluster.wait_until("the port is closed", 30, |cluster| {
+            (cluster.try_run("lan", request).code == 7).then_some(())
+        });
+        patch("null");
+        cluster.wait_for_output("lan", request, "welcome", 60);
+    }
 }
 
 #[test]

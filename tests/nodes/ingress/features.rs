@@ -123,6 +123,8 @@ fn protocols_path_types_and_annotations_work_with_real_clients() {
     check_body_size(client);
     check_basic_auth(client);
     check_allow_list(client);
+    check_protected_paths(client);
+    check_unsupported_annotations(client);
     // From here on, no request gets the status 404.
     check_default_backend(client);
     check_read_timeout(client);
@@ -148,17 +150,29 @@ fn create_secrets(client: &IngressClient<'_>) {
 
 /// Creates an Ingress for the host `NAME.test` with annotations of ingress-nginx.
 fn create_annotated_ingress(cluster: &TestCluster, name: &str, annotations: &[(&str, &str)]) {
+    create_ingress(cluster, name, &format!("{name}.test"), ("Prefix", "/"), annotations);
+}
+
+/// Creates an Ingress with one rule. Annotations without a prefix are those of ingress-nginx.
+fn create_ingress(
+    cluster: &TestCluster,
+    name: &str,
+    host: &str,
+    (path_type, path): (&str, &str),
+    annotations: &[(&str, &str)],
+) {
+    let prefix = |key: &str| if key.contains('/') { "" } else { "nginx.ingress.kubernetes.io/" };
     let annotations: Map<String, Value> = annotations
         .iter()
-        .map(|(key, value)| (format!("nginx.ingress.kubernetes.io/{key}"), Value::from(*value)))
+        .map(|(key, value)| (format!("{}{key}", prefix(key)), Value::from(*value)))
         .collect();
     let backend = json!({"service": {"name": "backend", "port": {"name": "application"}}});
-    let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+    let paths = json!([{"path": path, "pathType": path_type, "backend": backend}]);
     let ingress = json!({
         "apiVersion": "networking.k8s.io/v1",
         "kind": "Ingress",
         "metadata": {"name": name, "annotations": annotations},
-        "spec": {"rules": [{"host": format!("{name}.test"), "http": {"paths": paths}}]},
+        "spec": {"rules": [{"host": host, "http": {"paths": paths}}]},
     });
     apply_manifest(cluster, &ingress.to_string());
 }
@@ -260,6 +274,63 @@ fn check_allow_list(client: &IngressClient<'_>) {
         let request = format!("{header} -o /dev/null -w '%{{http_code}}' http://internal.test/");
         assert_eq!(client.cluster.run(1, &client.curl_command(&request)), "403", "{header}");
     }
+}
+
+/// The node gets the Ingresses in order, so it has the protected paths when it serves the last one.
+fn check_protected_paths(client: &IngressClient<'_>) {
+    let (allow_list, regex) = (("allowlist-source-range", "10.9.9.0/24"), ("use-regex", "true"));
+    for (name, path, annotations) in [
+        ("admin", ("Prefix", "/admin"), &[allow_list][..]),
+        ("escape", ("Prefix", "/my%20files"), &[allow_list]),
+        ("look-ahead", ("ImplementationSpecific", "/api/(?!public)"), &[allow_list, regex]),
+        ("catch-all", ("ImplementationSpecific", "/(.*)"), &[regex, ("rewrite-target", "/$1")]),
+    ] {
+        create_ingress(client.cluster, name, "pair.test", path, annotations);
+    }
+    client.wait_for_page("http://pair.test/page", "application /page 0");
+    for (path, status) in
+        [("/admin/x", "403"), ("/ADMIN", "403"), ("/my%20files/x", "403"), ("/api/x", "503")]
+    {
+        assert_eq!(client.fetch_status(&format!("http://pair.test{path}")), status, "{path}");
+    }
+}
+
+fn check_unsupported_annotations(client: &IngressClient<'_>) {
+    let cluster = client.cluster;
+    create_annotated_ingress(cluster, "vault", &[("configuration-snippet", "allow 10.9.9.0/24; deny all;")]);
+    create_annotated_ingress(cluster, "haproxy", &[("haproxy.org/allow-list", "10.9.9.0/24")]);
+    create_annotated_ingress(
+        cluster,
+        "secure",
+        &[("traefik.ingress.kubernetes.io/router.entrypoints", "websecure")],
+    );
+    let tuning = [("limit-rps", "10"), ("server-snippet", "location /admin { deny all; }")];
+    create_annotated_ingress(cluster, "tuned", &tuning);
+    client.wait_for_page("http://tuned.test/", "application / 0");
+    for (url, status) in [
+        ("vault.test/", "503"),
+        ("haproxy.test/", "503"),
+        ("secure.test/", "308"),
+        ("tuned.test/admin", "403"),
+    ] {
+        assert_eq!(client.fetch_status(&format!("http://{url}")), status, "{url}");
+    }
+    let (waiver, snippet) =
+        ("bramble.io/ignore-annotations", "nginx.ingress.kubernetes.io/configuration-snippet");
+    cluster.wait_for_output(
+        1,
+        "kubectl describe ingress vault",
+        &format!("add {snippet} to the annotation {waiver}"),
+        60,
+    );
+    cluster.wait_for_output(
+        1,
+        "kubectl describe ingress tuned",
+        "no effect: nginx.ingress.kubernetes.io/limit-rps",
+        60,
+    );
+    cluster.run(1, &format!("kubectl annotate ingress vault {waiver}={snippet}"));
+    client.wait_for_page("http://vault.test/", "application / 0");
 }
 
 fn check_default_backend(client: &IngressClient<'_>) {
