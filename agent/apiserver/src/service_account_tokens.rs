@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use store::{CommitError, KvWrite, Precondition, Revision, Txn};
+use subtle::ConstantTimeEq;
 use tokio::sync::watch;
 
 pub(crate) use jwt::SigningKeyError;
@@ -307,7 +308,8 @@ impl ServiceAccountTokens {
             .storage
             .get_object("", "secrets", namespace, claim("secret.name"))
             .ok_or(TokenError::SecretDeleted)?;
-        if object::is_deleting(&secret) || str_at(&secret, "/data/token") != STANDARD.encode(token) {
+        let is_stored = str_at(&secret, "/data/token").as_bytes().ct_eq(STANDARD.encode(token).as_bytes());
+        if object::is_deleting(&secret) || !bool::from(is_stored) {
             return Err(TokenError::RemovedFromSecret);
         }
         Ok((service_account_user(namespace, &account, BTreeMap::new()), valid_audiences))

@@ -6,6 +6,7 @@ use crate::sign_in::is_token;
 use http::{HeaderMap, HeaderValue, header};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use subtle::ConstantTimeEq;
 
 const SESSION_COOKIE: &str = "bramble-session";
 /// A new session ends the oldest one if there are already so many.
@@ -22,6 +23,13 @@ struct Session {
     client: Option<ClientAddress>,
 }
 
+impl Session {
+    /// Compares in constant time, because the ID is a secret.
+    fn has_id(&self, id: u128) -> bool {
+        self.id.to_ne_bytes().ct_eq(&id.to_ne_bytes()).into()
+    }
+}
+
 impl SessionStore {
     /// Starts a session, and returns its ID.
     pub(crate) fn start(&self, token: &str, client: Option<ClientAddress>) -> u128 {
@@ -36,8 +44,8 @@ impl SessionStore {
 
     /// Ends the session of a request.
     pub(crate) fn end(&self, headers: &HeaderMap) {
-        let id = session_id(headers);
-        self.lock().retain(|session| Some(session.id) != id);
+        let Some(id) = session_id(headers) else { return };
+        self.lock().retain(|session| !session.has_id(id));
     }
 
     /// Returns the token of a request: from the header that programs send, or from the browser's session.
@@ -48,7 +56,7 @@ impl SessionStore {
         }
         let id = session_id(headers)?;
         let sessions = self.lock();
-        let session = sessions.iter().find(|session| session.id == id && session.client == client)?;
+        let session = sessions.iter().find(|session| session.has_id(id) && session.client == client)?;
         Some(session.token.clone())
     }
 

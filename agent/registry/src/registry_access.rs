@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue, header};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use serde_json::{Value, json};
+use subtle::ConstantTimeEq;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -143,7 +144,7 @@ impl AccessControl {
             ));
         }
         let token_hash = runtime::sha256_digest(token.as_bytes());
-        if connection.is_local && token_hash == self.runtime_password_hash {
+        if connection.is_local && token_hash.as_bytes().ct_eq(self.runtime_password_hash.as_bytes()).into() {
             return Ok(ClientIdentity::Runtime);
         }
         let known_user = recent_entry(&mut lock(&self.users), &token_hash);

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RANGE, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode, Url};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use tls_trust::{TrustedCertificates, client_config_builder};
 use tokio::time::Instant;
 
 use crate::api::RegistryAuth;
@@ -328,12 +331,19 @@ fn build_http_client(
     if !uses_proxy {
         builder = builder.no_proxy();
     }
-    if let Some(path) = ca_file {
-        let pem = text_file::read_pem_text(path)
-            .map_err(|e| RegistryError::unreadable(format!("read certificate {}", path.display()), e))?;
-        builder = builder.tls_certs_merge([reqwest::Certificate::from_pem(pem.as_bytes())?]);
-    }
-    Ok(builder.build()?)
+    let trusted = match ca_file {
+        Some(path) => read_ca_file(path)
+            .map_err(|e| RegistryError::unreadable(format!("read certificate {}", path.display()), e))?
+            .with_system_certificates(),
+        None => TrustedCertificates::from_system()
+            .map_err(|e| RegistryError::unreadable("read CA certificates".to_owned(), e))?,
+    };
+    Ok(builder.tls_backend_preconfigured(client_config_builder(trusted).with_no_client_auth()).build()?)
+}
+
+fn read_ca_file(path: &Path) -> Result<TrustedCertificates, Box<dyn std::error::Error + Send + Sync>> {
+    let pem = text_file::read_pem_text(path)?;
+    Ok(TrustedCertificates::new(CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?)?)
 }
 
 fn host_and_port(url: &Url) -> String {
@@ -391,6 +401,32 @@ mod tests {
             assert!(response.unwrap().status().is_success());
             assert_eq!(head.contains("secret"), insecure, "{head}");
         }
+    }
+
+    /// `openssl req -x509` marks its certificates as a CA.
+    #[tokio::test]
+    async fn ca_file_can_be_the_certificate_of_the_registry() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&key).unwrap();
+        let ca_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&ca_file, certificate.pem()).unwrap();
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let config = rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate.der().clone()], key.serialize_der().try_into().unwrap());
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));
+        let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}/v2/", server.local_addr().unwrap());
+        tokio::spawn(async move {
+            let mut stream = acceptor.accept(server.accept().await.unwrap().0).await.unwrap();
+            assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            stream.shutdown().await.unwrap();
+        });
+        let client = build_http_client(Some(ca_file.path()), token_redirect_policy(), false).unwrap();
+        assert_eq!(client.get(url).send().await.unwrap().status(), StatusCode::NO_CONTENT);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ApiClient;
@@ -21,9 +22,10 @@ use hyper_util::rt::TokioExecutor;
 use resources::yaml::{self, YamlError};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::sign::SingleCertAndKey;
 use serde::Deserialize;
 use serde_json::Value;
+use tls_trust::{TrustError, TrustedCertificates, client_config_builder, load_certified_key};
 use tokio::time::{Instant, sleep};
 use tower::BoxError;
 
@@ -126,6 +128,8 @@ enum KubeconfigProblem {
     UnsupportedSetting(String),
     #[error("the cluster has no certificate authority")]
     MissingCertificateAuthority,
+    #[error("the certificate authority of the cluster is invalid")]
+    InvalidCertificateAuthority(#[from] TrustError),
     #[error("the user has neither a client certificate with its key nor a token")]
     MissingCredentials,
     #[error("a certificate or key is not base64")]
@@ -174,23 +178,18 @@ fn load_kubeconfig(kubeconfig: &Path) -> Result<ApiClient, KubeconfigProblem> {
         }
         (None, None) => Ok::<_, KubeconfigProblem>(None),
     };
-    let mut roots = RootCertStore::empty();
     let authority = pem(cluster.certificate_authority_data, cluster.certificate_authority)?;
-    for certificate in
-        CertificateDer::pem_slice_iter(&authority.ok_or(KubeconfigProblem::MissingCertificateAuthority)?)
-    {
-        roots.add(certificate?)?;
-    }
-    let tls = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
+    let authority = authority.ok_or(KubeconfigProblem::MissingCertificateAuthority)?;
+    let authorities = CertificateDer::pem_slice_iter(&authority).collect::<Result<_, _>>()?;
+    let tls = client_config_builder(TrustedCertificates::new(authorities)?);
     let token_file = user.token_file.map(|file| BearerToken::File(directory.join(file)));
     let token = token_file.or(user.token.map(BearerToken::Text));
     let certificate = pem(user.client_certificate_data, user.client_certificate)?;
     let tls = match (certificate, pem(user.client_key_data, user.client_key)?) {
         (Some(certificate), Some(key)) => {
             let chain = CertificateDer::pem_slice_iter(&certificate).collect::<Result<_, _>>()?;
-            tls.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(&key)?)?
+            let certified_key = load_certified_key(chain, PrivateKeyDer::from_pem_slice(&key)?)?;
+            tls.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)))
         }
         _ => {
             if token.is_none() {
@@ -264,8 +263,8 @@ mod tests {
     use hyper_util::rt::TokioIo;
     use k8s_openapi::api::core::v1::Node;
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-    use rustls::ServerConfig;
     use rustls::server::WebPkiClientVerifier;
+    use rustls::{RootCertStore, ServerConfig};
     use serde_json::json;
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;

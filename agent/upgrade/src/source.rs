@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use http::{StatusCode, header};
+use tls_trust::{TrustError, TrustedCertificates, client_config_builder};
 use tokio::sync::mpsc;
 
 /// Maximum number of downloaded chunks that wait to be written to the card.
@@ -29,6 +30,8 @@ pub enum BundleSourceError {
     },
     #[error("cannot prepare HTTP requests")]
     HttpClient(#[source] reqwest::Error),
+    #[error("cannot prepare HTTPS requests")]
+    Trust(#[from] TrustError),
     #[error("cannot request {url}")]
     Request {
         url: String,
@@ -81,9 +84,9 @@ impl Read for DownloadReader {
 }
 
 async fn start_download(url: &str, pause: Duration) -> Result<DownloadReader, BundleSourceError> {
-    // This fails if another provider is already installed, which is fine.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let tls = client_config_builder(TrustedCertificates::from_system()?).with_no_client_auth();
     let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
         .connect_timeout(NETWORK_TIMEOUT)
         .read_timeout(NETWORK_TIMEOUT)
         .build()

@@ -1,16 +1,16 @@
 //! TLS configurations for outgoing connections. Servers are verified with a CA bundle, with the system's CAs,
 //! or, where upstream does not verify them either, not at all.
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{VerifierBuilderError, WebPkiServerVerifier};
-use rustls::crypto::CryptoProvider;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, Error};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use tls_trust::{
+    AcceptAnyServerCertificate, TrustError, TrustedCertificates, client_config_builder, load_certified_key,
+};
 
 /// Why a TLS configuration cannot be built. API clients see these messages.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub(crate) enum TlsConfigError {
     #[error("unable to load root certificates")]
     InvalidPem(#[source] rustls::pki_types::pem::Error),
     #[error("unable to load root certificates")]
-    InvalidRoots(#[source] VerifierBuilderError),
+    InvalidRoots(#[source] TrustError),
     #[error("this host has no CA certificates: set caBundle")]
     NoSystemCertificates,
 }
@@ -45,7 +45,7 @@ impl TlsClientConfigs {
     /// Returns configurations that present this client certificate (PEM).
     pub fn with_client_certificate(certificate: &[u8], key: &[u8]) -> Result<Self, TlsConfigError> {
         let key = PrivateKeyDer::from_pem_slice(key).map_err(TlsConfigError::InvalidClientCertificate)?;
-        let certified_key = CertifiedKey::from_der(parse_certificates(certificate)?, key, &crypto_provider());
+        let certified_key = load_certified_key(parse_certificates(certificate)?, key);
         let client_certificate =
             SingleCertAndKey::from(certified_key.map_err(TlsConfigError::UnusableClientCertificate)?);
         Ok(Self { client_certificate: Some(Arc::new(client_certificate)), ..Self::default() })
@@ -58,9 +58,12 @@ impl TlsClientConfigs {
         if let Some(config) = find_config(&self.by_ca_bundle.lock().unwrap_or_else(PoisonError::into_inner)) {
             return Ok(config);
         }
-        let certificates =
-            if bundle.is_empty() { load_system_certificates()? } else { parse_certificates(bundle)? };
-        let config = Arc::new(self.build_client_config(Arc::new(CaBundleVerifier::new(certificates)?)));
+        let trusted = if bundle.is_empty() {
+            TrustedCertificates::from_system().map_err(|_| TlsConfigError::NoSystemCertificates)?
+        } else {
+            TrustedCertificates::new(parse_certificates(bundle)?).map_err(TlsConfigError::InvalidRoots)?
+        };
+        let config = Arc::new(self.build_client_config(trusted));
         let mut map = self.by_ca_bundle.lock().unwrap_or_else(PoisonError::into_inner);
         if map.len() >= MAX_CACHED_CONFIGS {
             map.clear();
@@ -72,25 +75,19 @@ impl TlsClientConfigs {
     /// Returns a configuration that accepts every server certificate. The API proxy needs it for pods and
     /// services, whose CAs are unknown.
     pub fn insecure(&self) -> Arc<ClientConfig> {
-        Arc::clone(self.insecure.get_or_init(|| {
-            Arc::new(self.build_client_config(Arc::new(AcceptAnyCertificate(crypto_provider()))))
-        }))
+        Arc::clone(
+            self.insecure
+                .get_or_init(|| Arc::new(self.build_client_config(AcceptAnyServerCertificate::default()))),
+        )
     }
 
-    fn build_client_config(&self, verifier: Arc<dyn ServerCertVerifier>) -> ClientConfig {
-        let builder = ClientConfig::builder_with_provider(crypto_provider());
-        #[expect(clippy::expect_used, reason = "the provider is a constant that has all of these versions")]
-        let builder = builder.with_safe_default_protocol_versions().expect("known versions");
-        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+    fn build_client_config(&self, verifier: impl ServerCertVerifier + 'static) -> ClientConfig {
+        let builder = client_config_builder(verifier);
         match &self.client_certificate {
             Some(certificate) => builder.with_client_cert_resolver(certificate.clone()),
             None => builder.with_no_client_auth(),
         }
     }
-}
-
-fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn parse_certificates(bundle: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
@@ -100,125 +97,6 @@ fn parse_certificates(bundle: &[u8]) -> Result<Vec<CertificateDer<'static>>, Tls
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(TlsConfigError::NoCertificates),
         Err(error) => Err(TlsConfigError::InvalidPem(error)),
-    }
-}
-
-fn load_system_certificates() -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
-    let system_certificates = rustls_native_certs::load_native_certs();
-    if system_certificates.certs.is_empty() {
-        return Err(TlsConfigError::NoSystemCertificates);
-    }
-    Ok(system_certificates.certs)
-}
-
-/// Accepts certificates that a CA in the bundle signed, and also the bundle's own certificates as server
-/// certificates: many webhooks use a self-signed certificate that is marked as a CA.
-#[derive(Debug)]
-struct CaBundleVerifier {
-    webpki: Arc<WebPkiServerVerifier>,
-    certificates: Vec<CertificateDer<'static>>,
-}
-
-impl CaBundleVerifier {
-    fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Self, TlsConfigError> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build();
-        Ok(Self { webpki: verifier.map_err(TlsConfigError::InvalidRoots)?, certificates })
-    }
-}
-
-impl ServerCertVerifier for CaBundleVerifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        match self.webpki.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
-            Err(_)
-                if self.certificates.contains(certificate) && is_within_validity_period(certificate, now) =>
-            {
-                let parsed_certificate = ParsedCertificate::try_from(certificate)?;
-                rustls::client::verify_server_name(&parsed_certificate, name)?;
-                Ok(ServerCertVerified::assertion())
-            }
-            result => result,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.webpki.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.webpki.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.webpki.supported_verify_schemes()
-    }
-}
-
-fn is_within_validity_period(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-    x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| {
-        let validity = parsed.validity();
-        (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
-    })
-}
-
-/// Accepts every certificate, but still verifies that the server has its private key.
-#[derive(Debug)]
-struct AcceptAnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AcceptAnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signed, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -223,7 +223,7 @@ fn tls_handshake(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
 ) -> Result<Option<CertificateSubject>, rustls::Error> {
-    let name = ServerName::try_from(API_SERVER_DNS_NAME).unwrap();
+    let name = rustls::pki_types::ServerName::try_from(API_SERVER_DNS_NAME).unwrap();
     let mut client_connection = rustls::ClientConnection::new(client, name).unwrap();
     let mut server_connection = rustls::ServerConnection::new(server).unwrap();
     let mut buffer = Vec::new();
