@@ -2,6 +2,7 @@
 
 mod backend;
 mod features;
+mod limits;
 
 use tests::TestCluster;
 use tests::pods::apply_manifest;

@@ -7,23 +7,27 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cluster::pki::AcceptAnyServerCertificate;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tcp_connections::MonitoredStream;
+use tls_trust::{AcceptAnyServerCertificate, client_config_builder};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
 use crate::backend_protocol::BackendProtocol;
-use crate::message_body::{MAX_BUFFERED_BYTES, RequestBody};
+use crate::endpoint_stream::{EndpointStream, ReadLimit};
+use crate::message_body::RequestBody;
+use crate::message_limits::{HTTP2_DOWNLOAD_WINDOW, MAX_HEADER_BYTES, MAX_RESPONSE_FIELDS, SMALL_READ_BYTES};
 
 /// An idle connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,9 +38,8 @@ const MAX_IDLE_CONNECTIONS_PER_ENDPOINT: usize = 32;
 /// An endpoint whose kernel does not respond for this long is gone. The API reports a lost node after the same time.
 /// This also applies to HTTP/2, since gRPC servers disconnect clients that send pings every few seconds.
 const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of a response an endpoint with HTTP/2 sends before the client has received it.
-const HTTP2_STREAM_WINDOW: u32 = 256 << 10;
-/// The same for all responses on a connection. Clients share it, so some slow ones must not use it up.
+/// How much an endpoint with HTTP/2 sends before the clients have received it. They share its connection, so some slow
+/// ones must not use it up.
 const HTTP2_CONNECTION_WINDOW: u32 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -45,12 +48,18 @@ pub(crate) struct EndpointKey {
     pub protocol: BackendProtocol,
 }
 
-type Http1Sender = http1::SendRequest<RequestBody>;
+/// Dropping it closes the connection, even if the endpoint does not read the rest of an upload.
+struct Http1Connection {
+    sender: http1::SendRequest<RequestBody>,
+    read_limit: ReadLimit,
+    task: AbortOnDropHandle<hyper::Result<()>>,
+}
+
 type Http2Sender = http2::SendRequest<RequestBody>;
 
 pub(crate) struct EndpointConnections {
     /// Connections that no request uses, with the time since when.
-    idle: Mutex<HashMap<EndpointKey, Vec<(Instant, Http1Sender)>>>,
+    idle: Mutex<HashMap<EndpointKey, Vec<(Instant, Http1Connection)>>>,
     /// All requests to an endpoint share one connection.
     http2: Mutex<HashMap<EndpointKey, Http2Sender>>,
     tls: Arc<ClientConfig>,
@@ -67,28 +76,31 @@ pub(crate) struct SendFailure {
 }
 
 impl EndpointConnections {
-    pub fn new() -> Result<Self, rustls::Error> {
-        Ok(Self {
+    pub fn new() -> Self {
+        Self {
             idle: Mutex::default(),
             http2: Mutex::default(),
-            tls: unverified_tls_config(b"http/1.1")?,
-            http2_tls: unverified_tls_config(b"h2")?,
-        })
+            tls: unverified_tls_config(b"http/1.1"),
+            http2_tls: unverified_tls_config(b"h2"),
+        }
     }
 
-    /// Sends a request. `is_repeatable` says whether the caller can repeat it after a failure.
+    /// Sends a request. `is_repeatable` says whether the caller can repeat it after a failure. `upload_end` ends an
+    /// upload that continues after the response has begun.
     pub async fn send_request(
         self: &Arc<Self>,
         endpoint: EndpointKey,
         request: Request<RequestBody>,
         is_repeatable: bool,
         connect_timeout: Duration,
+        upload_end: Option<&CancellationToken>,
     ) -> Result<Response<Incoming>, Box<SendFailure>> {
         if endpoint.protocol.is_http2() {
             return self.send_http2_request(endpoint, request, connect_timeout).await;
         }
         let max_idle_time = if is_repeatable { IDLE_TIMEOUT } else { SAFE_IDLE_TIME };
-        let result = self.send_http1_request(endpoint, request, max_idle_time, connect_timeout).await;
+        let result =
+            self.send_http1_request(endpoint, request, max_idle_time, connect_timeout, upload_end).await;
         if result.as_ref().is_err_and(|failure| failure.is_unreachable) {
             // The other connections to this endpoint would fail as late.
             lock(&self.idle).remove(&endpoint);
@@ -102,27 +114,26 @@ impl EndpointConnections {
         mut request: Request<RequestBody>,
         max_idle_time: Duration,
         connect_timeout: Duration,
+        upload_end: Option<&CancellationToken>,
     ) -> Result<Response<Incoming>, Box<SendFailure>> {
         loop {
-            let idle_sender = self.take_idle_connection(endpoint, max_idle_time);
-            let is_reused = idle_sender.is_some();
-            let mut sender = match idle_sender {
-                Some(sender) => sender,
-                None => match timeout(connect_timeout, self.connect_http1(endpoint)).await {
-                    Ok(Ok(sender)) => sender,
+            let idle_connection = self.take_idle_connection(endpoint, max_idle_time);
+            let is_reused = idle_connection.is_some();
+            let mut connection = match idle_connection {
+                Some(connection) => connection,
+                None => match timeout(connect_timeout, Box::pin(self.connect_http1(endpoint))).await {
+                    Ok(Ok(connection)) => connection,
                     Ok(Err(error)) => return Err(SendFailure::unreachable(request, error)),
                     Err(elapsed) => return Err(SendFailure::unreachable(request, elapsed.into())),
                 },
             };
-            let mut error = match sender.try_send_request(request).await {
-                Ok(response) => {
-                    let connections = self.clone();
-                    tokio::spawn(async move {
-                        // This fails if the connection was upgraded, or if a side closes it.
-                        if sender.ready().await.is_ok() {
-                            connections.keep_idle_connection(endpoint, sender);
-                        }
-                    });
+            connection.read_limit.set(SMALL_READ_BYTES);
+            let mut error = match connection.sender.try_send_request(request).await {
+                Ok(mut response) => {
+                    response.extensions_mut().insert(connection.read_limit.clone());
+                    let upload_end =
+                        upload_end.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS);
+                    tokio::spawn(self.clone().finish_exchange(endpoint, connection, upload_end.cloned()));
                     return Ok(response);
                 }
                 Err(error) => error,
@@ -132,6 +143,27 @@ impl EndpointConnections {
                 Some(unsent_request) if is_reused => request = unsent_request,
                 unsent_request => return Err(SendFailure::failed(unsent_request, error.into_error())),
             }
+        }
+    }
+
+    /// Waits for the end of the request and the response, and keeps the connection for further ones.
+    async fn finish_exchange(
+        self: Arc<Self>,
+        endpoint: EndpointKey,
+        mut connection: Http1Connection,
+        upload_end: Option<CancellationToken>,
+    ) {
+        let finish = async {
+            // This fails if the connection was upgraded, or if a side closes it.
+            if connection.sender.ready().await.is_ok() {
+                self.keep_idle_connection(endpoint, connection);
+            } else {
+                let _ = connection.task.await;
+            }
+        };
+        match upload_end {
+            Some(end) => end.run_until_cancelled(finish).await.unwrap_or(()),
+            None => finish.await,
         }
     }
 
@@ -146,7 +178,7 @@ impl EndpointConnections {
             let is_reused = open_sender.is_some();
             let mut sender = match open_sender {
                 Some(sender) => sender,
-                None => match timeout(connect_timeout, self.connect_http2(endpoint)).await {
+                None => match timeout(connect_timeout, Box::pin(self.connect_http2(endpoint))).await {
                     Ok(Ok(sender)) => {
                         lock(&self.http2).insert(endpoint, sender.clone());
                         sender
@@ -169,7 +201,7 @@ impl EndpointConnections {
         }
     }
 
-    async fn connect_http1(&self, endpoint: EndpointKey) -> Result<Http1Sender, BoxError> {
+    async fn connect_http1(&self, endpoint: EndpointKey) -> Result<Http1Connection, BoxError> {
         let stream = connect(endpoint.address).await?;
         if endpoint.protocol.uses_tls() {
             start_http1(self.start_tls(&self.tls, endpoint, stream).await?).await
@@ -197,27 +229,31 @@ impl EndpointConnections {
         TlsConnector::from(config.clone()).connect(name, stream).await
     }
 
-    fn take_idle_connection(&self, endpoint: EndpointKey, max_idle_time: Duration) -> Option<Http1Sender> {
+    fn take_idle_connection(
+        &self,
+        endpoint: EndpointKey,
+        max_idle_time: Duration,
+    ) -> Option<Http1Connection> {
         let mut idle = lock(&self.idle);
         let connections = idle.get_mut(&endpoint)?;
-        while let Some((since, sender)) = connections.pop() {
+        while let Some((since, connection)) = connections.pop() {
             if since.elapsed() > max_idle_time {
                 // All others were idle for even longer, but can serve requests that are repeatable.
-                connections.push((since, sender));
+                connections.push((since, connection));
                 return None;
             }
-            if sender.is_ready() {
-                return Some(sender);
+            if connection.sender.is_ready() {
+                return Some(connection);
             }
         }
         None
     }
 
-    fn keep_idle_connection(&self, endpoint: EndpointKey, sender: Http1Sender) {
+    fn keep_idle_connection(&self, endpoint: EndpointKey, connection: Http1Connection) {
         let mut idle = lock(&self.idle);
         let connections = idle.entry(endpoint).or_default();
         if connections.len() < MAX_IDLE_CONNECTIONS_PER_ENDPOINT {
-            connections.push((Instant::now(), sender));
+            connections.push((Instant::now(), connection));
         }
     }
 
@@ -226,7 +262,7 @@ impl EndpointConnections {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             lock(&self.idle).retain(|_, connections| {
-                connections.retain(|(since, sender)| since.elapsed() < IDLE_TIMEOUT && sender.is_ready());
+                connections.retain(|(since, idle)| since.elapsed() < IDLE_TIMEOUT && idle.sender.is_ready());
                 !connections.is_empty()
             });
             lock(&self.http2).retain(|_, sender| !sender.is_closed());
@@ -259,19 +295,22 @@ async fn connect(address: SocketAddr) -> io::Result<MonitoredStream> {
     MonitoredStream::new(TcpStream::connect(address).await?, ENDPOINT_TIMEOUT, None)
 }
 
-async fn start_http1<S>(stream: S) -> Result<Http1Sender, BoxError>
+async fn start_http1<S>(stream: S) -> Result<Http1Connection, BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let stream = EndpointStream::new(stream);
+    let read_limit = stream.read_limit.clone();
     // Some applications on small devices expect the usual case of header names.
     let (mut sender, connection) = http1::Builder::new()
         .title_case_headers(true)
-        .max_buf_size(MAX_BUFFERED_BYTES)
+        .max_buf_size(MAX_HEADER_BYTES)
+        .max_headers(MAX_RESPONSE_FIELDS)
         .handshake(TokioIo::new(stream))
         .await?;
-    tokio::spawn(connection.with_upgrades());
+    let task = AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
     sender.ready().await?;
-    Ok(sender)
+    Ok(Http1Connection { sender, read_limit, task })
 }
 
 async fn start_http2<S>(stream: S) -> Result<Http2Sender, BoxError>
@@ -279,7 +318,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .initial_stream_window_size(HTTP2_STREAM_WINDOW)
+        .initial_stream_window_size(HTTP2_DOWNLOAD_WINDOW)
+        .max_header_list_size(MAX_HEADER_BYTES as u32)
+        .max_send_buf_size(MAX_HEADER_BYTES)
         .initial_connection_window_size(HTTP2_CONNECTION_WINDOW)
         .handshake(TokioIo::new(stream))
         .await?;
@@ -289,13 +330,8 @@ where
 }
 
 /// The TLS configuration for applications, whose certificates are not verified.
-fn unverified_tls_config(alpn_protocol: &[u8]) -> Result<Arc<ClientConfig>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AcceptAnyServerCertificate(provider)))
-        .with_no_client_auth();
+fn unverified_tls_config(alpn_protocol: &[u8]) -> Arc<ClientConfig> {
+    let mut config = client_config_builder(AcceptAnyServerCertificate::default()).with_no_client_auth();
     config.alpn_protocols = vec![alpn_protocol.to_vec()];
-    Ok(Arc::new(config))
+    Arc::new(config)
 }

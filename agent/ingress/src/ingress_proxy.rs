@@ -78,8 +78,6 @@ pub struct IngressProxyConfig {
 pub enum IngressProxyError {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    #[error("cannot prepare TLS")]
-    Tls(#[from] rustls::Error),
     #[error("cannot create the control socket {}", path.display())]
     ControlSocket { path: PathBuf, source: io::Error },
     #[error("the watch of Ingresses ended unexpectedly")]
@@ -99,7 +97,7 @@ pub async fn run_ingress_proxy(
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
     let (table_sender, table) = watch::channel(Arc::<RoutingTable>::default());
     let default_certificate = create_default_certificate()?;
-    let connections = Arc::new(EndpointConnections::new()?);
+    let connections = Arc::new(EndpointConnections::new());
     let idle_connections = connections.clone();
     let _idle_task =
         AbortOnDropHandle::new(tokio::spawn(async move { idle_connections.close_idle_connections().await }));

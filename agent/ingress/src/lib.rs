@@ -18,12 +18,15 @@
 
 mod annotations;
 mod backend_protocol;
+mod client_stream;
+mod connection_usage;
 mod control_socket;
 mod cors;
 mod default_classes;
 mod demand;
 mod endpoint_connections;
 mod endpoint_selector;
+mod endpoint_stream;
 mod error_page;
 mod forwarded_headers;
 mod gateway;
@@ -31,9 +34,12 @@ mod host_map;
 mod ingress_controller;
 mod ingress_proxy;
 mod ingress_routes;
+mod memory_budget;
 mod message_body;
+mod message_limits;
 mod namespaced_name;
 mod object_watch;
+mod paced_body;
 mod password_cache;
 mod password_file;
 mod password_hash;
@@ -41,6 +47,7 @@ mod port_claims;
 mod port_listeners;
 mod proxy_protocol;
 mod request_handler;
+mod request_host;
 mod request_matcher;
 mod route_policy;
 mod routing_builder;
@@ -50,6 +57,7 @@ mod service_endpoints;
 #[cfg(test)]
 mod tests;
 mod tls_certificates;
+mod transfer;
 mod url_path;
 mod watched_store;
 

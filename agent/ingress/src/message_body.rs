@@ -1,8 +1,8 @@
 //! The bodies of requests and responses. They are passed on as they arrive, so their size does not matter.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,11 +12,9 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tower::BoxError;
 
+use crate::connection_usage::UploadState;
 use crate::route_policy::ProxyTimeouts;
-
-/// Maximum size of the header of a message, and how much of a body waits in memory for a slow receiver. hyper's default
-/// is 400 KiB, which a single client can cause a hundred times with HTTP/2.
-pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 10;
+use crate::transfer::Transfer;
 
 /// The body of a request to an application.
 pub(crate) enum RequestBody {
@@ -29,6 +27,10 @@ pub(crate) struct UploadBody {
     body: Incoming,
     remaining_bytes: u64,
     progress: Arc<UploadProgress>,
+    /// An application that does not read can keep the body after the transfer has ended.
+    transfer: Weak<Transfer>,
+    /// The state while the client sends nothing.
+    paused_state: UploadState,
 }
 
 /// The progress of an upload. An application may answer late because the upload takes long.
@@ -71,15 +73,33 @@ impl UploadProgress {
 }
 
 impl UploadBody {
-    /// `max_bytes` limits the size of the body.
-    pub fn new(body: Incoming, max_bytes: Option<u64>) -> (Self, Arc<UploadProgress>) {
+    /// `max_bytes` limits the size of the body. `is_stream` says that pauses of the client are normal.
+    pub fn new(
+        body: Incoming,
+        max_bytes: Option<u64>,
+        transfer: &Arc<Transfer>,
+        is_stream: bool,
+    ) -> (Self, Arc<UploadProgress>) {
         let progress = Arc::new(UploadProgress {
             started_at: Instant::now(),
             last_activity: AtomicU64::new(0),
             is_finished: AtomicBool::new(body.is_end_stream()),
             is_too_large: AtomicBool::new(false),
         });
-        (Self { body, remaining_bytes: max_bytes.unwrap_or(u64::MAX), progress: progress.clone() }, progress)
+        let upload = Self {
+            body,
+            remaining_bytes: max_bytes.unwrap_or(u64::MAX),
+            progress: progress.clone(),
+            transfer: Arc::downgrade(transfer),
+            paused_state: if is_stream { UploadState::Idle } else { UploadState::WaitingForClient },
+        };
+        (upload, progress)
+    }
+
+    fn record_state(&self, state: UploadState) {
+        if let Some(transfer) = self.transfer.upgrade() {
+            transfer.record_upload(state);
+        }
     }
 
     fn check_frame(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, BoxError> {
@@ -93,6 +113,12 @@ impl UploadBody {
     }
 }
 
+impl Drop for UploadBody {
+    fn drop(&mut self) {
+        self.record_state(UploadState::Idle);
+    }
+}
+
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = BoxError;
@@ -102,8 +128,12 @@ impl Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Self::Upload(upload) = &mut *self else { return Poll::Ready(None) };
-        let Poll::Ready(frame) = Pin::new(&mut upload.body).poll_frame(cx) else { return Poll::Pending };
+        let Poll::Ready(frame) = Pin::new(&mut upload.body).poll_frame(cx) else {
+            upload.record_state(upload.paused_state);
+            return Poll::Pending;
+        };
         upload.progress.record_activity();
+        upload.record_state(UploadState::WaitingForApplication);
         if frame.is_none() || upload.body.is_end_stream() {
             upload.progress.is_finished.store(true, Ordering::Relaxed);
         }

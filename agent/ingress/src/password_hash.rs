@@ -7,7 +7,8 @@ mod sha_crypt;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use subtle::ConstantTimeEq;
 
 /// The digits of crypt(3), from 0 to 63.
 const CRYPT_DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -17,15 +18,25 @@ const MAX_PASSWORD_BYTES: usize = 512;
 
 /// Whether a password has this hash. Hashes of unknown formats match no password.
 pub(crate) fn verify_password(password: &str, hash: &str) -> bool {
-    password.len() <= MAX_PASSWORD_BYTES
-        && expected_hash(password.as_bytes(), hash).is_some_and(|expected| expected == hash)
+    if password.len() > MAX_PASSWORD_BYTES {
+        return false;
+    }
+    match hash.strip_prefix("{PLAIN}") {
+        Some(text) => is_same_secret(password, text),
+        None => {
+            expected_hash(password.as_bytes(), hash).is_some_and(|expected| is_same_secret(&expected, hash))
+        }
+    }
+}
+
+/// Compares in constant time. It compares digests, because `ct_eq` returns early for different lengths.
+fn is_same_secret(first: &str, second: &str) -> bool {
+    let [first, second] = [first, second].map(|text| digest(&SHA256, text.as_bytes()));
+    first.as_ref().ct_eq(second.as_ref()).into()
 }
 
 /// Hashes a password with the format and the salt of an existing hash.
 fn expected_hash(password: &[u8], hash: &str) -> Option<String> {
-    if let Some(text) = hash.strip_prefix("{PLAIN}") {
-        return (text.as_bytes() == password).then(|| hash.to_owned());
-    }
     if hash.starts_with("{SHA}") {
         return Some(format!("{{SHA}}{}", sha1_base64(password, b"")));
     }
@@ -94,6 +105,13 @@ mod tests {
         ] {
             assert!(verify_password(password, hash), "{hash}");
             assert!(!verify_password("wrong", hash), "{hash}");
+        }
+    }
+
+    #[test]
+    fn plain_passwords_have_to_match_completely() {
+        for password in ["", "secre", "secrets", "Secret", "{PLAIN}secret"] {
+            assert!(!verify_password(password, "{PLAIN}secret"), "{password}");
         }
     }
 

@@ -9,15 +9,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{Either, ready};
 use http::header::{CONNECTION, HeaderValue};
 use http::{Request, StatusCode, Version};
 use hyper::body::Incoming;
+use hyper::rt::Executor;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
-use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
+use tcp_connections::{
+    ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections, limit_unsent_bytes,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -27,19 +31,27 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tower::BoxError;
 
-use crate::forwarded_headers::{ClientConnection, is_trusted_proxy};
-use crate::message_body::MAX_BUFFERED_BYTES;
+use crate::client_stream::ClientStream;
+use crate::connection_usage::ConnectionUsage;
+use crate::forwarded_headers::{ClientConnection, client_address, is_trusted_proxy};
+use crate::memory_budget::{ClientLimits, MemoryBudget};
+use crate::message_limits::{
+    HTTP2_UPLOAD_WINDOW, MAX_HEADER_BYTES, MAX_HTTP2_STREAMS, MAX_REQUEST_FIELDS, TLS_SEND_BUFFER_BYTES,
+};
+use crate::paced_body::PacedBody;
 use crate::proxy_protocol::read_proxy_header;
-use crate::request_handler::RequestHandler;
+use crate::request_handler::{RequestHandler, too_many_requests};
 use crate::tls_certificates::tls_server_config;
+use crate::transfer::Transfer;
 
 /// The number of connections that are open at the same time, with those of WebSockets. Further ones wait in the
-/// kernel's queue. An idle one needs up to 40 KiB, so all together fit into the memory of a Pi.
+/// kernel's queue. The [`MemoryBudget`] allows fewer if they are busy.
 pub(crate) const MAX_CONNECTIONS: usize = 2048;
 /// The same for a client address, which may be that of a router with many devices behind it.
 pub(crate) const MAX_CONNECTIONS_PER_ADDRESS: usize = MAX_CONNECTIONS / 2;
-/// The number of requests that a connection with HTTP/2 can have at the same time.
-const MAX_HTTP2_STREAMS: u32 = 100;
+/// How much data waits in the kernel until a client can receive it. With the default of several megabytes, slow clients
+/// would use the node's memory, and their progress would show too rarely to tell them from stalled ones.
+const MAX_KERNEL_UNSENT_BYTES: u16 = 48 << 10;
 /// How many connections can wait in the kernel's queue.
 const LISTEN_BACKLOG: u32 = 1024;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -58,6 +70,7 @@ pub(crate) struct PortListeners {
     handler: Arc<RequestHandler>,
     default_certificate: Arc<CertifiedKey>,
     pub connection_limiter: ConnectionLimiter,
+    pub budget: Arc<MemoryBudget>,
     ports: BTreeMap<u16, OpenPort>,
     /// Sockets of the process that this one replaces.
     inherited_sockets: BTreeMap<u16, OwnedFd>,
@@ -79,6 +92,7 @@ impl PortListeners {
         connection_limiter: ConnectionLimiter,
     ) -> Self {
         Self {
+            budget: MemoryBudget::new(ClientLimits::default(), handler.trusted_proxies.clone()),
             handler,
             default_certificate,
             connection_limiter,
@@ -126,8 +140,13 @@ impl PortListeners {
         } else {
             None
         };
-        let server =
-            PortServer { port, tls, handler: self.handler.clone(), is_ending: self.is_ending.clone() };
+        let server = PortServer {
+            port,
+            tls,
+            handler: self.handler.clone(),
+            budget: self.budget.clone(),
+            is_ending: self.is_ending.clone(),
+        };
         let connections = self.connections.clone();
         let serve = move |stream, permit| connections.track_future(server.clone().serve(stream, permit));
         // Accepting ends with the task, and `is_ending` ends the connections.
@@ -161,6 +180,7 @@ struct PortServer {
     port: u16,
     tls: Option<Arc<ServerConfig>>,
     handler: Arc<RequestHandler>,
+    budget: Arc<MemoryBudget>,
     is_ending: CancellationToken,
 }
 
@@ -172,27 +192,58 @@ impl PortServer {
             address = proxied_client.unwrap_or(address);
         }
         let connection = ClientConnection { address, port: self.port, uses_tls: self.tls.is_some() };
-        let stream = MonitoredStream::new(stream, CLIENT_TIMEOUT, Some(permit))?;
+        let usage = ConnectionUsage::open(self.budget.clone(), connection)
+            .ok_or("the client has used up its memory")?;
+        let _end_guard = usage.end.clone().drop_guard();
+        limit_unsent_bytes(&stream, MAX_KERNEL_UNSENT_BYTES)?;
+        let stream =
+            ClientStream::new(MonitoredStream::new(stream, CLIENT_TIMEOUT, Some(permit))?, usage.clone());
+        tokio::select! {
+            result = self.serve_client(stream, usage.clone()) => result,
+            () = usage.watch_for_stalls() => Err("the client has stalled or used up its memory".into()),
+        }
+    }
+
+    /// The futures are boxed, so that a connection only has the memory of its own protocol and phase.
+    async fn serve_client(self, stream: ClientStream, usage: Arc<ConnectionUsage>) -> Result<(), BoxError> {
         let Some(tls) = self.tls else {
-            return serve_http(stream, connection, self.handler, self.is_ending).await;
+            return Box::pin(serve_http(stream, usage, self.handler, self.is_ending)).await;
         };
-        let stream = timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await??;
-        serve_http(stream, connection, self.handler, self.is_ending).await
+        let mut stream =
+            Box::pin(timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))).await??;
+        stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
+        Box::pin(serve_http(Box::new(stream), usage, self.handler, self.is_ending)).await
     }
 }
 
-fn http_server() -> auto::Builder<TokioExecutor> {
-    let mut server = auto::Builder::new(TokioExecutor::new()).title_case_headers(true);
+/// Starts the task of an HTTP/2 stream so that it can be ended. hyper calls it directly after the service has received
+/// the stream's request. A body cannot end its stream, because it is not polled while the client reads nothing.
+#[derive(Clone)]
+struct StreamExecutor(Arc<ConnectionUsage>);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        let end = self.0.lock().new_stream_end.take().unwrap_or_else(|| self.0.end.clone());
+        if !end.is_cancelled() {
+            tokio::spawn(end.run_until_cancelled_owned(Box::pin(stream)));
+        }
+    }
+}
+
+fn http_server(usage: Arc<ConnectionUsage>) -> auto::Builder<StreamExecutor> {
+    let mut server = auto::Builder::new(StreamExecutor(usage)).title_case_headers(true);
     server
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_HEADER_TIMEOUT)
-        .max_buf_size(MAX_BUFFERED_BYTES);
+        .max_headers(MAX_REQUEST_FIELDS)
+        .max_buf_size(MAX_HEADER_BYTES);
     server
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_HTTP2_STREAMS)
-        .max_send_buf_size(MAX_BUFFERED_BYTES)
+        .max_header_list_size(MAX_HEADER_BYTES as u32)
+        .initial_connection_window_size(HTTP2_UPLOAD_WINDOW)
         .keep_alive_interval(HTTP2_KEEP_ALIVE)
         .keep_alive_timeout(HTTP2_KEEP_ALIVE);
     server
@@ -200,25 +251,30 @@ fn http_server() -> auto::Builder<TokioExecutor> {
 
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    connection: ClientConnection,
+    usage: Arc<ConnectionUsage>,
     handler: Arc<RequestHandler>,
     is_ending: CancellationToken,
 ) -> Result<(), BoxError> {
+    let (server, connection) = (http_server(usage.clone()), usage.connection);
     let end = is_ending.clone();
     let (version_sender, request_versions) = watch::channel(Version::default());
     let service = service_fn(move |request: Request<Incoming>| {
-        let (handler, end) = (handler.clone(), end.clone());
         version_sender.send_replace(request.version());
-        async move {
+        let client = client_address(&connection, request.headers(), &handler.trusted_proxies);
+        let Some(transfer) = Transfer::begin(&usage, client, &request) else {
+            return Either::Left(ready(Ok(PacedBody::wrap_response(too_many_requests(), None))));
+        };
+        let (handler, end) = (handler.clone(), end.clone());
+        // Without the box, the task of a refused request would be as large as this future.
+        Either::Right(Box::pin(async move {
             let is_http1 = request.version() < Version::HTTP_2;
-            let mut response = handler.handle_request(connection, request).await;
+            let mut response = handler.handle_request(connection, request, &transfer).await;
             if is_http1 && end.is_cancelled() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, Infallible>(response)
-        }
+            Ok::<_, Infallible>(PacedBody::wrap_response(response, Some(transfer)))
+        }))
     });
-    let server = http_server();
     let mut exchange = pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let close_time = async {
         is_ending.cancelled().await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, SET_COOKIE, WWW_AUTHENTICATE};
+use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
@@ -28,10 +28,12 @@ use crate::forwarded_headers::{
 };
 use crate::message_body::{DownloadBody, RequestBody, ResponseBody, UploadBody};
 use crate::password_cache::PasswordCache;
+use crate::request_host::{host_of_authority, request_authority};
 use crate::request_matcher::RequestFacts;
 use crate::route_policy::{BasicAuth, CookieAffinity, HttpsRedirect, RoutePolicy};
 use crate::routing_builder::IngressPorts;
 use crate::routing_table::{RedirectTarget, Route, RouteAction, RoutingTable, WeightedBackend};
+use crate::transfer::Transfer;
 use crate::url_path::normalize_path;
 
 /// How long a request waits for a connection to an endpoint if it can use another one. A lost packet is repeated after
@@ -75,6 +77,7 @@ impl RequestHandler {
         &self,
         connection: ClientConnection,
         request: Request<Incoming>,
+        transfer: &Arc<Transfer>,
     ) -> Response<ResponseBody> {
         let routed = match self.find_route(connection, &request) {
             Ok(routed) => routed,
@@ -85,7 +88,7 @@ impl RequestHandler {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let mut response = match self.answer_directly(&routed, &request).await {
             Some(response) => response,
-            None => self.forward_to_backend(&routed, request).await,
+            None => self.forward_to_backend(&routed, request, transfer).await,
         };
         if let (Some(cors), Some(request_headers)) = (&policy.cors, &request_headers) {
             cors.add_headers(request_headers, response.headers_mut());
@@ -108,8 +111,12 @@ impl RequestHandler {
             return Err(Box::new(error_page(StatusCode::METHOD_NOT_ALLOWED, message)));
         }
         let uri = request.uri();
-        let host_header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-        let authority = uri.authority().map(Authority::as_str).or(host_header).unwrap_or_default().to_owned();
+        let Some(authority) = request_authority(request).map(str::to_owned) else {
+            return Err(Box::new(error_page(
+                StatusCode::BAD_REQUEST,
+                "The request needs exactly one valid host.",
+            )));
+        };
         let host = host_of_authority(&authority);
         let Some(path) = normalize_path(uri.path()) else {
             return Err(Box::new(error_page(StatusCode::BAD_REQUEST, "The address is invalid.")));
@@ -208,6 +215,7 @@ impl RequestHandler {
         &self,
         routed: &RoutedRequest,
         mut request: Request<Incoming>,
+        transfer: &Arc<Transfer>,
     ) -> Response<ResponseBody> {
         let backends = match &routed.route.action {
             RouteAction::Forward(backends) => &backends[..],
@@ -222,6 +230,9 @@ impl RequestHandler {
                 StatusCode::SERVICE_UNAVAILABLE,
                 "The application of this site is not running.",
             );
+        }
+        if !transfer.reserve_forwarding(backend.protocol).await {
+            return too_many_requests();
         }
         let policy = &routed.route.policy;
         let upgrade =
@@ -242,13 +253,16 @@ impl RequestHandler {
             head.headers.insert(http::header::UPGRADE, protocol.clone());
         }
         let candidates = self.selector.select_candidates(&backend.endpoints, preferred);
-        let (endpoint, response) =
-            match self.send_to_endpoint(&candidates, backend.protocol, policy, head, body).await {
-                Ok(answer) => answer,
-                Err(error) => return forward_error_page(&error),
-            };
+        // The future is large, and requests that wait for memory do not need it yet.
+        let send =
+            Box::pin(self.send_to_endpoint(&candidates, backend.protocol, policy, head, body, transfer));
+        let (endpoint, response) = match send.await {
+            Ok(answer) => answer,
+            Err(error) => return forward_error_page(&error),
+        };
         let mut response = match upgrade {
             Some((_, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                transfer.record_upgrade();
                 self.connect_upgraded_connections(response, client)
             }
             _ => {
@@ -322,11 +336,15 @@ impl RequestHandler {
         policy: &RoutePolicy,
         head: Parts,
         body: Incoming,
+        transfer: &Arc<Transfer>,
     ) -> Result<(SocketAddr, Response<Incoming>), ForwardError> {
         let is_repeatable =
             body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
         let repeated_head = is_repeatable.then(|| head.clone());
-        let (upload, progress) = UploadBody::new(body, policy.max_body_bytes);
+        let upload_end = (!body.is_end_stream()).then(|| transfer.connection_end());
+        // The streams of gRPC have no length, and can be silent for hours.
+        let is_stream = protocol.is_http2() && body.size_hint().exact().is_none();
+        let (upload, progress) = UploadBody::new(body, policy.max_body_bytes, transfer, is_stream);
         let send = async {
             let mut request = Request::from_parts(head, RequestBody::Upload(upload));
             // A single endpoint is tried twice, since it may have closed an idle connection.
@@ -337,7 +355,13 @@ impl RequestHandler {
                 if index + 1 < candidates.len() {
                     connect_timeout = connect_timeout.min(NEXT_CANDIDATE_DELAY);
                 }
-                let send = self.connections.send_request(endpoint, request, is_repeatable, connect_timeout);
+                let send = self.connections.send_request(
+                    endpoint,
+                    request,
+                    is_repeatable,
+                    connect_timeout,
+                    upload_end,
+                );
                 let failure = match send.await {
                     Ok(response) => return Ok((address, response)),
                     Err(failure) => failure,
@@ -382,16 +406,6 @@ impl RequestHandler {
         });
         response.map(|_| ResponseBody::empty())
     }
-}
-
-/// Returns the host without port, in lower case.
-fn host_of_authority(authority: &str) -> String {
-    let is_port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let host = match authority.rsplit_once(':') {
-        Some((host, port)) if is_port(port) => host,
-        _ => authority,
-    };
-    host.trim_end_matches('.').to_lowercase()
 }
 
 /// Selects a backend according to the weights. `random` is equally distributed.
@@ -439,6 +453,14 @@ fn unauthorized_response(auth: &BasicAuth) -> Response<ResponseBody> {
     response
 }
 
+/// The response to a client that has used up its memory. It has no body, which could wait for the client.
+pub(crate) fn too_many_requests() -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::empty());
+    *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+    response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
+    response
+}
+
 fn forward_error_page(error: &ForwardError) -> Response<ResponseBody> {
     let (status, message) = match error {
         ForwardError::Unreachable => {
@@ -453,15 +475,6 @@ fn forward_error_page(error: &ForwardError) -> Response<ResponseBody> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn hosts_have_no_port() {
-        for (authority, expected) in
-            [("A.example:8080", "a.example"), ("a.example.", "a.example"), ("[::1]:80", "[::1]"), ("", "")]
-        {
-            assert_eq!(host_of_authority(authority), expected);
-        }
-    }
 
     #[test]
     fn weights_divide_requests() {

@@ -3,5 +3,7 @@
 mod fixture;
 mod gateways;
 mod ingresses;
+mod limits;
+mod messages;
 mod protocols;
 mod restarts;

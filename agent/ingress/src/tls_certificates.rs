@@ -11,6 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use tls_trust::load_certified_key;
 use tokio::sync::watch;
 
 use crate::namespaced_name::NamespacedName;
@@ -103,7 +104,7 @@ fn parse_certificate(secret: &Secret) -> Result<Arc<CertifiedKey>, CertificateEr
         return Err(CertificateError::Missing("tls.crt"));
     }
     let key = PrivateKeyDer::from_pem_slice(text("tls.key")?)?;
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?))
+    Ok(Arc::new(load_certified_key(chain, key)?))
 }
 
 /// Creates the self-signed certificate for hosts without one.
@@ -117,5 +118,5 @@ pub(crate) fn create_default_certificate() -> Result<Arc<CertifiedKey>, Certific
     let certificate = params.self_signed(&key)?;
     let private_key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let chain = vec![certificate.der().clone()];
-    Ok(Arc::new(CertifiedKey::from_der(chain, private_key, &default_provider())?))
+    Ok(Arc::new(load_certified_key(chain, private_key)?))
 }

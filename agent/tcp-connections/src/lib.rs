@@ -10,4 +10,4 @@ mod monitored_stream;
 pub use connection_limiter::{
     ConnectionLimiter, ConnectionPermit, accept_connections, record_connection_purpose,
 };
-pub use monitored_stream::{MonitoredStream, enable_tcp_keepalive};
+pub use monitored_stream::{MonitoredStream, enable_tcp_keepalive, limit_unsent_bytes};

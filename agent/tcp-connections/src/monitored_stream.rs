@@ -9,7 +9,7 @@
 //! upload that is too large. If the socket were closed while the client still sends, the kernel would reset the
 //! connection, and the client would report this instead of the response.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::pin::Pin;
@@ -77,6 +77,23 @@ impl MonitoredStream {
 
     pub fn peer_ip(&self) -> io::Result<IpAddr> {
         Ok(self.stream.peer_addr()?.ip())
+    }
+
+    fn record_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if result.is_ready()
+            && let Some(permit) = &mut self.permit
+        {
+            permit.record_response();
+        }
+        self.start_monitoring(cx);
+        if result.is_pending() {
+            self.check_peer(cx)?;
+        }
+        result
     }
 
     /// Starts to check the other end, after data was written or the send buffer was full.
@@ -153,16 +170,16 @@ impl AsyncRead for MonitoredStream {
 impl AsyncWrite for MonitoredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        if result.is_ready()
-            && let Some(permit) = &mut self.permit
-        {
-            permit.record_response();
-        }
-        self.start_monitoring(cx);
-        if result.is_pending() {
-            self.check_peer(cx)?;
-        }
-        result
+        self.record_write(cx, result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.record_write(cx, result)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -204,6 +221,25 @@ pub fn enable_tcp_keepalive(stream: &TcpStream, peer_timeout: Duration) -> io::R
     sockopt::set_tcp_keepidle(stream, (peer_timeout / 2).max(Duration::from_secs(1)))?;
     sockopt::set_tcp_keepintvl(stream, (peer_timeout / 4).max(Duration::from_secs(1)))?;
     Ok(sockopt::set_tcp_keepcnt(stream, 3)?)
+}
+
+/// Limits the data that the kernel accepts before it can send it (tcp(7), `TCP_NOTSENT_LOWAT`). Data on its way is not
+/// limited, so the speed stays the same.
+#[allow(unsafe_code)]
+pub fn limit_unsent_bytes(stream: &TcpStream, bytes: u16) -> io::Result<()> {
+    let value = libc::c_int::from(bytes);
+    // SAFETY: the pointer is valid during the call, and the length is that of the value.
+    let result = unsafe {
+        libc::setsockopt(
+            stream.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_NOTSENT_LOWAT,
+            (&raw const value).cast(),
+            size_of::<libc::c_int>() as libc::socklen_t,
+        )
+    };
+    nix::errno::Errno::result(result)?;
+    Ok(())
 }
 
 /// Returns the time since which the other end has not responded. A running kernel responds to data and window

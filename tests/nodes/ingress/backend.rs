@@ -3,10 +3,10 @@
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-/// Pages show the name of the port, the path and the size of the request's body. `/hang` is never answered. WebSocket and
-/// gRPC messages are echoed.
+/// Pages show the name of the port, the path and the size of the request's body. `/hang` is never answered, and
+/// `/big` has 1 GiB. WebSocket and gRPC messages are echoed.
 const SERVER_SCRIPT: &str = r"
-import base64, hashlib, http.server, socketserver, threading
+import base64, hashlib, http.server, socket, socketserver, sys, threading
 
 class Application(http.server.BaseHTTPRequestHandler):
     protocol_version = 'HTTP/1.1'
@@ -18,6 +18,8 @@ class Application(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get('Content-Length', 0)))
         if self.path == '/hang':
             threading.Event().wait()
+        if self.path == '/big':
+            return self.send_big_page()
         page = f'{self.port_name} {self.path} {len(body)}'.encode()
         self.send_response(200)
         self.send_header('Content-Length', len(page))
@@ -25,6 +27,14 @@ class Application(http.server.BaseHTTPRequestHandler):
         self.wfile.write(page)
 
     do_POST = do_GET
+
+    def send_big_page(self):
+        self.send_response(200)
+        self.send_header('Content-Length', 1 << 30)
+        self.end_headers()
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        for _ in range(1 << 14):
+            self.wfile.write(bytes(1 << 16))
 
     def echo_websocket(self):
         key = self.headers['Sec-WebSocket-Key'] + '258EAFA5-E914-47DA-95CA-C5AB0DC85B11'
@@ -73,9 +83,16 @@ class Grpc(socketserver.StreamRequestHandler):
                 self.send_frame(DATA, 0, stream, bodies.pop(stream))
                 self.send_headers(END_STREAM, stream, ('grpc-status', '0'))
 
+class Server(socketserver.ThreadingTCPServer):
+    request_queue_size = 1024
+
+    def handle_error(self, request, address):
+        if not isinstance(sys.exc_info()[1], ConnectionError):
+            super().handle_error(request, address)
+
 # The readiness probe uses the port that is opened last.
 for port, handler in [(9000, Grpc), (8081, DefaultBackend), (8080, Application)]:
-    server = socketserver.ThreadingTCPServer(('0.0.0.0', port), handler)
+    server = Server(('0.0.0.0', port), handler)
     threading.Thread(target=server.serve_forever).start()
 threading.Event().wait()
 ";

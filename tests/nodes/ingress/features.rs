@@ -8,6 +8,7 @@ use tests::pods::apply_manifest;
 use tests::{TestCluster, repository_root};
 
 use super::backend::start_backend;
+use super::limits::check_memory_with_stalled_clients;
 
 /// `one.test` and `two.test` have different certificates.
 const INGRESSES: &str = r#"
@@ -128,6 +129,7 @@ fn protocols_path_types_and_annotations_work_with_real_clients() {
     // From here on, no request gets the status 404.
     check_default_backend(client);
     check_read_timeout(client);
+    check_memory_with_stalled_clients(cluster);
 }
 
 fn create_secrets(client: &IngressClient<'_>) {

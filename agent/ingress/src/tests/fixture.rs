@@ -130,7 +130,7 @@ impl TestProxy {
         Self::prepare_with_trusted_proxies(objects, ports, Vec::new())
     }
 
-    fn prepare_with_trusted_proxies(
+    pub fn prepare_with_trusted_proxies(
         objects: Vec<Value>,
         ports: IngressPorts,
         trusted_proxies: Vec<IpNet>,
@@ -141,7 +141,7 @@ impl TestProxy {
             table,
             ports,
             trusted_proxies,
-            connections: Arc::new(EndpointConnections::new().expect("TLS")),
+            connections: Arc::new(EndpointConnections::new()),
             selector: EndpointSelector::default(),
             passwords: PasswordCache::new(),
             upgraded_connections: TaskTracker::new(),
@@ -251,7 +251,13 @@ where
                 async move { Ok::<_, Infallible>(response.await) }
             });
             tokio::spawn(async move {
-                let server = auto::Builder::new(TokioExecutor::new());
+                let mut server = auto::Builder::new(TokioExecutor::new());
+                server
+                    .http1()
+                    .max_headers(1000)
+                    .http2()
+                    .max_header_list_size(1 << 20)
+                    .max_concurrent_streams(None);
                 let _ = server.serve_connection(TokioIo::new(stream), service).await;
             });
         }

@@ -47,7 +47,7 @@ fn create_certificate(name: &str, host: &str, alpn_protocol: &str) -> (Value, Ar
     (secret, Arc::new(config))
 }
 
-async fn connect_with_tls(
+pub(super) async fn connect_with_tls(
     proxy: &TestProxy,
     config: &Arc<ClientConfig>,
     host: &'static str,
@@ -56,7 +56,7 @@ async fn connect_with_tls(
     TlsConnector::from(config.clone()).connect(ServerName::try_from(host).unwrap(), stream).await
 }
 
-fn ingress_with_tls(name: &str, host: &str, secret: &str) -> Value {
+pub(super) fn ingress_with_tls(name: &str, host: &str, secret: &str) -> Value {
     let mut ingress = ingress(name, &[], &[(host, "Prefix", "/", "web")]);
     ingress["spec"]["tls"] = json!([{"hosts": [host], "secretName": secret}]);
     ingress

@@ -1,0 +1,274 @@
+//! Clients that send too many requests or stall, and those that only look similar.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use h2::client::{ResponseFuture, SendRequest};
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Frame, Incoming};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::fixture::{TestProxy, free_port, ingress, service, start_server};
+use crate::memory_budget::{ClientLimits, MemoryBudget};
+use crate::routing_builder::IngressPorts;
+
+const NEVER: Duration = Duration::from_secs(3600);
+const SOON: Duration = Duration::from_millis(300);
+const LIMITS: ClientLimits = ClientLimits {
+    total_bytes: 4 << 20,
+    stall_timeout: NEVER,
+    shortage_stall_timeout: NEVER,
+    queue_timeout: NEVER,
+};
+static PART: [u8; 16 << 10] = [7; 16 << 10];
+
+/// A proxy that trusts 127.0.0.1. The hosts `web` and `grpc` have the same application, with HTTP/1 and HTTP/2. It reads
+/// the request, and sends as many parts as the path says. `/poll` waits for `answer_polls`. The host `echo` upgrades
+/// the connection and returns all data.
+struct LimitedProxy {
+    proxy: TestProxy,
+    /// Has a receiver for each request that the application still works on.
+    open_requests: watch::Sender<()>,
+    answer_polls: CancellationToken,
+}
+
+impl LimitedProxy {
+    async fn start(limits: ClientLimits) -> Self {
+        let (open_requests, answer_polls) = (watch::Sender::new(()), CancellationToken::new());
+        let (requests, polls) = (open_requests.clone(), answer_polls.clone());
+        let port = start_server(move |request: Request<Incoming>| {
+            let (is_open, polls) = (requests.subscribe(), polls.clone());
+            async move {
+                let path = request.uri().path().to_owned();
+                let _ = request.into_body().collect().await;
+                if path == "/poll" {
+                    polls.cancelled().await;
+                }
+                let parts = stream::iter(0..path[1..].parse::<u32>().unwrap_or(0)).map(move |_| {
+                    let _ = &is_open;
+                    Ok::<_, Infallible>(Frame::data(Bytes::from_static(&PART)))
+                });
+                Response::new(StreamBody::new(parts))
+            }
+        })
+        .await;
+        let ingresses = vec![
+            ingress("web", &[], &[("web", "Prefix", "/", "web"), ("echo", "Prefix", "/", "echo")]),
+            ingress("grpc", &[("backend-protocol", "GRPC")], &[("grpc", "Prefix", "/", "web")]),
+        ];
+        let objects = [ingresses, service("web", &[port]), service("echo", &[start_echo().await])].concat();
+        let ports = IngressPorts { http: free_port(), https: free_port() };
+        let trusted = vec!["127.0.0.1/32".parse().unwrap()];
+        let mut proxy = TestProxy::prepare_with_trusted_proxies(objects, ports, trusted.clone());
+        proxy.listeners.budget = MemoryBudget::new(limits, trusted);
+        proxy.open_ports();
+        Self { proxy, open_requests, answer_polls }
+    }
+
+    /// Connects for a client with the PROXY protocol, or without a client as an HTTP proxy.
+    async fn connect(&self, client: Option<&str>, first_bytes: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(self.proxy.http_address()).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let header = client.map(|client| format!("PROXY TCP6 {client} ::1 5000 80\r\n")).unwrap_or_default();
+        stream.write_all((header + first_bytes).as_bytes()).await.unwrap();
+        stream
+    }
+
+    /// A stream that is not read does not block the others.
+    async fn connect_http2(&self, client: Option<&str>) -> SendRequest<Bytes> {
+        let mut builder = h2::client::Builder::new();
+        let handshake =
+            builder.initial_connection_window_size(1 << 30).handshake(self.connect(client, "").await);
+        let (sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        sender
+    }
+
+    async fn upgrade(&self) -> TcpStream {
+        let request = "GET / HTTP/1.1\r\nhost: echo\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+        let mut stream = self.connect(Some("192.0.2.1"), request).await;
+        read_header(&mut stream).await;
+        stream
+    }
+
+    async fn wait_for_used_bytes(&self, is_expected: impl Fn(usize) -> bool) {
+        while !is_expected(self.proxy.listeners.budget.used_bytes()) {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+}
+
+async fn start_echo() -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                read_header(&mut stream).await;
+                stream
+                    .write_all(b"HTTP/1.1 101 Switching\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n")
+                    .await?;
+                let (mut reader, mut writer) = stream.split();
+                tokio::io::copy(&mut reader, &mut writer).await
+            });
+        }
+    });
+    port
+}
+
+async fn read_header(stream: &mut TcpStream) -> String {
+    let mut header = Vec::new();
+    while !header.ends_with(b"\r\n\r\n") {
+        header.push(stream.read_u8().await.unwrap());
+    }
+    String::from_utf8(header).unwrap()
+}
+
+/// `client` only counts on the connection of an HTTP proxy.
+async fn get(sender: &SendRequest<Bytes>, client: &str, url: &str) -> ResponseFuture {
+    let request = Request::get(url).header("x-forwarded-for", client).body(()).unwrap();
+    sender.clone().ready().await.unwrap().send_request(request, true).unwrap().0
+}
+
+/// Returns the length of a successful response.
+async fn download(response: ResponseFuture) -> Result<usize, h2::Error> {
+    let (head, mut body) = response.await?.into_parts();
+    assert_eq!(head.status, StatusCode::OK);
+    let mut length = 0;
+    while let Some(data) = body.data().await.transpose()? {
+        length += data.len();
+        body.flow_control().release_capacity(data.len())?;
+    }
+    Ok(length)
+}
+
+async fn within_a_minute(test: impl Future<Output = ()>) {
+    timeout(Duration::from_secs(60), test).await.expect("the test ends");
+}
+
+#[tokio::test]
+async fn unread_downloads_are_limited_for_each_client() {
+    for (host, uses_proxy_protocol) in [("web", true), ("grpc", true), ("web", false)] {
+        let proxy = LimitedProxy::start(ClientLimits { queue_timeout: SOON, ..LIMITS }).await;
+        let mut responses = Vec::new();
+        for client in ["2001:db8::1", "2001:db8::2", "2001:db8::3"] {
+            let sender = proxy.connect_http2(uses_proxy_protocol.then_some(client)).await;
+            let mut requests = Vec::new();
+            for _ in 0..50 {
+                requests.push(get(&sender, client, &format!("http://{host}/100000")).await);
+            }
+            responses.extend(join_all(requests).await.into_iter().map(Result::unwrap));
+        }
+        let count = |status| responses.iter().filter(|response| response.status() == status).count();
+        let (served, refused) = (count(StatusCode::OK), count(StatusCode::TOO_MANY_REQUESTS));
+        assert!((10..50).contains(&served) && served + refused == 150, "{host}: {served} and {refused}");
+        let other = "2001:db8:0:1::1";
+        let sender = proxy.connect_http2(uses_proxy_protocol.then_some(other)).await;
+        let requests = join_all((0..5).map(|_| get(&sender, other, "http://web/2"))).await;
+        for length in join_all(requests.into_iter().map(download)).await {
+            assert_eq!(length.unwrap(), 2 * PART.len());
+        }
+    }
+}
+
+/// Browsers behind one router request more images than fit into their share.
+#[tokio::test]
+async fn requests_wait_until_their_client_has_room() {
+    let proxy = LimitedProxy::start(LIMITS).await;
+    let mut downloads = Vec::new();
+    for _ in 0..2 {
+        let sender = proxy.connect_http2(Some("192.0.2.1")).await;
+        for _ in 0..25 {
+            downloads.push(download(get(&sender, "", "http://web/8").await));
+        }
+    }
+    within_a_minute(async {
+        for length in join_all(downloads).await {
+            assert_eq!(length.unwrap(), 8 * PART.len());
+        }
+        proxy.wait_for_used_bytes(|bytes| bytes == 0).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stalled_transfers_end_and_silent_ones_continue() {
+    let proxy =
+        LimitedProxy::start(ClientLimits { stall_timeout: SOON, shortage_stall_timeout: SOON, ..LIMITS })
+            .await;
+    let client = Some("192.0.2.1");
+    within_a_minute(async {
+        let mut idle_websocket = proxy.upgrade().await;
+        let mut long_poll = proxy.connect(client, "GET /poll HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let mut sender = proxy.connect_http2(client).await;
+        let call = Request::post("http://grpc/0").body(()).unwrap();
+        let (grpc_response, mut grpc_stream) = sender.send_request(call, false).unwrap();
+
+        let unread_stream = get(&sender, "", "http://web/100000").await;
+        let mut unread = proxy.connect(client, "GET /100000 HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let mut upload =
+            proxy.connect(client, "POST /0 HTTP/1.1\r\nhost: web\r\ncontent-length: 9\r\n\r\nx").await;
+        let mut unread_websocket = proxy.upgrade().await;
+        while unread_websocket.write_all(&PART).await.is_ok() {}
+        assert_eq!(upload.read(&mut [0]).await.unwrap_or(0), 0);
+        while proxy.open_requests.receiver_count() != 2 {
+            sleep(Duration::from_millis(5)).await;
+        }
+        assert_eq!(download(unread_stream).await.unwrap_err().reason(), Some(h2::Reason::CANCEL));
+        let _ = unread.read_to_end(&mut Vec::new()).await;
+
+        idle_websocket.write_u8(7).await.unwrap();
+        assert_eq!(idle_websocket.read_u8().await.unwrap(), 7);
+        proxy.answer_polls.cancel();
+        assert!(read_header(&mut long_poll).await.starts_with("HTTP/1.1 200"));
+        grpc_stream.send_data(Bytes::new(), true).unwrap();
+        download(grpc_response).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stalled_connections_make_room_in_a_shortage() {
+    let proxy = LimitedProxy::start(ClientLimits { shortage_stall_timeout: SOON, ..LIMITS }).await;
+    within_a_minute(async {
+        let mut long_poll = proxy.connect(Some("192.0.2.1"), "GET /poll HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let sender = proxy.connect_http2(Some("192.0.2.1")).await;
+        let requests = join_all((0..60).map(|_| get(&sender, "", "http://web/100000"))).await;
+        assert!(join_all(requests).await.iter().any(Result::is_err), "the connection is closed");
+        proxy.wait_for_used_bytes(|bytes| bytes < 100 << 10).await;
+        proxy.answer_polls.cancel();
+        assert!(read_header(&mut long_poll).await.starts_with("HTTP/1.1 200"));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn incomplete_headers_are_charged() {
+    let proxy = LimitedProxy::start(LIMITS).await;
+    let header = format!("GET / HTTP/1.1\r\ncookie: {}", "x".repeat(60 << 10));
+    let connections = join_all((0..10).map(|_| proxy.connect(Some("192.0.2.1"), &header))).await;
+    within_a_minute(async {
+        proxy.wait_for_used_bytes(|bytes| bytes >= 10 * header.len()).await;
+        drop(connections);
+        proxy.wait_for_used_bytes(|bytes| bytes == 0).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn downloads_stay_complete_when_their_buffers_grow() {
+    let proxy = LimitedProxy::start(LIMITS).await;
+    let sender = proxy.connect_http2(Some("192.0.2.1")).await;
+    for url in ["http://web/300", "http://grpc/300"] {
+        assert_eq!(download(get(&sender, "", url).await).await.unwrap(), 300 * PART.len());
+    }
+    assert_eq!(proxy.proxy.get("web", "/300").await.body.len(), 300 * PART.len());
+}

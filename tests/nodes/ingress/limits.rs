@@ -1,0 +1,74 @@
+//! The memory of the ingress process while one address opens many connections that stall.
+
+use tests::TestCluster;
+use tests::pods::apply_manifest;
+
+const MAX_MEMORY_KIB: u64 = 64 << 10;
+
+const INGRESS: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: limits}
+spec:
+  rules:
+  - host: limits.test
+    http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: backend, port: {name: application}}}}]}
+";
+
+/// Opens 1000 connections that send the same bytes and read nothing. Ends when the node has closed half of them.
+const STALLING_CLIENT: &str = r"
+import resource, select, socket, sys, time
+
+address, kind = sys.argv[1:]
+frame = lambda kind, flags, stream, data=b'': len(data).to_bytes(3, 'big') + bytes([kind, flags]) + stream.to_bytes(4, 'big') + data
+get_big = b'\x82\x86\x04\x04/big\x01\x0blimits.test'
+preface = b'PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n' + frame(4, 0, 0) + frame(4, 1, 0)
+request = {
+    'http2-downloads': preface + b''.join(frame(1, 5, 2 * index + 1, get_big) for index in range(100)),
+    'download': b'GET /big HTTP/1.1\r\nHost: limits.test\r\n\r\n',
+    'upload': b'POST / HTTP/1.1\r\nHost: limits.test\r\nContent-Length: 9\r\n\r\nx',
+    'header': b'GET / HTTP/1.1\r\nCookie: ' + b'x' * 60000,
+}[kind]
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
+connections, ends = [], select.poll()
+for _ in range(1000):
+    connection = socket.create_connection((address, 80), timeout=60)
+    connections.append(connection)
+    ends.register(connection, select.POLLRDHUP)
+    try:
+        connection.sendall(request)
+    except ConnectionError:
+        pass
+deadline = time.monotonic() + 50
+while len(ends.poll(0)) < 500:
+    assert time.monotonic() < deadline, 'the connections stay open'
+    time.sleep(0.1)
+";
+
+/// Needs the Service `backend`.
+pub fn check_memory_with_stalled_clients(cluster: &TestCluster) {
+    apply_manifest(cluster, INGRESS);
+    cluster.write_file("stalling_client.py", STALLING_CLIENT);
+    let (address, directory) = (cluster.node_address(1), cluster.working_dir_on_host(1));
+    let page = format!("curl -sS --max-time 30 --noproxy '*' -H 'Host: limits.test' http://{address}/");
+    cluster.wait_for_output(1, &page, "application / 0", 60);
+    for kind in ["http2-downloads", "header", "upload", "download"] {
+        let command =
+            format!("/usr/bin/python3 -B {}/stalling_client.py {address} {kind}", directory.display());
+        std::thread::scope(|scope| {
+            let stalling_client = scope.spawn(|| cluster.run("lan", &command));
+            while !stalling_client.is_finished() {
+                assert_eq!(
+                    cluster.run(1, &page),
+                    "application / 0",
+                    "another address is served during {kind}"
+                );
+            }
+        });
+        let peak = cluster.run(1, "awk '/^VmHWM/ {print $2}' /proc/$(pgrep -f '^[^ ]* ingress [{]')/status");
+        let peak: u64 = peak.trim().parse().expect(&peak);
+        println!("peak memory after {kind}: {peak} KiB");
+        assert!(peak < MAX_MEMORY_KIB, "the ingress process had {peak} KiB during {kind}");
+        cluster.wait_for_output("lan", &page, "application / 0", 60);
+    }
+}
