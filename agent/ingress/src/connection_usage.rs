@@ -88,8 +88,9 @@ impl UsageState {
     }
 
     fn update_input_charge(&mut self) {
-        let bytes = self.input_bytes.max(self.retained_input_bytes);
-        self.input_charge.resize(bytes.saturating_sub(INCLUDED_INPUT_BYTES));
+        let bytes = self.input_bytes.max(self.retained_input_bytes).saturating_sub(INCLUDED_INPUT_BYTES);
+        // The read buffer grows by doubling.
+        self.input_charge.resize(bytes + bytes.min(MAX_HEADER_BYTES));
     }
 }
 

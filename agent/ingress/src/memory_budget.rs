@@ -1,7 +1,7 @@
 //! Divides a fixed amount of memory among the clients.
 //!
 //! Connections, requests and buffers are charged to their client with an estimate of their size. A client's share is
-//! half of what the other clients leave, so memory remains for the next one.
+//! 60 % of what the other clients leave, so memory remains for the next one.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -29,7 +29,7 @@ pub(crate) struct ClientLimits {
 impl Default for ClientLimits {
     fn default() -> Self {
         Self {
-            total_bytes: 48 << 20,
+            total_bytes: 40 << 20,
             stall_timeout: Duration::from_secs(60),
             shortage_stall_timeout: Duration::from_secs(3),
             queue_timeout: Duration::from_secs(30),
@@ -166,7 +166,7 @@ impl MemoryBudget {
         let own_bytes = accounts.clients.get(&client).map_or(0, |account| account.bytes);
         let left_by_others = self.limits.total_bytes.saturating_sub(accounts.total_bytes - own_bytes);
         let share = match client {
-            ClientKey::Network(_) => left_by_others / 2,
+            ClientKey::Network(_) => left_by_others / 5 * 3,
             ClientKey::TrustedProxy(_) => left_by_others,
         };
         own_bytes + bytes <= share / 16 * purpose as usize
@@ -259,12 +259,12 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_half_of_what_others_leave() {
+    fn clients_get_a_part_of_what_others_leave() {
         let budget = budget();
         let addresses =
             ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "10.0.0.1", "::ffff:10.0.0.1", "10.9.0.1"];
         let charges = addresses.map(|address| take_all(&budget, address, SingleRequest));
-        assert_eq!(charges.each_ref().map(Vec::len), [64, 0, 32, 16, 0, 16]);
+        assert_eq!(charges.each_ref().map(Vec::len), [76, 0, 31, 12, 0, 8]);
         drop(charges);
         assert!(budget.used_bytes() == 0 && budget.lock().clients.is_empty());
     }
@@ -274,7 +274,7 @@ mod tests {
         let budget = budget();
         let charges = [ParallelRequest, Connection, SingleRequest]
             .map(|purpose| take_all(&budget, "10.0.0.1", purpose));
-        assert_eq!(charges.each_ref().map(Vec::len), [44, 16, 4]);
+        assert_eq!(charges.each_ref().map(Vec::len), [52, 20, 4]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -283,7 +283,7 @@ mod tests {
         let mut charges = take_all(&budget, "10.0.0.1", ParallelRequest);
         let client = charges[0].client();
         let wait = || budget.charge_in_order(client, ParallelRequest, 1000);
-        let (first, second, ()) = tokio::join!(biased; wait(), wait(), async { charges.truncate(43) });
+        let (first, second, ()) = tokio::join!(biased; wait(), wait(), async { charges.truncate(51) });
         assert!(first.is_some() && second.is_none());
     }
 }

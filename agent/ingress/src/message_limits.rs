@@ -21,7 +21,7 @@ pub(crate) const TLS_SEND_BUFFER_BYTES: usize = 17 << 10;
 /// An idle connection or WebSocket.
 pub(crate) const CONNECTION_BYTES: usize = 24 << 10;
 /// Received data up to this size is part of [`CONNECTION_BYTES`].
-pub(crate) const INCLUDED_INPUT_BYTES: usize = 16 << 10;
+pub(crate) const INCLUDED_INPUT_BYTES: usize = 4 << 10;
 /// A stream's entries in the tables of an HTTP/2 connection, which never shrink.
 pub(crate) const HTTP2_STREAM_BYTES: usize = 1536;
 /// The task of a request, without its header.

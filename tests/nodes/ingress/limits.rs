@@ -3,7 +3,8 @@
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-const MAX_MEMORY_KIB: u64 = 64 << 10;
+/// Leaves 12 of 64 MiB for the program of a release build.
+const MAX_MEMORY_KIB: u64 = 52 << 10;
 
 const INGRESS: &str = "
 apiVersion: networking.k8s.io/v1
@@ -52,6 +53,13 @@ pub fn check_memory_with_stalled_clients(cluster: &TestCluster) {
     let (address, directory) = (cluster.node_address(1), cluster.working_dir_on_host(1));
     let page = format!("curl -sS --max-time 30 --noproxy '*' -H 'Host: limits.test' http://{address}/");
     cluster.wait_for_output(1, &page, "application / 0", 60);
+    let process = format!("/proc/{}", cluster.run(1, "pgrep -f '^[^ ]* ingress [{]'").trim());
+    let read_kib = |field: &str| -> u64 {
+        let text = cluster.run(1, &format!("awk '/^{field}:/ {{print $2}}' {process}/status"));
+        text.trim().parse().expect(&text)
+    };
+    // The pages of the program are shared with the agent, and a debug build has 60 MB of them.
+    let mut program_kib = read_kib("RssFile");
     for kind in ["http2-downloads", "header", "upload", "download"] {
         let command =
             format!("/usr/bin/python3 -B {}/stalling_client.py {address} {kind}", directory.display());
@@ -65,10 +73,12 @@ pub fn check_memory_with_stalled_clients(cluster: &TestCluster) {
                 );
             }
         });
-        let peak = cluster.run(1, "awk '/^VmHWM/ {print $2}' /proc/$(pgrep -f '^[^ ]* ingress [{]')/status");
-        let peak: u64 = peak.trim().parse().expect(&peak);
-        println!("peak memory after {kind}: {peak} KiB");
-        assert!(peak < MAX_MEMORY_KIB, "the ingress process had {peak} KiB during {kind}");
-        cluster.wait_for_output("lan", &page, "application / 0", 60);
+        program_kib = program_kib.max(read_kib("RssFile"));
+        let peak_kib = read_kib("VmHWM") - program_kib;
+        println!("peak memory after {kind}: {peak_kib} KiB");
+        assert!(peak_kib < MAX_MEMORY_KIB, "the ingress process had {peak_kib} KiB during {kind}");
+        cluster.wait_until("the connections are closed", 60, |cluster| {
+            (cluster.run(1, &format!("ls {process}/fd")).lines().count() < 100).then_some(())
+        });
     }
 }

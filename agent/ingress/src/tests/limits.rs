@@ -23,7 +23,7 @@ use crate::routing_builder::IngressPorts;
 const NEVER: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(300);
 const LIMITS: ClientLimits = ClientLimits {
-    total_bytes: 4 << 20,
+    total_bytes: 3500 << 10,
     stall_timeout: NEVER,
     shortage_stall_timeout: NEVER,
     queue_timeout: NEVER,
