@@ -30,11 +30,10 @@ use crate::fault_registry::FaultRegistry;
 use crate::membership_loss::MembershipStatus;
 use crate::node_client::NodeClient;
 use crate::pod_network::NodePodNetwork;
+use crate::store_space::QUOTA_FAULT;
 
 /// How long the leader may take to answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The only warning of a leader that concerns all nodes.
-const STORE_QUOTA_CHECK: &str = "store-quota";
 
 /// Finds the faults that a node knows without asking another one. It is cheap to clone.
 #[derive(Clone)]
@@ -114,7 +113,7 @@ impl NodeHealthCheck {
 
 /// Returns a fault of the leader if it affects the other nodes.
 fn as_cluster_fault(leader: &str, fault: NodeFault) -> Option<NodeFault> {
-    (stops_api_or_writes(&fault) || fault.name == STORE_QUOTA_CHECK)
+    (stops_api_or_writes(&fault) || fault.name == QUOTA_FAULT)
         .then(|| NodeFault { message: format!("on the leader {leader}, {}", fault.message), ..fault })
 }
 
@@ -145,7 +144,7 @@ mod tests {
     fn only_faults_of_the_api_and_the_store_affect_other_nodes() {
         let message = |name, impact| as_cluster_fault("a", fault(name, impact)).map(|fault| fault.message);
         assert_eq!(message("disk-full", FaultImpact::Writes).unwrap(), "on the leader a, it failed");
-        assert!(message(STORE_QUOTA_CHECK, FaultImpact::Warning).is_some());
+        assert!(message(QUOTA_FAULT, FaultImpact::Warning).is_some());
         assert_eq!(message("kubelet", FaultImpact::Pods), None);
         assert_eq!(message("network-policy", FaultImpact::Warning), None);
     }

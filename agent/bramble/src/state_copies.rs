@@ -328,7 +328,10 @@ impl StateCopyTask {
     async fn copy_state(&self, newest_copy: Option<&StateCopy>) -> Result<()> {
         let known_revision = match newest_copy {
             // A damaged copy is replaced.
-            Some(copy) => CopySummary::read(copy, self.fetcher.exporter.kv.space()).await.ok().map(|summary| summary.revision),
+            Some(copy) => CopySummary::read(copy, self.fetcher.exporter.kv.space())
+                .await
+                .ok()
+                .map(|summary| summary.revision),
             None => None,
         };
         match (self.fetcher.fetch_if_changed(known_revision).await?, newest_copy) {

@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 const MEMORY_DIVISOR: u64 = 8;
 /// The system's own objects need some MiB. A snapshot for a follower has to fit into one message.
 const QUOTA_RANGE: (u64, u64) = (16 * MIB, store::MAX_MESSAGE_BYTES as u64 / 2);
-const QUOTA_FAULT: &str = "store-quota";
+pub const QUOTA_FAULT: &str = "store-quota";
 const DISK_FAULT: &str = "disk-full";
 
 /// Sets the quota for the memory of this node, before the store is used. The returned task keeps it up to date.
@@ -136,8 +136,6 @@ fn disk_fault(status: &StoreStatus) -> Option<NodeFault> {
             (FaultImpact::Writes, "the disks of the voters are full, so new objects and changes are refused")
         }
         (_, DiskSpace::Available) => return None,
-        // The error itself is reported with the status of Raft.
-        _ if status.disk_error.is_some() => return None,
         (_, DiskSpace::Unwritable) => {
             (FaultImpact::Warning, "the disk of this node is full or does not respond")
         }

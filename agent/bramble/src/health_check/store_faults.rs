@@ -25,11 +25,9 @@ pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, fault
             "replica",
             halt.map(|text| NodeFault::with_log_remedy("replica", FaultImpact::Writes, text)),
         );
-        let disk_fault = current.disk_error.as_deref().map(disk_fault);
-        for name in ["disk", "disk-full"] {
-            faults.set(name, disk_fault.clone().filter(|fault| fault.name == name));
-        }
-        let is_waiting = current.leading && current.last_index > current.committed && disk_fault.is_none();
+        faults.set("disk", current.disk_error.as_deref().and_then(disk_fault));
+        let is_waiting =
+            current.leading && current.last_index > current.committed && current.disk_error.is_none();
         if !is_waiting || waiting.is_none_or(|(committed, _)| committed != current.committed) {
             faults.clear(COMMIT_CHECK);
             waiting = is_waiting.then(|| (current.committed, Instant::now()));
@@ -50,17 +48,11 @@ pub async fn record_store_faults(mut status: watch::Receiver<StoreStatus>, fault
     }
 }
 
-fn disk_fault(error: &str) -> NodeFault {
+/// A full disk is reported by `store_space`.
+fn disk_fault(error: &str) -> Option<NodeFault> {
     let message = format!("this node cannot write the cluster's state ({error})");
-    if error.contains("No space left") {
-        return NodeFault::new("disk-full", FaultImpact::Writes, message, "delete files on its disk");
-    }
-    NodeFault::new(
-        "disk",
-        FaultImpact::Writes,
-        message,
-        "look for errors of its card with `kube-config check`",
-    )
+    let remedy = "look for errors of its card with `kube-config check`";
+    (!error.contains("No space left")).then(|| NodeFault::new("disk", FaultImpact::Writes, message, remedy))
 }
 
 #[cfg(test)]
