@@ -117,7 +117,7 @@ async fn yaml_errors_name_the_line() {
     assert!(message.contains("too large") || message.contains("repetition limit"), "{message}");
     let (_, message) =
         post_yaml(&server, format!("data: {}", "[1,".repeat(200_000))).await.expect_failure(400);
-    assert!(message.contains("send it as JSON"), "{message}");
+    assert!(message.contains("recursion limit exceeded"), "{message}");
     let (_, message) =
         post_yaml(&server, format!("data: {}{}", "[".repeat(500), "]".repeat(500))).await.expect_failure(400);
     assert!(message.contains("deeper than 100 levels") || message.contains("recursion"), "{message}");
