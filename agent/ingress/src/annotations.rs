@@ -63,6 +63,8 @@ pub(crate) struct BasicAuthAnnotations {
 pub(crate) struct AnnotationProblem {
     pub reason: &'static str,
     pub message: String,
+    /// Whether requests get an error because of the annotation.
+    pub is_refusal: bool,
 }
 
 /// Why an annotation has no effect.
@@ -114,12 +116,22 @@ impl IngressAnnotations {
             annotations.get(WAIVER_ANNOTATION).into_iter().flat_map(|list| parse_list(list)).collect();
         let verify_client = annotations.get(&format!("{NGINX_DOMAIN}/auth-tls-verify-client"));
         let has_client_certificates_off = verify_client.is_some_and(|value| value.trim() == "off");
+        let backend_protocol = annotations.get(&format!("{NGINX_DOMAIN}/backend-protocol"));
+        let has_tls_backend = backend_protocol
+            .and_then(|value| BackendProtocol::from_annotation(value.trim()))
+            .is_some_and(BackendProtocol::uses_tls);
         for (key, value) in annotations {
             let Some((dialect, name)) = split_key(key) else { continue };
             let (name, value) = (name.to_lowercase(), value.trim());
             let result = match (dialect, name.as_str()) {
                 (_, "configuration-snippet" | "server-snippet" | "location-snippets" | "server-snippets") => {
                     parsed.read_snippet(key, value, &mut partial)
+                }
+                // ingress-nginx also ends TLS itself unless a flag is set. Charts name the protocol for this case.
+                (AnnotationDialect::IngressNginx, "ssl-passthrough") if has_tls_backend => {
+                    partial.requires_tls |= parse_bool(value).unwrap_or(false);
+                    partial.ignored.push(key.clone());
+                    Ok(())
                 }
                 (AnnotationDialect::IngressNginx, name) => {
                     parsed.read_nginx_annotation(name, value, &mut partial)
@@ -174,9 +186,10 @@ impl IngressAnnotations {
                 ("UnsupportedAnnotation", format!("has directives that are not supported ({})", join(names)))
             }
         };
-        let consequence = if matches!(error, AnnotationError::Invalid(_)) {
+        let (is_harmless, is_waived) = (matches!(error, AnnotationError::Invalid(_)), waived.contains(&key));
+        let consequence = if is_harmless {
             String::new()
-        } else if waived.contains(&key) {
+        } else if is_waived {
             format!(": the Ingress is served, because {WAIVER_ANNOTATION} names it")
         } else {
             self.refusal = self.refusal.max(Some(scope));
@@ -190,7 +203,7 @@ impl IngressAnnotations {
             )
         };
         let message = format!("the annotation {key} {problem}{consequence}");
-        self.problems.push(AnnotationProblem { reason, message });
+        self.problems.push(AnnotationProblem { reason, message, is_refusal: !is_harmless && !is_waived });
     }
 
     fn read_snippet(
@@ -223,8 +236,8 @@ impl IngressAnnotations {
         let (has_http, has_https) = (has_item(["web", "http"]), has_item(["websecure", "https"]));
         let parse_switch = || parse_bool(value).map_err(|_| AnnotationError::Unsupported);
         match name {
-            // This selects the controller.
-            "class" => {}
+            // These select the controller. The chart of GitLab sets the second one.
+            "class" | "provider" => {}
             // Other entry points can be ports that only some clients reach.
             "router.entrypoints" | "frontend-entry-points" if has_http || has_https => {
                 self.is_http_only = !has_https;
@@ -309,7 +322,8 @@ impl IngressAnnotations {
             // No route of a canary exists, so its other annotations refuse nothing.
             let message =
                 format!("the annotation {NGINX_DOMAIN}/canary is not supported: the Ingress is not served");
-            self.problems = vec![AnnotationProblem { reason: "UnsupportedAnnotation", message }];
+            self.problems =
+                vec![AnnotationProblem { reason: "UnsupportedAnnotation", message, is_refusal: false }];
             return;
         }
         if !partial.ignored.is_empty() {
@@ -317,7 +331,11 @@ impl IngressAnnotations {
                 "these annotations are not supported and have no effect: {}",
                 partial.ignored.join(", ")
             );
-            self.problems.push(AnnotationProblem { reason: "UnsupportedAnnotation", message });
+            self.problems.push(AnnotationProblem {
+                reason: "UnsupportedAnnotation",
+                message,
+                is_refusal: false,
+            });
         }
         self.is_http_only &= !partial.requires_tls;
         self.policy.https_redirect = if partial.force_ssl_redirect || partial.requires_tls {
@@ -353,7 +371,11 @@ impl IngressAnnotations {
                     "the annotation {NGINX_DOMAIN}/auth-secret is \"{secret}\", but has to be the name of a Secret in the \
                      namespace of the Ingress: all requests for its paths get an error"
                 );
-                self.problems.push(AnnotationProblem { reason: "InvalidAnnotation", message });
+                self.problems.push(AnnotationProblem {
+                    reason: "InvalidAnnotation",
+                    message,
+                    is_refusal: true,
+                });
             }
             let realm = partial.auth_realm.unwrap_or_else(|| "Authentication Required".to_owned());
             self.basic_auth = Some(BasicAuthAnnotations { secret, format: partial.auth_format, realm });

@@ -34,6 +34,8 @@ use crate::{EVENT_COMPONENT, GATEWAY_CONTROLLER_NAME};
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 /// Problems that end within this time are not reported: charts create an Ingress before its Service or Secret.
 const PROBLEM_DELAY: Duration = Duration::from_secs(10);
+/// Events expire after an hour. That of a refused Ingress is renewed, because it has the only advice for the user.
+const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(50 * 60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Manages Ingresses and Gateways, forever.
@@ -45,7 +47,7 @@ pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts) {
     let (events, event_writer) = EventRecorder::new(client.clone());
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
     let (objects, mut changes) = RouteObjectWatch::start(&client);
-    let mut reporter = ProblemReporter { events, problems: HashMap::new() };
+    let mut reporter = ProblemReporter { events, schedule: ProblemSchedule::default() };
     while changes.next().await.is_some() {
         let Some(routes) = objects.current_objects() else { continue };
         if is_idle(&routes) {
@@ -230,36 +232,71 @@ fn node_addresses(nodes: &ObjectStore<Node>) -> Vec<String> {
 /// Records an event for each problem that persists.
 struct ProblemReporter {
     events: EventRecorder,
-    /// The current problems by object and message, with their first time and whether they were reported.
-    problems: HashMap<(String, String), (Instant, bool)>,
+    schedule: ProblemSchedule,
 }
 
 impl ProblemReporter {
     /// Returns when the next event is due.
     fn report(&mut self, problems: Vec<RoutingProblem>) -> Option<Instant> {
-        let now = Instant::now();
-        let mut current_problems = HashMap::new();
-        let mut next_report = None;
-        for problem in problems {
-            let key = (problem.object.uid.clone().unwrap_or_default(), problem.message.clone());
-            let (since, is_reported) = self.problems.get(&key).copied().unwrap_or((now, false));
-            let is_due = since + PROBLEM_DELAY <= now;
-            if is_due && !is_reported {
-                self.events.record(ApiEvent {
-                    source: EventSource { component: Some(EVENT_COMPONENT.to_owned()), host: None },
-                    involved_object: Box::new(problem.object),
-                    is_warning: true,
-                    reason: problem.reason.into(),
-                    message: problem.message,
-                    annotations: Default::default(),
-                });
-            }
-            if !is_due {
-                next_report = next_report.into_iter().chain([since + PROBLEM_DELAY]).min();
-            }
-            current_problems.insert(key, (since, is_due));
+        for problem in self.schedule.take_due(problems, Instant::now()) {
+            self.events.record(ApiEvent {
+                source: EventSource { component: Some(EVENT_COMPONENT.to_owned()), host: None },
+                involved_object: Box::new(problem.object),
+                is_warning: true,
+                reason: problem.reason.into(),
+                message: problem.message,
+                annotations: Default::default(),
+            });
         }
-        self.problems = current_problems;
-        next_report
+        self.schedule.next_time()
+    }
+}
+
+/// The time of the next event, if there is one, for each current problem. The key is the object's UID and the message.
+#[derive(Default)]
+struct ProblemSchedule(HashMap<(String, String), Option<Instant>>);
+
+impl ProblemSchedule {
+    /// Replaces the current problems, and returns those that need an event now.
+    fn take_due(&mut self, mut problems: Vec<RoutingProblem>, now: Instant) -> Vec<RoutingProblem> {
+        let previous = std::mem::take(&mut self.0);
+        problems.retain(|problem| {
+            let key = (problem.object.uid.clone().unwrap_or_default(), problem.message.clone());
+            let time = previous.get(&key).copied().unwrap_or(Some(now + PROBLEM_DELAY));
+            let is_due = time.is_some_and(|time| time <= now);
+            let next_time =
+                if is_due { problem.is_refusal.then(|| now + REFUSAL_REPORT_INTERVAL) } else { time };
+            self.0.insert(key, next_time).is_none() && is_due
+        });
+        problems
+    }
+
+    fn next_time(&self) -> Option<Instant> {
+        self.0.values().flatten().min().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_refusals_are_reported_again() {
+        let problems = [("tuning", false), ("refusal", true)].map(|(message, is_refusal)| RoutingProblem {
+            object: Default::default(),
+            reason: "UnsupportedAnnotation",
+            message: message.to_owned(),
+            is_refusal,
+        });
+        let (mut schedule, start) = (ProblemSchedule::default(), Instant::now());
+        for (seconds, expected, next_seconds) in
+            [(0, &[][..], 10), (10, &problems[..], 3010), (11, &[], 3010), (3010, &problems[1..], 6010)]
+        {
+            let due = schedule.take_due(problems.to_vec(), start + Duration::from_secs(seconds));
+            assert_eq!(due, expected, "after {seconds} s");
+            assert_eq!(schedule.next_time(), Some(start + Duration::from_secs(next_seconds)));
+        }
+        schedule.take_due(problems[..1].to_vec(), start + Duration::from_secs(3011));
+        assert_eq!(schedule.next_time(), None);
     }
 }

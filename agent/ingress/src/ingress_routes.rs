@@ -12,12 +12,12 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 
 use self::paths::IngressPath;
 use crate::INGRESS_CONTROLLER_NAME;
-use crate::annotations::{IngressAnnotations, RefusalScope};
+use crate::annotations::{AnnotationProblem, IngressAnnotations, RefusalScope};
 use crate::namespaced_name::NamespacedName;
 use crate::password_file::PasswordFile;
 use crate::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, compile_regex};
 use crate::route_policy::{BasicAuth, HttpsRedirect, RoutePolicy};
-use crate::routing_builder::{IngressRuleKey, RoutingBuilder, SecretProblem};
+use crate::routing_builder::{IngressRuleKey, RoutingBuilder, RoutingProblem, SecretProblem};
 use crate::routing_table::{RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
 use crate::service_endpoints::ServicePortRef;
 use crate::url_path::{PathRewrite, UrlRedirect, is_url};
@@ -54,8 +54,8 @@ pub(crate) fn is_default_class(class: &IngressClass) -> bool {
 pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
     let mut annotations = IngressAnnotations::parse(ingress);
     let object = object_reference(ingress);
-    for problem in std::mem::take(&mut annotations.problems) {
-        builder.report_problem(&object, problem.reason, problem.message);
+    for AnnotationProblem { reason, message, is_refusal } in std::mem::take(&mut annotations.problems) {
+        builder.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal });
     }
     let Some(spec) = ingress.spec.as_ref().filter(|_| !annotations.is_canary) else { return };
     let name = NamespacedName::from_metadata(&ingress.metadata);
@@ -112,15 +112,14 @@ impl IngressTranslation<'_, '_> {
         let mut all_hosts = Vec::new();
         for rule in spec.rules.iter().flatten() {
             let host = rule.host.as_deref().unwrap_or_default().to_lowercase();
-            let mut hosts = vec![host.clone()];
-            hosts.extend(self.annotations.server_aliases.iter().cloned());
+            self.builder.add_host_aliases(&host, &self.annotations.server_aliases);
             for path in rule.http.iter().flat_map(|http| &http.paths) {
-                self.add_path(&hosts, path);
+                self.add_path(&host, path);
             }
             if self.annotations.redirects_from_www && !host.is_empty() {
                 self.add_www_redirect(&host);
             }
-            all_hosts.extend(hosts);
+            all_hosts.push(host);
         }
         // A default backend beside rules is only for their hosts.
         if all_hosts.is_empty() && spec.default_backend.is_some() {
@@ -154,10 +153,10 @@ impl IngressTranslation<'_, '_> {
         }
     }
 
-    fn add_path(&mut self, hosts: &[String], rule: &HTTPIngressPath) {
-        let path = IngressPath::new(rule);
+    fn add_path(&mut self, host: &str, rule: &HTTPIngressPath) {
+        let (hosts, path) = (&[host.to_owned()], IngressPath::new(rule));
         let key = IngressRuleKey {
-            host: hosts.first().cloned().unwrap_or_default(),
+            host: host.to_owned(),
             path: path.text.to_owned(),
             is_exact: path.is_exact,
             is_http_only: self.annotations.is_http_only,

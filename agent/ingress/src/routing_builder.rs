@@ -38,6 +38,8 @@ pub(crate) struct RoutingProblem {
     pub object: ObjectReference,
     pub reason: &'static str,
     pub message: String,
+    /// Whether requests get an error because of an annotation.
+    pub is_refusal: bool,
 }
 
 /// What makes two rules of Ingresses duplicates.
@@ -49,6 +51,13 @@ pub(crate) struct IngressRuleKey {
     pub is_http_only: bool,
 }
 
+/// A route of an Ingress for one host.
+struct HostRoute {
+    host: String,
+    route: Arc<Route>,
+    is_http_only: bool,
+}
+
 /// Collects routes, and the problems of the objects that define them.
 pub(crate) struct RoutingBuilder<'a> {
     pub ports: IngressPorts,
@@ -57,6 +66,8 @@ pub(crate) struct RoutingBuilder<'a> {
     certificates: &'a mut CertificateCache,
     table: RoutingTable,
     ingress_rules: BTreeMap<IngressRuleKey, ObjectReference>,
+    ingress_routes: Vec<HostRoute>,
+    host_aliases: BTreeMap<String, BTreeSet<String>>,
     pub wanted_secrets: BTreeSet<NamespacedName>,
     /// Whether a route needs a Secret that was not read yet.
     pub has_unknown_secrets: bool,
@@ -77,6 +88,8 @@ impl<'a> RoutingBuilder<'a> {
             certificates,
             table: RoutingTable::default(),
             ingress_rules: BTreeMap::new(),
+            ingress_routes: Vec::new(),
+            host_aliases: BTreeMap::new(),
             wanted_secrets: BTreeSet::new(),
             has_unknown_secrets: false,
             problems: Vec::new(),
@@ -84,6 +97,11 @@ impl<'a> RoutingBuilder<'a> {
     }
 
     pub fn finish(mut self) -> (RoutingTable, BTreeSet<NamespacedName>, Vec<RoutingProblem>) {
+        for HostRoute { host, route, is_http_only } in std::mem::take(&mut self.ingress_routes) {
+            for alias in self.host_aliases.get(&host).cloned().unwrap_or_default() {
+                self.add_to_ingress_ports(&alias, &route, is_http_only);
+            }
+        }
         self.table.sort_routes();
         self.certificates.retain(&self.wanted_secrets);
         (self.table, self.wanted_secrets, self.problems)
@@ -113,12 +131,27 @@ impl<'a> RoutingBuilder<'a> {
         }
     }
 
+    /// Gives a host further names. They get the routes of all its Ingresses, because one of them may protect a path.
+    pub fn add_host_aliases(&mut self, host: &str, aliases: &[String]) {
+        for alias in aliases.iter().filter(|alias| *alias != host) {
+            self.host_aliases.entry(host.to_owned()).or_default().insert(alias.clone());
+        }
+    }
+
     /// Adds a route to the ports of Ingresses.
     pub fn add_ingress_route(&mut self, hosts: &[String], route: &Arc<Route>, is_http_only: bool) {
+        for host in hosts {
+            self.add_to_ingress_ports(host, route, is_http_only);
+            self.ingress_routes.push(HostRoute { host: host.clone(), route: route.clone(), is_http_only });
+        }
+    }
+
+    fn add_to_ingress_ports(&mut self, host: &str, route: &Arc<Route>, is_http_only: bool) {
         let https = (!is_http_only).then_some((self.ports.https, true));
         for (number, uses_tls) in [(self.ports.http, false)].into_iter().chain(https) {
-            let Some(port) = self.port(number, uses_tls) else { continue };
-            hosts.iter().for_each(|host| port.add_route(host, route.clone()));
+            if let Some(port) = self.port(number, uses_tls) {
+                port.add_route(host, route.clone());
+            }
         }
     }
 
@@ -143,7 +176,7 @@ impl<'a> RoutingBuilder<'a> {
     }
 
     pub fn report_problem(&mut self, object: &ObjectReference, reason: &'static str, message: String) {
-        self.problems.push(RoutingProblem { object: object.clone(), reason, message });
+        self.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal: false });
     }
 
     /// Reports a problem with a Secret, unless the Secret was only not read yet.

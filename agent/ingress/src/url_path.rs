@@ -88,7 +88,8 @@ pub(crate) enum PathRewrite {
         prefix: String,
         replacement: String,
     },
-    /// Expands `$1` in the template to the first group of the pattern. The template may contain a query.
+    /// Expands `$1` in the template to the first group of the pattern, and `$uri` to the path. The template may contain
+    /// a query.
     ExpandCaptures {
         pattern: Regex,
         template: String,
@@ -104,7 +105,13 @@ impl PathRewrite {
                 append_query(replace_prefix(path, prefix, &encode_filter_path(replacement)), query)
             }
             Self::ExpandCaptures { pattern, template } => match capture_groups(pattern, path) {
-                Some(groups) => append_query(expand_template(template, &groups, |_| None), query),
+                Some(groups) => {
+                    // With `..`, the path could leave the directory that the template puts before it.
+                    let normalized = encode_path(&normalize_path_bytes(path).unwrap_or_default());
+                    let variable =
+                        |name: &str| matches!(name, "uri" | "request_uri").then_some(normalized.as_str());
+                    append_query(expand_template(template, &groups, variable), query)
+                }
                 None => append_query(path.to_owned(), query),
             },
         };
@@ -332,6 +339,7 @@ mod tests {
             "/index.php?page=a%26b&v=2&x=1"
         );
         assert_eq!(rewrite("^/api", "/", "/api/users", Some("x")), "/?x");
+        assert_eq!(rewrite("", "/bucket$uri", "/a/../b%20c", Some("x")), "/bucket/b%20c?x");
         assert_eq!(rewrite("^/api", "/a?", "/api", Some("x")), "/a");
         assert_eq!(rewrite("^/(.*)-(.*)", "/$2/$1", "/%FF%C3%A9-%E9%FEb", None), "/%E9%FEb/%FF%C3%A9");
     }

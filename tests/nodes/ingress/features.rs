@@ -122,6 +122,7 @@ fn protocols_path_types_and_annotations_work_with_real_clients() {
     check_grpc(client);
     check_redirects(client);
     check_body_size(client);
+    check_early_response(client);
     check_basic_auth(client);
     check_allow_list(client);
     check_protected_paths(client);
@@ -253,6 +254,16 @@ fn check_body_size(client: &IngressClient<'_>) {
     assert_eq!(client.fetch_status(&upload(1025)), "413");
 }
 
+/// The application refuses an upload without reading it.
+fn check_early_response(client: &IngressClient<'_>) {
+    client.cluster.run(1, "truncate -s 30M large");
+    let request = client.https_arguments("one.test", "/refuse");
+    for version in ["--http1.1", "--http2"] {
+        let upload = format!("{version} -H Expect: -X POST -T {}/large {request}", client.directory);
+        assert_eq!(client.fetch_status(&upload), "401", "{version}");
+    }
+}
+
 fn check_basic_auth(client: &IngressClient<'_>) {
     let annotations = [("auth-type", "basic"), ("auth-secret", "users"), ("auth-realm", "Staff")];
     create_annotated_ingress(client.cluster, "private", &annotations);
@@ -281,11 +292,12 @@ fn check_allow_list(client: &IngressClient<'_>) {
 /// The node gets the Ingresses in order, so it has the protected paths when it serves the last one.
 fn check_protected_paths(client: &IngressClient<'_>) {
     let (allow_list, regex) = (("allowlist-source-range", "10.9.9.0/24"), ("use-regex", "true"));
+    let alias = ("server-alias", "alias.test");
     for (name, path, annotations) in [
         ("admin", ("Prefix", "/admin"), &[allow_list][..]),
         ("escape", ("Prefix", "/my%20files"), &[allow_list]),
         ("look-ahead", ("ImplementationSpecific", "/api/(?!public)"), &[allow_list, regex]),
-        ("catch-all", ("ImplementationSpecific", "/(.*)"), &[regex, ("rewrite-target", "/$1")]),
+        ("catch-all", ("ImplementationSpecific", "/(.*)"), &[regex, ("rewrite-target", "/$1"), alias]),
     ] {
         create_ingress(client.cluster, name, "pair.test", path, annotations);
     }
@@ -293,7 +305,9 @@ fn check_protected_paths(client: &IngressClient<'_>) {
     for (path, status) in
         [("/admin/x", "403"), ("/ADMIN", "403"), ("/my%20files/x", "403"), ("/api/x", "503")]
     {
-        assert_eq!(client.fetch_status(&format!("http://pair.test{path}")), status, "{path}");
+        for host in ["pair.test", "alias.test"] {
+            assert_eq!(client.fetch_status(&format!("http://{host}{path}")), status, "{host}{path}");
+        }
     }
 }
 

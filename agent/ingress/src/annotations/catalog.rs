@@ -27,22 +27,22 @@ const CONTROLLER_DOMAINS: &str = "
     haproxy-ingress.github.io router.openshift.io konghq.com projectcontour.io contour.heptio.com apisix.apache.org
     ingress.cilium.io ingress.pomerium.io getambassador.io higress.io bunkerweb.io ngrok.com ingress.citrix.com
     ingress.appscode.com voyager.appscode.com ingress.bluemix.net networking.gke.io ingress.gcp.kubernetes.io
-    alb.networking.azure.io oci-native-ingress.oraclecloud.com";
+    alb.networking.azure.io oci-native-ingress.oraclecloud.com ingress.alb.yc.io ingress.zlab.co.jp ako.vmware.com tyk.io";
 
-/// The starts of keys whose prefix is missing or is also used by other programs: Traefik 1, Skipper and GCE.
-const CONTROLLER_KEY_STARTS: [&str; 3] = ["traefik.", "zalando.org/", "kubernetes.io/ingress."];
+/// The starts of keys whose prefix is missing or is also used by other programs: Traefik 1, EasyHAProxy, Skipper and GCE.
+const CONTROLLER_KEY_STARTS: [&str; 4] =
+    ["traefik.", "easyhaproxy.", "zalando.org/", "kubernetes.io/ingress."];
 
 /// Annotations of ingress-nginx. The options of `auth-url` and `auth-tls-secret` have no effect without these two, and
 /// `satisfy` can only let more clients in. The last lines have names from older versions, and settings of its ConfigMap
-/// that charts set as annotations.
+/// that charts set as annotations. Their patterns also cover its own buffers and timeouts.
 const HARMLESS_NGINX_NAMES: &str = "
     affinity-canary-behavior affinity-mode load-balance service-upstream session-cookie-* upstream-hash-by*
     auth-always-set-cookie auth-cache-duration auth-cache-key auth-keepalive* auth-method auth-proxy-set-headers
     auth-request-redirect auth-response-headers auth-signin auth-signin-redirect-param satisfy
     auth-tls-error-page auth-tls-pass-certificate-to-upstream auth-tls-verify-depth
     canary-* mirror-* stream-snippet modsecurity-transaction-id
-    client-body-buffer-size connection-proxy-header http2-push-preload proxy-buffer* proxy-busy-buffers-size
-    proxy-http-version proxy-max-temp-file-size proxy-next-upstream* proxy-request-buffering
+    connection-proxy-header proxy-http-version proxy-max-temp-file-size proxy-next-upstream*
     custom-headers custom-http-errors default-backend disable-proxy-intercept-errors fastcgi-*
     preserve-trailing-slash proxy-cookie-domain proxy-cookie-path proxy-redirect-from proxy-redirect-to
     relative-redirects use-port-in-redirects
@@ -51,9 +51,11 @@ const HARMLESS_NGINX_NAMES: &str = "
     limit-whitelist
     proxy-ssl-ciphers proxy-ssl-name proxy-ssl-protocols proxy-ssl-secret proxy-ssl-server-name proxy-ssl-verify-depth
     ssl-ciphers ssl-prefer-server-ciphers
-    add-base-url base-url-scheme enable-influxdb global-rate-limit* grpc-backend influxdb-* secure-backends
-    upstream-max-fails *-timeout *-buffers *-buffer-size client-max-body-size enable-brotli gzip-* use-gzip hsts*
-    keep-alive* upstream-keepalive-* limit-req-status-code limit-conn-status-code server-tokens use-http2 *websocket*";
+    add-base-url base-url-scheme enable-influxdb grpc-backend influxdb-* secure-backends
+    upstream-max-fails *timeout* *buffer* *body-size *body_size *brotli* *gzip* enable-compression hsts* *http2*
+    keep-alive* upstream-keepalive-* limit-req-* limit-conn-* *rate-limit* *ratelimit* server-tokens *websocket*
+    compute-full-forwarded-for enable-real-ip enable-underscores-in-headers use-forwarded-headers proxy-cache*
+    ssl-protocols ssl-services ssl-session-*";
 
 /// Annotations of Traefik 2 and 3, of Traefik 1, and then the tuning that other controllers have under similar names.
 const HARMLESS_OTHER_NAMES: &str = "
@@ -61,9 +63,9 @@ const HARMLESS_OTHER_NAMES: &str = "
     affinity app-root auth-realm browser-xss-filter circuit-breaker-expression content-security-policy
     content-type-nosniff custom-browser-xss-value custom-frame-options-value custom-response-headers error-pages
     force-hsts frame-deny hsts* is-development load-balancer-* max-conn-* preserve-host priority protocol proxy-headers
-    public-key redirect-permanent referrer-policy responseforwarding-flushinterval rewrite-target rule-type
+    public-key redirect-permanent referrer-policy responseforwarding-flushinterval
     service-weights session-cookie-* ssl-proxy-headers ssl-redirect* ssl-temporary-redirect
-    traefik.backend.* traefik.frontend.passhostheader traefik.frontend.priority traefik.frontend.rule.type
+    traefik.backend.* traefik.frontend.passhostheader traefik.frontend.priority
     *timeout* *buffer* *body-size *rate-limit* *ratelimit* limit-connections limit-rps limit-rpm limit-req-* *websocket*
     *keepalive* *retries retry-on health-check* healthcheck-* load-balance lb-method balance-algorithm *maxconn*
     max-conns max-fails cookie-persistence backend-protocol secure-backends ssl-services grpc-services server-tokens
@@ -75,6 +77,9 @@ const HARMLESS_OTHER_NAMES: &str = "
 const SWITCH_NAMES: &str = "
     auth-tls-verify-client enable-global-auth enable-modsecurity enable-owasp-core-rules lua-resty-waf proxy-ssl-verify
     ssl-passthrough";
+
+/// Annotations that restrict nothing if they are empty, as templates of charts leave them.
+const OPTIONAL_NAMES: &str = "auth-snippet auth-tls-secret auth-url modsecurity-snippet plugins router.entrypoints router.middlewares router.tls.options";
 
 /// Annotations that their controllers apply to whole hosts.
 const HOST_NAMES: &str = "server-snippet* auth-tls-* router.tls.options client-ca";
@@ -98,10 +103,15 @@ pub(super) fn split_key(key: &str) -> Option<(AnnotationDialect, &str)> {
 pub(super) fn is_harmless(dialect: AnnotationDialect, name: &str, value: &str) -> bool {
     let is_value = |expected: &str| value.eq_ignore_ascii_case(expected);
     match name {
-        "router.middlewares" => value.is_empty(),
+        _ if value.is_empty() && is_listed(OPTIONAL_NAMES, name) => true,
         // Other matchers can expose fewer paths.
-        "router.pathmatcher" => is_value("PathPrefix"),
-        "modsecurity-snippet" => value.is_empty() || is_value("SecRuleEngine Off"),
+        "router.pathmatcher" | "rule-type" | "traefik.frontend.rule.type" => {
+            is_value("PathPrefix") || is_value("PathPrefixStrip")
+        }
+        // Other targets can confine clients to a directory.
+        "rewrite-target" => ["", "/", "/$1", "/$2"].contains(&value),
+        "scheme" => is_value("internet-facing"),
+        "modsecurity-snippet" => is_value("SecRuleEngine Off"),
         _ if is_listed(SWITCH_NAMES, name) => ["false", "f", "0", "off"].into_iter().any(is_value),
         _ => match dialect {
             AnnotationDialect::IngressNginx => is_listed(HARMLESS_NGINX_NAMES, name),

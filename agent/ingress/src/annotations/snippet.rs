@@ -18,7 +18,11 @@ const HARMLESS_DIRECTIVES: &str = "
     chunked_transfer_encoding client_max_body_size keepalive* *_timeout *_buffers *_buffer_size *_buffers_size *_buffering
     proxy_max_temp_file_size proxy_http_version proxy_redirect proxy_cookie_* proxy_cache* proxy_no_cache
     proxy_next_upstream* proxy_pass_header proxy_intercept_errors proxy_ssl_server_name proxy_ssl_name sub_filter*
-    limit_rate* limit_req* limit_conn* underscores_in_headers ignore_invalid_headers port_in_redirect absolute_redirect";
+    limit_rate* limit_req* limit_conn* underscores_in_headers ignore_invalid_headers port_in_redirect absolute_redirect
+    error_page rewrite_log http2_* *_socket_keepalive proxy_headers_hash_* proxy_ignore_* proxy_force_ranges
+    proxy_pass_request_headers proxy_temp_file_write_size proxy_ssl_session_reuse ssl_session_* ssl_stapling* resolver";
+/// A location with only these directives has no purpose but to hide its paths.
+const PASSIVE_DIRECTIVES: &str = "access_log error_log log_not_found allow";
 const RESPONSE_HEADER_DIRECTIVES: &str = "add_header more_set_headers more_clear_headers proxy_hide_header";
 /// A snippet that changed these headers would damage the connection.
 const CONNECTION_HEADERS: &str = "connection upgrade content-length transfer-encoding te keep-alive";
@@ -92,7 +96,8 @@ impl SnippetTranslation<'_> {
     fn add_directive(&mut self, directive: &Directive) -> DirectiveSupport {
         let RoutePolicy { request_headers, response_headers, .. } = &mut *self.policy;
         match (directive.name.as_str(), &arguments(directive)[..]) {
-            ("location", _) => self.add_location(directive),
+            ("location", words) => self.add_location(words, &directive.block),
+            ("if", _) if !is_harmless(directive) => self.add_condition(directive),
             ("rewrite", [pattern, target, flag @ ..]) => self.add_rewrite(pattern, target, flag),
             ("add_header", [name, value] | [name, value, "always"]) => match parse_header(name, value) {
                 Some(header) => {
@@ -123,23 +128,41 @@ impl SnippetTranslation<'_> {
         }
     }
 
+    /// Supports the conditions that redirect public files, and those that answer CORS preflights.
+    fn add_condition(&mut self, directive: &Directive) -> DirectiveSupport {
+        let block = &directive.block;
+        match condition_words(directive)[..] {
+            ["$uri" | "$request_uri", operator @ ("=" | "~" | "~*"), path]
+                if is_public_path(path) && only_returns(block, StatusCode::is_redirection) =>
+            {
+                self.add_location(&[operator, path], block)
+            }
+            ["$request_method", "=", "OPTIONS"] if only_returns(block, StatusCode::is_success) => {
+                DirectiveSupport::Harmless
+            }
+            _ => DirectiveSupport::Unsupported,
+        }
+    }
+
     /// Requests for a location that neither refuses nor redirects them take the routes of the Ingress.
-    fn add_location(&mut self, location: &Directive) -> DirectiveSupport {
-        let words = arguments(location);
-        let Some((kind, path)) = parse_location(&words) else { return DirectiveSupport::Unsupported };
+    fn add_location(&mut self, words: &[&str], block: &[Directive]) -> DirectiveSupport {
         let is_public = words.last().is_some_and(|path| is_public_path(path));
-        let has_exceptions = location.block.iter().any(|directive| directive.name == "allow");
+        let Some((kind, path)) = parse_location(words) else {
+            let is_harmless = is_public && only_returns(block, StatusCode::is_redirection);
+            return if is_harmless { DirectiveSupport::Harmless } else { DirectiveSupport::Unsupported };
+        };
+        let has_exceptions = block.iter().any(|directive| directive.name == "allow");
         let mut action = None;
-        for directive in &location.block {
+        for directive in block {
             let new_action = match (directive.name.as_str(), &arguments(directive)[..]) {
                 ("deny", ["all"]) if !has_exceptions => Some(refusal(StatusCode::FORBIDDEN)),
                 ("internal", []) => Some(refusal(StatusCode::NOT_FOUND)),
-                ("return", words) => parse_return(words),
+                ("return", words) => parse_return(words, &path),
                 _ => None,
             };
             let support = match directive.name.as_str() {
                 _ if new_action.is_some() => DirectiveSupport::Implemented,
-                "location" => self.add_location(directive),
+                "location" => self.add_location(&arguments(directive), &directive.block),
                 "return" | "rewrite" | "try_files" | "proxy_pass" | "proxy_set_header" if is_public => {
                     DirectiveSupport::Harmless
                 }
@@ -151,25 +174,31 @@ impl SnippetTranslation<'_> {
         }
         match action {
             Some(action) => self.locations.push(SnippetLocation { path, action, kind }),
-            // In nginx, such a location hides its paths, because it passes nothing to the application.
-            None if !is_public => return DirectiveSupport::Unsupported,
+            None if is_public => {}
+            // In nginx, a location hides its paths if it passes nothing to the application.
+            None if block.iter().all(|directive| is_listed(PASSIVE_DIRECTIVES, &directive.name)) => {
+                return DirectiveSupport::Unsupported;
+            }
             None => {}
         }
         DirectiveSupport::Implemented
     }
 
-    /// A rewrite of other paths can hide a page, or confine clients to a directory.
+    /// Supports rewrites of public files, and redirects of single pages. Other rewrites can hide a page, or confine
+    /// clients to a directory.
     fn add_rewrite(&mut self, pattern: &str, target: &str, flag: &[&str]) -> DirectiveSupport {
-        if !is_public_path(pattern) {
+        let is_public = is_public_path(pattern);
+        if !is_public && !is_single_page(pattern) {
             return DirectiveSupport::Unsupported;
         }
+        let skipped = if is_public { DirectiveSupport::Harmless } else { DirectiveSupport::Unsupported };
         let status = match flag {
             ["permanent"] => StatusCode::MOVED_PERMANENTLY,
             _ if flag == ["redirect"] || is_url(target) => StatusCode::FOUND,
-            _ => return DirectiveSupport::Harmless,
+            _ => return skipped,
         };
         let Some(regex) = compile_regex(pattern).ok().filter(|_| has_only_known_variables(target)) else {
-            return DirectiveSupport::Harmless;
+            return skipped;
         };
         let redirect =
             UrlRedirect { target: target.to_owned(), status, rewrite_pattern: Some(regex.clone()) };
@@ -187,12 +216,47 @@ fn arguments(directive: &Directive) -> Vec<&str> {
     directive.arguments.iter().map(String::as_str).collect()
 }
 
-fn is_harmless(directive: &Directive) -> bool {
-    match directive.name.as_str() {
-        "allow" => directive.arguments == ["all"],
-        "if" => directive.block.iter().all(is_harmless),
-        name => is_listed(HARMLESS_DIRECTIVES, name) || is_listed(RESPONSE_HEADER_DIRECTIVES, name),
+/// Returns the arguments of `if` without their parentheses.
+fn condition_words(directive: &Directive) -> Vec<&str> {
+    let mut words = arguments(directive);
+    if let Some(first) = words.first_mut() {
+        *first = first.strip_prefix('(').unwrap_or(*first);
     }
+    if let Some(last) = words.last_mut() {
+        *last = last.strip_suffix(')').unwrap_or(*last);
+    }
+    words.retain(|word| !word.is_empty());
+    words
+}
+
+fn is_harmless(directive: &Directive) -> bool {
+    match (directive.name.as_str(), &arguments(directive)[..]) {
+        ("allow", words) => words == ["all"],
+        ("if", _) => directive.block.iter().all(is_harmless),
+        // ingress-nginx selects the backend with such variables. Others only act through further directives.
+        ("set", [variable, _]) => !variable.starts_with("$proxy_"),
+        ("proxy_set_header", [name, value]) => {
+            let name = name.to_lowercase();
+            is_listed(CONNECTION_HEADERS, &name) || is_set_by_proxy(&name, value)
+        }
+        (name, _) => is_listed(HARMLESS_DIRECTIVES, name) || is_listed(RESPONSE_HEADER_DIRECTIVES, name),
+    }
+}
+
+/// Whether each directive is harmless, or returns an accepted status.
+fn only_returns(block: &[Directive], is_accepted: fn(&StatusCode) -> bool) -> bool {
+    block.iter().all(|directive| match (directive.name.as_str(), directive.arguments.first()) {
+        ("return", Some(status)) => status.parse().is_ok_and(|status: StatusCode| is_accepted(&status)),
+        _ => is_harmless(directive),
+    })
+}
+
+/// Whether an expression such as `^(/app)$` matches one page. A redirect of more could take those of other Ingresses.
+fn is_single_page(pattern: &str) -> bool {
+    let path = pattern.strip_prefix('^').and_then(|rest| rest.strip_suffix('$'));
+    path.is_some_and(|path| {
+        path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.()?".contains(&byte))
+    })
 }
 
 /// Whether a path or an expression only matches files that exist for all clients.
@@ -214,11 +278,16 @@ fn parse_location(words: &[&str]) -> Option<(LocationKind, PathMatcher)> {
     Some((kind, PathMatcher::Regex { regex: compile_regex(&pattern).ok()?, source: pattern }))
 }
 
-fn parse_return(words: &[&str]) -> Option<RouteAction> {
+fn parse_return(words: &[&str], location: &PathMatcher) -> Option<RouteAction> {
     let status: StatusCode = words.first()?.parse().ok()?;
     match words {
         [_, target] if status.is_redirection() && has_only_known_variables(target) => {
-            let redirect = UrlRedirect { target: (*target).to_owned(), status, rewrite_pattern: None };
+            let (target, rewrite_pattern) = match location {
+                // The target can have groups. Unlike a rewrite, it does not get the query, which `?` drops.
+                PathMatcher::Regex { regex, .. } => (format!("{target}?"), Some(regex.clone())),
+                _ => ((*target).to_owned(), None),
+            };
+            let redirect = UrlRedirect { target, status, rewrite_pattern };
             Some(RouteAction::Redirect(RedirectTarget::Url(redirect)))
         }
         // For this status, nginx closes the connection.
@@ -257,6 +326,12 @@ fn set_header(changes: &mut HeaderChanges, name: &str, value: &str) -> Directive
     DirectiveSupport::Implemented
 }
 
+/// Whether the application gets a request header with this value anyway. `name` is in lower case.
+fn is_set_by_proxy(name: &str, value: &str) -> bool {
+    (value.starts_with('$') && is_listed(FORWARDED_HEADERS, name))
+        || value == format!("$http_{}", name.replace('-', "_"))
+}
+
 /// An application trusts a header that the snippet sets. If its value is unknown, that of the client must not arrive.
 fn set_request_header(changes: &mut HeaderChanges, name: &str, value: &str) -> DirectiveSupport {
     let name = name.to_lowercase();
@@ -266,7 +341,7 @@ fn set_request_header(changes: &mut HeaderChanges, name: &str, value: &str) -> D
     if !value.contains('$') {
         return set_header(changes, &name, value);
     }
-    if is_listed(FORWARDED_HEADERS, &name) || value == format!("$http_{}", name.replace('-', "_")) {
+    if is_set_by_proxy(&name, value) {
         return DirectiveSupport::Implemented;
     }
     set_header(changes, &name, "");

@@ -69,7 +69,7 @@ const HARMLESS_OTHERS: &str = "
     traefik.ingress.kubernetes.io/router.tls.certresolver traefik.ingress.kubernetes.io/router.tls.domains.0.main
     traefik.ingress.kubernetes.io/router.observability.traceVerbosity traefik.ingress.kubernetes.io/service.sticky.cookie
     traefik.ingress.kubernetes.io/router.respondingtimeouts.readtimeout traefik.ingress.kubernetes.io/rate-limit
-    traefik.frontend.rule.type ingress.kubernetes.io/proxy-body-size ingress.kubernetes.io/ssl-redirect
+    ingress.kubernetes.io/proxy-body-size ingress.kubernetes.io/ssl-redirect
     nginx.org/client-max-body-size nginx.org/websocket-services haproxy.org/timeout-server haproxy.org/rate-limit-requests
     projectcontour.io/response-timeout alb.ingress.kubernetes.io/target-type kubernetes.io/ingress.global-static-ip-name";
 
@@ -82,20 +82,47 @@ fn harmless_annotations_are_served_with_an_event() {
         ("ssl-passthrough", "false"),
         ("proxy-ssl-verify", "off"),
         ("traefik.ingress.kubernetes.io/router.pathmatcher", "PathPrefix"),
+        ("traefik.frontend.rule.type", "PathPrefixStrip"),
+        ("ingress.kubernetes.io/rewrite-target", "/"),
+        ("auth-url", ""),
+        ("traefik.ingress.kubernetes.io/router.entrypoints", ""),
+        ("rate-limit-window", "1m"),
+        ("client_max_body_size", "1g"),
+        ("use-forwarded-headers", "true"),
+        ("server-snippet", "location /upload { client_max_body_size 1g; }"),
+        ("server-snippet", "location ~* \\.css$ { expires 1d; add_header Cache-Control public; }"),
+        (
+            "server-snippets",
+            "location / { proxy_set_header Upgrade $http_upgrade; proxy_set_header Host $host; }",
+        ),
+        ("server-snippet", "location ~ ^/\\.well-known/(?!acme-challenge) { return 301 /index.php$uri; }"),
+        ("configuration-snippet", "if ($http_origin ~ a) { set $cors 1; } if ($cors) { add_header A b; }"),
+        ("configuration-snippet", "if ($request_method = 'OPTIONS') { add_header A b; return 204; }"),
         ("configuration-snippet", "proxy_buffer_size 8k; if ($http_origin) { add_header Vary Origin; }"),
     ];
     for annotation in names.map(|name| (name, "1")).chain(switches) {
         let parsed = parse(&[annotation]);
         assert_eq!((parsed.refusal, parsed.problems.len()), (None, 1), "{annotation:?}");
         assert!(parsed.problems[0].message.contains(annotation.0), "{:?}", parsed.problems);
+        assert!(!parsed.problems[0].is_refusal, "{annotation:?}");
     }
     assert_eq!(parse(&[("auth-tls-secret", "shop/ca"), ("auth-tls-verify-client", "off")]).refusal, None);
+}
+
+/// The charts of Argo CD and of the Kubernetes Dashboard have these annotations.
+#[test]
+fn passthrough_to_a_backend_with_tls_is_served_only_with_tls() {
+    let parsed = parse(&[("ssl-passthrough", "true"), ("backend-protocol", "HTTPS")]);
+    assert_eq!((parsed.refusal, parsed.problems.len()), (None, 1));
+    assert_eq!(parsed.policy.https_redirect, HttpsRedirect::Always);
+    assert!(parse(&[("ssl-passthrough", "true"), ("backend-protocol", "HTTP")]).refusal.is_some());
 }
 
 #[test]
 fn annotations_of_other_programs_are_not_reported() {
     for key in [
         "kubernetes.io/ingress.class",
+        "kubernetes.io/ingress.provider",
         "kubernetes.io/tls-acme",
         "external-dns.alpha.kubernetes.io/hostname",
         "meta.helm.sh/release-name",
@@ -131,6 +158,18 @@ fn annotations_that_may_restrict_access_refuse_requests_until_they_are_waived() 
         ("configuration-snippet", "add_header A 'b'; deny all", Paths),
         ("configuration-snippet", "rewrite ^/.well-known|^/admin /denied last;", Paths),
         ("configuration-snippet", "more_clear_input_headers X-User-*;", Paths),
+        ("configuration-snippet", "set $x 1; if ($x) { return 403; }", Paths),
+        ("configuration-snippet", "set $proxy_upstream_name maintenance;", Paths),
+        ("configuration-snippet", "if ($request_method = POST) { return 204; }", Paths),
+        ("configuration-snippet", "if ($request_method = OPTIONS) { return 405; }", Paths),
+        ("configuration-snippet", "if ($uri ~ ^/admin) { return 302 /; }", Paths),
+        ("configuration-snippet", "rewrite ^/admin$ /denied last;", Paths),
+        ("configuration-snippet", "rewrite ^/(.*)$ /public/$1 redirect;", Paths),
+        ("ingress.kubernetes.io/rewrite-target", "/public", Paths),
+        ("traefik.ingress.kubernetes.io/rule-type", "Path", Paths),
+        ("server-snippet", "location /admin { access_log off; }", Hosts),
+        ("server-snippet", "location /admin { proxy_set_header X-User ''; }", Hosts),
+        ("server-snippet", "location ~ ^/.well-known/(?!acme) { deny all; }", Hosts),
         ("server-snippet", "location /admin { allow 10.0.0.0/8; deny all; }", Hosts),
         ("server-snippet", "location ~ ^/(?!public) { deny all; }", Hosts),
         ("server-snippet", "location /admin { return 200 'no'; }", Hosts),
@@ -157,6 +196,7 @@ fn annotations_that_may_restrict_access_refuse_requests_until_they_are_waived() 
         assert_eq!(parsed.refusal, Some(scope), "{name}: {value}");
         let advice = format!("add {key} to the annotation {WAIVER_ANNOTATION}");
         assert!(parsed.problems[0].message.ends_with(&advice), "{:?}", parsed.problems);
+        assert!(parsed.problems[0].is_refusal, "{name}: {value}");
         let waived = parse(&[(name, value), (WAIVER_ANNOTATION, &format!("example.com/other, {key}"))]);
         assert!(waived.refusal.is_none() && !waived.problems.is_empty(), "{name}: {value}");
     }

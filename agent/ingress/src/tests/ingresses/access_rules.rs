@@ -22,6 +22,7 @@ const NEXTCLOUD_SNIPPET: &str = "
     location = /.well-known/carddav {
       return 301 $scheme://$host/remote.php/dav;
     }
+    location ~ ^/\\.well-known/(host-meta|ocm) { return 301 /index.php/$1; }
     location = /robots.txt { allow all; log_not_found off; access_log off; }
     location ~ ^/(?:build|tests|config|lib|3rdparty|templates|data)/ { deny all; }
 ";
@@ -128,6 +129,20 @@ fn annotations_for_whole_hosts_cover_other_ingresses() {
 }
 
 #[test]
+fn aliases_have_the_protected_paths_of_their_host() {
+    let open = ingress("open", &[("server-alias", "a")], &[("main", "Prefix", "/", "web")]);
+    for annotation in [ALLOW_LIST, ("server-snippet", "location /admin { deny all; }")] {
+        let protected = ingress("protected", &[annotation], &[("main", "Prefix", "/admin", "web")]);
+        for (port, path, expected) in
+            [(80, "/admin", "protected"), (443, "/admin", "protected"), (80, "/", "open")]
+        {
+            assert_eq!(find_ingress(&[&open, &protected], port, path), expected, "{annotation:?}");
+            assert_eq!(find_ingress(&[&protected, &open], port, path), expected, "{annotation:?}");
+        }
+    }
+}
+
+#[test]
 fn entry_point_for_http_is_not_served_with_tls() {
     let mut web = one_path("web", &[], "Prefix", "/");
     web["metadata"]["annotations"] = json!({"traefik.ingress.kubernetes.io/router.entrypoints": "web"});
@@ -169,6 +184,8 @@ async fn snippets_change_headers_and_refuse_or_redirect_paths() {
     let headers = r#"
         more_set_headers "X-Frame-Options: DENY";
         add_header X-Robots-Tag 'noindex, nofollow' always;
+        rewrite ^(/ui)$ $1/ redirect;
+        if ($request_uri ~* "^/\.well-known/caldav") { return 301 /remote.php/dav; }
         proxy_set_header X-Team web;
         proxy_set_header X-User $remote_user;
         proxy_set_header X-Trace $http_x_trace;
@@ -193,6 +210,10 @@ async fn snippets_change_headers_and_refuse_or_redirect_paths() {
     for (path, status, location) in [
         ("/.well-known/carddav", 301, "http://a/remote.php/dav"),
         ("/.well-known/nodeinfo?x", 301, "/index.php/nodeinfo?x"),
+        ("/.well-known/ocm?x", 301, "/index.php/ocm"),
+        ("/.well-known/caldav", 301, "/remote.php/dav"),
+        ("/ui", 302, "/ui/"),
+        ("/ui/", 200, ""),
         ("/.well-known/webfinger", 200, ""),
         ("/robots.txt", 200, ""),
         ("/config/config.php", 403, ""),
