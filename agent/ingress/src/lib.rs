@@ -18,6 +18,7 @@
 
 mod annotations;
 mod backend_protocol;
+mod client_body;
 mod client_stream;
 mod connection_usage;
 mod control_socket;

@@ -12,6 +12,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tower::BoxError;
 
+use crate::client_body::ClientBody;
 use crate::connection_usage::UploadState;
 use crate::route_policy::ProxyTimeouts;
 use crate::transfer::Transfer;
@@ -24,7 +25,7 @@ pub(crate) enum RequestBody {
 
 /// The body of a client's request. It fails when it becomes larger than allowed.
 pub(crate) struct UploadBody {
-    body: Incoming,
+    body: ClientBody,
     remaining_bytes: u64,
     progress: Arc<UploadProgress>,
     /// An application that does not read can keep the body after the transfer has ended.
@@ -75,7 +76,7 @@ impl UploadProgress {
 impl UploadBody {
     /// `max_bytes` limits the size of the body. `is_stream` says that pauses of the client are normal.
     pub fn new(
-        body: Incoming,
+        body: ClientBody,
         max_bytes: Option<u64>,
         transfer: &Arc<Transfer>,
         is_stream: bool,

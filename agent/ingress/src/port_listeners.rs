@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tower::BoxError;
 
+use crate::client_body::ClientBody;
 use crate::client_stream::ClientStream;
 use crate::connection_usage::ConnectionUsage;
 use crate::forwarded_headers::{ClientConnection, client_address, is_trusted_proxy};
@@ -259,6 +260,7 @@ async fn serve_http(
     let end = is_ending.clone();
     let (version_sender, request_versions) = watch::channel(Version::default());
     let service = service_fn(move |request: Request<Incoming>| {
+        let request = ClientBody::wrap_request(request);
         version_sender.send_replace(request.version());
         let client = client_address(&connection, request.headers(), &handler.trusted_proxies);
         let Some(transfer) = Transfer::begin(&usage, client, &request) else {

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use crate::backend_protocol::BackendProtocol;
+use crate::client_body::ClientBody;
 use crate::endpoint_connections::{EndpointConnections, EndpointKey};
 use crate::endpoint_selector::EndpointSelector;
 use crate::error_page::{error_page, redirect};
@@ -76,7 +77,7 @@ impl RequestHandler {
     pub async fn handle_request(
         &self,
         connection: ClientConnection,
-        request: Request<Incoming>,
+        request: Request<ClientBody>,
         transfer: &Arc<Transfer>,
     ) -> Response<ResponseBody> {
         let routed = match self.find_route(connection, &request) {
@@ -104,7 +105,7 @@ impl RequestHandler {
     fn find_route(
         &self,
         connection: ClientConnection,
-        request: &Request<Incoming>,
+        request: &Request<ClientBody>,
     ) -> Result<RoutedRequest, Box<Response<ResponseBody>>> {
         if request.method() == Method::CONNECT {
             let message = "This server is not a proxy for other sites.";
@@ -141,7 +142,7 @@ impl RequestHandler {
     async fn answer_directly(
         &self,
         routed: &RoutedRequest,
-        request: &Request<Incoming>,
+        request: &Request<ClientBody>,
     ) -> Option<Response<ResponseBody>> {
         let policy = &routed.route.policy;
         let path_and_query = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
@@ -214,7 +215,7 @@ impl RequestHandler {
     async fn forward_to_backend(
         &self,
         routed: &RoutedRequest,
-        mut request: Request<Incoming>,
+        mut request: Request<ClientBody>,
         transfer: &Arc<Transfer>,
     ) -> Response<ResponseBody> {
         let backends = match &routed.route.action {
@@ -335,7 +336,7 @@ impl RequestHandler {
         protocol: BackendProtocol,
         policy: &RoutePolicy,
         head: Parts,
-        body: Incoming,
+        body: ClientBody,
         transfer: &Arc<Transfer>,
     ) -> Result<(SocketAddr, Response<Incoming>), ForwardError> {
         let is_repeatable =

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::{Request, Version};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -44,7 +44,7 @@ impl Transfer {
     pub fn begin(
         usage: &Arc<ConnectionUsage>,
         client: IpAddr,
-        request: &Request<Incoming>,
+        request: &Request<impl Body>,
     ) -> Option<Arc<Self>> {
         let client = usage.budget.client_key(client);
         let is_http2 = request.version() == Version::HTTP_2;

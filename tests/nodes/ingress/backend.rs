@@ -3,8 +3,8 @@
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-/// Pages show the name of the port, the path and the size of the request's body. `/hang` is never answered, and
-/// `/big` has 1 GiB. WebSocket and gRPC messages are echoed.
+/// Pages show the name of the port, the path and the size of the request's body. `/hang` is never answered, `/big` has
+/// 1 GiB, and `/refuse` does not read the body. WebSocket and gRPC messages are echoed.
 const SERVER_SCRIPT: &str = r"
 import base64, hashlib, http.server, socket, socketserver, sys, threading
 
@@ -15,6 +15,8 @@ class Application(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         if self.headers['Upgrade'] == 'websocket':
             return self.echo_websocket()
+        if self.path == '/refuse':
+            return self.send_error(401)
         body = self.rfile.read(int(self.headers.get('Content-Length', 0)))
         if self.path == '/hang':
             threading.Event().wait()

@@ -129,6 +129,21 @@ async fn early_responses_to_uploads_arrive() {
 }
 
 #[tokio::test]
+async fn streams_are_not_reset_together_with_an_early_response() {
+    let proxy = TestProxy::start(vec![ingress("web", &[], &[("a", "Prefix", "/", "web")])]);
+    let stream = TcpStream::connect(proxy.http_address()).await.unwrap();
+    let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let start = std::time::Instant::now();
+    let (response, mut upload) =
+        sender.send_request(Request::put("http://b/").body(()).unwrap(), false).unwrap();
+    assert_eq!(response.await.unwrap().status(), StatusCode::NOT_FOUND);
+    let reason = std::future::poll_fn(|cx| upload.poll_reset(cx)).await.unwrap();
+    assert_eq!(reason, h2::Reason::NO_ERROR);
+    assert!(start.elapsed().as_secs() >= 1, "the client has time to read the response");
+}
+
+#[tokio::test]
 async fn secrets_can_have_certificates_of_version_1() {
     let secret = json!({"kind": "Secret", "metadata": {"namespace": "shop", "name": "old"}, "data": {
         "tls.crt": BASE64_STANDARD.encode(VERSION_1_CERTIFICATE), "tls.key": BASE64_STANDARD.encode(VERSION_1_KEY)}});
