@@ -57,6 +57,8 @@ fn check_leader_with_damaged_key(cluster: &TestCluster) {
     cluster.wait_for_output(1, READ_SECRET, ENCODED_PASSWORD, 60);
     cluster.wait_for_output(1, read_keys, &keys, 30);
     cluster.wait_for_output(1, INFO, "storage-keys.json: replaced after damage", 30);
+    let log = std::fs::read_to_string(cluster.host_directory().join("n1.log")).expect("the agent's log");
+    assert!(log.contains("transferring leadership, because this node cannot decrypt"), "{log}");
     cluster.run_node_actions(3, "--start");
 }
 
@@ -79,7 +81,8 @@ fn lose_node_state(cluster: &TestCluster, node: usize) {
         "cd /var/lib/bramble && mkdir node.repaired && : > node.json && : > pki/second-copies/node.json",
     );
     cluster.run_node_actions(node, "--kill-agent");
-    let error = cluster.wait_for_output(node, "kube-config enable-master 2>&1", "node.json is damaged", 30);
+    let error = cluster.wait_for_output(node, INFO, "node.json is damaged", 30);
+    let error = error + &cluster.expect_failure(node, "kube-config enable-master");
     assert!(error.contains("enable-worker ADDRESS") && error.contains("--from-copy"), "{error}");
     assert!(!error.contains("disable-node"), "{error}");
     cluster.run(node, "rmdir /var/lib/bramble/node.repaired");
@@ -123,7 +126,8 @@ pub fn check_remedies_of_a_single_node(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--kill");
     damage_only_storage_key(cluster, 1);
     cluster.run_node_actions(1, "--start");
-    cluster.wait_for_output(1, INFO, "leader: node1", 30);
+    cluster.wait_for_output(1, INFO, "storage-keys.json is damaged or incomplete", 30);
+    cluster.expect_failure(1, "kube-config healthy");
     let error = cluster.expect_failure(1, "kube-config backup /root/good.backup");
     assert!(error.contains("storage-keys.json"), "{error}");
     cluster.run(1, &format!("tar -xzOf /root/good.backup {keys} > /var/lib/bramble/pki/storage-keys.json"));
