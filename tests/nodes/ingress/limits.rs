@@ -16,7 +16,7 @@ spec:
     http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: backend, port: {name: application}}}}]}
 ";
 
-/// Opens 1000 connections that send the same bytes and read nothing. Ends when the node has closed half of them.
+/// Opens connections that send the same bytes and read nothing. Ends when the node has closed half of them.
 const STALLING_CLIENT: &str = r"
 import resource, select, socket, sys, time
 
@@ -30,9 +30,11 @@ request = {
     'upload': b'POST / HTTP/1.1\r\nHost: limits.test\r\nContent-Length: 9\r\n\r\nx',
     'header': b'GET / HTTP/1.1\r\nCookie: ' + b'x' * 60000,
 }[kind]
+# A debug build needs seconds of processor time for 100,000 requests.
+count = 300 if kind == 'http2-downloads' else 1000
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
 connections, ends = [], select.poll()
-for _ in range(1000):
+for _ in range(count):
     connection = socket.create_connection((address, 80), timeout=60)
     connections.append(connection)
     ends.register(connection, select.POLLRDHUP)
@@ -41,7 +43,7 @@ for _ in range(1000):
     except ConnectionError:
         pass
 deadline = time.monotonic() + 50
-while len(ends.poll(0)) < 500:
+while len(ends.poll(0)) < count / 2:
     assert time.monotonic() < deadline, 'the connections stay open'
     time.sleep(0.1)
 ";
