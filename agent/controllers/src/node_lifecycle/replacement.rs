@@ -79,8 +79,15 @@ fn is_replaced_by_controller(p: &Pod, cluster: &ClusterState) -> bool {
         .is_some_and(|spec| spec.node_name.as_deref().is_none_or(str::is_empty))
 }
 
-/// An evicted pod counts as a failure of its Job.
+/// An evicted pod counts as a failure of its Job, unless the Job's failure policy ignores disruptions.
 fn has_retries_left(job: &Job) -> bool {
+    let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
+    let ignoring_rules =
+        policy.iter().flat_map(|policy| &policy.rules).filter(|rule| rule.action == "Ignore");
+    let mut ignored_conditions = ignoring_rules.flat_map(|rule| rule.on_pod_conditions.iter().flatten());
+    if ignored_conditions.any(|condition| condition.type_ == "DisruptionTarget") {
+        return true;
+    }
     let failures = job.status.as_ref().and_then(|status| status.failed).unwrap_or(0);
     job.spec.as_ref().and_then(|spec| spec.backoff_limit).is_none_or(|limit| failures < limit)
 }

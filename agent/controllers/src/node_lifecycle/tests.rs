@@ -343,8 +343,11 @@ fn pods_that_no_other_node_can_take_stay_for_five_minutes() {
     let kept_pods = ["bare", "daemon", "directory", "large", "last-try", "local", "named-node", "selector"];
     assert_eq!(fixture.pod_names(), kept_pods);
     fixture.sim.edit::<Node>("", "n2", |v| v["status"]["allocatable"]["cpu"] = json!("4"));
+    let rule =
+        json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
+    fixture.sim.edit::<Job>("d", "owner", |v| v["spec"]["podFailurePolicy"] = json!({"rules": [rule]}));
     fixture.run_with_healthy_second_node(16..=309);
-    assert!(fixture.pod_names().iter().eq(kept_pods.iter().filter(|name| **name != "large")));
+    assert_eq!(fixture.pod_names(), ["bare", "daemon", "directory", "local", "named-node", "selector"]);
     fixture.run_with_healthy_second_node(310..=310);
     assert_eq!(fixture.pod_names(), ["daemon"]);
 }
