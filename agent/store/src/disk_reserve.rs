@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, StatVfs};
 use rustix::io::Errno;
 
 use crate::space::DiskSpace;
@@ -22,12 +22,16 @@ const RECOVERY_MARGIN_BYTES: u64 = 4 << 20;
 const UNUSABLE_FREE_BYTES: u64 = 16 << 20;
 /// The end of the reserve is enough for about 60 elections. Without a leader, reads would fail, too.
 const ELECTION_RESERVE_BYTES: u64 = 64 << 10;
+/// A transaction may use the rest of the reserve divided by this number, so that large ones leave room for deletions.
+const TXN_SHARE_DIVISOR: u64 = 4;
+/// The reserve is at most the size of the file system divided by this number. Up to three log files have one.
+const RESERVE_DIVISOR: u64 = 8;
 
 /// The last measurement of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskMeasurement {
     pub space: DiskSpace,
-    /// On a full disk, the size of the largest transaction that fits into the reserve.
+    /// On a full disk, the size of the largest transaction that may use the reserve.
     pub max_txn_bytes: Option<u64>,
 }
 
@@ -39,7 +43,8 @@ impl DiskMeasurement {
             bytes if bytes < reserve_bytes / 2 => DiskSpace::ReserveLow,
             _ => DiskSpace::Full,
         };
-        Self { space, max_txn_bytes: Some(remaining_bytes.saturating_sub(ELECTION_RESERVE_BYTES / 2)) }
+        let usable_bytes = remaining_bytes.saturating_sub(ELECTION_RESERVE_BYTES);
+        Self { space, max_txn_bytes: Some(usable_bytes / TXN_SHARE_DIVISOR) }
     }
 }
 
@@ -57,10 +62,20 @@ impl DiskGauge {
     }
 }
 
+/// Some file systems have no size. On them, only a failed allocation shows that they are full.
+fn read_file_system_size(dir: &Path) -> Option<StatVfs> {
+    rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0)
+}
+
+/// The largest reserve that does not itself fill the file system of `dir`.
+pub(crate) fn max_reserve_bytes(dir: &Path) -> u64 {
+    let size = read_file_system_size(dir).map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize));
+    size.unwrap_or(u64::MAX) / RESERVE_DIVISOR
+}
+
 /// Whether the file system of `dir` reports that it is full.
 pub(crate) fn is_file_system_full(dir: &Path, was_full: bool) -> bool {
-    // Some file systems have no size. On them, only a failed allocation shows that they are full.
-    let Some(stats) = rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0) else { return false };
+    let Some(stats) = read_file_system_size(dir) else { return false };
     let free_for_root = stats.f_bfree.saturating_mul(stats.f_frsize).saturating_sub(UNUSABLE_FREE_BYTES);
     let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize).max(free_for_root);
     free_bytes < MIN_FREE_BYTES + if was_full { RECOVERY_MARGIN_BYTES } else { 0 }
@@ -89,6 +104,21 @@ pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_transactions_leave_room_for_deletions() {
+        for txn_bytes in [100_000, 1_000_000, (1 << 20) - 5000] {
+            let mut remaining_bytes = 16 << 20;
+            let limit = |bytes| DiskMeasurement::of_full_disk(bytes, 16 << 20).max_txn_bytes.unwrap();
+            while txn_bytes <= limit(remaining_bytes) {
+                remaining_bytes -= txn_bytes;
+            }
+            assert!(
+                remaining_bytes > ELECTION_RESERVE_BYTES + 2 * txn_bytes,
+                "{txn_bytes}: {remaining_bytes}"
+            );
+        }
+    }
 
     #[test]
     fn the_reserve_is_used_in_three_stages() {

@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Entry, HardState};
 
-use crate::disk_reserve::{DiskGauge, DiskMeasurement, allocate, is_file_system_full, is_out_of_space};
+use crate::disk_reserve::{
+    DiskGauge, DiskMeasurement, allocate, is_file_system_full, is_out_of_space, max_reserve_bytes,
+};
 use crate::in_memory_log::{LogPosition, PersistedState, overwrite_entries};
 use crate::log_format::{LogEnd, encode_frame, encode_log_header};
 use crate::open_error::{FileDamage, StoreOpenError};
@@ -142,9 +144,9 @@ impl DiskStorage {
         inject_fault(&self.fault_injector, operation)
     }
 
-    /// Keeps this much disk space allocated for the log.
+    /// Keeps this much disk space allocated for the log, or less on a small file system.
     pub(crate) fn keep_reserve(&mut self, bytes: u64) {
-        self.reserve_bytes = bytes;
+        self.reserve_bytes = bytes.min(max_reserve_bytes(&self.dir));
         self.check_space();
     }
 

@@ -35,6 +35,8 @@ const MAX_APPEND_MESSAGE_BYTES: usize = 16 << 20;
 const MAX_QUEUED_MESSAGE_BYTES: usize = 32 << 20;
 /// All members accept a snapshot of this size, whatever their version and quota.
 const MIN_SNAPSHOT_LIMIT_BYTES: usize = 128 << 20;
+const TXN_TOO_LARGE_FOR_RESERVE: &str =
+    "the leader's disk is full, and has room only for smaller writes: delete other objects or files first";
 const MAX_PENDING_COMMITS: usize = 1024;
 /// How often a waiting read checks the leader lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -488,7 +490,7 @@ impl Kv for Store {
             match status.majority_disk_space {
                 Some(DiskSpace::Unwritable) => return Err(CommitError::Disk(UNWRITABLE_MAJORITY.to_owned())),
                 Some(DiskSpace::Available) => {}
-                _ if is_too_large => return Err(CommitError::Disk("the leader's disk is full".to_owned())),
+                _ if is_too_large => return Err(CommitError::Disk(TXN_TOO_LARGE_FOR_RESERVE.to_owned())),
                 _ => {}
             }
         }
