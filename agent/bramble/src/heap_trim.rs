@@ -4,6 +4,7 @@
 //! So this module limits the arenas to two, and trims them when the process has grown (mallopt(3),
 //! malloc_trim(3)). With a single arena, threads would wait for it half of the time.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::libc;
@@ -14,6 +15,14 @@ const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Numbers of checks after which memory is trimmed again, since some of it was still in use when the process had
 /// grown: after 4 s for a burst of requests, and after a minute for longer work.
 const FOLLOW_UP_CHECKS: [u32; 2] = [2, 28];
+
+/// Like the heap, this belongs to the whole process.
+static IS_TRIM_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Trims memory within the next seconds, for a caller that frees much of it while the process does not grow.
+pub fn request_trim() {
+    IS_TRIM_REQUESTED.store(true, Ordering::Relaxed);
+}
 
 /// Limits the number of malloc arenas. This must run before the process has a second thread.
 pub fn limit_malloc_arenas() {
@@ -31,6 +40,7 @@ pub async fn trim_memory_when_grown() {
     loop {
         tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
         let Some(current_size) = resident_memory() else { return };
+        tracker.is_requested = IS_TRIM_REQUESTED.swap(false, Ordering::Relaxed);
         if tracker.should_trim(current_size) {
             runtime::run_blocking(trim_memory).await;
             tracker.record_trim(resident_memory().unwrap_or(current_size));
@@ -62,6 +72,7 @@ struct MemoryGrowthTracker {
     checks: u32,
     /// The part of `FOLLOW_UP_CHECKS` that is still to come.
     follow_ups: &'static [u32],
+    is_requested: bool,
 }
 
 impl MemoryGrowthTracker {
@@ -69,7 +80,7 @@ impl MemoryGrowthTracker {
         let smallest_size = self.smallest_size.map_or(current_size, |size| size.min(current_size));
         self.smallest_size = Some(smallest_size);
         self.checks += 1;
-        if current_size - smallest_size > MIN_GROWTH_BEFORE_TRIM {
+        if std::mem::take(&mut self.is_requested) || current_size - smallest_size > MIN_GROWTH_BEFORE_TRIM {
             self.follow_ups = &FOLLOW_UP_CHECKS;
             return true;
         }
@@ -101,6 +112,14 @@ mod tests {
         assert!(tracker.should_trim(69 << 20), "grown by 9 MiB since the smallest size");
         tracker.record_trim(60 << 20);
         assert!(!tracker.should_trim(60 << 20));
+    }
+
+    #[test]
+    fn trims_on_request_without_growth() {
+        let mut tracker = MemoryGrowthTracker { is_requested: true, ..MemoryGrowthTracker::default() };
+        assert!(tracker.should_trim(100 << 20));
+        tracker.record_trim(100 << 20);
+        assert_eq!([(); 3].map(|()| tracker.should_trim(100 << 20)), [false, true, false]);
     }
 
     #[test]

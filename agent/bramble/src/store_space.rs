@@ -11,14 +11,17 @@ use serde::Deserialize;
 use store::{DiskSpace, Kv, Store, StoreSpace, StoreStatus};
 
 use crate::fault_registry::FaultRegistry;
+use crate::heap_trim;
 use crate::member_roster::MemberRoster;
 
 const MIB: u64 = 1 << 20;
-/// The quota is the memory of the smallest voter divided by this number. A voter briefly has three copies of the
-/// state while it receives a snapshot or makes a backup, and the controllers keep decoded objects.
+/// The quota is the memory of the smallest voter divided by this number. A voter briefly has five copies of the
+/// state while it makes a backup, and the controllers keep decoded objects.
 const MEMORY_DIVISOR: u64 = 8;
 /// The system's own objects need some MiB. A snapshot for a follower has to fit into one message.
 const QUOTA_RANGE: (u64, u64) = (16 * MIB, store::MAX_MESSAGE_BYTES as u64 / 2);
+/// When the state has shrunk by this much, its memory is returned to the system, which may be evicting pods for it.
+const MIN_FREED_BYTES_BEFORE_TRIM: u64 = 8 * MIB;
 pub const QUOTA_FAULT: &str = "store-quota";
 const DISK_FAULT: &str = "disk-full";
 
@@ -32,6 +35,7 @@ pub async fn start_space_monitor(
     store.set_quota(quota_for_memory(own_memory));
     async move {
         let mut statuses = store.status();
+        let mut largest_size = 0;
         loop {
             // The status contains the revision, so it changes with the size of the store and with Node objects.
             let status = statuses.borrow_and_update().clone();
@@ -40,8 +44,14 @@ pub async fn start_space_monitor(
                 status.voters.iter().chain(&status.learners).filter_map(|id| roster.find_by_raft_id(*id));
             let memories = members.filter_map(|member| reported_memory(&store, &member.name));
             store.set_quota(quota_for_memory(memories.fold(own_memory, u64::min)));
+            let space = store.space();
+            largest_size = space.used_bytes.max(largest_size);
+            if largest_size - space.used_bytes >= MIN_FREED_BYTES_BEFORE_TRIM {
+                largest_size = space.used_bytes;
+                heap_trim::request_trim();
+            }
             // Without a leader, this replica may be outdated.
-            faults.set(QUOTA_FAULT, status.leader.and_then(|_| quota_fault(store.space())));
+            faults.set(QUOTA_FAULT, status.leader.and_then(|_| quota_fault(space)));
             faults.set(DISK_FAULT, disk_fault(&status));
             if statuses.changed().await.is_err() {
                 return;
@@ -92,7 +102,8 @@ fn reported_memory(kv: &dyn Kv, node_name: &str) -> Option<u64> {
 
 /// Fails if the copies that a backup of this size needs could use up the memory.
 pub fn ensure_memory_for_backup(state_bytes: u64, space: StoreSpace) -> Result<()> {
-    let limit = space.quota_bytes.map_or(u64::MAX, |quota| 2 * quota);
+    // The writes of controllers and nodes may exceed the quota by an eighth.
+    let limit = space.quota_bytes.map_or(u64::MAX, |quota| quota + quota / 4);
     ensure!(
         state_bytes <= limit,
         "the cluster's state has {} MiB, but the voters' memory allows backups of {} MiB: delete objects first",
@@ -194,7 +205,7 @@ mod tests {
             )
             .is_ok()
         };
-        assert_eq!([MIB / 4, MIB].map(fits), [false, true]);
+        assert_eq!([3 * MIB / 4, MIB].map(fits), [false, true]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::backup::{IncludedVolumes, StateBackup};
 use resources::storage::LOCAL_VOLUMES_DIR;
 use serde_json::{Value, json};
-use store::KeyspaceSnapshot;
+use store::{KeyspaceSnapshot, Kv as _};
 
 use super::NodeAgent;
 use crate::administrator_kubeconfig::write_administrator_kubeconfig;
@@ -26,6 +26,7 @@ use crate::offline_replica::export_offline_replica;
 use crate::replica_recovery;
 use crate::state_backup::{self, FetchStateError};
 use crate::state_copies::{self, StateCopies, StateCopy};
+use crate::store_space::ensure_memory_for_backup;
 
 const HAS_LEADER: &str =
     "the cluster still has a leader, which kube-config info names: there is nothing to take over";
@@ -35,6 +36,10 @@ impl NodeAgent {
     /// this node knows.
     pub async fn create_backup(&self, request: BackupRequest, progress: &ProgressReporter) -> Result<Value> {
         let state = self.load_state_unless_lost("this node is in no cluster")?;
+        if let Some(space) = self.running_node().map(|node| node.store.space()) {
+            // An older copy is no substitute for a state that is too large, and there is no memory to read it.
+            ensure_memory_for_backup(space.used_bytes, space)?;
+        }
         let mut backup = self.newest_state(state.as_ref(), progress).await?;
         if request.volumes {
             let names = local_volumes_in_backup(&backup, Path::new(LOCAL_VOLUMES_DIR))?;
