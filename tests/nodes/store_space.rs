@@ -1,9 +1,18 @@
-//! A cluster whose state reaches its quota, and whose disks then become full.
+//! Clusters whose state reaches its quota, and whose disks become full.
 
 use tests::TestCluster;
 
 const NODES: [usize; 3] = [1, 2, 3];
 const FILLER: &str = "/var/lib/bramble/filler";
+const CREATE: &str = "kubectl create configmap new-$(date +%s%N)";
+const FULL_DISKS: &str = "disks of the voters are full";
+/// Where each node names a fault that stops the writes.
+const REPORTS: [&str; 4] = [
+    "kube-config info | grep '^problem: '",
+    "kube-config check | grep '^problem  agent '",
+    "kube-config healthy 2>&1 || true",
+    "curl -sS http://127.0.0.1:8080/ | grep -A 40 'Needs attention'",
+];
 
 fn metric(cluster: &TestCluster, node: usize, name: &str) -> f64 {
     let metrics = cluster.run(node, "curl -s http://127.0.0.1:8080/metrics");
@@ -11,40 +20,83 @@ fn metric(cluster: &TestCluster, node: usize, name: &str) -> f64 {
     value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} is not in\n{metrics}"))
 }
 
-/// Waits until a command is refused with this reason.
-fn wait_for_refusal(cluster: &TestCluster, command: &str, reason: &str) {
-    cluster.wait_for_output(1, &format!("{command} 2>&1 || true"), reason, 60);
+/// A script that creates ConfigMaps of 1 MB with these numbers in the namespace `large`.
+fn create_large_objects(first: usize, last: usize) -> String {
+    format!(
+        r#"for i in $(seq {first} {last}); do
+          {{ printf '{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"c%s"}},"data":{{"a":"' $i
+            head -c 1000000 /dev/zero | tr '\0' x; printf '"}}}}'
+          }} | kubectl create --raw /api/v1/namespaces/large/configmaps -f - >/dev/null || exit 1
+        done"#
+    )
+}
+
+fn fill_disk(cluster: &TestCluster, node: usize) {
+    let free_bytes = "$(($(stat -f -c '%a * %S' /var/lib/bramble) - 2000000))";
+    cluster.run(node, &format!("fallocate -l {free_bytes} {FILLER}; cat /dev/zero >>{FILLER} || true"));
+}
+
+/// Waits until new objects are refused with `reason`, and until all reports on these nodes contain it.
+fn wait_for_refused_writes(cluster: &TestCluster, nodes: &[usize], reason: &str) {
+    cluster.wait_for_output(1, &format!("{CREATE} 2>&1 || true"), reason, 60);
+    cluster.wait_for_output(1, "kubectl get --raw /readyz/store 2>&1 || true", reason, 30);
+    cluster.expect_failure(1, "kubectl get --raw /readyz");
+    cluster.run(1, "kubectl get --raw /livez");
+    for node in nodes {
+        for command in REPORTS {
+            cluster.wait_for_output(node, command, reason, 30);
+        }
+        cluster.expect_failure(node, "kube-config healthy");
+    }
+}
+
+fn wait_for_accepted_writes(cluster: &TestCluster) {
+    cluster.wait_for_output(1, &format!("{CREATE} || true"), "created", 60);
+    cluster.wait_for_output(1, "kubectl get --raw /readyz || true", "ok", 30);
 }
 
 #[test]
 fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     let cluster = &TestCluster::start("space", "--nodes 3 --memory 256M --disk 512M");
     cluster.wait_for_three_voters(1);
+    let (follower, _) = cluster.two_followers();
     cluster.run(1, "kubectl create namespace large && kubectl create configmap small");
-    let fill_store = "head -c 1000000 /dev/zero | tr '\\0' x >data
-        for i in $(seq 40); do
-          echo \"{\\\"apiVersion\\\":\\\"v1\\\",\\\"kind\\\":\\\"ConfigMap\\\",\\\"metadata\\\":{\\\"name\\\":\\\"c$i\\\"},\\\"data\\\":{\\\"a\\\":\\\"$(cat data)\\\"}}\" >object.json
-          kubectl create --raw /api/v1/namespaces/large/configmaps -f object.json >/dev/null || exit 1
-        done";
-    let errors = cluster.expect_failure(1, fill_store);
-    assert!(errors.contains("use 32 MiB of their quota of 32 MiB"), "{errors}");
+    cluster.run(1, &create_large_objects(1, 28));
+    cluster.wait_for_output(follower, "kube-config info | grep '^warning: '", "of their quota of 32 MiB", 30);
+    cluster.run(follower, "kube-config healthy --wait 30");
+    cluster.expect_failure(1, &create_large_objects(29, 40));
+    wait_for_refused_writes(cluster, &[follower], "use 32 MiB of their quota of 32 MiB");
     cluster.run(1, "kubectl delete configmap -n large c1 c2 && kubectl create configmap below-quota");
+    wait_for_accepted_writes(cluster);
 
-    for node in NODES {
-        let free_bytes = "$(($(stat -f -c '%a * %S' /var/lib/bramble) - 2000000))";
-        cluster.run(node, &format!("fallocate -l {free_bytes} {FILLER}; cat /dev/zero >>{FILLER} || true"));
-    }
-    let create = "kubectl create configmap refused-$(date +%s%N)";
-    wait_for_refusal(cluster, create, "the disks of the voters are full");
+    NODES.iter().for_each(|node| fill_disk(cluster, *node));
+    wait_for_refused_writes(cluster, &[follower], FULL_DISKS);
     cluster.run(1, "kubectl delete configmap small");
 
     NODES.iter().for_each(|node| cluster.run_node_actions(*node, "--kill-agent"));
     cluster.wait_for_output(1, "kubectl get configmaps", "below-quota", 60);
-    wait_for_refusal(cluster, create, "the disks of the voters are full");
+    wait_for_refused_writes(cluster, &[], FULL_DISKS);
     // The space of the deleted objects is the only one that becomes free.
     cluster.run(1, "kubectl delete namespace large --wait=false");
-    cluster.wait_for_output(1, &format!("{create} || true"), "created", 60);
+    wait_for_accepted_writes(cluster);
     cluster.wait_until("the state is small", 60, |cluster| {
         (metric(cluster, 1, "etcd_mvcc_db_total_size_in_bytes") < 4e6).then_some(())
     });
+    for node in NODES {
+        let log = std::fs::read_to_string(cluster.host_directory().join(format!("n{node}.log"))).unwrap();
+        assert!(!log.contains("transferring leadership, because the disk"), "{log}");
+    }
+}
+
+#[test]
+fn only_node_restarts_on_a_full_disk_and_deletions_free_space() {
+    let cluster = &TestCluster::start("space-single", "--nodes 1 --disk 256M");
+    cluster.run(1, "kubectl create namespace large && kubectl create configmap kept");
+    cluster.run(1, &create_large_objects(1, 20));
+    fill_disk(cluster, 1);
+    cluster.run_node_actions(1, "--kill-agent");
+    cluster.wait_for_output(1, "kubectl get configmaps", "kept", 60);
+    wait_for_refused_writes(cluster, &[1], FULL_DISKS);
+    cluster.run(1, "kubectl delete --raw /api/v1/namespaces/large/configmaps >/dev/null");
+    wait_for_accepted_writes(cluster);
 }
