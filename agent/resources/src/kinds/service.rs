@@ -35,9 +35,7 @@ pub const SERVICE: BuiltinKind = BuiltinKind {
 
 /// The API server sets the cluster IPs and IP families, because they depend on the cluster's address ranges.
 fn set_service_defaults(service: &mut Value) {
-    if let Some(status) = service.as_object_mut().and_then(|s| ensure_object(s, "status")) {
-        ensure_object(status, "loadBalancer");
-    }
+    set_status_defaults(service);
     let Some(spec) = ensure_spec(service) else { return };
     set_default(spec, "type", "ClusterIP");
     set_default(spec, "sessionAffinity", "None");
@@ -70,6 +68,17 @@ fn set_service_defaults(service: &mut Value) {
         set_default(spec, "externalTrafficPolicy", "Cluster");
     }
     set_default(spec, "internalTrafficPolicy", "Cluster");
+}
+
+fn set_status_defaults(service: &mut Value) {
+    let is_load_balancer = str_at(service, "/spec/type") == "LoadBalancer";
+    let status = service.as_object_mut().and_then(|service| ensure_object(service, "status"));
+    let Some(load_balancer) = status.and_then(|status| ensure_object(status, "loadBalancer")) else { return };
+    for ingress in array_objects_mut(load_balancer, "ingress") {
+        if is_load_balancer && ingress.get("ip").and_then(Value::as_str).is_some_and(|ip| !ip.is_empty()) {
+            set_default(ingress, "ipMode", "VIP");
+        }
+    }
 }
 
 fn external_ip_text(service: &Value) -> String {
@@ -126,6 +135,17 @@ mod tests {
         assert_eq!(service["spec"], expected);
         assert_eq!(service["status"], json!({"loadBalancer": {}}));
         assert_eq!(SERVICE.validate(&service, None), []);
+    }
+
+    #[test]
+    fn ip_mode_of_load_balancer_addresses_defaults_to_vip() {
+        let mut ingress =
+            json!([{"ip": "192.0.2.1"}, {"ip": "192.0.2.2", "ipMode": "Proxy"}, {"hostname": "web"}]);
+        let mut service =
+            json!({"spec": {"type": "LoadBalancer"}, "status": {"loadBalancer": {"ingress": ingress}}});
+        set_service_defaults(&mut service);
+        ingress[0]["ipMode"] = "VIP".into();
+        assert_eq!(service["status"]["loadBalancer"]["ingress"], ingress);
     }
 
     #[test]
