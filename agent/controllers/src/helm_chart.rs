@@ -41,7 +41,8 @@ const COMPONENT: &str = "helm-controller";
 const FIELD_MANAGER: &str = "bramble-helm-controller";
 /// Secrets with these prefixes belong to Helm or to this controller, and contain no values of users.
 const OWN_SECRET_PREFIXES: [&str; 2] = ["sh.helm.release.", "chart-values-"];
-/// With the failure policy `retry`, a Job that left a failed release is replaced this long after its end.
+/// A Job is replaced this long after its end if it did not uninstall the release, or if it left a failed release with the
+/// failure policy `retry`.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 pub(crate) static HELM_CHART_CONTROLLER: Controller = Controller {
@@ -81,8 +82,9 @@ fn charts_beside_secret(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName
 /// Returns the charts whose status may depend on a revision of a release.
 fn charts_of_release(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName> {
     let Some(release) = release_status::release_name(change.object) else { return Vec::new() };
-    let job_name = job_template::install_job_name(release);
-    let jobs = change.cluster.jobs.all().filter(|job| job.metadata.name.as_ref() == Some(&job_name));
+    let job_names =
+        [job_template::install_job_name(release), job_template::delete_job_name(release)].map(Some);
+    let jobs = change.cluster.jobs.all().filter(|job| job_names.contains(&job.metadata.name));
     jobs.filter_map(|job| ObjectName::of_managing_controller(&job.metadata, CHART_KIND)).collect()
 }
 
@@ -104,7 +106,9 @@ fn reconcile_chart(namespace: &str, name: &str, cx: &ReconcileContext<'_>) -> Re
         job.filter(|job| is_controlled_by(&job.metadata, &entry.uid)).cloned()
     };
     let install = find_job(job_template::install_job_name(name));
-    let completion_time = install.as_ref().and_then(|job| job.status.as_ref()?.completion_time.as_ref());
+    let delete = find_job(job_template::delete_job_name(name));
+    let completion_time =
+        delete.as_ref().or(install.as_ref()).and_then(|job| job.status.as_ref()?.completion_time.as_ref());
     let retry_wait = completion_time.map(|time| {
         RETRY_DELAY.saturating_sub(cx.wall_time.duration_since(time.0).try_into().unwrap_or_default())
     });
@@ -112,11 +116,7 @@ fn reconcile_chart(namespace: &str, name: &str, cx: &ReconcileContext<'_>) -> Re
         kind: entry.kind,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
-        jobs: ReleaseJobs {
-            install,
-            is_retry_due: retry_wait.is_some_and(|wait| wait.is_zero()),
-            delete: find_job(job_template::delete_job_name(name)),
-        },
+        jobs: ReleaseJobs { install, delete, is_retry_due: retry_wait.is_some_and(|wait| wait.is_zero()) },
         api_port: cx.config.api_port,
         is_namespace_terminating: is_namespace_terminating(cx.cluster, namespace),
     };

@@ -44,9 +44,9 @@ pub(super) struct ChartSources {
 #[derive(Debug, Default)]
 pub(super) struct ReleaseJobs {
     pub(super) install: Option<Job>,
-    /// Whether the installation ended long enough ago to be tried again.
-    pub(super) is_retry_due: bool,
     pub(super) delete: Option<Job>,
+    /// Whether the last Job completed long enough ago to be run again.
+    pub(super) is_retry_due: bool,
 }
 
 /// The next step towards a release.
@@ -78,6 +78,10 @@ impl ChartSources {
         let secrets: Vec<&Value> = self.secrets.iter().map(|secret| &secret["data"]).collect();
         let text = json!([self.chart["spec"], config, secrets]).to_string();
         digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn has_release(&self) -> bool {
+        self.release_status.as_deref().is_some_and(|status| status != "uninstalled")
     }
 
     /// Whether a failed release is upgraded again. A HelmChartConfig takes precedence.
@@ -136,7 +140,23 @@ impl ReleasePlan {
                 // No Job can be created anymore. What the chart has created elsewhere stays.
                 None if is_namespace_terminating => Ok(release_chart()),
                 _ if sources.is_unmanaged() => Ok(release_chart()),
-                Some(job) if is_condition_true(job.status.as_ref(), "Complete") => Ok(release_chart()),
+                Some(job) if is_condition_true(job.status.as_ref(), "Complete") => {
+                    // The image of the Job reports success even if `helm uninstall` fails.
+                    if is_namespace_terminating || !sources.has_release() {
+                        Ok(release_chart())
+                    } else if jobs.is_retry_due {
+                        Ok(Self::replace_job(job))
+                    } else {
+                        Ok(Self::report_failed_uninstall(job))
+                    }
+                }
+                Some(job) if is_condition_true(job.status.as_ref(), "Failed") => {
+                    Ok(if sources.has_release() {
+                        Self::report_failed_uninstall(job)
+                    } else {
+                        release_chart()
+                    })
+                }
                 Some(_) => Ok(Self::default()),
                 None => match &jobs.install {
                     Some(job) => Ok(Self::replace_job(job)),
@@ -187,6 +207,15 @@ impl ReleasePlan {
             created_status(&metadata, job_name.unwrap_or_default())
         };
         Ok(Self { status: Some(status), ..Self::default() })
+    }
+
+    fn report_failed_uninstall(job: &Job) -> Self {
+        let message = format!(
+            "The Job has ended, but the release still exists. The log of the Job says why. Run `helm uninstall`, or \
+             add the annotation {UNMANAGED_ANNOTATION} to delete the chart and keep the release."
+        );
+        let status = failed_status(job.metadata.name.as_deref(), "Uninstall failed", &message);
+        Self { status: Some(status), ..Self::default() }
     }
 
     /// Deletes a Job and waits until its pods have ended. Two Helm processes must not change a release together.

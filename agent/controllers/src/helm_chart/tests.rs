@@ -25,6 +25,8 @@ impl ChartFixture {
             let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(HELM_GROUP, "v1", kind));
             fixture.sim.kinds.push(KindInfo { resource, namespaced: true });
         }
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Secret"));
+        fixture.sim.kinds.push(KindInfo { resource, namespaced: true });
         fixture.change_leader();
         let find = |kind| fixture.sim.kinds.find(HELM_API_VERSION, kind).unwrap();
         let (chart_kind, config_kind) = (find(CHART_KIND), find(CONFIG_KIND));
@@ -48,6 +50,20 @@ impl ChartFixture {
 
     fn jobs(&self) -> Vec<Job> {
         self.fixture.sim.all()
+    }
+
+    fn failed_condition(&self) -> &Value {
+        &self.chart().unwrap()["status"]["conditions"][1]
+    }
+
+    /// Stores a revision of the release, as Helm does.
+    fn add_revision(&mut self, version: &str, status: &str) {
+        let labels = json!({"owner": "helm", "name": "web", "version": version, "status": status});
+        let name = format!("sh.helm.release.v1.web.v{version}");
+        let secret = json!({"metadata": {"name": name, "namespace": "default", "labels": labels}});
+        let secrets = self.fixture.sim.kinds.find("v1", "Secret").unwrap();
+        self.fixture.sim.create(secrets, secret).unwrap();
+        self.fixture.reconcile_until_idle();
     }
 
     /// Reports that a Job has ended with this condition.
@@ -89,22 +105,11 @@ fn chart_is_installed_upgraded_and_uninstalled() {
 #[test]
 fn failed_release_is_reported_and_retried_although_its_job_succeeded() {
     let mut api = ChartFixture::new();
-    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Secret"));
-    api.fixture.sim.kinds.push(KindInfo { resource, namespaced: true });
-    api.fixture.change_leader();
-    let add_revision = |api: &mut ChartFixture, version: &str, status: &str| {
-        let labels = json!({"owner": "helm", "name": "web", "version": version, "status": status});
-        let metadata = json!({"name": format!("sh.helm.release.v1.web.v{version}"), "namespace": "default", "labels": labels});
-        let secrets = api.fixture.sim.kinds.find("v1", "Secret").unwrap();
-        api.fixture.sim.create(secrets, json!({"metadata": metadata})).unwrap();
-        api.fixture.reconcile_until_idle();
-    };
-    let failed_condition = |api: &ChartFixture| api.chart().unwrap()["status"]["conditions"][1].clone();
     api.create(api.chart_kind, json!({"chart": "nginx", "failurePolicy": "retry"}));
-    add_revision(&mut api, "9", "deployed");
-    add_revision(&mut api, "10", "failed");
+    api.add_revision("9", "deployed");
+    api.add_revision("10", "failed");
     api.finish_job("helm-install-web", "Complete");
-    assert_eq!(failed_condition(&api)["reason"], "Release failed");
+    assert_eq!(api.failed_condition()["reason"], "Release failed");
     let first_job = api.jobs()[0].metadata.uid.clone();
     api.fixture.advance_time(super::RETRY_DELAY / 2);
     assert_eq!(api.jobs()[0].metadata.uid, first_job);
@@ -112,14 +117,32 @@ fn failed_release_is_reported_and_retried_although_its_job_succeeded() {
     let second_job = api.jobs()[0].metadata.uid.clone();
     assert_ne!(second_job, first_job);
     api.finish_job("helm-install-web", "Complete");
-    assert_eq!(failed_condition(&api)["status"], "True");
+    assert_eq!(api.failed_condition()["status"], "True");
     // The user repairs the release with Helm.
-    add_revision(&mut api, "11", "deployed");
+    api.add_revision("11", "deployed");
     api.fixture.advance_time(super::RETRY_DELAY);
     assert_eq!(
-        (&failed_condition(&api)["status"], &api.jobs()[0].metadata.uid),
+        (&api.failed_condition()["status"], &api.jobs()[0].metadata.uid),
         (&json!("False"), &second_job)
     );
+}
+
+#[test]
+fn chart_stays_until_its_release_is_uninstalled() {
+    let mut api = ChartFixture::new();
+    api.create(api.chart_kind, json!({"chart": "nginx"}));
+    api.add_revision("1", "deployed");
+    api.patch_chart(&json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:01Z"}}));
+    api.finish_job("helm-delete-web", "Complete");
+    assert_eq!(api.failed_condition()["reason"], "Uninstall failed");
+    let first_job = api.jobs()[0].metadata.uid.clone();
+    api.fixture.advance_time(super::RETRY_DELAY);
+    assert_ne!(api.jobs()[0].metadata.uid, first_job);
+    api.finish_job("helm-delete-web", "Failed");
+    assert_eq!(api.failed_condition()["reason"], "Uninstall failed");
+    // The user runs `helm uninstall --keep-history`.
+    api.add_revision("2", "uninstalled");
+    assert!(api.chart().is_none());
 }
 
 #[test]
