@@ -21,6 +21,9 @@ use crate::{
 const UNDELAYED_WRITES: u32 = 3;
 const INITIAL_DELAY: Duration = Duration::from_secs(10);
 const MAX_DELAY: Duration = Duration::from_secs(3600);
+/// A write that is undone only after this time is not part of a loop. GitOps tools, for example, reset the rules of an
+/// aggregated role every few minutes, and a delay would leave the role empty.
+const STABLE_TIME: Duration = Duration::from_secs(60);
 /// A write that is older than this no longer counts.
 const HISTORY_LIFETIME: Duration = Duration::from_secs(2 * 3600);
 
@@ -30,6 +33,8 @@ struct RepeatedWrite {
     count: u32,
     last_time: Instant,
     is_reported: bool,
+    /// True while the next write waits for its delay.
+    is_delayed: bool,
 }
 
 #[derive(Default)]
@@ -50,11 +55,16 @@ impl RewriteBackoff {
         else {
             return Some(fingerprint);
         };
+        if !previous.is_delayed && now.saturating_duration_since(previous.last_time) >= STABLE_TIME {
+            self.0.remove(key);
+            return Some(fingerprint);
+        }
         let delay = previous.count.checked_sub(UNDELAYED_WRITES).map_or(Duration::ZERO, |doublings| {
             INITIAL_DELAY.saturating_mul(1 << doublings.min(16)).min(MAX_DELAY)
         });
         let remaining_time = (previous.last_time + delay).saturating_duration_since(now);
-        if remaining_time.is_zero() {
+        previous.is_delayed = !remaining_time.is_zero();
+        if !previous.is_delayed {
             return Some(fingerprint);
         }
         outcome.writes.clear();
@@ -72,8 +82,13 @@ impl RewriteBackoff {
         let previous = self.0.get(key).filter(|previous| previous.fingerprint == fingerprint);
         let (count, is_reported) =
             previous.map_or((0, false), |previous| (previous.count, previous.is_reported));
-        let write =
-            RepeatedWrite { fingerprint, count: count.saturating_add(1), last_time: now, is_reported };
+        let write = RepeatedWrite {
+            fingerprint,
+            count: count.saturating_add(1),
+            last_time: now,
+            is_reported,
+            is_delayed: false,
+        };
         self.0.insert(key.clone(), write);
     }
 }
@@ -179,6 +194,18 @@ mod tests {
         fixture.reconcile_until_idle();
         let status = json!(fixture.sim.get::<Service>("default", "web").unwrap().status);
         assert_eq!(status["loadBalancer"]["ingress"][1]["ip"], "192.168.1.2");
+    }
+
+    #[test]
+    fn change_every_few_minutes_is_always_corrected_at_once() {
+        let mut fixture = cluster_with_load_balancer();
+        for round in 0..12 {
+            fixture.advance_time(3 * STABLE_TIME);
+            fixture.sim.edit::<ClusterRole>("", "all", |role| role["rules"] = json!([{"verbs": ["get"]}]));
+            fixture.reconcile_until_idle();
+            let rules = fixture.sim.get::<ClusterRole>("", "all").unwrap().rules;
+            assert!(rules.unwrap_or_default().is_empty(), "round {round}");
+        }
     }
 
     #[test]
