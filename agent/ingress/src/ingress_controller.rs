@@ -21,7 +21,7 @@ use crate::default_classes::{create_gateway_class, create_ingress_class};
 use crate::gateway::routes::add_gateways;
 use crate::gateway::status::{gateway_class_status, gateway_status, route_status};
 use crate::gateway::types::gateway_api_resource;
-use crate::ingress_routes::add_ingress;
+use crate::ingress_routes::{add_ingress, report_class_parameters};
 use crate::object_watch::{RouteObjectWatch, RouteObjects};
 use crate::routing_builder::{IngressPorts, RoutingBuilder, RoutingProblem};
 use crate::secret_watches::SecretWatches;
@@ -128,6 +128,7 @@ impl StatusWriter {
             for ingress in &routes.ingresses {
                 add_ingress(&mut builder, ingress);
             }
+            report_class_parameters(&mut builder, &routes.classes);
             let (gateways, http_routes) = add_gateways(&mut builder, &routes.gateways);
             let (_, wanted_secrets, problems) = builder.finish();
             (gateways, http_routes, wanted_secrets, problems)

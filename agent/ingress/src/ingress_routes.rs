@@ -41,8 +41,25 @@ pub(crate) fn is_served_ingress(ingress: &Ingress, classes: &[Arc<IngressClass>]
             a.metadata.creation_timestamp.cmp(&b.metadata.creation_timestamp)
         }),
     };
-    let controller = class.and_then(|class| class.spec.as_ref()?.controller.as_deref());
-    controller == Some(INGRESS_CONTROLLER_NAME) && ingress.metadata.deletion_timestamp.is_none()
+    class.is_some_and(|class| is_own_class(class)) && ingress.metadata.deletion_timestamp.is_none()
+}
+
+fn is_own_class(class: &IngressClass) -> bool {
+    class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(INGRESS_CONTROLLER_NAME)
+}
+
+/// Reports the classes of this controller that have parameters. Their Ingresses are served.
+pub(crate) fn report_class_parameters(builder: &mut RoutingBuilder<'_>, classes: &[Arc<IngressClass>]) {
+    for class in classes.iter().filter(|class| is_own_class(class)) {
+        let Some(parameters) = class.spec.as_ref().and_then(|spec| spec.parameters.as_ref()) else {
+            continue;
+        };
+        let message = format!(
+            "spec.parameters is not supported, so the {} {} has no effect: use annotations of the Ingresses",
+            parameters.kind, parameters.name
+        );
+        builder.report_problem(&object_reference(&**class), "UnsupportedParameters", message);
+    }
 }
 
 pub(crate) fn is_default_class(class: &IngressClass) -> bool {

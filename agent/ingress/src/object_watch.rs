@@ -20,6 +20,7 @@ use crate::watched_store::start_watch;
 pub(crate) struct RouteObjects {
     /// The Ingresses of this controller.
     pub ingresses: Vec<Arc<Ingress>>,
+    pub classes: Vec<Arc<IngressClass>>,
     pub gateways: Arc<GatewayObjects>,
 }
 
@@ -64,6 +65,6 @@ impl RouteObjectWatch {
         let classes = self.classes.state();
         let mut ingresses = self.ingresses.state();
         ingresses.retain(|ingress| is_served_ingress(ingress, &classes));
-        Some(RouteObjects { ingresses, gateways })
+        Some(RouteObjects { ingresses, classes, gateways })
     }
 }

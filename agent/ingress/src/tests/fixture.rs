@@ -25,7 +25,7 @@ use crate::endpoint_connections::EndpointConnections;
 use crate::endpoint_selector::EndpointSelector;
 use crate::gateway::objects::GatewayObjects;
 use crate::gateway::routes::{GatewayState, RouteState, add_gateways};
-use crate::ingress_routes::add_ingress;
+use crate::ingress_routes::{add_ingress, report_class_parameters};
 use crate::namespaced_name::NamespacedName;
 use crate::password_cache::PasswordCache;
 use crate::port_listeners::{MAX_CONNECTIONS, PortListeners};
@@ -77,6 +77,7 @@ pub(super) fn build_routes(objects: &TestObjects, ports: IngressPorts) -> BuiltR
     for ingress in objects.of_kind("Ingress") {
         add_ingress(&mut builder, &ingress);
     }
+    report_class_parameters(&mut builder, &objects.of_kind("IngressClass"));
     let gateway_objects = GatewayObjects {
         is_installed: true,
         has_pending_lists: false,

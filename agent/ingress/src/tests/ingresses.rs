@@ -152,6 +152,24 @@ fn classes_select_ingresses() {
     }
 }
 
+#[test]
+fn parameters_of_own_classes_are_reported() {
+    let class = |name: &str, controller: &str, parameters: &Value| {
+        json!({"kind": "IngressClass", "metadata": {"name": name},
+            "spec": {"controller": controller, "parameters": parameters}})
+    };
+    let parameters = json!({"kind": "ConfigMap", "name": "settings"});
+    let classes = vec![
+        class("plain", INGRESS_CONTROLLER_NAME, &Value::Null),
+        class("tuned", INGRESS_CONTROLLER_NAME, &parameters),
+        class("traefik", "traefik.io/ingress-controller", &parameters),
+    ];
+    let problems = build_routes(&TestObjects(classes), PORTS).problems;
+    let reports: Vec<_> =
+        problems.iter().map(|problem| (problem.object.name.as_deref(), problem.reason)).collect();
+    assert_eq!(reports, [(Some("tuned"), "UnsupportedParameters")]);
+}
+
 /// cert-manager adds an Ingress for the challenge, and a Service that has the port of its solver.
 #[tokio::test]
 async fn acme_challenges_are_answered_without_tls() {
