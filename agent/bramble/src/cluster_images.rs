@@ -28,7 +28,7 @@ use crate::http_port::{HttpClient, HttpPort};
 use crate::image_node_stream::{ImageNodeTransport, NodeBlobRouter};
 use crate::join_tokens::current_unix_time;
 use crate::member_roster::MemberRoster;
-use crate::node_events::record_node_warnings;
+use crate::node_events::NodeEventRecorder;
 use crate::node_listeners::listen_on_all_addresses;
 
 /// Pause before the port of the registry is tried again, if another program uses it.
@@ -164,8 +164,8 @@ impl ClusterImages {
                          `ss -ltnp 'sport = :{REGISTRY_PORT}'` shows"
                     );
                     tracing::error!("{message}");
-                    record_node_warnings(self.client.clone(), &self.own_name, "PortUnavailable", [message])
-                        .await;
+                    let events = NodeEventRecorder::start(self.client.clone(), &self.own_name);
+                    events.record_warnings("PortUnavailable", [message]).await;
                 }
                 Err(_) => {}
             }

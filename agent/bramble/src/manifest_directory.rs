@@ -14,7 +14,7 @@ use runtime::DirectoryWatch;
 use tokio::time::sleep;
 
 use crate::administrator_access::AdministratorAccess;
-use crate::node_events::record_node_warnings;
+use crate::node_events::NodeEventRecorder;
 
 const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// A file `web.yaml.skip` keeps changes of `web.yaml` from being applied.
@@ -65,11 +65,12 @@ impl ManifestDirectory {
         };
         let (mut history, mut retry_delay) = (ProblemHistory::default(), MIN_RETRY_DELAY);
         let mut known_identity = None;
+        let events = NodeEventRecorder::start(ApiClient::new(self.access.client.clone()), &self.node_name);
         loop {
             let needs_retry = match self.synchronize(&mut watch, &mut known_identity).await {
-                Ok((client, problems)) => {
+                Ok(problems) => {
                     let needs_retry = problems.iter().any(|problem| problem.is_temporary);
-                    self.report_problems(client, history.add(problems)).await;
+                    report_problems(&events, history.add(problems)).await;
                     needs_retry
                 }
                 Err(error) => {
@@ -94,7 +95,7 @@ impl ManifestDirectory {
         &self,
         watch: &mut DirectoryWatch,
         known_identity: &mut Option<DirectoryIdentity>,
-    ) -> Result<(ApiClient, Vec<ManifestProblem>)> {
+    ) -> Result<Vec<ManifestProblem>> {
         let (id, files) = loop {
             let (root, open_files, old_identity) =
                 (self.path.clone(), watch.open_files().clone(), known_identity.clone());
@@ -110,22 +111,21 @@ impl ManifestDirectory {
             }
         };
         let client = self.access.create_client().await?;
-        let source = ManifestSource::new(client.clone(), format!("manifests-{}", self.node_name), id);
-        let problems = source.synchronize(files).await?;
-        Ok((client, problems))
+        let source = ManifestSource::new(client, format!("manifests-{}", self.node_name), id);
+        Ok(source.synchronize(files).await?)
     }
+}
 
-    /// Logs problems, and records an event of the node for each.
-    async fn report_problems(&self, client: ApiClient, problems: Vec<ManifestProblem>) {
-        if problems.is_empty() {
-            return;
-        }
-        for ManifestProblem { file, message, .. } in &problems {
-            tracing::warn!(%file, problem = %message, "cannot apply manifest");
-        }
-        let messages = problems.iter().map(ToString::to_string);
-        record_node_warnings(client, &self.node_name, "InvalidManifest", messages).await;
+/// Logs problems, and records an event of the node for each.
+async fn report_problems(events: &NodeEventRecorder, problems: Vec<ManifestProblem>) {
+    if problems.is_empty() {
+        return;
     }
+    for ManifestProblem { file, message, .. } in &problems {
+        tracing::warn!(%file, problem = %message, "cannot apply manifest");
+    }
+    let messages = problems.iter().map(ToString::to_string);
+    events.record_warnings("InvalidManifest", messages).await;
 }
 
 /// Remembers problems, so that each is reported once.
