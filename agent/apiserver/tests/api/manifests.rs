@@ -1,7 +1,11 @@
 //! Manifests of a directory or an add-on, and Helm charts, as the leader and the nodes apply them.
 
 use super::{CONFIG_MAPS_PATH, DEPLOYMENTS_PATH, TestApiServer, config_map_manifest};
+use api_client::{ApiClient, ApiError};
 use apiserver::User;
+use bytes::Bytes;
+use http::{Method, Request, Response};
+use http_body_util::{BodyExt, Full};
 use manifests::{Addon, AddonSettings, FileContent, ManifestFile, ManifestProblem, ManifestSource};
 use serde_json::{Value, json};
 
@@ -96,6 +100,43 @@ async fn empty_directory_on_new_card_deletes_nothing() {
     assert!(synchronize_directory(&server, "manifests-node1", "new", &files).await.is_empty());
     assert!(synchronize_directory(&server, "manifests-node1", "new", &[]).await.is_empty());
     server.get(&path).await.expect_failure(404);
+}
+
+#[tokio::test]
+async fn object_that_another_source_applies_during_pruning_stays() {
+    let server = TestApiServer::new().await;
+    let manifest = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: one}\ndata: {a: x}\n";
+    apply_valid_files(&server, &[("a.yaml", manifest)]).await;
+    let client = server.api.in_process_client(User::admin());
+    // The second source applies the object after the first one has read it.
+    let racing_client = ApiClient::new(tower::service_fn(move |request: Request<Full<Bytes>>| {
+        let client = client.clone();
+        async move {
+            if request.method() == Method::DELETE && request.uri().path().ends_with("/one") {
+                let source =
+                    ManifestSource::new(client.clone(), "manifests-node2".to_owned(), "id2".to_owned());
+                let content = FileContent::Text(manifest.to_owned());
+                source.synchronize(vec![ManifestFile { path: "a.yaml".to_owned(), content }]).await?;
+            }
+            let (parts, body) = request.into_parts();
+            let body = body.collect().await.unwrap().to_bytes().to_vec();
+            let (code, body) = match client.request_bytes(Request::from_parts(parts, body)).await {
+                Ok(body) => (200, body),
+                Err(error) => (error.status_code().unwrap(), Bytes::new()),
+            };
+            Ok::<_, ApiError>(Response::builder().status(code).body(Full::new(body)).unwrap())
+        }
+    }));
+    let source = ManifestSource::new(racing_client, "manifests-node1".to_owned(), "id".to_owned());
+    let problems = source.synchronize(Vec::new()).await.unwrap();
+    assert!(matches!(problems[..], [ManifestProblem { is_temporary: true, .. }]), "{problems:?}");
+    // The next attempt leaves the object to the second source.
+    apply_valid_files(&server, &[]).await;
+    assert_eq!(
+        server.get(&format!("{CONFIG_MAPS_PATH}/one")).await.expect_code(200)["data"],
+        json!({"a": "x"})
+    );
+    server.get(INVENTORY_PATH).await.expect_failure(404);
 }
 
 #[tokio::test]
