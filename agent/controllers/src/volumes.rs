@@ -393,6 +393,7 @@ fn create_local_volume(
             node_affinity: Some(VolumeNodeAffinity {
                 required: Some(NodeSelector { node_selector_terms: terms }),
             }),
+            mount_options: class.mount_options.clone(),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone().or(Some("Delete".to_owned())),
             storage_class_name: class.metadata.name.clone(),
             volume_mode: Some("Filesystem".to_owned()),

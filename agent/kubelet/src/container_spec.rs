@@ -15,7 +15,7 @@ use crate::env::{self, EnvironmentError};
 use crate::pod_files::PodDir;
 use crate::resource_limits;
 use crate::subpath::{SubpathError, prepare_safe_subpath};
-use crate::volumes::consists_of_api_objects;
+use crate::volumes::{BindMountOptions, consists_of_api_objects};
 
 /// Labels of the runtime's containers. After a restart, the agent recognizes its containers by them.
 pub mod label {
@@ -235,15 +235,19 @@ fn make_mounts(
         let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name);
         let volume = volume.ok_or_else(|| ContainerSpecError::UnknownVolume(mount.name.clone()))?;
         let image = input.volume_images.get(&volume.name).map(|image| image.id.clone());
+        let options = BindMountOptions::load(input.pod_dir, &volume.name)
+            .map_err(|source| ContainerSpecError::ClaimedVolume { volume: volume.name.clone(), source })?;
         mounts.push(Mount {
             host_path: resolve_mount_source(input, volume, mount, index, vars)?,
             container_path: absolute_mount_path(&mount.mount_path),
             read_only: mount.read_only == Some(true)
+                || options.read_only
                 || consists_of_api_objects(volume)
                 || volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true))
                 || volume.nfs.as_ref().is_some_and(|nfs| nfs.read_only == Some(true))
                 || image.is_some(),
             recursive_read_only: is_recursive_read_only(mount)?,
+            restrictions: options.restrictions,
             propagation: mount_propagation(mount)?,
             image,
         });

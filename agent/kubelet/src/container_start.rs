@@ -25,6 +25,7 @@ use crate::pod_settings::namespaced_name;
 use crate::state_machine_types::{
     ContainerStartError, ContainerTermination, KubernetesEvent, NODE_SHUTDOWN_REASON,
 };
+use crate::volumes::BindMountOptions;
 use crate::{KubeletConfig, PodNetworkError};
 
 pub const SIGKILL: i32 = 9;
@@ -202,6 +203,23 @@ pub async fn start_container(job: StartContainerJob) -> Result<(String, String),
     }
 }
 
+async fn report_ignored_mount_options(job: &StartContainerJob) {
+    for mount in job.container.volume_mounts.iter().flatten() {
+        let (pod_dir, volume) = (job.pod_dir.clone(), mount.name.clone());
+        // An unreadable file is reported when the container's spec is built.
+        let options = runtime::run_blocking(move || BindMountOptions::load(&pod_dir, &volume)).await;
+        let ignored_options = options.unwrap_or_default().ignored_options.join(",");
+        if !ignored_options.is_empty() {
+            let message = format!(
+                "volume {:?}: mountOptions {ignored_options} have no effect on a directory: set them where the node \
+                 mounts its disk",
+                mount.name
+            );
+            record_container_event(job, true, "MountOptionsIgnored", message);
+        }
+    }
+}
+
 /// Creates the container's files and its spec.
 async fn prepare_container(
     job: &Arc<StartContainerJob>,
@@ -213,6 +231,7 @@ async fn prepare_container(
     if let Some(warning) = pod_security::selinux_warning(&job.pod, &job.container) {
         record_container_event(job, true, "SELinuxNotSupported", warning.to_owned());
     }
+    report_ignored_mount_options(job).await;
     // A restart must not depend on the API.
     if job.attempt == 0 {
         pod_security::check_runtime_class(&job.node.client, &job.pod).await?;

@@ -34,6 +34,11 @@ impl PodDir {
         self.0.join("claims").join(name)
     }
 
+    /// Holds the `mountOptions` of a claim's volume, if it has any. Names of volumes contain no dot.
+    pub fn mount_options_file(&self, name: &str) -> PathBuf {
+        self.claimed_volume_link(&format!("{name}.options"))
+    }
+
     /// A marker file. It exists once an emptyDir volume is set up, so that a later setup does not reset file
     /// modes that containers have changed.
     pub fn empty_dir_ready_marker(&self, volume: &str) -> PathBuf {

@@ -5,6 +5,7 @@
 mod host_path;
 mod local;
 mod memory_file_system;
+mod mount_options;
 mod nfs;
 
 use std::collections::BTreeSet;
@@ -34,6 +35,7 @@ use crate::volumes::host_path::set_up_host_path;
 use crate::volumes::local::VolumeHistory;
 pub use crate::volumes::local::{LocalVolumeError, LocalVolumes};
 use crate::volumes::memory_file_system::MemoryFileSystem;
+pub use crate::volumes::mount_options::BindMountOptions;
 use crate::volumes::nfs::NfsError;
 
 /// Lifetime of projected service account tokens that do not specify one.
@@ -196,6 +198,10 @@ impl VolumeMounter<'_> {
                 nodes: node_names.join(", "),
             });
         }
+        // The options of an NFS volume apply when the node mounts it.
+        let options = spec.mount_options.as_ref().filter(|_| spec.nfs.is_none());
+        let options = options.map(|options| options.join(",")).unwrap_or_default();
+        let read_only = read_only || BindMountOptions::parse(&options).read_only;
         let path = match (&spec.local, &spec.host_path) {
             (Some(local), _) => {
                 let path = PathBuf::from(&local.path);
@@ -230,8 +236,9 @@ impl VolumeMounter<'_> {
                 }
             },
         };
-        let link = link.clone();
+        let (link, pod_dir, name) = (link.clone(), self.pod_dir.clone(), name.to_owned());
         let replace_link = move || {
+            mount_options::store_mount_options(&pod_dir, &name, &options)?;
             fs::create_dir_all(link.parent().unwrap_or(&link))?;
             match fs::remove_file(&link) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

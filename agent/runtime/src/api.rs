@@ -74,6 +74,24 @@ pub enum MountPropagation {
     Bidirectional,
 }
 
+/// A mount option that forbids a use of the files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum MountRestriction {
+    NoExec,
+    NoSuid,
+    NoDev,
+}
+
+impl MountRestriction {
+    pub(crate) fn mount_option(self) -> &'static str {
+        match self {
+            Self::NoExec => "noexec",
+            Self::NoSuid => "nosuid",
+            Self::NoDev => "nodev",
+        }
+    }
+}
+
 /// A bind mount of a file or directory into a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Mount {
@@ -86,6 +104,9 @@ pub struct Mount {
     /// Whether `read_only` also applies to file systems that are mounted below the volume.
     #[serde(default)]
     pub recursive_read_only: bool,
+    /// They apply in addition to those of the node's mount.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restrictions: Vec<MountRestriction>,
     #[serde(default)]
     pub propagation: MountPropagation,
     /// `Image::id` of the image that contains `host_path`.

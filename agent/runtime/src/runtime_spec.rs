@@ -335,7 +335,9 @@ fn oci_mounts(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
             Mount { recursive_read_only: false, .. } => "ro",
             _ => "rro",
         };
-        bind_mount(&m.host_path, &m.container_path, &["rbind", access_option])
+        let mut options = vec!["rbind", access_option];
+        options.extend(m.restrictions.iter().map(|restriction| restriction.mount_option()));
+        bind_mount(&m.host_path, &m.container_path, &options)
     }));
     list
 }

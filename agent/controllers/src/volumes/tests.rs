@@ -55,7 +55,7 @@ fn cluster_with_local_path_class() -> SimulatedApi {
     sim.add::<Node>(json!({"metadata": {"name": "n1", "labels": {"kubernetes.io/hostname": "n1"}}}));
     sim.add::<StorageClass>(
         json!({"metadata": {"name": "local-path"}, "provisioner": "bramble.io/local-path",
-        "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer"}),
+        "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer", "mountOptions": ["noexec"]}),
     );
     sim
 }
@@ -108,6 +108,7 @@ fn local_volume_is_created_for_first_pod_and_deleted_with_claim() {
     assert_eq!(claim_phase(&sim, "data"), "Bound");
     let [volume] = &sim.all::<PersistentVolume>()[..] else { panic!("one volume") };
     assert_eq!(volume.status.as_ref().unwrap().phase.as_deref(), Some("Bound"));
+    assert_eq!(json!(volume.spec.as_ref().unwrap().mount_options), json!(["noexec"]));
     let name = volume.metadata.name.clone().unwrap();
 
     let uid = sim.get::<PersistentVolumeClaim>("d", "data").unwrap().metadata.uid.unwrap();

@@ -224,7 +224,7 @@ fn create_volume_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces a file atomically and durably.
-fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory)?;
     // Two pods can record the same volume at the same time.

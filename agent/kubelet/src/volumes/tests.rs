@@ -38,7 +38,7 @@ impl ObjectSources for FakeObjectSources {
                 let node_requirement =
                     serde_json::json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [node]});
                 let terms = serde_json::json!([{"matchExpressions": [node_requirement]}]);
-                let spec = serde_json::json!({"local": {"path": path},
+                let spec = serde_json::json!({"local": {"path": path}, "mountOptions": ["noexec", "discard"],
                     "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
                 Ok(serde_json::from_value(serde_json::json!({"spec": spec})).unwrap())
             }
@@ -247,6 +247,7 @@ async fn persistent_volume_outlives_the_pod() {
     result.unwrap();
     assert_eq!(fs::read_link(dir.claimed_volume_link("v")).unwrap(), disk);
     mount_volumes(claim("away"), state.path()).await.1.unwrap();
+    assert_eq!(BindMountOptions::load(&dir, "v").unwrap(), BindMountOptions::parse("noexec,discard"));
     let hidden_disk = state.path().join("hidden");
     fs::rename(&disk, &hidden_disk).unwrap();
     let message = mount_volumes(claim("away"), state.path()).await.1.unwrap_err();

@@ -5,7 +5,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use crate::common::{TarBuilder, TestImage, TestNode, busybox_layer, wait_until};
-use runtime::{ContainerRuntime, ExecSpec, Mount, MountPropagation, PodSandboxSpec, unmount_below};
+use runtime::{
+    ContainerRuntime, ExecSpec, Mount, MountPropagation, MountRestriction, PodSandboxSpec, unmount_below,
+};
 
 fn bind_mount(source: &Path, container_path: &str) -> Mount {
     Mount { host_path: source.into(), container_path: container_path.into(), ..Mount::default() }
@@ -227,6 +229,19 @@ async fn recursive_read_only_includes_nested_mounts() {
         assert_eq!(node.run_container(spec).await.1, expected);
     }
     unmount_below(&volume).unwrap();
+    node.clean_up().await;
+}
+
+#[tokio::test]
+async fn restrictions_apply_to_a_bind_mount() {
+    let node = TestNode::new().await;
+    let volume = node.dir.path().join("volume");
+    std::fs::create_dir(&volume).unwrap();
+    let mut spec = node.container_spec("a", "grep ' /v ' /proc/mounts");
+    let restrictions = vec![MountRestriction::NoExec, MountRestriction::NoSuid, MountRestriction::NoDev];
+    spec.mounts = vec![Mount { restrictions, ..bind_mount(&volume, "/v") }];
+    let output = node.run_container(spec).await.1;
+    assert!(output.contains("nosuid,nodev,noexec"), "{output}");
     node.clean_up().await;
 }
 
