@@ -10,6 +10,8 @@ use std::process::{Child, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
@@ -25,6 +27,8 @@ use crate::sys;
 
 /// If a container has not started after this time, its shim is killed.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time for each signal. The pod's grace period is unknown, and the start of the agent waits.
+const DAMAGED_CONTAINER_STOP_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const MAX_CONTAINER_ID_LENGTH: usize = 128;
 /// Exit code of a container whose shim ended without recording one: 128 plus SIGKILL, because the container
 /// is killed too.
@@ -111,9 +115,10 @@ impl ContainerSupervisor {
             match dir.read_shim_job() {
                 Ok(job) => supervisor.recover_running(dir, job),
                 Err(e) => {
-                    // `job.json` is written first and deleted first. Without it, the container never ran or
-                    // is partly removed.
-                    tracing::debug!(dir = %dir.path().display(), error = %e, "removing container that never ran");
+                    // `job.json` is written first and deleted first. Unless it is damaged, the container never
+                    // ran or is partly removed.
+                    tracing::debug!(dir = %dir.path().display(), error = %e, "removing container without job.json");
+                    stop_container_without_job(&dir, &e);
                     remove_tree(dir.path()).map_err(node_error)?;
                 }
             }
@@ -258,7 +263,7 @@ impl ContainerSupervisor {
         Ok(tokio::spawn(async move {
             let result = tokio::time::timeout(START_TIMEOUT, start_through_shim(&control, &entry)).await;
             result.unwrap_or_else(|_| {
-                let _ = rustix::process::pidfd_send_signal(&timeout_pidfd, rustix::process::Signal::KILL);
+                let _ = rustix::process::pidfd_send_signal(&timeout_pidfd, Signal::KILL);
                 Err(ShimError::Timeout)
             })
         }))
@@ -267,7 +272,7 @@ impl ContainerSupervisor {
     /// Sends a signal to the container's main process. Succeeds if the process has ended.
     pub(crate) fn send_signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
         let entry = self.get(id)?;
-        let signal = rustix::process::Signal::from_named_raw(signal)
+        let signal = Signal::from_named_raw(signal)
             .ok_or_else(|| RuntimeError::NodeFailure(format!("invalid signal number {signal}")))?;
         let Some(init) = entry.init_pidfd() else { return Ok(()) };
         match rustix::process::pidfd_send_signal(init, signal) {
@@ -413,6 +418,24 @@ fn record_exit(entry: &ContainerEntry, hierarchy: &CgroupHierarchy, state: Optio
         exit
     });
     entry.run_state.send_modify(|run_state| run_state.exit = Some(exit));
+}
+
+/// Stops a container whose `job.json` is damaged, if it runs. The kubelet cannot find it, and would start a second
+/// one with the same volumes.
+fn stop_container_without_job(dir: &ContainerBundle, error: &io::Error) {
+    let Some(state) = dir.read_state().filter(|state| state.boot_id == sys::read_boot_id()) else { return };
+    let Some(shim) = state.shim.open_pidfd() else { return };
+    tracing::warn!(dir = %dir.path().display(), %error, "stopping container, because its job.json is damaged");
+    let init = state.init.and_then(ProcessIdentity::open_pidfd);
+    for signal in [Signal::TERM, Signal::KILL] {
+        // An error means that the process has ended.
+        let _ = rustix::process::pidfd_send_signal(init.as_ref().unwrap_or(&shim), signal);
+        // The shim ends after it has killed the remaining processes and removed the cgroup.
+        let wait = || poll(&mut [PollFd::new(&shim, PollFlags::IN)], Some(&DAMAGED_CONTAINER_STOP_TIMEOUT));
+        if rustix::io::retry_on_intr(wait) == Ok(1) {
+            return;
+        }
+    }
 }
 
 fn remove_container_files(entry: &ContainerEntry, hierarchy: &CgroupHierarchy) -> io::Result<()> {

@@ -428,6 +428,21 @@ async fn unstarted_container_is_not_reported_running() {
 }
 
 #[tokio::test]
+async fn container_with_damaged_job_file_is_stopped_before_it_is_removed() {
+    let mut node = TestNode::new().await;
+    let script = "trap 'echo stopped; exit' TERM; echo started; sleep 1000 & wait";
+    node.runtime.start_container(node.container_spec("a", script)).await.unwrap();
+    wait_until("it has started", async || node.read_output("a").contains("started").then_some(())).await;
+    let pid = node.runtime.get_container("a").await.unwrap().pid.unwrap();
+    let directory = node.dir.path().join("lib/containers/a");
+    std::fs::write(directory.join("job.json"), "{").unwrap();
+    node.restart_runtime().await;
+    assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists() && !directory.exists());
+    assert_eq!(node.read_output("a"), "started\nstopped\n");
+    node.clean_up().await;
+}
+
+#[tokio::test]
 async fn exit_code_is_recorded_when_the_disk_is_full() {
     let mut node = TestNode::new().await;
     let mut spec = node.container_spec("a", "read x; exit 77");
