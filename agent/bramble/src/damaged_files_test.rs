@@ -108,9 +108,11 @@ async fn lost_identity_is_named_with_a_remedy_that_keeps_the_replica() {
         let directory = directory_of_earlier_version();
         damage.apply(&directory.path().join(name));
         let error = format!("{:#}", read_config_maps(directory.path()).await.unwrap_err());
+        assert!(error.contains(name) && !error.contains("kube-config"), "{name} {damage:?}: {error}");
+        let files = NodeFiles::new(directory.path());
+        let error = format!("{:#}", files.repair_for_start().unwrap_err());
         assert!(error.contains(name) && error.contains("--from-copy"), "{name} {damage:?}: {error}");
         assert!(!error.contains("disable-node"), "{error}");
-        let files = NodeFiles::new(directory.path());
         let backup =
             export_offline_replica(&files, files.load_state().ok().flatten().as_ref()).await.unwrap();
         let config_maps = KeyspaceSnapshot::decode(&backup.state).unwrap().into_kv();

@@ -17,8 +17,7 @@ pub async fn keep_files_intact(files: NodeFiles, faults: FaultRegistry) {
         let first_error = runtime::run_blocking(move || files.repair()).await.into_iter().next();
         // The running node has everything that it needs in memory.
         let fault = first_error.map(|error| {
-            let message = format!("{:#}", anyhow::Error::from(error.source));
-            NodeFault::new(FAULT_NAME, FaultImpact::Warning, message, error.remedy)
+            NodeFault::new(FAULT_NAME, FaultImpact::Warning, format!("{:#}", error.cause), error.remedy)
         });
         faults.set(FAULT_NAME, fault);
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -23,7 +23,10 @@ const PENDING_RAFT_PREFIX: &str = "raft-new.";
 /// Contains the keys, and the second copies of all files. All versions delete it when the node leaves its cluster.
 const PKI_DIRECTORY: &str = "pki";
 /// What to do if `node.json`, the key or a certificate is lost.
-const LOST_IDENTITY_REMEDY: &str = "this node's identity is damaged, but the cluster's state and the volumes are kept. If other nodes run the cluster, run `kube-config enable-worker ADDRESS` with the address of one, and a token if it needed one before. If this node was the only voter, run `kube-config enable-master --from-copy`, which continues with its replica";
+const LOST_IDENTITY_REMEDY: &str = "the cluster's state and the volumes are kept. If other nodes run the cluster, run `kube-config enable-worker ADDRESS` with the address of one, and a token if it needed one before. If this node was the only voter, run `kube-config enable-master --from-copy`, which continues with its replica";
+/// A standalone control plane has no other nodes, and `kube-config` cannot reach it.
+const STANDALONE_LOST_IDENTITY_REMEDY: &str =
+    "the cluster's state is kept. Restore only the damaged file from a copy of the data directory";
 
 /// The files that are verified and repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,23 +68,15 @@ impl NodeFile {
             Self::Kubeconfig => file("kubeconfig", "kubeconfig.new", 0o600).editable(),
         }
     }
-
-    fn remedy(self, error: &ProtectedFileError) -> &'static str {
-        match (self, error) {
-            (_, ProtectedFileError::RepairFailed(_)) => "free space on this disk, or replace it if it fails",
-            (Self::State | Self::Key | Self::Cas | Self::Certificate, _) => LOST_IDENTITY_REMEDY,
-            (Self::KubeletCertificate | Self::StorageKeys, _) => "wait until the leader has sent it again",
-            (Self::Kubeconfig, _) => "write a new one with `kube-config kubeconfig`",
-        }
-    }
 }
 
-/// A file that cannot be read or repaired, and what the user can do.
+/// A file that cannot be read or repaired, and what the user can do. The text includes the cause, so that the remedy
+/// comes last.
 #[derive(Debug, thiserror::Error)]
-#[error("{remedy}")]
+#[error("{cause:#}: {remedy}")]
 pub struct NodeFileError {
     pub remedy: &'static str,
-    pub source: ProtectedFileError,
+    pub cause: anyhow::Error,
 }
 
 /// The content of `node.json`, which marks the node as a member of a cluster. It is written last when joining
@@ -139,12 +134,23 @@ pub struct NodeFiles {
     /// In the order of [`NodeFile::ALL`].
     protected_files: Arc<[ProtectedFile; NodeFile::ALL.len()]>,
     write_lock: Arc<Mutex<()>>,
+    is_standalone: bool,
 }
 
 impl NodeFiles {
     pub fn new(data_dir: &Path) -> Self {
         let protected_files = Arc::new(NodeFile::ALL.map(|file| file.protect(data_dir)));
-        Self { data_dir: data_dir.to_owned(), protected_files, write_lock: Arc::default() }
+        Self {
+            data_dir: data_dir.to_owned(),
+            protected_files,
+            write_lock: Arc::default(),
+            is_standalone: false,
+        }
+    }
+
+    /// The files of `bramble agent --roles control-plane`. Their errors have other remedies.
+    pub fn for_standalone_control_plane(data_dir: &Path) -> Self {
+        Self { is_standalone: true, ..Self::new(data_dir) }
     }
 
     /// The directory of the replicated store.
@@ -206,6 +212,28 @@ impl NodeFiles {
         &self.protected_files[file as usize]
     }
 
+    fn add_remedy(&self, file: NodeFile, source: ProtectedFileError) -> NodeFileError {
+        let remedy = match file {
+            _ if matches!(source, ProtectedFileError::RepairFailed(_)) => {
+                "free space on this disk, or replace it if it fails"
+            }
+            NodeFile::State | NodeFile::Key | NodeFile::Cas | NodeFile::Certificate => {
+                self.lost_identity_remedy()
+            }
+            NodeFile::StorageKeys if self.is_standalone => {
+                "restore this file from a copy of the data directory"
+            }
+            NodeFile::KubeletCertificate | NodeFile::StorageKeys => "wait until the leader has sent it again",
+            NodeFile::Kubeconfig if self.is_standalone => "restart the control plane, which writes a new one",
+            NodeFile::Kubeconfig => "write a new one with `kube-config kubeconfig`",
+        };
+        NodeFileError { remedy, cause: source.into() }
+    }
+
+    fn lost_identity_remedy(&self) -> &'static str {
+        if self.is_standalone { STANDALONE_LOST_IDENTITY_REMEDY } else { LOST_IDENTITY_REMEDY }
+    }
+
     /// Checks content that has no checksum.
     fn validate(&self, file: NodeFile, content: &[u8]) -> Result<()> {
         let text = std::str::from_utf8(content)?;
@@ -225,7 +253,7 @@ impl NodeFiles {
 
     fn read(&self, file: NodeFile) -> Result<Option<String>, NodeFileError> {
         let content = self.protected(file).read(&|content| Ok(self.validate(file, content)?));
-        let content = content.map_err(|source| NodeFileError { remedy: file.remedy(&source), source })?;
+        let content = content.map_err(|source| self.add_remedy(file, source))?;
         Ok(content.map(|content| String::from_utf8_lossy(&content).into_owned()))
     }
 
@@ -233,7 +261,7 @@ impl NodeFiles {
         self.read(file)?.ok_or_else(|| {
             let path = self.protected(file).path().to_owned();
             let source = ProtectedFileError::Unreadable { path, source: std::io::ErrorKind::NotFound.into() };
-            NodeFileError { remedy: file.remedy(&source), source }
+            self.add_remedy(file, source)
         })
     }
 
@@ -252,7 +280,7 @@ impl NodeFiles {
             match protected_file.repair(&|content| Ok(self.validate(file, content)?)) {
                 Ok(true) => tracing::warn!(file = %protected_file.path().display(), "repaired damaged file"),
                 Ok(false) => {}
-                Err(source) => errors.push(NodeFileError { remedy: file.remedy(&source), source }),
+                Err(source) => errors.push(self.add_remedy(file, source)),
             }
         }
         errors
@@ -284,9 +312,10 @@ impl NodeFiles {
         let Some(state) = self.load_state()? else { return Ok(()) };
         ensure!(
             pki::public_key_fingerprint(&self.load_pki()?.0.key)? == state.member.key,
-            "{LOST_IDENTITY_REMEDY}: {} does not match {}",
+            "{} does not match {}: {}",
             self.protected(NodeFile::State).path().display(),
-            self.protected(NodeFile::Key).path().display()
+            self.protected(NodeFile::Key).path().display(),
+            self.lost_identity_remedy()
         );
         Ok(())
     }

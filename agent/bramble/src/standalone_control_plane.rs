@@ -120,7 +120,7 @@ pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
     }
     config.audit = args.audit;
     let config = Arc::new(config);
-    let files = NodeFiles::new(&config.data_dir);
+    let files = NodeFiles::for_standalone_control_plane(&config.data_dir);
     let plane = open_or_create_cluster(&config, &files, options, listener).await?;
     let startup = tokio::select! {
         result = finish_startup(&plane, &files, listen_address) => result,
@@ -323,7 +323,7 @@ pub mod tests {
         let listen_address = listener.local_addr()?;
         let mut config = AgentConfig::default_with_hostname();
         (config.data_dir, config.api_port) = (data_dir.to_owned(), listen_address.port());
-        let (config, files) = (Arc::new(config), NodeFiles::new(data_dir));
+        let (config, files) = (Arc::new(config), NodeFiles::for_standalone_control_plane(data_dir));
         let plane = open_or_create_cluster(&config, &files, Arc::new(options), listener).await?;
         finish_startup(&plane, &files, listen_address).await?;
         Ok((plane, client_from_kubeconfig(files.kubeconfig_path())?))
