@@ -5,6 +5,7 @@ mod addon_commands;
 mod backup_commands;
 mod disable_node;
 mod image_commands;
+mod node_info;
 mod node_shutdown;
 mod service_commands;
 
@@ -13,14 +14,11 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use agent_socket::{
-    AgentInfo, EnableMasterRequest, EnableWorkerRequest, KeyCommand, ProgressReporter, command_as_root,
-};
+use agent_socket::{EnableMasterRequest, EnableWorkerRequest, KeyCommand, ProgressReporter, command_as_root};
 use anyhow::{Context, Result, bail, ensure};
 use cluster::join::{self, ClusterSettings, JoinToken};
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
-use machine_monitor::{FaultImpact, NodeFault};
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
@@ -30,7 +28,7 @@ use crate::added_ipv6_ranges::add_configured_ipv6_ranges;
 use crate::administrator_kubeconfig::{create_administrator_kubeconfig, write_administrator_kubeconfig};
 use crate::ca_rotation::ClusterCas;
 use crate::config::{AgentConfig, validate_node_name};
-use crate::control_plane_core::{ClusterBootstrap, KUBERNETES_VERSION};
+use crate::control_plane_core::ClusterBootstrap;
 use crate::join_client::JoinClient;
 use crate::join_tokens;
 use crate::node_address;
@@ -38,7 +36,6 @@ use crate::node_files::{NodeFiles, NodeMembershipState};
 use crate::node_listeners::NodeListeners;
 use crate::replica_recovery;
 use crate::running_node::{NodeStartConfig, RunningNode};
-use crate::state_copies::StateCopies;
 use crate::system_clock;
 
 /// How long a join token is valid. This is kubeadm's default.
@@ -48,8 +45,6 @@ const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a stopping agent waits for a command that joins or leaves a cluster.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The name of the fault on a machine that cannot run containers.
-const CONTAINER_SUPPORT_CHECK: &str = "containers";
 
 pub struct NodeAgent {
     config: Arc<AgentConfig>,
@@ -94,7 +89,7 @@ impl NodeAgent {
 
     fn set_running(&self, node: RunningNode) -> Arc<RunningNode> {
         let node = Arc::new(node);
-        node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, self.container_support_fault());
+        self.record_container_support(&node);
         let (mut store_status, restart_request) = (node.store.status(), self.restart_request.clone());
         runtime::spawn_boxed(async move {
             // This fails when the node stops.
@@ -249,16 +244,6 @@ impl NodeAgent {
 
     fn check_container_support(&self) -> Result<()> {
         Ok(runtime::run_preflight_checks(&self.config.cgroup_root)?)
-    }
-
-    fn container_support_fault(&self) -> Option<NodeFault> {
-        let message = format!("{:#}", self.check_container_support().err()?);
-        Some(NodeFault::new(
-            CONTAINER_SUPPORT_CHECK,
-            FaultImpact::Pods,
-            message,
-            "no pod can start until then",
-        ))
     }
 
     /// Executes `kube-config enable-master`.
@@ -539,68 +524,6 @@ impl NodeAgent {
     pub async fn run_key_command(&self, command: KeyCommand) -> Result<Value> {
         let node = self.running_node().context("this node is not running in a cluster")?;
         Ok(json!(node.control_plane.run_key_command(command).await?))
-    }
-
-    /// Executes `kube-config info`.
-    pub async fn node_info(&self) -> Result<Value> {
-        let files = self.files.clone();
-        let read_files = move || {
-            let state = files.load_state();
-            let copies = state
-                .iter()
-                .flatten()
-                .next()
-                .map(|state| StateCopies::new(files.state_copies_directory(), state));
-            let newest_copy = copies.and_then(|copies| copies.newest().ok().flatten());
-            (state, newest_copy, replica_recovery::describe_recovery(&files))
-        };
-        let (state, newest_copy, recovery) = runtime::run_blocking(read_files).await;
-        let mut info = AgentInfo {
-            version: env!("CARGO_PKG_VERSION").into(),
-            kubernetes: KUBERNETES_VERSION.into(),
-            role: "none".into(),
-            node: self.config.node_name_or_hostname(),
-            leader: None,
-            voters: Vec::new(),
-            problem: None,
-            faults: None,
-            state_copy_age: newest_copy.map(|copy| copy.age().as_secs()),
-            recovery,
-            keys: Vec::new(),
-            network_policy_problem: None,
-            services: None,
-            raft: None,
-        };
-        let role = |state: &NodeMembershipState| if state.first { "master" } else { "worker" }.to_owned();
-        let container_fault = self.container_support_fault();
-        let faults = if let Some(node) = self.running_node() {
-            node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, container_fault);
-            let (raft, faults) = node.health_check.run().await;
-            info.role = role(&node.state);
-            info.leader.clone_from(&raft.leader);
-            info.voters.clone_from(&raft.voters);
-            info.raft = Some(serde_json::to_value(&raft)?);
-            info.node.clone_from(&node.state.member.name);
-            info.keys.clone_from(&node.control_plane.key_status.borrow());
-            info.network_policy_problem = node.pod_network.policy_problem();
-            info.services = Some(node.service_connections.describe());
-            faults
-        } else {
-            let start_error = match state {
-                Ok(Some(state)) => {
-                    info.role = role(&state);
-                    Some(self.describe_start_error())
-                }
-                Ok(None) => None,
-                Err(error) => Some(format!("{error:#}")),
-            };
-            let start_fault =
-                start_error.map(|error| NodeFault::with_log_remedy("start", FaultImpact::Api, error));
-            start_fault.into_iter().chain(container_fault).collect()
-        };
-        info.problem = faults.iter().find(|fault| !fault.is_warning()).map(ToString::to_string);
-        info.faults = Some(faults);
-        Ok(serde_json::to_value(info)?)
     }
 }
 

@@ -10,16 +10,17 @@ use tokio::sync::watch;
 pub struct FaultRegistry(Arc<watch::Sender<Vec<NodeFault>>>);
 
 impl FaultRegistry {
-    /// Records a fault in the place of an earlier one with the same name. Logs it if it is new.
+    /// Records a fault in the place of an earlier one with the same name. Logs it if it or its impact is new.
     pub fn record(&self, fault: NodeFault) {
         self.0.send_if_modified(|faults| {
-            match faults.iter_mut().find(|known| known.name == fault.name) {
+            let known = faults.iter_mut().find(|known| known.name == fault.name);
+            if known.as_ref().is_none_or(|known| known.impact != fault.impact) {
+                tracing::warn!(name = %fault.name, fault = fault.to_string(), "found fault");
+            }
+            match known {
                 Some(known) if *known == fault => return false,
                 Some(known) => *known = fault,
-                None => {
-                    tracing::warn!(name = %fault.name, fault = fault.to_string(), "found fault");
-                    faults.push(fault);
-                }
+                None => faults.push(fault),
             }
             true
         });

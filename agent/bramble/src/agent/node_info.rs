@@ -1,0 +1,93 @@
+//! Describes the node and its health for `kube-config info`, `check` and `healthy`.
+
+use agent_socket::AgentInfo;
+use anyhow::Result;
+use machine_monitor::{FaultImpact, NodeFault};
+use serde_json::Value;
+
+use super::NodeAgent;
+use crate::control_plane_core::KUBERNETES_VERSION;
+use crate::node_files::NodeMembershipState;
+use crate::replica_recovery;
+use crate::running_node::RunningNode;
+use crate::state_copies::StateCopies;
+
+/// The name of the fault on a machine that cannot run containers.
+const CONTAINER_SUPPORT_CHECK: &str = "containers";
+
+impl NodeAgent {
+    /// Executes `kube-config info`.
+    pub async fn node_info(&self) -> Result<Value> {
+        let files = self.files.clone();
+        let read_files = move || {
+            let state = files.load_state();
+            let copies = state
+                .iter()
+                .flatten()
+                .next()
+                .map(|state| StateCopies::new(files.state_copies_directory(), state));
+            let newest_copy = copies.and_then(|copies| copies.newest().ok().flatten());
+            (state, newest_copy, replica_recovery::describe_recovery(&files))
+        };
+        let (state, newest_copy, recovery) = runtime::run_blocking(read_files).await;
+        let mut info = AgentInfo {
+            version: env!("CARGO_PKG_VERSION").into(),
+            kubernetes: KUBERNETES_VERSION.into(),
+            role: "none".into(),
+            node: self.config.node_name_or_hostname(),
+            leader: None,
+            voters: Vec::new(),
+            problem: None,
+            faults: None,
+            state_copy_age: newest_copy.map(|copy| copy.age().as_secs()),
+            recovery,
+            keys: Vec::new(),
+            network_policy_problem: None,
+            services: None,
+            raft: None,
+        };
+        let role = |state: &NodeMembershipState| if state.first { "master" } else { "worker" }.to_owned();
+        let faults = if let Some(node) = self.running_node() {
+            self.record_container_support(&node);
+            let (raft, faults) = node.health_check.run().await;
+            info.role = role(&node.state);
+            info.leader.clone_from(&raft.leader);
+            info.voters.clone_from(&raft.voters);
+            info.raft = Some(serde_json::to_value(&raft)?);
+            info.node.clone_from(&node.state.member.name);
+            info.keys.clone_from(&node.control_plane.key_status.borrow());
+            info.network_policy_problem = node.pod_network.policy_problem();
+            info.services = Some(node.service_connections.describe());
+            faults
+        } else {
+            let start_error = match state {
+                Ok(Some(state)) => {
+                    info.role = role(&state);
+                    Some(self.describe_start_error())
+                }
+                Ok(None) => None,
+                Err(error) => Some(format!("{error:#}")),
+            };
+            let start_fault =
+                start_error.map(|error| NodeFault::with_log_remedy("start", FaultImpact::Api, error));
+            start_fault.into_iter().chain(self.container_support_fault()).collect()
+        };
+        info.problem = faults.iter().find(|fault| !fault.is_warning()).map(ToString::to_string);
+        info.faults = Some(faults);
+        Ok(serde_json::to_value(info)?)
+    }
+
+    pub(super) fn record_container_support(&self, node: &RunningNode) {
+        node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, self.container_support_fault());
+    }
+
+    fn container_support_fault(&self) -> Option<NodeFault> {
+        let message = format!("{:#}", self.check_container_support().err()?);
+        Some(NodeFault::new(
+            CONTAINER_SUPPORT_CHECK,
+            FaultImpact::Pods,
+            message,
+            "no pod can start until then",
+        ))
+    }
+}
