@@ -21,7 +21,7 @@ BUILD_VARIABLES = re.compile(r"CARGO_(HOME|TARGET_DIR|INCREMENTAL|PROFILE_.*|BUI
 # Files in the cargo home directory that are needed to reach the registries.
 CARGO_SETTINGS = ("config", "config.toml", "credentials", "credentials.toml")
 # The file that changes between two runs of hack/check. Few crates depend on the scheduler, but the agent does.
-CHANGED_FILE = "agent/scheduler/src/lib.rs"
+CHANGED_FILE = "agent/cluster/scheduler/src/lib.rs"
 
 
 class Measurement(NamedTuple):

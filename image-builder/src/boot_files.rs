@@ -6,9 +6,9 @@ use crate::project::{LoadedBoard, LoadedRecipe};
 use crate::root_file_system::{BuildInputs, UnpackedPackages, find_unique_file, read_file_entry};
 use crate::schema::validate_relative_path;
 use anyhow::{Context, Result, bail};
+use boot_slots::Slot;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use slots::Slot;
 use std::io::Write;
 use std::sync::Arc;
 

@@ -5,8 +5,8 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, Result};
+use boot_slots::{ByteRange, PartitionTable};
 use fatfs::{Dir, FileSystem, FsOptions};
-use slots::{ByteRange, PartitionTable};
 
 pub(crate) fn read_partition_table(card: &File) -> Result<PartitionTable> {
     let mut sector = [0; 512];

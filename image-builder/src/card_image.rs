@@ -4,8 +4,8 @@
 use crate::schema::{CardLayout, PartitionConfig, PartitionRole};
 use crate::{ext4, fat, hash};
 use anyhow::{Context, Result, bail};
+use boot_slots::{BootState, Slot};
 use indicatif::ProgressBar;
-use slots::{BootState, Slot};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;

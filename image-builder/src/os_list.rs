@@ -108,7 +108,7 @@ fn describe_image(args: &OsListArgs, name: &str, image: &Path) -> Result<OsListI
 }
 
 fn size_and_sha256(reader: impl Read) -> io::Result<(u64, String)> {
-    let entry = bundle::describe_file("", reader)?;
+    let entry = update_bundle::describe_file("", reader)?;
     Ok((entry.size, entry.sha256))
 }
 

@@ -311,7 +311,7 @@ impl LoadedRecipe {
             let has_hidden_files = |(name, _): &&(&str, u32)| {
                 directory.join(name).read_dir().is_ok_and(|mut entries| entries.next().is_some())
             };
-            if let Some((name, _)) = slots::DATA_DIRECTORIES.iter().find(has_hidden_files) {
+            if let Some((name, _)) = boot_slots::DATA_DIRECTORIES.iter().find(has_hidden_files) {
                 return Err(self.document.error(tree.span(), InvalidValueError::HiddenByDataPartition(name)));
             }
         }
@@ -385,11 +385,11 @@ impl LoadedRecipe {
 /// directory of the data partition over them.
 fn parse_visible_image_path(path: &str) -> Result<&str, InvalidValueError> {
     let relative_path = parse_image_path(path)?;
-    if bramble_toml::FIRST_BOOT_FILES.contains(&relative_path) {
+    if card_settings::FIRST_BOOT_FILES.contains(&relative_path) {
         return Err(InvalidValueError::OverwrittenAtFirstBoot(relative_path.to_owned()));
     }
     let top_directory = relative_path.split_once('/').map(|(top, _)| top);
-    match slots::DATA_DIRECTORIES.iter().find(|(name, _)| Some(*name) == top_directory) {
+    match boot_slots::DATA_DIRECTORIES.iter().find(|(name, _)| Some(*name) == top_directory) {
         Some((name, _)) => Err(InvalidValueError::HiddenByDataPartition(name)),
         None => Ok(relative_path),
     }
@@ -459,7 +459,7 @@ fn validate_board(document: &TomlDocument, board: &BoardConfig) -> Result<(), Sc
 }
 
 fn validate_layout(document: &TomlDocument, layout: &CardLayout) -> Result<(), SchemaError> {
-    let sectors = slots::BOOT_STATE_OFFSETS.map(|offset| offset / 512);
+    let sectors = boot_slots::BOOT_STATE_OFFSETS.map(|offset| offset / 512);
     if layout.boot_state_sectors.get_ref().map(u64::from) != sectors {
         let message = format!("must be [{}, {}], where /init expects the boot state", sectors[0], sectors[1]);
         return Err(document.error(layout.boot_state_sectors.span(), message));

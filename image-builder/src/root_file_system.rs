@@ -312,7 +312,7 @@ pub(crate) fn install_update_keys(tree: &mut FileTree, keys: &[PathBuf]) -> Resu
         let display_path = key.display().to_string();
         let name = key.file_name().and_then(|n| n.to_str()).with_context(|| display_path.clone())?;
         let text = text_file::read_pem_text(key).with_context(|| display_path.clone())?;
-        bundle::TrustedKeys::default().add_pem(&display_path, &text)?;
+        update_bundle::TrustedKeys::default().add_pem(&display_path, &text)?;
         if !name.ends_with(".pem") {
             bail!("{display_path}: its name does not end in .pem");
         }

@@ -105,9 +105,9 @@ impl TomlDocument {
     /// Validates the table `settings` in the same way as a node validates `bramble.toml`. `is_time_zone`
     /// returns whether a time zone exists.
     pub fn validate_settings(&self, is_time_zone: &dyn Fn(&str) -> bool) -> Result<(), SchemaError> {
-        let problems = bramble_toml::parse_settings_table(&self.text, "settings", is_time_zone).problems;
+        let problems = card_settings::parse_settings_table(&self.text, "settings", is_time_zone).problems;
         problems.into_iter().next().map_or(Ok(()), |problem| {
-            let bramble_toml::SettingsProblem { line, field, what: message } = problem;
+            let card_settings::SettingsProblem { line, field, what: message } = problem;
             Err(SchemaError::Invalid { path: self.path.clone(), line, field, message })
         })
     }

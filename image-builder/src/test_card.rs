@@ -6,7 +6,7 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use slots::{BootState, Slot};
+use boot_slots::{BootState, Slot};
 
 use crate::boot_partition::BootPartition;
 
@@ -37,7 +37,7 @@ pub(crate) fn write_test_image(directory: &Path) -> PathBuf {
         entry[12..16].copy_from_slice(&(size * 2048_u32).to_le_bytes());
     }
     card.write_all_at(&sector, 0).unwrap();
-    slots::card::write_boot_state(&card, &BootState::new(Slot::A)).unwrap();
+    boot_slots::card::write_boot_state(&card, &BootState::new(Slot::A)).unwrap();
     card.write_all_at(&fake_squashfs(), 40 * MIB).unwrap();
     let window = BootPartition::open_window(&card).unwrap();
     let options = fatfs::FormatVolumeOptions::new().fat_type(fatfs::FatType::Fat32).bytes_per_cluster(512);

@@ -8,10 +8,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use bundle::{BundleFile, BundleManifest, MANIFEST_FORMAT, ROOT_FILE_NAME, SigningKey};
+use boot_slots::{ByteRange, Slot};
 use clap::Args;
 use fatfs::Dir;
-use slots::{ByteRange, Slot};
+use update_bundle::{BundleFile, BundleManifest, MANIFEST_FORMAT, ROOT_FILE_NAME, SigningKey};
 
 use crate::atomic_file::create_temporary_file;
 use crate::boot_partition::{BootPartition, FileWindow, read_partition_table};
@@ -136,9 +136,9 @@ pub fn write_bundle_of_image(
     paths.sort();
     let mut files = Vec::new();
     for path in &paths {
-        files.push(bundle::describe_file(&format!("boot/{path}"), boot_directory.open_file(path)?)?);
+        files.push(update_bundle::describe_file(&format!("boot/{path}"), boot_directory.open_file(path)?)?);
     }
-    files.push(bundle::describe_file(ROOT_FILE_NAME, CardRangeReader { card: &card, range: root })?);
+    files.push(update_bundle::describe_file(ROOT_FILE_NAME, CardRangeReader { card: &card, range: root })?);
     let manifest = BundleManifest {
         format: MANIFEST_FORMAT.to_owned(),
         version: info.version.to_owned(),
@@ -147,7 +147,7 @@ pub fn write_bundle_of_image(
         files,
     };
     let output_file = create_temporary_file(output, 0o644)?;
-    bundle::write_bundle(
+    update_bundle::write_bundle(
         BufWriter::new(output_file.as_file()),
         &manifest,
         key,
@@ -226,7 +226,7 @@ mod tests {
     #[derive(Default)]
     struct FileCollector(Vec<(String, Vec<u8>)>);
 
-    impl bundle::BundleSink for FileCollector {
+    impl update_bundle::BundleSink for FileCollector {
         type Error = anyhow::Error;
         fn accept_manifest(&mut self, _: &BundleManifest) -> Result<()> {
             Ok(())
@@ -255,10 +255,10 @@ mod tests {
         write_bundle_of_image(&image, &info, &key, &output).unwrap();
         assert!(fs::read(&output).unwrap() == first_bundle, "reproducible");
 
-        let mut keys = bundle::TrustedKeys::default();
+        let mut keys = update_bundle::TrustedKeys::default();
         keys.add_pem("test", &key.public_key_pem()).unwrap();
         let mut collector = FileCollector::default();
-        let manifest = bundle::read_bundle(first_bundle.as_slice(), &keys, &mut collector).unwrap();
+        let manifest = update_bundle::read_bundle(first_bundle.as_slice(), &keys, &mut collector).unwrap();
         assert_eq!((manifest.board.as_str(), manifest.version.as_str()), ("rpi-3", "0.2.0"));
         let file_names: Vec<&str> = collector.0.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(file_names, ["boot/cmdline.txt", "boot/overlays/a.dtbo", "boot/vmlinuz", "root.squashfs"]);

@@ -1,6 +1,6 @@
 //! The parameters of the kernel's command line that `/init` reads.
 
-use slots::Slot;
+use boot_slots::Slot;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KernelCmdline {

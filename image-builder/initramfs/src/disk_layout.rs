@@ -1,6 +1,6 @@
 //! The layout of a Bramble card, and how far its last partition can grow. Free of I/O.
 
-use slots::DATA_PARTITION_LABEL;
+use boot_slots::DATA_PARTITION_LABEL;
 
 pub const SECTOR_SIZE: u64 = 512;
 /// The data partition ends at a multiple of this many sectors (1 MiB).

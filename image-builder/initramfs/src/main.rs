@@ -27,9 +27,9 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use boot_slots::{BootAction, Slot};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::system::{RebootCommand, reboot};
-use slots::{BootAction, Slot};
 
 use boot_disk::BootDisk;
 use cmdline::KernelCmdline;
@@ -91,15 +91,15 @@ fn boot_system() -> Result<Infallible> {
     Err(Command::new(init).exec()).with_context(|| format!("running {init}"))
 }
 
-/// Reads the boot state and does what [`slots::decide_boot`] decides. Returns the slot to boot, and a running
+/// Reads the boot state and does what [`boot_slots::decide_boot`] decides. Returns the slot to boot, and a running
 /// watchdog if it is on trial.
 fn apply_boot_decision(disk: &BootDisk, booted_slot: Option<Slot>) -> Result<(Slot, Watchdog)> {
-    let state = slots::card::read_boot_state(&disk.file).context("reading the boot state")?;
+    let state = boot_slots::card::read_boot_state(&disk.file).context("reading the boot state")?;
     // The user may have removed `bramble.slot=` from the command line.
     let running_slot = booted_slot.or(state.map(|state| state.good)).unwrap_or(Slot::A);
-    let decision = slots::decide_boot(state, running_slot);
+    let decision = boot_slots::decide_boot(state, running_slot);
     if let Some(state) = decision.new_state {
-        slots::card::write_boot_state(&disk.file, &state).context("writing the boot state")?;
+        boot_slots::card::write_boot_state(&disk.file, &state).context("writing the boot state")?;
     }
     match decision.action {
         BootAction::Boot { watchdog: false } => Ok((running_slot, Watchdog::default())),
@@ -136,7 +136,7 @@ fn select_slot_in_config(disk: &BootDisk, good: Slot) -> Result<()> {
         None,
     )
     .context("mounting the boot partition")?;
-    let result = slots::card::set_configured_slot(directory, good).context("config.txt");
+    let result = boot_slots::card::set_configured_slot(directory, good).context("config.txt");
     unmount(directory, UnmountFlags::empty()).context("unmounting the boot partition")?;
     result
 }

@@ -133,7 +133,7 @@ pub fn mount_data_partition(device: &Path, blocks: Option<u64>) -> Result<()> {
 /// Mounts `/etc`, `/var` and the home directories from the data partition, which is mounted in `root`.
 pub fn mount_writable_directories(root: &Path) -> Result<()> {
     let data = root.join("data");
-    for (name, mode) in slots::DATA_DIRECTORIES {
+    for (name, mode) in boot_slots::DATA_DIRECTORIES {
         let source = data.join(name);
         create_directory(&source, mode)?;
         mount_bind(&source, root.join(name)).with_context(|| format!("/{name} on the data partition"))?;

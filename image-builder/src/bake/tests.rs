@@ -74,8 +74,10 @@ impl TestProject {
         project.write_file("repo/image-builder/layers/bramble/recipes/web/files/index.html", b"<p>hello\n");
         project.write_file("agent", b"\x7fELF agent");
         project.write_file("init", b"\x7fELF init");
-        project
-            .write_file("my.pub.pem", bundle::SigningKey::generate().unwrap().0.public_key_pem().as_bytes());
+        project.write_file(
+            "my.pub.pem",
+            update_bundle::SigningKey::generate().unwrap().0.public_key_pem().as_bytes(),
+        );
         project.write_mirror("1.0");
         project
     }
@@ -247,7 +249,7 @@ fn image_has_the_content_of_packages_and_recipes() {
         "console=ttyS1,115200 cma=64M rootwait bramble.slot=a\n"
     );
     let config = card.boot.read_file("config.txt").unwrap();
-    assert_eq!(slots::plan_slot_change(config, Slot::A), slots::ConfigTxtChange::Unchanged);
+    assert_eq!(boot_slots::plan_slot_change(config, Slot::A), boot_slots::ConfigTxtChange::Unchanged);
     assert!(as_text(Some(config)).ends_with("\narm_64bit=1\n"));
     assert_eq!(card.boot.read_file("slot-a/other.dtb"), Some(&b"dtb"[..]));
     let compressed_kernel = card.boot.read_file("slot-a/kernel8.img").unwrap();
@@ -256,9 +258,9 @@ fn image_has_the_content_of_packages_and_recipes() {
     assert_eq!(Some(&kernel[..]), card.boot.read_file("slot-a/kernel"));
     assert!(card.boot.get("slot-b").is_some() && card.boot.get("start.elf").is_some());
     assert!(card.boot.get("bramble.toml").is_some());
-    let copies = slots::BOOT_STATE_OFFSETS
+    let copies = boot_slots::BOOT_STATE_OFFSETS
         .map(|offset| card.head[offset as usize..][..slots::BOOT_STATE_SIZE].try_into().unwrap());
-    assert_eq!(slots::newest_state(&copies), Some(slots::BootState::new(Slot::A)));
+    assert_eq!(boot_slots::newest_state(&copies), Some(boot_slots::BootState::new(Slot::A)));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use bramble_toml::{HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRoleError};
+use card_settings::{HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRoleError};
 use ring::rand::SecureRandom;
 use toml_edit::DocumentMut;
 
@@ -95,7 +95,7 @@ pub(crate) fn read_or_create_secret(file: &Path) -> Result<String> {
 
 /// Accepts a name that is valid for a node.
 pub(crate) fn parse_hostname(text: &str) -> Result<String, HostnameError> {
-    bramble_toml::validate_hostname(text).map(|()| text.to_owned())
+    card_settings::validate_hostname(text).map(|()| text.to_owned())
 }
 
 /// Accepts `master`, or `worker` with the address of any node.

@@ -20,9 +20,12 @@ const VARIABLES_OF_LIBRARIES: [(&str, &[&str]); 4] = [
 #[test]
 fn every_environment_variable_is_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let crates = std::fs::read_dir(root.join("agent")).unwrap().map(|entry| entry.unwrap().path());
+    let entries = |directory| std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let groups = entries(root.join("agent")).filter(|directory| !directory.join("Cargo.toml").exists());
+    let crates = groups.flat_map(entries);
+    let other_crates = ["agent/bramble", "image-builder", "image-builder/initramfs"];
     let mut files = Vec::new();
-    for program in crates.chain(["image-builder", "image-builder/initramfs"].map(|name| root.join(name))) {
+    for program in crates.chain(other_crates.map(|name| root.join(name))) {
         collect_source_files(&program.join("src"), &mut files);
     }
     assert!(files.len() > 200, "only {} source files were found", files.len());

@@ -65,11 +65,11 @@ impl SdCard {
     }
 
     /// Whether a boot slot has the same root file system and the same boot files as on another card.
-    pub fn has_same_slot(&self, other: &Self, slot: slots::Slot) -> Result<bool> {
+    pub fn has_same_slot(&self, other: &Self, slot: boot_slots::Slot) -> Result<bool> {
         Ok(self.boot_files(slot)? == other.boot_files(slot)? && self.has_same_root(other, slot)?)
     }
 
-    fn has_same_root(&self, other: &Self, slot: slots::Slot) -> Result<bool> {
+    fn has_same_root(&self, other: &Self, slot: boot_slots::Slot) -> Result<bool> {
         let (mut own_block, mut other_block) = (vec![0; 1 << 20], vec![0; 1 << 20]);
         let (own_file, other_file, range) =
             (self.open_file()?, other.open_file()?, self.partition_range(slot.root_partition_number())?);
@@ -86,7 +86,7 @@ impl SdCard {
 
     /// Reads a slot's boot files by name. The result is empty if their directory is missing or cannot be
     /// read.
-    fn boot_files(&self, slot: slots::Slot) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    fn boot_files(&self, slot: boot_slots::Slot) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
         let target = tempfile::tempdir_in(self.directory.path())?;
         let mut command = Command::new("mcopy");
         command
@@ -171,17 +171,17 @@ impl SdCard {
         run_mtools(&mut command).map(drop).with_context(|| format!("writing {name} to the boot partition"))
     }
 
-    pub fn boot_state(&self) -> Result<Option<slots::BootState>> {
-        Ok(slots::card::read_boot_state(&File::open(self.card_path())?)?)
+    pub fn boot_state(&self) -> Result<Option<boot_slots::BootState>> {
+        Ok(boot_slots::card::read_boot_state(&File::open(self.card_path())?)?)
     }
 
-    pub fn set_boot_state(&self, state: &slots::BootState) -> Result<()> {
+    pub fn set_boot_state(&self, state: &boot_slots::BootState) -> Result<()> {
         let card = OpenOptions::new().read(true).write(true).open(self.card_path())?;
-        Ok(slots::card::write_boot_state(&card, state)?)
+        Ok(boot_slots::card::write_boot_state(&card, state)?)
     }
 
     /// Overwrites the beginning of a slot's root file system.
-    pub fn damage_root(&self, slot: slots::Slot) -> Result<()> {
+    pub fn damage_root(&self, slot: boot_slots::Slot) -> Result<()> {
         let card = OpenOptions::new().read(true).write(true).open(self.card_path())?;
         let root_partition = read_partition(&card, slot.root_partition_number().into())?;
         Ok(card.write_all_at(&[0; 4096], root_partition.0)?)

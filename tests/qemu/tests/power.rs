@@ -7,11 +7,11 @@
 use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
+use boot_slots::{BootAction, Slot, SpareSlot};
 use qemu::guest_checks::{MINUTE, wait_for_network};
 use qemu::{FileServer, Guest, GuestNetwork, MachineType, SdCard, WriteLog};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use slots::{BootAction, Slot, SpareSlot};
 
 /// Number of power cuts while the new system is written and selected, and while it is on trial.
 const CUTS_DURING_UPGRADE: usize = 16;
@@ -63,7 +63,7 @@ fn record_trial(guest: &mut Guest) -> Result<RecordedRun> {
 /// boot state or to the boot partition.
 fn choose_power_cuts(run: &RecordedRun, count: usize, rng: &mut StdRng) -> Result<Vec<usize>> {
     let boot_state_range =
-        slots::BOOT_STATE_OFFSETS[0]..slots::BOOT_STATE_OFFSETS[1] + slots::BOOT_STATE_SIZE as u64;
+        boot_slots::BOOT_STATE_OFFSETS[0]..slots::BOOT_STATE_OFFSETS[1] + boot_slots::BOOT_STATE_SIZE as u64;
     let mut critical_entries = run.write_log.entries_that_write_to(run.entries.clone(), &boot_state_range);
     critical_entries.extend(
         run.write_log.entries_that_write_to(run.entries.clone(), &run.initial_card.partition_range(1)?),
@@ -84,7 +84,7 @@ fn choose_power_cuts(run: &RecordedRun, count: usize, rng: &mut StdRng) -> Resul
 fn check_card_after_power_cut(card: &SdCard, old: &SdCard, new: &SdCard) -> Result<Vec<Slot>> {
     let state = card.boot_state()?.context("the card has no valid boot state")?;
     let config = card.read_boot_file("config.txt")?;
-    let configured_slot = slots::configured_slot(&config).context("config.txt names no slot")?;
+    let configured_slot = boot_slots::configured_slot(&config).context("config.txt names no slot")?;
     let ensure_complete = |slot| -> Result<()> {
         let expected = if slot == Slot::A { old } else { new };
         ensure!(
@@ -98,7 +98,7 @@ fn check_card_after_power_cut(card: &SdCard, old: &SdCard, new: &SdCard) -> Resu
     if state.spare != SpareSlot::Empty {
         ensure_complete(state.good.other())?;
     }
-    match slots::decide_boot(Some(state), configured_slot).action {
+    match boot_slots::decide_boot(Some(state), configured_slot).action {
         BootAction::Boot { .. } => Ok(vec![configured_slot]),
         BootAction::RebootInto(good) => Ok(vec![configured_slot, good]),
     }

@@ -2,9 +2,9 @@
 //! boots again.
 
 use anyhow::{Result, ensure};
+use boot_slots::{BootState, Slot, SpareSlot};
 use qemu::guest_checks::{MINUTE, check_system_is_healthy};
 use qemu::{Guest, GuestNetwork, MachineType};
-use slots::{BootState, Slot, SpareSlot};
 
 /// Creates a guest whose slot B contains an update that has not been booted yet.
 fn guest_with_staged_update(name: &str) -> Result<Guest> {

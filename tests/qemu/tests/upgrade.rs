@@ -1,9 +1,9 @@
 //! Runs `kube-config upgrade` on a booted image, with the update bundle that was created with it.
 
 use anyhow::{Context, Result};
+use boot_slots::{Slot, SpareSlot};
 use qemu::guest_checks::{MINUTE, check_system_is_healthy, load_hello_image, wait_for_network};
 use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, VirtualSwitch};
-use slots::{Slot, SpareSlot};
 
 fn running_slot(guest: &mut Guest) -> Result<String> {
     guest

@@ -69,7 +69,7 @@ fn main() -> Result<()> {
         .ok_or_else(|| Error::other("Cargo.lock has no k8s-openapi"))?;
     let descriptions = serde_json::to_vec(&json!({"k8s-openapi": version, "types": types}))?;
     let compressed = zstd::bulk::compress(&descriptions, 22)?;
-    fs::write(root.join("agent/apiserver/src/http/openapi/descriptions.zst"), compressed)
+    fs::write(root.join("agent/api/apiserver/src/http/openapi/descriptions.zst"), compressed)
 }
 
 /// Returns a type's description, its required fields and the descriptions of its fields.

@@ -1,0 +1,142 @@
+//! Derives the configuration files and the role of a node from its settings. It does no I/O.
+
+use std::fmt::Write;
+
+use card_settings::{ImageRegistrySettings, NetworkSettings, NodeRole, NodeSettings, WifiSettings};
+use serde::{Deserialize, Serialize};
+
+pub const AGENT_CONFIG_FILE: &str = "etc/bramble/config.toml";
+const AUTHORIZED_KEYS_FILE: &str = "etc/ssh/authorized_keys/root";
+const WIFI_CONFIG_FILE: &str = "etc/bramble/wifi.conf";
+const NETWORK_CONFIG_FILE: &str = "etc/systemd/network/10-bramble.network";
+const NO_CONSOLE_FILE: &str = "etc/bramble/no-console";
+
+/// A configuration file to write or to remove.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedFile {
+    /// The path of the file, relative to the root directory.
+    pub path: &'static str,
+    /// `None` if the file has to be removed.
+    pub content: Option<String>,
+    pub mode: u32,
+}
+
+/// The part of the setup that needs the agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingSetup {
+    pub role: Option<NodeRole>,
+    /// The join token of a worker.
+    pub token: Option<String>,
+}
+
+/// What first boot has to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FirstBootPlan {
+    pub hostname: String,
+    pub files: Vec<PlannedFile>,
+    /// The target of the link `/etc/localtime`.
+    pub localtime: String,
+    /// What `first-boot --finish` does later.
+    pub setup: PendingSetup,
+}
+
+/// Derives the plan from the settings. `unique_suffix` is for the default hostname. Fails if the agent's
+/// configuration cannot be written as TOML.
+pub fn plan_first_boot(
+    settings: &NodeSettings,
+    unique_suffix: &str,
+) -> Result<FirstBootPlan, toml::ser::Error> {
+    let hostname = settings.hostname.clone().unwrap_or_else(|| format!("bramble-{unique_suffix}"));
+    let hosts =
+        format!("127.0.0.1 localhost\n127.0.1.1 {hostname}\n::1 localhost ip6-localhost ip6-loopback\n");
+    let keys = (!settings.ssh_keys.is_empty()).then(|| settings.ssh_keys.join("\n") + "\n");
+    let network = settings.network.as_ref().map(|network| networkd_config(network, settings.wifi.is_some()));
+    let file = |path, content, mode| PlannedFile { path, content, mode };
+    let files = vec![
+        file("etc/hostname", Some(format!("{hostname}\n")), 0o644),
+        file("etc/hosts", Some(hosts), 0o644),
+        file(AGENT_CONFIG_FILE, Some(agent_config(settings)?), 0o600),
+        file(AUTHORIZED_KEYS_FILE, keys, 0o644),
+        file(WIFI_CONFIG_FILE, settings.wifi.as_ref().map(wpa_supplicant_config), 0o600),
+        file(NETWORK_CONFIG_FILE, network, 0o644),
+        file(NO_CONSOLE_FILE, (settings.console == Some(false)).then(String::new), 0o644),
+    ];
+    let zone = settings.timezone.as_deref().unwrap_or("Etc/UTC");
+    Ok(FirstBootPlan {
+        hostname,
+        files,
+        localtime: format!("../usr/share/zoneinfo/{zone}"),
+        setup: PendingSetup { role: settings.role, token: settings.token.clone() },
+    })
+}
+
+/// The settings in the agent's `config.toml`.
+#[derive(Serialize)]
+struct AgentSettings<'a> {
+    /// Without a default route, the agent cannot determine which address other nodes have to use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<std::net::IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_secret: Option<&'a str>,
+    labels: &'a std::collections::BTreeMap<String, String>,
+    registries: &'a std::collections::BTreeMap<String, ImageRegistrySettings>,
+}
+
+fn agent_config(settings: &NodeSettings) -> Result<String, toml::ser::Error> {
+    let network = settings.network.as_ref();
+    let agent = AgentSettings {
+        address: network.and_then(|network| network.addresses.first()).map(|net| net.addr()),
+        cluster_secret: settings.cluster_secret.as_deref(),
+        labels: &settings.labels,
+        registries: &settings.registries,
+    };
+    Ok(format!("# Written at first boot from bramble.toml; yours to edit.\n{}", toml::to_string(&agent)?))
+}
+
+/// Returns the configuration of wpa_supplicant. The SSID is in hexadecimal digits, because it may contain any
+/// bytes.
+fn wpa_supplicant_config(wifi: &WifiSettings) -> String {
+    let ssid = wifi.ssid.bytes().fold(String::new(), |mut hex, byte| {
+        let _ = write!(hex, "{byte:02x}");
+        hex
+    });
+    // A key of 64 digits works only with WPA2. A passphrase also works with WPA3, if the chip supports that.
+    // wpa_supplicant has no escapes between the quotes.
+    let secret = if wifi.password.len() == 64 {
+        format!("psk={}\n  key_mgmt=WPA-PSK", wifi.password)
+    } else {
+        format!("psk=\"{}\"\n  key_mgmt=WPA-PSK SAE\n  ieee80211w=1", wifi.password)
+    };
+    let country = &wifi.country;
+    format!("country={country}\nnetwork={{\n  ssid={ssid}\n  scan_ssid=1\n  {secret}\n}}\n")
+}
+
+fn networkd_config(network: &NetworkSettings, is_wifi: bool) -> String {
+    let name = if is_wifi { "wlan*" } else { "eth* en*" };
+    let mut text =
+        format!("[Match]\nName={name}\n\n[Network]\nMulticastDNS=yes\nLLMNR=no\nIPv6AcceptRA=yes\n");
+    // A home router usually is a DNS server as well.
+    let dns = if network.dns.is_empty() { &network.gateways } else { &network.dns };
+    let lines = [
+        ("Address", network.addresses.iter().map(ToString::to_string).collect::<Vec<_>>()),
+        ("Gateway", network.gateways.iter().map(ToString::to_string).collect()),
+        ("DNS", dns.iter().map(ToString::to_string).collect()),
+    ];
+    for (key, values) in lines {
+        values.iter().for_each(|value| {
+            let _ = writeln!(text, "{key}={value}");
+        });
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_builder_knows_all_planned_files() {
+        let plan = plan_first_boot(&NodeSettings::default(), "x").unwrap();
+        assert!(plan.files.iter().all(|file| card_settings::FIRST_BOOT_FILES.contains(&file.path)));
+    }
+}

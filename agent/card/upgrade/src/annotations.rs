@@ -1,0 +1,190 @@
+//! The two annotations of a Node that `kube-config upgrade --cluster` and the node's agent use: one requests
+//! an upgrade, the other has its status.
+//!
+//! Only users who may change nodes can request an upgrade, and update bundles are always signed. The agent
+//! decides with [`decide_upgrade_action`] what to do. The status is in the annotation, so it survives the
+//! reboot.
+
+use boot_slots::{BootState, Slot, SpareSlot};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// The annotation with an [`UpgradeRequest`].
+pub const UPGRADE_REQUEST_ANNOTATION: &str = "bramble.io/upgrade";
+/// The annotation with an [`UpgradeStatus`].
+pub const UPGRADE_STATUS_ANNOTATION: &str = "bramble.io/upgrade-result";
+/// The annotation that marks a node as cordoned for its upgrade. A node that a user cordoned does not have
+/// it, and stays cordoned after the upgrade.
+pub const UPGRADE_CORDON_ANNOTATION: &str = "bramble.io/upgrade-cordoned";
+
+/// Returns the merge patch that cordons a Node for its upgrade, or uncordons it.
+#[must_use]
+pub fn cordon_patch(is_cordoned: bool) -> Value {
+    let (mark, spec) = if is_cordoned { (json!("true"), json!(true)) } else { (Value::Null, Value::Null) };
+    json!({"metadata": {"annotations": {UPGRADE_CORDON_ANNOTATION: mark}}, "spec": {"unschedulable": spec}})
+}
+
+/// A request to upgrade one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeRequest {
+    /// Identifies this upgrade. The status has the same ID.
+    pub id: String,
+    /// The address of the bundle.
+    pub from: String,
+    /// Uncordon the node after the upgrade. False if a user had cordoned it.
+    pub uncordon: bool,
+    /// Accept a bundle that is older than the running system.
+    #[serde(default)]
+    pub allow_older: bool,
+}
+
+/// The progress of a node's upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UpgradeProgress {
+    /// The update is being written to the other slot, or the new system is on trial.
+    Running,
+    /// The new system is healthy and stays.
+    Done,
+    /// The upgrade failed for this reason, and the old system runs.
+    Failed(String),
+}
+
+/// The status of a node's upgrade, written by its agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeStatus {
+    /// The ID of the request.
+    pub id: String,
+    /// The boot in which this status was written (`/proc/sys/kernel/random/boot_id`).
+    pub boot: String,
+    /// The slot that was running then, `a` or `b`. Empty if the node does not run from a Bramble card.
+    pub slot: String,
+    pub progress: UpgradeProgress,
+}
+
+/// What this machine runs: the ID of its boot, the slot, and the boot state on the card.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BootStatus {
+    /// The ID of the boot, from `/proc/sys/kernel/random/boot_id`.
+    pub boot_id: String,
+    pub running_slot: Slot,
+    /// The boot state on the card.
+    pub state: BootState,
+}
+
+/// What the agent does next about a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UpgradeAction {
+    Nothing,
+    /// Write the status `Running`, then install the update.
+    Install,
+    /// Check again later, because the new system is on trial.
+    CheckAgain,
+    /// Write this progress to the status.
+    Report(UpgradeProgress),
+}
+
+/// Decides what the agent does next, from the request, its last status and the running system.
+#[must_use]
+pub fn decide_upgrade_action(
+    request: &UpgradeRequest,
+    status: Option<&UpgradeStatus>,
+    boot: &BootStatus,
+) -> UpgradeAction {
+    let Some(status) = status.filter(|status| status.id == request.id) else { return UpgradeAction::Install };
+    let is_same_slot = Slot::from_letter(&status.slot) == Some(boot.running_slot);
+    match status.progress {
+        UpgradeProgress::Running => {}
+        // The new system reported `Done`, so the status names its slot.
+        UpgradeProgress::Done if !is_same_slot => {
+            let message = "the node now runs another system";
+            return UpgradeAction::Report(UpgradeProgress::Failed(message.to_owned()));
+        }
+        _ => return UpgradeAction::Nothing,
+    }
+    if status.boot == boot.boot_id {
+        return UpgradeAction::Report(UpgradeProgress::Failed(
+            "the agent was stopped while it wrote the update".to_owned(),
+        ));
+    }
+    if is_same_slot {
+        let message = if boot.state.spare == SpareSlot::Empty {
+            "the node was switched off while it wrote the update"
+        } else {
+            "the new system did not become healthy; the old one runs again (journalctl --list-boots)"
+        };
+        return UpgradeAction::Report(UpgradeProgress::Failed(message.to_owned()));
+    }
+    if boot.state.good == boot.running_slot {
+        UpgradeAction::Report(UpgradeProgress::Done)
+    } else {
+        UpgradeAction::CheckAgain
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn boot_status(boot: &str, running: Slot, state: BootState) -> BootStatus {
+        BootStatus { boot_id: boot.to_owned(), running_slot: running, state }
+    }
+
+    #[test]
+    fn upgrade_is_followed_through_its_reboot() {
+        let request =
+            UpgradeRequest { id: "1".into(), from: "http://x".into(), uncordon: true, allow_older: false };
+        let state = BootState::new(Slot::A);
+        assert_eq!(
+            decide_upgrade_action(&request, None, &boot_status("x", Slot::A, state)),
+            UpgradeAction::Install
+        );
+        let running_status = UpgradeStatus {
+            id: "1".into(),
+            boot: "x".into(),
+            slot: "a".into(),
+            progress: UpgradeProgress::Running,
+        };
+        let older_status =
+            UpgradeStatus { id: "0".into(), progress: UpgradeProgress::Done, ..running_status.clone() };
+        assert_eq!(
+            decide_upgrade_action(&request, Some(&older_status), &boot_status("x", Slot::A, state)),
+            UpgradeAction::Install
+        );
+        let trial_state = state.stage_update();
+        let action_after_reboot = |slot, state| {
+            decide_upgrade_action(&request, Some(&running_status), &boot_status("y", slot, state))
+        };
+        assert_eq!(action_after_reboot(Slot::B, trial_state), UpgradeAction::CheckAgain);
+        assert_eq!(
+            action_after_reboot(Slot::B, trial_state.commit(Slot::B).unwrap()),
+            UpgradeAction::Report(UpgradeProgress::Done)
+        );
+        let action =
+            decide_upgrade_action(&request, Some(&running_status), &boot_status("x", Slot::A, state));
+        assert!(matches!(action, UpgradeAction::Report(UpgradeProgress::Failed(_))));
+        let failure_message = |act| match act {
+            UpgradeAction::Report(UpgradeProgress::Failed(message)) => message,
+            other => panic!("{other:?}"),
+        };
+        assert!(failure_message(action_after_reboot(Slot::A, trial_state)).contains("healthy"));
+        assert!(failure_message(action_after_reboot(Slot::A, state)).contains("switched off"));
+        let done_status = UpgradeStatus {
+            progress: UpgradeProgress::Done,
+            slot: Slot::B.to_string(),
+            ..running_status.clone()
+        };
+        assert_eq!(
+            decide_upgrade_action(&request, Some(&done_status), &boot_status("y", Slot::B, state)),
+            UpgradeAction::Nothing
+        );
+        assert!(
+            failure_message(decide_upgrade_action(
+                &request,
+                Some(&done_status),
+                &boot_status("z", Slot::A, state)
+            ))
+            .contains("another system")
+        );
+    }
+}

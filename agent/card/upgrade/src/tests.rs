@@ -1,0 +1,542 @@
+//! Tests of updates with power cuts at any write, unsuitable bundles and defective cards.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use boot_slots::{BootAction, BootState, Slot, SpareSlot};
+use proptest::prelude::*;
+use update_bundle::{BundleFile, BundleManifest, MANIFEST_FORMAT, SigningKey, TrustedKeys};
+
+use super::card::{CardStorage, LockedCard, MountedCard, SlotCapacity};
+use super::install::{
+    RunningSystem, UpdateMismatch, UpgradeError, commit_running_slot, install_bundle, read_manifest,
+    select_other_slot,
+};
+
+const ROOT_A_OFFSET: u64 = 4 << 20;
+const ROOT_PARTITION_SIZE: u64 = 1 << 20;
+
+/// A card image, and a directory that stands for its mounted boot partition.
+struct UpgradeTestCard {
+    directory: tempfile::TempDir,
+    key: SigningKey,
+    keys: TrustedKeys,
+}
+
+/// Returns the files of a system, as a bundle has them. Their content depends on the version.
+fn system_files(version: u8) -> Vec<(&'static str, Vec<u8>)> {
+    vec![
+        ("boot/vmlinuz", vec![version; 3000]),
+        ("boot/overlays/a.dtbo", vec![version ^ 0x55; 40]),
+        ("boot/cmdline.txt", b"quiet bramble.slot=a".to_vec()),
+        ("root.squashfs", (0..300_000_usize).map(|i| (i % 241) as u8 ^ version).collect()),
+    ]
+}
+
+fn running_system(running: Slot) -> RunningSystem {
+    RunningSystem {
+        slot: running,
+        board: "rpi-3".to_owned(),
+        arch: "arm64".to_owned(),
+        version: "0.1.0".to_owned(),
+        allow_older: false,
+    }
+}
+
+fn manifest_of_version(version: u8) -> BundleManifest {
+    BundleManifest {
+        format: MANIFEST_FORMAT.to_owned(),
+        version: format!("0.{version}.0"),
+        board: "rpi-3".to_owned(),
+        arch: "arm64".to_owned(),
+        files: system_files(version)
+            .iter()
+            .map(|(name, c)| update_bundle::describe_file(name, c.as_slice()).unwrap())
+            .collect(),
+    }
+}
+
+impl UpgradeTestCard {
+    /// Creates a card with version 1 in slot A.
+    fn new() -> Self {
+        let (key, _) = SigningKey::generate().unwrap();
+        let mut keys = TrustedKeys::default();
+        keys.add_pem("test", &key.public_key_pem()).unwrap();
+        let test_card = Self { directory: tempfile::tempdir().unwrap(), key, keys };
+        test_card.reset();
+        test_card
+    }
+
+    fn image_path(&self) -> PathBuf {
+        self.directory.path().join("card.img")
+    }
+
+    fn boot_path(&self) -> PathBuf {
+        self.directory.path().join("boot")
+    }
+
+    fn reset(&self) {
+        let _ = fs::remove_dir_all(self.boot_path());
+        fs::create_dir(self.boot_path()).unwrap();
+        fs::write(self.boot_path().join("config.txt"), "os_prefix=slot-a/\n").unwrap();
+        let card = fs::File::create(self.image_path()).unwrap();
+        card.set_len(8 << 20).unwrap();
+        let mut sector = [0_u8; 512];
+        sector[510..].copy_from_slice(&[0x55, 0xaa]);
+        let starts = [
+            1 << 20,
+            ROOT_A_OFFSET,
+            ROOT_A_OFFSET + ROOT_PARTITION_SIZE,
+            ROOT_A_OFFSET + 2 * ROOT_PARTITION_SIZE,
+        ];
+        for (entry, start) in sector[446..510].chunks_mut(16).zip(starts) {
+            entry[4] = if start == 1 << 20 { 0x0c } else { 0x83 };
+            entry[8..12].copy_from_slice(&u32::try_from(start / 512).unwrap().to_le_bytes());
+            entry[12..16].copy_from_slice(&u32::try_from(ROOT_PARTITION_SIZE / 512).unwrap().to_le_bytes());
+        }
+        card.write_all_at(&sector, 0).unwrap();
+        let mut card = self.open_card();
+        card.write_state(&BootState::new(Slot::A)).unwrap();
+        for (name, content) in system_files(1) {
+            match name.strip_prefix("boot/") {
+                Some("cmdline.txt") => {
+                    card.write_boot_file(Slot::A, "cmdline.txt", 0, b"quiet bramble.slot=a\n")
+                }
+                Some(path) => card.write_boot_file(Slot::A, path, 0, &content),
+                None => card.write_root_partition(Slot::A, 0, &content),
+            }
+            .unwrap();
+        }
+        assert_eq!(self.installed_version(Slot::A), Some(1));
+    }
+
+    fn open_card(&self) -> MountedCard {
+        LockedCard::new(&self.image_path(), Duration::ZERO).unwrap().with_boot_mount(self.boot_path())
+    }
+
+    fn create_bundle(&self, version: u8) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        update_bundle::write_bundle(&mut bytes, &manifest_of_version(version), &self.key, |entry| {
+            let (_, content) =
+                system_files(version).into_iter().find(|(name, _)| *name == entry.name).unwrap();
+            Ok(io::Cursor::new(content))
+        })
+        .unwrap();
+        bytes
+    }
+
+    /// Returns the version in a slot, if all its files are complete.
+    fn installed_version(&self, slot: Slot) -> Option<u8> {
+        let card = fs::File::open(self.image_path()).unwrap();
+        (1..5).find(|version| {
+            system_files(*version).iter().all(|(name, content)| match name.strip_prefix("boot/") {
+                Some(path) => {
+                    let installed_content =
+                        fs::read(self.boot_path().join(slot.boot_directory()).join(path)).unwrap_or_default();
+                    match path {
+                        "cmdline.txt" => {
+                            installed_content == format!("quiet bramble.slot={slot}\n").as_bytes()
+                        }
+                        _ => installed_content == *content,
+                    }
+                }
+                None => {
+                    let mut installed_content = vec![0; content.len()];
+                    let start = ROOT_A_OFFSET + if slot == Slot::B { ROOT_PARTITION_SIZE } else { 0 };
+                    card.read_exact_at(&mut installed_content, start).unwrap();
+                    installed_content == *content
+                }
+            })
+        })
+    }
+
+    /// Boots like the firmware and the initramfs. Returns the running slot and its version.
+    fn boot_card(&self) -> (Slot, u8) {
+        let mut card = self.open_card();
+        for _ in 0..3 {
+            let slot =
+                boot_slots::configured_slot(&fs::read(self.boot_path().join("config.txt")).unwrap()).unwrap();
+            let version =
+                self.installed_version(slot).unwrap_or_else(|| panic!("slot {slot} boots but is incomplete"));
+            let decision = boot_slots::decide_boot(card.read_state().unwrap(), slot);
+            if let Some(state) = decision.new_state {
+                card.write_state(&state).unwrap();
+            }
+            match decision.action {
+                BootAction::Boot { .. } => return (slot, version),
+                BootAction::RebootInto(good) => card.select_slot(good).unwrap(),
+            }
+        }
+        panic!("the repair does not end");
+    }
+}
+
+/// A card that loses power after `writes_left` writes. The next write is incomplete, and a part of the
+/// unsynced data is lost.
+struct CardWithPowerCut<'a> {
+    card: MountedCard,
+    test_card: &'a UpgradeTestCard,
+    writes_left: usize,
+    /// What was written since the last sync.
+    unsynced_root_writes: Vec<(Slot, u64, usize)>,
+    unsynced_boot_files: Vec<PathBuf>,
+}
+
+impl<'a> CardWithPowerCut<'a> {
+    fn new(test_card: &'a UpgradeTestCard, writes_left: usize) -> Self {
+        Self {
+            card: test_card.open_card(),
+            test_card,
+            writes_left,
+            unsynced_root_writes: Vec::new(),
+            unsynced_boot_files: Vec::new(),
+        }
+    }
+
+    fn count_write(&mut self) -> io::Result<()> {
+        if self.writes_left == 0 {
+            self.lose_unsynced_writes();
+            return Err(io::Error::other("power cut"));
+        }
+        self.writes_left -= 1;
+        Ok(())
+    }
+
+    /// Destroys every second write that was not synced.
+    fn lose_unsynced_writes(&mut self) {
+        for (slot, offset, len) in std::mem::take(&mut self.unsynced_root_writes).into_iter().step_by(2) {
+            self.card.write_root_partition(slot, offset, &vec![0; len]).unwrap();
+        }
+        for path in std::mem::take(&mut self.unsynced_boot_files).into_iter().step_by(2) {
+            fs::write(path, b"lost").unwrap();
+        }
+    }
+}
+
+impl CardStorage for CardWithPowerCut<'_> {
+    fn read_state(&mut self) -> io::Result<Option<BootState>> {
+        self.card.read_state()
+    }
+
+    fn write_state(&mut self, state: &BootState) -> io::Result<()> {
+        if self.writes_left == 0 {
+            let (offset, block) = state.encode();
+            let disk = fs::OpenOptions::new().write(true).open(self.test_card.image_path()).unwrap();
+            disk.write_all_at(&block[..20], offset).unwrap();
+        }
+        self.count_write()?;
+        self.card.write_state(state)
+    }
+
+    fn select_slot(&mut self, slot: Slot) -> io::Result<()> {
+        self.count_write()?;
+        self.card.select_slot(slot)
+    }
+
+    fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity> {
+        self.card.slot_capacity(slot)
+    }
+
+    fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()> {
+        self.count_write()?;
+        self.card.clear_boot_files(slot)
+    }
+
+    fn write_boot_file(&mut self, slot: Slot, path: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let half = if self.writes_left == 0 { &bytes[..bytes.len() / 2] } else { bytes };
+        self.card.write_boot_file(slot, path, offset, half)?;
+        self.unsynced_boot_files.push(self.test_card.boot_path().join(slot.boot_directory()).join(path));
+        self.count_write()
+    }
+
+    fn write_root_partition(&mut self, slot: Slot, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        // Smaller writes than those of the installer: there are more moments for a power cut.
+        for (index, piece) in bytes.chunks(50_000).enumerate() {
+            let piece_offset = offset + index as u64 * 50_000;
+            self.card.write_root_partition(slot, piece_offset, piece)?;
+            self.unsynced_root_writes.push((slot, piece_offset, piece.len()));
+            self.count_write()?;
+        }
+        Ok(())
+    }
+
+    fn sync_slot(&mut self, slot: Slot) -> io::Result<()> {
+        self.count_write()?;
+        self.unsynced_root_writes.clear();
+        self.unsynced_boot_files.clear();
+        self.card.sync_slot(slot)
+    }
+
+    fn measure_on_card(&mut self, slot: Slot, file: &BundleFile) -> io::Result<BundleFile> {
+        self.card.measure_on_card(slot, file)
+    }
+}
+
+fn install_version(
+    test_card: &UpgradeTestCard,
+    card: &mut impl CardStorage,
+    version: u8,
+    running: Slot,
+) -> Result<BundleManifest, UpgradeError> {
+    install_bundle(
+        test_card.create_bundle(version).as_slice(),
+        &test_card.keys,
+        &running_system(running),
+        card,
+        &mut |_, _| {},
+    )
+}
+
+#[test]
+fn update_is_committed_and_can_be_reverted() {
+    let test_card = UpgradeTestCard::new();
+    let mut progress = Vec::new();
+    let bytes = test_card.create_bundle(2);
+    install_bundle(
+        bytes.as_slice(),
+        &test_card.keys,
+        &running_system(Slot::A),
+        &mut test_card.open_card(),
+        &mut |d, t| progress.push((d, t)),
+    )
+    .unwrap();
+    assert!(
+        progress
+            .last()
+            .is_some_and(|(done, total)| done == total && *total == manifest_of_version(2).total_size())
+    );
+    assert_eq!(test_card.boot_card(), (Slot::B, 2));
+    let message =
+        install_version(&test_card, &mut test_card.open_card(), 3, Slot::B).unwrap_err().to_string();
+    assert!(message.contains("--fall-back"), "{message}");
+    assert!(commit_running_slot(&mut test_card.open_card(), Slot::B).unwrap());
+    assert!(!commit_running_slot(&mut test_card.open_card(), Slot::B).unwrap());
+    assert_eq!(test_card.boot_card(), (Slot::B, 2));
+    assert_eq!(select_other_slot(&mut test_card.open_card(), Slot::B).unwrap(), Slot::A);
+    assert_eq!(test_card.boot_card(), (Slot::A, 1));
+    assert_eq!(select_other_slot(&mut test_card.open_card(), Slot::A).unwrap(), Slot::B);
+    assert_eq!(test_card.boot_card(), (Slot::B, 2));
+    install_version(&test_card, &mut test_card.open_card(), 3, Slot::B).unwrap();
+    assert_eq!(test_card.boot_card(), (Slot::A, 3));
+}
+
+#[test]
+fn unhealthy_update_is_rolled_back() {
+    let test_card = UpgradeTestCard::new();
+    install_version(&test_card, &mut test_card.open_card(), 2, Slot::A).unwrap();
+    let boots: Vec<_> = (0..5).map(|_| test_card.boot_card().1).collect();
+    assert_eq!(boots, [2, 2, 2, 1, 1]);
+    assert_eq!(
+        test_card.open_card().read_state().unwrap().unwrap().spare,
+        SpareSlot::Trial { tries_left: 0 }
+    );
+    install_version(&test_card, &mut test_card.open_card(), 3, Slot::A).unwrap();
+    assert_eq!(test_card.boot_card(), (Slot::B, 3));
+}
+
+#[test]
+fn power_cut_at_any_write_leaves_a_bootable_card() {
+    let test_card = UpgradeTestCard::new();
+    let mut cuts = 0;
+    for writes_left in 0.. {
+        test_card.reset();
+        let mut card = CardWithPowerCut::new(&test_card, writes_left);
+        let is_installed = install_version(&test_card, &mut card, 2, Slot::A).is_ok();
+        drop(card);
+        let expected = if is_installed { (Slot::B, 2) } else { (Slot::A, 1) };
+        assert_eq!(test_card.boot_card(), expected, "cut after {writes_left} writes");
+        if is_installed {
+            break;
+        }
+        cuts += 1;
+        // The next update succeeds.
+        install_version(&test_card, &mut test_card.open_card(), 3, Slot::A).unwrap();
+        assert_eq!(test_card.boot_card(), (Slot::B, 3), "cut after {writes_left} writes");
+    }
+    assert!(cuts > 12, "{cuts}");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+
+    /// The card always boots, whatever sequence of updates, commits, fallbacks and power cuts it has.
+    #[test]
+    fn card_boots_after_random_power_cuts(steps in proptest::collection::vec((0..4_u8, 0..24_usize), 1..8)) {
+        let test_card = UpgradeTestCard::new();
+        let (mut running, mut version) = test_card.boot_card();
+        for (kind, writes_left) in steps {
+            let mut card = CardWithPowerCut::new(&test_card, writes_left);
+            let next = version % 4 + 1;
+            let _ = match kind {
+                0 => select_other_slot(&mut card, running).map(|_| ()),
+                1 => commit_running_slot(&mut card, running).map(|_| ()),
+                _ => {
+                    let mut system = running_system(running);
+                    system.allow_older = true;
+                    install_bundle(test_card.create_bundle(next).as_slice(), &test_card.keys, &system, &mut card, &mut |_, _| {}).map(|_| ())
+                }
+            };
+            drop(card);
+            (running, version) = test_card.boot_card();
+        }
+    }
+}
+
+#[test]
+fn unsuitable_update_is_refused_before_any_write() {
+    let test_card = UpgradeTestCard::new();
+    let original_image = fs::read(test_card.image_path()).unwrap();
+    let mismatch_after = |change: &dyn Fn(&mut RunningSystem)| {
+        let mut system = running_system(Slot::A);
+        change(&mut system);
+        let error = install_bundle(
+            test_card.create_bundle(2).as_slice(),
+            &test_card.keys,
+            &system,
+            &mut test_card.open_card(),
+            &mut |_, _| {},
+        )
+        .unwrap_err();
+        assert!(fs::read(test_card.image_path()).unwrap() == original_image);
+        let UpgradeError::Mismatch(mismatch) = error else { panic!("{error}") };
+        mismatch
+    };
+    assert!(matches!(mismatch_after(&|h| h.board = "rpi-2".to_owned()), UpdateMismatch::WrongTarget { .. }));
+    assert!(matches!(mismatch_after(&|h| h.arch = "armhf".to_owned()), UpdateMismatch::WrongTarget { .. }));
+    assert!(matches!(
+        mismatch_after(&|h| h.version = "0.10.0".to_owned()),
+        UpdateMismatch::OlderVersion { .. }
+    ));
+    let bytes = test_card.create_bundle(2);
+    assert_eq!(
+        read_manifest(&bytes[..4096.min(bytes.len())], &test_card.keys, &running_system(Slot::A)).unwrap(),
+        manifest_of_version(2)
+    );
+    assert!(
+        read_manifest(
+            bytes.as_slice(),
+            &test_card.keys,
+            &RunningSystem { board: "x".to_owned(), ..running_system(Slot::A) }
+        )
+        .is_err()
+    );
+    let other_signer = UpgradeTestCard::new();
+    let error = install_bundle(
+        other_signer.create_bundle(2).as_slice(),
+        &test_card.keys,
+        &running_system(Slot::A),
+        &mut test_card.open_card(),
+        &mut |_, _| {},
+    );
+    assert!(error.unwrap_err().to_string().contains("not signed"));
+    assert!(fs::read(test_card.image_path()).unwrap() == original_image);
+}
+
+#[test]
+fn damaged_update_is_not_activated() {
+    let test_card = UpgradeTestCard::new();
+    let mut bytes = test_card.create_bundle(2);
+    let offset = bytes.len() - 5000;
+    bytes[offset] ^= 1;
+    let error = install_bundle(
+        bytes.as_slice(),
+        &test_card.keys,
+        &running_system(Slot::A),
+        &mut test_card.open_card(),
+        &mut |_, _| {},
+    )
+    .unwrap_err();
+    assert!(error.to_string().contains("damaged"), "{error}");
+    assert_eq!(test_card.boot_card(), (Slot::A, 1));
+    assert_eq!(test_card.open_card().read_state().unwrap().unwrap().spare, SpareSlot::Empty);
+    bytes.truncate(20_000);
+    assert!(
+        install_bundle(
+            bytes.as_slice(),
+            &test_card.keys,
+            &running_system(Slot::A),
+            &mut test_card.open_card(),
+            &mut |_, _| {}
+        )
+        .is_err()
+    );
+    assert_eq!(test_card.boot_card(), (Slot::A, 1));
+}
+
+/// A counterfeit card, which accepts all data and stores only half of it.
+struct CounterfeitCard(MountedCard);
+
+impl CardStorage for CounterfeitCard {
+    fn read_state(&mut self) -> io::Result<Option<BootState>> {
+        self.0.read_state()
+    }
+    fn write_state(&mut self, state: &BootState) -> io::Result<()> {
+        self.0.write_state(state)
+    }
+    fn select_slot(&mut self, slot: Slot) -> io::Result<()> {
+        self.0.select_slot(slot)
+    }
+    fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity> {
+        self.0.slot_capacity(slot)
+    }
+    fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()> {
+        self.0.clear_boot_files(slot)
+    }
+    fn write_boot_file(&mut self, slot: Slot, path: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_boot_file(slot, path, offset, bytes)
+    }
+    fn write_root_partition(&mut self, slot: Slot, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_root_partition(slot, offset, &bytes[..bytes.len() / 2])
+    }
+    fn sync_slot(&mut self, slot: Slot) -> io::Result<()> {
+        self.0.sync_slot(slot)
+    }
+    fn measure_on_card(&mut self, slot: Slot, file: &BundleFile) -> io::Result<BundleFile> {
+        self.0.measure_on_card(slot, file)
+    }
+}
+
+#[test]
+fn counterfeit_card_is_detected() {
+    let test_card = UpgradeTestCard::new();
+    let mut card = CounterfeitCard(test_card.open_card());
+    let error = install_version(&test_card, &mut card, 2, Slot::A).unwrap_err().to_string();
+    drop(card);
+    assert!(error.contains("root.squashfs") && error.contains("replace it"), "{error}");
+    assert_eq!(test_card.boot_card(), (Slot::A, 1));
+}
+
+#[test]
+fn disk_without_bramble_partitions_is_refused() {
+    let test_card = UpgradeTestCard::new();
+    let disk = fs::OpenOptions::new().write(true).open(test_card.image_path()).unwrap();
+    disk.write_all_at(&[0x07], 446 + 16 + 4).unwrap();
+    let error = LockedCard::new(&test_card.image_path(), Duration::ZERO).unwrap_err();
+    assert!(error.to_string().contains("partition table"), "{error}");
+}
+
+#[test]
+fn second_update_is_refused_while_the_first_runs() {
+    let test_card = UpgradeTestCard::new();
+    let _first = test_card.open_card();
+    let error = LockedCard::new(&test_card.image_path(), Duration::ZERO).unwrap_err();
+    assert!(error.to_string().contains("another update"), "{error}");
+}
+
+/// udev probes a device whenever a program that could write closes it, and holds a lock meanwhile.
+#[test]
+fn update_waits_for_a_short_lock_of_udev() {
+    let test_card = UpgradeTestCard::new();
+    let udev = fs::File::open(test_card.image_path()).unwrap();
+    rustix::fs::flock(&udev, rustix::fs::FlockOperation::LockShared).unwrap();
+    let image = test_card.image_path();
+    let lock_thread = std::thread::spawn(move || LockedCard::new(&image, Duration::from_secs(60)).map(drop));
+    // A failed attempt to lock has no effect that the test could wait for.
+    std::thread::sleep(Duration::from_millis(300));
+    assert!(!lock_thread.is_finished(), "the lock is not waited for");
+    drop(udev);
+    lock_thread.join().unwrap().unwrap();
+}
