@@ -1,14 +1,15 @@
 //! Builds a card image from locked packages and recipes.
 
-use crate::cache::{PackageCache, progress_style};
-use crate::file_tree::FileTree;
-use crate::kernel_modules::KernelModules;
-use crate::lock::{LockedDeb, PackageLock};
+use crate::artifacts::sbom::{self, CrateInfo};
+use crate::debian::cache::{PackageCache, progress_style};
+use crate::debian::lock::{LockedDeb, PackageLock};
+use crate::disk::{boot_files, card_image, ext4, fat, initramfs, squashfs};
+use crate::host::hash;
 use crate::project::{LoadedBoard, LoadedRecipe, Project};
-use crate::root_file_system::{self, BuildInputs, UnpackedPackages};
-use crate::sbom::{self, CrateInfo};
+use crate::root_fs::builder::{self, BuildInputs, UnpackedPackages};
+use crate::root_fs::file_tree::FileTree;
+use crate::root_fs::kernel_modules::KernelModules;
 use crate::schema::{CardLayout, PartitionRole};
-use crate::{boot_files, card_image, ext4, fat, hash, initramfs, squashfs};
 use anyhow::{Context, Result};
 use boot_slots::Slot;
 use indicatif::{MultiProgress, ProgressBar};
@@ -65,7 +66,7 @@ impl ImageBuild<'_> {
         let archive = initramfs::build_initramfs(&packages.root, modules.as_ref(), &recipes, &init, epoch)?;
         let slot = boot_files::build_slot_files(self.board, &recipes, &packages, archive, Slot::A)?;
         spinner.finish_and_clear();
-        root_file_system::apply_recipes(
+        builder::apply_recipes(
             self.project,
             self.board,
             self.build_inputs,

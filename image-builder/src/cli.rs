@@ -1,16 +1,17 @@
 //! The commands of `image-builder` and their flags.
 
-use crate::archive_client::ArchiveClient;
-use crate::atomic_file::create_temporary_file;
+use crate::artifacts::{bundle, deb_package, os_list};
 use crate::bake::ImageBuild;
-use crate::cache::{DownloadFallback, DownloadSummary, PackageCache};
-use crate::lock::PackageLock;
-use crate::lock_builder::{self, LockInputs};
+use crate::debian::archive_client::ArchiveClient;
+use crate::debian::cache::{DownloadFallback, DownloadSummary, PackageCache};
+use crate::debian::lock::PackageLock;
+use crate::debian::lock_builder::{self, LockInputs};
+use crate::debian::release::Keyring;
+use crate::flash;
+use crate::host::atomic_file::create_temporary_file;
 use crate::project::{LoadedBoard, Project};
-use crate::release::Keyring;
-use crate::root_file_system::BuildInputs;
+use crate::root_fs::builder::BuildInputs;
 use crate::schema::{Arch, DebianSuite};
-use crate::{deb_package, flash, os_list, update_bundle};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand};
 use indicatif::{HumanBytes, MultiProgress};
@@ -46,11 +47,11 @@ enum BuilderCommand {
     /// Writes an image to a card, verifies it, and sets the card's hostname and role.
     Flash(flash::FlashArgs),
     /// Makes the signed update bundle of a finished image.
-    Bundle(update_bundle::BundleArgs),
+    Bundle(bundle::BundleArgs),
     /// Packs the agent for an existing Debian or Raspberry Pi OS.
     Deb(deb_package::DebArgs),
     /// Creates the key that signs update bundles.
-    UpdateKey(update_bundle::UpdateKeyArgs),
+    UpdateKey(bundle::UpdateKeyArgs),
     /// Writes the list from which Raspberry Pi Imager offers the images.
     OsList(os_list::OsListArgs),
 }
@@ -197,9 +198,9 @@ impl Cli {
             BuilderCommand::Unpack(args) => unpack_tools(&args),
             BuilderCommand::Patches(inputs) => print_crate_patches(&inputs),
             BuilderCommand::Flash(args) => flash::flash_card(&args),
-            BuilderCommand::Bundle(args) => update_bundle::create_bundle_file(&args),
+            BuilderCommand::Bundle(args) => bundle::create_bundle_file(&args),
             BuilderCommand::Deb(args) => deb_package::create_deb_package(&args),
-            BuilderCommand::UpdateKey(args) => update_bundle::create_update_key(&args),
+            BuilderCommand::UpdateKey(args) => bundle::create_update_key(&args),
             BuilderCommand::OsList(args) => os_list::write_os_list(&args),
         }
     }
@@ -374,7 +375,7 @@ fn bake_image(args: &BakeArgs) -> Result<()> {
         update_keys: args.update_keys.clone(),
     };
     let crates = match args.inputs.root.join("Cargo.lock").exists() {
-        true => crate::sbom::list_crates(&args.inputs.root, &board.board.target)?,
+        true => crate::artifacts::sbom::list_crates(&args.inputs.root, &board.board.target)?,
         false => Vec::new(),
     };
     let build = ImageBuild {
@@ -416,7 +417,7 @@ fn diff_images(first: &Path, second: &Path) -> Result<()> {
 
 fn unpack_tools(args: &UnpackArgs) -> Result<()> {
     let cache = open_cache(args.cache.as_deref())?;
-    if crate::toolchain::unpack_toolchain(&args.list, &args.into, &cache, &MultiProgress::new())? {
+    if crate::host::toolchain::unpack_toolchain(&args.list, &args.into, &cache, &MultiProgress::new())? {
         println!("{}: unpacked", args.into.display());
     }
     Ok(())

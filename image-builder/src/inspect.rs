@@ -1,7 +1,7 @@
 //! Reads the content of a card image, to compare two images and to test what is in them.
 
-use crate::file_tree::{FileKind, FileNode, FileTree};
-use crate::host_programs::run_program;
+use crate::host::programs::run_program;
+use crate::root_fs::file_tree::{FileKind, FileNode, FileTree};
 use anyhow::{Context, Result, bail};
 use backhand::{FilesystemReader, InnerNode};
 use std::fs::File;
@@ -60,7 +60,7 @@ fn read_fat(image: &Path, offset: u64) -> Result<FileTree> {
     mcopy.args(["-s", "-n", "-i", &format!("{}@@{offset}", image.display()), "::/"]).arg(scratch.path());
     run_program(&mut mcopy, "mtools")?;
     let mut tree = FileTree::default();
-    crate::root_file_system::copy_host_directory(scratch.path(), "", &mut tree)?;
+    crate::root_fs::builder::copy_host_directory(scratch.path(), "", &mut tree)?;
     Ok(tree)
 }
 
@@ -181,7 +181,7 @@ fn first_different_byte(a: &[u8], b: &[u8]) -> Option<usize> {
 
 fn are_identical(a: &Path, b: &Path) -> Result<bool> {
     let sum = |path: &Path| -> Result<(String, u64)> {
-        Ok(crate::hash::hash_reader(File::open(path).with_context(|| path.display().to_string())?)?)
+        Ok(crate::host::hash::hash_reader(File::open(path).with_context(|| path.display().to_string())?)?)
     };
     Ok(sum(a)? == sum(b)?)
 }

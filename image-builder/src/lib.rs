@@ -15,43 +15,14 @@
 //! From a finished image, `update_bundle` makes an update for running nodes, `os_list` the list for Raspberry
 //! Pi Imager, and `flash` a card. `deb_package` packs the agent for an existing system.
 
-pub mod accounts;
-pub mod archive_client;
-mod atomic_file;
+pub mod artifacts;
 pub mod bake;
-pub mod boot_files;
-mod boot_partition;
-pub mod cache;
-pub mod card_image;
 pub mod cli;
-pub mod deb_archive;
-pub mod deb_package;
-pub mod debian_control;
-pub mod debian_version;
-pub mod dependencies;
-pub mod ext4;
-pub mod fat;
-pub mod file_tree;
+pub mod debian;
+pub mod disk;
 pub mod flash;
-pub mod hash;
-pub mod host_programs;
-pub mod initramfs;
+pub mod host;
 pub mod inspect;
-pub mod kernel_modules;
-pub mod lock;
-pub mod lock_builder;
-pub mod os_list;
-pub mod preloaded_images;
 pub mod project;
-pub mod release;
-pub mod root_file_system;
-pub mod sbom;
+pub mod root_fs;
 pub mod schema;
-pub mod squashfs;
-pub mod systemd_units;
-#[cfg(test)]
-mod test_card;
-#[cfg(test)]
-mod test_packages;
-pub mod toolchain;
-pub mod update_bundle;

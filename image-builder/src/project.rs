@@ -1,8 +1,8 @@
 //! Loads and validates the inputs of a build: a board, its suite and layout, and the recipes of all layers
 //! that apply to it.
 
-use crate::dependencies::PackageRequest;
-use crate::preloaded_images;
+use crate::debian::dependencies::PackageRequest;
+use crate::root_fs::preloaded_images;
 use crate::schema::{
     Arch, BoardConfig, CardLayout, DebianSuite, DirectoryEntry, FileEntry, InvalidValueError, LayerConfig,
     PartitionRole, PreloadedImage, Recipe, RecipeCondition, SchemaError, TomlDocument, parse_image_path,
@@ -183,8 +183,10 @@ impl Project {
 
     /// If a package is the cause of the error, adds the recipe's file and line that request it.
     pub fn add_recipe_location(&self, error: anyhow::Error) -> anyhow::Error {
-        use crate::dependencies::ResolveError::{RequestedAndExcluded, UnknownPackage};
-        let Some(cause) = error.downcast_ref::<crate::dependencies::ResolveError>() else { return error };
+        use crate::debian::dependencies::ResolveError::{RequestedAndExcluded, UnknownPackage};
+        let Some(cause) = error.downcast_ref::<crate::debian::dependencies::ResolveError>() else {
+            return error;
+        };
         let (UnknownPackage(name) | RequestedAndExcluded(name)) = cause else { return error };
         let recipes = self.layers.iter().rev().flat_map(|layer| &layer.recipes);
         let recipe_and_package = recipes
@@ -506,7 +508,7 @@ fn list_toml_files_sorted(dir: &Path) -> Result<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lock::PackageLock;
+    use crate::debian::lock::PackageLock;
     use compatibility::recorded_interfaces;
 
     #[test]

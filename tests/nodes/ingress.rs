@@ -7,7 +7,7 @@ mod limits;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-use crate::forwarder::wait_for_endpoints;
+use crate::network::forwarder::wait_for_endpoints;
 
 /// Counts the bytes of uploads, and shows the headers that the application gets.
 const APPLICATION: &str = r#"

@@ -2,11 +2,13 @@
 //! of `kube-config`.
 
 mod addon_commands;
+pub(crate) mod admin_socket;
 mod backup_commands;
 mod disable_node;
 mod image_commands;
 mod node_info;
 mod node_shutdown;
+pub(crate) mod runner;
 mod service_commands;
 
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +18,18 @@ use std::time::{Duration, Instant};
 
 use agent_socket::{EnableMasterRequest, EnableWorkerRequest, KeyCommand, ProgressReporter, command_as_root};
 use anyhow::{Context, Result, bail, ensure};
+use bramble_control_plane::ClusterBootstrap;
+use bramble_control_plane::keys::administrator_kubeconfig::{
+    create_administrator_kubeconfig, write_administrator_kubeconfig,
+};
+use bramble_control_plane::keys::ca_rotation::ClusterCas;
+use bramble_control_plane::leader::added_ipv6_ranges::add_configured_ipv6_ranges;
+use bramble_control_plane::membership::node_name::validate_node_name;
+use bramble_control_plane::peers::join_client::JoinClient;
+use bramble_control_plane::recovery::damaged_replica;
+use bramble_control_plane::state::join_tokens;
+use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
+use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
@@ -24,19 +38,10 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
-use crate::added_ipv6_ranges::add_configured_ipv6_ranges;
-use crate::administrator_kubeconfig::{create_administrator_kubeconfig, write_administrator_kubeconfig};
-use crate::ca_rotation::ClusterCas;
-use crate::config::{AgentConfig, validate_node_name};
-use crate::control_plane_core::ClusterBootstrap;
-use crate::join_client::JoinClient;
-use crate::join_tokens;
-use crate::node_address;
-use crate::node_files::{NodeFiles, NodeMembershipState};
-use crate::node_listeners::NodeListeners;
-use crate::replica_recovery;
-use crate::running_node::{NodeStartConfig, RunningNode};
-use crate::system_clock;
+use crate::config::AgentConfig;
+use crate::networking::node_address;
+use crate::node::running_node::{NodeStartConfig, RunningNode};
+use crate::ports::listeners::NodeListeners;
 
 /// How long a join token is valid. This is kubeadm's default.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -91,7 +96,7 @@ impl NodeAgent {
         let node = Arc::new(node);
         self.record_container_support(&node);
         let (mut store_status, restart_request) = (node.store.status(), self.restart_request.clone());
-        runtime::spawn_boxed(async move {
+        sys::spawn_boxed(async move {
             // This fails when the node stops.
             if store_status.wait_for(|status| status.has_lost_entries).await.is_ok() {
                 restart_request.notify_one();
@@ -178,10 +183,10 @@ impl NodeAgent {
     async fn start_from_files(&self) -> Result<()> {
         if self.running_node().is_none() {
             let files = self.files.clone();
-            runtime::run_blocking(move || files.repair_for_start()).await?;
+            sys::run_blocking(move || files.repair_for_start()).await?;
         }
         let Some(state) = self.files.load_state()? else { return Ok(()) };
-        let mut state = add_configured_ipv6_ranges(&self.config, &self.files, state)?;
+        let mut state = add_configured_ipv6_ranges(&self.config.cluster_settings()?, &self.files, state)?;
         let new_address = node_address::changed_address(&self.config, &state);
         let running_node = self.running_node();
         let identity = |state: &NodeMembershipState| (state.member.id, state.incarnation);
@@ -204,13 +209,13 @@ impl NodeAgent {
             state = updated_state.context("node.json no longer exists")?;
         }
         if has_lost_entries {
-            state = replica_recovery::replace_replica(&self.files, "the log lacks acknowledged entries")?;
+            state = damaged_replica::replace_replica(&self.files, "the log lacks acknowledged entries")?;
         }
         let new_node = loop {
             let ports = NodeListeners::bind_all(&self.config)?;
             match self.start_node(state, ports, None).await {
                 Ok(node) => break node,
-                Err(error) => state = replica_recovery::replace_damaged_replica(&self.files, error).await?,
+                Err(error) => state = damaged_replica::replace_damaged_replica(&self.files, error).await?,
             }
         };
         self.set_running(new_node).log_with_leader("started node", started_at.elapsed());

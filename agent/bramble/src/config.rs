@@ -1,20 +1,24 @@
 //! The node's configuration, `/etc/bramble/config.toml`. Every setting has a default.
 
+pub(crate) mod dns_settings;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use bramble_control_plane::audit_config::AuditLogConfig;
+use bramble_control_plane::membership::node_name::validate_node_name;
+use bramble_control_plane::recovery::state_copies::StateCopiesConfig;
+use bramble_control_plane::settings::ControlPlaneSettings;
 use cluster::address_ranges::{DualStackCidr, Ipv6RangesError};
 use cluster::join::{ClusterSettings, JoinToken};
 use serde::Deserialize;
 
-use crate::audit_config::AuditLogConfig;
-use crate::dns_settings::DnsSettings;
-use crate::ingress_process::IngressSettings;
-use crate::state_copies::StateCopiesConfig;
-use crate::status_port::StatusPageSettings;
+use crate::config::dns_settings::DnsSettings;
+use crate::networking::ingress_process::IngressSettings;
+use crate::ports::status_port::StatusPageSettings;
 
 /// The content of the configuration file. `docs/configuration.md` describes the keys.
 #[derive(Clone, Debug, Deserialize)]
@@ -190,12 +194,19 @@ impl AgentConfig {
         manifests::AddonSettings { status_port: self.status_port }
     }
 
-    pub fn node_monitor_grace(&self) -> Duration {
-        Duration::from_secs(self.node_monitor_grace_seconds)
-    }
-
-    pub fn pod_eviction_timeout(&self) -> Duration {
-        Duration::from_secs(self.pod_eviction_seconds)
+    pub fn control_plane_settings(&self) -> ControlPlaneSettings {
+        ControlPlaneSettings {
+            api_port: self.api_port,
+            kubelet_port: self.kubelet_port,
+            status_port: self.status_port,
+            ingress_ports: self.ingress.ports(),
+            load_balancer: self.load_balancer,
+            node_monitor_grace: Duration::from_secs(self.node_monitor_grace_seconds),
+            pod_eviction_timeout: Duration::from_secs(self.pod_eviction_seconds),
+            voter_replacement_delay: Duration::from_secs(self.voter_replacement_seconds),
+            addons: self.addon_settings(),
+            audit: self.audit.clone(),
+        }
     }
 
     pub fn runtime_config(&self) -> runtime::RuntimeConfig {
@@ -222,29 +233,6 @@ impl From<&ImageRegistryConfig> for runtime::RegistryConfig {
 
 fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_lowercase()
-}
-
-/// Checks that a name can be the name of a node. It becomes a DNS name in the node's certificate and a value
-/// of its hostname label.
-pub fn validate_node_name(name: &str) -> Result<()> {
-    let is_lower_case_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let is_dns_name = !name.is_empty()
-        && name.len() <= 63
-        && name.bytes().all(|b| is_lower_case_alphanumeric(b) || b == b'-' || b == b'.')
-        && name.bytes().next().is_some_and(is_lower_case_alphanumeric)
-        && name.bytes().last().is_some_and(is_lower_case_alphanumeric);
-    // The API's certificate contains these names: a node with one of them could impersonate the API.
-    let is_reserved =
-        ["localhost", "kubernetes", "bramble.local"].contains(&name) || name.starts_with("kubernetes.");
-    anyhow::ensure!(
-        !is_reserved,
-        "{name:?} is a name of the API server and cannot be a node's name: give this node another hostname"
-    );
-    anyhow::ensure!(
-        is_dns_name,
-        "{name:?} cannot be a node's name: use at most 63 lower-case letters, digits, '-' and '.' (change the hostname, or set node_name in the configuration)"
-    );
-    Ok(())
 }
 
 #[cfg(test)]
@@ -316,18 +304,5 @@ mod tests {
             .unwrap_or_else(|error| recorded_interfaces::fail_incompatible(error));
         let values: serde_json::Value = toml::from_str(&text).unwrap();
         recorded_interfaces::assert_recorded_values(&values, &serde_json::to_value(&config).unwrap());
-    }
-
-    #[test]
-    fn invalid_and_reserved_node_names_are_rejected() {
-        assert!(validate_node_name("node1").is_ok() && validate_node_name("192.168.1.102").is_ok());
-        assert!(
-            validate_node_name("Node").is_err()
-                && validate_node_name("").is_err()
-                && validate_node_name("a_b").is_err()
-        );
-        assert!(
-            validate_node_name("kubernetes.default.svc").is_err() && validate_node_name("localhost").is_err()
-        );
     }
 }

@@ -1,114 +1,30 @@
 //! The single binary of a Bramble node. The name under which it is called selects the program: the agent
 //! (`bramble agent`), `kube-config`, or `kubectl`.
 //!
-//! [`agent_runner`] starts and stops the [`agent`], which runs whether the node is in a cluster or not.
-//! [`running_node`] starts everything that a member of a cluster runs, with the API in
-//! [`control_plane_core`]. [`leader_tasks`] runs only on the Raft leader.
+//! [`agent::runner`] starts and stops the [`agent`], which runs whether the node is in a cluster or not.
+//! [`node::running_node`] starts everything that a member of a cluster runs, with the API in
+//! [`bramble_control_plane`]. [`bramble_control_plane::leader::tasks`] runs only on the Raft leader.
 //!
 //! A node is a member of a cluster if the file `node.json` exists. Without it, files of an unfinished join
 //! are deleted at the next attempt.
 
-mod added_ipv6_ranges;
-mod addon_updates;
-mod admin_socket;
-mod administrator_access;
-mod administrator_kubeconfig;
 mod agent;
-mod agent_runner;
-mod api_listener;
-#[cfg(test)]
-mod api_outage_test;
-mod audit_config;
-mod backup_verification;
-mod ca_rotation;
-mod certificate_renewal;
-mod client_addresses;
-mod cluster_dns;
-mod cluster_images;
-mod cluster_keys;
-mod cluster_restore;
 mod config;
-mod control_plane_core;
-mod control_plane_options;
-mod csr_signer;
 #[cfg(test)]
-mod damaged_files_test;
-mod dns_settings;
-mod encrypted_kv;
-mod fault_registry;
-mod file_monitor;
-mod forwarder_process;
-mod health_check;
-mod heap_trim;
-mod http_port;
-mod image_node_stream;
-mod incarnation;
-mod ingress_process;
-mod ingress_supervisor;
-mod join_client;
-mod join_tokens;
-mod key_commands;
-mod key_maintenance;
-mod key_sync;
-mod kubelet_port;
-mod leader_relay;
-mod leader_tasks;
-mod leadership_watch;
-mod lease_store;
-mod machine_reports;
-mod manifest_directory;
-mod member_discovery;
-mod member_roster;
-mod member_sync;
-mod membership_api;
-mod membership_loss;
-mod node_address;
-mod node_client;
-mod node_dns_listener;
-mod node_drain;
-mod node_events;
-mod node_files;
-mod node_health;
-mod node_ipv6;
-mod node_listeners;
-mod node_request;
-mod node_resolver;
-mod node_storage_keys;
-mod node_stream;
-mod node_tls;
-mod node_upgrader;
-mod offline_replica;
-mod pod_network;
-mod poll_monitor;
-#[cfg(test)]
-mod poll_time_test;
-mod preconditions;
+mod in_process_tests;
+mod names;
+mod networking;
+mod node;
+mod ports;
 mod process;
-mod raft_runtime;
-mod raft_status;
-mod raft_transport;
-mod replica_recovery;
-mod resolv_conf;
-mod running_node;
-mod runtime_watchdog;
-mod service_connections;
-mod serving_certificate;
 mod standalone_control_plane;
-mod state_backup;
-mod state_copies;
-mod status_pages;
-mod status_port;
-mod storage_key_recovery;
-mod store_space;
-mod system_clock;
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use bramble_control_plane::recovery::backup_verification::find_unreadable_records;
 use clap::{Parser, Subcommand};
-
-use crate::backup_verification::find_unreadable_records;
 
 /// Bramble: a Kubernetes cluster of Raspberry Pis.
 #[derive(Debug, Parser)]
@@ -159,10 +75,10 @@ fn run_bramble_command(args: Vec<OsString>) -> ExitCode {
     if let Some(code) = runtime::run_helper_subcommand(&args) {
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    if let Some(code) = forwarder_process::run_forwarder_subcommand(&args) {
+    if let Some(code) = networking::forwarder_process::run_forwarder_subcommand(&args) {
         return code;
     }
-    if let Some(result) = ingress_process::run_ingress_subcommand(&args) {
+    if let Some(result) = networking::ingress_process::run_ingress_subcommand(&args) {
         return log_error_and_exit_code(result);
     }
     match BrambleCli::parse_from(args).command {
@@ -177,7 +93,7 @@ fn run_bramble_command(args: Vec<OsString>) -> ExitCode {
             process::run_main_task(standalone_control_plane::run_control_plane(alone)),
         ),
         BrambleCommand::Agent { config, .. } => {
-            log_error_and_exit_code(process::run_main_task(agent_runner::run_agent(&config)))
+            log_error_and_exit_code(process::run_main_task(agent::runner::run_agent(&config)))
         }
     }
 }

@@ -1,16 +1,19 @@
 //! Prepares the agent's process: logging, threads and resource limits, and waits for the signals that stop
 //! it.
 
+pub(crate) mod poll_monitor;
+pub(crate) mod preconditions;
+
 use std::time::Duration;
 
 use anyhow::Result;
+use sys::heap_trim;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use crate::heap_trim;
-use crate::poll_monitor::{self, PollMonitor};
+use crate::process::poll_monitor::PollMonitor;
 
 /// Maximum number of open files. It is enough for 1024 forwarded connections, and for the proxy's connections
 /// with their pipes.
@@ -113,9 +116,4 @@ fn protect_from_oom_killer() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", AGENT_OOM_SCORE_ADJ) {
         tracing::debug!(%error, "cannot protect the agent from the OOM killer");
     }
-}
-
-/// A span with the type of a task's future. [`poll_monitor`] uses it to name tasks that take long.
-pub fn task_span<F>(_: &F) -> tracing::Span {
-    tracing::trace_span!("task", future = std::any::type_name::<F>())
 }

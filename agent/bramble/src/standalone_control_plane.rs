@@ -9,20 +9,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use bramble_control_plane::audit_config::AuditLogConfig;
+use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
+use bramble_control_plane::keys::ca_rotation::ClusterCas;
+use bramble_control_plane::membership::api::{self, MemberUpdate};
+use bramble_control_plane::membership::node_name::validate_node_name;
+use bramble_control_plane::options::ControlPlaneOptions;
+use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
+use bramble_control_plane::{ClusterBootstrap, ControlPlane, ControlPlaneConfig};
 use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
 use tokio::net::TcpListener;
 
-use crate::administrator_kubeconfig::write_administrator_kubeconfig;
-use crate::audit_config::AuditLogConfig;
-use crate::ca_rotation::ClusterCas;
-use crate::config::{AgentConfig, validate_node_name};
-use crate::control_plane_core::{ClusterBootstrap, ControlPlane, ControlPlaneConfig};
-use crate::control_plane_options::ControlPlaneOptions;
-use crate::membership_api::{self, MemberUpdate};
-use crate::node_address;
-use crate::node_files::{NodeFiles, NodeMembershipState};
-use crate::node_listeners;
+use crate::config::AgentConfig;
+use crate::networking::node_address;
+use crate::ports::listeners;
 use crate::process;
 
 /// What the agent runs instead of a whole node.
@@ -108,8 +109,8 @@ fn advertised_address(bind_address: IpAddr) -> IpAddr {
 /// Serves the API until the process receives a signal to stop.
 pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
     let options = Arc::new(args.control_plane_options()?);
-    let listener = node_listeners::listen_on(args.bind)
-        .with_context(|| format!("cannot listen on --bind {}", args.bind))?;
+    let listener =
+        listeners::listen_on(args.bind).with_context(|| format!("cannot listen on --bind {}", args.bind))?;
     let listen_address = listener.local_addr()?;
     let mut config = AgentConfig::default_with_hostname();
     (config.data_dir, config.api_port, config.service_cidr) =
@@ -157,7 +158,7 @@ async fn finish_startup(plane: &ControlPlane, files: &NodeFiles, listen_address:
         MemberUpdate::Addresses(member_addresses(listen_address)),
         MemberUpdate::LogFormat(store::LOG_FORMAT_VERSION),
     ] {
-        membership_api::store_member_update(&plane.store, &own_member.name, &own_member.key, &update).await?;
+        api::store_member_update(&plane.store, &own_member.name, &own_member.key, &update).await?;
     }
     write_administrator_kubeconfig(
         files,
@@ -204,7 +205,13 @@ async fn open_or_create_cluster(
     });
     let state = updated_state?.context("node.json no longer exists")?;
     let plane = ControlPlane::start(
-        ControlPlaneConfig { config, files, state: &state, options, api_listener: listener },
+        ControlPlaneConfig {
+            settings: config.control_plane_settings(),
+            files,
+            state: &state,
+            options,
+            api_listener: listener,
+        },
         None,
     )
     .await?;
@@ -254,7 +261,13 @@ async fn create_cluster(
         incarnation: 0,
         is_only_voter: Some(true),
     };
-    let plane_config = ControlPlaneConfig { config, files, state: &state, options, api_listener: listener };
+    let plane_config = ControlPlaneConfig {
+        settings: config.control_plane_settings(),
+        files,
+        state: &state,
+        options,
+        api_listener: listener,
+    };
     let plane = ControlPlane::start(
         plane_config,
         Some(ClusterBootstrap { certificate_authority: authority, baked_join_token: None }),
@@ -319,7 +332,7 @@ pub mod tests {
         data_dir: &Path,
         options: ControlPlaneOptions,
     ) -> Result<(ControlPlane, ApiClient)> {
-        let listener = node_listeners::listen_on("127.0.0.1:0".parse()?)?;
+        let listener = listeners::listen_on("127.0.0.1:0".parse()?)?;
         let listen_address = listener.local_addr()?;
         let mut config = AgentConfig::default_with_hostname();
         (config.data_dir, config.api_port) = (data_dir.to_owned(), listen_address.port());
@@ -398,7 +411,7 @@ pub mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn expired_certificate_is_only_accepted_for_its_renewal() {
         let dir = tempfile::tempdir().unwrap();
-        let listener = node_listeners::listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = listeners::listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let mut config = AgentConfig::default_with_hostname();
         (config.data_dir, config.api_port) = (dir.path().to_owned(), address.port());
@@ -411,7 +424,7 @@ pub mod tests {
         let cas = ClusterCas::load(&plane.cluster_keys.kv).unwrap();
         let key = files.load_pki().unwrap().0.key;
         let csr = pki::create_signing_request(&key).unwrap();
-        let now = crate::join_tokens::current_unix_time();
+        let now = bramble_control_plane::state::join_tokens::current_unix_time();
         let tls_with_certificate_from = |issued_at: i64| {
             let authority = cas.signing_authority().unwrap().with_limited_lifetime(issued_at);
             let (certificate, _) = authority.sign_node_certificate(&csr, "node1").unwrap();

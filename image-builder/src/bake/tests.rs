@@ -1,15 +1,15 @@
 //! Builds whole images from a Debian mirror that the test creates and signs.
 
 use super::*;
-use crate::archive_client::ArchiveClient;
-use crate::cache::DownloadFallback;
-use crate::dependencies::PackageRequest;
-use crate::file_tree::FileKind;
+use crate::debian::archive_client::ArchiveClient;
+use crate::debian::cache::DownloadFallback;
+use crate::debian::dependencies::PackageRequest;
+use crate::debian::lock_builder::{IndexMismatch, LockInputs, create_lock};
+use crate::debian::test_packages::{TestArchiveKey, TestDebFile, build_test_deb};
 use crate::inspect::{CardContent, describe_differences};
-use crate::lock_builder::{IndexMismatch, LockInputs, create_lock};
-use crate::preloaded_images::tests::docker_archive;
+use crate::root_fs::file_tree::FileKind;
+use crate::root_fs::preloaded_images::tests::docker_archive;
 use crate::schema::{Arch, DebianSuite};
-use crate::test_packages::{TestArchiveKey, TestDebFile, build_test_deb};
 use indicatif::ProgressDrawTarget;
 use std::collections::BTreeMap;
 use tempfile::TempDir;
@@ -259,7 +259,7 @@ fn image_has_the_content_of_packages_and_recipes() {
     assert!(card.boot.get("slot-b").is_some() && card.boot.get("start.elf").is_some());
     assert!(card.boot.get("bramble.toml").is_some());
     let copies = boot_slots::BOOT_STATE_OFFSETS
-        .map(|offset| card.head[offset as usize..][..slots::BOOT_STATE_SIZE].try_into().unwrap());
+        .map(|offset| card.head[offset as usize..][..boot_slots::BOOT_STATE_SIZE].try_into().unwrap());
     assert_eq!(boot_slots::newest_state(&copies), Some(boot_slots::BootState::new(Slot::A)));
 }
 
@@ -549,7 +549,7 @@ fn invalid_and_duplicate_update_keys_are_refused() {
     let install_error = |names: &[&str]| {
         let keys: Vec<PathBuf> = names.iter().map(|name| project.path(name)).collect();
         let mut tree = FileTree::default();
-        format!("{:#}", root_file_system::install_update_keys(&mut tree, &keys).unwrap_err())
+        format!("{:#}", builder::install_update_keys(&mut tree, &keys).unwrap_err())
     };
     project.write_file(
         "rsa.pem",

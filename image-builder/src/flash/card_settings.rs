@@ -10,7 +10,7 @@ use card_settings::{HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRole
 use ring::rand::SecureRandom;
 use toml_edit::DocumentMut;
 
-use crate::boot_partition::BootPartition;
+use crate::disk::boot_partition::BootPartition;
 
 /// The settings file on the boot partition. Users can edit it, too.
 const SETTINGS_FILE: &str = "bramble.toml";

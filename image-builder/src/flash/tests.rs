@@ -6,8 +6,8 @@ use super::bmap::{BlockMap, ImageExtent};
 use super::card_writer::{FlashDevice, write_and_verify};
 use super::image_reader::ImageReader;
 use super::*;
-use crate::boot_partition::BootPartition;
-use crate::test_card::{self, TEST_SETTINGS};
+use crate::disk::boot_partition::BootPartition;
+use crate::disk::test_card::{self, TEST_SETTINGS};
 use proptest::prelude::*;
 use sha2::{Digest, Sha256};
 

@@ -62,8 +62,8 @@ fn record_trial(guest: &mut Guest) -> Result<RecordedRun> {
 /// Selects `count` log entries as power cuts. Half of them are random. The others are next to a write to the
 /// boot state or to the boot partition.
 fn choose_power_cuts(run: &RecordedRun, count: usize, rng: &mut StdRng) -> Result<Vec<usize>> {
-    let boot_state_range =
-        boot_slots::BOOT_STATE_OFFSETS[0]..slots::BOOT_STATE_OFFSETS[1] + boot_slots::BOOT_STATE_SIZE as u64;
+    let boot_state_range = boot_slots::BOOT_STATE_OFFSETS[0]
+        ..boot_slots::BOOT_STATE_OFFSETS[1] + boot_slots::BOOT_STATE_SIZE as u64;
     let mut critical_entries = run.write_log.entries_that_write_to(run.entries.clone(), &boot_state_range);
     critical_entries.extend(
         run.write_log.entries_that_write_to(run.entries.clone(), &run.initial_card.partition_range(1)?),

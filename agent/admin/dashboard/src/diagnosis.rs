@@ -8,7 +8,7 @@ pub(crate) use machine::{MachineCondition, machine_conditions};
 pub(crate) use node::diagnose_node;
 pub(crate) use pod::{diagnose_event, diagnose_pod, failing_container};
 
-use crate::text::{MAX_MESSAGE_CHARS, sanitize_text};
+use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_text};
 use serde::Serialize;
 
 /// Why something does not work, and what to do about it.

@@ -22,29 +22,16 @@
 //! **Invariants:** the pages cannot change anything; text from the cluster is always escaped; all tables,
 //! strings and the number of event streams are limited. The pages work without JavaScript.
 
-mod audience;
-mod chart;
-mod cluster_cache;
-mod cluster_watcher;
-mod compression;
+mod data;
 mod diagnosis;
-mod event_stream;
-mod login_page;
-mod machines;
 mod metrics;
-mod page;
-mod page_handler;
-mod pod_page;
+mod pages;
 mod problems;
-mod rendered_sections;
 mod rows;
-mod sessions;
-mod sign_in;
 mod status;
-mod text;
 mod web;
 
-pub use machines::MachineReportSource;
+pub use data::machines::MachineReportSource;
 
 use api_client::ApiClient;
 use prometheus_text::MetricsText;
@@ -117,8 +104,8 @@ pub fn dashboard_router(config: DashboardConfig, sources: DashboardSources) -> a
         sources;
     web::build_router(
         config,
-        cluster_watcher::ClusterWatcher::new(client, raft, machine_reports),
-        sign_in::TokenClient::new(anonymous_client),
+        data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports),
+        web::sign_in::TokenClient::new(anonymous_client),
         append_component_metrics,
     )
 }

@@ -1,7 +1,8 @@
 //! The metrics of the agent's process, the cluster and Raft.
 
-use crate::status::DashboardStatus;
 use prometheus_text::{MetricsText, format_labels};
+
+use crate::status::DashboardStatus;
 
 /// Resource usage of this process, as far as the kernel reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -100,10 +101,10 @@ fn is_this_node_leader(view: &DashboardStatus) -> bool {
 mod tests {
     use super::*;
     use crate::RaftStatus;
-    use crate::cluster_cache::ClusterCache;
-    use crate::machines::MachineCache;
+    use crate::data::cluster_cache::ClusterCache;
+    use crate::data::machines::MachineCache;
+    use api_client::watch::ObjectEvent;
     use compatibility::metrics_docs;
-    use list_watch::ObjectEvent;
     use serde_json::json;
 
     #[test]

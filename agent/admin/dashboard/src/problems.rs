@@ -1,11 +1,13 @@
 //! Lists what does not work, with an explanation and a next step.
 
-use crate::cluster_cache::{ClusterCache, RowCache};
-use crate::diagnosis::{Diagnosis, diagnose_event};
-use crate::machines::MachineSummary;
-use crate::rows::{EventRow, PodRow};
-use serde::Serialize;
 use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::data::cluster_cache::{ClusterCache, RowCache};
+use crate::data::machines::MachineSummary;
+use crate::diagnosis::{Diagnosis, diagnose_event};
+use crate::rows::{EventRow, PodRow};
 
 pub(crate) const MAX_PROBLEMS: usize = 20;
 /// So many objects with the same problem are named. Pods of a Deployment usually have the same one.
@@ -100,7 +102,7 @@ fn add_problem(problems: &mut Vec<ClusterProblem>, object: AffectedObject, diagn
 #[cfg(test)]
 mod tests {
     use super::*;
-    use list_watch::ObjectEvent;
+    use api_client::watch::ObjectEvent;
     use machine_monitor::{FaultImpact, MachineReport, NodeFault};
     use serde_json::{Value, json};
 

@@ -1,14 +1,16 @@
 //! Builds the content of the status page from the cached rows and the Raft status.
 
-use crate::RaftStatus;
-use crate::cluster_cache::{ApiOutage, ClusterCache, RowCache};
-use crate::machines::{MachineCache, MachineSummary};
-use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
-use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow, TableRow};
-use crate::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
-use serde::{Serialize, Serializer};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+use serde::{Serialize, Serializer};
+
+use crate::RaftStatus;
+use crate::data::cluster_cache::{ApiOutage, ClusterCache, RowCache};
+use crate::data::machines::{MachineCache, MachineSummary};
+use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
+use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
+use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow, TableRow};
 
 pub(crate) const MAX_ROWS: usize = 500;
 pub(crate) const MAX_EVENTS: usize = 50;
@@ -145,8 +147,8 @@ fn newest_events(cache: &RowCache<EventRow>) -> LimitedRows<EventRow> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api_client::watch::ObjectEvent;
     use k8s_openapi::api::core::v1::{Event, Node, Pod};
-    use list_watch::ObjectEvent;
     use serde_json::json;
 
     fn test_pod(name: &str, phase: &str, node: &str) -> Pod {

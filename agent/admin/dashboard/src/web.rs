@@ -1,12 +1,18 @@
 //! The HTTP routes and response headers of the status pages.
 
-use crate::cluster_watcher::ClusterWatcher;
-use crate::page::{NodePageTemplate, PageTemplate};
-use crate::page_handler::{HandlerState, UserToken, html_response, not_found, redirect, unavailable};
-use crate::sessions::SessionStore;
-use crate::sign_in::{RequiredPermission, TokenClient, TokenError};
+pub(crate) mod compression;
+pub(crate) mod event_stream;
+pub(crate) mod sessions;
+pub(crate) mod sign_in;
+
+use crate::data::cluster_watcher::ClusterWatcher;
+use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, redirect, unavailable};
+use crate::pages::render::{NodePageTemplate, PageTemplate};
+use crate::pages::{login_page, pod_page, render};
 use crate::status::DashboardStatus;
-use crate::{AppendMetrics, DashboardConfig, compression, event_stream, login_page, metrics, page, pod_page};
+use crate::web::sessions::SessionStore;
+use crate::web::sign_in::{RequiredPermission, TokenClient, TokenError};
+use crate::{AppendMetrics, DashboardConfig, metrics};
 use axum::Router;
 use axum::extract::{Path, Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
@@ -48,9 +54,9 @@ pub(crate) fn build_router(
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/login", get(login_page::get_login_page).post(login_page::sign_in))
         .route("/logout", post(login_page::sign_out))
-        .route("/style.css", get(|| asset_response("text/css; charset=utf-8", page::STYLE_SHEET)))
-        .route("/live.js", get(|| asset_response("text/javascript; charset=utf-8", page::LIVE_SCRIPT)))
-        .route("/icon.svg", get(|| asset_response("image/svg+xml", page::ICON)));
+        .route("/style.css", get(|| asset_response("text/css; charset=utf-8", render::STYLE_SHEET)))
+        .route("/live.js", get(|| asset_response("text/javascript; charset=utf-8", render::LIVE_SCRIPT)))
+        .route("/icon.svg", get(|| asset_response("image/svg+xml", render::ICON)));
     pages
         .merge(public_pages)
         .fallback(|| async { not_found("page not found\n") })

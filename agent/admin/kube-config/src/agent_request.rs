@@ -7,7 +7,7 @@ use agent_socket::{AgentInfo, AgentRequestError, call_agent, command_as_root};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::systemd_service::{has_systemd, is_service_installed};
+use crate::host::systemd_service::{has_systemd, is_service_installed};
 
 /// Why a request to the agent failed, with instructions for the user.
 #[derive(Debug, thiserror::Error)]

@@ -15,11 +15,11 @@ use cluster::address_ranges::DualStackCidr;
 use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};
-use crate::json_output::{self, CollectedOutput, print_json};
-use crate::{
-    addon_command, backup_command, check, completion, first_boot, health_check, image_command, info, install,
-    service_command, support_bundle, uninstall, upgrade_command,
+use crate::commands::{
+    addons, backup, check, completion, first_boot, healthy, image, info, install, services, support_bundle,
+    uninstall, upgrade,
 };
+use crate::output::json::{self, CollectedOutput, print_json};
 
 /// Make this machine a node of a Bramble cluster.
 #[derive(Debug, Parser)]
@@ -99,7 +99,7 @@ enum KubeConfigCommand {
     },
     /// List, remove or pin the container images of this node.
     #[command(subcommand)]
-    Image(image_command::ImageSubcommand),
+    Image(image::ImageSubcommand),
     /// Print a new token for enable-worker.
     Token,
     /// Write the administrator's kubeconfig on this node, for kubectl.
@@ -125,9 +125,9 @@ enum KubeConfigCommand {
     /// List the addresses of services on this node, with their endpoints and connections.
     Services,
     /// Save the cluster's state to a file.
-    Backup(backup_command::BackupArgs),
+    Backup(backup::BackupArgs),
     /// Make this node the first of a cluster that was saved with backup.
-    Restore(backup_command::RestoreArgs),
+    Restore(backup::RestoreArgs),
     /// Remove a stolen node from the cluster, and replace the keys that it had.
     RevokeNode {
         /// The name of the node.
@@ -145,7 +145,7 @@ enum KubeConfigCommand {
         finish: bool,
     },
     /// Install the next version on this node's card and reboot.
-    Upgrade(upgrade_command::UpgradeArgs),
+    Upgrade(upgrade::UpgradeArgs),
     /// Set this node up from bramble.toml on the boot partition.
     FirstBoot(first_boot::FirstBootArgs),
     /// Fail if the agent is not healthy.
@@ -185,10 +185,7 @@ impl KubeConfigCommand {
 }
 
 /// Runs `kube-config`; `args` begins with the program's name.
-pub fn main(
-    args: impl IntoIterator<Item = OsString>,
-    verify_backup: backup_command::BackupVerifier,
-) -> ExitCode {
+pub fn main(args: impl IntoIterator<Item = OsString>, verify_backup: backup::BackupVerifier) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
@@ -223,7 +220,7 @@ fn report_usage_error(args: &[OsString], error: &clap::Error) -> ExitCode {
         error.exit();
     }
     let text = error.to_string();
-    println!("{}", json_output::to_document("", Some(text.trim().trim_start_matches("error: "))));
+    println!("{}", json::to_document("", Some(text.trim().trim_start_matches("error: "))));
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
 
@@ -235,12 +232,12 @@ fn require_root(cli: &Cli, args: &[OsString]) -> Result<()> {
     Ok(())
 }
 
-fn run(cli: &Cli, verify_backup: backup_command::BackupVerifier) -> Result<ExitCode> {
+fn run(cli: &Cli, verify_backup: backup::BackupVerifier) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(run_command(cli, verify_backup))
 }
 
-async fn run_command(cli: &Cli, verify_backup: backup_command::BackupVerifier) -> Result<ExitCode> {
+async fn run_command(cli: &Cli, verify_backup: backup::BackupVerifier) -> Result<ExitCode> {
     let (socket, json) = (&cli.socket, cli.json);
     match &cli.command {
         KubeConfigCommand::Install { undo: true } => install::undo_install()?,
@@ -279,7 +276,7 @@ async fn run_command(cli: &Cli, verify_backup: backup_command::BackupVerifier) -
                 print_result(post_to_agent(socket, "/load", &LoadImagesRequest { path }).await?);
             }
         }
-        KubeConfigCommand::Image(command) => image_command::run(command, socket, json).await?,
+        KubeConfigCommand::Image(command) => image::run(command, socket, json).await?,
         KubeConfigCommand::Token => {
             let token = post_to_agent(socket, "/token", &()).await?;
             if json { print_json(&json!({"token": token}))? } else { print_result(token) }
@@ -289,16 +286,12 @@ async fn run_command(cli: &Cli, verify_backup: backup_command::BackupVerifier) -
             let result = post_to_agent(socket, "/kubeconfig", &request).await?;
             if json && *print { print_json(&json!({"kubeconfig": result}))? } else { print_result(result) }
         }
-        KubeConfigCommand::EnableAddon { names } => addon_command::enable(names, socket).await?,
-        KubeConfigCommand::DisableAddon { names } => addon_command::disable(names, socket).await?,
-        KubeConfigCommand::Addons => addon_command::list(json, socket).await?,
-        KubeConfigCommand::Services => service_command::list_services(socket, json).await?,
-        KubeConfigCommand::Backup(args) => {
-            backup_command::run_backup(args, socket, json, verify_backup).await?
-        }
-        KubeConfigCommand::Restore(args) => {
-            backup_command::run_restore(args, socket, json, verify_backup).await?
-        }
+        KubeConfigCommand::EnableAddon { names } => addons::enable(names, socket).await?,
+        KubeConfigCommand::DisableAddon { names } => addons::disable(names, socket).await?,
+        KubeConfigCommand::Addons => addons::list(json, socket).await?,
+        KubeConfigCommand::Services => services::list_services(socket, json).await?,
+        KubeConfigCommand::Backup(args) => backup::run_backup(args, socket, json, verify_backup).await?,
+        KubeConfigCommand::Restore(args) => backup::run_restore(args, socket, json, verify_backup).await?,
         KubeConfigCommand::RevokeNode { name, force } => {
             let command = KeyCommand::RevokeNode { name: name.clone(), force: *force };
             run_key_command(socket, command).await?;
@@ -307,10 +300,10 @@ async fn run_command(cli: &Cli, verify_backup: backup_command::BackupVerifier) -
         KubeConfigCommand::RotateCa { finish } => {
             run_key_command(socket, KeyCommand::RotateCa { finish: *finish }).await?;
         }
-        KubeConfigCommand::Upgrade(args) => upgrade_command::run(args, socket, json).await?,
+        KubeConfigCommand::Upgrade(args) => upgrade::run(args, socket, json).await?,
         KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket).await?,
         KubeConfigCommand::Healthy { wait, exclude } => {
-            health_check::wait_until_healthy(socket, *wait, exclude).await?
+            healthy::wait_until_healthy(socket, *wait, exclude).await?
         }
         KubeConfigCommand::Info => info::print_info(socket, json).await?,
         KubeConfigCommand::Check(args) => return check::run(args, socket, json).await,

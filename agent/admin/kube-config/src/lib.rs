@@ -16,30 +16,12 @@
 #[macro_use]
 mod output;
 
-mod addon_command;
 mod agent_request;
-mod agent_settings;
-mod backup_command;
-mod check;
 mod command;
-mod completion;
-mod files;
-mod first_boot;
-mod health_check;
-mod image_command;
-mod info;
-mod install;
-mod json_output;
+mod commands;
+mod host;
 pub mod kubectl;
-mod programs;
-mod progress_printer;
-mod service_command;
 mod status_page;
-mod support_bundle;
-mod systemd_service;
-mod table;
-mod uninstall;
-mod upgrade_command;
 
-pub use backup_command::BackupVerifier;
 pub use command::main;
+pub use commands::backup::BackupVerifier;

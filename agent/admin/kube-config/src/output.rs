@@ -33,6 +33,11 @@ macro_rules! eprintln {
     };
 }
 
+// These modules use the macros above.
+pub(crate) mod json;
+pub(crate) mod progress_printer;
+pub(crate) mod table;
+
 /// Ends the program if the output cannot be written for another reason, such as a full disk.
 pub(crate) fn write_to_stdout(text: Arguments<'_>) {
     match io::stdout().write_fmt(text) {

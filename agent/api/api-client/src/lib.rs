@@ -1,21 +1,18 @@
 //! The Kubernetes API client that all components of the agent use.
 //!
 //! [`ApiClient`] sends requests through any HTTP transport. [`ResourceApi`] reads and writes the objects of
-//! one kind. Request builders and common types come from `kube_core`. For long-running watches use the crate
-//! `list-watch`.
+//! one kind. Request builders and common types come from `kube_core`. For long-running watches use
+//! [`watch`].
 //!
 //! [`EventRecorder`] writes events. Lost events do no harm: nothing depends on them, and nothing is stored on
 //! disk. The public modules contain pure functions that several components need, such as label selectors.
 
-mod api_event;
 mod client;
 #[cfg(debug_assertions)]
 mod compile_once;
 pub mod endpoint_slice;
 mod error;
-mod event_aggregator;
-mod event_rate_limiter;
-mod event_recorder;
+mod events;
 mod json;
 pub mod node;
 pub mod pod;
@@ -23,19 +20,20 @@ mod raw_resource;
 mod resource;
 pub mod selector;
 pub mod taints;
-mod watch;
+pub mod watch;
+mod watch_response;
 
-pub use api_event::{ApiEvent, object_reference};
 pub use client::ApiClient;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub use compile_once::compile_json_code;
 pub use error::ApiError;
-pub use event_recorder::{EventRecorder, create_event};
+pub use events::api_event::{ApiEvent, object_reference};
+pub use events::recorder::{EventRecorder, create_event};
 pub use json::convert_json;
 pub use raw_resource::RawResourceApi;
 pub use resource::ResourceApi;
-pub use watch::{EventLines, decode_watch_event};
+pub use watch_response::{EventLines, decode_watch_event};
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kube_core::Request;
 use kube_core::params::{ListParams, WatchParams};
 
-use crate::watch::{EventLines, MAX_EVENT_BYTES, read_events};
+use crate::watch_response::{EventLines, MAX_EVENT_BYTES, read_events};
 use crate::{ApiClient, ApiError};
 
 /// Lists and watches objects without decoding them. [`ResourceApi::to_raw`](crate::ResourceApi::to_raw) creates it.

@@ -14,7 +14,7 @@ use kube_core::params::{DeleteParams, ListParams, Patch, Preconditions, WatchPar
 use kube_core::{ApiResource, DynamicObject, PartialObjectMeta, WatchEvent};
 use serde_json::{Value, json};
 
-use crate::watch::{decode_watch_event, read_events};
+use crate::watch_response::{decode_watch_event, read_events};
 use crate::{ApiClient, ApiError, ResourceApi};
 
 /// Returns a client of a fake server that always sends the same response.

@@ -1,10 +1,12 @@
 //! The configuration of the API server.
 
-use crate::http::{AuditLogger, ReadinessSource, StaticTokens};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+
 use tokio::sync::watch;
+
+use crate::http::{AuditLogger, ReadinessSource, StaticTokens};
 
 #[derive(Clone, Debug)]
 pub struct ApiServerConfig {

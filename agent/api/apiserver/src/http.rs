@@ -1,39 +1,27 @@
 //! The HTTP layer: routes, authenticates and authorizes requests, and answers them with the verbs.
 
-mod aggregated_apis;
 mod audit;
-mod authentication;
-mod body_chunks;
+pub(crate) mod auth;
 mod computed_resources;
-mod connection;
 pub(crate) mod discovery;
+pub(crate) mod encoding;
+pub(crate) mod forwarding;
 mod health;
-mod impersonation;
-mod kubelet_proxy;
 mod metrics;
 mod openapi;
-mod proxy;
-mod raw_list;
-mod request_body;
 mod request_options;
 mod request_span;
 mod resource_requests;
-mod response_format;
-mod responses;
-mod reviews;
 mod route;
-mod static_tokens;
-mod watch_response;
-mod websocket;
 
-pub(crate) use aggregated_apis::ApiServiceProxy;
-pub use aggregated_apis::FRONT_PROXY_STORE_KEY;
 pub use audit::{AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress};
-pub use connection::relay_streams;
+pub use auth::static_tokens::{StaticTokens, StaticTokensError};
+pub(crate) use forwarding::aggregated_apis::ApiServiceProxy;
+pub use forwarding::aggregated_apis::FRONT_PROXY_STORE_KEY;
+pub use forwarding::connection::relay_streams;
+pub use forwarding::kubelet_proxy::KubeletConnector;
 pub(crate) use health::HealthChecks;
 pub use health::{ReadinessCheck, ReadinessSource};
-pub use kubelet_proxy::KubeletConnector;
-pub use static_tokens::{StaticTokens, StaticTokensError};
 
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::config::ApiServerConfig;
@@ -43,16 +31,16 @@ use crate::status::{Result, Status};
 use crate::storage::{BINDINGS_RESOURCE, ObjectStorage};
 use crate::verbs::ResourceVerbs;
 use audit::AuditTrail;
-use authentication::Authenticator;
+use auth::authentication::Authenticator;
 use axum::body::Body;
 use computed_resources::ComputedResources;
+use encoding::response_format::{ErrorResponder, ResponseFormat, header_str};
+use encoding::responses::{json_response, response_with_etag, without_body};
+use forwarding::kubelet_proxy::KubeletProxy;
+use forwarding::proxy::BackendProxy;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
-use kubelet_proxy::KubeletProxy;
 use metrics::RequestMetrics;
 use openapi::OpenApiDocuments;
-use proxy::BackendProxy;
-use response_format::{ErrorResponder, ResponseFormat, header_str};
-use responses::{json_response, response_with_etag, without_body};
 use route::Route;
 use serde_json::json;
 use std::sync::Arc;
@@ -120,7 +108,7 @@ impl RequestHandler {
             |group: &str, version: &str, plural: &str| self.storage.find_kind(group, version, plural);
         let route = route::parse_route(request.uri().path(), &find_kind);
         let in_flight = self.metrics.start_request(&request, &route);
-        let token_result = websocket::take_bearer_token(request.headers_mut());
+        let token_result = encoding::websocket::take_bearer_token(request.headers_mut());
         let user = token_result.and_then(|()| self.authenticator.authenticate(&mut request));
         let id = audit::audit_id(&request);
         let span = request_span::request_span(&request, &route, user.as_ref().ok(), &id);
@@ -200,7 +188,8 @@ impl RequestHandler {
         trail: &AuditTrail,
     ) -> Result<Response<Body>> {
         let mut user = user?;
-        let impersonated_user = impersonation::impersonated_user(&user, request.headers(), &*self.storage)?;
+        let impersonated_user =
+            auth::impersonation::impersonated_user(&user, request.headers(), &*self.storage)?;
         if let Some(impersonated_user) = impersonated_user.filter(|impersonated| *impersonated != user) {
             trail.record_impersonation(&impersonated_user);
             user = impersonated_user;

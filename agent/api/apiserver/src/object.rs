@@ -53,7 +53,7 @@ pub(crate) fn array_at<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
 
 /// Returns the time `plus_seconds` seconds from now as `metav1.Time`.
 pub(crate) fn timestamp_after(plus_seconds: i64) -> String {
-    resources::time::format_rfc3339(unix_now().saturating_add(plus_seconds))
+    resources::values::time::format_rfc3339(unix_now().saturating_add(plus_seconds))
 }
 
 /// Returns the current time in seconds since the epoch.

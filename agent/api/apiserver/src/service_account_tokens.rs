@@ -397,7 +397,7 @@ fn validate_token_duration(seconds: i64) -> Result<()> {
 fn is_past_deletion(object: &Value) -> bool {
     let deletion_time = str_at(object, "/metadata/deletionTimestamp");
     !deletion_time.is_empty()
-        && resources::time::parse_rfc3339(deletion_time)
+        && resources::values::time::parse_rfc3339(deletion_time)
             .is_none_or(|time| time + CLOCK_SKEW_SECONDS < object::unix_now())
 }
 

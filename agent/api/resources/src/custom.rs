@@ -21,9 +21,9 @@ pub use accepted_names::update_crd_status;
 pub(crate) use formats::{has_format, unrecognized_formats};
 pub use version::CustomResourceVersion;
 
-use crate::descriptor::{KindDescriptor, KindRules};
-use crate::json::{array_at, bool_at, str_at};
-use crate::subresource::{CowStr, Subresource};
+use crate::describe::descriptor::{KindDescriptor, KindRules};
+use crate::describe::subresource::{CowStr, Subresource};
+use crate::encoding::json::{array_at, bool_at, str_at};
 use bytes::Bytes;
 use serde_json::Value;
 use std::sync::Arc;

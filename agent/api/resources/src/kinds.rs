@@ -59,7 +59,7 @@ pub use service_addresses::{ip_family, validate_service_addresses};
 pub use service_exposure::{is_externally_accessible, needs_health_check};
 
 use crate::KindDescriptor;
-use crate::builtin_kind::{BASE_KIND, BuiltinKind};
+use crate::describe::builtin_kind::{BASE_KIND, BuiltinKind};
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 

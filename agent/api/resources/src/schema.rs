@@ -7,6 +7,7 @@
 pub(crate) mod builtin;
 mod constraints;
 mod go_regex;
+pub mod openapi;
 mod structural_reader;
 
 pub(crate) use constraints::{NumberBound, SchemaComposition, SchemaPattern, ValueConstraints};

@@ -1,8 +1,9 @@
 //! Builds a `Table`, whose rows and columns `kubectl get` prints.
 
-use crate::field_mask::FieldMask;
-use crate::{CellContext, KindDescriptor};
 use serde_json::{Value, json};
+
+use crate::encoding::field_mask::FieldMask;
+use crate::{CellContext, KindDescriptor};
 
 /// The `apiVersion` of `Table` and `PartialObjectMetadata`.
 pub const META_API_VERSION: &str = "meta.k8s.io/v1";
@@ -133,7 +134,7 @@ fn row_conditions(kind: &KindDescriptor, object: &Value) -> Option<Value> {
     if kind.kind != "Pod" {
         return None;
     }
-    match crate::json::str_at(object, "/status/phase") {
+    match crate::encoding::json::str_at(object, "/status/phase") {
         phase @ ("Succeeded" | "Failed") => Some(json!([{
             "type": "Completed",
             "status": "True",

@@ -17,11 +17,16 @@ fn kubectl_request_bodies_are_decoded() {
         let command = command.expect("a command");
         let body = STANDARD.decode(body.expect("a body")).expect("base64");
         let expected: Value = serde_json::from_str(object.expect("an object")).expect("JSON");
-        let mut decoded_object =
-            resources::protobuf::decode_object(&body).unwrap_or_else(|error| panic!("{command}: {error}"));
+        let mut decoded_object = resources::encoding::protobuf::decode_object(&body)
+            .unwrap_or_else(|error| panic!("{command}: {error}"));
         assert_eq!(decoded_object, expected, "{command}: {decoded_object}");
-        let violations = resources::normalization::normalize_object(&mut decoded_object).expect("known kind");
-        assert_eq!(violations, resources::normalization::SchemaViolations::default(), "{command}");
+        let violations =
+            resources::validation::normalization::normalize_object(&mut decoded_object).expect("known kind");
+        assert_eq!(
+            violations,
+            resources::validation::normalization::SchemaViolations::default(),
+            "{command}"
+        );
         decoded_count += 1;
     }
     assert_eq!(decoded_count, 18);

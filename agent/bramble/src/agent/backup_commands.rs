@@ -7,26 +7,26 @@ use agent_socket::{BackupRequest, ProgressReporter, RestoreRequest, describe_age
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bramble_control_plane::health::store_space::ensure_memory_for_backup;
+use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
+use bramble_control_plane::keys::ca_rotation::ClusterCas;
+use bramble_control_plane::membership::node_name::validate_node_name;
+use bramble_control_plane::recovery::backup_verification::{VerifiedState, verify_backup};
+use bramble_control_plane::recovery::cluster_restore::{self, RestoringNode, VOLUME_KEY_PREFIX};
+use bramble_control_plane::recovery::damaged_replica;
+use bramble_control_plane::recovery::incarnation::is_cluster_running;
+use bramble_control_plane::recovery::offline_replica::export_offline_replica;
+use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
+use bramble_control_plane::recovery::state_copies::{self, StateCopies, StateCopy};
+use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
-use resources::storage::LOCAL_VOLUMES_DIR;
+use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde_json::{Value, json};
 use store::{KeyspaceSnapshot, Kv as _};
 
 use super::NodeAgent;
-use crate::administrator_kubeconfig::write_administrator_kubeconfig;
-use crate::backup_verification::{VerifiedState, verify_backup};
-use crate::ca_rotation::ClusterCas;
-use crate::cluster_restore::{self, RestoringNode, VOLUME_KEY_PREFIX};
-use crate::config::validate_node_name;
-use crate::incarnation::is_cluster_running;
-use crate::node_address;
-use crate::node_files::NodeMembershipState;
-use crate::node_listeners::NodeListeners;
-use crate::offline_replica::export_offline_replica;
-use crate::replica_recovery;
-use crate::state_backup::{self, FetchStateError};
-use crate::state_copies::{self, StateCopies, StateCopy};
-use crate::store_space::ensure_memory_for_backup;
+use crate::networking::node_address;
+use crate::ports::listeners::NodeListeners;
 
 const HAS_LEADER: &str =
     "the cluster still has a leader, which kube-config info names: there is nothing to take over";
@@ -226,7 +226,7 @@ impl NodeAgent {
         let install_result = cluster_restore::install_backup(&self.files, &backup, node);
         if install_result.is_ok() && running_node.is_none() {
             let message = format!("this node did not start, so the cluster continues with {description}");
-            replica_recovery::keep_unreadable_replica(&self.files, message);
+            damaged_replica::keep_unreadable_replica(&self.files, message);
         }
         // If the installation failed, the node continues as before.
         let start_result = self.start_from_files().await;

@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 
 use agent_socket::{DisableNodeRequest, ProgressReporter};
 use anyhow::{Context, Result, bail};
+use bramble_control_plane::recovery::state_copies;
 use runtime::ContainerRuntime;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{AgentStatus, NodeAgent};
-use crate::cluster_images;
-use crate::forwarder_process;
-use crate::node_drain::NodeDrain;
-use crate::node_resolver;
-use crate::running_node::RunningNode;
-use crate::service_connections;
-use crate::state_copies;
+use crate::names::node_resolver;
+use crate::networking::forwarder_process;
+use crate::networking::service_connections;
+use crate::node::cluster_images;
+use crate::node::drain::NodeDrain;
+use crate::node::running_node::RunningNode;
 
 /// How long `disable-node --force` waits for the cluster to remove the node.
 const FORCED_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,15 +2,15 @@
 
 use agent_socket::AgentInfo;
 use anyhow::Result;
+use bramble_control_plane::KUBERNETES_VERSION;
+use bramble_control_plane::recovery::damaged_replica;
+use bramble_control_plane::recovery::state_copies::StateCopies;
+use bramble_control_plane::state::node_files::NodeMembershipState;
 use machine_monitor::{FaultImpact, NodeFault};
 use serde_json::Value;
 
 use super::NodeAgent;
-use crate::control_plane_core::KUBERNETES_VERSION;
-use crate::node_files::NodeMembershipState;
-use crate::replica_recovery;
-use crate::running_node::RunningNode;
-use crate::state_copies::StateCopies;
+use crate::node::running_node::RunningNode;
 
 /// The name of the fault on a machine that cannot run containers.
 const CONTAINER_SUPPORT_CHECK: &str = "containers";
@@ -27,9 +27,9 @@ impl NodeAgent {
                 .next()
                 .map(|state| StateCopies::new(files.state_copies_directory(), state));
             let newest_copy = copies.and_then(|copies| copies.newest().ok().flatten());
-            (state, newest_copy, replica_recovery::describe_recovery(&files))
+            (state, newest_copy, damaged_replica::describe_recovery(&files))
         };
-        let (state, newest_copy, recovery) = runtime::run_blocking(read_files).await;
+        let (state, newest_copy, recovery) = sys::run_blocking(read_files).await;
         let mut info = AgentInfo {
             version: env!("CARGO_PKG_VERSION").into(),
             kubernetes: KUBERNETES_VERSION.into(),

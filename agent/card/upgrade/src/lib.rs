@@ -36,5 +36,5 @@ pub use card::CardError;
 pub use cluster_upgrade::{ClusterUpgrade, ClusterUpgradeError, bundle_id};
 pub use host::{RebootError, reboot_machine};
 pub use install::{UpdateMismatch, UpgradeError};
-pub use node_card::{NodeCard, UpdateOptions, read_boot_status, runs_from_card};
+pub use node_card::{NodeCard, UpdateOptions, read_boot_status, runs_from_card, wait_until_trial_ends};
 pub use source::BundleSourceError;

@@ -143,3 +143,15 @@ pub fn read_boot_status() -> Result<BootStatus, CardError> {
     let boot_id = fs::read_to_string(BOOT_ID_FILE).map_err(card_io_error(format!("read {BOOT_ID_FILE}")))?;
     Ok(BootStatus { boot_id: boot_id.trim().to_owned(), running_slot: card.running_slot, state })
 }
+
+/// Waits while the running system is on trial after an upgrade. Returns at once on machines that do not use
+/// card images.
+pub async fn wait_until_trial_ends() {
+    const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+    while sys::run_blocking(read_boot_status)
+        .await
+        .is_ok_and(|status| status.state.good != status.running_slot)
+    {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}

@@ -9,8 +9,8 @@
 //!            └──── API server ◀───────┴───────────── responses ◀── executor ◀────┘
 //! ```
 //!
-//! A reconcile is a pure function: it gets the [`ClusterState`](cluster_state::ClusterState) and a key, and
-//! returns [`ApiWrite`](write::ApiWrite)s. The [`ControllerManager`](runner::ControllerManager) executes them
+//! A reconcile is a pure function: it gets the [`ClusterState`](cache::cluster_state::ClusterState) and a key, and
+//! returns [`ApiWrite`](framework::write::ApiWrite)s. The [`ControllerManager`](framework::runner::ControllerManager) executes them
 //! and applies the *responses* to the cluster state before it reconciles the same key again. A controller
 //! therefore always sees its own writes and never creates too many pods. Nothing is reconciled before every
 //! typed kind has been listed once.
@@ -26,109 +26,70 @@
 //! compared: how long a node has been silent is measured with the local monotonic clock, from the last change
 //! that this process saw.
 
-mod api_service_availability;
-mod autoscaler;
-mod cluster_role_aggregation;
-mod cluster_state;
-mod controller;
-mod controller_utils;
-mod crd_finalizer;
-mod crd_registration;
-mod cron_job;
-mod daemon_set;
-mod deployment;
-mod discovery;
-mod disruption;
-mod endpoint_slices;
-mod endpoints;
-mod ephemeral_volumes;
-mod executor;
-mod garbage_collector;
-mod generated_names;
-mod helm_chart;
-mod job;
-mod kind;
-mod listwatch;
-mod load_balancer;
-mod metadata_index;
-mod namespace;
-mod namespace_defaults;
-mod node;
-mod node_ipam;
-mod node_lifecycle;
-mod pod_backoff;
-mod pod_template;
-mod podgc;
-mod reconcile;
-mod replica_set;
-mod resource_quota;
-mod revision;
-mod rewrite_backoff;
-mod runner;
-mod service_account_tokens;
-mod slice_index;
-mod stateful_set;
-mod taints;
+mod access;
+mod cache;
+mod cleanup;
+mod extensions;
+mod framework;
+mod nodes;
+mod services;
+mod storage;
 #[cfg(test)]
 mod testing;
-mod topology_hints;
-mod volumes;
-mod work_queue;
-mod write;
-mod write_error;
+mod workloads;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 // The controllers use these modules as `crate::pod` and `crate::selector`.
 use api_client::{ApiClient, pod, selector};
-use controller::Controller;
+use framework::controller::Controller;
 use ipnet::{IpNet, Ipv4Net};
 use tokio_util::sync::CancellationToken;
 
 /// All controllers. If a change concerns several of them, they run in this order.
 static CONTROLLERS: &[&Controller] = &[
-    &deployment::DEPLOYMENT_CONTROLLER,
-    &replica_set::REPLICA_SET_CONTROLLER,
-    &replica_set::REPLICATION_CONTROLLER_CONTROLLER,
-    &daemon_set::DAEMON_SET_CONTROLLER,
-    &stateful_set::STATEFUL_SET_CONTROLLER,
-    &cron_job::CRON_JOB_CONTROLLER,
-    &job::JOB_CONTROLLER,
-    &job::ORPHANED_JOB_POD_CONTROLLER,
-    &endpoints::ENDPOINTS_CONTROLLER,
-    &endpoint_slices::ENDPOINT_SLICE_CONTROLLER,
-    &load_balancer::SERVICE_LOAD_BALANCER_CONTROLLER,
-    &namespace::NAMESPACE_CONTROLLER,
-    &volumes::PERSISTENT_VOLUME_CLAIM_CONTROLLER,
-    &volumes::PERSISTENT_VOLUME_CONTROLLER,
-    &ephemeral_volumes::EPHEMERAL_VOLUME_CONTROLLER,
-    &disruption::DISRUPTION_CONTROLLER,
-    &disruption::STALE_DISRUPTION_TARGET_CONTROLLER,
-    &resource_quota::RESOURCE_QUOTA_CONTROLLER,
-    &namespace_defaults::NAMESPACE_DEFAULTS_CONTROLLER,
-    &service_account_tokens::SERVICE_ACCOUNT_TOKEN_CONTROLLER,
-    &cluster_role_aggregation::CLUSTER_ROLE_AGGREGATION_CONTROLLER,
-    &api_service_availability::API_SERVICE_AVAILABILITY_CONTROLLER,
-    &crd_registration::CRD_REGISTRATION_CONTROLLER,
-    &crd_finalizer::CRD_FINALIZER_CONTROLLER,
-    &helm_chart::HELM_CHART_CONTROLLER,
-    &garbage_collector::GARBAGE_COLLECTOR,
-    &node_lifecycle::NODE_LIFECYCLE_CONTROLLER,
-    &node_ipam::NODE_IPAM_CONTROLLER,
-    &podgc::POD_GC_CONTROLLER,
-    &podgc::FINISHED_POD_GC_CONTROLLER,
-    &podgc::EVENT_TTL_CONTROLLER,
+    &workloads::deployment::DEPLOYMENT_CONTROLLER,
+    &workloads::replica_set::REPLICA_SET_CONTROLLER,
+    &workloads::replica_set::REPLICATION_CONTROLLER_CONTROLLER,
+    &workloads::daemon_set::DAEMON_SET_CONTROLLER,
+    &workloads::stateful_set::STATEFUL_SET_CONTROLLER,
+    &workloads::cron_job::CRON_JOB_CONTROLLER,
+    &workloads::job::JOB_CONTROLLER,
+    &workloads::job::ORPHANED_JOB_POD_CONTROLLER,
+    &services::endpoints::ENDPOINTS_CONTROLLER,
+    &services::endpoint_slices::ENDPOINT_SLICE_CONTROLLER,
+    &services::load_balancer::SERVICE_LOAD_BALANCER_CONTROLLER,
+    &cleanup::namespace::NAMESPACE_CONTROLLER,
+    &storage::volumes::PERSISTENT_VOLUME_CLAIM_CONTROLLER,
+    &storage::volumes::PERSISTENT_VOLUME_CONTROLLER,
+    &storage::ephemeral_volumes::EPHEMERAL_VOLUME_CONTROLLER,
+    &workloads::disruption::DISRUPTION_CONTROLLER,
+    &workloads::disruption::STALE_DISRUPTION_TARGET_CONTROLLER,
+    &access::resource_quota::RESOURCE_QUOTA_CONTROLLER,
+    &access::namespace_defaults::NAMESPACE_DEFAULTS_CONTROLLER,
+    &access::service_account_tokens::SERVICE_ACCOUNT_TOKEN_CONTROLLER,
+    &access::cluster_role_aggregation::CLUSTER_ROLE_AGGREGATION_CONTROLLER,
+    &extensions::api_service_availability::API_SERVICE_AVAILABILITY_CONTROLLER,
+    &extensions::crd_registration::CRD_REGISTRATION_CONTROLLER,
+    &extensions::crd_finalizer::CRD_FINALIZER_CONTROLLER,
+    &extensions::helm_chart::HELM_CHART_CONTROLLER,
+    &cleanup::garbage_collector::GARBAGE_COLLECTOR,
+    &nodes::lifecycle::NODE_LIFECYCLE_CONTROLLER,
+    &nodes::ipam::NODE_IPAM_CONTROLLER,
+    &cleanup::podgc::POD_GC_CONTROLLER,
+    &cleanup::podgc::FINISHED_POD_GC_CONTROLLER,
+    &cleanup::podgc::EVENT_TTL_CONTROLLER,
 ];
 
 /// The controllers that complete the API itself, such as the removal of deleted custom resource definitions. Users
 /// rely on them even if no other controllers run.
 static API_CONTROLLERS: &[&Controller] = &[
-    &service_account_tokens::SERVICE_ACCOUNT_TOKEN_CONTROLLER,
-    &cluster_role_aggregation::CLUSTER_ROLE_AGGREGATION_CONTROLLER,
-    &api_service_availability::API_SERVICE_AVAILABILITY_CONTROLLER,
-    &crd_registration::CRD_REGISTRATION_CONTROLLER,
-    &crd_finalizer::CRD_FINALIZER_CONTROLLER,
+    &access::service_account_tokens::SERVICE_ACCOUNT_TOKEN_CONTROLLER,
+    &access::cluster_role_aggregation::CLUSTER_ROLE_AGGREGATION_CONTROLLER,
+    &extensions::api_service_availability::API_SERVICE_AVAILABILITY_CONTROLLER,
+    &extensions::crd_registration::CRD_REGISTRATION_CONTROLLER,
+    &extensions::crd_finalizer::CRD_FINALIZER_CONTROLLER,
 ];
 
 /// A TCP port on which the nodes themselves listen, so that no load balancer can use it.
@@ -202,19 +163,19 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), ControllerManagerError> {
     for cluster_cidr in &config.cluster_cidrs {
-        let prefix_length = node_ipam::node_prefix_length(cluster_cidr);
+        let prefix_length = nodes::ipam::node_prefix_length(cluster_cidr);
         if cluster_cidr.prefix_len() > prefix_length {
             return Err(ControllerManagerError::ClusterCidrTooSmall(*cluster_cidr, prefix_length));
         }
     }
     if config.only_api_controllers {
-        runner::ControllerManager::new(API_CONTROLLERS, config, client).run(shutdown).await;
+        framework::runner::ControllerManager::new(API_CONTROLLERS, config, client).run(shutdown).await;
         return Ok(());
     }
-    let manager = runner::ControllerManager::new(CONTROLLERS, config, client.clone());
+    let manager = framework::runner::ControllerManager::new(CONTROLLERS, config, client.clone());
     tokio::select! {
         () = manager.run(shutdown) => {}
-        () = autoscaler::run_autoscaler(client) => {}
+        () = workloads::autoscaler::run_autoscaler(client) => {}
     }
     Ok(())
 }

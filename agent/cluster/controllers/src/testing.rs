@@ -11,15 +11,13 @@ use rand::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{
-    ControllerManagerConfig,
-    cluster_state::{Change, ClusterState},
-    controller::ReconcileKey,
-    kind::{KindId, Kinds, Object, TypedKind},
-    metadata_index::ObjectKey,
-    reconcile::{ReconcileContext, ReconcileFailure},
-    write::{ApiWrite, DeletionPropagation, ReconcileOutcome, TargetObject},
-};
+use crate::ControllerManagerConfig;
+use crate::cache::cluster_state::{Change, ClusterState};
+use crate::cache::kind::{KindId, Kinds, Object, TypedKind};
+use crate::cache::metadata_index::ObjectKey;
+use crate::framework::controller::ReconcileKey;
+use crate::framework::reconcile::{ReconcileContext, ReconcileFailure};
+use crate::framework::write::{ApiWrite, DeletionPropagation, ReconcileOutcome, TargetObject};
 
 pub(crate) use fixture::ControllerFixture;
 
@@ -71,7 +69,7 @@ impl SimulatedApi {
         let info = self.kinds.get(kind).unwrap();
         value["apiVersion"] = json!(info.resource.api_version);
         value["kind"] = json!(info.resource.kind);
-        resources::normalization::normalize_object(&mut value);
+        resources::validation::normalization::normalize_object(&mut value);
         let meta = value["metadata"].as_object_mut().unwrap();
         meta.insert("uid".into(), json!(format!("uid-{}", self.revision + 1)));
         meta.insert("creationTimestamp".into(), json!("2026-01-01T00:00:00Z"));
@@ -85,7 +83,7 @@ impl SimulatedApi {
         mut value: Value,
         subresource: Option<&str>,
     ) -> Result<Value, ApiStatusError> {
-        resources::normalization::normalize_object(&mut value);
+        resources::validation::normalization::normalize_object(&mut value);
         let key = object_key(kind, &value);
         let old = self.objects.get(&key).ok_or((404, "NotFound"))?.clone();
         if value["metadata"]["resourceVersion"] != old["metadata"]["resourceVersion"] {
@@ -114,7 +112,7 @@ impl SimulatedApi {
         }
         let mut new = old;
         apply_merge_patch(&mut new, patch);
-        resources::normalization::normalize_object(&mut new);
+        resources::validation::normalization::normalize_object(&mut new);
         Ok(self.store_object(key, new))
     }
 
@@ -131,8 +129,8 @@ impl SimulatedApi {
         }
         let finalizer = match propagation {
             DeletionPropagation::Background => None,
-            DeletionPropagation::Foreground => Some(crate::garbage_collector::FOREGROUND_FINALIZER),
-            DeletionPropagation::Orphan => Some(crate::garbage_collector::ORPHAN_FINALIZER),
+            DeletionPropagation::Foreground => Some(crate::cleanup::garbage_collector::FOREGROUND_FINALIZER),
+            DeletionPropagation::Orphan => Some(crate::cleanup::garbage_collector::ORPHAN_FINALIZER),
         };
         if let Some(finalizer) = finalizer {
             let list = value["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();

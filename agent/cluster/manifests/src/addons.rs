@@ -221,7 +221,7 @@ mod tests {
         let texts = objects.iter().filter_map(|object| object.content["data"]["scrape.yaml"].as_str());
         let text: String = texts.collect();
         assert!(text.contains(":8088\n") && !text.contains("STATUS_PORT"), "{text}");
-        resources::yaml::read_document(&text).unwrap();
+        resources::encoding::yaml::read_document(&text).unwrap();
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Reads the objects of a manifest: YAML or JSON with any number of documents.
 
-use resources::yaml::{self, YamlError};
+use resources::encoding::yaml::{self, YamlError};
 use serde_json::Value;
 
 use crate::object::{ManifestObject, ObjectId};

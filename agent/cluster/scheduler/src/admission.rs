@@ -9,9 +9,9 @@ use api_client::taints::{
 };
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
-use crate::filter::{self, PodInfo};
-use crate::pod_resources::total_requests;
-use crate::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::rules::filter::{self, PodInfo};
+use crate::rules::pod_resources::total_requests;
 
 /// Taints of a node that was unreachable. They stay until its next status update, but a node that admits pods
 /// is reachable.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_client::watch::{ListWatch, ObjectEvent};
 use api_client::{
     ApiClient, ApiError, ResourceApi,
     pod::{assigned_node, is_pod_active},
@@ -15,11 +16,11 @@ use kube_core::{
     ResourceExt,
     params::{DeleteParams, Patch, Preconditions},
 };
-use list_watch::{ListWatch, ObjectEvent};
-use resources::{Disruption, storage::SELECTED_NODE_ANNOTATION};
+use resources::Disruption;
+use resources::rules::storage::SELECTED_NODE_ANNOTATION;
 use serde_json::json;
 
-use crate::volume_cache::is_claim_bound;
+use crate::cache::volumes::is_claim_bound;
 
 /// The finalizer of pods that the Job controller has not counted yet.
 const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";

@@ -18,25 +18,15 @@
 
 mod admission;
 mod api_writes;
-mod filter;
-mod image_variants;
-mod inter_pod_rules;
-mod object_cache;
-mod pod_resources;
-mod pod_volumes;
+mod cache;
 mod preemption;
-mod quantity;
-mod scheduler_cache;
+mod rules;
 mod scheduler_loop;
 mod scheduling_cycle;
-mod score;
 mod simulation;
-mod snapshot;
 mod spare_capacity;
 #[cfg(test)]
 mod tests;
-mod topology_spread;
-mod volume_cache;
 
 pub use admission::{AdmissionFailure, check_admission, pod_requests};
 #[doc(hidden)]

@@ -6,10 +6,8 @@ use api_client::{pod::is_mirror_pod, selector::non_empty_selector_matches};
 use jiff::Timestamp;
 use k8s_openapi::api::{core::v1::Pod, policy::v1::PodDisruptionBudget};
 
-use crate::{
-    filter::{PodInfo, can_preemption_help, filter_node},
-    snapshot::{ClusterSnapshot, NodeInfo},
-};
+use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::rules::filter::{PodInfo, can_preemption_help, filter_node};
 
 /// A node, with the pods that would be preempted there.
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use api_client::watch::{ListWatch, ObjectEvent};
 use api_client::{
     ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi,
     pod::{assigned_node, controller_of, is_mirror_pod},
@@ -18,7 +19,6 @@ use k8s_openapi::api::{
     storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass},
 };
 use kube_core::{Resource, ResourceExt};
-use list_watch::{ListWatch, ObjectEvent};
 use rand::{SeedableRng, rngs::StdRng};
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -29,18 +29,16 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::{
-    SchedulerConfig,
-    api_writes::{
-        DeletionCause, bind_pod, delete_pod_for_cause, reserve_volumes, wait_for_bound_claims,
-        with_unschedulable_status, write_pod_status, write_selected_node,
-    },
-    pod_volumes::{PodVolumes, VolumePlan},
-    preemption::{can_preempt, select_preemption_candidate},
-    scheduler_cache::{ClusterEvent, NamespacedName, SchedulerCache},
-    scheduling_cycle::{FitError, choose_node},
-    snapshot::ClusterSnapshot,
+use crate::SchedulerConfig;
+use crate::api_writes::{
+    DeletionCause, bind_pod, delete_pod_for_cause, reserve_volumes, wait_for_bound_claims,
+    with_unschedulable_status, write_pod_status, write_selected_node,
 };
+use crate::cache::scheduler_cache::{ClusterEvent, NamespacedName, SchedulerCache};
+use crate::cache::snapshot::ClusterSnapshot;
+use crate::preemption::{can_preempt, select_preemption_candidate};
+use crate::rules::pod_volumes::{PodVolumes, VolumePlan};
+use crate::scheduling_cycle::{FitError, choose_node};
 
 /// Maximum number of changes that wait for the main loop. If there are more, the watches pause.
 const EVENT_CHANNEL_CAPACITY: usize = 512;

@@ -5,13 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use k8s_openapi::api::core::v1::Pod;
 use rand::Rng;
 
-use crate::{
-    filter::{PodInfo, filter_node},
-    pod_volumes::PodVolumes,
-    scheduler_cache::{NamespacedName, SchedulerCache},
-    score::score_nodes,
-    snapshot::{ClusterSnapshot, NodeInfo},
-};
+use crate::cache::scheduler_cache::{NamespacedName, SchedulerCache};
+use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::rules::filter::{PodInfo, filter_node};
+use crate::rules::pod_volumes::PodVolumes;
+use crate::rules::score::score_nodes;
 
 /// The pod fits on no node. The text is upstream's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +76,7 @@ pub(crate) fn schedule_pod(
     for (index, node) in snapshot.nodes.iter().enumerate() {
         let mut reasons = filter_node(&pod_info, node);
         if let Some((pod_info, nodes)) = with_nominated_pods.as_ref().filter(|_| reasons.is_empty()) {
-            reasons = crate::filter::filter_node(pod_info, &nodes[index]);
+            reasons = crate::rules::filter::filter_node(pod_info, &nodes[index]);
         }
         if reasons.is_empty() {
             feasible_nodes.push(node);

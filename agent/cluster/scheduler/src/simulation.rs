@@ -1,14 +1,12 @@
 //! The scheduler without its connection to the API. Tests of other crates use it in simulated clusters, which have
 //! pods and nodes, but no volumes.
 
+use api_client::watch::ObjectEvent;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use list_watch::ObjectEvent;
 use rand::{SeedableRng, rngs::StdRng};
 
-use crate::{
-    scheduler_cache::{ClusterEvent, SchedulerCache},
-    scheduling_cycle::choose_node,
-};
+use crate::cache::scheduler_cache::{ClusterEvent, SchedulerCache};
+use crate::scheduling_cycle::choose_node;
 
 pub struct SimulatedScheduler {
     cache: SchedulerCache,

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use api_client::pod::{assigned_node, is_pod_finished};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 
-use crate::{
-    filter::{PodInfo, filter_node},
-    preemption::{can_preempt, is_preemptable, pod_priority},
-    snapshot::{ClusterSnapshot, NodeInfo},
-};
+use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
+use crate::preemption::{can_preempt, is_preemptable, pod_priority};
+use crate::rules::filter::{PodInfo, filter_node};
 
 /// The nodes of a cluster with the pods that run on them.
 pub struct SpareCapacity(ClusterSnapshot);

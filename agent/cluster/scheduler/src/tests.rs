@@ -2,19 +2,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use api_client::watch::ObjectEvent;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use list_watch::ObjectEvent;
 use proptest::prelude::*;
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
-use crate::{
-    api_writes::with_unschedulable_status,
-    scheduler_cache::{ClusterEvent, SchedulerCache},
-    scheduling_cycle::{FitError, SchedulingContext, schedule_pod},
-    snapshot::{ClusterSnapshot, ServiceSelector},
-};
+use crate::api_writes::with_unschedulable_status;
+use crate::cache::scheduler_cache::{ClusterEvent, SchedulerCache};
+use crate::cache::snapshot::{ClusterSnapshot, ServiceSelector};
+use crate::scheduling_cycle::{FitError, SchedulingContext, schedule_pod};
 
 pub(crate) fn build_node(name: &str, extra: &Value) -> Node {
     let mut value = json!({

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::disk::space::StoreSpace;
 use crate::keyspace::{Keyspace, WatchLimits};
 use crate::kv::{CommitError, CompactedError, Kv, KvRecord, RecordPage, Revision, Txn, Watch};
-use crate::space::StoreSpace;
 use crate::wire::KeyspaceSnapshot;
 
 /// A key-value store that is empty after each restart. Its first revision is the current time in

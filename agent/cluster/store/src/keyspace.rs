@@ -10,8 +10,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use tokio::sync::mpsc;
 
+use crate::disk::space::record_size;
 use crate::kv::{CompactedError, KvEvent, KvRecord, Precondition, RecordPage, Revision, Txn, Watch};
-use crate::space::record_size;
 use crate::wire::KeyspaceSnapshot;
 
 #[derive(Clone, Copy, Debug)]

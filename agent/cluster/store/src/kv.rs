@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::space::StoreSpace;
+use crate::disk::space::StoreSpace;
 
 /// The version of the whole key-value store. Each transaction that changes something increases it by one.
 pub type Revision = u64;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prometheus_text::{Counter, Histogram, MetricsText};
 
-use crate::space::StoreSpace;
+use crate::disk::space::StoreSpace;
 use crate::status::{RaftRole, StoreStatus};
 
 /// Upper bounds in seconds, the same as etcd's. An SD card needs 5 to 50 ms.

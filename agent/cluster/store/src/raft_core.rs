@@ -19,12 +19,12 @@ use std::sync::Arc;
 use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
 use raft::{RawNode, Ready, StateRole};
 
-use crate::in_memory_log::{InMemoryLog, LogPosition, PersistedState, is_joint_configuration};
+use crate::disk::space::DiskSpace;
 use crate::keyspace::Keyspace;
 use crate::kv::{CommitError, Revision};
-use crate::membership_change::MembershipChangeError;
-use crate::message_validation::{self, LOST_ENTRIES, MAX_MEMBERS};
-use crate::space::DiskSpace;
+use crate::replication::in_memory_log::{InMemoryLog, LogPosition, PersistedState, is_joint_configuration};
+use crate::replication::membership_change::MembershipChangeError;
+use crate::replication::message_validation::{self, LOST_ENTRIES, MAX_MEMBERS};
 use crate::wire::{KeyspaceSnapshot, StoreSnapshot};
 
 use election_backoff::ElectionBackoff;

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use raft::eraftpb::HardState;
 
-use crate::disk_storage::DiskStorage;
+use crate::disk::open_error::StoreOpenError;
+use crate::disk::storage::DiskStorage;
 use crate::in_memory_kv::InMemoryKv;
 use crate::kv::Kv;
-use crate::open_error::StoreOpenError;
 use crate::raft_core::new_cluster_snapshot;
 use crate::wire::{self, DecodeError, KeyspaceSnapshot};
 

@@ -1,6 +1,6 @@
 //! The Raft status of a node and, on the leader, of the other members.
 
-use crate::space::DiskSpace;
+use crate::disk::space::DiskSpace;
 
 /// A node's role in Raft. The status page shows the variants' names in lower case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

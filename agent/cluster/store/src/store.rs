@@ -11,22 +11,23 @@ use bytes::Bytes;
 use prometheus_text::MetricsText;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::disk_reserve::DiskGauge;
-use crate::disk_storage::{DiskFaultInjector, DiskStorage};
-use crate::disk_writer::DiskWriter;
+use crate::disk::open_error::StoreOpenError;
+use crate::disk::reserve::DiskGauge;
+use crate::disk::space::{DiskSpace, StoreSpace};
+use crate::disk::storage::{DiskFaultInjector, DiskStorage};
+use crate::disk::writer::DiskWriter;
 use crate::keyspace::{Keyspace, WatchLimits};
 use crate::kv::{CommitError, CompactedError, Kv, KvRecord, RecordPage, Revision, Txn, Watch};
-use crate::lease_clock::{LeaseClock, LeaseExpiry};
-use crate::membership_change::{BootstrapError, MembershipChangeError, RaftMembershipChange};
 use crate::metrics::StoreMetrics;
-use crate::open_error::StoreOpenError;
 use crate::raft_core::{RaftCore, RaftCoreConfig};
-use crate::raft_thread::{DiskHealth, PendingRequests, RaftThread, UNWRITABLE_MAJORITY};
-use crate::raft_transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError, is_snapshot_message};
-use crate::space::{DiskSpace, StoreSpace};
+use crate::replication::lease_clock::{LeaseClock, LeaseExpiry};
+use crate::replication::membership_change::{BootstrapError, MembershipChangeError, RaftMembershipChange};
+use crate::replication::raft_thread::{DiskHealth, PendingRequests, RaftThread, UNWRITABLE_MAJORITY};
+use crate::replication::thread_messages::{Proposal, RaftCommand};
+use crate::replication::thread_priority;
+use crate::replication::transport::{MAX_MESSAGE_BYTES, RaftTransport, ReceiveError, is_snapshot_message};
 use crate::status::{RaftRole, StoreStatus};
-use crate::thread_messages::{Proposal, RaftCommand};
-use crate::{thread_priority, wire};
+use crate::wire;
 
 /// Maximum size of a message without a snapshot. Raft can merge several appends for a member into one
 /// message.

@@ -1,10 +1,12 @@
 //! Tables that a program and the process that loaded it share.
 
-use crate::syscall::{call_bpf, open_with_bpf};
-use nix::errno::Errno;
-use nix::libc;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+
+use nix::errno::Errno;
+use nix::libc;
+
+use crate::syscall::{call_bpf, open_with_bpf};
 
 // From linux/bpf.h.
 const BPF_MAP_CREATE: libc::c_int = 0;

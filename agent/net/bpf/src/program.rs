@@ -1,13 +1,15 @@
 //! Loads programs and attaches them to cgroups.
 
-use crate::Instruction;
-use crate::syscall::{call_bpf, open_with_bpf};
-use nix::errno::Errno;
-use nix::libc;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
+
+use nix::errno::Errno;
+use nix::libc;
+
+use crate::Instruction;
+use crate::syscall::{call_bpf, open_with_bpf};
 
 // From linux/bpf.h.
 const BPF_PROG_LOAD: libc::c_int = 5;

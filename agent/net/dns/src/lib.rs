@@ -37,8 +37,8 @@ pub use server::{DnsServer, DnsSockets};
 
 use std::{io, net::SocketAddr, sync::Arc};
 
+use api_client::watch::WatchHealth;
 use ipnet::IpNet;
-use list_watch::WatchHealth;
 use tokio::sync::watch;
 
 /// The DNS servers for names outside the cluster. The addresses on which this server listens are ignored.

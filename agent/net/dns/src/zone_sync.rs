@@ -6,6 +6,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
+use api_client::watch::{ListWatch, ObjectEvent, ObjectStore, WatchHealth};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
 use futures::StreamExt;
 use k8s_openapi::api::{
@@ -13,7 +14,6 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use kube_core::Resource;
-use list_watch::{ListWatch, ObjectEvent, ObjectStore, WatchHealth};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 

@@ -19,45 +19,18 @@
 //!
 //! Nothing is stored on disk. If the process is killed, the agent starts it again and sends all rules.
 
-mod client;
-mod client_address;
-mod control_loop;
-mod counters;
-mod deadline_queue;
-mod endpoint_balancer;
-mod event_source;
-mod forwarder_end;
-mod forwarder_shared;
-mod frontend_listeners;
-mod frontend_state;
-mod handover;
-mod health_check;
-mod kept_sockets;
-mod launcher;
-mod listening_socket;
-mod message_stream;
-mod namespaces;
-mod pending_connection;
-mod pipe_pool;
+mod control;
+mod frontend;
 mod protocol;
-mod proxy_protocol;
-mod rules;
-mod service_forwarder;
-mod settings;
-mod slot_table;
-mod socket_binding;
-mod tcp_clients;
-mod tcp_transfer;
-mod udp_activity;
-mod udp_flows;
+mod tcp;
+mod udp;
 mod worker;
-mod worker_pool;
 
-pub use client::{ForwarderConnection, ForwarderError};
-pub use control_loop::run_forwarder;
-pub use counters::TrafficStatistics;
-pub use forwarder_end::stop_forwarder;
-pub use launcher::ForwarderLauncher;
+pub use control::control_loop::run_forwarder;
+pub use frontend::counters::TrafficStatistics;
+pub use protocol::client::{ForwarderConnection, ForwarderError};
+pub use protocol::forwarder_end::stop_forwarder;
+pub use protocol::launcher::ForwarderLauncher;
+pub use protocol::rules::{ForwardingRule, Frontend, Protocol};
+pub use protocol::settings::{ForwarderSettings, mark_of_pod_address};
 pub use protocol::{BindFailure, EndpointStatistics, ForwarderStatistics, FrontendStatistics, RuleChanges};
-pub use rules::{ForwardingRule, Frontend, Protocol};
-pub use settings::{ForwarderSettings, mark_of_pod_address};

@@ -3,9 +3,16 @@
 //! Agent and forwarder can have different versions. Fields are only added, and a receiver ignores those that it does
 //! not know. A forwarder responds to an unknown request with `Failed`.
 
-use crate::counters::TrafficStatistics;
-use crate::rules::{ForwardingRule, Frontend, Protocol};
-use crate::settings::ForwarderSettings;
+pub(crate) mod client;
+pub(crate) mod forwarder_end;
+pub(crate) mod launcher;
+pub(crate) mod message_stream;
+pub(crate) mod rules;
+pub(crate) mod settings;
+
+use crate::frontend::counters::TrafficStatistics;
+use crate::protocol::rules::{ForwardingRule, Frontend, Protocol};
+use crate::protocol::settings::ForwarderSettings;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;

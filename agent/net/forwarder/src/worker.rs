@@ -1,12 +1,17 @@
 //! A worker thread. It waits for events of its sockets with epoll(7), and owns the connections that it has accepted.
 //! All workers share the TCP listeners, and the kernel wakes one of them for each client.
 
-use crate::event_source::{EventSource, watch_socket};
-use crate::forwarder_shared::{ForwarderShared, TcpListener};
-use crate::frontend_state::FrontendState;
-use crate::tcp_clients::TcpClients;
-use crate::tcp_transfer::{CLIENT, ENDPOINT};
-use crate::udp_flows::{AdoptedUdpFlow, UdpFlows};
+pub(crate) mod event_source;
+pub(crate) mod forwarder_shared;
+pub(crate) mod pool;
+pub(crate) mod slot_table;
+
+use crate::frontend::state::FrontendState;
+use crate::tcp::clients::TcpClients;
+use crate::tcp::transfer::{CLIENT, ENDPOINT};
+use crate::udp::flows::{AdoptedUdpFlow, UdpFlows};
+use crate::worker::event_source::{EventSource, watch_socket};
+use crate::worker::forwarder_shared::{ForwarderShared, TcpListener};
 use rustix::event::epoll::{self, Event, EventFlags};
 use rustix::event::{EventfdFlags, Timespec, eventfd};
 use rustix::io::Errno;

@@ -9,8 +9,8 @@ use kube_core::params::{ListParams, Patch};
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::{Value, json};
 
-use crate::gateway::types::gateway_api_resource;
-use crate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, is_default_class};
+use crate::translate::gateway::types::gateway_api_resource;
+use crate::translate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, is_default_class};
 use crate::{GATEWAY_CONTROLLER_NAME, INGRESS_CONTROLLER_NAME};
 
 const CLASS_NAME: &str = "bramble";

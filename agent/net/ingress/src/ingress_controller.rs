@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use api_client::node::load_balancer_addresses;
+use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all};
@@ -12,22 +13,21 @@ use k8s_openapi::api::core::v1::{EventSource, Node, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube_core::params::Patch;
 use kube_core::{Object, ResourceExt};
-use list_watch::{ListWatch, ObjectStore};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::default_classes::{create_gateway_class, create_ingress_class};
-use crate::gateway::routes::add_gateways;
-use crate::gateway::status::{gateway_class_status, gateway_status, route_status};
-use crate::gateway::types::gateway_api_resource;
-use crate::ingress_routes::{add_ingress, report_class_parameters};
-use crate::object_watch::{RouteObjectWatch, RouteObjects};
-use crate::routing_builder::{IngressPorts, RoutingBuilder, RoutingProblem};
-use crate::secret_watches::SecretWatches;
-use crate::service_endpoints::ServiceIndex;
-use crate::tls_certificates::CertificateCache;
-use crate::watched_store::start_watch;
+use crate::routing::service_endpoints::ServiceIndex;
+use crate::routing::tls_certificates::CertificateCache;
+use crate::translate::gateway::routes::add_gateways;
+use crate::translate::gateway::status::{gateway_class_status, gateway_status, route_status};
+use crate::translate::gateway::types::gateway_api_resource;
+use crate::translate::ingress_routes::{add_ingress, report_class_parameters};
+use crate::translate::routing_builder::{IngressPorts, RoutingBuilder, RoutingProblem};
+use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
+use crate::watches::secret_watches::SecretWatches;
+use crate::watches::watched_store::start_watch;
 use crate::{EVENT_COMPONENT, GATEWAY_CONTROLLER_NAME};
 
 /// Changes within this time are handled together.

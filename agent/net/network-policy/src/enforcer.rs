@@ -1,7 +1,13 @@
 //! Watches the API and keeps the rules in the kernel up to date.
 
-use crate::nft_table::{self, remove_policy_rules};
-use crate::policy_state::{LocalAddresses, PolicyObjects, PolicyState, TableChange, pod_uid};
+use std::collections::{BTreeMap, HashSet};
+use std::io;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_client::watch::{ListWatch, ListWatchError, ObjectEvent, ObjectStore};
 use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -10,16 +16,12 @@ use k8s_openapi::api::core::v1::{Container, ContainerPort, Namespace, Pod, PodSp
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::ResourceExt;
-use list_watch::{ListWatch, ListWatchError, ObjectEvent, ObjectStore};
-use network::nft::{RulesetNotifications, wait_for_ruleset_change};
-use std::collections::{BTreeMap, HashSet};
-use std::io;
-use std::net::IpAddr;
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
+use network::filtering::nft::{RulesetNotifications, wait_for_ruleset_change};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::nft_table::{self, remove_policy_rules};
+use crate::policy_state::{LocalAddresses, PolicyObjects, PolicyState, TableChange, pod_uid};
 
 const COMPONENT_NAME: &str = "bramble-network-policy";
 /// How long a pod waits for its rules before the kubelet tries again. Normally, they exist within milliseconds.

@@ -1,9 +1,10 @@
 //! Proves that each field in the schema of NetworkPolicy changes the rules.
 
-use crate::policy_table::PolicyTable;
 use compatibility::schema_fields::leaf_fields;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
+
+use crate::policy_table::PolicyTable;
 
 fn table_of(spec: &Value) -> PolicyTable {
     let policy = json!({"metadata": {"namespace": "default", "name": "p"}, "spec": spec});
@@ -45,7 +46,7 @@ fn other_values(field: &str) -> Vec<Value> {
 #[test]
 fn each_field_changes_the_rules() {
     let kinds = resources::builtin_kinds().iter().filter(|kind| kind.kind == "NetworkPolicy");
-    let schemas = resources::openapi::openapi_schemas(kinds.map(|kind| &**kind));
+    let schemas = resources::schema::openapi::openapi_schemas(kinds.map(|kind| &**kind));
     let fields = leaf_fields(&schemas, "io.k8s.api.networking.v1.NetworkPolicySpec", "");
     assert!(fields.contains("/egress/0/to/0/ipBlock/except/0"), "{fields:?}");
     let original_table = table_of(&complete_spec());

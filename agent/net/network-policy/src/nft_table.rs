@@ -55,18 +55,20 @@
 //! forwarder connects from the address of the node, and the mark of its socket identifies the pod. The pod and the
 //! endpoint can have different IP versions, so each table has the marks of both.
 
-use crate::policy_table::{
-    Direction, PeerMatch, PolicyChain, PolicyRule, PolicyTable, PortMatch, SetElement, SetIndex,
-};
-use forwarder::mark_of_pod_address;
-use ipnet::IpNet;
-use network::nft::{
-    self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator, SetKeyField,
-};
-use network::{CLIENT_ADDRESS_MARK, CLUSTER_IP_INTERFACE, match_client_address_mark};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+
+use forwarder::mark_of_pod_address;
+use ipnet::IpNet;
+use network::filtering::nft::{
+    self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator, SetKeyField,
+};
+use network::{CLIENT_ADDRESS_MARK, CLUSTER_IP_INTERFACE, match_client_address_mark};
+
+use crate::policy_table::{
+    Direction, PeerMatch, PolicyChain, PolicyRule, PolicyTable, PortMatch, SetElement, SetIndex,
+};
 
 const TABLE_NAME: &str = "bramble-policy";
 const FORWARD_CHAIN: &str = "forward";

@@ -1,13 +1,15 @@
 //! Computes which elements of the sets change when a pod does.
 
-use crate::policy_table::{PolicyPod, PolicyTable, SetElement};
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
 use api_client::pod::{assigned_node, is_pod_finished};
 use api_client::selector::Labels;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
-use std::sync::Arc;
+
+use crate::policy_table::{PolicyPod, PolicyTable, SetElement};
 
 /// The addresses that pods of this node have, by the UID of the pod. The API knows them later.
 pub(crate) type LocalAddresses = HashMap<String, Vec<IpAddr>>;

@@ -1,9 +1,9 @@
 //! Compares the rules with a direct evaluation of the policies, while the objects of a small cluster change.
 
-use crate::policy_state::{LocalAddresses, PolicyObjects, PolicyState, TableChange};
-use crate::policy_table::{
-    Direction, PeerMatch, PolicyTable, PortMatch, SetElement, SetIndex, parse_protocol,
-};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
 use api_client::selector::label_selector_matches;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -12,9 +12,11 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::Arc;
+
+use crate::policy_state::{LocalAddresses, PolicyObjects, PolicyState, TableChange};
+use crate::policy_table::{
+    Direction, PeerMatch, PolicyTable, PortMatch, SetElement, SetIndex, parse_protocol,
+};
 
 const OWN_NODE: &str = "n1";
 const TCP: u8 = 6;

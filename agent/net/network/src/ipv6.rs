@@ -1,11 +1,15 @@
 //! IPv6 on a node of a dual-stack cluster: forwarding, masquerading and the addresses of its interfaces.
 
-use crate::links::{self, NodeIpv6Addresses, set_sysctl};
-use crate::{NetworkConfig, NetworkError, masquerade, routes};
-use ipnet::{Ipv4Net, Ipv6Net};
-use rtnetlink::Handle;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
+
+use ipnet::{Ipv4Net, Ipv6Net};
+use rtnetlink::Handle;
+
+use crate::filtering::masquerade;
+use crate::kernel::links::{self, NodeIpv6Addresses, set_sysctl};
+use crate::routing::routes;
+use crate::{NetworkConfig, NetworkError};
 
 const SYSCTL_DIRECTORY: &str = "/proc/sys/net/ipv6/conf";
 /// The address of every node's bridge that pods use as their router.

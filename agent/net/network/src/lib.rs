@@ -24,48 +24,31 @@
 //! **Configuration of other programs is not changed.** The crate changes only links named `bram...`, routes
 //! and routing rules with its own protocol number, and the nf_tables tables named `bramble...`.
 
-mod address_monitor;
-mod client_tunnel;
-mod cluster_ip_namespace;
-mod connect_program;
-mod dnat;
 mod error;
-mod external_ports;
-mod firewall;
-mod gratuitous_arp;
-mod ipam;
+pub mod filtering;
 mod ipv6;
-mod ipv6_cluster_ips;
-mod links;
-mod masquerade;
-mod netlink_thread;
-mod netns;
-pub mod nft;
-mod peers;
-mod pod_links;
-mod routes;
-mod routing_rules;
-mod rule_watch;
-mod transparent_sockets;
-mod vxlan;
+mod kernel;
+mod pods;
+mod routing;
+mod services;
 
-pub use crate::address_monitor::{call_on_address_change, watch_addresses};
-pub use crate::cluster_ip_namespace::ClusterIpNamespace;
-pub use crate::connect_program::{ConnectProgram, ConnectProgramError};
-pub use crate::dnat::{DnatCounters, DnatPorts};
 pub use crate::error::NetworkError;
-pub use crate::external_ports::{ExternalPort, TransportProtocol};
+pub use crate::filtering::rule_watch::watch_rule_removals;
 pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses};
-pub use crate::links::NodeIpv6Addresses;
-pub use crate::peers::{PeerIpv6, PeerNode};
-pub use crate::rule_watch::watch_rule_removals;
-pub use crate::transparent_sockets::{CLIENT_ADDRESS_MARK, match_client_address_mark};
+pub use crate::kernel::address_monitor::{call_on_address_change, watch_addresses};
+pub use crate::kernel::links::NodeIpv6Addresses;
+pub use crate::routing::external_ports::{ExternalPort, TransportProtocol};
+pub use crate::routing::peers::{PeerIpv6, PeerNode};
+pub use crate::services::cluster_ip_namespace::ClusterIpNamespace;
+pub use crate::services::connect_program::{ConnectProgram, ConnectProgramError};
+pub use crate::services::dnat::{DnatCounters, DnatPorts};
+pub use crate::services::transparent_sockets::{CLIENT_ADDRESS_MARK, match_client_address_mark};
 
-use crate::dnat::DnatState;
-use crate::ipam::PodIpam;
-use crate::links::PodBridge;
-use crate::netlink_thread::{NetlinkThread, open_netlink};
-use crate::transparent_sockets::TransparentSocketRules;
+use crate::kernel::links::PodBridge;
+use crate::kernel::netlink_thread::{NetlinkThread, open_netlink};
+use crate::pods::ipam::PodIpam;
+use crate::services::dnat::DnatState;
+use crate::services::transparent_sockets::TransparentSocketRules;
 use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::Handle;
 use std::collections::BTreeSet;
@@ -76,7 +59,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::task::JoinSet;
 
 /// The interface that leads to the cluster IPs.
-pub const CLUSTER_IP_INTERFACE: &str = cluster_ip_namespace::NODE_SIDE_INTERFACE;
+pub const CLUSTER_IP_INTERFACE: &str = services::cluster_ip_namespace::NODE_SIDE_INTERFACE;
 
 /// Maximum number of other nodes that get a route. A cluster of Raspberry Pis is far smaller.
 const MAX_PEERS: usize = 4096;
@@ -85,15 +68,17 @@ const MAX_PEERS: usize = 4096;
 /// The `NodeNetwork` must be retired or dropped first. After an error, another call removes the rest.
 pub async fn remove_node_network() -> Result<(), NetworkError> {
     let (handle, _connection) = &open_netlink().await?;
-    for link in links::list_links(handle).await?.iter().filter(|link| links::is_own_link(link)) {
-        links::delete_link(handle, link.header.index).await?;
+    for link in
+        kernel::links::list_links(handle).await?.iter().filter(|link| kernel::links::is_own_link(link))
+    {
+        kernel::links::delete_link(handle, link.header.index).await?;
     }
-    routing_rules::remove_own_rules(handle).await?;
-    routes::remove_own_routes(handle).await?;
-    masquerade::remove_masquerade_rules().await?;
-    transparent_sockets::remove_packet_rules().await?;
-    dnat::remove_dnat_rules().await?;
-    firewall::remove_accept_rules().await;
+    routing::routing_rules::remove_own_rules(handle).await?;
+    routing::routes::remove_own_routes(handle).await?;
+    filtering::masquerade::remove_masquerade_rules().await?;
+    services::transparent_sockets::remove_packet_rules().await?;
+    services::dnat::remove_dnat_rules().await?;
+    filtering::firewall::remove_accept_rules().await;
     Ok(())
 }
 
@@ -101,7 +86,7 @@ pub async fn remove_node_network() -> Result<(), NetworkError> {
 /// cluster must not overlap with them.
 pub async fn connected_networks() -> Result<Vec<Ipv4Net>, NetworkError> {
     let (handle, _connection) = &open_netlink().await?;
-    links::connected_networks(handle).await
+    kernel::links::connected_networks(handle).await
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,7 +109,7 @@ pub struct NetworkConfig {
 impl NetworkConfig {
     /// The gateway of this node's pods: the first address of the pod CIDR, which the bridge has.
     pub fn pod_gateway(&self) -> Ipv4Addr {
-        ipam::gateway_address(self.pod_cidr)
+        pods::ipam::gateway_address(self.pod_cidr)
     }
 
     /// The IPv6 address of the pod with this IPv4 address. `None` if pods get only IPv4 addresses.
@@ -234,9 +219,9 @@ impl NodeNetwork {
         config.validate()?;
         let (handle, netlink_thread) = open_netlink().await?;
         let mut tasks = JoinSet::new();
-        links::enable_ip_forwarding()?;
-        links::bring_loopback_up(&handle).await?;
-        let mtu = links::find_node_mtu(&handle, config.node_ip).await?;
+        kernel::links::enable_ip_forwarding()?;
+        kernel::links::bring_loopback_up(&handle).await?;
+        let mtu = kernel::links::find_node_mtu(&handle, config.node_ip).await?;
         let bridge = PodBridge::create_or_update(
             &handle,
             &config.bridge_name,
@@ -245,7 +230,7 @@ impl NodeNetwork {
             mtu,
         )
         .await?;
-        masquerade::replace_masquerade_rule(config.pod_cidr, config.cluster_cidr).await?;
+        filtering::masquerade::replace_masquerade_rule(config.pod_cidr, config.cluster_cidr).await?;
         if let Err(error) = ipv6::enable_ipv6(&handle, &config, bridge.index).await {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot use IPv6, pods of this node get only IPv4 addresses");
@@ -258,22 +243,22 @@ impl NodeNetwork {
                 tracing::warn!(error, "pods do not see client addresses");
             })
             .ok();
-        tasks.spawn(firewall::keep_pods_accepted(config.bridge_name.clone()));
-        let removals = rule_watch::watch_rule_removals()?;
-        let ipam = pod_links::read_leases(&handle, config.pod_cidr).await?;
-        let isolates_pods = pod_links::enable_proxy_arp(&config.bridge_name)
+        tasks.spawn(filtering::firewall::keep_pods_accepted(config.bridge_name.clone()));
+        let removals = filtering::rule_watch::watch_rule_removals()?;
+        let ipam = pods::pod_links::read_leases(&handle, config.pod_cidr).await?;
+        let isolates_pods = pods::pod_links::enable_proxy_arp(&config.bridge_name)
             .inspect_err(|error| {
                 let error = error as &dyn std::error::Error;
                 tracing::warn!(error, "network policies do not apply between pods of this node");
             })
             .is_ok();
         if isolates_pods {
-            pod_links::isolate_existing_pods(&handle, bridge.index, config.pod_gateway()).await?;
+            pods::pod_links::isolate_existing_pods(&handle, bridge.index, config.pod_gateway()).await?;
         }
-        let events = address_monitor::subscribe_to_network_changes(&mut tasks, config.node_ip)?;
+        let events = kernel::address_monitor::subscribe_to_network_changes(&mut tasks, config.node_ip)?;
         let network = Arc::new_cyclic(|network| {
-            tasks.spawn(address_monitor::restore_routes_on_change(network.clone(), events));
-            tasks.spawn(rule_watch::maintain_rules(network.clone(), removals));
+            tasks.spawn(kernel::address_monitor::restore_routes_on_change(network.clone(), events));
+            tasks.spawn(filtering::rule_watch::maintain_rules(network.clone(), removals));
             NodeNetwork {
                 config,
                 handle,
@@ -302,13 +287,13 @@ impl NodeNetwork {
     pub async fn set_peers(&self, mut peers: Vec<PeerNode>) -> Result<(), NetworkError> {
         peers.truncate(MAX_PEERS);
         let mut current_peers = self.peers.lock().await;
-        peers::apply_peers(self, current_peers.insert(peers)).await
+        routing::peers::apply_peers(self, current_peers.insert(peers)).await
     }
 
     /// Sets the routes of the last [`NodeNetwork::set_peers`] call again.
     async fn restore_peer_routes(&self) -> Result<(), NetworkError> {
         match self.peers.lock().await.as_deref() {
-            Some(current_peers) => peers::apply_peers(self, current_peers).await,
+            Some(current_peers) => routing::peers::apply_peers(self, current_peers).await,
             None => Ok(()),
         }
     }
@@ -317,7 +302,7 @@ impl NodeNetwork {
     /// the address of this node.
     async fn update_client_tunnel(&self, peers: &[PeerNode]) {
         let Some(rules) = &self.transparent_socket_rules else { return };
-        let result = client_tunnel::update_client_tunnel(self, rules, peers).await;
+        let result = services::client_tunnel::update_client_tunnel(self, rules, peers).await;
         let had_failed = self.has_client_tunnel_failed.swap(result.is_err(), Ordering::Relaxed);
         if let (Err(error), false) = (&result, had_failed) {
             tracing::warn!(
@@ -341,7 +326,7 @@ impl NodeNetwork {
         networks.usable.insert(IpNet::V4(self.config.pod_cidr));
         networks.usable.extend(self.config.ipv6.map(|ipv6| IpNet::V6(ipv6.pod_cidr)));
         let reachable_networks =
-            client_tunnel::find_reachable_networks(&self.config, &rules.peers().await, port).await;
+            services::client_tunnel::find_reachable_networks(&self.config, &rules.peers().await, port).await;
         networks.usable.extend(reachable_networks);
         let peers = self.peers.lock().await;
         let is_unreachable = |network: &IpNet| {
@@ -361,11 +346,11 @@ impl NodeNetwork {
     /// route and a loopback interface. Returns the address. Another call for the same pod returns the same
     /// address and repairs what is missing.
     pub async fn attach_pod(&self, pod_id: &str, netns: &Path) -> Result<Ipv4Addr, NetworkError> {
-        pod_links::validate_pod_id(pod_id)?;
-        let namespace = netns::NetworkNamespace::open(netns)?;
+        pods::pod_links::validate_pod_id(pod_id)?;
+        let namespace = kernel::netns::NetworkNamespace::open(netns)?;
         let _attach_lock = self.lock_attachments().await?;
         let (address, is_new) = self.ipam().lease_address(pod_id)?;
-        let result = pod_links::attach_pod(self, pod_id, address, namespace).await;
+        let result = pods::pod_links::attach_pod(self, pod_id, address, namespace).await;
         if result.is_err() && is_new {
             self.ipam().release_address(pod_id);
         }
@@ -374,9 +359,9 @@ impl NodeNetwork {
 
     /// Removes the pod from the network and frees its address. It is not an error if the pod is not attached.
     pub async fn detach_pod(&self, pod_id: &str) -> Result<(), NetworkError> {
-        pod_links::validate_pod_id(pod_id)?;
+        pods::pod_links::validate_pod_id(pod_id)?;
         let _attach_lock = self.lock_attachments().await?;
-        pod_links::detach_pod(&self.handle, pod_id).await?;
+        pods::pod_links::detach_pod(&self.handle, pod_id).await?;
         self.ipam().release_address(pod_id);
         Ok(())
     }

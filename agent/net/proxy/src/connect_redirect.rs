@@ -10,7 +10,7 @@
 mod endpoint_checks;
 
 use crate::ProxyConfig;
-use crate::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};
+use crate::frontends::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};
 use endpoint_checks::EndpointChecks;
 use forwarder::RuleChanges;
 use futures::FutureExt;

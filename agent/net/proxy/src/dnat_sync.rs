@@ -3,13 +3,15 @@
 //!
 //! The forwarder also listens on them. It serves this node and its pods, and all clients while the kernel has no rule.
 
-use crate::ProxyConfig;
-use crate::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};
-use forwarder::{BindFailure, ForwarderStatistics};
-use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
+
+use forwarder::{BindFailure, ForwarderStatistics};
+use ipnet::Ipv4Net;
+
+use crate::ProxyConfig;
+use crate::frontends::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};
 
 /// An error of [`DnatRules`].
 pub type DnatError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,11 +1,13 @@
 //! Proves that no field in the schema of Service is ignored, and that restrictions never become weaker.
 
-use crate::service_table::{ObjectName, ServiceTable};
-use crate::{ForwardingTable, Frontend, Protocol, ProxyConfig};
+use std::collections::BTreeSet;
+
 use compatibility::schema_fields::leaf_fields;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+
+use crate::frontends::service_table::{ObjectName, ServiceTable};
+use crate::{ForwardingTable, Frontend, Protocol, ProxyConfig};
 
 const RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
@@ -124,7 +126,7 @@ impl ServedService {
 #[test]
 fn each_field_changes_the_frontends_or_belongs_to_another_component() {
     let kinds = resources::builtin_kinds().iter().filter(|kind| kind.kind == "Service");
-    let schemas = resources::openapi::openapi_schemas(kinds.map(|kind| &**kind));
+    let schemas = resources::schema::openapi::openapi_schemas(kinds.map(|kind| &**kind));
     let mut fields = leaf_fields(&schemas, "io.k8s.api.core.v1.ServiceSpec", "/spec");
     fields.extend(leaf_fields(&schemas, "io.k8s.api.core.v1.LoadBalancerStatus", "/status/loadBalancer"));
     let known_fields =

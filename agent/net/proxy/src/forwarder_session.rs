@@ -1,15 +1,17 @@
 //! The agent's connection to the forwarder. If the forwarder ends, the next call starts it again.
 
-use crate::{BindNamespace, ProxyConfig};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
 use forwarder::{
     BindFailure, ForwarderConnection, ForwarderError, ForwarderLauncher, ForwarderSettings,
     ForwarderStatistics, RuleChanges,
 };
-use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+use crate::{BindNamespace, ProxyConfig};
 
 #[derive(Debug)]
 pub(crate) struct ForwarderSession {

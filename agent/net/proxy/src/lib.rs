@@ -25,38 +25,28 @@
 
 mod connect_redirect;
 mod dnat_sync;
-mod failure_reporter;
 #[cfg(test)]
 mod field_audit_test;
 mod forwarder_session;
-mod forwarding_table;
-mod health_check;
-mod host_ports;
-mod metrics;
-mod node_context;
-mod port_holder;
-mod service_frontends;
-mod service_info;
-mod service_report;
-mod service_table;
+mod frontends;
+mod reports;
 mod sync_loop;
 #[cfg(test)]
 mod testing;
-mod topology;
 mod watched_objects;
 
 pub use crate::connect_redirect::{ConnectMap, ConnectMapError, DirectServices};
 pub use crate::dnat_sync::{DnatError, DnatRuleCounters, DnatRules, DnatStatistics};
-pub use crate::forwarding_table::{
+pub use crate::frontends::forwarding_table::{
     Backends, ForwardingTable, Frontend, FrontendConflict, FrontendOwner, Protocol,
 };
-pub use crate::metrics::ProxyMetrics;
-pub use crate::service_report::{FrontendReport, ServiceReport, protocol_name};
+pub use crate::reports::metrics::ProxyMetrics;
+pub use crate::reports::service_report::{FrontendReport, ServiceReport, protocol_name};
 
 use api_client::ApiClient;
+use api_client::watch::WatchHealth;
 use forwarder::ForwarderLauncher;
 use ipnet::IpNet;
-use list_watch::WatchHealth;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;

@@ -1,25 +1,27 @@
 //! Watches the API objects and the addresses of the node, and updates the forwarder after each change.
 
-use crate::connect_redirect::ConnectRedirect;
-use crate::dnat_sync::DnatSync;
-use crate::failure_reporter::{BindFailureReporter, MIN_RETRY_DELAY};
-use crate::forwarder_session::ForwarderSession;
-use crate::service_report::{ServiceReport, build_report};
-use crate::service_table::ServiceTable;
-use crate::watched_objects::{ObjectChange, WatchedObjects, watch_objects};
-use crate::{BindNamespace, Frontend, ProxyConfig, ProxyError};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use api_client::{ApiClient, EventRecorder};
 use forwarder::{BindFailure, ForwarderError, ForwarderSettings, ForwarderStatistics, RuleChanges};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use ipnet::IpNet;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 use tokio::sync::watch::Receiver;
 use tokio::task::{JoinSet, yield_now};
 use tokio_util::sync::CancellationToken;
+
+use crate::connect_redirect::ConnectRedirect;
+use crate::dnat_sync::DnatSync;
+use crate::forwarder_session::ForwarderSession;
+use crate::frontends::service_table::ServiceTable;
+use crate::reports::failure_reporter::{BindFailureReporter, MIN_RETRY_DELAY};
+use crate::reports::service_report::{ServiceReport, build_report};
+use crate::watched_objects::{ObjectChange, WatchedObjects, watch_objects};
+use crate::{BindNamespace, Frontend, ProxyConfig, ProxyError};
 
 /// The delay before another attempt to reach or start the forwarder.
 const FORWARDER_RETRY_DELAY: Duration = Duration::from_secs(1);

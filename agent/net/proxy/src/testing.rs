@@ -1,11 +1,13 @@
 //! Shared code of tests.
 
-use crate::ProxyConfig;
-use crate::forwarding_table::{ForwardingTable, FrontendConflict};
-use crate::service_table::{ObjectName, ServiceTable};
+use std::borrow::Borrow;
+
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use std::borrow::Borrow;
+
+use crate::ProxyConfig;
+use crate::frontends::forwarding_table::{ForwardingTable, FrontendConflict};
+use crate::frontends::service_table::{ObjectName, ServiceTable};
 
 /// Builds the table of a node at once.
 pub(crate) fn build_forwarding_table<S: Borrow<Service>, E: Borrow<EndpointSlice>, P: Borrow<Pod>>(

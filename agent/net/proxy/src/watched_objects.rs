@@ -1,16 +1,18 @@
 //! Watches the API objects from which frontends are computed.
 
-use crate::ProxyConfig;
-use crate::service_table::{ObjectName, ServiceTable};
+use std::collections::HashSet;
+
+use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
 use api_client::{ApiClient, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_core::Resource;
-use list_watch::{ListWatch, ListWatchError, ObjectEvent};
 use serde::de::DeserializeOwned;
-use std::collections::HashSet;
+
+use crate::ProxyConfig;
+use crate::frontends::service_table::{ObjectName, ServiceTable};
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 

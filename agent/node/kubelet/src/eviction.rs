@@ -13,14 +13,18 @@ use kube_core::ResourceExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::image_gc::remove_unused_images;
-use crate::local_node::LocalNode;
-use crate::machine_info::format_mebibytes;
-use crate::pod_cleanup::remove_dead_containers;
-use crate::pod_settings::{duration_from_seconds, namespaced_name};
-use crate::state_machine_types::PodFailure;
+use crate::eviction::image_gc::remove_unused_images;
+use crate::node::local_node::LocalNode;
+use crate::node::machine_info::format_mebibytes;
+use crate::pod::cleanup::remove_dead_containers;
+use crate::state_machine::pod_settings::{duration_from_seconds, namespaced_name};
+use crate::state_machine::types::PodFailure;
 
 mod config;
+pub(crate) mod disk_usage;
+pub(crate) mod ephemeral_storage;
+pub(crate) mod image_gc;
+pub(crate) mod image_usage;
 mod message;
 mod pod_usage;
 mod pressure_tracker;
@@ -140,7 +144,7 @@ impl EvictionManager {
     async fn synchronize(&mut self) -> Duration {
         // Those of memory and PIDs are in dozens of files.
         let (read_signals, group) = (self.read_signals.clone(), self.group);
-        let signals = runtime::run_blocking(move || read_signals(group)).await;
+        let signals = sys::run_blocking(move || read_signals(group)).await;
         let exceeded = self.tracker.observe(self.start.elapsed(), &signals);
         self.publish_pressure(&signals);
         if self.tracker.pressure().is_empty() {

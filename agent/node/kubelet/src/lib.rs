@@ -13,59 +13,16 @@
 //! but only after it has received a complete list. While the API is unavailable, containers keep running and
 //! restart according to their policy.
 
-mod admission;
-mod atomic_writer;
-mod container_resources;
-mod container_spec;
-mod container_start;
-mod container_state;
-mod disk_usage;
-mod env;
-mod ephemeral_storage;
+mod container;
 mod error_message;
 mod eviction;
-mod image_gc;
-mod image_pull;
-mod image_usage;
-mod local_node;
-mod machine_info;
-mod mirror_pod_cache;
-mod mirror_pods;
-mod node_allocatable;
-mod node_shutdown;
-mod node_status;
-mod object_sources;
-mod pod_cgroups;
-mod pod_cleanup;
-mod pod_containers;
-mod pod_files;
-mod pod_logs;
-mod pod_problem;
-mod pod_security;
-mod pod_settings;
-mod pod_source;
-mod pod_state_machine;
-mod pod_status;
-mod pod_watch;
-mod pod_worker;
-mod preemption;
-mod probes_and_hooks;
-mod pull_secrets;
-mod recovery;
-mod resize;
-mod resource_limits;
-mod retryable_operation;
+mod node;
+mod pod;
 mod server;
-mod spdy;
-mod state_machine_types;
+mod state_machine;
 mod static_pods;
-mod stats;
-mod status_manager;
-mod subpath;
 #[cfg(test)]
 mod testing;
-mod volume_ownership;
-mod volume_sync;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -75,18 +32,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ApiClient;
+use api_client::watch::WatchHealth;
+pub use container::resource_limits::PODS_CGROUP;
 use error_message::ErrorMessage;
+pub use eviction::image_usage::find_pods_by_image;
 pub use eviction::{EvictionConfig, EvictionSettings, EvictionSettingsError, EvictionSignal};
-pub use image_usage::find_pods_by_image;
 use k8s_openapi::api::core::v1::{Pod, Taint};
-use list_watch::WatchHealth;
-pub use node_allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
-pub use node_shutdown::NodeShutdown;
-pub use pod_logs::LogDirectories;
-pub use pod_security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
-pub use pod_source::is_static_pod_uid;
-pub use recovery::stop_container;
-pub use resource_limits::PODS_CGROUP;
+pub use node::allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
+pub use node::shutdown::NodeShutdown;
+pub use pod::logs::LogDirectories;
+pub use pod::recovery::stop_container;
+pub use pod::security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
+pub use pod::source::is_static_pod_uid;
 pub use server::ClientUser;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -218,11 +175,11 @@ fn create_directories(config: &KubeletConfig) -> Result<(), KubeletError> {
 /// Whether a pod provides a service of the node, which other pods may need until they have ended.
 fn is_node_service(pod: &Pod) -> bool {
     let mut owners = pod.metadata.owner_references.iter().flatten();
-    pod_source::is_static_pod(pod) || owners.any(|owner| owner.kind == "DaemonSet")
+    pod::source::is_static_pod(pod) || owners.any(|owner| owner.kind == "DaemonSet")
 }
 
 pub struct Kubelet {
-    pub(crate) node: Arc<local_node::LocalNode>,
+    pub(crate) node: Arc<node::local_node::LocalNode>,
     readiness: watch::Sender<Result<(), ErrorMessage>>,
 }
 
@@ -234,7 +191,7 @@ impl Kubelet {
         runtime: Arc<dyn runtime::ContainerRuntime>,
         network: Arc<dyn PodNetwork>,
     ) -> Arc<Kubelet> {
-        let node = Arc::new(local_node::LocalNode::new(config, client, runtime, network));
+        let node = Arc::new(node::local_node::LocalNode::new(config, client, runtime, network));
         Arc::new(Kubelet { node, readiness: watch::Sender::new(Err("the pod network is not up yet".into())) })
     }
 
@@ -258,14 +215,14 @@ impl Kubelet {
             let pods = pods.iter().filter(|pod| is_node_service(pod) == selects_node_services);
             let uids: Vec<String> = pods.filter_map(|pod| pod.metadata.uid.clone()).collect();
             for uid in &uids {
-                if pod_source::is_static_pod_uid(uid) {
+                if pod::source::is_static_pod_uid(uid) {
                     self.node.stop_static_pod(uid);
                     continue;
                 }
                 let (reason, message) = ("Terminated".into(), NODE_SHUTDOWN_MESSAGE.to_owned());
                 self.node.fail_pod(
                     uid,
-                    state_machine_types::PodFailure {
+                    state_machine::types::PodFailure {
                         reason,
                         message,
                         disruption_message: Some(NODE_SHUTDOWN_MESSAGE.into()),
@@ -295,15 +252,15 @@ impl Kubelet {
     /// Runs until `shutdown` is cancelled. The containers keep running afterwards.
     pub async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), KubeletError> {
         let config = self.node.config.clone();
-        runtime::run_blocking(move || create_directories(&config)).await?;
-        let node_status_updater = node_status::NodeStatusUpdater {
+        sys::run_blocking(move || create_directories(&config)).await?;
+        let node_status_updater = node::status::NodeStatusUpdater {
             config: self.node.config.clone(),
             client: self.node.client.clone(),
             ready: self.readiness.subscribe(),
             runtime: self.node.runtime.clone(),
             pressure: self.node.pressure.subscribe(),
         };
-        let heartbeat = node_status::run_lease_heartbeat(
+        let heartbeat = node::status::run_lease_heartbeat(
             self.node.config.clone(),
             self.node.client.clone(),
             shutdown.clone(),
@@ -312,18 +269,22 @@ impl Kubelet {
         tokio::join!(
             node_status_updater.run(shutdown.clone()),
             heartbeat,
-            image_gc::run_image_gc(self.node.clone(), shutdown.clone()),
+            eviction::image_gc::run_image_gc(self.node.clone(), shutdown.clone()),
             eviction::run_eviction_managers(
                 &self.node,
                 &self.node.config.eviction,
                 move |group| eviction::read_signals(&config, group),
                 shutdown.clone(),
             ),
-            stats::run_cpu_sampling(&*self.node.runtime, &self.node.cpu_usage_history, shutdown.clone()),
-            pod_cgroups::limit_all_pods(&self.node, shutdown.clone()),
-            pod_cgroups::release_cpu_shares(&self.node, shutdown.clone()),
-            ephemeral_storage::enforce_storage_limits(&self.node, shutdown.clone()),
-            pod_watch::run_pods(self.node.clone(), shutdown),
+            node::stats::run_cpu_sampling(
+                &*self.node.runtime,
+                &self.node.cpu_usage_history,
+                shutdown.clone()
+            ),
+            node::pod_cgroups::limit_all_pods(&self.node, shutdown.clone()),
+            node::pod_cgroups::release_cpu_shares(&self.node, shutdown.clone()),
+            eviction::ephemeral_storage::enforce_storage_limits(&self.node, shutdown.clone()),
+            pod::watch::run_pods(self.node.clone(), shutdown),
         );
         Ok(())
     }

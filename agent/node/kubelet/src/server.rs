@@ -18,9 +18,9 @@ use k8s_openapi::api::core::v1::Pod;
 use runtime::RuntimeContainer;
 use tracing::Instrument;
 
-use crate::container_spec::label;
+use crate::container::spec::label;
 use crate::error_message::ErrorMessage;
-use crate::local_node::LocalNode;
+use crate::node::local_node::LocalNode;
 use crate::volumes::LocalVolumeError;
 
 mod exec;
@@ -28,13 +28,14 @@ mod logs;
 mod metrics;
 mod port_forward;
 mod remote_command;
+pub(crate) mod spdy;
 mod stats_summary;
 mod stream_upgrade;
 mod websocket;
 
 pub use logs::read_log_tail;
 
-use crate::spdy::session::{CLIENT_CLOSE_TIMEOUT, PING_INTERVAL};
+use crate::server::spdy::session::{CLIENT_CLOSE_TIMEOUT, PING_INTERVAL};
 
 /// Stream data is forwarded in chunks of at most this size.
 const MAX_CHUNK_BYTES: usize = 32 << 10;
@@ -83,7 +84,7 @@ async fn delete_volume_data(State(node): State<Arc<LocalNode>>, Path(name): Path
         return error_response(StatusCode::BAD_REQUEST, "not a volume that Bramble provisioned on this node");
     }
     let (path, volumes) = (node.local_volumes.provisioned_path(&name), node.local_volumes.clone());
-    match runtime::run_blocking(move || volumes.delete_directory(&path)).await {
+    match sys::run_blocking(move || volumes.delete_directory(&path)).await {
         Ok(()) => StatusCode::OK.into_response(),
         // The controller tries again.
         Err(error @ LocalVolumeError::InUse(_)) => {
@@ -127,7 +128,7 @@ async fn find_container_instances(
     let has_container = pod_object
         .spec
         .as_ref()
-        .is_some_and(|spec| crate::pod_containers::find_container(spec, name).is_some());
+        .is_some_and(|spec| crate::pod::containers::find_container(spec, name).is_some());
     if !has_container {
         return Err(error_response(
             StatusCode::NOT_FOUND,

@@ -2,9 +2,11 @@
 //!
 //! `directory` watches the files, and `pod_file` turns each into a pod with a UID that depends on its content. So a
 //! changed file stops one pod and starts another. Their workers are those of all pods, except that
-//! [`crate::mirror_pods`] reports their status to the API.
+//! [`crate::static_pods::mirror_pods`] reports their status to the API.
 
 mod directory;
+pub(crate) mod mirror_pod_cache;
+pub(crate) mod mirror_pods;
 mod pod_file;
 
 use std::collections::HashSet;
@@ -15,10 +17,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use tokio::sync::{mpsc, watch};
 
-use crate::local_node::LocalNode;
-use crate::pod_settings::namespaced_name;
-use crate::pod_source::is_static_pod;
-use crate::{mirror_pods, recovery};
+use crate::node::local_node::LocalNode;
+use crate::pod::recovery;
+use crate::pod::source::is_static_pod;
+use crate::state_machine::pod_settings::namespaced_name;
 
 /// The static pods that should run. Their namespaces and names are unique.
 type StaticPods = Vec<Arc<Pod>>;

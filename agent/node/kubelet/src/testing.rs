@@ -66,7 +66,7 @@ impl FakeRuntime {
         let mut containers = state.containers.values();
         containers
             .find(|c| {
-                c.exit.is_none() && c.labels[crate::container_spec::label::CONTAINER_NAME_LABEL] == name
+                c.exit.is_none() && c.labels[crate::container::spec::label::CONTAINER_NAME_LABEL] == name
             })
             .map(|c| c.id.clone())
     }
@@ -75,7 +75,7 @@ impl FakeRuntime {
     pub fn used_memory(&self, uid: &str) -> u64 {
         let state = self.lock_state();
         let is_running = state.containers.values().any(|container| {
-            container.exit.is_none() && container.labels[crate::container_spec::label::POD_UID_LABEL] == uid
+            container.exit.is_none() && container.labels[crate::container::spec::label::POD_UID_LABEL] == uid
         });
         if is_running { state.memory_by_pod.get(uid).copied().unwrap_or(0) } else { 0 }
     }

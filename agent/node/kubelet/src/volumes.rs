@@ -2,11 +2,16 @@
 //!
 //! Setup can be repeated safely: after a restart of the agent, existing volumes and mounts are reused.
 
+pub(crate) mod atomic_writer;
 mod host_path;
 mod local;
 mod memory_file_system;
 mod mount_options;
 mod nfs;
+pub(crate) mod object_sources;
+pub(crate) mod ownership;
+pub(crate) mod subpath;
+pub(crate) mod sync;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,24 +24,26 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeSpec, Pod, ServiceAccountTokenProjection, Volume,
 };
 use kube_core::ResourceExt;
-use resources::storage::ephemeral_volume_claim;
-use runtime::is_mount_point;
+use resources::rules::storage::ephemeral_volume_claim;
 use rustix::mount::MountFlags;
+use sys::is_mount_point;
 
-use crate::atomic_writer::{self, FileProjection, RelativePathError, parse_relative_path};
-use crate::env::{self, DownwardApiError, NodeCapacity, allow_missing_if_optional};
-use crate::object_sources::{
-    ConfigObject, ObjectData, ObjectReadError, ObjectSources, ServiceAccountTokenError,
-};
-use crate::pod_files::PodDir;
-use crate::subpath::remove_subpath_mount;
-use crate::volume_ownership::{self, GroupAccess};
+use crate::container::env::{self, DownwardApiError, NodeCapacity, allow_missing_if_optional};
+use crate::pod::files::PodDir;
+use crate::volumes::atomic_writer::FileProjection;
+use crate::volumes::atomic_writer::RelativePathError;
+use crate::volumes::atomic_writer::parse_relative_path;
 use crate::volumes::host_path::set_up_host_path;
 use crate::volumes::local::VolumeHistory;
 pub use crate::volumes::local::{LocalVolumeError, LocalVolumes};
 use crate::volumes::memory_file_system::MemoryFileSystem;
 pub use crate::volumes::mount_options::BindMountOptions;
 use crate::volumes::nfs::NfsError;
+use crate::volumes::object_sources::{
+    ConfigObject, ObjectData, ObjectReadError, ObjectSources, ServiceAccountTokenError,
+};
+use crate::volumes::ownership::GroupAccess;
+use crate::volumes::subpath::remove_subpath_mount;
 
 /// Lifetime of projected service account tokens that do not specify one.
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
@@ -135,9 +142,9 @@ impl VolumeMounter<'_> {
                 Some(spec) => MemoryFileSystem::for_empty_dir(source, spec, self.node_capacity.memory_bytes)?,
                 None => None,
             };
-            let (mount, group) = (mount.filter(|_| self.can_mount), volume_ownership::pod_fs_group(self.pod));
+            let (mount, group) = (mount.filter(|_| self.can_mount), ownership::pod_fs_group(self.pod));
             let set_up = move || set_up_empty_dir(&dir, mount, group, &ready_marker);
-            return Ok(runtime::run_blocking(set_up).await?);
+            return Ok(sys::run_blocking(set_up).await?);
         }
         if let Some(source) = &volume.nfs {
             return self.mount_nfs(source, &[], &dir).await;
@@ -146,12 +153,12 @@ impl VolumeMounter<'_> {
             return Err(VolumeError::UnsupportedType(list_volume_types(volume, &["name"])));
         };
         let mount = (uses_tmpfs && self.can_mount).then(MemoryFileSystem::for_secrets);
-        let group = volume_ownership::pod_fs_group(self.pod);
+        let group = ownership::pod_fs_group(self.pod);
         let write_files = move || {
             create_volume_directory(&dir, mount)?;
             atomic_writer::publish_files(&dir, files, group)
         };
-        Ok(runtime::run_blocking(write_files).await?)
+        Ok(sys::run_blocking(write_files).await?)
     }
 
     async fn mount_nfs(
@@ -213,7 +220,7 @@ impl VolumeMounter<'_> {
                     volumes.prepare_directory(&directory, history)?;
                     if needs_record { volumes.record_directory(&directory) } else { Ok(()) }
                 };
-                runtime::run_file_operation(&path, prepare).await.map_err(file_error)??;
+                sys::run_file_operation(&path, prepare).await.map_err(file_error)??;
                 // The link is created last. If it exists, the pod's containers may have changed the files
                 // already, so their group stays.
                 if !read_only && linked_path.as_ref() != Some(&path) {
@@ -246,38 +253,38 @@ impl VolumeMounter<'_> {
             }
             std::os::unix::fs::symlink(path, link)
         };
-        Ok(runtime::run_blocking(replace_link).await?)
+        Ok(sys::run_blocking(replace_link).await?)
     }
 
     /// Whether the target of a claim's link still has the volume's files. The link survives a reboot, but mounts
     /// do not.
     async fn is_linked_volume_present(&self, path: PathBuf) -> Result<bool, VolumeError> {
         if path.starts_with(self.pod_dir.path()) {
-            return Ok(runtime::run_blocking(move || is_mount_point(&path)).await?);
+            return Ok(sys::run_blocking(move || is_mount_point(&path)).await?);
         }
         let (volumes, directory) = (self.local_volumes.clone(), path.clone());
-        runtime::run_file_operation(&path, move || volumes.check_directory(&directory)).await??;
+        sys::run_file_operation(&path, move || volumes.check_directory(&directory)).await??;
         Ok(true)
     }
 
     /// Gives a persistent volume to the pod's `fsGroup`. Like upstream, the kubelet does so for volumes of
     /// type `local`, not `hostPath`, and only if no other pod on this node uses the volume.
     async fn apply_fs_group(&self, volume: &Path) -> io::Result<()> {
-        let Some(group) = volume_ownership::pod_fs_group(self.pod) else { return Ok(()) };
+        let Some(group) = ownership::pod_fs_group(self.pod) else { return Ok(()) };
         let (volumes, pod_dir, volume) =
             (self.local_volumes.clone(), self.pod_dir.clone(), volume.to_owned());
-        let only_on_mismatch = volume_ownership::has_on_root_mismatch_policy(self.pod);
+        let only_on_mismatch = ownership::has_on_root_mismatch_policy(self.pod);
         // Changing the files of a large volume takes minutes.
         let change_group = move || {
             let has_group_access =
-                only_on_mismatch && volume_ownership::has_group_access(&volume, group, GroupAccess::Write);
+                only_on_mismatch && ownership::has_group_access(&volume, group, GroupAccess::Write);
             if has_group_access || volumes.is_used_by_other_pod(&volume, &pod_dir) {
                 Ok(())
             } else {
-                volume_ownership::grant_group_access(&volume, group, GroupAccess::Write)
+                ownership::grant_group_access(&volume, group, GroupAccess::Write)
             }
         };
-        runtime::run_blocking(change_group).await
+        sys::run_blocking(change_group).await
     }
 
     /// Returns the files of a volume that consists of API objects, and whether they must be kept in a tmpfs
@@ -342,8 +349,8 @@ impl VolumeMounter<'_> {
         let seconds = source.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
         let token = self.sources.get_service_account_token(self.pod, audience, seconds).await?;
         // If the pod's user or group is known, no other user may read the token.
-        let user = volume_ownership::common_run_as_user(self.pod);
-        let has_known_reader = user.is_some() || volume_ownership::pod_fs_group(self.pod).is_some();
+        let user = ownership::common_run_as_user(self.pod);
+        let has_known_reader = user.is_some() || ownership::pod_fs_group(self.pod).is_some();
         let mode = if has_known_reader { Some(PRIVATE_TOKEN_MODE) } else { mode };
         Ok(FileProjection::new(&source.path, token.into_bytes(), mode)?.with_owner(user))
     }
@@ -362,7 +369,7 @@ impl VolumeMounter<'_> {
     async fn refresh_volume(&self, volume: &Volume) -> Result<(), VolumeError> {
         let Some((files, _)) = self.collect_files(volume).await? else { return Ok(()) };
         let dir = self.pod_dir.volume_dir(validate_volume_name(&volume.name)?);
-        let group = volume_ownership::pod_fs_group(self.pod);
+        let group = ownership::pod_fs_group(self.pod);
         let replace_files = move || {
             // Do not create a volume that has been removed.
             if !atomic_writer::has_published_files(&dir) {
@@ -370,7 +377,7 @@ impl VolumeMounter<'_> {
             }
             atomic_writer::publish_files(&dir, files, group)
         };
-        Ok(runtime::run_blocking(replace_files).await?)
+        Ok(sys::run_blocking(replace_files).await?)
     }
 
     /// Replaces service account tokens that expire soon.
@@ -409,7 +416,7 @@ impl VolumeMounter<'_> {
             } else if let Some(reference) = &item.resource_field_ref {
                 let name = reference.container_name.as_deref().unwrap_or_default();
                 let spec = self.pod.spec.as_ref();
-                let container = spec.and_then(|spec| crate::pod_containers::find_container(spec, name));
+                let container = spec.and_then(|spec| crate::pod::containers::find_container(spec, name));
                 let container =
                     container.ok_or_else(|| DownwardApiError::ContainerNotFound(name.to_owned()))?;
                 let divisor = reference.divisor.as_ref().map(|divisor| divisor.0.as_str());
@@ -438,7 +445,7 @@ fn set_up_empty_dir(
     // Upstream's mode: any user in any container may write.
     fs::set_permissions(dir, fs::Permissions::from_mode(0o777))?;
     if let Some(group) = group {
-        volume_ownership::grant_group_access(dir, group, GroupAccess::Write)?;
+        ownership::grant_group_access(dir, group, GroupAccess::Write)?;
     }
     fs::create_dir_all(ready_marker.parent().unwrap_or(ready_marker))?;
     fs::write(ready_marker, "")
@@ -564,8 +571,8 @@ pub fn unmount_all(dir: &PodDir) -> io::Result<()> {
     }
     for name in ["ready", "claims", "volumes"] {
         let directory = dir.path().join(name);
-        runtime::unmount_below(&directory)?;
-        runtime::remove_tree(&directory)?;
+        sys::unmount_below(&directory)?;
+        sys::remove_tree(&directory)?;
     }
     Ok(())
 }

@@ -11,46 +11,28 @@
 //! After a power loss, each blob is either complete or missing. An image is named only after all of its blobs
 //! are on disk, so no image is broken.
 
-mod blob_copies;
-mod blob_requests;
-mod blob_store;
-mod cluster_objects;
-mod image_catalog;
-mod image_registry;
-mod image_repository;
-mod layer_tracker;
-mod list_requests;
-mod manifest_requests;
-mod node_blob_server;
-mod node_ranking;
-mod node_transport;
-mod peer_layers;
-mod pushed_manifest;
-mod registry_access;
-mod registry_api_error;
-mod registry_settings;
-mod repository_name;
-mod unused_blobs;
-mod upload_sessions;
-
-pub use blob_copies::{CopyBlobsError, copy_blobs_before_leaving};
-pub use blob_store::BlobStore;
-pub use cluster_objects::maintain_registry_objects;
-pub use image_registry::{ImageRegistry, registry_router};
-pub use image_repository::{ImageRepository, ImageRepositorySpec, StoredManifest};
-pub use node_blob_server::{NodeContent, RequestingNode, node_blob_router};
-pub use node_transport::NodeTransport;
-pub use peer_layers::PeerLayers;
-pub use registry_access::{RegistryConnection, RegistryUser};
-pub use registry_settings::{
+pub use api::access::{RegistryConnection, RegistryUser};
+pub use api::repository_name::repository_object_name;
+pub use api::router::{ImageRegistry, registry_router};
+pub use blobs::copies::{CopyBlobsError, copy_blobs_before_leaving};
+pub use blobs::store::BlobStore;
+pub use objects::cluster_objects::maintain_registry_objects;
+pub use objects::image_repository::{ImageRepository, ImageRepositorySpec, StoredManifest};
+pub use objects::settings::{
     RegistrySettings, SETTINGS_CONFIG_MAP, follow_registry_settings, is_registry_enabled,
     wait_for_registry_change,
 };
-pub use repository_name::repository_object_name;
+pub use peers::node_blob_server::{NodeContent, RequestingNode, node_blob_router};
+pub use peers::node_transport::NodeTransport;
+pub use peers::peer_layers::PeerLayers;
 
 /// The TCP port of the registry on each node.
 pub const REGISTRY_PORT: u16 = 5000;
 
+mod api;
+mod blobs;
+mod objects;
+mod peers;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

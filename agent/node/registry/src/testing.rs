@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tower::ServiceExt;
 
-use crate::blob_store::BlobStore;
-use crate::node_blob_server::{NodeContent, RequestingNode, node_blob_router};
-use crate::node_transport::NodeTransport;
+use crate::blobs::store::BlobStore;
+use crate::peers::node_blob_server::{NodeContent, RequestingNode, node_blob_router};
+use crate::peers::node_transport::NodeTransport;
 
 /// Connects a node with others in the same process.
 pub(crate) struct TestTransport {

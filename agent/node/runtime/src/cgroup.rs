@@ -1,6 +1,10 @@
 //! Reads, changes and removes cgroups of both versions. libcontainer's statistics are not used because they
 //! fail if a single file is missing.
 
+pub(crate) mod device_filter;
+pub(crate) mod node_resources;
+pub(crate) mod service_connections;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};

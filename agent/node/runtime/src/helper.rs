@@ -1,16 +1,27 @@
 //! Starts the helper processes. Those that run containers and commands first close inherited file descriptors
 //! and protect the agent's binary from changes.
 
+pub(crate) mod bind_mounts;
+pub(crate) mod container_executor;
+pub(crate) mod control_socket;
+pub(crate) mod dev_mounts;
+pub(crate) mod error_recorder;
+pub(crate) mod exec;
+pub(crate) mod process_isolation;
+pub(crate) mod process_stdio;
+pub(crate) mod shim;
+pub(crate) mod shim_io;
+
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
-use crate::bind_mounts::BidirectionalVolumes;
-use crate::container_bundle::ContainerBundle;
-use crate::error_recorder::{self, RecordedErrors};
-use crate::{exec_helper, layer_unpacker, process_isolation, shim};
+use crate::container::bundle::ContainerBundle;
+use crate::helper::bind_mounts::BidirectionalVolumes;
+use crate::helper::error_recorder::RecordedErrors;
+use crate::image::layers::unpacker;
 
 /// Runs a helper process if the command line has a helper subcommand, and returns its exit code.
 ///
@@ -18,8 +29,8 @@ use crate::{exec_helper, layer_unpacker, process_isolation, shim};
 pub fn run_helper_subcommand(args: &[OsString]) -> Option<i32> {
     match args.get(1)?.to_str()? {
         name @ "shim" => Some(run_container_helper(name, args, shim::run_shim)),
-        name @ "exec" => Some(run_container_helper(name, args, exec_helper::run_exec_helper)),
-        "unpack" => Some(layer_unpacker::run_unpack_helper()),
+        name @ "exec" => Some(run_container_helper(name, args, exec::run_exec_helper)),
+        "unpack" => Some(unpacker::run_unpack_helper()),
         _ => None,
     }
 }

@@ -21,66 +21,11 @@
 //! is killed, containers keep running, and no exit code or log line is lost.
 
 mod api;
-mod attach_protocol;
-mod background_work;
-mod bind_mounts;
-mod blob_reader;
-mod boxed_task;
 mod cgroup;
 mod config;
-mod container_bundle;
-mod container_executor;
-mod container_log;
-mod containers;
-mod control_socket;
-mod decompress;
-mod dev_mounts;
-mod device_filter;
-mod directory_watch;
-mod error_recorder;
-mod exec_helper;
-mod exec_user;
-mod file_operation;
+mod container;
 mod helper;
-mod host_devices;
-mod image_archive;
-mod image_pull;
-mod image_reference;
-mod image_resolver;
-mod image_sharing;
-mod image_store;
-mod image_volumes;
-mod images;
-mod layer_download;
-mod layer_source;
-mod layer_unpacker;
-mod layers;
-mod manifest;
-mod mountinfo;
-mod node_resources;
-mod nullable_json;
-mod path_in_root;
-mod platform;
-mod process_isolation;
-mod process_start_error;
-mod process_stdio;
-mod process_streams;
-mod read_ahead;
-mod reference_parser;
-mod registry_auth;
-mod registry_client;
-mod registry_response;
-mod remove_tree;
-mod running_pulls;
-mod runtime_spec;
-mod sandbox;
-mod seccomp;
-mod service_connections;
-mod shared_layers;
-mod shim;
-mod shim_io;
-mod sys;
-mod write_back;
+mod image;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -88,34 +33,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use sys::run_blocking;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
 pub use api::*;
-pub use boxed_task::spawn_boxed;
+pub use cgroup::node_resources::{AvailableToPods, HugePages, NodeResources, ResourceAmount};
 pub use cgroup::run_preflight_checks;
+pub use cgroup::service_connections::unified_cgroup_dir;
 pub use config::{RegistryConfig, RegistryConfigs, RuntimeConfig};
-pub use container_log::{LOG_FILE_MODE, rotated_logs};
-pub use directory_watch::DirectoryWatch;
-pub use file_operation::{run_blocking, run_file_operation};
+pub use container::log::{LOG_FILE_MODE, rotated_logs};
 pub use helper::run_helper_subcommand;
-pub use image_reference::repository_name;
-pub use image_sharing::{ClusterRegistry, ImageSharing, ImageSharingGuard};
-pub use layer_source::{LayerContent, LayerSource};
-pub use manifest::{format_sha256_digest, is_sha256_digest, sha256_digest};
-pub use mountinfo::{is_mount_point, isolate_from_host_mounts, unmount_below};
-pub use node_resources::{AvailableToPods, HugePages, NodeResources, ResourceAmount};
-pub use remove_tree::remove_tree;
-pub use service_connections::unified_cgroup_dir;
-pub use shared_layers::{SHARED_LAYER_LIFETIME, SharedLayers};
-pub use write_back::FileWriteBack;
+pub use image::layers::image_sharing::{ClusterRegistry, ImageSharing, ImageSharingGuard};
+pub use image::layers::shared_layers::{SHARED_LAYER_LIFETIME, SharedLayers};
+pub use image::layers::source::{LayerContent, LayerSource};
+pub use image::manifest::{format_sha256_digest, is_sha256_digest, sha256_digest};
+pub use image::reference::repository_name;
 
 use cgroup::CgroupHierarchy;
 use cgroup::join_cgroup_path;
-use containers::{ContainerEntry, ContainerSupervisor};
-use images::ImageManager;
-use running_pulls::RunningPulls;
-use sandbox::PodSandboxStore;
+use container::sandbox::PodSandboxStore;
+use container::supervisor::{ContainerEntry, ContainerSupervisor};
+use image::manager::ImageManager;
+use image::running_pulls::RunningPulls;
 
 /// Runs containers with libcontainer, in one shim process per container.
 pub struct LibcontainerRuntime {
@@ -160,7 +100,7 @@ impl LibcontainerRuntime {
     /// Sets whether an image is kept although no pod uses it and the disk fills up.
     pub async fn set_image_pinned(&self, id: &str, is_pinned: bool) -> Result<(), RuntimeError> {
         let (images, id) = (self.images.clone(), id.to_owned());
-        background_work::run_in_background(async move { images.set_pinned(&id, is_pinned) }).await?
+        image::background_work::run_in_background(async move { images.set_pinned(&id, is_pinned) }).await?
     }
 
     /// Returns how long ago each image was pulled or loaded, by image ID.
@@ -223,13 +163,13 @@ impl ContainerRuntime for LibcontainerRuntime {
             }
             images.delete_removed_images()
         };
-        background_work::run_in_background(removal).await?
+        image::background_work::run_in_background(removal).await?
     }
 
     async fn load_image_archive(&self, archive: &Path) -> Result<Vec<Image>, RuntimeError> {
         let (images, archive) = (self.images.clone(), archive.to_owned());
-        let work = async move { image_archive::load_image_archive(&images, &archive).await };
-        background_work::run_in_background(work).await?
+        let work = async move { image::archive::load_image_archive(&images, &archive).await };
+        image::background_work::run_in_background(work).await?
     }
 
     async fn create_sandbox(&self, spec: PodSandboxSpec) -> Result<PodSandbox, RuntimeError> {
@@ -247,7 +187,7 @@ impl ContainerRuntime for LibcontainerRuntime {
     async fn start_container(&self, spec: ContainerSpec) -> Result<RuntimeContainer, RuntimeError> {
         // Runs before the lock is taken, because accessing a mount source can hang until its file server
         // responds.
-        containers::validate_container_spec(&spec).await?;
+        container::supervisor::validate_container_spec(&spec).await?;
         let (images, containers) = (self.images.clone(), self.containers.clone());
         let start = async move {
             let entry = run_blocking({
@@ -304,11 +244,11 @@ impl ContainerRuntime for LibcontainerRuntime {
         if entry.init_pidfd().is_none() {
             return Err(RuntimeError::StartFailed(format!("container {id} is not running")));
         }
-        process_streams::start_exec(&self.config.helper_program, &entry, spec).await
+        container::process_streams::start_exec(&self.config.helper_program, &entry, spec).await
     }
 
     async fn attach_to_container(&self, id: &str, stdin: bool) -> Result<ProcessStreams, RuntimeError> {
-        process_streams::attach_to_shim(self.containers.get(id)?, stdin).await
+        container::process_streams::attach_to_shim(self.containers.get(id)?, stdin).await
     }
 
     async fn get_cgroup_usage(&self, cgroup: &str) -> Result<CgroupUsage, RuntimeError> {
@@ -339,6 +279,6 @@ impl ContainerRuntime for LibcontainerRuntime {
         address: IpAddr,
         port: u16,
     ) -> Result<tokio::net::TcpStream, RuntimeError> {
-        sandbox::connect_tcp_in_netns(netns, address, port).await
+        container::sandbox::connect_tcp_in_netns(netns, address, port).await
     }
 }

@@ -1,8 +1,9 @@
 //! Judges the sensors of a machine: what the page shows beside its name, and what needs attention.
 
+use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
+
 use super::Diagnosis;
 use crate::rows::StatusStyle;
-use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
 
 /// In degrees Celsius.
 const WARM_TEMPERATURE: f64 = 70.0;

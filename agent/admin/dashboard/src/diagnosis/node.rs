@@ -1,8 +1,9 @@
 //! Explains why a node is not ready.
 
-use super::Diagnosis;
 use api_client::node::node_condition;
 use k8s_openapi::api::core::v1::Node;
+
+use super::Diagnosis;
 
 /// Returns `None` if the node works.
 pub(crate) fn diagnose_node(node: &Node) -> Option<Diagnosis> {

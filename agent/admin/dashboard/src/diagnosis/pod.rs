@@ -1,8 +1,9 @@
 //! Explains why a pod does not run.
 
-use super::Diagnosis;
 use api_client::pod::{assigned_node, pod_condition, pod_phase};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
+
+use super::Diagnosis;
 
 /// Explains a message that contains one of these texts.
 struct MessageRule {

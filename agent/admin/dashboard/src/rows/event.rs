@@ -1,9 +1,12 @@
 //! Rows of the events table.
 
-use super::{StatusStyle, TableRow};
-use crate::text::{MAX_MESSAGE_CHARS, ObjectTime, sanitize_name, sanitize_optional_name, sanitize_text};
 use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use serde::Serialize;
+
+use super::{StatusStyle, TableRow};
+use crate::pages::text::{
+    MAX_MESSAGE_CHARS, ObjectTime, sanitize_name, sanitize_optional_name, sanitize_text,
+};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]

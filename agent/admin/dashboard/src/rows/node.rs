@@ -1,13 +1,15 @@
 //! Rows of the nodes table.
 
-use super::{StatusStyle, TableRow};
-use crate::diagnosis::{Diagnosis, diagnose_node};
-use crate::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
+use std::collections::BTreeMap;
+
 use api_client::node::{is_node_ready, node_condition};
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Serialize;
-use std::collections::BTreeMap;
+
+use super::{StatusStyle, TableRow};
+use crate::diagnosis::{Diagnosis, diagnose_node};
+use crate::pages::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
 
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 

@@ -1,11 +1,12 @@
 //! Rows of the pods table. The status column shows a container's reason if there is one, otherwise the phase,
 //! as `kubectl get pods` does.
 
-use super::{StatusStyle, TableRow};
-use crate::diagnosis::{Diagnosis, diagnose_pod, failing_container};
-use crate::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};
 use serde::Serialize;
+
+use super::{StatusStyle, TableRow};
+use crate::diagnosis::{Diagnosis, diagnose_pod, failing_container};
+use crate::pages::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]

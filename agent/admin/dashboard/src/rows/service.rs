@@ -1,10 +1,12 @@
 //! Rows of the services table.
 
-use super::TableRow;
-use crate::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use serde::Serialize;
-use std::collections::BTreeSet;
+
+use super::TableRow;
+use crate::pages::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]

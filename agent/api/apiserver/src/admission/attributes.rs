@@ -1,14 +1,16 @@
 //! What policies and webhooks see of a request, and whether their rules match it.
 
+use std::sync::Arc;
+
+use resources::KindDescriptor;
+use resources::selectors::label_selector::Selector;
+use serde_json::{Value, json};
+
 use crate::authorization::resource_with_subresource;
 use crate::object::{array_at, object_name, str_at};
 use crate::request::RequestContext;
 use crate::status::{Result, Status};
 use crate::storage::ObjectStorage;
-use resources::KindDescriptor;
-use resources::label_selector::Selector;
-use serde_json::{Value, json};
-use std::sync::Arc;
 
 /// The API group of policies and webhook configurations.
 pub(super) const ADMISSION_GROUP: &str = "admissionregistration.k8s.io";

@@ -1,16 +1,17 @@
 //! The admission plugins for CertificateSigningRequests.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::prelude::FromDer;
+
 use super::{AdmissionDenial, AdmissionPlugin, MutationRequest};
 use crate::authorization::{AuthorizationData, MASTERS_GROUP, RequestAttributes, User, ensure_authorized};
 use crate::object::{object_name, str_at};
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
 use crate::storage::ObjectStorage;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
-use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::prelude::FromDer;
 
 const CERTIFICATES_GROUP: &str = "certificates.k8s.io";
 const REQUESTS_PLURAL: &str = "certificatesigningrequests";

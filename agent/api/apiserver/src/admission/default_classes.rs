@@ -1,12 +1,14 @@
 //! The admission plugins for StorageClasses and IngressClasses.
 
+use std::cmp::Reverse;
+
+use resources::values::quantity::ResourceQuantity;
+use serde_json::Value;
+
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
 use crate::object::{ensure_map, map_field_mut, object_name, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
-use resources::quantity::ResourceQuantity;
-use serde_json::Value;
-use std::cmp::Reverse;
 
 const DEFAULT_STORAGE_CLASS_ANNOTATION: &str =
     "/metadata/annotations/storageclass.kubernetes.io~1is-default-class";

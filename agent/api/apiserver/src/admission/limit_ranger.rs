@@ -1,12 +1,14 @@
 //! The LimitRanger admission plugin: applies the defaults and bounds of LimitRanges.
 
+use std::collections::BTreeMap;
+
+use resources::values::quantity::ResourceQuantity;
+use serde_json::{Map, Value};
+
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest, ValidationRequest};
 use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
-use resources::quantity::ResourceQuantity;
-use serde_json::{Map, Value};
-use std::collections::BTreeMap;
 
 pub(super) struct LimitRanger;
 

@@ -1,10 +1,12 @@
 //! The object of a request while admission changes it, and the rounds in which policies and webhooks do so.
 
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use store::KvWrite;
+
 use super::attributes::{AdmissionAttributes, AdmissionOperation};
 use crate::request::RequestContext;
-use serde_json::Value;
-use std::collections::BTreeSet;
-use store::KvWrite;
 
 /// A request before validation: admission plugins can still change its object.
 pub(crate) struct MutationRequest<'a> {

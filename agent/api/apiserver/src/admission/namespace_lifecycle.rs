@@ -1,11 +1,12 @@
 //! The NamespaceLifecycle admission plugin: rejects new objects in a namespace that does not exist or is
 //! being deleted.
 
+use store::{KvWrite, Precondition};
+
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest};
 use crate::object::{is_deleting, str_at};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, decode_record};
-use store::{KvWrite, Precondition};
 
 pub(super) struct NamespaceLifecycle;
 

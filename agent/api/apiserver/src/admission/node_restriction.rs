@@ -1,14 +1,16 @@
 //! The NodeRestriction admission plugin: limits what nodes can write. Without it, an attacker on one node
 //! could label that node so that it gets the pods of other nodes, with their Secrets.
 
+use std::collections::BTreeSet;
+
+use resources::find_object_reference;
+use serde_json::Value;
+
 use super::{AdmissionDenial, AdmissionOperation, AdmissionPlugin, MutationRequest};
 use crate::authorization::User;
 use crate::object::{array_at, object_name, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
-use resources::find_object_reference;
-use serde_json::Value;
-use std::collections::BTreeSet;
 
 pub(super) struct NodeRestriction;
 

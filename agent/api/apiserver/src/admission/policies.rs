@@ -13,7 +13,7 @@ use crate::object::{array_at, object_name, str_at};
 use crate::storage::{ObjectStorage, RecordCache, decode_record, storage_prefix};
 use resources::KindDescriptor;
 use resources::cel::{CelProgram, CelValue, CostBudget};
-use resources::label_selector::Selector;
+use resources::selectors::label_selector::Selector;
 use serde_json::Value;
 use std::sync::Arc;
 use store::KvRecord;

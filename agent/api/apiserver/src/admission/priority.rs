@@ -1,10 +1,11 @@
 //! The Priority admission plugin: sets a pod's priority from its PriorityClass.
 
+use serde_json::Value;
+
 use super::{AdmissionDenial, AdmissionPlugin, MutationRequest};
 use crate::object::{ensure_map, map_field_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
-use serde_json::Value;
 
 pub(super) struct PodPriority;
 

@@ -1,8 +1,9 @@
 //! The variable `authorizer` in CEL expressions: checks what the user of a request is allowed to do.
 
+use resources::cel::{AccessCheck, AccessDecision, Authorizer, CelValue};
+
 use super::attributes::AdmissionAttributes;
 use crate::authorization::{AuthorizationData, AuthorizationDecision, RequestAttributes, User, authorize};
-use resources::cel::{AccessCheck, AccessDecision, Authorizer, CelValue};
 
 /// Answers permission checks of CEL expressions for the user of a request.
 pub(super) struct RequestAuthorizer<'a> {

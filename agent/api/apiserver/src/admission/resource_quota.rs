@@ -4,14 +4,15 @@
 //! write that increases usage also writes one key of its namespace. If two such writes run at the same time,
 //! only one is committed, and the other is checked again.
 
+use resources::KindDescriptor;
+use resources::rules::quota::{self, ResourceList};
+use serde_json::Value;
+use store::{KvWrite, Precondition};
+
 use super::{AdmissionDenial, AdmissionOperation, AdmissionPlugin, ValidationRequest};
 use crate::object::{object_name, str_at};
 use crate::status::{Result, Status};
 use crate::storage::ObjectStorage;
-use resources::KindDescriptor;
-use resources::quota::{self, ResourceList};
-use serde_json::Value;
-use store::{KvWrite, Precondition};
 
 const QUOTA_LOCK_PREFIX: &str = "/bramble/quota/";
 

@@ -1,11 +1,12 @@
 //! The RuntimeClass admission plugin: adds the overhead, node selector and tolerations of a pod's
 //! RuntimeClass to the pod.
 
+use serde_json::{Value, json};
+
 use super::{AdmissionDenial, AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, ensure_map, map_field_mut, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
-use serde_json::{Value, json};
 
 pub(super) struct RuntimeClassAdmission;
 

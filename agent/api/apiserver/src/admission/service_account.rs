@@ -1,14 +1,16 @@
 //! The ServiceAccount admission plugin: sets a pod's service account and mounts a token for it. Also adds
 //! tokens to the Secrets of service accounts.
 
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use store::{KvWrite, Precondition};
+
 use super::{AdmissionOperation, AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, ensure_map, generate_name, map_field_mut, new_uid, str_at, timestamp_after};
 use crate::service_account_tokens::{ServiceAccountTokens, is_pending_token_secret, is_token_secret};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, encode_object, storage_key};
-use serde_json::{Value, json};
-use std::sync::Arc;
-use store::{KvWrite, Precondition};
 
 /// Client libraries expect the token in this directory.
 const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

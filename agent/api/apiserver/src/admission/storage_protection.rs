@@ -1,11 +1,12 @@
 //! The StorageObjectInUseProtection admission plugin: gives new volumes and claims the finalizers that keep them while
 //! they are in use. The volume controllers remove the finalizers.
 
+use serde_json::json;
+
 use super::{AdmissionPlugin, MutationRequest};
 use crate::object::{finalizers, metadata_mut};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
-use serde_json::json;
 
 const PROTECTION_FINALIZERS: [(&str, &str); 2] = [
     ("persistentvolumes", "kubernetes.io/pv-protection"),

@@ -1,8 +1,9 @@
 //! Evaluates RBAC roles and bindings, and prevents users from granting permissions that they do not have.
 
+use serde_json::{Value, json};
+
 use crate::authorization::{AuthorizationData, RequestAttributes, User};
 use crate::object::{array_at, object_name, str_at};
-use serde_json::{Value, json};
 
 pub(crate) const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 

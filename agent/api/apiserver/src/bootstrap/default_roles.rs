@@ -1,5 +1,8 @@
 //! Creates the default RBAC roles and bindings.
 
+use serde_json::{Value, json};
+use store::CommitError;
+
 use super::stored_roles::{
     StoredRbacObjects, aggregate_stored_roles, load_rbac_objects, rbac_descriptor, write_rbac_objects,
 };
@@ -8,8 +11,6 @@ use crate::authorization::{RBAC_GROUP, rbac};
 use crate::object::{array_at, ensure_map, map_field_mut, metadata_mut, object_name};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, storage_key};
-use serde_json::{Value, json};
-use store::CommitError;
 
 /// How often an update of the roles is retried if they change in the meantime.
 const MAX_UPDATE_ATTEMPTS: usize = 16;

@@ -1,14 +1,15 @@
 //! Creates an APIService for each group version of the built-in APIs, as upstream does: tools list them to
 //! find out which APIs exist. A controller creates those of custom resources.
 
+use resources::KindDescriptor;
+use serde_json::{Value, json};
+use store::{CommitError, KvWrite, Precondition, Txn};
+
 use super::{ApiBootstrapError, with_new_metadata};
 use crate::http::discovery;
 use crate::object::timestamp_after;
 use crate::status::{Result, Status};
 use crate::storage::{APISERVICE_GROUP, APISERVICE_PLURAL, ObjectStorage, encode_object, storage_key};
-use resources::KindDescriptor;
-use serde_json::{Value, json};
-use store::{CommitError, KvWrite, Precondition, Txn};
 
 /// Upstream's label for APIServices that the API server creates when it starts.
 const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";

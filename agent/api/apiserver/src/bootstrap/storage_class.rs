@@ -1,10 +1,11 @@
 //! Creates the default StorageClass.
 
+use resources::rules::storage::{LEGACY_PROVISIONER, LOCAL_PATH_CLASS, LOCAL_PATH_PROVISIONER};
+use serde_json::{Value, json};
+
 use super::{ApiBootstrapError, ensure_object, update_object};
 use crate::object::object_name;
 use crate::verbs::ResourceVerbs;
-use resources::storage::{LEGACY_PROVISIONER, LOCAL_PATH_CLASS, LOCAL_PATH_PROVISIONER};
-use serde_json::{Value, json};
 
 const STORAGE_GROUP: &str = "storage.k8s.io";
 const STORAGE_CLASSES: &str = "storageclasses";

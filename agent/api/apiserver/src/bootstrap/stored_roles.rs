@@ -3,16 +3,18 @@
 //! A controller aggregates later changes. The server cannot wait for it when it starts, because it authorizes
 //! requests immediately.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use resources::KindDescriptor;
+use resources::selectors::label_selector::Selector;
+use serde_json::Value;
+use store::{CommitError, KvRecord, KvWrite, Precondition, Txn};
+
 use crate::authorization::RBAC_GROUP;
 use crate::object::{array_at, str_at};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, decode_record, encode_object, storage_prefix};
-use resources::KindDescriptor;
-use resources::label_selector::Selector;
-use serde_json::Value;
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use store::{CommitError, KvRecord, KvWrite, Precondition, Txn};
 
 /// Stored roles and bindings by key, with their revision; `None` for new ones.
 pub(super) type StoredRbacObjects = BTreeMap<String, (Option<u64>, Value)>;

@@ -15,7 +15,7 @@ pub(super) use event::{AUDIT_ID_HEADER, audit_attributes, audit_id};
 pub use log::AuditLogLimits;
 pub use policy::{AuditPolicy, AuditPolicyError};
 
-use super::request_body;
+use super::encoding::request_body;
 use super::route::Route;
 use crate::authorization::User;
 use crate::object::{self, str_at};

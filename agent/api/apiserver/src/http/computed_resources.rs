@@ -1,17 +1,19 @@
 //! Objects that are computed on request: node and pod metrics (metrics.k8s.io), and ComponentStatus.
 
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use resources::KindDescriptor;
+use serde_json::{Value, json};
+
+use super::forwarding::kubelet_proxy::KubeletProxy;
 use super::health::HealthChecks;
-use super::kubelet_proxy::KubeletProxy;
 use crate::object::{self, array_at, object_name, str_at};
 use crate::request::{QueryParams, RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
 use crate::verbs::{ResourceVerbs, SelectionPredicate};
-use futures::{FutureExt, StreamExt};
-use resources::KindDescriptor;
-use serde_json::{Value, json};
-use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Maximum duration of a request to a kubelet. Nodes whose kubelet takes longer are left out.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(5);

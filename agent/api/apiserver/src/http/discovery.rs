@@ -1,16 +1,18 @@
 //! Discovery: tells clients the served groups, versions and resources, in the legacy and the aggregated
 //! format, and the server's version.
 
-use super::proxy;
-use crate::config::ApiServerConfig;
-use crate::storage::REVIEWS;
+use std::cmp::Reverse;
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use resources::{KindDescriptor, Subresource};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use std::cmp::Reverse;
-use std::sync::Arc;
+
+use super::forwarding::proxy;
+use crate::config::ApiServerConfig;
+use crate::storage::REVIEWS;
 
 /// The media type of aggregated discovery since Kubernetes 1.30.
 pub(super) const AGGREGATED_DISCOVERY_V2: &str =

@@ -1,14 +1,16 @@
 //! The health endpoints `/healthz`, `/livez` and `/readyz`.
 
-use super::response_format::text_response;
-use crate::request::QueryParams;
-use crate::status::{Result, Status};
-use axum::body::Body;
-use http::{HeaderValue, Response, StatusCode, header};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::body::Body;
+use http::{HeaderValue, Response, StatusCode, header};
 use tokio::sync::watch;
+
+use super::encoding::response_format::text_response;
+use crate::request::QueryParams;
+use crate::status::{Result, Status};
 
 /// A check of `/readyz` whose result the API server does not know itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,16 +1,18 @@
 //! Serves `/metrics` in Prometheus' text format, with upstream's metric names.
 
-use super::route::Route;
-use crate::config::ApiServerConfig;
-use crate::request::QueryParams;
-use crate::storage::{ObjectStorage, storage_prefix};
-use axum::body::Body;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use resources::CowStr;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+
+use axum::body::Body;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use resources::CowStr;
+
+use super::route::Route;
+use crate::config::ApiServerConfig;
+use crate::request::QueryParams;
+use crate::storage::{ObjectStorage, storage_prefix};
 
 /// Upper bounds of the histogram of request durations in seconds, the same as upstream's.
 const DURATION_BUCKETS: [f64; 23] = [

@@ -4,9 +4,9 @@
 mod descriptions;
 mod documents;
 
-use super::body_chunks::{ReaderChunks, body_from_chunks};
 use super::discovery::{ServedKinds, group_versions, kinds_of_version};
-use super::response_format::header_str;
+use super::encoding::body_chunks::{ReaderChunks, body_from_chunks};
+use super::encoding::response_format::header_str;
 use crate::status::{Result, Status};
 use axum::body::Body;
 use bytes::{Buf, Bytes};
@@ -15,7 +15,8 @@ use flate2::Compression;
 use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use resources::{KindDescriptor, openapi};
+use resources::KindDescriptor;
+use resources::schema::openapi;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

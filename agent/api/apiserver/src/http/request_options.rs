@@ -1,11 +1,12 @@
 //! Reads the options of writes from the query and the headers of a request.
 
-use super::response_format::header_str;
+use http::{HeaderMap, header};
+
+use super::encoding::response_format::header_str;
 use crate::authorization::User;
 use crate::request::{FieldOwnership, FieldValidation, QueryParams, RequestContext};
 use crate::status::{Result, Status};
 use crate::verbs::PatchType;
-use http::{HeaderMap, header};
 
 /// Maximum length of a field manager's name in bytes, the same as upstream's.
 const MAX_FIELD_MANAGER_LENGTH: usize = 128;

@@ -1,14 +1,16 @@
 //! The tracing span of a request. It is at debug level, so that it costs nothing at the usual level.
 
-use super::audit::audit_attributes;
-use super::route::Route;
-use crate::authorization::User;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use axum::body::{Body, Bytes, HttpBody};
 use http::{Request, Response};
 use hyper::body::{Frame, SizeHint};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use tracing::{Level, Span};
+
+use super::audit::audit_attributes;
+use super::route::Route;
+use crate::authorization::User;
 
 /// Returns the span of a request. `user` is `None` if authentication failed.
 pub(super) fn request_span(request: &Request<Body>, route: &Route, user: Option<&User>, id: &str) -> Span {

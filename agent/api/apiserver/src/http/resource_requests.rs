@@ -1,15 +1,23 @@
 //! Answers requests for the objects of all kinds: reads their bodies, calls their verb, and encodes the
 //! result.
 
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode};
+use resources::{KindDescriptor, Subresource};
+use serde_json::{Value, json};
+
 use super::RequestHandler;
 use super::audit::AuditTrail;
-use super::raw_list::RawList;
-use super::request_body;
+use super::encoding::raw_list::RawList;
+use super::encoding::request_body;
+use super::encoding::response_format::{ResponseEncoding, ResponseFormat};
+use super::encoding::responses::add_warning_headers;
+use super::encoding::watch_response::watch_response;
+use super::encoding::websocket;
 use super::request_options::{read_patch_options, read_write_options};
-use super::response_format::{ResponseEncoding, ResponseFormat};
-use super::responses::add_warning_headers;
-use super::watch_response::watch_response;
-use super::websocket;
 use crate::authorization::{RequestAttributes, User};
 use crate::object::{metadata_mut, str_at};
 use crate::request::{QueryParams, RequestContext, ResourceTarget, record_change};
@@ -18,12 +26,6 @@ use crate::verbs::{
     DeleteOptions, PatchType, RecordList, SelectionPredicate, check_fields, check_object_identity,
     report_unknown_fields,
 };
-use axum::body::Body;
-use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode};
-use resources::{KindDescriptor, Subresource};
-use serde_json::{Value, json};
-use std::sync::Arc;
 
 /// Returns the warning for a new object of a kind that no controller handles.
 fn no_controller_warning(kind: &KindDescriptor) -> Option<String> {

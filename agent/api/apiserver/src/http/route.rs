@@ -1,11 +1,13 @@
 //! Finds what the path of a request addresses.
 
-use crate::request::ResourceTarget;
-use crate::storage::{REVIEWS, ReviewKind};
-use http::Uri;
-use resources::{KindDescriptor, percent_decode};
 use std::borrow::Cow;
 use std::sync::Arc;
+
+use http::Uri;
+use resources::{KindDescriptor, percent_decode};
+
+use crate::request::ResourceTarget;
+use crate::storage::{REVIEWS, ReviewKind};
 
 /// What the path of a request addresses.
 #[derive(Clone)]

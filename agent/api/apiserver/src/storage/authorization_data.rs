@@ -1,9 +1,10 @@
 //! Reads the objects on which authorization depends: roles, their bindings and pods.
 
+use serde_json::Value;
+
 use super::{ObjectStorage, storage_prefix};
 use crate::authorization::{AuthorizationData, RBAC_GROUP, pod_references_object};
 use crate::object::{array_at, str_at};
-use serde_json::Value;
 
 impl AuthorizationData for ObjectStorage {
     fn get_pod(&self, namespace: &str, name: &str) -> Option<Value> {

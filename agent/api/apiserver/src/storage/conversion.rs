@@ -3,18 +3,20 @@
 //! Each object is stored in the version that was the storage version when it was written, and returned in the
 //! version that a client requests. Kinds without a webhook are converted by their `KindDescriptor`.
 
-use super::ObjectStorage;
-use super::record::encode_object;
-use crate::object::{metadata_mut, new_uid, str_at};
-use crate::status::{Result, Status, describe_error};
+use std::borrow::Cow;
+use std::time::Duration;
+
 use bytes::Bytes;
 use resources::KindDescriptor;
 use resources::custom::conversion;
 use serde::Deserialize;
 use serde_json::Value;
-use std::borrow::Cow;
-use std::time::Duration;
 use store::KvRecord;
+
+use super::ObjectStorage;
+use super::record::encode_object;
+use crate::object::{metadata_mut, new_uid, str_at};
+use crate::status::{Result, Status, describe_error};
 
 const CONVERSION_BATCH_SIZE: usize = 500;
 const WEBHOOK_TIMEOUT_SECONDS: u64 = 30;

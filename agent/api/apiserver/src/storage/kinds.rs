@@ -3,18 +3,20 @@
 //! CustomResourceDefinitions are read from the store for each request, so every leader serves a new kind
 //! immediately. Parsed definitions are cached until they change.
 
+use std::sync::Arc;
+
+use resources::custom::{self, CRD_GROUP, CRD_PLURAL};
+use resources::encoding::field_mask::FieldMask;
+use resources::{KindDescriptor, find_builtin_by_resource};
+use serde_json::Value;
+use store::{KvRecord, KvWrite, Precondition};
+
 use super::ObjectStorage;
 use super::record::{storage_key, storage_prefix};
 use super::record_cache::RecordCache;
 use super::review_kinds::REVIEWS;
 use crate::object::timestamp_after;
 use crate::status::{Result, Status};
-use resources::custom::{self, CRD_GROUP, CRD_PLURAL};
-use resources::field_mask::FieldMask;
-use resources::{KindDescriptor, find_builtin_by_resource};
-use serde_json::Value;
-use std::sync::Arc;
-use store::{KvRecord, KvWrite, Precondition};
 
 pub(crate) const APISERVICE_GROUP: &str = "apiregistration.k8s.io";
 pub(crate) const APISERVICE_PLURAL: &str = "apiservices";

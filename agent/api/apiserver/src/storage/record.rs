@@ -1,14 +1,16 @@
 //! The stored form of objects: their keys, and their JSON without `resourceVersion`.
 
-use crate::object::{metadata_mut, set_resource_version};
-use crate::status::{Result, Status};
+use std::io::Write;
+
 use bytes::Bytes;
 use resources::KindDescriptor;
-use resources::object_text::{metadata_offset, metadata_text};
+use resources::encoding::object_text::{metadata_offset, metadata_text};
 use resources::table::{META_API_VERSION, to_partial_object_metadata};
 use serde_json::Value;
-use std::io::Write;
 use store::{KvRecord, Revision};
+
+use crate::object::{metadata_mut, set_resource_version};
+use crate::status::{Result, Status};
 
 /// The first bytes of a value that could not be decrypted.
 const ENCRYPTED_VALUE_PREFIX: &[u8] = b"bramble:encrypted:";

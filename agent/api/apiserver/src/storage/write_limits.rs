@@ -1,10 +1,12 @@
 //! Refuses writes when a store has reached its quota or the disks are full. Deletions continue, and so do the
 //! writes that keep nodes and running applications alive.
 
-use crate::request::RequestContext;
 use std::sync::{Mutex, PoisonError};
+
 use store::{CommitError, DiskSpace, Kv, KvWrite, Revision, StoreSpace, Txn, record_size};
 use tokio::sync::Semaphore;
+
+use crate::request::RequestContext;
 
 /// The user of the controllers and the scheduler.
 pub const CONTROLLER_USER: &str = "system:bramble";

@@ -1,5 +1,9 @@
 //! Server-side apply.
 
+use resources::Subresource;
+use resources::apply::{self, ApplyError};
+use serde_json::Value;
+
 use super::ResourceVerbs;
 use super::field_validation::{remove_unknown_fields, unreadable_object};
 use super::managed_fields::{apply_error_status, with_field_manager};
@@ -8,9 +12,6 @@ use crate::authorization::{RequestAttributes, check_privilege_escalation, ensure
 use crate::object::{ensure_map, metadata_mut, object_name, str_at};
 use crate::request::{FieldOwnership, RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
-use resources::Subresource;
-use resources::apply::{self, ApplyError};
-use serde_json::Value;
 
 /// How often an apply is retried if the object is created or deleted between lookup and write.
 const MAX_APPLY_ATTEMPTS: usize = 8;

@@ -1,9 +1,10 @@
 //! The fields of CertificateSigningRequests that belong to the server, to approvers or to signers.
 
-use crate::authorization::User;
-use crate::object::{array_at, ensure_map, map_field_mut, str_at, timestamp_after};
 use resources::KindDescriptor;
 use serde_json::{Value, json};
+
+use crate::authorization::User;
+use crate::object::{array_at, ensure_map, map_field_mut, str_at, timestamp_after};
 
 const APPROVAL_CONDITION_TYPES: [&str; 2] = ["Approved", "Denied"];
 

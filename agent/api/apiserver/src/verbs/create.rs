@@ -1,5 +1,9 @@
 //! The verb create.
 
+use resources::KindDescriptor;
+use serde_json::Value;
+use store::{CommitError, KvRecord, KvWrite, Precondition};
+
 use super::ResourceVerbs;
 use super::certificate_requests::{is_certificate_signing_request, set_requesting_user};
 use super::managed_fields::{set_managed_fields, track_created_fields};
@@ -10,9 +14,6 @@ use crate::object::{generate_name, metadata_mut, object_name, set_resource_versi
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
 use crate::storage::{WriteKind, storage_key};
-use resources::KindDescriptor;
-use serde_json::Value;
-use store::{CommitError, KvRecord, KvWrite, Precondition};
 
 /// How often a write is retried if another request changes the same keys.
 const MAX_CREATE_ATTEMPTS: usize = 64;

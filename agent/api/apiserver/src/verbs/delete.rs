@@ -1,5 +1,9 @@
 //! The verbs delete and deletecollection, with preconditions, grace periods and finalizers.
 
+use resources::{KindDescriptor, Subresource};
+use serde_json::{Value, json};
+use store::{CommitError, KvWrite, Precondition};
+
 use super::ResourceVerbs;
 use super::list::RecordList;
 use super::selection::SelectionPredicate;
@@ -10,9 +14,6 @@ use crate::processing_budget::ProcessingBudget;
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{self, Result, Status};
 use crate::storage::{WriteKind, decode_record, is_custom_resource_definition};
-use resources::{KindDescriptor, Subresource};
-use serde_json::{Value, json};
-use store::{CommitError, KvWrite, Precondition};
 
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 const ORPHAN_FINALIZER: &str = "orphan";

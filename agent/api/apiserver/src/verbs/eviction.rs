@@ -1,15 +1,16 @@
 //! Eviction: deletes a pod only if its PodDisruptionBudget allows that.
 
+use jiff::Timestamp;
+use resources::selectors::label_selector::Selector;
+use resources::{DISRUPTION_TARGET, Disruption};
+use serde_json::{Value, json};
+
 use super::server_fields::ObjectPart;
 use super::{DeleteOptions, ResourceVerbs};
 use crate::admission::AdmissionOperation;
 use crate::object::{self, array_at, map_field_mut, str_at};
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
-use jiff::Timestamp;
-use resources::label_selector::Selector;
-use resources::{DISRUPTION_TARGET, Disruption};
-use serde_json::{Value, json};
 
 /// Group, version and kind of the object that a client sends to evict a pod.
 const EVICTION_GVK: [&str; 3] = ["policy", "v1", "Eviction"];

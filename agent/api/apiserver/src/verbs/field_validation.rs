@@ -1,9 +1,10 @@
 //! Removes unknown fields from objects and reports them, as the parameter `fieldValidation` demands.
 
-use crate::request::{FieldValidation, RequestContext};
-use crate::status::{Result, Status};
 use resources::{KindDescriptor, StatusCause};
 use serde_json::Value;
+
+use crate::request::{FieldValidation, RequestContext};
+use crate::status::{Result, Status};
 
 /// Maximum number of bytes of an invalid patched object that an error message quotes.
 const MAX_QUOTED_BYTES: usize = 4096;

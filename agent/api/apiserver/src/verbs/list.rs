@@ -1,5 +1,13 @@
 //! The verbs get and list.
 
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use resources::KindDescriptor;
+use serde_json::{Value, json};
+use store::{Kv, KvRecord, KvWrite, Precondition, RecordPage, Revision, Txn};
+
 use super::ResourceVerbs;
 use super::selection::SelectionPredicate;
 use crate::object;
@@ -7,12 +15,6 @@ use crate::processing_budget::ProcessingBudget;
 use crate::request::{QueryParams, RequestContext, ResourceTarget, ResourceVersionMatch};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, decode_record, storage_prefix};
-use base64::Engine as _;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use resources::KindDescriptor;
-use serde_json::{Value, json};
-use std::sync::Arc;
-use store::{Kv, KvRecord, KvWrite, Precondition, RecordPage, Revision, Txn};
 
 /// How many records a paged list with selectors reads at once.
 const FILTERED_LIST_CHUNK: usize = 500;

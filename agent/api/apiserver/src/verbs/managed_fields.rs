@@ -1,14 +1,16 @@
 //! Records in `metadata.managedFields` which field manager set which fields.
 
+use std::collections::BTreeSet;
+
+use resources::KindDescriptor;
+use resources::apply::{self, ApplyError, FieldManager};
+use serde_json::Value;
+
 use super::ResourceVerbs;
 use crate::object::{self, metadata_mut, object_name, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
 use crate::storage::needs_conversion;
-use resources::KindDescriptor;
-use resources::apply::{self, ApplyError, FieldManager};
-use serde_json::Value;
-use std::collections::BTreeSet;
 
 /// Calls a function with the field manager, API version and time of this write.
 pub(super) fn with_field_manager<T>(

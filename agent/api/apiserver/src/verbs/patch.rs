@@ -1,6 +1,10 @@
 //! Patches objects with a JSON patch, merge patch or strategic merge patch. Server-side apply is in
 //! `apply`.
 
+use resources::KindDescriptor;
+use resources::patch::PatchError;
+use serde_json::Value;
+
 use super::ResourceVerbs;
 use super::field_validation::check_patched_fields;
 use super::server_fields::{ObjectPart, check_object_identity};
@@ -8,9 +12,6 @@ use crate::authorization::check_privilege_escalation;
 use crate::object::{metadata_mut, str_at};
 use crate::request::RequestContext;
 use crate::status::{Result, Status};
-use resources::KindDescriptor;
-use resources::patch::PatchError;
-use serde_json::Value;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PatchType {

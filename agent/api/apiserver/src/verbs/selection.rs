@@ -1,13 +1,14 @@
 //! Selects objects by labels and fields.
 
+use resources::encoding::field_mask::FieldMask;
+use resources::selectors::field_selector::FieldSelector;
+use resources::selectors::label_selector::Selector;
+use resources::{KindDescriptor, value_at};
+use store::KvRecord;
+
 use crate::request::QueryParams;
 use crate::status::{Result, Status};
 use crate::storage::{decode_record, is_stored_as_served};
-use resources::field_mask::FieldMask;
-use resources::field_selector::FieldSelector;
-use resources::label_selector::Selector;
-use resources::{KindDescriptor, value_at};
-use store::KvRecord;
 
 /// The label and field selectors of a request.
 #[derive(Clone, Debug, Default)]

@@ -1,12 +1,13 @@
 //! The fields of objects that belong to the server, and the parts that the subresources of an object can
 //! change.
 
+use resources::{KindDescriptor, StatusCause, Subresource};
+use serde_json::Value;
+
 use super::certificate_requests::{keep_only_condition_changes, restore_approval_conditions};
 use crate::object::{self, finalizers, is_deleting, metadata_mut, object_name, str_at};
 use crate::request::ResourceTarget;
 use crate::status::{Result, Status};
-use resources::{KindDescriptor, StatusCause, Subresource};
-use serde_json::Value;
 
 /// The part of an object that an update may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,12 @@
 //! Completes the fields `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` of a Service. Clients can leave out any of them, and
 //! older clients know only `clusterIP`.
 
-use crate::object::{self, array_at, str_at};
+use std::net::IpAddr;
+
 use resources::{StatusCause, ip_family};
 use serde_json::{Value, json};
-use std::net::IpAddr;
+
+use crate::object::{self, array_at, str_at};
 
 const SINGLE_STACK: &str = "SingleStack";
 const PREFER_DUAL_STACK: &str = "PreferDualStack";

@@ -3,19 +3,21 @@
 //! Each allocation is a key in the store that is written in the same transaction as the Service. If two
 //! writers choose the same value, one transaction fails, and that writer chooses again.
 
-use super::service_addresses::{assign_ip_families, sync_cluster_ip};
-use crate::object::{self, array_at, str_at};
-use crate::status::{Result, Status};
-use crate::storage::ObjectStorage;
-use ipnet::IpNet;
-use rand::seq::IndexedRandom;
-use resources::{KindDescriptor, StatusCause, ip_family};
-use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+
+use ipnet::IpNet;
+use rand::seq::IndexedRandom;
+use resources::{KindDescriptor, StatusCause, ip_family};
+use serde_json::{Value, json};
 use store::{KvWrite, Precondition};
+
+use super::service_addresses::{assign_ip_families, sync_cluster_ip};
+use crate::object::{self, array_at, str_at};
+use crate::status::{Result, Status};
+use crate::storage::ObjectStorage;
 
 const CLUSTER_IP_PREFIX: &str = "/bramble/allocations/clusterips/";
 const NODE_PORT_PREFIX: &str = "/bramble/allocations/nodeports/";

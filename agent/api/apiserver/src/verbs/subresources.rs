@@ -1,5 +1,10 @@
 //! The subresources `scale`, `binding`, `token` and `finalize`.
 
+use resources::KindDescriptor;
+use resources::selectors::label_selector::Selector;
+use serde_json::{Value, json};
+use store::{CommitError, KvWrite, Precondition};
+
 use super::ResourceVerbs;
 use super::server_fields::ObjectPart;
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
@@ -7,10 +12,6 @@ use crate::object::{self, str_at};
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
 use crate::storage::{WriteKind, decode_record, encode_object};
-use resources::KindDescriptor;
-use resources::label_selector::Selector;
-use serde_json::{Value, json};
-use store::{CommitError, KvWrite, Precondition};
 
 /// How often the assignment of a pod to a node is retried if the pod changes in the meantime.
 const MAX_BIND_ATTEMPTS: usize = 64;

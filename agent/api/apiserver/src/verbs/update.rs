@@ -1,5 +1,11 @@
 //! The verb update, and the write that all changes of existing objects share.
 
+use std::borrow::Cow;
+
+use resources::StatusCause;
+use serde_json::Value;
+use store::{CommitError, KvWrite, Precondition};
+
 use super::ResourceVerbs;
 use super::managed_fields::{revert_timestamp_only_change, set_managed_fields, track_updated_fields};
 use super::server_fields::{ObjectPart, check_object_identity, is_ready_to_remove, prepare_for_update};
@@ -10,10 +16,6 @@ use crate::object::{is_deleting, metadata_mut, set_resource_version, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
 use crate::storage::{WriteKind, decode_record, stored_api_version};
-use resources::StatusCause;
-use serde_json::Value;
-use std::borrow::Cow;
-use store::{CommitError, KvWrite, Precondition};
 
 /// How often an update is retried if another request changes the same keys.
 const MAX_UPDATE_ATTEMPTS: usize = 64;
@@ -70,7 +72,7 @@ impl ResourceVerbs {
             kind.set_defaults(&mut old);
             self.admission.authorize_update(context, &old)?;
             let mut new = make(&old)?;
-            resources::normalization::restore_stored_zeros(&old, &mut new);
+            resources::validation::normalization::restore_stored_zeros(&old, &mut new);
             let managed_fields = metadata_mut(&mut new).remove("managedFields");
             prepare_for_update(kind, part, &old, &mut new)?;
             managed_fields.into_iter().for_each(|fields| set_managed_fields(&mut new, fields));
@@ -155,7 +157,7 @@ impl ResourceVerbs {
             check_object_identity(target, &mut new_object)?;
             metadata_mut(&mut new_object).remove("managedFields");
             // Webhooks and policies omit fields whose value is zero, so these are restored.
-            resources::normalization::restore_stored_zeros(old, &mut new_object);
+            resources::validation::normalization::restore_stored_zeros(old, &mut new_object);
             prepare_for_update(kind, part, old, &mut new_object)?;
             if let Some(fields) = old_object["metadata"].get("managedFields") {
                 set_managed_fields(&mut new_object, fields.clone());

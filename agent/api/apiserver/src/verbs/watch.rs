@@ -1,14 +1,16 @@
 //! The verb watch: follows the changes of a collection.
 
+use std::sync::Arc;
+
+use resources::KindDescriptor;
+use store::{KvEvent, KvRecord, Revision, Watch};
+
 use super::ResourceVerbs;
 use super::selection::SelectionPredicate;
 use crate::processing_budget::ProcessingBudget;
 use crate::request::ResourceTarget;
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, needs_conversion, storage_prefix};
-use resources::KindDescriptor;
-use std::sync::Arc;
-use store::{KvEvent, KvRecord, Revision, Watch};
 
 /// The first event of a watch.
 #[derive(Clone, Copy, Debug)]

@@ -1,11 +1,13 @@
 //! Resolves a service's port to the pods behind it. Every node has a route to pods, so webhooks are reachable
 //! even if this node runs no service proxy.
 
-use super::{OutboundError, resolve_host};
-use crate::object::{array_at, str_at};
+use std::net::{IpAddr, SocketAddr};
+
 use rand::seq::SliceRandom;
 use serde_json::Value;
-use std::net::{IpAddr, SocketAddr};
+
+use super::{OutboundError, resolve_host};
+use crate::object::{array_at, str_at};
 
 /// Reads the stored objects that lead from a service to its pods.
 pub(crate) trait ServiceObjects: Sync {

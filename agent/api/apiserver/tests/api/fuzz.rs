@@ -239,7 +239,7 @@ fn damaged_objects_cause_no_internal_error() {
         let mut sample = sample.clone();
         damages.iter().for_each(|damage| damage_json_value(&mut sample, damage));
         let (media_type, body) = if is_yaml {
-            ("application/yaml", resources::yaml::write_document(&sample).unwrap_or_default())
+            ("application/yaml", resources::encoding::yaml::write_document(&sample).unwrap_or_default())
         } else {
             ("application/json", sample.to_string())
         };
@@ -312,7 +312,7 @@ fn damaged_bytes_cause_no_internal_error() {
             &json_string_field(&object, "apiVersion"),
             &json_string_field(&object, "kind"),
         ) {
-            let yaml = resources::yaml::write_document(&object).unwrap();
+            let yaml = resources::encoding::yaml::write_document(&object).unwrap();
             let path = collection_path(kind);
             bodies.push((
                 path.clone(),

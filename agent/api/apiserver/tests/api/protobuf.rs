@@ -2,7 +2,7 @@
 
 use super::*;
 use axum::body::Bytes;
-use resources::protobuf::decode_object;
+use resources::encoding::protobuf::decode_object;
 
 const PROTOBUF_MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 const PROTOBUF_OR_JSON: &str = "application/vnd.kubernetes.protobuf,application/json";

@@ -2,11 +2,11 @@
 
 use super::*;
 use api_client::ResourceApi;
+use api_client::watch::ListWatch;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
-use list_watch::ListWatch;
 
 /// Reads the events of an open watch.
 pub(super) struct WatchReader {

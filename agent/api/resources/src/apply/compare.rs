@@ -1,9 +1,11 @@
 //! Lists the fields of an object, compares two objects, and validates an applied object against its schema.
 
+use std::collections::HashMap;
+
+use serde_json::{Map, Value};
+
 use super::field_set::{FieldSet, field_path_element};
 use super::merge_schema::{MergeSchema, MergeType};
-use serde_json::{Map, Value};
-use std::collections::HashMap;
 
 /// The fields that differ between two states of an object.
 #[derive(Debug, Default)]

@@ -1,9 +1,10 @@
 //! Builds the object that Go encodes for a kind whose fields are all unset: it contains the structs that are
 //! not pointers, and lists without `omitempty`.
 
-use crate::json::{JsonObject, str_at};
-use crate::schema::{FieldPresence, StructuralSchema, ValueType, builtin};
 use serde_json::Value;
+
+use crate::encoding::json::{JsonObject, str_at};
+use crate::schema::{FieldPresence, StructuralSchema, ValueType, builtin};
 
 /// Returns the empty object of the same kind as `object`; `{}` for kinds that are not built in.
 pub fn empty_object_of_kind(object: &Value) -> Value {

@@ -1,11 +1,12 @@
 //! Updates `metadata.managedFields` on every write, and detects conflicts between managers.
 
+use serde_json::{Value, json};
+
 use super::compare::{collect_fields, compare_objects, validate_value};
 use super::empty_object;
 use super::field_set::FieldSet;
 use super::merge::{merge_values, remove_field_set};
 use super::merge_schema::MergeSchema;
-use serde_json::{Value, json};
 
 pub use super::field_set::format_field_path;
 

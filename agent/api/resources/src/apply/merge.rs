@@ -1,10 +1,12 @@
 //! Merges an applied configuration into a live object, and removes sets of fields from it.
 
+use std::collections::HashMap;
+
+use serde_json::{Map, Value};
+
 use super::compare::{items_by_path_element, keyed_item_path_element, value_path_element};
 use super::field_set::{FieldSet, field_path_element};
 use super::merge_schema::{MergeSchema, MergeType};
-use serde_json::{Map, Value};
-use std::collections::HashMap;
 
 /// Returns the live value with all applied fields. Fields that are only in the live value stay.
 pub(super) fn merge_values(schema: MergeSchema<'_>, live: &Value, applied: &Value) -> Value {

@@ -1,7 +1,8 @@
 //! How server-side apply merges the values of a schema.
 
-use crate::schema::{AdditionalProperties, MergeStrategy, StructuralSchema, ValueType, builtin};
 use serde_json::Value;
+
+use crate::schema::{AdditionalProperties, MergeStrategy, StructuralSchema, ValueType, builtin};
 
 /// How server-side apply merges a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

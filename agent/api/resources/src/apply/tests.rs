@@ -1,9 +1,10 @@
 //! Tests server-side apply and `metadata.managedFields` with examples and with generated objects.
 
-use super::*;
-use crate::schema::StructuralSchema;
 use proptest::prelude::*;
 use serde_json::{Value, json};
+
+use super::*;
+use crate::schema::StructuralSchema;
 
 const T1: &str = "2026-11-24T15:00:00Z";
 const T2: &str = "2026-11-24T16:00:00Z";

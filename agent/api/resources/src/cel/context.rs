@@ -1,11 +1,13 @@
 //! The state that CEL functions share during an evaluation: the remaining cost and the compiled patterns.
 
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use regex::Regex;
+
 use super::CelError;
 use super::value::{CelValue, subtract_json_size};
 use crate::schema::SchemaPattern;
-use regex::Regex;
-use std::collections::HashMap;
-use std::rc::Rc;
 
 pub(super) type EvalResult<T> = std::result::Result<T, CelError>;
 

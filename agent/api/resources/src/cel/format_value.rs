@@ -1,8 +1,9 @@
 //! The string form of CEL values.
 
+use serde_json::Value;
+
 use super::time;
 use super::value::CelValue;
-use serde_json::Value;
 
 /// Maximum length in bytes of a string that a function returns.
 pub const MAX_STRING_LENGTH: usize = 1 << 20;

@@ -1,13 +1,15 @@
 //! Kubernetes' CEL functions for quantities, URLs, IP addresses and CIDRs.
 
-use super::CelError;
-use super::value::{CelUrl, CelValue, FunctionResult, evaluation_error};
-use crate::go_url::GoUrl;
-use crate::quantity::ResourceQuantity;
-use ipnet::IpNet;
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
+
+use ipnet::IpNet;
+
+use super::CelError;
+use super::value::{CelUrl, CelValue, FunctionResult, evaluation_error};
+use crate::values::go_url::GoUrl;
+use crate::values::quantity::ResourceQuantity;
 
 /// Parses an IP address. As upstream, refuses IPv4-mapped IPv6 addresses such as `::ffff:1.2.3.4`.
 fn parse_ip(text: &str) -> Result<IpAddr, CelError> {

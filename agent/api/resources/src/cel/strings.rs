@@ -1,12 +1,14 @@
 //! CEL functions for strings.
 
+use std::rc::Rc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+
 use super::context::EvaluationContext;
 use super::format_value::{MAX_STRING_LENGTH, format_value};
 use super::value::{CelValue, FunctionResult, evaluation_error, saturating_int};
 use super::{CelError, convert};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use std::rc::Rc;
 
 /// Calls a function or method for strings, or a type conversion.
 pub fn call_string_function<'v>(

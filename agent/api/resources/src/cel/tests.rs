@@ -1,9 +1,10 @@
 //! Tests of compiling and evaluating CEL expressions.
 
-use super::{CelError, CelProgram, CelValue, CostBudget};
-use crate::schema::StructuralSchema;
 use proptest::prelude::*;
 use serde_json::{Value, json};
+
+use super::{CelError, CelProgram, CelValue, CostBudget};
+use crate::schema::StructuralSchema;
 
 fn evaluate(text: &str, object: &Value) -> Result<String, String> {
     let program = CelProgram::compile(text, &[("self", None)]).map_err(|e| format!("compile: {e}"))?;

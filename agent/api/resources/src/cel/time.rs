@@ -1,8 +1,9 @@
 //! Parses and formats the timestamps and durations of CEL.
 
-use super::CelError;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+
+use super::CelError;
 
 pub const NANOS_PER_HOUR: i128 = 3_600_000_000_000;
 const DURATION_UNITS: [(&str, i128); 7] = [

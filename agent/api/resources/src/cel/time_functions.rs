@@ -1,10 +1,11 @@
 //! CEL functions for timestamps and durations.
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
 use super::CelError;
 use super::time::{NANOS_PER_HOUR, parse_duration, parse_timestamp};
 use super::value::{CelValue, FunctionResult, evaluation_error};
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
 
 pub fn add_duration<'v>(timestamp: Timestamp, nanos: i128) -> Result<CelValue<'v>, CelError> {
     let sum = timestamp.as_nanosecond().checked_add(nanos).and_then(|n| Timestamp::from_nanosecond(n).ok());

@@ -1,18 +1,20 @@
 //! Values in CEL expressions. JSON arrays and objects are borrowed together with their schema, not copied.
 
-use super::access_check::{AccessCheck, AccessCheckBuilder, AccessDecision, Authorizer};
-use super::{CelError, time};
-use crate::go_url::GoUrl;
-use crate::quantity::ResourceQuantity;
-use crate::schema::{MergeStrategy, StructuralSchema, ValueType};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use jiff::Timestamp;
-use serde_json::Value;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::net::IpAddr;
 use std::rc::Rc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::access_check::{AccessCheck, AccessCheckBuilder, AccessDecision, Authorizer};
+use super::{CelError, time};
+use crate::schema::{MergeStrategy, StructuralSchema, ValueType};
+use crate::values::go_url::GoUrl;
+use crate::values::quantity::ResourceQuantity;
 
 /// The value of a CEL expression.
 #[derive(Clone, Debug)]

@@ -1,11 +1,14 @@
 //! CEL functions for named formats (`format.dns1123Label().validate(x)`) and semantic versions.
 
-use super::CelError;
-use super::value::{CelValue, FunctionResult, evaluation_error, saturating_int};
-use crate::{custom, name_validation};
-use semver::Version;
 use std::cmp::Ordering;
 use std::rc::Rc;
+
+use semver::Version;
+
+use super::CelError;
+use super::value::{CelValue, FunctionResult, evaluation_error, saturating_int};
+use crate::custom;
+use crate::validation::names;
 
 /// Returns an error message for each violation of the format; empty if the string is valid.
 type FormatValidator = fn(&str) -> Vec<String>;
@@ -15,14 +18,14 @@ const NAMED_FORMATS: [(&str, FormatValidator); 13] = [
     ("byte", |text| validate_schema_format("byte", text, "invalid base64")),
     ("date", |text| validate_schema_format("date", text, "invalid date")),
     ("datetime", |text| validate_schema_format("datetime", text, "invalid datetime")),
-    ("dns1035Label", name_validation::validate_dns_1035_label),
-    ("dns1035LabelPrefix", |text| name_validation::validate_dns_1035_label(&complete_prefix(text))),
-    ("dns1123Label", name_validation::validate_dns_label),
-    ("dns1123LabelPrefix", |text| name_validation::validate_dns_label(&complete_prefix(text))),
-    ("dns1123Subdomain", name_validation::validate_dns_subdomain),
-    ("dns1123SubdomainPrefix", |text| name_validation::validate_dns_subdomain(&complete_prefix(text))),
-    ("labelValue", name_validation::validate_label_value),
-    ("qualifiedName", name_validation::validate_qualified_name),
+    ("dns1035Label", names::validate_dns_1035_label),
+    ("dns1035LabelPrefix", |text| names::validate_dns_1035_label(&complete_prefix(text))),
+    ("dns1123Label", names::validate_dns_label),
+    ("dns1123LabelPrefix", |text| names::validate_dns_label(&complete_prefix(text))),
+    ("dns1123Subdomain", names::validate_dns_subdomain),
+    ("dns1123SubdomainPrefix", |text| names::validate_dns_subdomain(&complete_prefix(text))),
+    ("labelValue", names::validate_label_value),
+    ("qualifiedName", names::validate_qualified_name),
     ("uri", |text| validate_schema_format("uri", text, "invalid URI")),
     ("uuid", |text| validate_schema_format("uuid", text, "does not match the UUID format")),
 ];

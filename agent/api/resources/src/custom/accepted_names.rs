@@ -1,7 +1,8 @@
 //! Updates the status of a CRD: accepted names, stored versions and conditions.
 
-use crate::json::{array_at, ensure_object, str_at};
 use serde_json::{Value, json};
+
+use crate::encoding::json::{array_at, ensure_object, str_at};
 
 /// Fields of `spec.names` that must be unique in an API group, and the reason that a conflict has in the
 /// condition.
@@ -89,7 +90,7 @@ fn is_condition_true(definition: &Value, kind: &str) -> bool {
 
 /// Sets a condition. `lastTransitionTime` only changes if the status does.
 fn set_condition(
-    status: &mut crate::json::JsonObject,
+    status: &mut crate::encoding::json::JsonObject,
     kind: &str,
     value: &str,
     reason: &str,

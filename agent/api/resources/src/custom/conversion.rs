@@ -1,10 +1,11 @@
 //! Requests to and responses from conversion webhooks, which convert custom resources between versions
 //! (`ConversionReview`).
 
-use crate::json::{array_at, object_at, str_at};
-use crate::kinds::webhook_configuration::REVIEW_VERSIONS;
-use crate::metadata;
 use serde_json::{Value, json};
+
+use crate::encoding::json::{array_at, object_at, str_at};
+use crate::kinds::webhook_configuration::REVIEW_VERSIONS;
+use crate::validation::metadata;
 
 /// Builds the request that asks a webhook (`spec.conversion.webhook` of a CRD) to convert objects to the API
 /// version `desired_version`.

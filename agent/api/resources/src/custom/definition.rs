@@ -1,18 +1,20 @@
 //! Defaults and validation of the kind CustomResourceDefinition.
 
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
 use super::{CRD_CLEANUP_FINALIZER, structural};
-use crate::field_rule::FieldRule;
-use crate::json::{
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{
     array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, object_mut, set_default, str_at,
 };
 use crate::kinds::webhook_configuration;
-use crate::status_causes::{
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, too_many_items,
     unsupported_value, validate_text,
 };
-use crate::{metadata, name_validation};
-use serde_json::Value;
-use std::collections::BTreeSet;
+use crate::validation::{metadata, names};
 
 const MAX_CRD_VERSIONS: usize = 32;
 const MAX_PRINTER_COLUMNS: usize = 64;
@@ -74,14 +76,14 @@ pub const CRD_RULES: &[FieldRule] = &[
     FieldRule::object(validate_crd_update),
 ];
 
-const DNS_LABELS: &[FieldRule] = &[FieldRule::text("", name_validation::validate_dns_1035_label)];
+const DNS_LABELS: &[FieldRule] = &[FieldRule::text("", names::validate_dns_1035_label)];
 
 fn validate_group(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
     let group = str_at(new, "/spec/group");
     if group.is_empty() {
         return;
     }
-    validate_text(group, "spec.group", name_validation::validate_dns_subdomain, causes);
+    validate_text(group, "spec.group", names::validate_dns_subdomain, causes);
     if !group.contains('.') {
         causes.push(invalid_value("spec.group", group, "should be a domain with at least one dot"));
     }
@@ -135,7 +137,7 @@ fn validate_conversion(conversion: &Value, causes: &mut StatusCauses) {
             causes.push(invalid_value(field_path, version, "duplicate version"));
             continue;
         }
-        validate_text(version, &field_path, name_validation::validate_dns_1035_label, causes);
+        validate_text(version, &field_path, names::validate_dns_1035_label, causes);
     }
     if versions.is_empty() {
         causes.push(required_value(REVIEW_VERSIONS_FIELD, ""));
@@ -157,7 +159,7 @@ fn validate_names(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
             causes.push(required_value(field_path, ""));
             continue;
         }
-        let messages = name_validation::validate_dns_1035_label(&name.to_lowercase());
+        let messages = names::validate_dns_1035_label(&name.to_lowercase());
         let is_mixed_case = field.ends_with("ind");
         causes.extend(messages.iter().map(|message| {
             let case = "may have mixed case, but should otherwise match: ";
@@ -168,7 +170,7 @@ fn validate_names(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
             )
         }));
         if !is_mixed_case && field != "listKind" && name != name.to_lowercase() {
-            validate_text(name, &field_path, name_validation::validate_dns_1035_label, causes);
+            validate_text(name, &field_path, names::validate_dns_1035_label, causes);
         }
     }
     let (kind, list_kind) = (str_at(new, "/spec/names/kind"), str_at(new, "/spec/names/listKind"));
@@ -193,7 +195,7 @@ fn validate_versions(new: &Value, causes: &mut StatusCauses) {
     let mut seen_names = BTreeSet::new();
     for (i, version) in versions.iter().enumerate() {
         let (name, field_path) = (str_at(version, "/name"), format!("spec.versions[{i}]"));
-        validate_text(name, &format!("{field_path}.name"), name_validation::validate_dns_1035_label, causes);
+        validate_text(name, &format!("{field_path}.name"), names::validate_dns_1035_label, causes);
         if !seen_names.insert(name) {
             causes.push(invalid_value("spec.versions", name, "must contain unique version names"));
         }

@@ -1,12 +1,14 @@
 //! The `format` of strings and numbers in schemas. As upstream, unknown formats are ignored.
 
-use crate::go_url::GoUrl;
-use crate::json::{array_at, object_at, str_at};
-use crate::name_validation;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::encoding::json::{array_at, object_at, str_at};
+use crate::validation::names;
+use crate::values::go_url::GoUrl;
 
 /// Maximum nesting of schemas that is searched.
 const MAX_SCHEMA_DEPTH: usize = 64;
@@ -90,8 +92,8 @@ pub fn has_format(format: &str, text: &str) -> bool {
         "hostname" => !text.is_empty() && text.len() <= 253 && text.split('.').all(is_host_label),
         "uri" => GoUrl::parse_request_uri(text).is_ok(),
         "hexcolor" => is_hex_color(text),
-        "k8s-short-name" => name_validation::validate_dns_label(text).is_empty(),
-        "k8s-long-name" => name_validation::validate_dns_subdomain(text).is_empty(),
+        "k8s-short-name" => names::validate_dns_label(text).is_empty(),
+        "k8s-long-name" => names::validate_dns_subdomain(text).is_empty(),
         _ => true,
     }
 }

@@ -1,8 +1,9 @@
 //! The OpenAPI schema of a custom resource: the schema from the CRD, with `apiVersion`, `kind` and
 //! `metadata`.
 
-use crate::KindDescriptor;
 use serde_json::{Value, json};
+
+use crate::KindDescriptor;
 
 const OBJECT_META_REF: &str = "#/components/schemas/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 

@@ -1,9 +1,11 @@
 //! `additionalPrinterColumns`: the columns that `kubectl get` shows for a custom resource.
 
-use super::json_path::JsonPath;
-use crate::json::{array_at, int_at, str_at};
-use crate::{CellContext, time};
 use serde_json::Value;
+
+use super::json_path::JsonPath;
+use crate::CellContext;
+use crate::encoding::json::{array_at, int_at, str_at};
+use crate::values::time;
 
 /// A table column whose cells are selected by a JSONPath.
 #[derive(Clone, Debug)]

@@ -1,10 +1,12 @@
 //! Removes fields that the schema of a custom resource does not declare.
 
-use crate::normalization::normalize_metadata;
-use crate::schema::{AdditionalProperties, StructuralSchema};
-use crate::status_causes::join_field_path;
-use serde_json::Value;
 use std::sync::LazyLock;
+
+use serde_json::Value;
+
+use crate::schema::{AdditionalProperties, StructuralSchema};
+use crate::validation::normalization::normalize_metadata;
+use crate::validation::status_causes::join_field_path;
 
 /// Maximum number of reported field paths.
 const MAX_UNKNOWN_PATHS: usize = 100;

@@ -1,11 +1,12 @@
 //! Reads a stored CustomResourceDefinition, but leaves the schemas as text: they can have hundreds of
 //! kilobytes, and most of them are never needed.
 
-use crate::json::JsonObject;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+
+use crate::encoding::json::JsonObject;
 
 #[derive(Deserialize)]
 struct DefinitionText<'d> {

@@ -1,16 +1,18 @@
 //! Validates the schema in a CRD. It must be structural: every field needs a type outside of `allOf`,
 //! `anyOf`, `oneOf` and `not`.
 
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value};
+
 use super::structural_completeness;
 use super::validate::validate_value;
 use super::validation_rules::{ValidationRules, validate_rule_definitions};
-use crate::json::{array_at, bool_at, object_at, str_at};
+use crate::encoding::json::{array_at, bool_at, object_at, str_at};
 use crate::schema::{SchemaPattern, StructuralSchema, ValueType};
-use crate::status_causes::{
+use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, push_path_segment, required_value, unsupported_value,
 };
-use serde_json::{Map, Value};
-use std::collections::BTreeSet;
 
 /// Maximum number of nodes in one schema.
 const MAX_SCHEMA_NODES: usize = 50_000;

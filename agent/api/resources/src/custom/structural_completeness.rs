@@ -1,9 +1,10 @@
 //! Checks that fields which `allOf`, `anyOf`, `oneOf` or `not` restrict are also declared outside of them.
 //! Otherwise, their type would be unknown.
 
-use crate::json::{array_at, object_at};
-use crate::status_causes::{StatusCauses, required_value};
 use serde_json::Value;
+
+use crate::encoding::json::{array_at, object_at};
+use crate::validation::status_causes::{StatusCauses, required_value};
 
 /// Maximum nesting that is checked. `validate_structural_schema` refuses deeper schemas.
 const MAX_SCHEMA_DEPTH: usize = 64;

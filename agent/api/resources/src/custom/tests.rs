@@ -1,10 +1,11 @@
 //! Property tests and examples for validating, pruning and defaulting custom resources.
 
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
 use super::validation_rules::ValidationRules;
 use super::{prune, structural, validate};
 use crate::schema::StructuralSchema;
-use proptest::prelude::*;
-use serde_json::{Value, json};
 
 /// Generates schemas, some of which are structural.
 fn any_schema() -> impl Strategy<Value = Value> {

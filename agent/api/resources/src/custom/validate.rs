@@ -1,17 +1,20 @@
 //! Validates custom resources against the schema in their CRD. The messages are upstream's.
 
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
+
+use serde_json::{Map, Value};
+
 use super::formats;
+use crate::StatusCause;
 use crate::schema::{
     AdditionalProperties, MergeStrategy, NumberBound, SchemaComposition, SchemaField, StructuralSchema,
     ValueConstraints, ValueType,
 };
-use crate::status_causes::{
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, invalid_value, required_value, too_many_items, unsupported_value,
 };
-use crate::{StatusCause, name_validation};
-use serde_json::{Map, Value};
-use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
 
 /// Maximum number of reported errors.
 const MAX_CAUSES: usize = 100;
@@ -180,7 +183,7 @@ impl ObjectValidator {
         let metadata_path = join_field_path(path, "metadata");
         let name = fields.get("metadata").and_then(|m| m["name"].as_str()).unwrap_or_default();
         if !name.is_empty() {
-            let messages = name_validation::validate_dns_subdomain(name);
+            let messages = names::validate_dns_subdomain(name);
             self.causes.extend(
                 messages
                     .iter()

@@ -1,13 +1,15 @@
 //! Compiles and evaluates `x-kubernetes-validations`, the CEL rules in the schema of a custom resource.
 
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
 use super::validate::{item_key, items_by_key};
 use crate::StatusCause;
 use crate::cel::{CelError, CelProgram, CelValue, CostBudget};
-use crate::json::{array_at, bool_at, object_at, str_at};
+use crate::encoding::json::{array_at, bool_at, object_at, str_at};
 use crate::schema::StructuralSchema;
-use crate::status_causes::{StatusCauses, invalid_value};
-use serde_json::Value;
-use std::collections::BTreeMap;
+use crate::validation::status_causes::{StatusCauses, invalid_value};
 
 /// Maximum number of rules at one schema node.
 const MAX_RULES: usize = 100;
@@ -150,7 +152,7 @@ pub(crate) fn validate_rule_definitions(
     }
     let rules_path = format!("{path}.x-kubernetes-validations");
     if rules.len() > MAX_RULES {
-        return vec![crate::status_causes::forbidden_field(
+        return vec![crate::validation::status_causes::forbidden_field(
             rules_path,
             &format!("there may be at most {MAX_RULES} rules"),
         )];
@@ -159,8 +161,10 @@ pub(crate) fn validate_rule_definitions(
     for (i, rule) in rules.iter().enumerate() {
         let rule_field_path = |field: &str| format!("{rules_path}[{i}].{field}");
         if str_at(rule, "/rule").trim().is_empty() {
-            causes
-                .push(crate::status_causes::required_value(rule_field_path("rule"), "rule is not specified"));
+            causes.push(crate::validation::status_causes::required_value(
+                rule_field_path("rule"),
+                "rule is not specified",
+            ));
             continue;
         }
         let error = match (ValidationRule::compile(&schema, rule), uncorrelatable_list) {
@@ -186,7 +190,11 @@ pub(crate) fn validate_rule_definitions(
             ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
         let reason = str_at(rule, "/reason");
         if !reason.is_empty() && !REASONS.contains(&reason) {
-            causes.push(crate::status_causes::unsupported_value(rule_field_path("reason"), reason, &REASONS));
+            causes.push(crate::validation::status_causes::unsupported_value(
+                rule_field_path("reason"),
+                reason,
+                &REASONS,
+            ));
         }
         let field_path = str_at(rule, "/fieldPath");
         if !field_path.is_empty() && !has_schema_path(source_schema, field_path) {

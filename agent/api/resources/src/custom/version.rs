@@ -1,19 +1,21 @@
 //! The rules of a custom kind in one API version.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use serde_json::Value;
+
 use super::printer_columns::{PrinterColumn, read_printer_columns};
 use super::validation_rules::ValidationRules;
 use super::{prune, validate};
 use crate::apply::MergeSchema;
-use crate::json::{JsonObject, array_at, bool_at, object_at, str_at};
-use crate::normalization::{SchemaViolations, normalize_metadata};
+use crate::describe::subresource::{CowStr, ScalePaths};
+use crate::encoding::json::{JsonObject, array_at, bool_at, object_at, str_at};
 use crate::schema::StructuralSchema;
-use crate::status_causes::{StatusCauses, validate_with_ratcheting};
-use crate::subresource::{CowStr, ScalePaths};
-use crate::{metadata, name_validation};
-use bytes::Bytes;
-use serde_json::Value;
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::OnceLock;
+use crate::validation::normalization::{SchemaViolations, normalize_metadata};
+use crate::validation::status_causes::{StatusCauses, validate_with_ratcheting};
+use crate::validation::{metadata, names};
 
 /// A version of a custom kind, with its schema and its other settings in the CRD.
 pub struct CustomResourceVersion {
@@ -91,7 +93,7 @@ impl CustomResourceVersion {
     /// errors.
     pub(crate) fn validate_object(&self, new: &Value, old: Option<&Value>) -> StatusCauses {
         let mut causes = validate_with_ratcheting(new, old, |new, old| {
-            metadata::validate_metadata(new, old, name_validation::validate_dns_subdomain)
+            metadata::validate_metadata(new, old, names::validate_dns_subdomain)
         });
         causes.extend(validate::validate_object(self.schema(), new, old));
         match &self.compiled_schema().validation_rules {

@@ -1,17 +1,19 @@
 //! ValidatingAdmissionPolicy, MutatingAdmissionPolicy and their bindings: defaults, validation and table
 //! columns.
 
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, string_column, text_cell};
 use crate::cel::CelProgram;
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, array_objects_mut, ensure_object, ensure_spec, set_default, str_at};
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, array_objects_mut, ensure_object, ensure_spec, set_default, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, too_many_items, validate_enum,
     validate_required_text,
 };
-use crate::{BuiltinKind, Subresource, TableColumn, name_validation};
-use serde_json::{Value, json};
+use crate::{BuiltinKind, Subresource, TableColumn};
 
 const ADMISSION_API_GROUP: &str = "admissionregistration.k8s.io";
 const MAX_POLICY_EXPRESSIONS: usize = 128;
@@ -129,7 +131,7 @@ fn set_admission_policy_defaults(object: &mut Value) {
     }
 }
 
-fn set_match_resources_defaults(match_resources: &mut crate::json::JsonObject) {
+fn set_match_resources_defaults(match_resources: &mut crate::encoding::json::JsonObject) {
     set_default(match_resources, "matchPolicy", "Equivalent");
     for selector in ["namespaceSelector", "objectSelector"] {
         set_default(match_resources, selector, json!({}));
@@ -140,7 +142,7 @@ fn set_match_resources_defaults(match_resources: &mut crate::json::JsonObject) {
 }
 
 /// Rules without a `scope` match both namespaced and cluster-scoped objects.
-pub(super) fn set_rule_scope_defaults(fields: &mut crate::json::JsonObject, rules: &str) {
+pub(super) fn set_rule_scope_defaults(fields: &mut crate::encoding::json::JsonObject, rules: &str) {
     for rule in array_objects_mut(fields, rules) {
         set_default(rule, "scope", "*");
     }
@@ -178,7 +180,7 @@ const VALIDATION_RULES: &[FieldRule] = &[
 /// The rules that bindings of validating and mutating policies share.
 const POLICY_BINDING_RULES: &[FieldRule] = &[
     FieldRule::METADATA,
-    FieldRule::required_text("spec.policyName", name_validation::validate_dns_subdomain),
+    FieldRule::required_text("spec.policyName", names::validate_dns_subdomain),
     FieldRule::value("spec.paramRef", validate_param_ref).if_present(),
 ];
 
@@ -274,7 +276,7 @@ pub(super) fn validate_match_conditions(
     }
     for (i, condition) in all.iter().enumerate() {
         let (name, field_path) = (str_at(condition, "/name"), format!("{field}[{i}].name"));
-        validate_required_text(name, &field_path, name_validation::validate_qualified_name, causes);
+        validate_required_text(name, &field_path, names::validate_qualified_name, causes);
         let field_path = format!("{field}[{i}].expression");
         validate_bool_expression(&condition["expression"], &field_path, variables, causes);
     }

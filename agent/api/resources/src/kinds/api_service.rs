@@ -1,12 +1,14 @@
 //! APIService, which says which server handles an API group version: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, bool_at, ensure_spec, object_mut, set_default, str_at};
-use crate::status_causes::{StatusCauses, invalid_value};
-use crate::{BuiltinKind, Subresource, name_validation};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, bool_at, ensure_spec, object_mut, set_default, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, invalid_value};
+use crate::{BuiltinKind, Subresource};
 
 pub const API_SERVICE: BuiltinKind = BuiltinKind {
     group: "apiregistration.k8s.io",
@@ -31,7 +33,7 @@ pub const API_SERVICE: BuiltinKind = BuiltinKind {
         }
     },
     rules: &[
-        FieldRule::metadata(name_validation::validate_path_segment_name),
+        FieldRule::metadata(names::validate_path_segment_name),
         FieldRule::object(validate_api_service_name),
         FieldRule::required("spec.version"),
         FieldRule::in_range("spec.groupPriorityMinimum", 1, 20_000, "must be positive and less than 20001"),

@@ -9,13 +9,16 @@ use super::BASE_KIND;
 use super::persistent_volume_claim::parse_quantity_value;
 use super::resource_names;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, number_cell, string_column};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{
     JsonObject, array_at, default_status_counters, ensure_object, ensure_spec, int_at, object_mut,
     set_default, str_at,
 };
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value};
-use crate::{BuiltinKind, CellContext, Subresource, TableColumn, name_validation};
+use crate::validation::names;
+use crate::validation::status_causes::{
+    StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
+};
+use crate::{BuiltinKind, CellContext, Subresource, TableColumn};
 use serde_json::{Value, json};
 
 /// A type of metric source, with upstream's error messages for its target.
@@ -54,7 +57,7 @@ static METRIC_SOURCE_TYPES: [MetricSourceType; 5] = [
             })
             .if_not_empty(),
             FieldRule::required_because("container", "must specify a container"),
-            FieldRule::text("container", name_validation::validate_dns_label).if_not_empty(),
+            FieldRule::text("container", names::validate_dns_label).if_not_empty(),
         ],
         ..RESOURCE_METRIC_SOURCE
     },
@@ -94,7 +97,7 @@ const RESOURCE_NAME_RULE: FieldRule = FieldRule::required_because("name", "must 
 
 const METRIC_NAME_RULES: &[FieldRule] = &[
     FieldRule::required_because("metric.name", "must specify a metric name"),
-    FieldRule::text("metric.name", name_validation::validate_path_segment_name).if_not_empty(),
+    FieldRule::text("metric.name", names::validate_path_segment_name).if_not_empty(),
 ];
 
 pub const HORIZONTAL_POD_AUTOSCALER: BuiltinKind = BuiltinKind {
@@ -246,8 +249,8 @@ fn validate_object_reference(
     causes: &mut StatusCauses,
 ) {
     const NAME_RULES: &[FieldRule] = &[
-        FieldRule::required_text("kind", name_validation::validate_path_segment_name),
-        FieldRule::required_text("name", name_validation::validate_path_segment_name),
+        FieldRule::required_text("kind", names::validate_path_segment_name),
+        FieldRule::required_text("name", names::validate_path_segment_name),
     ];
     validate_fields(NAME_RULES, reference, field, causes);
     let version = str_at(reference, "/apiVersion");

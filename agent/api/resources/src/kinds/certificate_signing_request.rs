@@ -1,14 +1,16 @@
 //! CertificateSigningRequest: validation and table columns.
 
-use super::BASE_KIND;
-use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_cell};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, int_at, str_at};
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value};
-use crate::{BuiltinKind, Subresource, name_validation};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+
+use super::BASE_KIND;
+use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_cell};
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, int_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value};
+use crate::{BuiltinKind, Subresource};
 
 pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
     group: "certificates.k8s.io",
@@ -46,7 +48,7 @@ pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
 
 fn requested_duration(request: &Value) -> String {
     int_at(request, "/spec/expirationSeconds")
-        .map_or_else(|| "<none>".to_owned(), crate::time::format_human_duration)
+        .map_or_else(|| "<none>".to_owned(), crate::values::time::format_human_duration)
 }
 
 /// The condition of a certificate signing request, for example `Pending`, `Approved,Issued` or `Denied`.
@@ -72,7 +74,7 @@ fn validate_pem_request(request: &str) -> Vec<String> {
 
 fn validate_signer_name(signer: &str) -> Vec<String> {
     match signer.split_once('/') {
-        Some((domain, path)) if !path.is_empty() => name_validation::validate_dns_subdomain(domain),
+        Some((domain, path)) if !path.is_empty() => names::validate_dns_subdomain(domain),
         _ => {
             vec!["must be a fully qualified domain and path of the form 'example.com/signer-name'".to_owned()]
         }

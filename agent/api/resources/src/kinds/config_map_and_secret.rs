@@ -1,16 +1,18 @@
 //! ConfigMap and Secret: defaults, validation and table columns.
 
-use super::BASE_KIND;
-use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, string_column};
-use crate::field_rule::FieldRule;
-use crate::json::{JsonObject, bool_at, object_at, set_default, str_at};
-use crate::status_causes::{
-    StatusCauses, forbidden_field, invalid_value, required_value, validate_text, value_too_long,
-};
-use crate::{BuiltinKind, name_validation};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+
+use super::BASE_KIND;
+use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, string_column};
+use crate::BuiltinKind;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{JsonObject, bool_at, object_at, set_default, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
+    StatusCauses, forbidden_field, invalid_value, required_value, validate_text, value_too_long,
+};
 
 /// Maximum total size of the values of one object.
 const MAX_DATA_BYTES: usize = 1024 * 1024;
@@ -66,7 +68,7 @@ fn set_secret_defaults(object: &mut Value) {
     let Some(secret) = object.as_object_mut() else { return };
     set_default(secret, "type", "Opaque");
     if let Some(Value::Object(string_data)) = secret.remove("stringData") {
-        let Some(data) = crate::json::ensure_object(secret, "data") else { return };
+        let Some(data) = crate::encoding::json::ensure_object(secret, "data") else { return };
         for (key, value) in string_data {
             if let Value::String(text) = value {
                 data.insert(key, STANDARD.encode(text).into());
@@ -79,7 +81,7 @@ fn validate_config_map_data(new: &Value, _: Option<&Value>, causes: &mut StatusC
     let mut size = 0;
     for (key, value) in object_at(new, "/data").into_iter().flatten() {
         let field = format!("data[{key}]");
-        validate_text(key, &field, name_validation::validate_config_map_key, causes);
+        validate_text(key, &field, names::validate_config_map_key, causes);
         if object_at(new, "/binaryData").is_some_and(|binary| binary.contains_key(key)) {
             causes.push(invalid_value(&field, key.as_str(), "duplicate of key present in binaryData"));
         }
@@ -148,7 +150,7 @@ fn validate_base64_data(data: &Value, name: &str, causes: &mut StatusCauses) -> 
     let mut size = 0;
     for (key, value) in data.as_object().into_iter().flatten() {
         let field = format!("{name}[{key}]");
-        validate_text(key, &field, name_validation::validate_config_map_key, causes);
+        validate_text(key, &field, names::validate_config_map_key, causes);
         match value.as_str().map(|text| STANDARD.decode(text)) {
             Some(Ok(bytes)) => size += bytes.len(),
             // The error message does not show the value, as it may be secret.

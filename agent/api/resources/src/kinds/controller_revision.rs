@@ -1,15 +1,17 @@
 //! ControllerRevision and PodTemplate: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::pod_spec;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, integer_column, labels_cell, number_cell, string_column, text_or_none,
 };
 use super::workload::set_pod_template_defaults;
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, ensure_object, set_default, str_at};
-use crate::{BuiltinKind, CellContext, metadata};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, ensure_object, set_default, str_at};
+use crate::validation::metadata;
+use crate::{BuiltinKind, CellContext};
 
 pub const CONTROLLER_REVISION: BuiltinKind = BuiltinKind {
     group: "apps",

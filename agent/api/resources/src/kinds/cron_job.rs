@@ -1,5 +1,7 @@
 //! CronJob: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
@@ -8,11 +10,11 @@ use super::table_columns::{
 };
 use super::workload::{set_template_defaults, validate_pod_template};
 use super::{cron, job};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, bool_at, ensure_object, ensure_spec, set_default, str_at};
-use crate::status_causes::{StatusCauses, invalid_value};
-use crate::{BuiltinKind, CellContext, Subresource, time};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, bool_at, ensure_object, ensure_spec, set_default, str_at};
+use crate::validation::status_causes::{StatusCauses, invalid_value};
+use crate::values::time;
+use crate::{BuiltinKind, CellContext, Subresource};
 
 pub const CRON_JOB: BuiltinKind = BuiltinKind {
     group: "batch",

@@ -1,21 +1,24 @@
 //! CSIDriver, CSINode, VolumeAttachment, CSIStorageCapacity and VolumeAttributesClass: defaults, validation
 //! and table columns.
 
+use std::collections::HashSet;
+
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::persistent_volume_claim::parse_quantity_value;
 use super::pod_spec::TOKEN_EXPIRATION_RULES;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, boolean_column, integer_column, string_column, text_cell,
 };
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, bool_at, ensure_object, ensure_spec, set_default, str_at};
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, bool_at, ensure_object, ensure_spec, set_default, str_at};
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
     validate_text, value_too_long,
 };
-use crate::{BuiltinKind, Subresource, metadata, name_validation};
-use serde_json::{Value, json};
-use std::collections::HashSet;
+use crate::validation::{metadata, names};
+use crate::{BuiltinKind, Subresource};
 
 const BASE_STORAGE_KIND: BuiltinKind = BuiltinKind {
     group: "storage.k8s.io",
@@ -115,7 +118,7 @@ pub const VOLUME_ATTACHMENT: BuiltinKind = BuiltinKind {
         FieldRule::METADATA,
         FieldRule::value("spec.attacher", validate_csi_driver_name),
         FieldRule::value("spec.source", validate_attachment_source),
-        FieldRule::text("spec.nodeName", name_validation::validate_dns_subdomain),
+        FieldRule::text("spec.nodeName", names::validate_dns_subdomain),
         FieldRule::immutable("spec"),
     ],
     ..BASE_STORAGE_KIND
@@ -137,7 +140,7 @@ pub const CSI_STORAGE_CAPACITY: BuiltinKind = BuiltinKind {
     rules: &[
         FieldRule::METADATA,
         FieldRule::value("nodeTopology", metadata::validate_label_selector),
-        FieldRule::text("storageClassName", name_validation::validate_dns_subdomain),
+        FieldRule::text("storageClassName", names::validate_dns_subdomain),
         FieldRule::value("capacity", |capacity, field, causes| {
             if parse_quantity_value(capacity).is_some_and(|quantity| quantity.is_negative()) {
                 causes.push(invalid_value(field, capacity.clone(), "must be greater than or equal to 0"));
@@ -162,7 +165,7 @@ pub const VOLUME_ATTRIBUTES_CLASS: BuiltinKind = BuiltinKind {
     ],
     rules: &[
         FieldRule::METADATA,
-        FieldRule::required_text("driverName", name_validation::validate_qualified_name_ignoring_case),
+        FieldRule::required_text("driverName", names::validate_qualified_name_ignoring_case),
         FieldRule::required_because("parameters", "must contain at least one key/value pair"),
         FieldRule::forbidden_change("driverName", "updates to driverName are forbidden."),
         FieldRule::forbidden_change("parameters", "updates to parameters are forbidden."),
@@ -175,7 +178,7 @@ fn validate_csi_driver_name(name: &Value, field: &str, causes: &mut StatusCauses
         "" => causes.push(required_value(field, "")),
         name if name.len() > 63 => causes.push(value_too_long(field, 63)),
         name => {
-            let messages = name_validation::validate_dns_subdomain(&name.to_lowercase());
+            let messages = names::validate_dns_subdomain(&name.to_lowercase());
             causes.extend(messages.iter().map(|message| invalid_value(field, name, message)));
         }
     }
@@ -208,7 +211,7 @@ fn validate_csi_node_drivers(new: &Value, old: Option<&Value>, causes: &mut Stat
             causes.push(duplicate_value(format!("{field}.name"), name));
         }
         for key in array_at(driver, "/topologyKeys").iter().filter_map(Value::as_str) {
-            validate_text(key, &field, name_validation::validate_qualified_name, causes);
+            validate_text(key, &field, names::validate_qualified_name, causes);
         }
         let old_drivers = old.map(|old| array_at(old, "/spec/drivers")).unwrap_or_default();
         let immutable_fields =

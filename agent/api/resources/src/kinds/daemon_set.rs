@@ -1,5 +1,7 @@
 //! DaemonSet: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
@@ -10,11 +12,10 @@ use super::workload::{
     ensure_rolling_update, int_or_percent, set_template_defaults, validate_percentage_or_number,
     validate_selector_and_template,
 };
-use crate::field_rule::FieldRule;
-use crate::json::{default_status_counters, ensure_spec, set_default, str_at};
-use crate::status_causes::{StatusCauses, invalid_value, required_value, unsupported_value};
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{default_status_counters, ensure_spec, set_default, str_at};
+use crate::validation::status_causes::{StatusCauses, invalid_value, required_value, unsupported_value};
 use crate::{BuiltinKind, Subresource};
-use serde_json::Value;
 
 pub const DAEMON_SET: BuiltinKind = BuiltinKind {
     group: "apps",

@@ -1,5 +1,7 @@
 //! Deployment: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
@@ -10,11 +12,10 @@ use super::workload::{
     ensure_rolling_update, int_or_percent, set_template_defaults, validate_int_or_percent,
     validate_selector_and_template,
 };
-use crate::field_rule::FieldRule;
-use crate::json::{ensure_object, ensure_spec, int_at, set_default, str_at};
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, unsupported_value};
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{ensure_object, ensure_spec, int_at, set_default, str_at};
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, unsupported_value};
 use crate::{BuiltinKind, Subresource, TableColumn};
-use serde_json::Value;
 
 pub const DEPLOYMENT: BuiltinKind = BuiltinKind {
     group: "apps",

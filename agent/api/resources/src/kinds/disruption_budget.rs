@@ -1,13 +1,15 @@
 //! PodDisruptionBudget: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, number_cell, string_column};
 use super::workload::validate_percentage_or_number;
-use crate::field_rule::FieldRule;
-use crate::json::{default_status_counters, ensure_object};
-use crate::status_causes::invalid_value;
-use crate::{BuiltinKind, Subresource, metadata};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{default_status_counters, ensure_object};
+use crate::validation::metadata;
+use crate::validation::status_causes::invalid_value;
+use crate::{BuiltinKind, Subresource};
 
 pub const POD_DISRUPTION_BUDGET: BuiltinKind = BuiltinKind {
     group: "policy",

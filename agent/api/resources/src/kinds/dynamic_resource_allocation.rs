@@ -1,18 +1,21 @@
 //! The kinds of dynamic resource allocation: DeviceClass, ResourceClaim, ResourceClaimTemplate and
 //! ResourceSlice.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_cell};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{
     JsonObject, array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, set_default, str_at,
 };
-use crate::status_causes::{
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, validate_text,
 };
-use crate::{BuiltinKind, Subresource, name_validation};
-use serde_json::Value;
-use std::collections::HashSet;
+use crate::{BuiltinKind, Subresource};
 
 const BASE_DEVICE_KIND: BuiltinKind =
     BuiltinKind { group: "resource.k8s.io", no_controller: true, returns_deleted_object: true, ..BASE_KIND };
@@ -137,7 +140,7 @@ fn set_device_request_defaults(request: &mut JsonObject) {
 const DEVICE_SELECTOR_RULES: &[FieldRule] = &[FieldRule::required("cel.expression")];
 
 const DEVICE_REQUEST_RULES: &[FieldRule] = &[
-    FieldRule::required_text("deviceClassName", name_validation::validate_dns_subdomain),
+    FieldRule::required_text("deviceClassName", names::validate_dns_subdomain),
     FieldRule::items("selectors", DEVICE_SELECTOR_RULES),
     FieldRule::one_of("allocationMode", &["All", "ExactCount"]),
     FieldRule::value("", |request, field, causes| {
@@ -153,7 +156,7 @@ const DEVICE_REQUEST_RULES: &[FieldRule] = &[
 
 /// Validates one or more DNS subdomains that are separated by slashes.
 fn validate_pool_name(name: &str) -> Vec<String> {
-    name.split('/').flat_map(name_validation::validate_dns_subdomain).collect()
+    name.split('/').flat_map(names::validate_dns_subdomain).collect()
 }
 
 /// Requires each item of a list to have a unique name that is a DNS label.
@@ -166,7 +169,7 @@ fn validate_unique_names(list: &Value, field: &str, causes: &mut StatusCauses) {
         } else if !names.insert(name) {
             causes.push(duplicate_value(field, name));
         } else {
-            validate_text(name, &field, name_validation::validate_dns_label, causes);
+            validate_text(name, &field, names::validate_dns_label, causes);
         }
     }
 }

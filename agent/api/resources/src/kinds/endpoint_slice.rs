@@ -1,27 +1,28 @@
 //! EndpointSlice: defaults, validation and table columns.
 
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::endpoints::{ENDPOINT_NAME_RULES, ENDPOINT_PORT_RULES};
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, join_at_most, string_column};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, array_objects_mut, int_at, set_default, str_at};
-use crate::name_validation::NameValidator;
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, array_objects_mut, int_at, set_default, str_at};
+use crate::validation::names;
+use crate::validation::names::NameValidator;
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, invalid_value, required_value, too_many_items, validate_text,
 };
-use crate::{BuiltinKind, CellContext, name_validation};
-use serde_json::Value;
-use std::collections::HashSet;
-use std::net::IpAddr;
+use crate::{BuiltinKind, CellContext};
 
 const MAX_ENDPOINTS_PER_SLICE: usize = 1000;
 const MAX_PORTS_PER_SLICE: usize = 20_000;
 const MAX_ADDRESSES_PER_ENDPOINT: usize = 100;
 /// Lists of zones and nodes that should prefer an endpoint, and the rules for their names.
-const TOPOLOGY_HINTS: [(&str, NameValidator); 2] = [
-    ("forZones", name_validation::validate_label_value),
-    ("forNodes", name_validation::validate_dns_subdomain),
-];
+const TOPOLOGY_HINTS: [(&str, NameValidator); 2] =
+    [("forZones", names::validate_label_value), ("forNodes", names::validate_dns_subdomain)];
 const MAX_TOPOLOGY_HINTS: usize = 8;
 
 pub const ENDPOINT_SLICE: BuiltinKind = BuiltinKind {
@@ -107,16 +108,14 @@ fn validate_endpoint(endpoint: &Value, kind: &str, field: &str, causes: &mut Sta
     for (i, address) in addresses.iter().filter_map(Value::as_str).enumerate() {
         let address_path = format!("{field_path}[{i}]");
         match (kind, address.parse::<IpAddr>()) {
-            ("FQDN", _) => {
-                validate_text(address, &address_path, name_validation::validate_dns_subdomain, causes)
-            }
+            ("FQDN", _) => validate_text(address, &address_path, names::validate_dns_subdomain, causes),
             ("IPv4", Ok(ip)) if !ip.is_ipv4() => {
                 causes.push(invalid_value(field_path.as_str(), address, "must be an IPv4 address"));
             }
             ("IPv6", Ok(ip)) if !ip.is_ipv6() => {
                 causes.push(invalid_value(field_path.as_str(), address, "must be an IPv6 address"));
             }
-            _ => validate_text(address, &address_path, name_validation::validate_endpoint_ip, causes),
+            _ => validate_text(address, &address_path, names::validate_endpoint_ip, causes),
         }
     }
     validate_fields(ENDPOINT_NAME_RULES, endpoint, field, causes);

@@ -1,12 +1,14 @@
 //! Endpoints: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, join_at_most, string_column};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, array_objects_mut, int_at, set_default, str_at};
-use crate::status_causes::{StatusCauses, required_value};
-use crate::{BuiltinKind, name_validation};
-use serde_json::Value;
+use crate::BuiltinKind;
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, array_objects_mut, int_at, set_default, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, required_value};
 
 pub const ENDPOINTS: BuiltinKind = BuiltinKind {
     kind: "Endpoints",
@@ -73,22 +75,20 @@ fn addresses_with_ports(object: &Value) -> Vec<String> {
     all
 }
 
-const ADDRESS_RULES: &[FieldRule] = &[
-    FieldRule::text("ip", name_validation::validate_endpoint_ip),
-    FieldRule::fields("", ENDPOINT_NAME_RULES),
-];
+const ADDRESS_RULES: &[FieldRule] =
+    &[FieldRule::text("ip", names::validate_endpoint_ip), FieldRule::fields("", ENDPOINT_NAME_RULES)];
 
 /// The rules for the hostname and the node name of an endpoint.
 pub const ENDPOINT_NAME_RULES: &[FieldRule] = &[
-    FieldRule::text("hostname", name_validation::validate_dns_label).if_present(),
-    FieldRule::text("nodeName", name_validation::validate_dns_subdomain).if_present(),
+    FieldRule::text("hostname", names::validate_dns_label).if_present(),
+    FieldRule::text("nodeName", names::validate_dns_subdomain).if_present(),
 ];
 
 /// The rules for a port except for its number, which is optional in an EndpointSlice.
 pub const ENDPOINT_PORT_RULES: &[FieldRule] = &[
-    FieldRule::text("name", name_validation::validate_dns_label).if_not_empty(),
+    FieldRule::text("name", names::validate_dns_label).if_not_empty(),
     FieldRule::one_of("protocol", &["SCTP", "TCP", "UDP"]),
-    FieldRule::text("appProtocol", name_validation::validate_qualified_name).if_present(),
+    FieldRule::text("appProtocol", names::validate_qualified_name).if_present(),
 ];
 
 fn validate_subset_ports(ports: &Value, field: &str, causes: &mut StatusCauses) {

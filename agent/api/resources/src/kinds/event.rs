@@ -1,13 +1,16 @@
 //! Event in both of its API versions. Events are stored as core/v1; `events.k8s.io/v1` only renames some
 //! fields.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{string_column, wide_column};
-use crate::field_rule::FieldRule;
-use crate::json::{int_at, str_at};
-use crate::status_causes::{StatusCauses, invalid_value};
-use crate::{BuiltinKind, CellContext, StorageVersion, TableColumn, name_validation, time};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{int_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, invalid_value};
+use crate::values::time;
+use crate::{BuiltinKind, CellContext, StorageVersion, TableColumn};
 
 pub const EVENT: BuiltinKind = BuiltinKind {
     kind: "Event",
@@ -188,7 +191,7 @@ fn validate_event_namespace(event: &Value, pointer: &str, causes: &mut StatusCau
 /// the event may have been created as core/v1.
 const NEW_EVENT_RULES: &[FieldRule] = &[
     FieldRule::required("eventTime"),
-    FieldRule::required_text("reportingController", name_validation::validate_qualified_name),
+    FieldRule::required_text("reportingController", names::validate_qualified_name),
     FieldRule::required("reportingInstance"),
     FieldRule::max_length("reportingInstance", 128, "can have at most 128 characters"),
     FieldRule::required("action"),

@@ -1,10 +1,12 @@
 //! Warnings about fields that several kinds have.
 
-use crate::json::{array_at, str_at};
-use crate::name_validation;
-use crate::quantity::ResourceQuantity;
-use serde_json::Value;
 use std::net::IpAddr;
+
+use serde_json::Value;
+
+use crate::encoding::json::{array_at, str_at};
+use crate::validation::names;
+use crate::values::quantity::ResourceQuantity;
 
 const DEPRECATED_NODE_LABELS: [(&str, &str); 8] = [
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
@@ -49,7 +51,7 @@ pub fn warn_node_selector_term(term: &Value, check_values: bool, field: &str, wa
         }
         for (j, value) in array_at(expression, "/values").iter().enumerate().filter(|_| check_values) {
             let value = value.as_str().unwrap_or_default();
-            let messages = name_validation::validate_label_value(value);
+            let messages = names::validate_label_value(value);
             warnings.extend(
                 messages
                     .iter()

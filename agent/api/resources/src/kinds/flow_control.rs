@@ -1,14 +1,18 @@
 //! FlowSchema and PriorityLevelConfiguration: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_cell, text_or_none};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{
     JsonObject, array_at, bool_at, ensure_object, ensure_spec, int_at, object_mut, set_default, str_at,
 };
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value};
-use crate::{BuiltinKind, Subresource, name_validation};
-use serde_json::Value;
+use crate::validation::names;
+use crate::validation::status_causes::{
+    StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
+};
+use crate::{BuiltinKind, Subresource};
 
 const BASE_FLOW_CONTROL_KIND: BuiltinKind = BuiltinKind {
     group: "flowcontrol.apiserver.k8s.io",
@@ -66,8 +70,7 @@ pub const FLOW_SCHEMA: BuiltinKind = BuiltinKind {
             "spec.priorityLevelConfiguration.name",
             "must reference a priority level",
         ),
-        FieldRule::text("spec.priorityLevelConfiguration.name", name_validation::validate_dns_subdomain)
-            .if_not_empty(),
+        FieldRule::text("spec.priorityLevelConfiguration.name", names::validate_dns_subdomain).if_not_empty(),
         FieldRule::items("spec.rules", FLOW_SCHEMA_RULES),
     ],
     ..BASE_FLOW_CONTROL_KIND

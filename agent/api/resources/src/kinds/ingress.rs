@@ -1,16 +1,19 @@
 //! Ingress and IngressClass: defaults, validation and table columns.
 
+use std::net::IpAddr;
+
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, join_at_most, string_column, text_cell, text_or_none};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, ensure_object, int_at, set_default, str_at};
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, ensure_object, int_at, set_default, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value, validate_enum,
     validate_port, validate_required_text, validate_text, value_too_long,
 };
-use crate::{BuiltinKind, CellContext, Subresource, name_validation};
-use serde_json::Value;
-use std::net::IpAddr;
+use crate::{BuiltinKind, CellContext, Subresource};
 
 /// The deprecated way to set the class of an Ingress; `spec.ingressClassName` replaces it.
 const INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -56,11 +59,11 @@ pub const INGRESS: BuiltinKind = BuiltinKind {
         FieldRule::items(
             "spec.tls",
             &[
-                FieldRule::items("hosts", &[FieldRule::text("", name_validation::validate_ingress_host)]),
-                FieldRule::text("secretName", name_validation::validate_dns_subdomain).if_not_empty(),
+                FieldRule::items("hosts", &[FieldRule::text("", names::validate_ingress_host)]),
+                FieldRule::text("secretName", names::validate_dns_subdomain).if_not_empty(),
             ],
         ),
-        FieldRule::text("spec.ingressClassName", name_validation::validate_dns_subdomain).if_present(),
+        FieldRule::text("spec.ingressClassName", names::validate_dns_subdomain).if_present(),
         FieldRule::object(validate_class_annotation).on_create(),
     ],
     generation_field: "spec",
@@ -161,7 +164,7 @@ fn validate_ingress_rule(rule: &Value, field: &str, causes: &mut StatusCauses) {
         causes.push(invalid_value(field_path.as_str(), host, "must be a DNS name, not an IP address"));
     }
     if !host.is_empty() {
-        validate_text(host, &field_path, name_validation::validate_ingress_host, causes);
+        validate_text(host, &field_path, names::validate_ingress_host, causes);
     }
     let http = &rule["http"];
     let paths = array_at(http, "/paths");
@@ -209,7 +212,7 @@ fn validate_ingress_backend(backend: &Value, field: &str, causes: &mut StatusCau
             validate_required_text(
                 str_at(service, "/name"),
                 &format!("{field}.service.name"),
-                name_validation::validate_dns_label,
+                names::validate_dns_label,
                 causes,
             );
             let (name, number) =
@@ -220,7 +223,7 @@ fn validate_ingress_backend(backend: &Value, field: &str, causes: &mut StatusCau
                 ("", _) => return validate_port(number, &format!("{field_path}.number"), causes),
                 (_, 0) => {
                     let field = format!("{field_path}.name");
-                    return validate_text(name, &field, name_validation::validate_port_name, causes);
+                    return validate_text(name, &field, names::validate_port_name, causes);
                 }
                 _ => "cannot set both port name & port number",
             }
@@ -230,9 +233,9 @@ fn validate_ingress_backend(backend: &Value, field: &str, causes: &mut StatusCau
 }
 
 const OBJECT_REFERENCE_RULES: &[FieldRule] = &[
-    FieldRule::text("apiGroup", name_validation::validate_dns_subdomain).if_present(),
-    FieldRule::required_text("kind", name_validation::validate_path_segment_name),
-    FieldRule::required_text("name", name_validation::validate_path_segment_name),
+    FieldRule::text("apiGroup", names::validate_dns_subdomain).if_present(),
+    FieldRule::required_text("kind", names::validate_path_segment_name),
+    FieldRule::required_text("name", names::validate_path_segment_name),
 ];
 
 /// Validates the controller of an IngressClass, which must have the form `example.com/path`.
@@ -246,7 +249,7 @@ fn validate_controller_name(controller: &Value, field: &str, causes: &mut Status
         let message = "must be a domain-prefixed path (such as \"acme.io/foo\")";
         return causes.push(invalid_value(field, controller, message));
     };
-    validate_text(domain, field, name_validation::validate_dns_subdomain, causes);
+    validate_text(domain, field, names::validate_dns_subdomain, causes);
     if !path.bytes().all(|b| b.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&b)) {
         let message = r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
         causes.push(invalid_value(field, path, message));
@@ -260,7 +263,7 @@ fn validate_parameters_scope(parameters: &Value, field: &str, causes: &mut Statu
             causes.push(required_value(namespace_field, "`parameters.scope` is set to 'Namespace'"));
         }
         ("Namespace", Some(namespace)) => {
-            validate_text(namespace, &namespace_field, name_validation::validate_dns_label, causes);
+            validate_text(namespace, &namespace_field, names::validate_dns_label, causes);
         }
         ("Cluster", Some(_)) => {
             causes.push(forbidden_field(namespace_field, "`parameters.scope` is set to 'Cluster'"));

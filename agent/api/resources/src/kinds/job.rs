@@ -1,22 +1,25 @@
 //! Job: defaults, validation and table columns.
 
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
     AGE_COLUMN, CONTAINERS_COLUMN, IMAGES_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, string_column,
 };
 use super::workload::{set_template_defaults, validate_selector_and_template};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{
     JsonObject, array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, int_at, object_at,
     object_mut, set_default, str_at,
 };
-use crate::status_causes::{
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, invalid_long_value, invalid_value, required_value, too_many_items,
     validate_enum, validate_text, value_too_long,
 };
-use crate::{BuiltinKind, CellContext, Subresource, metadata, name_validation, time};
-use serde_json::{Value, json};
+use crate::validation::{metadata, names};
+use crate::values::time;
+use crate::{BuiltinKind, CellContext, Subresource};
 
 const MAX_INDEXED_PARALLELISM: i64 = 100_000;
 
@@ -245,7 +248,7 @@ fn validate_managed_by(name: &str, field: &str, causes: &mut StatusCauses) {
     match name.split_once('/') {
         _ if name.is_empty() => causes.push(required_value(field, "")),
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
-            validate_text(domain, field, name_validation::validate_dns_subdomain, causes);
+            validate_text(domain, field, names::validate_dns_subdomain, causes);
         }
         _ => {
             let message = "must be a domain-prefixed path (such as \"acme.io/foo\")";

@@ -4,8 +4,8 @@
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
 use crate::BuiltinKind;
-use crate::field_rule::FieldRule;
-use crate::json::str_at;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::str_at;
 
 pub const LEASE: BuiltinKind = BuiltinKind {
     group: "coordination.k8s.io",

@@ -1,11 +1,12 @@
 //! NodeMetrics, PodMetrics and ComponentStatus, which are computed for each request.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{NAME_COLUMN, string_column};
 use crate::BuiltinKind;
-use crate::json::{array_at, str_at};
-use crate::quantity::ResourceQuantity;
-use serde_json::Value;
+use crate::encoding::json::{array_at, str_at};
+use crate::values::quantity::ResourceQuantity;
 
 const METRICS_API_GROUP: &str = "metrics.k8s.io";
 

@@ -1,11 +1,13 @@
 //! Namespace: defaults, validation and table columns.
 
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
-use crate::field_rule::FieldRule;
-use crate::json::{ensure_object, set_default, str_at};
-use crate::{BuiltinKind, Subresource, name_validation};
-use serde_json::{Value, json};
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{ensure_object, set_default, str_at};
+use crate::validation::names;
+use crate::{BuiltinKind, Subresource};
 
 pub const NAMESPACE: BuiltinKind = BuiltinKind {
     kind: "Namespace",
@@ -22,7 +24,7 @@ pub const NAMESPACE: BuiltinKind = BuiltinKind {
     selectable_fields: &[("status.phase", "/status/phase"), ("name", "/metadata/name")],
     defaults: set_namespace_defaults,
     rules: &[
-        FieldRule::metadata(name_validation::validate_dns_label),
+        FieldRule::metadata(names::validate_dns_label),
         FieldRule::items("spec.finalizers", &[FieldRule::text("", validate_finalizer)]),
     ],
     ..BASE_KIND
@@ -47,7 +49,7 @@ fn set_namespace_defaults(object: &mut Value) {
 }
 
 fn validate_finalizer(name: &str) -> Vec<String> {
-    let mut messages = name_validation::validate_qualified_name(name);
+    let mut messages = names::validate_qualified_name(name);
     if !name.contains('/') && name != "kubernetes" {
         messages.push("name is neither a standard finalizer name nor is it fully qualified".to_owned());
     }

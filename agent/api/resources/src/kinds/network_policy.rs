@@ -1,17 +1,19 @@
 //! NetworkPolicy: defaults, validation and table columns.
 
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::pod_spec::validate_port_number_or_name;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, label_selector_cell, string_column};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, array_objects_mut, ensure_object, int_at, set_default, str_at};
-use crate::status_causes::{
+use crate::BuiltinKind;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, array_objects_mut, ensure_object, int_at, set_default, str_at};
+use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, validate_enum, validate_port,
     validate_required_text, validate_text,
 };
-use crate::{BuiltinKind, metadata, name_validation};
-use ipnet::IpNet;
-use serde_json::{Value, json};
+use crate::validation::{metadata, names};
 
 pub const NETWORK_POLICY: BuiltinKind = BuiltinKind {
     group: "networking.k8s.io",
@@ -47,7 +49,7 @@ pub const NETWORK_POLICY: BuiltinKind = BuiltinKind {
 
 fn set_network_policy_defaults(object: &mut Value) {
     let has_egress = !array_at(object, "/spec/egress").is_empty();
-    let Some(spec) = crate::json::ensure_spec(object) else { return };
+    let Some(spec) = crate::encoding::json::ensure_spec(object) else { return };
     ensure_object(spec, "podSelector");
     if array_at(&json!({"types": spec.get("policyTypes")}), "/types").is_empty() {
         let types = if has_egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
@@ -105,11 +107,11 @@ fn validate_policy_peer(peer: &Value, field: &str, causes: &mut StatusCauses) {
 
 fn validate_ip_block(block: &Value, field: &str, causes: &mut StatusCauses) {
     let cidr = str_at(block, "/cidr");
-    validate_required_text(cidr, &format!("{field}.cidr"), name_validation::validate_cidr, causes);
+    validate_required_text(cidr, &format!("{field}.cidr"), names::validate_cidr, causes);
     let Ok(outer) = cidr.parse::<IpNet>() else { return };
     for (i, except) in array_at(block, "/except").iter().enumerate() {
         let (except, field_path) = (except.as_str().unwrap_or_default(), format!("{field}.except[{i}]"));
-        validate_text(except, &field_path, name_validation::validate_cidr, causes);
+        validate_text(except, &field_path, names::validate_cidr, causes);
         let is_strict_subset =
             |inner: &IpNet| outer.contains(inner) && inner.prefix_len() > outer.prefix_len();
         if except.parse::<IpNet>().is_ok_and(|inner| !is_strict_subset(&inner)) {

@@ -1,13 +1,18 @@
 //! Node: defaults, validation and table columns.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_or_none, wide_column};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, bool_at, object_at, str_at};
-use crate::status_causes::{StatusCauses, duplicate_value, forbidden_field, invalid_value, validate_text};
-use crate::{BuiltinKind, CellContext, Subresource, name_validation};
-use serde_json::Value;
-use std::collections::HashSet;
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, bool_at, object_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
+    StatusCauses, duplicate_value, forbidden_field, invalid_value, validate_text,
+};
+use crate::{BuiltinKind, CellContext, Subresource};
 
 /// Labels with this prefix give the node a role, for example `node-role.kubernetes.io/master`.
 const NODE_ROLE_LABEL_PREFIX: &str = "node-role.kubernetes.io/";
@@ -95,7 +100,7 @@ fn node_info_cell(node: &Value, _: &CellContext, field: &str) -> Value {
 fn validate_pod_cidrs(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let pod_cidrs = node_pod_cidrs(new);
     for (i, range) in pod_cidrs.iter().enumerate() {
-        validate_text(range, &format!("spec.podCIDRs[{i}]"), name_validation::validate_cidr, causes);
+        validate_text(range, &format!("spec.podCIDRs[{i}]"), names::validate_cidr, causes);
     }
     let is_dual_stack = pod_cidrs.iter().filter(|range| range.contains(':')).count() == 1;
     if old.is_none() && pod_cidrs.len() > 1 && !is_dual_stack {
@@ -113,8 +118,8 @@ fn node_pod_cidrs(node: &Value) -> Vec<&str> {
 
 fn validate_node_taints(taints: &Value, field: &str, causes: &mut StatusCauses) {
     const TAINT_RULES: &[FieldRule] = &[
-        FieldRule::text("key", name_validation::validate_qualified_name),
-        FieldRule::text("value", name_validation::validate_label_value),
+        FieldRule::text("key", names::validate_qualified_name),
+        FieldRule::text("value", names::validate_label_value),
         FieldRule::one_of("effect", &["NoSchedule", "PreferNoSchedule", "NoExecute"]),
     ];
     let mut taint_keys = HashSet::new();

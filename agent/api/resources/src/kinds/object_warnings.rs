@@ -1,5 +1,8 @@
 //! Warnings about valid objects that use deprecated or ignored fields. The texts are upstream's.
 
+use ipnet::IpNet;
+use serde_json::Value;
+
 use super::field_warnings::{
     is_non_null, node_label_deprecation, warn_node_selector_term, warn_non_canonical_ip,
     warn_volume_claim_spec,
@@ -8,10 +11,8 @@ use super::ingress;
 use super::pod_spec::{pod_warnings, warn_deprecated_volume_source, warn_unsupported_volume_source};
 use crate::KindDescriptor;
 use crate::custom::unrecognized_formats;
-use crate::json::{array_at, int_at, object_at, str_at};
-use crate::name_validation;
-use ipnet::IpNet;
-use serde_json::Value;
+use crate::encoding::json::{array_at, int_at, object_at, str_at};
+use crate::validation::names;
 
 const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const STORAGE_CLASS_ANNOTATION_WARNING: &str =
@@ -80,7 +81,7 @@ fn is_name_used_for_pods(group: &str, plural: &str) -> bool {
 }
 
 fn warn_pod_name_prefix(object: &Value, warnings: &mut Vec<String>) {
-    let messages = name_validation::validate_dns_label(str_at(object, "/metadata/name"));
+    let messages = names::validate_dns_label(str_at(object, "/metadata/name"));
     if !messages.is_empty() {
         warnings.push(format!(
             "metadata.name: this is used in Pod names and hostnames, which can result in surprising behavior; a DNS \

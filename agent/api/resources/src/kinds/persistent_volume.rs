@@ -1,5 +1,7 @@
 //! PersistentVolume: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::persistent_volume_claim::{VOLUME_MODES, parse_quantity_value, validate_access_modes};
 use super::pod_spec::{
@@ -8,11 +10,13 @@ use super::pod_spec::{
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, access_modes_cell, string_column, text_cell, wide_column,
 };
-use crate::field_rule::FieldRule;
-use crate::json::{ensure_object, ensure_spec, set_default, str_at};
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value};
-use crate::{BuiltinKind, Subresource, metadata, name_validation};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{ensure_object, ensure_spec, set_default, str_at};
+use crate::validation::status_causes::{
+    StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
+};
+use crate::validation::{metadata, names};
+use crate::{BuiltinKind, Subresource};
 
 pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
     kind: "PersistentVolume",
@@ -69,7 +73,7 @@ pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
         FieldRule::value("spec", validate_volume_source),
         FieldRule::fields("spec.csi", &[FieldRule::required("volumeHandle")]),
         FieldRule::value("spec", validate_local_volume),
-        FieldRule::text("spec.storageClassName", name_validation::validate_dns_subdomain).if_not_empty(),
+        FieldRule::text("spec.storageClassName", names::validate_dns_subdomain).if_not_empty(),
         FieldRule::one_of("spec.volumeMode", &VOLUME_MODES),
         FieldRule::object(validate_volume_update),
     ],

@@ -1,15 +1,19 @@
 //! PersistentVolumeClaim: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, access_modes_cell, string_column, text_cell, wide_column,
 };
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{JsonObject, array_at, ensure_object, set_default, str_at};
-use crate::quantity::ResourceQuantity;
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value};
-use crate::{BuiltinKind, Subresource, metadata, name_validation};
-use serde_json::Value;
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{JsonObject, array_at, ensure_object, set_default, str_at};
+use crate::validation::status_causes::{
+    StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
+};
+use crate::validation::{metadata, names};
+use crate::values::quantity::ResourceQuantity;
+use crate::{BuiltinKind, Subresource};
 
 pub const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 pub const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
@@ -130,7 +134,7 @@ pub fn validate_volume_claim_spec(spec: &Value, field: &str, causes: &mut Status
             }
         })
         .reported_at("resources[storage]"),
-        FieldRule::text("storageClassName", name_validation::validate_dns_subdomain).if_not_empty(),
+        FieldRule::text("storageClassName", names::validate_dns_subdomain).if_not_empty(),
         FieldRule::supported("volumeMode", &VOLUME_MODES).if_not_empty(),
     ];
     validate_fields(CLAIM_RULES, spec, field, causes);

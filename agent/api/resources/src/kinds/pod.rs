@@ -1,15 +1,17 @@
 //! Pod: defaults, validation, and the rules for updates, ephemeral containers and resizes.
 
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::pod_columns::{POD_COLUMN_FIELDS, POD_COLUMNS, pod_cells};
 use super::pod_spec::{self, PodSpecOwner};
-use crate::field_rule::FieldRule;
-use crate::json::{
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{
     JsonObject, array_at, copy_field, ensure_object, ensure_spec, int_at, set_default, str_at,
 };
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value};
-use crate::{BuiltinKind, Subresource, metadata, name_validation};
-use serde_json::{Value, json};
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value};
+use crate::validation::{metadata, names};
+use crate::{BuiltinKind, Subresource};
 
 const DEFAULT_GRACE_PERIOD_SECONDS: i64 = 30;
 const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
@@ -135,7 +137,7 @@ fn validate_spec(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
 }
 
 fn validate_pod_with_spec(new: &Value, old: &Value) -> StatusCauses {
-    let mut causes = metadata::validate_metadata(new, Some(old), name_validation::validate_dns_subdomain);
+    let mut causes = metadata::validate_metadata(new, Some(old), names::validate_dns_subdomain);
     validate_spec(new, Some(old), &mut causes);
     causes
 }

@@ -1,9 +1,11 @@
 //! Table columns of pods, as `kubectl get pods` prints them.
 
-use super::table_columns::{AGE_COLUMN, NAME_COLUMN, object_age, string_column, text_or_none, wide_column};
-use crate::json::{array_at, int_at, str_at, value_at};
-use crate::{CellContext, TableColumn, time};
 use serde_json::Value;
+
+use super::table_columns::{AGE_COLUMN, NAME_COLUMN, object_age, string_column, text_or_none, wide_column};
+use crate::encoding::json::{array_at, int_at, str_at, value_at};
+use crate::values::time;
+use crate::{CellContext, TableColumn};
 
 /// The headings. `pod_cells` computes the cells.
 pub const POD_COLUMNS: &[TableColumn] = &[
@@ -225,7 +227,7 @@ fn termination_reason(terminated: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::field_mask::FieldMask;
+    use crate::encoding::field_mask::FieldMask;
     use serde_json::json;
 
     fn pod_with_status(status: Value) -> Value {

@@ -1,15 +1,17 @@
 //! PriorityClass and RuntimeClass: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::pod_spec;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, boolean_column, integer_column, number_cell, string_column, text_cell,
 };
-use crate::field_rule::FieldRule;
-use crate::json::{bool_at, int_at, set_default, str_at};
-use crate::status_causes::{StatusCauses, forbidden_field};
-use crate::{BuiltinKind, metadata, name_validation};
-use serde_json::Value;
+use crate::BuiltinKind;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{bool_at, int_at, set_default, str_at};
+use crate::validation::status_causes::{StatusCauses, forbidden_field};
+use crate::validation::{metadata, names};
 
 /// Priorities above this value are reserved for system pods.
 const MAX_USER_PRIORITY: i64 = 1_000_000_000;
@@ -55,7 +57,7 @@ pub const RUNTIME_CLASS: BuiltinKind = BuiltinKind {
     columns: &[NAME_COLUMN, string_column("Handler", |class, _| text_cell(class, "/handler")), AGE_COLUMN],
     rules: &[
         FieldRule::METADATA,
-        FieldRule::text("handler", name_validation::validate_dns_label),
+        FieldRule::text("handler", names::validate_dns_label),
         FieldRule::value("overhead.podFixed", pod_spec::validate_resource_list)
             .reported_at("overhead.limits"),
         FieldRule::value("scheduling.nodeSelector", metadata::validate_labels),

@@ -1,18 +1,22 @@
 //! Role, ClusterRole and their bindings: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, CREATED_AT_COLUMN, NAME_COLUMN, string_column, wide_column};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, array_objects_mut, ensure_object, set_default, str_at};
-use crate::label_selector::Selector;
-use crate::status_causes::{StatusCauses, invalid_value, required_value, unsupported_value, validate_text};
-use crate::{BuiltinKind, TableColumn, name_validation};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, array_objects_mut, ensure_object, set_default, str_at};
+use crate::selectors::label_selector::Selector;
+use crate::validation::names;
+use crate::validation::status_causes::{
+    StatusCauses, invalid_value, required_value, unsupported_value, validate_text,
+};
+use crate::{BuiltinKind, TableColumn};
 
 const RBAC_API_GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Names can have characters that DNS does not allow, such as `system:node`.
-const METADATA_RULE: FieldRule = FieldRule::metadata(name_validation::validate_path_segment_name);
+const METADATA_RULE: FieldRule = FieldRule::metadata(names::validate_path_segment_name);
 
 const BASE_ROLE_KIND: BuiltinKind = BuiltinKind {
     group: RBAC_API_GROUP,
@@ -161,7 +165,7 @@ const AGGREGATION_RULES: &[FieldRule] = &[
 ];
 
 const ROLE_BINDING_RULES: &[FieldRule] = &[
-    FieldRule::required_text("roleRef.name", name_validation::validate_path_segment_name),
+    FieldRule::required_text("roleRef.name", names::validate_path_segment_name),
     FieldRule::object(|new, _, causes| {
         let namespaced = !str_at(new, "/metadata/namespace").is_empty();
         for (i, subject) in array_at(new, "/subjects").iter().enumerate() {
@@ -184,7 +188,7 @@ fn validate_role_binding_subject(subject: &Value, field: &str, namespaced: bool,
         "ServiceAccount" => {
             if !name.is_empty() {
                 let field = format!("{field}.name");
-                validate_text(name, &field, name_validation::validate_dns_subdomain, causes);
+                validate_text(name, &field, names::validate_dns_subdomain, causes);
             }
             if !group.is_empty() {
                 causes.push(unsupported_value(format!("{field}.apiGroup"), group, &[""]));

@@ -7,7 +7,7 @@ use super::table_columns::{
     SELECTOR_COLUMN,
 };
 use super::workload::{set_replica_defaults, validate_selector_and_template};
-use crate::field_rule::FieldRule;
+use crate::describe::field_rule::FieldRule;
 use crate::{BuiltinKind, Subresource};
 
 pub const REPLICA_SET: BuiltinKind = BuiltinKind {

@@ -1,5 +1,7 @@
 //! ReplicationController, the predecessor of ReplicaSet: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
@@ -7,11 +9,10 @@ use super::table_columns::{
     labels_cell, wide_column,
 };
 use super::workload::{set_replica_defaults, validate_pod_template};
-use crate::field_rule::FieldRule;
-use crate::json::ensure_object;
-use crate::label_selector::Selector;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::ensure_object;
+use crate::selectors::label_selector::Selector;
 use crate::{BuiltinKind, Subresource};
-use serde_json::Value;
 
 pub const REPLICATION_CONTROLLER: BuiltinKind = BuiltinKind {
     kind: "ReplicationController",

@@ -1,8 +1,8 @@
 //! Validation of resource names, such as `cpu` or `example.com/gpu`, and of their quantities.
 
-use crate::name_validation;
-use crate::quantity::ResourceQuantity;
-use crate::status_causes::{StatusCauses, invalid_value, validate_text};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, invalid_value, validate_text};
+use crate::values::quantity::ResourceQuantity;
 
 const CONTAINER_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
@@ -40,7 +40,7 @@ pub fn is_overcommit_allowed(name: &str) -> bool {
 
 pub fn validate_resource_name(name: &str, field: &str, causes: &mut StatusCauses) {
     let cause_count = causes.len();
-    validate_text(name, field, name_validation::validate_qualified_name, causes);
+    validate_text(name, field, names::validate_qualified_name, causes);
     if causes.len() == cause_count
         && !name.contains('/')
         && name != "storage"

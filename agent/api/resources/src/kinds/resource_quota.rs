@@ -1,18 +1,21 @@
 //! ResourceQuota and LimitRange: defaults, validation and table columns.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::persistent_volume_claim::parse_quantity_value;
 use super::resource_names;
 use super::table_columns::{AGE_COLUMN, CREATED_AT_COLUMN, NAME_COLUMN, string_column};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, ensure_object, object_at, str_at};
-use crate::quantity::ResourceQuantity;
-use crate::status_causes::{
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, ensure_object, object_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, validate_text,
 };
-use crate::{BuiltinKind, Subresource, name_validation};
-use serde_json::Value;
-use std::collections::HashSet;
+use crate::values::quantity::ResourceQuantity;
+use crate::{BuiltinKind, Subresource};
 
 const POD_QUOTA_RESOURCES: [&str; 7] =
     ["pods", "cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
@@ -212,7 +215,7 @@ fn validate_limits(limits: &Value, field: &str, causes: &mut StatusCauses) {
 fn validate_limit_type(text: &str) -> Vec<String> {
     match text {
         "Container" | "PersistentVolumeClaim" | "Pod" => Vec::new(),
-        _ => match name_validation::validate_qualified_name(text) {
+        _ => match names::validate_qualified_name(text) {
             messages if messages.is_empty() && !text.contains('/') => {
                 vec!["must be a standard limit type or fully qualified".to_owned()]
             }

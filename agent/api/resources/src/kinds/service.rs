@@ -1,13 +1,17 @@
 //! Service: defaults and table columns.
 
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::service_exposure::is_spec_externally_accessible;
 use super::service_validation::SERVICE_RULES;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, labels_cell, string_column, text_or_none, wide_column};
-use crate::json::{array_at, array_objects_mut, ensure_object, ensure_spec, int_at, set_default, str_at};
+use crate::encoding::json::{
+    array_at, array_objects_mut, ensure_object, ensure_spec, int_at, set_default, str_at,
+};
 use crate::{BuiltinKind, CellContext, Subresource};
-use serde_json::{Value, json};
-use std::collections::BTreeSet;
 
 pub const SERVICE: BuiltinKind = BuiltinKind {
     kind: "Service",

@@ -2,8 +2,9 @@
 
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column};
-use crate::field_rule::FieldRule;
-use crate::{BuiltinKind, Subresource, json};
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json;
+use crate::{BuiltinKind, Subresource};
 
 pub const SERVICE_ACCOUNT: BuiltinKind = BuiltinKind {
     kind: "ServiceAccount",

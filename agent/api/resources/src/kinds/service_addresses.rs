@@ -1,12 +1,14 @@
 //! Validation of the fields of a Service that concern its cluster IPs and IP families.
 
-use crate::json::{array_at, str_at};
-use crate::name_validation;
-use crate::status_causes::{
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use crate::encoding::json::{array_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCause, StatusCauses, duplicate_value, invalid_value, unsupported_value, validate_text,
 };
-use serde_json::Value;
-use std::net::IpAddr;
 
 const IP_FAMILIES: [&str; 2] = ["IPv4", "IPv6"];
 const IP_FAMILY_POLICIES: [&str; 3] = ["PreferDualStack", "RequireDualStack", "SingleStack"];
@@ -57,7 +59,7 @@ pub(super) fn validate_cluster_ips(spec: &Value, path: &str, causes: &mut Status
     let mut parsed_families = Vec::new();
     for (i, address) in addresses.iter().enumerate() {
         let (address, field) = (address.as_str().unwrap_or_default(), format!("{field}[{i}]"));
-        validate_text(address, &field, name_validation::validate_ip_address, causes);
+        validate_text(address, &field, names::validate_ip_address, causes);
         let Ok(ip) = address.parse() else { return };
         parsed_families.push(ip_family(ip));
         if let Some(expected) = families.get(i).filter(|family| **family != ip_family(ip)) {

@@ -1,14 +1,17 @@
 //! ServiceCIDR and IPAddress: defaults, validation and table columns.
 
-use super::BASE_KIND;
-use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
-use crate::field_rule::FieldRule;
-use crate::json::{array_at, ensure_object, str_at};
-use crate::status_causes::{StatusCauses, invalid_value, required_value, validate_text};
-use crate::{BuiltinKind, Subresource, name_validation};
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 use serde_json::Value;
-use std::net::IpAddr;
+
+use super::BASE_KIND;
+use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{array_at, ensure_object, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, invalid_value, required_value, validate_text};
+use crate::{BuiltinKind, Subresource};
 
 const BASE_NETWORKING_KIND: BuiltinKind =
     BuiltinKind { group: "networking.k8s.io", namespaced: false, no_controller: true, ..BASE_KIND };
@@ -51,9 +54,9 @@ pub const IP_ADDRESS: BuiltinKind = BuiltinKind {
         FieldRule::fields(
             "spec.parentRef",
             &[
-                FieldRule::required_text("resource", name_validation::validate_path_segment_name),
-                FieldRule::required_text("name", name_validation::validate_path_segment_name),
-                FieldRule::text("namespace", name_validation::validate_path_segment_name),
+                FieldRule::required_text("resource", names::validate_path_segment_name),
+                FieldRule::required_text("name", names::validate_path_segment_name),
+                FieldRule::text("namespace", names::validate_path_segment_name),
             ],
         ),
         FieldRule::immutable("spec.parentRef").if_present(),
@@ -76,7 +79,7 @@ fn parent_reference(address: &Value) -> String {
 }
 
 fn validate_ip_address_name(name: &str) -> Vec<String> {
-    let mut messages = name_validation::validate_ip_address(name);
+    let mut messages = names::validate_ip_address(name);
     if let Some(ip) = name.parse::<IpAddr>().ok().filter(|ip| messages.is_empty() && ip.to_string() != name) {
         messages.push(format!("must be in canonical form ({:?})", ip.to_string()));
     }
@@ -96,7 +99,7 @@ fn validate_service_cidrs(new: &Value, old: Option<&Value>, causes: &mut StatusC
     for (i, range) in ranges.iter().enumerate() {
         let (range, field) = (range.as_str().unwrap_or_default(), format!("{CIDRS_FIELD}[{i}]"));
         let cause_count = causes.len();
-        validate_text(range, &field, name_validation::validate_cidr, causes);
+        validate_text(range, &field, names::validate_cidr, causes);
         let Some(net) = range.parse::<IpNet>().ok().filter(|_| causes.len() == cause_count) else { continue };
         if net.to_string() == range {
             are_ipv4.push(net.addr().is_ipv4());

@@ -1,7 +1,8 @@
 //! Whether a Service can be reached from outside the cluster, and how load balancers check it.
 
-use crate::json::{JsonObject, str_at};
 use serde_json::Value;
+
+use crate::encoding::json::{JsonObject, str_at};
 
 /// Whether clients outside the cluster can reach the Service.
 pub fn is_externally_accessible(service: &Value) -> bool {

@@ -1,22 +1,24 @@
 //! Validation of Services.
 
+use std::collections::HashSet;
+
+use serde_json::{Value, json};
+
 use super::pod_spec::validate_port_number_or_name;
 use super::service_addresses::{validate_address_update, validate_cluster_ips};
 use super::service_exposure::{is_externally_accessible, needs_health_check};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, int_at, str_at};
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, int_at, str_at};
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
     validate_required_text, validate_text,
 };
-use crate::{metadata, name_validation};
-use serde_json::{Value, json};
-use std::collections::HashSet;
+use crate::validation::{metadata, names};
 
 const TRAFFIC_POLICIES: [&str; 2] = ["Cluster", "Local"];
 
 pub const SERVICE_RULES: &[FieldRule] = &[
-    FieldRule::metadata(name_validation::validate_dns_label),
+    FieldRule::metadata(names::validate_dns_label),
     FieldRule::object(validate_address_update),
     FieldRule::object(validate_service_update),
     FieldRule::object(validate_service_without_ports),
@@ -24,7 +26,7 @@ pub const SERVICE_RULES: &[FieldRule] = &[
     FieldRule::value("spec.selector", metadata::validate_labels),
     FieldRule::value("spec", validate_session_affinity),
     FieldRule::value("spec", validate_cluster_ips),
-    FieldRule::items("spec.externalIPs", &[FieldRule::text("", name_validation::validate_non_special_ip)]),
+    FieldRule::items("spec.externalIPs", &[FieldRule::text("", names::validate_non_special_ip)]),
     FieldRule::supported("spec.type", &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"]),
     FieldRule::object(validate_port_conflicts),
     FieldRule::value("spec", validate_load_balancer_fields),
@@ -64,7 +66,7 @@ fn validate_external_name_service(service: &Value, causes: &mut StatusCauses) {
     }
     let name = str_at(service, "/spec/externalName");
     let name = name.strip_suffix('.').unwrap_or(name);
-    validate_required_text(name, "spec.externalName", name_validation::validate_dns_subdomain, causes);
+    validate_required_text(name, "spec.externalName", names::validate_dns_subdomain, causes);
 }
 
 fn validate_service_ports(ports: &Value, field: &str, causes: &mut StatusCauses) {
@@ -72,7 +74,7 @@ fn validate_service_ports(ports: &Value, field: &str, causes: &mut StatusCauses)
         FieldRule::port("port"),
         FieldRule::one_of("protocol", &["SCTP", "TCP", "UDP"]),
         FieldRule::value("targetPort", validate_port_number_or_name),
-        FieldRule::text("appProtocol", name_validation::validate_qualified_name).if_present(),
+        FieldRule::text("appProtocol", names::validate_qualified_name).if_present(),
     ];
     let ports = array_at(ports, "");
     let mut names = HashSet::new();
@@ -80,7 +82,7 @@ fn validate_service_ports(ports: &Value, field: &str, causes: &mut StatusCauses)
         let (name, field) = (str_at(port, "/name"), format!("{field}[{i}]"));
         let name_field = format!("{field}.name");
         if !name.is_empty() {
-            validate_text(name, &name_field, name_validation::validate_dns_label, causes);
+            validate_text(name, &name_field, names::validate_dns_label, causes);
             if !names.insert(name) {
                 causes.push(duplicate_value(name_field, name));
             }
@@ -153,7 +155,7 @@ fn validate_load_balancer_fields(spec: &Value, field: &str, causes: &mut StatusC
     }
     for (i, range) in ranges.iter().enumerate() {
         let range = range.as_str().unwrap_or_default().trim();
-        validate_text(range, &format!("{ranges_field}[{i}]"), name_validation::validate_cidr, causes);
+        validate_text(range, &format!("{ranges_field}[{i}]"), names::validate_cidr, causes);
     }
     for name in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
         if !is_balancer && !spec[name].is_null() {
@@ -162,7 +164,7 @@ fn validate_load_balancer_fields(spec: &Value, field: &str, causes: &mut StatusC
     }
     if let Some(class) = spec["loadBalancerClass"].as_str().filter(|_| is_balancer) {
         let field = format!("{field}.loadBalancerClass");
-        validate_text(class, &field, name_validation::validate_qualified_name, causes);
+        validate_text(class, &field, names::validate_qualified_name, causes);
     }
 }
 

@@ -1,18 +1,20 @@
 //! StatefulSet: defaults, validation and table columns.
 
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::persistent_volume_claim::{set_volume_claim_defaults, validate_volume_claim_spec};
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{AGE_COLUMN, CONTAINERS_COLUMN, IMAGES_COLUMN, NAME_COLUMN, string_column};
 use super::workload::{ensure_rolling_update, set_template_defaults, validate_selector_and_template};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{
     JsonObject, array_at, array_objects_mut, default_status_counters, ensure_object, ensure_spec, int_at,
     set_default, str_at,
 };
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
-use crate::{BuiltinKind, Subresource, name_validation};
-use serde_json::{Value, json};
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
+use crate::{BuiltinKind, Subresource};
 
 pub const STATEFUL_SET: BuiltinKind = BuiltinKind {
     group: "apps",
@@ -34,7 +36,7 @@ pub const STATEFUL_SET: BuiltinKind = BuiltinKind {
     ],
     defaults: set_stateful_set_defaults,
     rules: &[
-        FieldRule::metadata(name_validation::validate_dns_label).on_create(),
+        FieldRule::metadata(names::validate_dns_label).on_create(),
         FieldRule::METADATA.on_update(),
         FieldRule::required("spec.podManagementPolicy"),
         FieldRule::value("spec.podManagementPolicy", |policy, field, causes| {
@@ -53,7 +55,7 @@ pub const STATEFUL_SET: BuiltinKind = BuiltinKind {
         FieldRule::not_negative("spec.replicas"),
         FieldRule::not_negative("spec.minReadySeconds"),
         FieldRule::not_negative("spec.ordinals.start"),
-        FieldRule::text("spec.serviceName", name_validation::validate_dns_label).if_not_empty(),
+        FieldRule::text("spec.serviceName", names::validate_dns_label).if_not_empty(),
         FieldRule::object(|new, _, causes| {
             let (new, owner) = (with_claim_volumes(new), PodSpecOwner::Workload("StatefulSet"));
             validate_selector_and_template(&new, "statefulset", owner, causes);

@@ -1,13 +1,15 @@
 //! StorageClass: defaults, validation and table columns.
 
+use serde_json::Value;
+
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, boolean_column, string_column, text_cell};
-use crate::field_rule::FieldRule;
-use crate::json::{bool_at, set_default, str_at};
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, value_too_long};
-use crate::storage::is_local_provisioner;
-use crate::{BuiltinKind, TableColumn, name_validation};
-use serde_json::Value;
+use crate::describe::field_rule::FieldRule;
+use crate::encoding::json::{bool_at, set_default, str_at};
+use crate::rules::storage::is_local_provisioner;
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, value_too_long};
+use crate::{BuiltinKind, TableColumn};
 
 /// Maximum number of parameters of one class.
 const MAX_PARAMETERS: usize = 512;
@@ -48,7 +50,7 @@ pub const STORAGE_CLASS: BuiltinKind = BuiltinKind {
     },
     rules: &[
         FieldRule::METADATA,
-        FieldRule::required_text("provisioner", name_validation::validate_qualified_name_ignoring_case),
+        FieldRule::required_text("provisioner", names::validate_qualified_name_ignoring_case),
         FieldRule::value("parameters", validate_storage_class_parameters),
         FieldRule::one_of("reclaimPolicy", &["Delete", "Retain"]),
         FieldRule::one_of("volumeBindingMode", &["Immediate", "WaitForFirstConsumer"]),

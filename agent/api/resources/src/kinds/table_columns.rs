@@ -1,8 +1,10 @@
 //! Table columns and cell values that several kinds share.
 
-use crate::json::{array_at, int_at, object_at, str_at};
-use crate::{CellContext, TableColumn, time};
 use serde_json::Value;
+
+use crate::encoding::json::{array_at, int_at, object_at, str_at};
+use crate::values::time;
+use crate::{CellContext, TableColumn};
 
 pub const NAME_COLUMN: TableColumn = TableColumn {
     name: "Name",
@@ -100,7 +102,7 @@ pub fn labels_cell(object: &Value, pointer: &str) -> Value {
 /// The `LabelSelector` at a JSON pointer as kubectl prints it, or `<none>`.
 pub fn label_selector_cell(object: &Value, pointer: &str) -> Value {
     let selector = object.pointer(pointer).cloned().unwrap_or_default();
-    match crate::label_selector::Selector::from_label_selector(&selector) {
+    match crate::selectors::label_selector::Selector::from_label_selector(&selector) {
         Ok(selector) => text_or_none(&selector.to_string()),
         Err(_) => "<error>".into(),
     }

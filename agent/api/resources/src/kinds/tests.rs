@@ -1,9 +1,10 @@
 //! Tests that cover every built-in kind.
 
-use super::builtin_kinds;
-use crate::normalization::normalize_object;
 use proptest::prelude::*;
 use serde_json::{Value, json};
+
+use super::builtin_kinds;
+use crate::validation::normalization::normalize_object;
 
 /// A valid object of each kind from `samples.json`, with placeholders such as `$TEMPLATE` replaced.
 fn sample_objects() -> Vec<Value> {

@@ -1,15 +1,18 @@
 //! MutatingWebhookConfiguration and ValidatingWebhookConfiguration: defaults, validation and table columns.
 
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
 use super::BASE_KIND;
 use super::admission_policy::{set_rule_scope_defaults, validate_match_conditions};
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{JsonObject, array_at, array_objects_mut, object_mut, set_default, str_at};
-use crate::label_selector::Selector;
-use crate::status_causes::{StatusCauses, duplicate_value, invalid_value, required_value};
-use crate::{BuiltinKind, name_validation};
-use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use crate::BuiltinKind;
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{JsonObject, array_at, array_objects_mut, object_mut, set_default, str_at};
+use crate::selectors::label_selector::Selector;
+use crate::validation::names;
+use crate::validation::status_causes::{StatusCauses, duplicate_value, invalid_value, required_value};
 
 const ADMISSION_API_GROUP: &str = "admissionregistration.k8s.io";
 /// The supported versions of AdmissionReview and ConversionReview.
@@ -144,7 +147,7 @@ fn validate_selector(selector: &Value, field: &str, causes: &mut StatusCauses) {
 }
 
 fn validate_webhook_name(name: &str) -> Vec<String> {
-    let mut messages = name_validation::validate_dns_subdomain(name);
+    let mut messages = names::validate_dns_subdomain(name);
     if messages.is_empty() && name.split('.').count() < 3 {
         messages.push("should be a domain with at least three segments separated by dots".to_owned());
     }
@@ -210,7 +213,7 @@ const WEBHOOK_SERVICE_RULES: &[FieldRule] = &[
     FieldRule::required_because("namespace", "service namespace is required"),
     FieldRule::value("port", |port, field, causes| {
         let port = port.as_i64().unwrap_or(0);
-        for message in name_validation::validate_port_number(port) {
+        for message in names::validate_port_number(port) {
             causes.push(invalid_value(field, port, &format!("port is not valid: {message}")));
         }
     }),

@@ -1,11 +1,12 @@
 //! Defaults and validation that workloads share: pod templates, replicas, selectors and rollout limits.
 
-use super::pod_spec::{self, PodSpecOwner};
-use crate::json::{JsonObject, default_status_counters, ensure_object, ensure_spec, set_default};
-use crate::label_selector::Selector;
-use crate::metadata;
-use crate::status_causes::{StatusCauses, invalid_value, required_value};
 use serde_json::Value;
+
+use super::pod_spec::{self, PodSpecOwner};
+use crate::encoding::json::{JsonObject, default_status_counters, ensure_object, ensure_spec, set_default};
+use crate::selectors::label_selector::Selector;
+use crate::validation::metadata;
+use crate::validation::status_causes::{StatusCauses, invalid_value, required_value};
 
 /// Sets the defaults of `template` in a workload's `spec`.
 pub fn set_template_defaults(spec: &mut JsonObject) {

@@ -4,12 +4,14 @@
 //! Merged lists have upstream's order: items of the patch keep their order, items that only the server has
 //! keep theirs, and new items come before the server's.
 
+use std::collections::{HashMap, HashSet};
+
+use serde_json::Value;
+
 use super::PatchError;
 use crate::KindDescriptor;
-use crate::json::JsonObject;
+use crate::encoding::json::JsonObject;
 use crate::schema::{StructuralSchema, ValueType, builtin};
-use serde_json::Value;
-use std::collections::{HashMap, HashSet};
 
 const PATCH_DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS_DIRECTIVE: &str = "$retainKeys";

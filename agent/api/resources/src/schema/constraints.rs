@@ -1,11 +1,13 @@
 //! The constraints that the schema of a custom resource puts on values: limits, patterns, and compositions
 //! such as `anyOf`.
 
-use super::{StructuralSchema, go_regex};
-use crate::json::{array_at, str_at};
+use std::sync::OnceLock;
+
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
-use std::sync::OnceLock;
+
+use super::{StructuralSchema, go_regex};
+use crate::encoding::json::{array_at, str_at};
 
 /// Maximum size in bytes of a compiled regular expression.
 const MAX_REGEX_SIZE: usize = 2 << 20;

@@ -1,13 +1,15 @@
 //! Reads the schema in a CustomResourceDefinition. Reading never fails, because `validate_structural_schema`
 //! already checked the schema when the definition was written.
 
+use std::borrow::Cow;
+
+use serde_json::Value;
+
 use super::{
     AdditionalProperties, MergeStrategy, SchemaComposition, SchemaField, StructuralSchema, ValueConstraints,
     ValueType,
 };
-use crate::json::{array_at, bool_at, object_at, str_at};
-use serde_json::Value;
-use std::borrow::Cow;
+use crate::encoding::json::{array_at, bool_at, object_at, str_at};
 
 impl StructuralSchema {
     /// Reads a schema in the form that CustomResourceDefinitions have (`JSONSchemaProps`).

@@ -11,32 +11,30 @@ mod workloads;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use api_client::watch::ObjectEvent;
 use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{Node, Pod},
 };
-use list_watch::ObjectEvent;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use scheduler::{PodBinding, SimulatedScheduler};
 use serde_json::{Value, json};
 
 use super::ControllerFixture;
-use crate::{
-    controller::Controller,
-    daemon_set::DAEMON_SET_CONTROLLER,
-    deployment::DEPLOYMENT_CONTROLLER,
-    disruption::{DISRUPTION_CONTROLLER, STALE_DISRUPTION_TARGET_CONTROLLER},
-    garbage_collector::GARBAGE_COLLECTOR,
-    job::{JOB_CONTROLLER, ORPHANED_JOB_POD_CONTROLLER},
-    kind::{KindId, TypedKind},
-    metadata_index::ObjectKey,
-    node::LEASE_NAMESPACE,
-    node_lifecycle::NODE_LIFECYCLE_CONTROLLER,
-    podgc::POD_GC_CONTROLLER,
-    replica_set::REPLICA_SET_CONTROLLER,
-    stateful_set::STATEFUL_SET_CONTROLLER,
-    write::ApiWrite,
-};
+use crate::cache::kind::{KindId, TypedKind};
+use crate::cache::metadata_index::ObjectKey;
+use crate::cleanup::garbage_collector::GARBAGE_COLLECTOR;
+use crate::cleanup::podgc::POD_GC_CONTROLLER;
+use crate::framework::controller::Controller;
+use crate::framework::write::ApiWrite;
+use crate::nodes::conditions::LEASE_NAMESPACE;
+use crate::nodes::lifecycle::NODE_LIFECYCLE_CONTROLLER;
+use crate::workloads::daemon_set::DAEMON_SET_CONTROLLER;
+use crate::workloads::deployment::DEPLOYMENT_CONTROLLER;
+use crate::workloads::disruption::{DISRUPTION_CONTROLLER, STALE_DISRUPTION_TARGET_CONTROLLER};
+use crate::workloads::job::{JOB_CONTROLLER, ORPHANED_JOB_POD_CONTROLLER};
+use crate::workloads::replica_set::REPLICA_SET_CONTROLLER;
+use crate::workloads::stateful_set::STATEFUL_SET_CONTROLLER;
 use fake_kubelet::FakeKubelet;
 use watch_lag::WatchLag;
 

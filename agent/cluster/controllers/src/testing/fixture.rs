@@ -13,15 +13,13 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{SimulatedApi, test_config, watch_event_to_change};
-use crate::{
-    ControllerManagerConfig,
-    cluster_state::{Change, ClusterState},
-    controller::{Controller, ReconcileKey, keys_to_reconcile},
-    kind::KindId,
-    reconcile::{ReconcileContext, ReconcileFailure},
-    rewrite_backoff::RewriteBackoff,
-    write::{ApiWrite, ReconcileOutcome},
-};
+use crate::ControllerManagerConfig;
+use crate::cache::cluster_state::{Change, ClusterState};
+use crate::cache::kind::KindId;
+use crate::framework::controller::{Controller, ReconcileKey, keys_to_reconcile};
+use crate::framework::reconcile::{ReconcileContext, ReconcileFailure};
+use crate::framework::rewrite_backoff::RewriteBackoff;
+use crate::framework::write::{ApiWrite, ReconcileOutcome};
 
 pub(crate) struct ControllerFixture {
     pub(crate) sim: SimulatedApi,

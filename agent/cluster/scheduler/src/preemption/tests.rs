@@ -2,18 +2,16 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use api_client::watch::ObjectEvent;
 use k8s_openapi::api::{core::v1::Pod, policy::v1::PodDisruptionBudget};
-use list_watch::ObjectEvent;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::{PreemptionCandidate, can_preempt, pod_priority, select_preemption_candidate};
-use crate::{
-    filter::{PodInfo, filter_node},
-    scheduler_cache::{ClusterEvent, SchedulerCache},
-    snapshot::ClusterSnapshot,
-    tests::{build_node, build_pod, cpu_request, merge_json},
-};
+use crate::cache::scheduler_cache::{ClusterEvent, SchedulerCache};
+use crate::cache::snapshot::ClusterSnapshot;
+use crate::rules::filter::{PodInfo, filter_node};
+use crate::tests::{build_node, build_pod, cpu_request, merge_json};
 
 fn pod_with_priority(name: &str, priority: i32, milli: u32, extra: &Value) -> Pod {
     let mut value = cpu_request(&format!("{milli}m"));

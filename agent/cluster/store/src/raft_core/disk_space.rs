@@ -5,7 +5,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::RaftCore;
-use crate::space::DiskSpace;
+use crate::disk::space::DiskSpace;
 
 /// The states by their numbers in messages.
 const REPORTED_STATES: [DiskSpace; 4] =

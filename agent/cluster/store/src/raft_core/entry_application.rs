@@ -5,8 +5,8 @@ use raft::eraftpb::{Entry, EntryType};
 use raft::{GetEntriesContext, StateRole};
 
 use super::RaftCore;
-use crate::in_memory_log::LogPosition;
 use crate::kv::{CommitError, Revision};
+use crate::replication::in_memory_log::LogPosition;
 use crate::wire;
 
 impl RaftCore {

@@ -5,8 +5,8 @@ use raft::StateRole;
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType};
 
 use super::{PendingProposal, RaftCore, RequestToken};
-use crate::in_memory_log::{LogPosition, is_joint_configuration};
-use crate::membership_change::{MembershipChangeError, RaftMembershipChange};
+use crate::replication::in_memory_log::{LogPosition, is_joint_configuration};
+use crate::replication::membership_change::{MembershipChangeError, RaftMembershipChange};
 
 impl RaftCore {
     /// Starts a change of the members. It fails if this node is not the leader.

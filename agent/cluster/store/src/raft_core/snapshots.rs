@@ -4,8 +4,8 @@ use raft::eraftpb::{ConfState, Message, MessageType};
 use raft::{ProgressState, SnapshotStatus};
 
 use super::{DiskJob, RaftCore};
-use crate::in_memory_log::LogPosition;
-use crate::space::DiskSpace;
+use crate::disk::space::DiskSpace;
+use crate::replication::in_memory_log::LogPosition;
 use crate::wire::{self, KeyspaceSnapshot, StoreSnapshot};
 
 /// A snapshot that was created for a follower can be sent to others for this many ticks.

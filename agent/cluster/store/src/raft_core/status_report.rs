@@ -3,7 +3,7 @@
 use raft::StateRole;
 
 use super::RaftCore;
-use crate::in_memory_log::is_joint_configuration;
+use crate::replication::in_memory_log::is_joint_configuration;
 use crate::status::{MemberProgress, RaftRole, StoreStatus};
 
 impl RaftCore {

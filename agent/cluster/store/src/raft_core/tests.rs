@@ -19,7 +19,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::keyspace::WatchLimits;
 use crate::kv::{KvRecord, KvWrite, Precondition, Txn};
-use crate::membership_change::RaftMembershipChange;
+use crate::replication::membership_change::RaftMembershipChange;
 use crate::status::{RaftRole, StoreStatus};
 use crate::wire;
 

@@ -10,7 +10,7 @@ use raft::eraftpb::{ConfState, Message, Snapshot, SnapshotMetadata};
 
 use super::{KeyspaceMessage, KeyspaceSnapshot, RecordMessage, malformed};
 use crate::kv::KvRecord;
-use crate::log_position::LogPosition;
+use crate::replication::log_position::LogPosition;
 
 /// The numbers of the protobuf fields `Message.snapshot`, `Snapshot.data` and `KeyspaceMessage.records`.
 const SNAPSHOT_FIELD: u32 = 9;

@@ -21,19 +21,21 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::endpoint_connections::EndpointConnections;
-use crate::endpoint_selector::EndpointSelector;
-use crate::gateway::objects::GatewayObjects;
-use crate::gateway::routes::{GatewayState, RouteState, add_gateways};
-use crate::ingress_routes::{add_ingress, report_class_parameters};
-use crate::namespaced_name::NamespacedName;
-use crate::password_cache::PasswordCache;
-use crate::port_listeners::{MAX_CONNECTIONS, PortListeners};
-use crate::request_handler::RequestHandler;
-use crate::routing_builder::{IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState};
-use crate::routing_table::RoutingTable;
-use crate::service_endpoints::ServiceIndex;
-use crate::tls_certificates::{CertificateCache, create_default_certificate};
+use crate::auth::password_cache::PasswordCache;
+use crate::routing::namespaced_name::NamespacedName;
+use crate::routing::service_endpoints::ServiceIndex;
+use crate::routing::table::RoutingTable;
+use crate::routing::tls_certificates::{CertificateCache, create_default_certificate};
+use crate::serving::endpoint_connections::EndpointConnections;
+use crate::serving::endpoint_selector::EndpointSelector;
+use crate::serving::port_listeners::{MAX_CONNECTIONS, PortListeners};
+use crate::serving::request_handler::RequestHandler;
+use crate::translate::gateway::objects::GatewayObjects;
+use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
+use crate::translate::ingress_routes::{add_ingress, report_class_parameters};
+use crate::translate::routing_builder::{
+    IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
+};
 
 /// Objects as in a manifest.
 pub(super) struct TestObjects(pub Vec<Value>);

@@ -10,9 +10,9 @@ use super::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, get_request, service, start_application,
 };
 use super::ingresses::{find_route, secret};
-use crate::gateway::status::{gateway_status, route_status};
-use crate::routing_builder::IngressPorts;
-use crate::routing_table::RouteAction;
+use crate::routing::table::RouteAction;
+use crate::translate::gateway::status::{gateway_status, route_status};
+use crate::translate::routing_builder::IngressPorts;
 
 const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
 

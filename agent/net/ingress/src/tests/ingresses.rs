@@ -18,11 +18,11 @@ use super::fixture::{
     start_application,
 };
 use crate::INGRESS_CONTROLLER_NAME;
-use crate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, is_served_ingress};
-use crate::request_matcher::RequestFacts;
-use crate::routing_builder::IngressPorts;
-use crate::routing_table::Route;
-use crate::url_path::normalize_path;
+use crate::routing::request_matcher::RequestFacts;
+use crate::routing::table::Route;
+use crate::routing::url_path::normalize_path;
+use crate::translate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, is_served_ingress};
+use crate::translate::routing_builder::IngressPorts;
 
 const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
 

@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::fixture::{TestProxy, free_port, ingress, service, start_server};
-use crate::memory_budget::{ClientLimits, MemoryBudget};
-use crate::routing_builder::IngressPorts;
+use crate::limits::memory_budget::{ClientLimits, MemoryBudget};
+use crate::translate::routing_builder::IngressPorts;
 
 const NEVER: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(300);

@@ -26,7 +26,7 @@ use super::fixture::{
     TestProxy, free_port, get_request, ingress, read_response, send_request, service, start_application,
     start_server,
 };
-use crate::routing_builder::IngressPorts;
+use crate::translate::routing_builder::IngressPorts;
 
 /// Creates a certificate for a host. Returns the Secret, and the configuration of a client that trusts only it.
 fn create_certificate(name: &str, host: &str, alpn_protocol: &str) -> (Value, Arc<ClientConfig>) {

@@ -1,12 +1,13 @@
-use super::*;
-use crate::forwarding_table::FrontendOwner;
-use crate::testing::build_forwarding_table;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+use super::*;
+use crate::frontends::forwarding_table::FrontendOwner;
+use crate::testing::build_forwarding_table;
 
 const SERVICE: &str = "10.0.0.5:80";
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use resources::quantity::ResourceQuantity;
+use resources::values::quantity::ResourceQuantity;
 use serde::{Deserialize, Serialize};
 
 use super::signal::EvictionSignal;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use resources::quantity::ResourceQuantity;
+use resources::values::quantity::ResourceQuantity;
 
 use super::pressure_tracker::ExceededThreshold;
 

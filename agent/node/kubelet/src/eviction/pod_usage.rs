@@ -5,17 +5,18 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
-use resources::quantity::ResourceQuantity;
+use resources::values::quantity::ResourceQuantity;
 
 use super::message::ContainerUsage;
 use super::ranking::PodUsage;
 use super::signal::StarvedResource;
-use crate::container_spec::label;
-use crate::disk_usage::{DiskUsage, container_files, disk_backed_empty_dirs, measure_disk_usage};
-use crate::local_node::LocalNode;
-use crate::pod_containers::find_container;
-use crate::pod_files::PodDir;
-use crate::{resource_limits, stats};
+use crate::container::resource_limits;
+use crate::container::spec::label;
+use crate::eviction::disk_usage::{DiskUsage, container_files, disk_backed_empty_dirs, measure_disk_usage};
+use crate::node::local_node::LocalNode;
+use crate::node::stats;
+use crate::pod::containers::find_container;
+use crate::pod::files::PodDir;
 
 /// Returns how much each pod uses and requests of a resource.
 pub(crate) async fn measure_pods(
@@ -87,7 +88,7 @@ async fn measure_cgroup(node: &LocalNode, cgroup: &str, resource: StarvedResourc
 }
 
 async fn measure_files(paths: Vec<PathBuf>, resource: StarvedResource) -> u64 {
-    let DiskUsage { bytes, inodes } = runtime::run_blocking(move || measure_disk_usage(&paths)).await;
+    let DiskUsage { bytes, inodes } = sys::run_blocking(move || measure_disk_usage(&paths)).await;
     if resource == StarvedResource::Inodes { inodes } else { bytes }
 }
 

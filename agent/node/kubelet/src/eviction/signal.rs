@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::KubeletConfig;
-use crate::machine_info::MachineInfo;
+use crate::node::machine_info::MachineInfo;
 
 /// An eviction signal of upstream's kubelet. The order is that in which resources are reclaimed if several
 /// run out.

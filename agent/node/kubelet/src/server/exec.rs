@@ -9,7 +9,7 @@ use runtime::{ExecSpec, ProcessStreams, RuntimeError};
 
 use super::remote_command::{self, RemoteCommandOptions, SessionKind};
 use super::{error_response, stream_upgrade};
-use crate::local_node::LocalNode;
+use crate::node::local_node::LocalNode;
 
 type QueryPairs = Query<Vec<(String, String)>>;
 

@@ -9,15 +9,16 @@ use axum::extract::{Path as UrlPath, Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use jiff::{SignedDuration, Timestamp};
-use runtime::{DirectoryWatch, RuntimeContainer};
+use runtime::RuntimeContainer;
+use sys::DirectoryWatch;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use super::stream_upgrade::{requests_upgrade_to, upgrade_to_websocket};
 use super::websocket::relay_websocket;
 use crate::error_message::ErrorMessage;
-use crate::local_node::LocalNode;
-use crate::pod_settings;
+use crate::node::local_node::LocalNode;
+use crate::state_machine::pod_settings;
 
 /// Longer lines are cut. The runtime itself splits lines at 16 KiB.
 const MAX_LINE_BYTES: u64 = 64 << 10;
@@ -83,12 +84,12 @@ pub(super) async fn serve_container_logs(
     };
     let (sender, receiver) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
     let followed_container = is_true(&options.follow).then(|| container.id.clone());
-    runtime::spawn_boxed(
+    sys::spawn_boxed(
         stream_log(node, container.log_path.clone(), filter, followed_container, sender).in_current_span(),
     );
     if requests_upgrade_to(request.headers(), "websocket") {
         let (lines, to_client) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
-        runtime::spawn_boxed(split_lines(receiver, lines));
+        sys::spawn_boxed(split_lines(receiver, lines));
         let send = |socket| relay_websocket(socket, async |_| (), to_client, |line| line);
         return upgrade_to_websocket(request, &["binary.k8s.io", "base64.binary.k8s.io"], send).await;
     }
@@ -245,7 +246,7 @@ async fn stream_log(
     let mut watch =
         followed_container.as_ref().and_then(|_| DirectoryWatch::new(path.parent().unwrap_or(&path)).ok());
     let (tail_lines, is_followed) = (filter.tail_lines, followed_container.is_some());
-    let mut log = match runtime::run_blocking(move || LogReader::open(&path, tail_lines)).await {
+    let mut log = match sys::run_blocking(move || LogReader::open(&path, tail_lines)).await {
         Ok(reader) => RequestedLog { reader, filter, is_followed },
         Err(error) => {
             // The client sees the error, unless it has disconnected.
@@ -285,7 +286,7 @@ async fn wait_for_change(watch: Option<&mut DirectoryWatch>) {
 async fn send_lines(mut log: RequestedLog, sender: &mpsc::Sender<Bytes>) -> RequestedLog {
     loop {
         let chunk;
-        (log, chunk) = runtime::run_blocking(move || {
+        (log, chunk) = sys::run_blocking(move || {
             let chunk = log.next_chunk();
             (log, chunk)
         })

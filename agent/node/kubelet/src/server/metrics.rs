@@ -11,10 +11,11 @@ use kube_core::ResourceExt;
 use prometheus_text::{MetricsText, format_labels};
 use runtime::{CgroupUsage, RuntimeContainer};
 
-use crate::container_spec::label;
-use crate::local_node::LocalNode;
-use crate::machine_info::MachineInfo;
-use crate::{resource_limits, stats};
+use crate::container::resource_limits;
+use crate::container::spec::label;
+use crate::node::local_node::LocalNode;
+use crate::node::machine_info::MachineInfo;
+use crate::node::stats;
 
 const NANOS_PER_SECOND: f64 = 1e9;
 

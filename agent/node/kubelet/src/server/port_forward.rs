@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use super::websocket::relay_websocket;
 use super::{MAX_CHUNK_BYTES, MESSAGE_QUEUE_CAPACITY, error_response, remote_command, stream_upgrade};
 use crate::error_message::ErrorMessage;
-use crate::local_node::LocalNode;
-use crate::spdy::session::{SpdySession, SpdyStream, SpdyStreamSender};
+use crate::node::local_node::LocalNode;
+use crate::server::spdy::session::{SpdySession, SpdyStream, SpdyStreamSender};
 
 mod websocket;
 

@@ -11,12 +11,12 @@ use runtime::RuntimeContainer;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::container_spec::label;
+use crate::container::resource_limits;
+use crate::container::spec::label;
 use crate::eviction::FileSystemStats;
-use crate::local_node::LocalNode;
-use crate::machine_info::MachineInfo;
-use crate::resource_limits;
-use crate::stats::{self, CpuUsage};
+use crate::node::local_node::LocalNode;
+use crate::node::machine_info::MachineInfo;
+use crate::node::stats::{self, CpuUsage};
 
 pub(super) async fn serve_pods(State(node): State<Arc<LocalNode>>) -> Json<Value> {
     let pods: Vec<Arc<Pod>> = node.pods();

@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use tracing::{Instrument, Span};
 
 use super::error_response;
-use crate::spdy::session::SpdySession;
+use crate::server::spdy::session::SpdySession;
 
 /// The limit is large because the Python client sends all of standard input as one message.
 const MAX_WEBSOCKET_MESSAGE_BYTES: usize = 4 << 20;
@@ -94,7 +94,7 @@ where
             Err(error) => tracing::debug!(%error, "failed to upgrade connection to SPDY"),
         }
     };
-    runtime::spawn_boxed(serve.in_current_span());
+    sys::spawn_boxed(serve.in_current_span());
     let response = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "Upgrade")

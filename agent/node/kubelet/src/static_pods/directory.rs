@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use runtime::DirectoryWatch;
+use sys::DirectoryWatch;
 use tokio::sync::{mpsc, watch};
 
 use super::StaticPods;
 use super::pod_file::{self, PodFile};
 use crate::error_message::ErrorMessage;
-use crate::pod_settings::namespaced_name;
+use crate::state_machine::pod_settings::namespaced_name;
 
 /// Other files are ignored, because editors and `sed -i` write temporary copies.
 const POD_FILE_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
@@ -51,7 +51,7 @@ impl StaticPodDirectory {
     /// Sends the pods when they have been read, and after each change. Never returns.
     pub async fn watch_pods(mut self, pods: watch::Sender<Option<StaticPods>>) {
         let path = self.path.clone();
-        if let Err(error) = runtime::run_blocking(move || std::fs::create_dir_all(path)).await {
+        if let Err(error) = sys::run_blocking(move || std::fs::create_dir_all(path)).await {
             tracing::warn!(path = %self.path.display(), %error, "cannot create directory of static pods");
         }
         // The watch begins before the files are read, so that no change is missed.
@@ -81,7 +81,7 @@ impl StaticPodDirectory {
     /// Reads all files except those that are being written.
     async fn read_files(&mut self, open_files: &HashSet<PathBuf>) -> io::Result<()> {
         let path = self.path.clone();
-        let files = runtime::run_blocking(move || list_files(&path)).await?;
+        let files = sys::run_blocking(move || list_files(&path)).await?;
         self.invalid_files.retain(|file, _| files.contains(file));
         let removed_files: Vec<OsString> =
             self.pods.keys().filter(|file| !files.contains(*file)).cloned().collect();
@@ -91,7 +91,7 @@ impl StaticPodDirectory {
             if open_files.contains(&path) {
                 continue;
             }
-            match runtime::run_blocking(move || pod_file::read_pod_file(&path, &node_name)).await {
+            match sys::run_blocking(move || pod_file::read_pod_file(&path, &node_name)).await {
                 Ok(content) => {
                     self.invalid_files.remove(&file);
                     match content {

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use resources::yaml::{self, YamlError};
+use resources::encoding::yaml::{self, YamlError};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use crate::pod_source::CONFIG_SOURCE_ANNOTATION;
+use crate::pod::source::CONFIG_SOURCE_ANNOTATION;
 
 const CONFIG_HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
 const CONFIG_SEEN_ANNOTATION: &str = "kubernetes.io/config.seen";
@@ -120,7 +120,7 @@ fn complete_pod(mut object: Value, uid: &str, node_name: &str, now: Timestamp) -
 mod tests {
     use super::*;
     use crate::error_message::ErrorMessage;
-    use crate::pod_source::is_static_pod_uid;
+    use crate::pod::source::is_static_pod_uid;
 
     const WEB_POD: &str = "apiVersion: v1\nkind: Pod\n\
                            metadata: {name: web, labels: {app: web}, resourceVersion: '7'}\n\

@@ -13,7 +13,7 @@ use super::VolumeError;
 pub(super) async fn set_up_host_path(source: &HostPathVolumeSource) -> Result<(), VolumeError> {
     let owned_source = source.clone();
     let result =
-        runtime::run_file_operation(Path::new(&source.path), move || prepare_host_path(&owned_source)).await;
+        sys::run_file_operation(Path::new(&source.path), move || prepare_host_path(&owned_source)).await;
     result.map_err(|error| VolumeError::File { path: source.path.clone(), source: error })?
 }
 

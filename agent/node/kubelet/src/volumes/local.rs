@@ -15,11 +15,11 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kube_core::ResourceExt;
-use resources::storage::LOCAL_VOLUMES_DIR;
+use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
-use runtime::is_mount_point;
+use sys::is_mount_point;
 
-use crate::pod_files::PodDir;
+use crate::pod::files::PodDir;
 
 const RECORDS_DIR: &str = "volume-records";
 /// Holds the cluster's revision at which this node began to keep records.
@@ -166,7 +166,7 @@ impl LocalVolumes {
             return Err(LocalVolumeError::InUse(path.to_owned()));
         }
         // Containers may have mounted remote file systems in the volume, whose files must not be deleted.
-        runtime::unmount_below(path).and_then(|()| runtime::remove_tree(path)).map_err(file_error(path))
+        sys::unmount_below(path).and_then(|()| sys::remove_tree(path)).map_err(file_error(path))
     }
 
     pub fn is_used_by_other_pod(&self, path: &Path, pod_dir: &PodDir) -> bool {

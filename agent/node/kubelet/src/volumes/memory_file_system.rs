@@ -6,7 +6,7 @@ use std::io;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::resource_limits::{self, HUGE_PAGES_PREFIX, quantity_integer_value};
+use crate::container::resource_limits::{self, HUGE_PAGES_PREFIX, quantity_integer_value};
 
 const HUGE_PAGES_MEDIUM: &str = "HugePages";
 

@@ -6,7 +6,7 @@ use std::{fs, io};
 use runtime::MountRestriction;
 
 use super::local::replace_file;
-use crate::pod_files::PodDir;
+use crate::pod::files::PodDir;
 
 /// Options that request what a bind mount does anyway.
 const DEFAULT_OPTIONS: [&str; 3] = ["", "defaults", "bind"];

@@ -132,7 +132,7 @@ pub async fn mount_nfs_volume(
     dir: &Path,
 ) -> Result<(), NfsError> {
     let directory_error = |source| NfsError::Directory { path: dir.to_owned(), source };
-    if runtime::is_mount_point(dir).map_err(directory_error)? {
+    if sys::is_mount_point(dir).map_err(directory_error)? {
         return Ok(());
     }
     std::fs::create_dir_all(dir).map_err(directory_error)?;

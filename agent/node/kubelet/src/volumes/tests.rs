@@ -1,5 +1,6 @@
-use super::*;
 use k8s_openapi::api::core::v1::PersistentVolume;
+
+use super::*;
 
 struct FakeObjectSources(ObjectData);
 
@@ -254,7 +255,7 @@ async fn persistent_volume_outlives_the_pod() {
     assert!(message.contains("is missing"), "{message}");
     fs::rename(&hidden_disk, &disk).unwrap();
     unmount_all(&dir).unwrap();
-    runtime::remove_tree(dir.path()).unwrap();
+    sys::remove_tree(dir.path()).unwrap();
     assert_eq!(fs::read_to_string(disk.join("file")).unwrap(), "precious");
     assert!(
         mount_volumes(claim("away"), state.path()).await.1.is_err(),
@@ -276,7 +277,7 @@ async fn link_to_an_nfs_volume_is_not_reused_after_a_reboot() {
 #[tokio::test]
 async fn ephemeral_volume_rejects_a_claim_of_another_owner() {
     let (state, api) = (tempfile::tempdir().unwrap(), crate::testing::api::FakeApiServer::new());
-    let sources = crate::object_sources::ApiObjectSources::new(api.client());
+    let sources = crate::volumes::object_sources::ApiObjectSources::new(api.client());
     let volumes = serde_json::json!([{"name": "data", "ephemeral": {}}]);
     let pod: Pod = serde_json::from_value(serde_json::json!({
         "metadata": {"name": "nextcloud", "namespace": "default", "uid": "u"},

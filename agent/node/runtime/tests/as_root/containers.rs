@@ -490,7 +490,7 @@ const HUGE_PAGE_COUNT_FILE: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr
 /// Huge pages of 2 MiB that the kernel keeps free until this is dropped.
 struct ReservedHugePages {
     old_count: u64,
-    /// `tests/nodes/huge_pages.rs` changes the same number, and takes the same lock.
+    /// `tests/nodes/pods/huge_pages.rs` changes the same number, and takes the same lock.
     _lock: std::fs::File,
 }
 

@@ -5,9 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use crate::common::{TarBuilder, TestImage, TestNode, busybox_layer, wait_until};
-use runtime::{
-    ContainerRuntime, ExecSpec, Mount, MountPropagation, MountRestriction, PodSandboxSpec, unmount_below,
-};
+use runtime::{ContainerRuntime, ExecSpec, Mount, MountPropagation, MountRestriction, PodSandboxSpec};
+use sys::unmount_below;
 
 fn bind_mount(source: &Path, container_path: &str) -> Mount {
     Mount { host_path: source.into(), container_path: container_path.into(), ..Mount::default() }
@@ -152,7 +151,7 @@ async fn mounts_propagate_as_requested() {
         node.runtime.signal_container(id, 9).await.unwrap();
         node.runtime.wait_for_exit(id).await.unwrap();
     }
-    assert!(runtime::remove_tree(&volume).unwrap_err().to_string().contains("mounted below it"));
+    assert!(sys::remove_tree(&volume).unwrap_err().to_string().contains("mounted below it"));
     assert!(volume.join("remote/film").exists());
     // File systems of the host stay mounted even if a container has bind-mounted them in the volume.
     let disk = node.dir.path().join("disk");
@@ -165,7 +164,7 @@ async fn mounts_propagate_as_requested() {
     unmount_below(&volume).unwrap();
     assert!(disk.join("below/file").exists());
     unmount_below(&disk).unwrap();
-    runtime::remove_tree(&volume).unwrap();
+    sys::remove_tree(&volume).unwrap();
     node.clean_up().await;
 }
 

@@ -1,5 +1,6 @@
-use super::*;
 use serde_json::{Value, json};
+
+use super::*;
 
 fn parse_pod(status: Value, node: Option<&str>) -> Pod {
     let resources = json!({ "limits": { "memory": "64Mi" } });

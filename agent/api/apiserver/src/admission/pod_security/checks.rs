@@ -1,12 +1,14 @@
 //! The checks of the Pod Security Standards. Each returns upstream's message: what is forbidden and, in
 //! parentheses, which containers must change.
 
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use serde_json::Value;
+
 use super::PodSecurityLevel::{self, Baseline, Restricted};
 use super::{PodSecurityStandard, PodSecurityVersion};
 use crate::object::{array_at, str_at};
-use serde_json::Value;
-use std::collections::BTreeSet;
-use std::fmt::Display;
 
 /// A pod or pod template, and the version of the standards that applies to it.
 struct CheckedPod<'a> {

@@ -1,5 +1,11 @@
 //! Runs MutatingAdmissionPolicies, whose CEL expressions return a partial object or a JSON patch.
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use resources::apply::{MergeSchema, merge_apply_configuration};
+use resources::cel::CostBudget;
+use serde_json::Value;
+
 use super::{CompiledPolicy, PolicyInvocation, load_policies, match_constraints};
 use crate::admission::attributes::{ADMISSION_GROUP, AdmissionAttributes, VersionedAttributes};
 use crate::admission::expressions::{PolicyError, run_expression};
@@ -8,11 +14,6 @@ use crate::admission::{AdmissionPlugin, MutationRequest};
 use crate::object::{array_at, object_name, str_at};
 use crate::status::{Result, Status, describe_error};
 use crate::storage::{ObjectStorage, RecordCache};
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use resources::apply::{MergeSchema, merge_apply_configuration};
-use resources::cel::CostBudget;
-use serde_json::Value;
 
 /// Maximum number of values in an expression's result: as many as an object may have.
 const MAX_RESULT_VALUES: u64 = 100_000;

@@ -1,5 +1,12 @@
 //! Runs ValidatingAdmissionPolicies.
 
+use std::collections::BTreeMap;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use resources::cel::{CelValue, CostBudget};
+use serde_json::{Value, json};
+
 use super::{CompiledPolicy, PolicyInvocation, load_policies, match_constraints};
 use crate::admission::AdmissionPlugin;
 use crate::admission::attributes::{ADMISSION_GROUP, AdmissionAttributes, VersionedAttributes};
@@ -9,11 +16,6 @@ use crate::object::{array_at, object_name, str_at};
 use crate::request::RequestContext;
 use crate::status::{Result, Status, describe_error};
 use crate::storage::{ObjectStorage, RecordCache};
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use resources::cel::{CelValue, CostBudget};
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 /// The ValidatingAdmissionPolicy admission plugin.
 #[derive(Default)]

@@ -1,14 +1,15 @@
 //! Builds the AdmissionReview for a webhook, and parses the webhook's response.
 
-use crate::admission::AdmissionAttributes;
-use crate::object::{array_at, str_at};
-use crate::status::Status;
-use crate::webhook_client::OutboundError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use resources::KindDescriptor;
 use serde_json::{Value, json};
+
+use crate::admission::AdmissionAttributes;
+use crate::object::{array_at, str_at};
+use crate::status::Status;
+use crate::webhook_client::OutboundError;
 
 const MAX_WARNING_CHARS: usize = 256;
 const MAX_WARNINGS: usize = 16;

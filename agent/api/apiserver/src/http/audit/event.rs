@@ -1,16 +1,17 @@
 //! Builds the audit event of a new request.
 
+use axum::body::Body;
+use http::{Method, Request, header};
+use serde_json::{Map, Value, json};
+
 use super::policy::{AuditAttributes, AuditDecision};
 use super::{ClientAddress, MAX_FIELD_BYTES};
 use crate::authorization::{ANONYMOUS_USER, UNAUTHENTICATED_GROUP, User};
-use crate::http::response_format::header_str;
+use crate::http::encoding::response_format::header_str;
 use crate::http::route::Route;
 use crate::object;
 use crate::request::QueryParams;
 use crate::storage::REVIEWS;
-use axum::body::Body;
-use http::{Method, Request, header};
-use serde_json::{Map, Value, json};
 
 /// The header with a request's audit ID, in requests and responses.
 pub(crate) const AUDIT_ID_HEADER: &str = "audit-id";

@@ -1,9 +1,10 @@
 //! The audit policy (`audit.k8s.io/v1` Policy): which requests are logged, and in how much detail. Does no
 //! I/O.
 
-use crate::authorization::resource_with_subresource;
-use resources::yaml::{self, YamlError};
+use resources::encoding::yaml::{self, YamlError};
 use serde::Deserialize;
+
+use crate::authorization::resource_with_subresource;
 
 /// Why an audit policy cannot be used.
 #[derive(Debug, thiserror::Error)]

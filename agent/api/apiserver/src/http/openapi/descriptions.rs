@@ -73,7 +73,7 @@ impl TypeDescriptions<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use resources::openapi::{openapi_schemas, schema_name};
+    use resources::schema::openapi::{openapi_schemas, schema_name};
 
     fn unpack_descriptions() -> Value {
         serde_json::from_slice(&DescriptionsText::unpack().0).unwrap()

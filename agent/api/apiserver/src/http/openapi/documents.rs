@@ -1,15 +1,17 @@
 //! Writes the OpenAPI documents, v2 and v3. Their parts are built one by one, because a whole document as
 //! `serde_json::Value` would need a hundred megabytes in a cluster with many custom kinds.
 
-use super::descriptions::DescriptionsText;
-use crate::http::discovery::{ServedKinds, kinds_of_version};
-use crate::storage::review_descriptors;
-use resources::KindDescriptor;
-use resources::openapi::{custom_schema, gnostic, openapi_schemas, schema_name, schema_v2};
-use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
+
+use resources::KindDescriptor;
+use resources::schema::openapi::{custom_schema, gnostic, openapi_schemas, schema_name, schema_v2};
+use serde_json::{Map, Value, json};
+
+use super::descriptions::DescriptionsText;
+use crate::http::discovery::{ServedKinds, kinds_of_version};
+use crate::storage::review_descriptors;
 
 /// Returns the kinds of a group version, including reviews.
 pub fn kinds_with_reviews<'a>(

@@ -1,13 +1,14 @@
 //! HorizontalPodAutoscaler in `autoscaling/v1`, which only has a field for a CPU target. The other fields of
 //! `autoscaling/v2` go into annotations, so that an update by a v1 client keeps them.
 
+use serde_json::{Value, json};
+
 use super::HORIZONTAL_POD_AUTOSCALER;
-use crate::field_rule::{FieldRule, validate_object_fields};
-use crate::json::{
+use crate::describe::field_rule::{FieldRule, validate_object_fields};
+use crate::encoding::json::{
     array_at, default_status_counters, ensure_object, ensure_spec, int_at, object_at, object_mut, set_default,
 };
 use crate::{BuiltinKind, CellContext, StorageVersion};
-use serde_json::{Value, json};
 
 const METRICS_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/metrics";
 /// Fields of `autoscaling/v2` that are annotations in v1: the parent field, the field and the annotation.
@@ -138,7 +139,7 @@ fn convert_to_v2(object: &mut Value) {
 }
 
 /// Removes an annotation and returns the JSON value that it holds.
-fn take_json_annotation(scaler: &mut crate::json::JsonObject, name: &str) -> Option<Value> {
+fn take_json_annotation(scaler: &mut crate::encoding::json::JsonObject, name: &str) -> Option<Value> {
     let meta = object_mut(scaler, "metadata")?;
     let annotations = object_mut(meta, "annotations")?;
     // If the value is not JSON, a user wrote it, so it stays.

@@ -1,11 +1,13 @@
 //! Validation of resource requests and limits.
 
-use super::super::resource_names;
-use crate::json::{JsonObject, object_at};
-use crate::quantity::ResourceQuantity;
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
-use serde_json::Value;
 use std::cmp::Ordering;
+
+use serde_json::Value;
+
+use super::super::resource_names;
+use crate::encoding::json::{JsonObject, object_at};
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
+use crate::values::quantity::ResourceQuantity;
 
 pub fn validate_container_resources(container: &Value, field: &str, causes: &mut StatusCauses) {
     validate_requests_and_limits(
@@ -75,7 +77,7 @@ fn validate_amounts(
             None => causes.push(invalid_value(
                 field_path,
                 amount.clone(),
-                &crate::quantity::ParseQuantityError.to_string(),
+                &crate::values::quantity::ParseQuantityError.to_string(),
             )),
         }
     }

@@ -1,17 +1,19 @@
 //! Validation of the containers in a pod spec: ports, volume mounts, probes and lifecycle hooks.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::defaults::PULL_POLICIES;
 use super::volumes::validate_relative_path;
 use super::{PodSpecOwner, container_resources, env_vars, restart_policy, security_context};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, bool_at, int_at, str_at};
-use crate::name_validation;
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, bool_at, int_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
     validate_enum, validate_port, validate_text, value_not_found,
 };
-use serde_json::Value;
-use std::collections::HashSet;
 
 const MOUNT_PROPAGATIONS: [&str; 3] = ["Bidirectional", "HostToContainer", "None"];
 
@@ -61,10 +63,8 @@ fn validate_container(
     volumes: &HashSet<&str>,
     causes: &mut StatusCauses,
 ) {
-    const NAME_RULES: &[FieldRule] = &[
-        FieldRule::required_text("name", name_validation::validate_dns_label),
-        FieldRule::required("image"),
-    ];
+    const NAME_RULES: &[FieldRule] =
+        &[FieldRule::required_text("name", names::validate_dns_label), FieldRule::required("image")];
     validate_fields(NAME_RULES, container, field_path, causes);
     let image = str_at(container, "/image");
     if image.trim() != image && owner == PodSpecOwner::Pod {
@@ -131,7 +131,7 @@ fn validate_container_ports(container: &Value, field_path: &str, causes: &mut St
         let name = str_at(port, "/name");
         if !name.is_empty() {
             let field = format!("{field}.name");
-            validate_text(name, &field, name_validation::validate_port_name, causes);
+            validate_text(name, &field, names::validate_port_name, causes);
             if !names.insert(name) {
                 causes.push(duplicate_value(field, name));
             }
@@ -279,7 +279,7 @@ const HANDLER_PORT_RULE: FieldRule = FieldRule::value("port", validate_port_numb
 
 pub fn validate_port_number_or_name(port: &Value, field: &str, causes: &mut StatusCauses) {
     match port {
-        Value::String(name) => validate_text(name, field, name_validation::validate_port_name, causes),
+        Value::String(name) => validate_text(name, field, names::validate_port_name, causes),
         Value::Number(number) => validate_port(number.as_i64().unwrap_or(0), field, causes),
         _ => causes.push(required_value(field, "")),
     }

@@ -1,7 +1,8 @@
 //! Default values of pod specs.
 
-use crate::json::{JsonObject, array_objects_mut, ensure_object, object_mut, set_default};
 use serde_json::{Value, json};
+
+use crate::encoding::json::{JsonObject, array_objects_mut, ensure_object, object_mut, set_default};
 
 /// The fields of a pod spec that list containers.
 pub const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];

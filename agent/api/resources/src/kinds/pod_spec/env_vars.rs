@@ -1,12 +1,13 @@
 //! Validation of the environment variables of a container.
 
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, object_at, str_at};
-use crate::name_validation;
-use crate::status_causes::{
+use serde_json::Value;
+
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, object_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, invalid_value, required_value, unsupported_value, validate_required_text, validate_text,
 };
-use serde_json::Value;
 
 /// The pod fields that an environment variable can refer to.
 const ENV_POD_FIELDS: [&str; 9] = [
@@ -35,7 +36,7 @@ pub fn validate_env(container: &Value, field_path: &str, causes: &mut StatusCaus
         let field = format!("{field_path}.env[{i}]");
         let name = str_at(variable, "/name");
         let name_path = format!("{field}.name");
-        validate_required_text(name, &name_path, name_validation::validate_env_var_name, causes);
+        validate_required_text(name, &name_path, names::validate_env_var_name, causes);
         if let Some(sources) = object_at(variable, "/valueFrom") {
             let has_value = !str_at(variable, "/value").is_empty();
             validate_env_value_from(sources, has_value, &format!("{field}.valueFrom"), causes);
@@ -47,7 +48,7 @@ pub fn validate_env(container: &Value, field_path: &str, causes: &mut StatusCaus
 }
 
 fn validate_env_value_from(
-    sources: &crate::json::JsonObject,
+    sources: &crate::encoding::json::JsonObject,
     has_value: bool,
     field_path: &str,
     causes: &mut StatusCauses,
@@ -86,7 +87,7 @@ pub fn validate_field_ref(
         causes.push(required_value(format!("{field_path}.fieldPath"), ""));
     } else if let Some(key) = label_or_annotation.and_then(|rest| rest.strip_suffix("']")) {
         let key = if path.starts_with("metadata.annotations") { key.to_lowercase() } else { key.to_owned() };
-        validate_text(&key, field_path, name_validation::validate_qualified_name, causes);
+        validate_text(&key, field_path, names::validate_qualified_name, causes);
     } else if !supported_fields.contains(&path) {
         causes.push(unsupported_value(format!("{field_path}.fieldPath"), path, supported_fields));
     }
@@ -112,17 +113,16 @@ pub fn validate_resource_field_ref(
 }
 
 const KEY_REF_RULES: &[FieldRule] = &[
-    FieldRule::text("name", name_validation::validate_dns_subdomain),
-    FieldRule::required_text("key", name_validation::validate_config_map_key),
+    FieldRule::text("name", names::validate_dns_subdomain),
+    FieldRule::required_text("key", names::validate_config_map_key),
 ];
 
 /// Validates one entry of `envFrom`, which imports all keys of a Secret or ConfigMap.
 fn validate_env_from(source: &Value, field_path: &str, i: usize, causes: &mut StatusCauses) {
     let (list_path, field) = (format!("{field_path}.envFrom"), format!("{field_path}.envFrom[{i}]"));
-    const REF_RULES: &[FieldRule] =
-        &[FieldRule::required_text("name", name_validation::validate_dns_subdomain)];
+    const REF_RULES: &[FieldRule] = &[FieldRule::required_text("name", names::validate_dns_subdomain)];
     const SOURCE_RULES: &[FieldRule] = &[
-        FieldRule::text("prefix", name_validation::validate_env_var_name).if_not_empty(),
+        FieldRule::text("prefix", names::validate_env_var_name).if_not_empty(),
         FieldRule::fields("configMapRef", REF_RULES),
         FieldRule::fields("secretRef", REF_RULES),
     ];

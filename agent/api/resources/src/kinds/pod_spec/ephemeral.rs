@@ -1,8 +1,9 @@
 //! Validation of ephemeral containers, which are added to a running pod and never removed.
 
-use crate::json::{array_at, is_empty_value, object_at, str_at};
-use crate::status_causes::{StatusCauses, forbidden_field, value_not_found};
 use serde_json::Value;
+
+use crate::encoding::json::{array_at, is_empty_value, object_at, str_at};
+use crate::validation::status_causes::{StatusCauses, forbidden_field, value_not_found};
 
 /// The fields that an ephemeral container can have. Ports, resources, probes and lifecycle hooks are
 /// forbidden.

@@ -1,8 +1,9 @@
 //! Warns if paths of files in one volume overlap, so that one file hides the other or cannot be written.
 
-use crate::json::{array_at, str_at};
-use crate::kinds::field_warnings::is_non_null;
 use serde_json::Value;
+
+use crate::encoding::json::{array_at, str_at};
+use crate::kinds::field_warnings::is_non_null;
 
 /// A file in a volume. `source` names the Secret, ConfigMap or other source in warnings.
 struct VolumeFile {

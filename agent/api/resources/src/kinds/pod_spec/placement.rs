@@ -1,13 +1,15 @@
 //! Validation of affinity and topology spread constraints.
 
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, int_at, str_at};
-use crate::status_causes::{
+use std::collections::HashSet;
+
+use serde_json::Value;
+
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, int_at, str_at};
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, validate_text,
 };
-use crate::{metadata, name_validation};
-use serde_json::Value;
-use std::collections::HashSet;
+use crate::validation::{metadata, names};
 
 pub const REQUIRED_DURING_SCHEDULING: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 pub const PREFERRED_DURING_SCHEDULING: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -84,7 +86,7 @@ fn validate_pod_affinity_term(term: &Value, field: &str, causes: &mut StatusCaus
         // Upstream's error path does not say which namespace is wrong.
         FieldRule::value("namespaces", |names, field, causes| {
             for name in array_at(names, "").iter().filter_map(Value::as_str) {
-                validate_text(name, field, name_validation::validate_dns_label, causes);
+                validate_text(name, field, names::validate_dns_label, causes);
             }
         })
         .reported_at("namespace"),
@@ -107,7 +109,7 @@ fn validate_match_label_keys(term: &Value, field_path: &str, causes: &mut Status
         }
         for (i, key) in keys.iter().enumerate() {
             let (name, field_path) = (key.as_str().unwrap_or_default(), format!("{field_path}[{i}]"));
-            validate_text(name, &field_path, name_validation::validate_qualified_name, causes);
+            validate_text(name, &field_path, names::validate_qualified_name, causes);
             if field == "mismatchLabelKeys" && match_keys.contains(key) {
                 causes.push(invalid_value(
                     field_path,
@@ -121,7 +123,7 @@ fn validate_match_label_keys(term: &Value, field_path: &str, causes: &mut Status
 
 const TOPOLOGY_KEY_REQUIRED: FieldRule = FieldRule::required_because("topologyKey", "can not be empty");
 const TOPOLOGY_KEY_VALID: FieldRule =
-    FieldRule::text("topologyKey", name_validation::validate_qualified_name).if_not_empty();
+    FieldRule::text("topologyKey", names::validate_qualified_name).if_not_empty();
 
 fn validate_topology_spread_constraints(spec: &Value, field: &str, causes: &mut StatusCauses) {
     const CONSTRAINT_RULES: &[FieldRule] = &[

@@ -1,12 +1,13 @@
 //! Defaults and validation of pod-level resources, which all containers of a pod share.
 
+use serde_json::Value;
+
 use super::super::resource_names;
 use super::container_resources;
-use crate::json::{JsonObject, array_at, object_at, object_mut, str_at};
-use crate::quantity::ResourceQuantity;
-use crate::quota::total_container_resources;
-use crate::status_causes::{StatusCauses, forbidden_field, invalid_value, unsupported_value};
-use serde_json::Value;
+use crate::encoding::json::{JsonObject, array_at, object_at, object_mut, str_at};
+use crate::rules::quota::total_container_resources;
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, unsupported_value};
+use crate::values::quantity::ResourceQuantity;
 
 fn is_supported_at_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")

@@ -1,16 +1,18 @@
 //! Warnings about pods and pod templates that use deprecated fields, or probably do not do what the user
 //! intended. The texts are upstream's.
 
+use std::collections::{HashMap, HashSet};
+
+use serde_json::Value;
+
 use super::path_warnings::warn_overlapping_paths;
 use super::placement::{PREFERRED_DURING_SCHEDULING, REQUIRED_DURING_SCHEDULING};
-use crate::json::{array_at, int_at, object_at, str_at};
+use crate::encoding::json::{array_at, int_at, object_at, str_at};
 use crate::kinds::field_warnings::{
     is_non_null, node_label_deprecation, warn_fractional_bytes, warn_node_selector_term,
     warn_non_canonical_ip, warn_volume_claim_spec,
 };
-use crate::name_validation;
-use serde_json::Value;
-use std::collections::{HashMap, HashSet};
+use crate::validation::names;
 
 const DEPRECATED_POD_ANNOTATIONS: [(&str, &str); 3] = [
     (
@@ -93,7 +95,7 @@ pub fn pod_warnings(group: &str, plural: &str, new: &Value, old: Option<&Value>)
     let prefix = if template.is_empty() { String::new() } else { format!("{template}.") };
     let mut warnings = Vec::new();
     if template.is_empty() {
-        let messages = name_validation::validate_dns_label(str_at(new, "/metadata/name"));
+        let messages = names::validate_dns_label(str_at(new, "/metadata/name"));
         if !messages.is_empty() {
             warnings.push(format!(
                 "metadata.name: this is used in the Pod's hostname, which can result in surprising behavior; a DNS \

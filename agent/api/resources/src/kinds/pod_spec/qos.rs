@@ -1,8 +1,9 @@
 //! Computes the quality of service (QoS) class of a pod from its requests and limits.
 
-use crate::json::{array_at, object_at, str_at};
-use crate::quantity::ResourceQuantity;
 use serde_json::Value;
+
+use crate::encoding::json::{array_at, object_at, str_at};
+use crate::values::quantity::ResourceQuantity;
 
 const QOS_RESOURCES: [&str; 2] = ["cpu", "memory"];
 

@@ -1,10 +1,11 @@
 //! Resizes running containers through the `resize` subresource of a pod. Only CPU and memory can change.
 
-use super::qos;
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, copy_field, object_at, str_at};
-use crate::status_causes::{StatusCauses, duplicate_value, forbidden_field, invalid_value};
 use serde_json::Value;
+
+use super::qos;
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, copy_field, object_at, str_at};
+use crate::validation::status_causes::{StatusCauses, duplicate_value, forbidden_field, invalid_value};
 
 const RESIZABLE_CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
@@ -102,8 +103,9 @@ fn validate_container_resize(new: &Value, old: &Value, field: &str, causes: &mut
     for list in ["limits", "requests"] {
         let amounts_of = |container| object_at(container, &format!("/resources/{list}"));
         let (new, old) = (amounts_of(new), amounts_of(old));
-        let amount_named =
-            |list: Option<&crate::json::JsonObject>, name: &str| list.and_then(|all| all.get(name)).cloned();
+        let amount_named = |list: Option<&crate::encoding::json::JsonObject>, name: &str| {
+            list.and_then(|all| all.get(name)).cloned()
+        };
         let names = || new.into_iter().chain(old).flatten().map(|(name, _)| name.as_str());
         has_other_changes |= names()
             .filter(|name| !RESIZABLE_RESOURCES.contains(name))

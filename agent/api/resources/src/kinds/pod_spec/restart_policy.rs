@@ -1,9 +1,10 @@
 //! Validation of container restart policies and their rules for exit codes.
 
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::array_at;
-use crate::status_causes::{StatusCauses, required_value, unsupported_value};
 use serde_json::Value;
+
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::array_at;
+use crate::validation::status_causes::{StatusCauses, required_value, unsupported_value};
 
 const CONTAINER_RESTART_POLICIES: [&str; 3] = ["Always", "Never", "OnFailure"];
 

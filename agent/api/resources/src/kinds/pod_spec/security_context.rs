@@ -1,14 +1,16 @@
 //! Validation of the security contexts of pods and containers.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::defaults::CONTAINER_LISTS;
 use super::volumes::validate_relative_path;
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, bool_at, str_at};
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, bool_at, str_at};
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, validate_enum,
 };
-use serde_json::Value;
-use std::collections::HashSet;
 
 const SYSCTL_NAME_ERROR: &str = "must have at most 253 characters and match regex \
     ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";

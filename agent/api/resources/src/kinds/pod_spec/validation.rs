@@ -1,17 +1,19 @@
 //! Validation of pod specs.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::{
     PodSpecOwner, containers, ephemeral, placement, pod_resources, resize, security_context, volumes,
 };
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, int_at, str_at};
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, int_at, str_at};
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
     validate_enum, validate_text,
 };
-use crate::{metadata, name_validation};
-use serde_json::Value;
-use std::collections::HashSet;
+use crate::validation::{metadata, names};
 
 const RESTART_POLICIES: [&str; 3] = ["Always", "OnFailure", "Never"];
 const DNS_POLICIES: [&str; 4] = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
@@ -35,17 +37,17 @@ pub fn validate_pod_spec(spec: &Value, field: &str, owner: PodSpecOwner, causes:
 
 const POD_SPEC_RULES: &[FieldRule] = &[
     FieldRule::not_negative("terminationGracePeriodSeconds"),
-    FieldRule::text("nodeName", name_validation::validate_dns_subdomain).if_not_empty(),
-    FieldRule::text("serviceAccountName", name_validation::validate_dns_subdomain).if_not_empty(),
-    FieldRule::text("hostname", name_validation::validate_dns_label).if_not_empty(),
-    FieldRule::text("subdomain", name_validation::validate_dns_label).if_not_empty(),
-    FieldRule::text("schedulerName", name_validation::validate_qualified_name).if_not_empty(),
+    FieldRule::text("nodeName", names::validate_dns_subdomain).if_not_empty(),
+    FieldRule::text("serviceAccountName", names::validate_dns_subdomain).if_not_empty(),
+    FieldRule::text("hostname", names::validate_dns_label).if_not_empty(),
+    FieldRule::text("subdomain", names::validate_dns_label).if_not_empty(),
+    FieldRule::text("schedulerName", names::validate_qualified_name).if_not_empty(),
     FieldRule::items("tolerations", &[FieldRule::value("", validate_toleration)]),
     FieldRule::items(
         "hostAliases",
         &[
-            FieldRule::text("ip", name_validation::validate_ip_address),
-            FieldRule::items("hostnames", &[FieldRule::text("", name_validation::validate_dns_subdomain)]),
+            FieldRule::text("ip", names::validate_ip_address),
+            FieldRule::items("hostnames", &[FieldRule::text("", names::validate_dns_subdomain)]),
         ],
     ),
 ];
@@ -108,7 +110,7 @@ fn validate_dns_config(spec: &Value, field: &str, causes: &mut StatusCauses) {
         causes.push(invalid_value(format!("{field_path}.searches"), config["searches"].clone(), message));
     }
     const SERVER_RULES: &[FieldRule] =
-        &[FieldRule::items("nameservers", &[FieldRule::text("", name_validation::validate_ip_address)])];
+        &[FieldRule::items("nameservers", &[FieldRule::text("", names::validate_ip_address)])];
     validate_fields(SERVER_RULES, config, &field_path, causes);
 }
 
@@ -116,7 +118,7 @@ fn validate_scheduling_gates(spec: &Value, field: &str, causes: &mut StatusCause
     let mut names = HashSet::new();
     for (i, gate) in array_at(spec, "/schedulingGates").iter().enumerate() {
         let (name, field_path) = (str_at(gate, "/name"), format!("{field}.schedulingGates[{i}]"));
-        validate_text(name, &field_path, name_validation::validate_qualified_name, causes);
+        validate_text(name, &field_path, names::validate_qualified_name, causes);
         if !names.insert(name) {
             causes.push(duplicate_value(field_path, name));
         }
@@ -137,7 +139,7 @@ pub fn validate_toleration(toleration: &Value, field: &str, causes: &mut StatusC
     let (key, operator, effect) =
         (str_at(toleration, "/key"), str_at(toleration, "/operator"), str_at(toleration, "/effect"));
     if !key.is_empty() {
-        validate_text(key, &format!("{field}.key"), name_validation::validate_qualified_name, causes);
+        validate_text(key, &format!("{field}.key"), names::validate_qualified_name, causes);
     }
     if key.is_empty() && operator != "Exists" {
         let message =
@@ -152,7 +154,7 @@ pub fn validate_toleration(toleration: &Value, field: &str, causes: &mut StatusC
     match operator {
         "" | "Equal" => {
             let field = format!("{field}.operator");
-            validate_text(value, &field, name_validation::validate_label_value, causes);
+            validate_text(value, &field, names::validate_label_value, causes);
         }
         "Exists" if !value.is_empty() => {
             let message = "value must be empty when `operator` is 'Exists'";

@@ -1,16 +1,18 @@
 //! Validation of the volumes in a pod spec.
 
+use std::collections::HashSet;
+
+use serde_json::Value;
+
 use super::defaults::PULL_POLICIES;
 use super::{PodSpecOwner, env_vars};
-use crate::field_rule::{FieldRule, validate_fields};
-use crate::json::{array_at, object_at, str_at};
-use crate::name_validation;
-use crate::status_causes::{
+use crate::describe::field_rule::{FieldRule, validate_fields};
+use crate::encoding::json::{array_at, object_at, str_at};
+use crate::validation::names;
+use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
     validate_required_text,
 };
-use serde_json::Value;
-use std::collections::HashSet;
 
 /// All volume sources in upstream's order. If a volume has several, the first is validated and the others are
 /// errors.
@@ -75,7 +77,7 @@ pub fn validate_volumes<'a>(
         }
         let name = str_at(volume, "/name");
         let name_path = format!("{field_path}.name");
-        validate_required_text(name, &name_path, name_validation::validate_dns_label, causes);
+        validate_required_text(name, &name_path, names::validate_dns_label, causes);
         if names.contains(name) {
             causes.push(duplicate_value(name_path, name));
         }

@@ -1,5 +1,6 @@
-use crate::patch::{PatchError, apply_strategic_merge_patch};
 use serde_json::{Value, json};
+
+use crate::patch::{PatchError, apply_strategic_merge_patch};
 
 fn apply_patch(plural: &str, mut doc: Value, patch: Value) -> Value {
     let kind = crate::builtin_kinds().iter().find(|d| d.plural == plural).expect("kind");

@@ -11,11 +11,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::ClusterSimulation;
-use crate::{
-    kind::TypedKind,
-    node::LEASE_NAMESPACE,
-    write::{DeletionPropagation, TargetObject},
-};
+use crate::cache::kind::TypedKind;
+use crate::framework::write::{DeletionPropagation, TargetObject};
+use crate::nodes::conditions::LEASE_NAMESPACE;
 
 pub(super) struct FakeKubelet {
     pub(super) has_power: bool,

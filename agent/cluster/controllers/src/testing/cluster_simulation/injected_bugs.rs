@@ -5,10 +5,8 @@ use std::{cell::Cell, panic};
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use super::{Lease, Pod, simulate_faults};
-use crate::{
-    kind::{KindId, TypedKind},
-    write::ApiWrite,
-};
+use crate::cache::kind::{KindId, TypedKind};
+use crate::framework::write::ApiWrite;
 
 /// Number of seeds after which a bug counts as undetected.
 const MAX_SEEDS: u64 = 30;

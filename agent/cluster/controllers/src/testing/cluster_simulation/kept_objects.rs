@@ -9,11 +9,9 @@ use rand::Rng;
 use serde_json::{Value, json};
 
 use super::ClusterSimulation;
-use crate::{
-    controller_utils::owner_reference,
-    kind::TypedKind,
-    write::{DeletionPropagation, TargetObject},
-};
+use crate::cache::kind::TypedKind;
+use crate::framework::write::{DeletionPropagation, TargetObject};
+use crate::workloads::shared::ownership::owner_reference;
 
 /// The namespace of these objects. Its pods are never scheduled.
 const NAMESPACE: &str = "kept";

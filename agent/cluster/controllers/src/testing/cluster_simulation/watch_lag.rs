@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::{Rng, rngs::StdRng};
 
-use crate::kind::KindId;
+use crate::cache::kind::KindId;
 
 /// How far the watches of one client have come.
 #[derive(Default)]

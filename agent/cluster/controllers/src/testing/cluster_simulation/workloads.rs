@@ -10,11 +10,9 @@ use rand::Rng;
 use serde_json::{Value, json};
 
 use super::ClusterSimulation;
-use crate::{
-    kind::TypedKind,
-    pod,
-    write::{DeletionPropagation, TargetObject},
-};
+use crate::cache::kind::TypedKind;
+use crate::framework::write::{DeletionPropagation, TargetObject};
+use crate::pod;
 
 pub(super) const JOB_COMPLETIONS: i32 = 3;
 /// The simulated nodes have 12 CPUs, and each pod with replicas uses one. All pods fit, also during an update.

@@ -1,7 +1,8 @@
 //! Full disks, and states that are too large for a snapshot message.
 
-use super::*;
 use DiskSpace::{Available, Full, ReserveLow, Unwritable};
+
+use super::*;
 
 /// Gives the leader and its two followers these disks. Returns the number of leadership transfers in a minute, and
 /// the state of the majority at the end.

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{PORTS, certificate, is_forwarded};
-use crate::gateway::status::{gateway_class_status, gateway_status, route_status};
 use crate::tests::fixture::{BuiltRoutes, TestObjects, build_routes, service};
+use crate::translate::gateway::status::{gateway_class_status, gateway_status, route_status};
 
 const DEFINITIONS: &str = include_str!("../../../../../cluster/manifests/src/addons/gateway-api.yaml");
 /// These fields are only for readers.
@@ -132,7 +132,7 @@ fn has_false_condition(objects: &[Value], built: &BuiltRoutes) -> bool {
 
 #[test]
 fn each_field_is_implemented_or_reported_and_not_served() {
-    let definitions: Value = resources::yaml::read_document(DEFINITIONS).unwrap().value;
+    let definitions: Value = resources::encoding::yaml::read_document(DEFINITIONS).unwrap().value;
     let mut fields = Vec::new();
     for definition in definitions["items"].as_array().unwrap() {
         let kind = definition["spec"]["names"]["kind"].as_str().unwrap();
@@ -143,7 +143,8 @@ fn each_field_is_implemented_or_reported_and_not_served() {
     }
     assert!(fields.len() > 100, "{} fields", fields.len());
 
-    let mut example: Vec<Value> = resources::yaml::read_document(EXAMPLE).unwrap().into_typed().unwrap();
+    let mut example: Vec<Value> =
+        resources::encoding::yaml::read_document(EXAMPLE).unwrap().into_typed().unwrap();
     example.extend(service("web", &[]).into_iter().chain([certificate("a.test")]));
     let build = |objects: &[Value]| build_routes(&TestObjects(objects.to_vec()), PORTS);
     let original = build(&example);

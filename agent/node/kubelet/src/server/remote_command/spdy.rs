@@ -11,7 +11,7 @@ use super::{
     RemoteCommandOptions, SessionInput, SessionKind, SessionOutput, parse_terminal_size, run_session,
 };
 use crate::server::MESSAGE_QUEUE_CAPACITY;
-use crate::spdy::session::{SpdySession, SpdyStream, SpdyStreamSender};
+use crate::server::spdy::session::{SpdySession, SpdyStream, SpdyStreamSender};
 
 /// Supported protocols, preferred first. Since v4, the final status is JSON instead of text. v2 has no
 /// terminal size.

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{TestKubeletServer, pseudorandom_bytes, start_goodbye_server, start_server};
-use crate::spdy::{SpdyCodec, SpdyFrame};
+use crate::server::spdy::{SpdyCodec, SpdyFrame};
 
 /// A client whose connection has been upgraded to SPDY.
 struct SpdyTestClient {

@@ -1,0 +1,321 @@
+//! Caches the table rows of all watched objects, and tracks whether they are current. Times are parameters,
+//! so tests need no clock.
+
+use std::collections::BTreeMap;
+
+use api_client::watch::ObjectEvent;
+use jiff::Timestamp;
+use kube_core::Resource;
+
+use crate::pages::text::ObjectTime;
+use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow, TableRow};
+
+pub(crate) type NamespacedName = (String, String);
+
+/// The cached rows of all kinds.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterCache {
+    pub(crate) nodes: RowCache<NodeRow>,
+    pub(crate) pods: RowCache<PodRow>,
+    pub(crate) services: RowCache<ServiceRow>,
+    pub(crate) events: RowCache<EventRow>,
+    /// When the Raft leader was lost. `None` while there is a leader.
+    leaderless_since: Option<Timestamp>,
+}
+
+/// A row that [`ClusterCache`] contains.
+pub(crate) trait CachedRow: TableRow {
+    /// The cached rows of this kind.
+    fn cached_rows(cache: &mut ClusterCache) -> &mut RowCache<Self>;
+}
+
+impl CachedRow for NodeRow {
+    fn cached_rows(cache: &mut ClusterCache) -> &mut RowCache<Self> {
+        &mut cache.nodes
+    }
+}
+
+impl CachedRow for PodRow {
+    fn cached_rows(cache: &mut ClusterCache) -> &mut RowCache<Self> {
+        &mut cache.pods
+    }
+}
+
+impl CachedRow for ServiceRow {
+    fn cached_rows(cache: &mut ClusterCache) -> &mut RowCache<Self> {
+        &mut cache.services
+    }
+}
+
+impl CachedRow for EventRow {
+    fn cached_rows(cache: &mut ClusterCache) -> &mut RowCache<Self> {
+        &mut cache.events
+    }
+}
+
+/// Whether cached rows are in sync with the API.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SyncState {
+    /// There is no complete list yet, or the watch was stopped.
+    #[default]
+    Pending,
+    Synced,
+    /// The watch failed for this reason, a sentence for users.
+    Failed(String),
+}
+
+/// The cached rows of one kind.
+#[derive(Debug)]
+pub(crate) struct RowCache<R> {
+    rows: BTreeMap<NamespacedName, R>,
+    /// The rows of a list that is not complete yet.
+    incomplete_list: BTreeMap<NamespacedName, R>,
+    sync_state: SyncState,
+    /// When the rows were last in sync. Only valid while they are not.
+    last_synced: Option<Timestamp>,
+}
+
+/// Tells viewers that the page may be outdated, and why.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ApiOutage {
+    /// When the data was last current. Empty if there was never any data.
+    pub(crate) since: ObjectTime,
+    /// The reason of the outage, in one sentence for users.
+    pub(crate) reason: String,
+}
+
+impl<R> Default for RowCache<R> {
+    fn default() -> Self {
+        Self {
+            rows: BTreeMap::new(),
+            incomplete_list: BTreeMap::new(),
+            sync_state: SyncState::Pending,
+            last_synced: None,
+        }
+    }
+}
+
+impl<R: TableRow> RowCache<R> {
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Sorted by namespace and name.
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &R> {
+        self.rows.values()
+    }
+
+    /// Whether the rows are current. Otherwise an object may exist although it has no row.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.sync_state == SyncState::Synced
+    }
+
+    /// Marks the start of a watch. The rows may be outdated until its list is complete.
+    pub(crate) fn start_sync(&mut self) {
+        self.sync_state = SyncState::Pending;
+        self.incomplete_list.clear();
+    }
+
+    /// Marks the end of a watch that stops at `now` because there are no viewers.
+    pub(crate) fn stop_sync(&mut self, now: Timestamp) {
+        if self.sync_state == SyncState::Synced {
+            self.last_synced = Some(now);
+            self.sync_state = SyncState::Pending;
+        }
+    }
+
+    /// Records that the watch has failed since `failure_time`.
+    pub(crate) fn mark_failed(&mut self, failure_time: Timestamp, reason: String) {
+        if self.sync_state == SyncState::Synced {
+            self.last_synced = Some(failure_time);
+        }
+        self.sync_state = SyncState::Failed(reason);
+        self.incomplete_list.clear();
+    }
+
+    /// Applies a watch event. Returns whether the rows changed.
+    pub(crate) fn apply_event(&mut self, event: ObjectEvent<R::Object>) -> bool {
+        match event {
+            ObjectEvent::Init => {
+                self.incomplete_list.clear();
+                false
+            }
+            ObjectEvent::InitApply(object) => {
+                self.incomplete_list.insert(namespaced_name(&object), R::new(&object));
+                false
+            }
+            ObjectEvent::InitDone => {
+                self.rows = std::mem::take(&mut self.incomplete_list);
+                self.sync_state = SyncState::Synced;
+                true
+            }
+            ObjectEvent::Apply(object) => {
+                let row = R::new(&object);
+                self.rows.insert(namespaced_name(&object), row.clone()) != Some(row)
+            }
+            ObjectEvent::Delete(object) => self.rows.remove(&namespaced_name(&object)).is_some(),
+        }
+    }
+}
+
+fn namespaced_name<K: Resource<DynamicType = ()>>(object: &K) -> NamespacedName {
+    let meta = object.meta();
+    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
+}
+
+impl ClusterCache {
+    pub(crate) fn start_sync(&mut self) {
+        self.nodes.start_sync();
+        self.pods.start_sync();
+        self.services.start_sync();
+        self.events.start_sync();
+    }
+
+    pub(crate) fn stop_sync(&mut self, now: Timestamp) {
+        self.nodes.stop_sync(now);
+        self.pods.stop_sync(now);
+        self.services.stop_sync(now);
+        self.events.stop_sync(now);
+        self.leaderless_since = None;
+    }
+
+    /// Records whether there is a Raft leader. Returns whether this changed.
+    pub(crate) fn set_has_leader(&mut self, has_leader: bool, now: Timestamp) -> bool {
+        let has_changed = has_leader == self.leaderless_since.is_some();
+        self.leaderless_since = (!has_leader).then(|| self.leaderless_since.unwrap_or(now));
+        has_changed
+    }
+
+    /// Whether each kind is either in sync or has failed, so that waiting longer does not help.
+    pub(crate) fn is_sync_finished(&self) -> bool {
+        self.sync_states().into_iter().all(|(sync_state, _)| *sync_state != SyncState::Pending)
+    }
+
+    /// Returns `None` while all kinds are in sync and there is a Raft leader.
+    pub(crate) fn current_outage(&self) -> Option<ApiOutage> {
+        let unsynced_states =
+            || self.sync_states().into_iter().filter(|(sync_state, _)| **sync_state != SyncState::Synced);
+        let last_synced = unsynced_states().map(|(_, time)| ObjectTime(time)).min();
+        let since = match (last_synced, self.leaderless_since) {
+            (None, None) => return None,
+            (None, leaderless_time) => ObjectTime(leaderless_time),
+            (Some(time), None) => time,
+            (Some(time), leaderless_time) => time.min(ObjectTime(leaderless_time)),
+        };
+        let failure_reason = unsynced_states().find_map(|(sync_state, _)| match sync_state {
+            SyncState::Failed(reason) => Some(reason.clone()),
+            _ => None,
+        });
+        let reason = match self.leaderless_since {
+            Some(_) => "There is no Raft leader: more than half of the voters must be up.".to_owned(),
+            None => failure_reason.unwrap_or_else(|| "The API has not answered yet.".to_owned()),
+        };
+        Some(ApiOutage { since, reason })
+    }
+
+    fn sync_states(&self) -> [(&SyncState, Option<Timestamp>); 4] {
+        [
+            (&self.nodes.sync_state, self.nodes.last_synced),
+            (&self.pods.sync_state, self.pods.last_synced),
+            (&self.services.sync_state, self.services.last_synced),
+            (&self.events.sync_state, self.events.last_synced),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::api::core::v1::{Node, Pod};
+    use serde_json::json;
+
+    fn timestamp(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    fn test_pod(name: &str, phase: &str) -> Pod {
+        serde_json::from_value(json!({ "metadata": { "name": name }, "status": { "phase": phase } })).unwrap()
+    }
+
+    fn synced_cache() -> ClusterCache {
+        let mut cache = ClusterCache::default();
+        cache.start_sync();
+        cache.nodes.apply_event(ObjectEvent::<Node>::InitDone);
+        cache.pods.apply_event(ObjectEvent::InitDone);
+        cache.services.apply_event(ObjectEvent::InitDone);
+        cache.events.apply_event(ObjectEvent::InitDone);
+        cache
+    }
+
+    #[test]
+    fn list_replaces_rows_when_it_is_complete() {
+        let mut row_cache = RowCache::<PodRow>::default();
+        assert!(!row_cache.apply_event(ObjectEvent::Init));
+        assert!(!row_cache.apply_event(ObjectEvent::InitApply(test_pod("a", "Pending"))));
+        assert_eq!(row_cache.len(), 0);
+        assert!(row_cache.apply_event(ObjectEvent::InitDone));
+        assert!(
+            !row_cache.apply_event(ObjectEvent::Apply(test_pod("a", "Pending"))),
+            "an equal object is not a change"
+        );
+        assert!(row_cache.apply_event(ObjectEvent::Apply(test_pod("a", "Running"))));
+        assert!(row_cache.apply_event(ObjectEvent::Delete(test_pod("a", "Running"))));
+        assert!(!row_cache.apply_event(ObjectEvent::Delete(test_pod("a", "Running"))));
+    }
+
+    #[test]
+    fn rows_missing_in_a_new_list_are_removed() {
+        let mut row_cache = RowCache::<PodRow>::default();
+        row_cache.apply_event(ObjectEvent::Apply(test_pod("old", "Running")));
+        row_cache.apply_event(ObjectEvent::Init);
+        row_cache.apply_event(ObjectEvent::InitApply(test_pod("new", "Running")));
+        assert_eq!(row_cache.rows().next().map(|row| row.name.as_str()), Some("old"));
+        row_cache.apply_event(ObjectEvent::InitDone);
+        assert_eq!(row_cache.rows().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["new"]);
+    }
+
+    #[test]
+    fn rows_are_kept_while_the_api_is_unavailable() {
+        let mut cache = synced_cache();
+        assert_eq!((cache.current_outage(), cache.is_sync_finished()), (None, true));
+        cache.pods.apply_event(ObjectEvent::Apply(test_pod("a", "Running")));
+        cache.pods.mark_failed(timestamp(100), "refused".into());
+        cache.pods.mark_failed(timestamp(200), "refused".into());
+        assert_eq!(
+            cache.current_outage(),
+            Some(ApiOutage { since: ObjectTime(Some(timestamp(100))), reason: "refused".into() })
+        );
+        assert_eq!(cache.pods.len(), 1);
+        cache.pods.apply_event(ObjectEvent::InitDone);
+        assert_eq!(cache.current_outage(), None);
+    }
+
+    #[test]
+    fn missing_raft_leader_is_an_outage() {
+        let mut cache = synced_cache();
+        assert!(!cache.set_has_leader(true, timestamp(1)));
+        assert!(cache.set_has_leader(false, timestamp(50)));
+        assert!(!cache.set_has_leader(false, timestamp(60)));
+        assert_eq!(cache.current_outage().map(|outage| outage.since), Some(ObjectTime(Some(timestamp(50)))));
+        cache.set_has_leader(true, timestamp(70));
+        assert_eq!(cache.current_outage(), None);
+    }
+
+    #[test]
+    fn outage_starts_when_the_idle_watch_was_stopped() {
+        let mut cache = synced_cache();
+        cache.stop_sync(timestamp(300));
+        cache.start_sync();
+        assert!(!cache.is_sync_finished());
+        assert_eq!(cache.current_outage().map(|outage| outage.since), Some(ObjectTime(Some(timestamp(300)))));
+        cache.nodes.mark_failed(timestamp(400), "refused".into());
+        assert_eq!(cache.current_outage().map(|outage| outage.since), Some(ObjectTime(Some(timestamp(300)))));
+    }
+
+    #[test]
+    fn outage_without_any_data_has_no_start_time() {
+        let cache = ClusterCache::default();
+        assert_eq!(cache.current_outage().map(|outage| outage.since), Some(ObjectTime(None)));
+    }
+}

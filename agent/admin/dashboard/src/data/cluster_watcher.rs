@@ -1,0 +1,263 @@
+//! Watches the cluster, but only while a user views the status pages.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
+use api_client::{ApiClient, ApiError, ResourceApi};
+use futures::StreamExt;
+use jiff::Timestamp;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::RaftStatus;
+use crate::data::audience::{Audience, ViewerGuard};
+use crate::data::cluster_cache::{CachedRow, ClusterCache};
+use crate::data::machines::{MachineCache, MachineReportSource, collect_reports};
+use crate::pages::rendered_sections::RenderedSections;
+use crate::pages::text::sanitize_text;
+use crate::problems::{explain_pod, newest_warnings};
+use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
+use crate::status::DashboardStatus;
+
+/// Maximum time that a request waits for the first lists.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that a request also waits for the reports of the machines. A node that is off sends none, and a phone has to
+/// show the page within a second.
+const FIRST_REPORTS_TIMEOUT: Duration = Duration::from_millis(200);
+/// Changes within this time are rendered together.
+const RENDER_DELAY: Duration = Duration::from_millis(500);
+/// Delays before a failed watch starts again. The delay doubles after each failure.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
+
+/// Why [`ClusterWatcher::find_pod`] has no pod.
+#[derive(Debug)]
+pub(crate) enum PodLookupError {
+    NotFound,
+    /// There is no current list of pods, so the pod may exist.
+    NotSynced,
+}
+
+/// Watches the API for all viewers of the status pages. Clones share the watches.
+#[derive(Clone)]
+pub(crate) struct ClusterWatcher(Arc<ClusterWatcherState>);
+
+struct ClusterWatcherState {
+    client: ApiClient,
+    raft: watch::Receiver<RaftStatus>,
+    machine_reports: Arc<dyn MachineReportSource>,
+    cluster_audience: Audience,
+    machine_audience: Audience,
+    cluster_cache: watch::Sender<ClusterCache>,
+    machine_cache: watch::Sender<MachineCache>,
+    rendered_sections: watch::Sender<RenderedSections>,
+}
+
+impl ClusterWatcher {
+    pub(crate) fn new(
+        client: ApiClient,
+        raft: watch::Receiver<RaftStatus>,
+        machine_reports: Arc<dyn MachineReportSource>,
+    ) -> Self {
+        Self(Arc::new(ClusterWatcherState {
+            client,
+            raft,
+            machine_reports,
+            cluster_audience: Audience::default(),
+            machine_audience: Audience::default(),
+            cluster_cache: watch::Sender::default(),
+            machine_cache: watch::Sender::default(),
+            rendered_sections: watch::Sender::default(),
+        }))
+    }
+
+    /// Registers a viewer of the pages, which show the cluster and all machines.
+    pub(crate) fn register_viewer(&self) -> [ViewerGuard; 2] {
+        let (machine_viewer, must_start) = self.0.machine_audience.register();
+        if must_start {
+            tokio::spawn(self.clone().collect_machine_reports());
+        }
+        [self.register_cluster_viewer(), machine_viewer]
+    }
+
+    /// Registers a viewer who needs no machines, and starts the watches if they are not running.
+    fn register_cluster_viewer(&self) -> ViewerGuard {
+        let (viewer, must_start) = self.0.cluster_audience.register();
+        if must_start {
+            self.0.cluster_cache.send_modify(ClusterCache::start_sync);
+            tokio::spawn(self.clone().run_watches());
+        }
+        viewer
+    }
+
+    /// Returns the current status. Waits for the first response of the API, but at most `FIRST_SYNC_TIMEOUT`.
+    pub(crate) async fn current_status(&self) -> DashboardStatus {
+        let _viewers = self.register_viewer();
+        tokio::join!(self.wait_for_lists(), self.wait_for_reports());
+        self.build_status(&self.0.machine_cache.borrow())
+    }
+
+    /// Returns the status with only one machine. Each node has the metrics of its own machine, so a scrape must not
+    /// ask the others.
+    pub(crate) async fn status_with_machine(&self, node_name: &str) -> DashboardStatus {
+        let _viewer = self.register_cluster_viewer();
+        let machine = MachineCache::fetch_machine(&*self.0.machine_reports, node_name);
+        let (machine, ()) = tokio::join!(machine, self.wait_for_lists());
+        self.build_status(&machine)
+    }
+
+    /// Returns a pod with the reason why it does not run.
+    pub(crate) async fn find_pod(&self, namespace: &str, name: &str) -> Result<PodRow, PodLookupError> {
+        let _viewer = self.register_cluster_viewer();
+        self.wait_for_lists().await;
+        let cache = self.0.cluster_cache.borrow();
+        let error = if cache.pods.is_synced() { PodLookupError::NotFound } else { PodLookupError::NotSynced };
+        let mut pods = cache.pods.rows();
+        let mut pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?.clone();
+        pod.problem = explain_pod(&pod, &newest_warnings(&cache.events));
+        Ok(pod)
+    }
+
+    /// Whether the list of nodes is current.
+    pub(crate) fn has_current_nodes(&self) -> bool {
+        self.0.cluster_cache.borrow().nodes.is_synced()
+    }
+
+    /// Waits for the first lists of the API. After a timeout, the status says that the data is outdated.
+    async fn wait_for_lists(&self) {
+        let mut cache = self.0.cluster_cache.subscribe();
+        // The result is dropped at once, because it locks the cache.
+        let _ = timeout(FIRST_SYNC_TIMEOUT, cache.wait_for(ClusterCache::is_sync_finished)).await;
+    }
+
+    async fn wait_for_reports(&self) {
+        let mut machines = self.0.machine_cache.subscribe();
+        let _ = timeout(FIRST_REPORTS_TIMEOUT, machines.wait_for(|machines| machines.is_complete)).await;
+    }
+
+    /// Subscribes to the rendered sections of the page.
+    pub(crate) fn subscribe_sections(&self) -> watch::Receiver<RenderedSections> {
+        self.0.rendered_sections.subscribe()
+    }
+
+    pub(crate) fn raft_status(&self) -> RaftStatus {
+        self.0.raft.borrow().clone()
+    }
+
+    fn build_status(&self, machines: &MachineCache) -> DashboardStatus {
+        DashboardStatus::new(&self.0.cluster_cache.borrow(), &self.raft_status(), machines)
+    }
+
+    async fn run_watches(self) {
+        let watches = async {
+            tokio::join!(
+                self.watch_kind::<NodeRow>(),
+                self.watch_kind::<PodRow>(),
+                self.watch_kind::<ServiceRow>(),
+                self.watch_kind::<EventRow>(),
+                self.render_changes(),
+            )
+        };
+        let stop = || self.0.cluster_cache.send_modify(|cache| cache.stop_sync(Timestamp::now()));
+        tokio::select! {
+            _ = watches => {}
+            () = self.0.cluster_audience.wait_until_idle(stop) => {}
+        }
+    }
+
+    async fn collect_machine_reports(self) {
+        // Old reports would look current to the next viewer.
+        let drop_reports = || drop(self.0.machine_cache.send_replace(MachineCache::default()));
+        tokio::select! {
+            () = collect_reports(&*self.0.machine_reports, &self.0.machine_cache) => {}
+            () = self.0.machine_audience.wait_until_idle(drop_reports) => {}
+        }
+    }
+
+    /// Watches one kind forever. After a failure it lists again, because only a complete list proves that the
+    /// API works.
+    async fn watch_kind<R: CachedRow>(&self) {
+        let mut failing_since: Option<(Timestamp, Duration)> = None;
+        loop {
+            let mut events =
+                pin!(ListWatch::new(ResourceApi::<R::Object>::all(self.0.client.clone())).into_stream());
+            let error = loop {
+                match events.next().await {
+                    Some(Ok(event)) => {
+                        if matches!(event, ObjectEvent::InitDone) {
+                            failing_since = None;
+                        }
+                        self.0
+                            .cluster_cache
+                            .send_if_modified(|cache| R::cached_rows(cache).apply_event(event));
+                    }
+                    Some(Err(error)) => break Some(error),
+                    None => break None,
+                }
+            };
+            // One failure is normal when the leader changes. Only a second failure in a row is reported.
+            if let (Some((failure_time, _)), Some(error)) = (failing_since, &error) {
+                let reason = describe_watch_error(error);
+                self.0
+                    .cluster_cache
+                    .send_modify(|cache| R::cached_rows(cache).mark_failed(failure_time, reason));
+            }
+            let (failure_time, pause) = failing_since.unwrap_or_else(|| (Timestamp::now(), MIN_RETRY_DELAY));
+            failing_since = Some((failure_time, (pause * 2).min(MAX_RETRY_DELAY)));
+            sleep(pause).await;
+        }
+    }
+
+    /// Renders changed sections, once for all viewers.
+    async fn render_changes(&self) {
+        let mut cache = self.0.cluster_cache.subscribe();
+        let mut raft = self.0.raft.clone();
+        self.update_leader(&mut raft);
+        // The first viewer already has a complete page. It must not be replaced by a page without some of the
+        // lists.
+        let _ = timeout(FIRST_SYNC_TIMEOUT, cache.wait_for(ClusterCache::is_sync_finished)).await;
+        cache.mark_changed();
+        let mut machines = self.0.machine_cache.subscribe();
+        loop {
+            let is_closed = tokio::select! {
+                changed = raft.changed() => changed.is_err(),
+                changed = cache.changed() => changed.is_err(),
+                changed = machines.changed() => changed.is_err(),
+            };
+            if is_closed {
+                // The agent stops. Open event streams would delay the shutdown of the server.
+                return self.0.rendered_sections.send_modify(|sections| sections.is_closed = true);
+            }
+            self.update_leader(&mut raft);
+            sleep(RENDER_DELAY).await;
+            self.update_leader(&mut raft);
+            cache.mark_unchanged();
+            machines.mark_unchanged();
+            let view = self.build_status(&self.0.machine_cache.borrow());
+            self.0
+                .rendered_sections
+                .send_if_modified(|sections| sections.render_changes(view, Timestamp::now()));
+        }
+    }
+
+    /// Records whether Raft has a leader, and since when it has none.
+    fn update_leader(&self, raft: &mut watch::Receiver<RaftStatus>) {
+        let has_leader = raft.borrow_and_update().leader.is_some();
+        self.0.cluster_cache.send_if_modified(|cache| cache.set_has_leader(has_leader, Timestamp::now()));
+    }
+}
+
+/// Describes an error in one sentence for the page. Details such as internal addresses are left out.
+fn describe_watch_error(error: &ListWatchError) -> String {
+    use ListWatchError::{InitialListFailed, WatchFailed, WatchStartFailed};
+    match error {
+        InitialListFailed(ApiError::Status(status))
+        | WatchStartFailed(ApiError::Status(status))
+        | WatchFailed(ApiError::Status(status)) => {
+            format!("The API answers {} {}.", status.code, sanitize_text(&status.reason, 64))
+        }
+        _ => "The API does not answer.".to_owned(),
+    }
+}

@@ -1,0 +1,141 @@
+//! Collects the reports of all nodes' machines, while a user views the pages.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport};
+use serde::Serialize;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::diagnosis::{MachineCondition, machine_conditions};
+use crate::pages::chart::{UsageChart, draw_charts};
+use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_optional_name, sanitize_text};
+
+/// The load changes only once a minute, but a fault has to show sooner.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The page shows at most this many machines.
+const MAX_MACHINES: usize = 64;
+/// A node has fewer checks than this.
+const MAX_FAULTS: usize = 32;
+
+/// Provides the reports of the nodes' machines.
+#[async_trait::async_trait]
+pub trait MachineReportSource: Send + Sync + 'static {
+    /// Returns the names of the cluster's nodes.
+    fn node_names(&self) -> Vec<String>;
+    /// Requests the report of a node. Returns `None` if the node does not answer, or if its agent is too old.
+    async fn fetch_report(&self, node_name: &str) -> Option<MachineReport>;
+}
+
+/// What the page shows of a machine.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct MachineSummary {
+    pub(crate) name: String,
+    #[serde(flatten)]
+    pub(crate) report: MachineReport,
+}
+
+/// The reports that the nodes sent last.
+#[derive(Debug, Default)]
+pub(crate) struct MachineCache {
+    machines: BTreeMap<String, MachineSummary>,
+    /// Whether all nodes have been asked since the first viewer came.
+    pub(crate) is_complete: bool,
+}
+
+impl MachineSummary {
+    /// Limits and sanitizes what another node has sent.
+    fn new(name: &str, mut report: MachineReport) -> Self {
+        report.board = report.board.map(|board| sanitize_name(&board));
+        report.last_hour.truncate(HOUR_SAMPLES);
+        report.last_day.truncate(DAY_SAMPLES);
+        report.faults.truncate(MAX_FAULTS);
+        for fault in &mut report.faults {
+            fault.name = sanitize_name(&fault.name);
+            fault.message = sanitize_text(&fault.message, MAX_MESSAGE_CHARS);
+            fault.remedy = sanitize_text(&fault.remedy, MAX_MESSAGE_CHARS);
+        }
+        Self { name: sanitize_name(name), report }
+    }
+
+    pub(crate) fn board(&self) -> String {
+        sanitize_optional_name(self.report.board.as_deref())
+    }
+
+    pub(crate) fn conditions(&self) -> Vec<MachineCondition> {
+        machine_conditions(&self.report)
+    }
+
+    pub(crate) fn charts_of_hour(&self) -> Vec<UsageChart> {
+        draw_charts(&self.report.last_hour, HOUR_SAMPLES)
+    }
+
+    pub(crate) fn charts_of_day(&self) -> Vec<UsageChart> {
+        draw_charts(&self.report.last_day, DAY_SAMPLES)
+    }
+
+    /// Names and values of the machine's sizes, such as `Memory` and `1.2 of 3.7 GiB`.
+    pub(crate) fn amounts(&self) -> [(&'static str, String); 2] {
+        let amounts = &self.report.amounts;
+        let used = |available: u64, total: u64| {
+            let gibibytes = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+            format!("{:.1} of {:.1} GiB", gibibytes(total.saturating_sub(available)), gibibytes(total))
+        };
+        [
+            ("Memory", used(amounts.available_memory_bytes, amounts.memory_bytes)),
+            ("Disk", used(amounts.available_disk_bytes, amounts.disk_bytes)),
+        ]
+    }
+}
+
+impl MachineCache {
+    /// Requests the report of only one node.
+    pub(crate) async fn fetch_machine(source: &dyn MachineReportSource, name: &str) -> Self {
+        let report = fetch_report(source, name).await;
+        let mut cache = Self::default();
+        cache.set_report(name, report);
+        cache
+    }
+
+    /// Sorted by name.
+    pub(crate) fn machines(&self) -> impl Iterator<Item = &MachineSummary> {
+        self.machines.values()
+    }
+
+    /// Returns whether the cache changed.
+    fn set_report(&mut self, name: &str, report: Option<MachineReport>) -> bool {
+        match report.map(|report| MachineSummary::new(name, report)) {
+            Some(machine) => self.machines.insert(name.to_owned(), machine.clone()) != Some(machine),
+            None => self.machines.remove(name).is_some(),
+        }
+    }
+}
+
+/// Requests the reports of all nodes periodically. Each report is shown as soon as it arrives.
+pub(crate) async fn collect_reports(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>) {
+    loop {
+        let mut names = source.node_names();
+        names.sort();
+        names.truncate(MAX_MACHINES);
+        cache.send_if_modified(|cache| {
+            let old_count = cache.machines.len();
+            cache.machines.retain(|name, _| names.contains(name));
+            cache.machines.len() != old_count
+        });
+        join_all(names.into_iter().map(|name| update_report(source, cache, name))).await;
+        cache.send_if_modified(|cache| !std::mem::replace(&mut cache.is_complete, true));
+        sleep(REPORT_INTERVAL).await;
+    }
+}
+
+async fn update_report(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>, name: String) {
+    let report = fetch_report(source, &name).await;
+    cache.send_if_modified(|cache| cache.set_report(&name, report));
+}
+
+async fn fetch_report(source: &dyn MachineReportSource, name: &str) -> Option<MachineReport> {
+    timeout(REPORT_TIMEOUT, source.fetch_report(name)).await.ok().flatten()
+}

@@ -1,0 +1,68 @@
+//! What the handlers of all pages share: their state, and how they respond.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::FromRequestParts;
+use axum::response::{Html, IntoResponse, Response};
+use http::request::Parts;
+use http::{HeaderValue, StatusCode, header};
+use tokio::sync::Semaphore;
+
+use crate::data::cluster_watcher::ClusterWatcher;
+use crate::web::sessions::SessionStore;
+use crate::web::sign_in::TokenClient;
+use crate::{AppendMetrics, ClientAddress, DashboardConfig};
+
+#[derive(Clone)]
+pub(crate) struct HandlerState {
+    pub(crate) config: Arc<DashboardConfig>,
+    pub(crate) cluster_watcher: ClusterWatcher,
+    pub(crate) token_client: Arc<TokenClient>,
+    pub(crate) sessions: Arc<SessionStore>,
+    pub(crate) stream_permits: Arc<Semaphore>,
+    pub(crate) append_component_metrics: AppendMetrics,
+}
+
+/// The token of the user who sends a request, if there is one.
+pub(crate) struct UserToken(pub(crate) Option<String>);
+
+impl FromRequestParts<HandlerState> for UserToken {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, state: &HandlerState) -> Result<Self, Infallible> {
+        let client = parts.extensions.get::<ClientAddress>().copied();
+        Ok(Self(state.sessions.request_token(&parts.headers, client)))
+    }
+}
+
+/// Renders a page.
+pub(crate) fn html_response(template: &impl Template) -> Response {
+    match template.render() {
+        Ok(html) => Html(html).into_response(),
+        Err(error) => {
+            tracing::error!(%error, "cannot render status page");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}
+
+pub(crate) fn not_found(message: &'static str) -> Response {
+    (StatusCode::NOT_FOUND, message).into_response()
+}
+
+/// For objects that may exist, but are not listed yet.
+pub(crate) fn unavailable(message: &'static str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "5")], message).into_response()
+}
+
+/// Lets the browser load another page with GET.
+pub(crate) fn redirect(path: &str, cookie: Option<HeaderValue>) -> Response {
+    let location = HeaderValue::try_from(path).unwrap_or(HeaderValue::from_static("/"));
+    let mut response = (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response();
+    if let Some(cookie) = cookie {
+        response.headers_mut().insert(header::SET_COOKIE, cookie);
+    }
+    response
+}

@@ -1,0 +1,175 @@
+//! The page on which users enter a token.
+
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use axum::extract::{Query, Request, State};
+use axum::response::{IntoResponse, Response};
+use http::uri::Authority;
+use http::{HeaderMap, StatusCode, Uri, header};
+use tokio::time::timeout;
+
+use crate::pages::handler::{HandlerState, html_response, redirect};
+use crate::pages::render::LoginTemplate;
+use crate::web::sessions::session_cookie;
+use crate::web::sign_in::{RequiredPermission, TokenError, is_token};
+use crate::{ClientAddress, EncryptedConnection};
+
+/// A token and the path of a page are shorter.
+const MAX_FORM_BYTES: usize = 16 << 10;
+/// How long the browser may take to send the form. A connection that waits for it takes the place of another.
+const FORM_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(serde::Deserialize)]
+pub(crate) struct LoginQuery {
+    #[serde(default)]
+    next: String,
+    /// Present if the user has chosen to sign in without encryption.
+    unencrypted: Option<String>,
+}
+
+#[derive(serde::Deserialize)]
+struct LoginForm {
+    token: String,
+    #[serde(default)]
+    next: String,
+}
+
+pub(crate) async fn get_login_page(
+    State(state): State<HandlerState>,
+    Query(query): Query<LoginQuery>,
+    request: Request,
+) -> Response {
+    let is_confidential = is_confidential(&request);
+    html_response(&LoginTemplate {
+        has_form: is_confidential || query.unencrypted.is_some(),
+        host: requested_host(&request),
+        ..login_template(&state, &query.next, is_confidential)
+    })
+}
+
+/// Checks the token with the API, and starts a session.
+pub(crate) async fn sign_in(State(state): State<HandlerState>, request: Request) -> Response {
+    let (is_encrypted, is_confidential) = (is_encrypted(&request), is_confidential(&request));
+    let client = request.extensions().get::<ClientAddress>().copied();
+    let Some(form) = read_form(request).await else {
+        return (StatusCode::BAD_REQUEST, "the form is incomplete\n").into_response();
+    };
+    let token = form.token.trim();
+    if let Err(error) = check_token(&state, token).await {
+        let template = login_template(&state, &form.next, is_confidential);
+        return html_response(&LoginTemplate { error: &error, ..template });
+    }
+    let id = state.sessions.start(token, client);
+    redirect(local_path(&form.next), session_cookie(Some(id), is_encrypted))
+}
+
+/// Ends the session, and deletes the browser's cookie.
+pub(crate) async fn sign_out(State(state): State<HandlerState>, headers: HeaderMap) -> Response {
+    state.sessions.end(&headers);
+    redirect("/", session_cookie(None, false))
+}
+
+/// Returns the reason for users if the token cannot be used for these pages.
+async fn check_token(state: &HandlerState, token: &str) -> Result<(), String> {
+    if !is_token(token) {
+        return Err("This is not a token.".to_owned());
+    }
+    let result = match state.config.allows_anonymous {
+        true => state.token_client.verify_token(token).await.map(|()| true),
+        false => state.token_client.has_permission(token, RequiredPermission::ListAllPods).await,
+    };
+    match result {
+        Ok(true) => Ok(()),
+        Ok(false) => {
+            Err("This token may not list the pods of all namespaces, which these pages show.".to_owned())
+        }
+        Err(TokenError::Invalid) => Err("The API does not know this token, or it has expired.".to_owned()),
+        Err(TokenError::ApiUnavailable) => {
+            Err("The API cannot check the token now. Try again in a moment.".to_owned())
+        }
+        Err(TokenError::Forbidden(message) | TokenError::Refused(message)) => {
+            Err(format!("The API refuses this token: {message}"))
+        }
+    }
+}
+
+async fn read_form(request: Request) -> Option<LoginForm> {
+    let bytes = timeout(FORM_TIMEOUT, to_bytes(request.into_body(), MAX_FORM_BYTES)).await.ok()?.ok()?;
+    // Forms have the format of a query.
+    let uri: Uri = format!("/?{}", std::str::from_utf8(&bytes).ok()?).parse().ok()?;
+    let Query(form) = Query::try_from_uri(&uri).ok()?;
+    Some(form)
+}
+
+fn login_template<'a>(state: &'a HandlerState, next: &'a str, is_confidential: bool) -> LoginTemplate<'a> {
+    LoginTemplate {
+        config: &state.config,
+        next: local_path(next),
+        error: "",
+        has_form: true,
+        host: None,
+        is_confidential,
+        is_signed_in: false,
+    }
+}
+
+/// Returns the path if it is one of this server, and otherwise the start page. A link to the sign-in must not send
+/// users to another site. Browsers remove tabs and line breaks from a URL, and read a backslash as a slash.
+fn local_path(path: &str) -> &str {
+    let has_plain_characters = path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+    if has_plain_characters && path.starts_with('/') && !path.starts_with("//") { path } else { "/" }
+}
+
+/// The host and the port in the browser's address bar.
+fn requested_host(request: &Request) -> Option<Authority> {
+    Authority::try_from(request.headers().get(header::HOST)?.as_bytes()).ok()
+}
+
+/// Whether other machines cannot read what the browser sends. A client that falsely claims to be a proxy with TLS
+/// only exposes its own token.
+fn is_confidential(request: &Request) -> bool {
+    let client = request.extensions().get::<ClientAddress>();
+    is_encrypted(request)
+        || client.is_some_and(|client| client.0.to_canonical().is_loopback())
+        || request.headers().get("x-forwarded-proto").is_some_and(|scheme| scheme == "https")
+}
+
+fn is_encrypted(request: &Request) -> bool {
+    request.extensions().get::<EncryptedConnection>().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::body::{Body, Bytes};
+    use std::convert::Infallible;
+
+    #[tokio::test(start_paused = true)]
+    async fn form_that_never_arrives_is_given_up() {
+        let body = Body::from_stream(futures::stream::pending::<Result<Bytes, Infallible>>());
+        let form = timeout(FORM_TIMEOUT * 2, read_form(Request::new(body))).await;
+        assert!(form.expect("reading ends").is_none());
+    }
+
+    #[test]
+    fn sign_in_leads_only_to_pages_of_this_server() {
+        for (path, expected) in [
+            ("/pods/default/web", "/pods/default/web"),
+            ("", "/"),
+            ("https://example.org/", "/"),
+            ("//example.org/", "/"),
+            ("/\\example.org/", "/"),
+            ("/a\r\nset-cookie: b", "/"),
+            ("/\t/example.org/", "/"),
+            ("/\t\\example.org/", "/"),
+            ("\t//example.org/", "/"),
+            (" //example.org/", "/"),
+            ("/\0/example.org/", "/"),
+            ("/\u{feff}/example.org/", "/"),
+            ("/pods/default/web?container=c&previous=true", "/pods/default/web?container=c&previous=true"),
+        ] {
+            assert_eq!(local_path(path), expected, "{path}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Keeps the tokens of users who have signed in. Their browsers only have a random ID: browsers send a cookie to all
+//! ports of a node, so other programs there see it.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use http::{HeaderMap, HeaderValue, header};
+use subtle::ConstantTimeEq;
+
+use crate::ClientAddress;
+use crate::web::sign_in::is_token;
+
+const SESSION_COOKIE: &str = "bramble-session";
+/// A new session ends the oldest one if there are already so many.
+const MAX_SESSIONS: usize = 64;
+
+/// The sessions since the start of the agent, oldest first.
+#[derive(Default)]
+pub(crate) struct SessionStore(Mutex<VecDeque<Session>>);
+
+struct Session {
+    id: u128,
+    token: String,
+    /// Other clients cannot use the ID.
+    client: Option<ClientAddress>,
+}
+
+impl Session {
+    /// Compares in constant time, because the ID is a secret.
+    fn has_id(&self, id: u128) -> bool {
+        self.id.to_ne_bytes().ct_eq(&id.to_ne_bytes()).into()
+    }
+}
+
+impl SessionStore {
+    /// Starts a session, and returns its ID.
+    pub(crate) fn start(&self, token: &str, client: Option<ClientAddress>) -> u128 {
+        let id = rand::random();
+        let mut sessions = self.lock();
+        if sessions.len() >= MAX_SESSIONS {
+            sessions.pop_front();
+        }
+        sessions.push_back(Session { id, token: token.to_owned(), client });
+        id
+    }
+
+    /// Ends the session of a request.
+    pub(crate) fn end(&self, headers: &HeaderMap) {
+        let Some(id) = session_id(headers) else { return };
+        self.lock().retain(|session| !session.has_id(id));
+    }
+
+    /// Returns the token of a request: from the header that programs send, or from the browser's session.
+    pub(crate) fn request_token(&self, headers: &HeaderMap, client: Option<ClientAddress>) -> Option<String> {
+        let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        if let Some(token) = authorization.and_then(|value| value.strip_prefix("Bearer ")) {
+            return Some(token.trim()).filter(|token| is_token(token)).map(str::to_owned);
+        }
+        let id = session_id(headers)?;
+        let sessions = self.lock();
+        let session = sessions.iter().find(|session| session.has_id(id) && session.client == client)?;
+        Some(session.token.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Session>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn session_id(headers: &HeaderMap) -> Option<u128> {
+    let cookies = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
+    let mut pairs =
+        cookies.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    let (_, id) = pairs.find(|(name, _)| *name == SESSION_COOKIE)?;
+    u128::from_str_radix(id, 16).ok()
+}
+
+/// Creates the header that stores the ID of a session in the browser until it is closed. `None` deletes the cookie.
+pub(crate) fn session_cookie(id: Option<u128>, is_encrypted: bool) -> Option<HeaderValue> {
+    let secure = if is_encrypted { "; Secure" } else { "" };
+    let (id, lifetime) = id.map_or((String::new(), "; Max-Age=0"), |id| (format!("{id:032x}"), ""));
+    let cookie = format!("{SESSION_COOKIE}={id}; Path=/; HttpOnly; SameSite=Strict{secure}{lifetime}");
+    let mut cookie = HeaderValue::try_from(cookie).ok()?;
+    cookie.set_sensitive(true);
+    Some(cookie)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::Ipv4Addr;
+
+    fn headers(name: header::HeaderName, value: &str) -> HeaderMap {
+        HeaderMap::from_iter([(name, value.parse().unwrap())])
+    }
+
+    fn client(number: u8) -> Option<ClientAddress> {
+        Some(ClientAddress(Ipv4Addr::new(192, 168, 1, number).into()))
+    }
+
+    #[test]
+    fn only_the_client_that_signed_in_can_use_a_session() {
+        let sessions = SessionStore::default();
+        let id = sessions.start("abc", client(1));
+        let cookie = headers(header::COOKIE, &format!("a=b; bramble-session={id:032x}; c=d"));
+        assert_eq!(sessions.request_token(&cookie, client(1)).as_deref(), Some("abc"));
+        assert_eq!(sessions.request_token(&cookie, client(2)), None);
+        let other_id = headers(header::COOKIE, &format!("bramble-session={:032x}", id ^ 1));
+        assert_eq!(sessions.request_token(&other_id, client(1)), None);
+        sessions.end(&cookie);
+        assert_eq!(sessions.request_token(&cookie, client(1)), None);
+    }
+
+    #[test]
+    fn number_of_sessions_is_limited() {
+        let sessions = SessionStore::default();
+        for _ in 0..=MAX_SESSIONS {
+            sessions.start("abc", None);
+        }
+        assert_eq!(sessions.lock().len(), MAX_SESSIONS);
+    }
+
+    #[test]
+    fn programs_send_the_token_in_a_header() {
+        let token = |value: &str| {
+            SessionStore::default().request_token(&headers(header::AUTHORIZATION, value), client(1))
+        };
+        assert_eq!(token("Bearer xyz").as_deref(), Some("xyz"));
+        assert_eq!(token("Basic abc"), None);
+    }
+
+    #[test]
+    fn cookie_is_out_of_reach_of_scripts_and_other_sites() {
+        let cookie =
+            |id, is_encrypted| session_cookie(id, is_encrypted).unwrap().to_str().unwrap().to_owned();
+        let id = "0000000000000000000000000000000a";
+        assert_eq!(
+            cookie(Some(10), false),
+            format!("bramble-session={id}; Path=/; HttpOnly; SameSite=Strict")
+        );
+        assert!(cookie(Some(10), true).ends_with("; Secure"));
+        assert!(cookie(None, false).ends_with("; Max-Age=0"));
+    }
+}

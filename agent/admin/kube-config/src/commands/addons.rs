@@ -1,0 +1,75 @@
+//! `kube-config enable-addon`, `disable-addon` and `addons`.
+
+use std::path::Path;
+
+use agent_socket::{AddonInfo, AddonRequest};
+use anyhow::Result;
+
+use crate::agent_request::post_to_agent;
+use crate::output::json::print_json;
+
+pub(crate) async fn enable(names: &[String], socket: &Path) -> Result<()> {
+    post_to_agent(socket, "/addons", &AddonRequest::Enable { names: names.to_vec() }).await?;
+    Ok(())
+}
+
+pub(crate) async fn disable(names: &[String], socket: &Path) -> Result<()> {
+    post_to_agent(socket, "/addons", &AddonRequest::Disable { names: names.to_vec() }).await?;
+    Ok(())
+}
+
+/// Prints all add-ons with their state, as a table or as one JSON document.
+pub(crate) async fn list(json: bool, socket: &Path) -> Result<()> {
+    let result = post_to_agent(socket, "/addons", &AddonRequest::List).await?;
+    let addons: Vec<AddonInfo> = serde_json::from_value(result)?;
+    if json {
+        return Ok(print_json(&addons)?);
+    }
+    for addon in &addons {
+        println!("{:<12} {:<24} {}", addon.name, describe_state(addon), addon.description);
+    }
+    Ok(())
+}
+
+fn describe_state(addon: &AddonInfo) -> String {
+    if !addon.enabled {
+        return "disabled".to_owned();
+    }
+    let ready_pods: u64 = addon.workloads.iter().map(|workload| workload.ready_pods).sum();
+    let desired_pods: u64 = addon.workloads.iter().map(|workload| workload.desired_pods).sum();
+    if ready_pods >= desired_pods {
+        "running".to_owned()
+    } else {
+        format!("{ready_pods} of {desired_pods} pods ready")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use agent_socket::AddonWorkload;
+
+    use super::*;
+
+    #[test]
+    fn state_shows_missing_pods() {
+        let state = |enabled, pods: &[(u64, u64)]| {
+            let workload = |&(ready_pods, desired_pods): &(u64, u64)| AddonWorkload {
+                kind: "Deployment".to_owned(),
+                namespace: "monitoring".to_owned(),
+                name: "grafana".to_owned(),
+                ready_pods,
+                desired_pods,
+            };
+            describe_state(&AddonInfo {
+                name: "monitoring".to_owned(),
+                description: String::new(),
+                enabled,
+                workloads: pods.iter().map(workload).collect(),
+            })
+        };
+        assert_eq!(state(false, &[]), "disabled");
+        assert_eq!(state(true, &[]), "running");
+        assert_eq!(state(true, &[(1, 1), (0, 1)]), "1 of 2 pods ready");
+        assert_eq!(state(true, &[(1, 1), (3, 3)]), "running");
+    }
+}

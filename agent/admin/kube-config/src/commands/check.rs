@@ -1,0 +1,261 @@
+//! `kube-config check`: looks for common problems of a machine and its network, and says how to solve them.
+//!
+//! It only reads, and needs neither an agent nor root, although root can check more. The modules below have one
+//! function for each group of problems. What they find is separate from how they describe it, so that tests can
+//! describe machines that do not exist here.
+
+mod card;
+mod clock;
+mod kernel;
+mod machine;
+mod network;
+mod other_node;
+mod pod_connection;
+mod ports;
+mod power;
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::ExitCode;
+
+use agent_socket::{AgentInfo, command_as_root};
+use anyhow::Result;
+use clap::Args;
+use machine_monitor::{MachineReport, NodeFault};
+use serde::Serialize;
+
+use crate::agent_request::{AgentCommandError, request_agent_info};
+use crate::host::agent_settings::{AgentSettings, AgentSettingsError};
+use crate::host::systemd_service::is_service_installed;
+use crate::output::json::print_json;
+
+const AGENT_CHECK: &str = "agent";
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckArgs {
+    /// Also check the connection to the node at this address, before this one joins its cluster.
+    address: Option<IpAddr>,
+}
+
+/// The result of one check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct CheckResult {
+    /// What was checked, such as `clock`.
+    name: &'static str,
+    status: CheckStatus,
+    /// What was found.
+    message: String,
+    /// What the user can do about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remedy: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum CheckStatus {
+    Ok,
+    /// The node works, but not as well as it could, or not for long.
+    Warning,
+    /// The node cannot work.
+    Problem,
+}
+
+impl CheckResult {
+    fn ok(name: &'static str, message: impl Into<String>) -> Self {
+        Self { name, status: CheckStatus::Ok, message: message.into(), remedy: None }
+    }
+
+    fn warning(name: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { name, status: CheckStatus::Warning, message: message.into(), remedy: Some(remedy.into()) }
+    }
+
+    fn problem(name: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { name, status: CheckStatus::Problem, message: message.into(), remedy: Some(remedy.into()) }
+    }
+}
+
+impl fmt::Display for CheckResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let status = match self.status {
+            CheckStatus::Ok => "ok",
+            CheckStatus::Warning => "warning",
+            CheckStatus::Problem => "problem",
+        };
+        write!(f, "{status:<8} {:<13} {}", self.name, self.message)?;
+        self.remedy.iter().try_for_each(|remedy| write!(f, ": {remedy}"))
+    }
+}
+
+/// The output of `check --json`.
+#[derive(Debug, Serialize)]
+pub(crate) struct CheckReport {
+    checks: Vec<CheckResult>,
+    warnings: usize,
+    problems: usize,
+}
+
+impl CheckReport {
+    fn new(checks: Vec<CheckResult>) -> Self {
+        let count = |status| checks.iter().filter(|check| check.status == status).count();
+        let (warnings, problems) = (count(CheckStatus::Warning), count(CheckStatus::Problem));
+        Self { checks, warnings, problems }
+    }
+}
+
+/// Executes `kube-config check`. Fails if there is a problem.
+pub(crate) async fn run(args: &CheckArgs, socket: &Path, json: bool) -> Result<ExitCode> {
+    let report = check_node(args.address, socket).await;
+    if json {
+        print_json(&report)?;
+    } else {
+        report.checks.iter().for_each(|check| println!("{check}"));
+    }
+    Ok(if report.problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Runs all checks, and those of the connection to another node if its address is given.
+pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> CheckReport {
+    let root = Path::new("/");
+    let (settings, settings_error) = match AgentSettings::load(root) {
+        Ok(settings) => (settings, None),
+        // Other users get the advice to become root with the result for the agent.
+        Err(AgentSettingsError::Read(error)) if error.kind() == ErrorKind::PermissionDenied => {
+            (AgentSettings::default(), None)
+        }
+        Err(error) => (AgentSettings::default(), Some(error.to_string())),
+    };
+    let agent = request_agent_info(socket).await;
+    let is_member = settings.data_dir.join("node.json").exists();
+    let kernel_log = kernel::read_log().await;
+    let state_directory = machine::existing_directory(&settings.data_dir);
+    let sensors = MachineReport::read(root, state_directory);
+    let mut checks = vec![
+        machine::check_architecture(),
+        kernel::check_cgroups(root),
+        kernel::check_modules(root),
+        machine::check_memory(),
+        machine::check_disk(state_directory),
+        card::check_card(root, state_directory, &sensors.storage, &kernel_log),
+        power::check_power(&sensors, &kernel_log),
+        clock::check_clock(sensors.is_clock_synchronized),
+    ];
+    if let Some(error) = settings_error {
+        let remedy = "correct it, then restart the agent with `systemctl restart bramble`";
+        checks.push(CheckResult::problem("settings", error, remedy));
+    }
+    checks.push(network::check_name(&settings.node_name_or_hostname(), is_member));
+    checks.push(network::check_networks(&settings));
+    checks.extend(ports::check_ports(&settings));
+    checks.extend(ports::check_firewall(root, settings.api_port));
+    checks.extend(pod_connection::check_pod_connection(settings.api_port));
+    checks.extend(check_agent(&agent, is_service_installed()));
+    if let Some(address) = other_node {
+        let own_name = (!is_member).then(|| settings.node_name_or_hostname());
+        checks.extend(other_node::check_other_node(address, &settings, own_name.as_deref()));
+    }
+    CheckReport::new(checks)
+}
+
+/// Returns one result for each fault that the agent reports.
+fn check_agent(agent: &Result<AgentInfo, AgentCommandError>, is_installed: bool) -> Vec<CheckResult> {
+    let faults = agent.as_ref().map(AgentInfo::all_faults).unwrap_or_default();
+    if faults.is_empty() {
+        return vec![check_agent_without_faults(agent, is_installed)];
+    }
+    let to_result = |fault: NodeFault| match fault.is_warning() {
+        true => CheckResult::warning(AGENT_CHECK, fault.message, fault.remedy),
+        false => CheckResult::problem(AGENT_CHECK, fault.message, fault.remedy),
+    };
+    faults.into_iter().map(to_result).collect()
+}
+
+fn check_agent_without_faults(
+    agent: &Result<AgentInfo, AgentCommandError>,
+    is_installed: bool,
+) -> CheckResult {
+    let info = match agent {
+        Ok(info) => info,
+        Err(AgentCommandError::Unreachable { source, .. })
+            if source.kind() == ErrorKind::PermissionDenied =>
+        {
+            let remedy = format!("type {} check", command_as_root("kube-config"));
+            return CheckResult::warning(AGENT_CHECK, "only root can check the agent", remedy);
+        }
+        Err(_) if !is_installed => {
+            return CheckResult::ok(
+                AGENT_CHECK,
+                "it is not installed as a service, and does not run in a terminal",
+            );
+        }
+        Err(AgentCommandError::Unreachable { .. }) => {
+            let remedy = "`systemctl status bramble` and `journalctl -u bramble` say why";
+            return CheckResult::problem(AGENT_CHECK, "it does not run", remedy);
+        }
+        Err(error) => {
+            return CheckResult::problem(
+                AGENT_CHECK,
+                error.to_string(),
+                "restart it: `systemctl restart bramble`",
+            );
+        }
+    };
+    let message = match &info.leader {
+        Some(leader) => format!("{} is a {}, and {leader} leads the cluster", info.node, info.role),
+        None => "it runs, and this node is in no cluster".to_owned(),
+    };
+    CheckResult::ok(AGENT_CHECK, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_check_is_one_line() {
+        let check = CheckResult::ok("clock", "a time server sets it");
+        assert_eq!(check.to_string(), "ok       clock         a time server sets it");
+        let check = CheckResult::problem("cgroups", "the memory controller is missing", "reboot");
+        assert_eq!(check.to_string(), "problem  cgroups       the memory controller is missing: reboot");
+    }
+
+    #[test]
+    fn report_counts_problems() {
+        let checks = vec![CheckResult::ok("a", "b"), CheckResult::warning("c", "d", "e")];
+        assert_eq!(
+            serde_json::to_value(CheckReport::new(checks)).unwrap(),
+            json!({"warnings": 1, "problems": 0, "checks": [
+                {"name": "a", "status": "ok", "message": "b"},
+                {"name": "c", "status": "warning", "message": "d", "remedy": "e"},
+            ]})
+        );
+    }
+
+    #[test]
+    fn agent_without_leader_is_a_problem() {
+        let agent = |role: &str, leader: Option<&str>, problem: Option<&str>| {
+            let info = json!({
+                "version": "", "kubernetes": "", "node": "node1", "role": role, "leader": leader,
+                "voters": ["node1", "node2"], "problem": problem,
+            });
+            check_agent(&Ok(serde_json::from_value(info).unwrap()), true)[0].status
+        };
+        assert_eq!(agent("none", None, None), CheckStatus::Ok);
+        assert_eq!(agent("worker", Some("node2"), None), CheckStatus::Ok);
+        assert_eq!(agent("worker", None, None), CheckStatus::Problem);
+        assert_eq!(agent("worker", Some("node2"), Some("port 10250 is in use")), CheckStatus::Problem);
+    }
+
+    #[test]
+    fn agent_is_only_missing_if_it_is_installed() {
+        let unreachable = || {
+            let source = ErrorKind::NotFound.into();
+            Err(AgentCommandError::Unreachable { socket: "/run/bramble/agent.sock".into(), source })
+        };
+        assert_eq!(check_agent(&unreachable(), false)[0].status, CheckStatus::Ok);
+        assert_eq!(check_agent(&unreachable(), true)[0].status, CheckStatus::Problem);
+    }
+}

@@ -1,0 +1,357 @@
+//! `kube-config first-boot`: configures a node from a file on its card, so that it needs no keyboard.
+//!
+//! `bramble.toml` on the FAT partition is parsed ([`bramble_toml`]), translated to configuration files
+//! ([`plan`]) and applied ([`apply`]). This happens once: the applied text is stored in a marker file without
+//! its secrets, and then the secrets are removed from the card's file as well. Until the node is in a
+//! cluster, a changed file is applied again.
+//!
+//! The order of the writes makes a power cut harmless: configuration files, pending setup, marker, card.
+//! Without the marker, the next boot repeats everything. With it, the next boot only removes secrets that are
+//! still on the card.
+//!
+//! The role needs the agent, so a second systemd unit runs `first-boot --finish` later. It loads the
+//! container images of the card and enables the role, and retries until that works. An update brings its own
+//! images, so the checksums of the loaded images are stored and compared at each boot. An image that cannot
+//! be loaded is reported, and the node gets its role anyway.
+//!
+//! Settings that Raspberry Pi Imager left on the card ([`imager`]) apply where `bramble.toml` has none.
+
+mod apply;
+mod imager;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use agent_socket::{AgentRequestError, EnableMasterRequest, EnableWorkerRequest, LoadImagesRequest};
+use anyhow::{Context, Result, bail};
+use card_settings::{NodeRole, NodeSettings, ParsedSettings, SettingsProblem, blank_secrets};
+use clap::Args;
+
+use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
+use crate::host::files::{remove_file, replace_file};
+use plan::PendingSetup;
+
+const STATE_DIRECTORY: &str = "var/lib/bramble-first-boot";
+const APPLIED_SETTINGS_FILE: &str = "applied.toml";
+const PENDING_SETUP_FILE: &str = "setup.json";
+const LOADED_IMAGES_FILE: &str = "loaded-images";
+/// The secrets that were removed from the card's file, for `--again`.
+const SECRETS_FILE: &str = "secrets.json";
+/// The agent writes this file. It exists while the node is in a cluster.
+const NODE_STATE_FILE: &str = "var/lib/bramble/node.json";
+const DEFAULT_SETTINGS_FILE: &str = "usr/share/bramble/defaults.toml";
+const IMAGES_DIRECTORY: &str = "usr/share/bramble/images";
+/// The checksums of the image archives, in the format of `sha256sum`. `image-builder` writes the file.
+const IMAGE_CHECKSUMS_FILE: &str = "usr/share/bramble/images.sha256";
+const TIME_ZONE_DIRECTORY: &str = "usr/share/zoneinfo";
+/// Every card has this unit. Cards for boards with Wi-Fi also have the next one.
+const FIRST_BOOT_UNIT: &str = "usr/lib/systemd/system/bramble-first-boot.service";
+const WIFI_UNIT: &str = "usr/lib/systemd/system/bramble-wifi@.service";
+
+#[derive(Debug, Args)]
+pub(crate) struct FirstBootArgs {
+    /// Only check this file.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["again", "finish"])]
+    pub(crate) check: Option<PathBuf>,
+    /// Read bramble.toml again, even if this node is in a cluster.
+    #[arg(long)]
+    again: bool,
+    /// Load the card's images and enable the role. systemd runs this once the agent runs.
+    #[arg(long, conflicts_with = "again")]
+    finish: bool,
+    /// The boot partition.
+    #[arg(long, default_value = "/boot", hide = true)]
+    boot: PathBuf,
+    /// The root directory of the system.
+    #[arg(long, default_value = "/", hide = true)]
+    root: PathBuf,
+}
+
+pub(crate) async fn run(args: &FirstBootArgs, socket: &Path) -> Result<()> {
+    if let Some(file) = &args.check {
+        return check_settings_file(file, &args.root);
+    }
+    if args.finish {
+        return finish_setup(args, socket).await;
+    }
+    let hostname = match apply_settings_once(&args.boot, &args.root, args.again)? {
+        Some(hostname) => hostname,
+        None => return Ok(()),
+    };
+    if args.root == Path::new("/") {
+        rustix::system::sethostname(hostname.as_bytes()).context("setting the hostname")?;
+    }
+    println!("This node is {hostname}.");
+    Ok(())
+}
+
+fn check_settings_file(file: &Path, root: &Path) -> Result<()> {
+    let name = || file.display().to_string();
+    let bytes = std::fs::read(file).with_context(name)?;
+    let text = card_settings::decode_settings_file(bytes).with_context(name)?;
+    let mut parsed_settings = parse_settings(&text, root);
+    reject_wifi_without_hardware(&text, root, &mut parsed_settings);
+    if parsed_settings.problems.is_empty() {
+        println!("{}: no mistakes found", file.display());
+        return Ok(());
+    }
+    bail!("{}", format_problems(&file.display().to_string(), &parsed_settings))
+}
+
+fn parse_settings(text: &str, root: &Path) -> ParsedSettings {
+    parse_settings_with_secrets(text, root, &BTreeMap::new())
+}
+
+fn parse_settings_with_secrets(
+    text: &str,
+    root: &Path,
+    secrets: &BTreeMap<String, String>,
+) -> ParsedSettings {
+    card_settings::parse_settings_with_secrets(text, &|zone| is_time_zone(root, zone), secrets)
+}
+
+/// A system without the time zone database accepts every name.
+fn is_time_zone(root: &Path, zone: &str) -> bool {
+    let zones = root.join(TIME_ZONE_DIRECTORY);
+    !zones.is_dir() || zones.join(zone).is_file()
+}
+
+/// Reports Wi-Fi settings for a board without Wi-Fi. They would also move a static address from the cable to
+/// the Wi-Fi.
+fn reject_wifi_without_hardware(text: &str, root: &Path, parsed_settings: &mut ParsedSettings) {
+    if parsed_settings.settings.wifi.is_none() || has_wifi(root) {
+        return;
+    }
+    let is_wifi_key = |line: &str| line.trim_start_matches([' ', '\t', '[']).starts_with("wifi");
+    let line = text.lines().position(is_wifi_key).map_or(0, |index| index + 1);
+    let message = "this card's system is for a board without Wi-Fi: remove the section".to_owned();
+    parsed_settings.problems.push(SettingsProblem { line, field: "wifi".to_owned(), what: message });
+}
+
+/// Machines that do not run from a Bramble card are assumed to have Wi-Fi.
+fn has_wifi(root: &Path) -> bool {
+    root.join(WIFI_UNIT).exists() || !root.join(FIRST_BOOT_UNIT).exists()
+}
+
+fn format_problems(name: &str, parsed_settings: &ParsedSettings) -> String {
+    let lines: Vec<String> = parsed_settings.problems.iter().map(|problem| format!("  {problem}")).collect();
+    format!("{name} has mistakes; nothing was changed:\n{}", lines.join("\n"))
+}
+
+/// Applies the settings of the card, unless that was done before. Returns the hostname if settings were
+/// applied.
+fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option<String>> {
+    let marker = root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE);
+    let applied_text = match std::fs::read_to_string(&marker) {
+        Ok(text) => Some(text),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        Err(error) => return Err(error).with_context(|| marker.display().to_string()),
+    };
+    let is_due = applied_text.is_none() || reapply;
+    let is_member = root.join(NODE_STATE_FILE).exists();
+    let text = match apply::read_settings_file(boot) {
+        // A missing file changes nothing. Perhaps the boot partition could not be mounted.
+        Ok(None) if !is_due => return Ok(None),
+        Ok(text) => text.unwrap_or_default(),
+        Err(error) if is_due || !is_member => {
+            return Err(report_problem(boot, &format!("{:#}", anyhow::Error::from(error))));
+        }
+        // The node is in a cluster and does not apply changes, so problems of the file do not matter.
+        Err(_) => return Ok(None),
+    };
+    let secrets_path = root.join(STATE_DIRECTORY).join(SECRETS_FILE);
+    // If the stored secrets are lost, the file has to have its secrets again. Missing ones are reported.
+    let stored_secrets =
+        std::fs::read(&secrets_path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let mut known_secrets: BTreeMap<String, String> = stored_secrets.unwrap_or_default();
+    let mut parsed_settings = parse_settings_with_secrets(&text, root, &known_secrets);
+    reject_wifi_without_hardware(&text, root, &mut parsed_settings);
+    let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
+    let state_directory = root.join(STATE_DIRECTORY);
+    // Imager writes its files to a new card, before the node can be in a cluster.
+    let mut imager_settings =
+        imager::import_from_card(boot, &|zone| is_time_zone(root, zone)).filter(|_| !is_member);
+    if let Some(applied_text) = applied_text.filter(|_| !reapply && imager_settings.is_none()) {
+        // A new password may have the same length as the old one. The text without secrets does not show that
+        // change.
+        let has_new_secrets = parsed_settings
+            .secret_values
+            .iter()
+            .any(|(field, secret)| known_secrets.get(field) != Some(secret));
+        let is_changed = has_new_secrets || blank_text != applied_text;
+        // A node without a cluster may have wrong settings, such as the Wi-Fi password. Then this file is the
+        // only way to correct them.
+        if !is_changed || is_member {
+            if has_new_secrets {
+                // The card loses its secrets now, and `--again` needs them later.
+                known_secrets.extend(parsed_settings.secret_values);
+                replace_file(&secrets_path, &serde_json::to_vec(&known_secrets)?, 0o600)?;
+            }
+            return report_ignored_changes(boot, &text, &blank_text, is_changed).map(|()| None);
+        }
+    }
+    if !parsed_settings.problems.is_empty() {
+        return Err(report_problem(boot, &format_problems(apply::SETTINGS_FILE, &parsed_settings)));
+    }
+    let defaults =
+        read_default_settings(root).map_err(|error| report_problem(boot, &format!("{error:#}")))?;
+    if let Some(new_settings) = &mut imager_settings {
+        if parse_settings(&new_settings.settings, root).settings.wifi.is_some() && !has_wifi(root) {
+            new_settings.skipped.push("Wi-Fi: this card's system is for a board without Wi-Fi".to_owned());
+        }
+        imager::save_imported_settings(&state_directory, new_settings)?;
+    }
+    let imported_settings = imager::load_imported_settings(&state_directory)?.unwrap_or_default();
+    let mut settings = parsed_settings
+        .settings
+        .with_defaults(parse_settings(&imported_settings.settings, root).settings)
+        .with_defaults(defaults);
+    // Imager and the defaults of an image do not know the board.
+    settings.wifi = settings.wifi.filter(|_| has_wifi(root));
+    let plan = plan::plan_first_boot(&settings, &unique_suffix(root)).context("the agent's settings")?;
+    apply::apply_plan(root, &plan)?;
+    let setup = serde_json::to_vec(&plan.setup)?;
+    replace_file(&state_directory.join(PENDING_SETUP_FILE), &setup, 0o600)?;
+    replace_file(&secrets_path, &serde_json::to_vec(&parsed_settings.secret_values)?, 0o600)?;
+    replace_file(&marker, blank_text.as_bytes(), 0o600)?;
+    imager::remove_imager_files(boot)?;
+    blank_secrets_and_report(
+        boot,
+        &text,
+        &blank_text,
+        imager::format_skipped_settings(&imported_settings).as_deref(),
+    )?;
+    Ok(Some(plan.hostname))
+}
+
+/// Removes secrets from the card's file, and reports changes that are not applied.
+fn report_ignored_changes(boot: &Path, text: &str, blank_text: &str, is_changed: bool) -> Result<()> {
+    let message = format!(
+        "{} was changed after this node had joined its cluster, and was not applied again.\nTo apply it: type \
+         kube-config first-boot --again, and reboot\n",
+        apply::SETTINGS_FILE
+    );
+    if text == blank_text && !is_changed {
+        return Ok(());
+    }
+    blank_secrets_and_report(boot, text, blank_text, is_changed.then_some(message.as_str()))
+}
+
+/// Removes the secrets from the card's file, and writes `message` to the card or deletes the earlier message.
+fn blank_secrets_and_report(boot: &Path, text: &str, blank_text: &str, message: Option<&str>) -> Result<()> {
+    apply::overwrite_settings_file(boot, text, blank_text)?;
+    apply::write_errors_file(boot, message)
+}
+
+/// Writes a problem to the card, and returns it as an error.
+fn report_problem(boot: &Path, problem: &str) -> anyhow::Error {
+    let error = anyhow::anyhow!("{problem}");
+    match apply::write_errors_file(boot, Some(&format!("{problem}\n"))) {
+        Ok(()) => error,
+        Err(write_error) => error.context(format!("{}: {write_error:#}", apply::ERRORS_FILE)),
+    }
+}
+
+/// Reads the settings that the layers of this image have as defaults.
+fn read_default_settings(root: &Path) -> Result<NodeSettings> {
+    let path = root.join(DEFAULT_SETTINGS_FILE);
+    let text = match std::fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(NodeSettings::default()),
+        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+    };
+    let parsed_settings = parse_settings(&text, root);
+    if !parsed_settings.problems.is_empty() {
+        bail!("{}", format_problems(&path.display().to_string(), &parsed_settings));
+    }
+    Ok(parsed_settings.settings)
+}
+
+/// Returns six digits of the machine ID, which distinguish this node's default hostname from others.
+fn unique_suffix(root: &Path) -> String {
+    let id = std::fs::read_to_string(root.join("etc/machine-id")).unwrap_or_default();
+    let digits: String = id.chars().filter(char::is_ascii_hexdigit).take(6).collect();
+    if digits.len() == 6 { digits } else { "node".to_owned() }
+}
+
+async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
+    let path = args.root.join(STATE_DIRECTORY).join(PENDING_SETUP_FILE);
+    let setup: Option<PendingSetup> = match std::fs::read(&path) {
+        Ok(text) => Some(serde_json::from_slice(&text).with_context(|| path.display().to_string())?),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+    };
+    let is_refusal = |error: &anyhow::Error| {
+        matches!(error.downcast_ref(), Some(AgentCommandError::Request(AgentRequestError::Failed(_))))
+    };
+    let refusal = match load_images(&args.root, socket).await {
+        Err(error) if is_refusal(&error) => Some(error),
+        result => result.map(|()| None)?,
+    };
+    // A refused archive is not an error of this command. systemd would repeat it every ten seconds, with the
+    // same result and another write to the card.
+    let refusal_message = refusal.map(|error| format!("{error:#}\n(The next boot tries it again.)\n"));
+    let Some(setup) = setup else {
+        // Problems with the images of an update only go to the journal. The file on the card is for the
+        // person who sets it up.
+        refusal_message.iter().for_each(|problem| eprint!("{problem}"));
+        return Ok(());
+    };
+    if let Err(error) = enable_role(&setup, socket).await {
+        return Err(report_problem(&args.boot, &format!("{error:#}\n(This is tried again until it works.)")));
+    }
+    remove_file(&path)?;
+    refusal_message.iter().for_each(|problem| eprint!("{problem}"));
+    let skipped_settings = imager::load_imported_settings(&args.root.join(STATE_DIRECTORY))?
+        .as_ref()
+        .and_then(imager::format_skipped_settings);
+    let message: String = skipped_settings.into_iter().chain(refusal_message).collect();
+    apply::write_errors_file(&args.boot, Some(message.as_str()).filter(|message| !message.is_empty()))
+}
+
+/// Loads the image archives of this system, unless they were loaded before.
+async fn load_images(root: &Path, socket: &Path) -> Result<()> {
+    let checksums_path = root.join(IMAGE_CHECKSUMS_FILE);
+    let checksums = match std::fs::read_to_string(&checksums_path) {
+        // A system without container images has no checksums.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        result => result,
+    }
+    .with_context(|| checksums_path.display().to_string())?;
+    let record_path = root.join(STATE_DIRECTORY).join(LOADED_IMAGES_FILE);
+    if std::fs::read_to_string(&record_path).unwrap_or_default() == checksums {
+        return Ok(());
+    }
+    for (_, name) in checksums.lines().filter_map(|line| line.split_once("  ")) {
+        let path = root.join(IMAGES_DIRECTORY).join(name);
+        post_to_agent(socket, "/load", &LoadImagesRequest { path })
+            .await
+            .with_context(|| format!("loading {name}"))?;
+    }
+    replace_file(&record_path, checksums.as_bytes(), 0o600)
+}
+
+async fn enable_role(setup: &PendingSetup, socket: &Path) -> Result<()> {
+    let Some(role) = setup.role else { return Ok(()) };
+    // After a power cut, the node may have its role although the setup is still pending.
+    if request_agent_info(socket).await?.role != "none" {
+        return Ok(());
+    }
+    match role {
+        NodeRole::Master => {
+            let request = EnableMasterRequest::default();
+            post_to_agent(socket, "/enable-master", &request).await.context("role")?;
+        }
+        NodeRole::Worker(master) => {
+            let request =
+                EnableWorkerRequest { master, token: setup.token.clone(), no_vote: false, address: None };
+            post_to_agent(socket, "/enable-worker", &request)
+                .await
+                .with_context(|| format!("role = \"worker {master}\""))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Writes the planned configuration files, and reads and changes the files on the boot partition.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use card_settings::{MAX_SETTINGS_FILE_SIZE, decode_settings_file};
+use rustix::fs::StatVfsMountFlags;
+use rustix::mount::{MountFlags, mount_remount};
+
+use super::plan::FirstBootPlan;
+use crate::host::files::{remove_file, replace_file};
+
+/// The settings file on the boot partition, which users edit.
+pub const SETTINGS_FILE: &str = "bramble.toml";
+/// The file on the boot partition that lists problems with [`SETTINGS_FILE`].
+pub const ERRORS_FILE: &str = "bramble-errors.txt";
+/// Names that the settings file gets from editors that hide file extensions.
+const MISNAMED_SETTINGS_FILES: [&str; 3] = ["bramble.toml.txt", "bramble.txt", "bramble.toml.toml"];
+
+/// Why a file with settings on the boot partition cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingsFileError {
+    #[error("{name} cannot be read")]
+    Read {
+        name: &'static str,
+        #[source]
+        source: io::Error,
+    },
+    #[error("{name} is longer than {} KiB", MAX_SETTINGS_FILE_SIZE / 1024)]
+    TooLong { name: &'static str },
+    #[error("{name} is not plain text")]
+    InvalidEncoding {
+        name: &'static str,
+        #[source]
+        source: text_file::TextDecodeError,
+    },
+    #[error("there is a {0} but no {SETTINGS_FILE}: rename it")]
+    Misnamed(&'static str),
+}
+
+/// Writes and removes the planned files. The next boot can repeat all of it after a power cut.
+pub fn apply_plan(root: &Path, plan: &FirstBootPlan) -> Result<()> {
+    for file in &plan.files {
+        let path = root.join(file.path);
+        match &file.content {
+            Some(content) => replace_file(&path, content.as_bytes(), file.mode)?,
+            None => remove_file(&path)?,
+        }
+    }
+    let localtime = root.join("etc/localtime");
+    let new_link = root.join("etc/.localtime.new");
+    remove_file(&new_link)?;
+    symlink(&plan.localtime, &new_link)
+        .and_then(|()| fs::rename(&new_link, &localtime))
+        .context("/etc/localtime")
+}
+
+/// Reads the text of the settings file. Returns `None` if it does not exist.
+pub fn read_settings_file(boot: &Path) -> Result<Option<String>, SettingsFileError> {
+    if let Some(text) = read_boot_text_file(boot, SETTINGS_FILE)? {
+        return Ok(Some(text));
+    }
+    match MISNAMED_SETTINGS_FILES.into_iter().find(|name| boot.join(name).exists()) {
+        Some(name) => Err(SettingsFileError::Misnamed(name)),
+        None => Ok(None),
+    }
+}
+
+/// Reads and decodes a file of the boot partition. Returns `None` if it does not exist.
+pub fn read_boot_text_file(boot: &Path, name: &'static str) -> Result<Option<String>, SettingsFileError> {
+    let read = || -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        File::open(boot.join(name))?.take(MAX_SETTINGS_FILE_SIZE + 1).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    let bytes = match read() {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(SettingsFileError::Read { name, source }),
+    };
+    if bytes.len() as u64 > MAX_SETTINGS_FILE_SIZE {
+        return Err(SettingsFileError::TooLong { name });
+    }
+    decode_settings_file(bytes)
+        .map(Some)
+        .map_err(|source| SettingsFileError::InvalidEncoding { name, source })
+}
+
+/// Overwrites the settings file in place. The new text has to have the same length, so that all blocks with
+/// the old text are overwritten.
+pub fn overwrite_settings_file(boot: &Path, old_text: &str, new_text: &str) -> Result<()> {
+    if old_text == new_text {
+        return Ok(());
+    }
+    if old_text.len() != new_text.len() {
+        bail!("cannot remove the secrets from {SETTINGS_FILE}, because its length would change");
+    }
+    let path = boot.join(SETTINGS_FILE);
+    with_writable_boot(boot, || {
+        let file = OpenOptions::new().write(true).open(&path)?;
+        file.write_all_at(new_text.as_bytes(), 0)?;
+        file.sync_all()
+    })
+    .with_context(|| format!("removing the secrets from {}", path.display()))
+}
+
+/// Writes `text` to the errors file on the card, or removes that file if there is no text. An identical file
+/// is left alone: a worker that cannot reach its master has the same error every few seconds, and each
+/// remount of the partition writes to its first sector.
+pub fn write_errors_file(boot: &Path, text: Option<&str>) -> Result<()> {
+    let path = boot.join(ERRORS_FILE);
+    // Some editors only recognize CRLF line endings.
+    let text = text.map(|text| text.replace('\n', "\r\n"));
+    if fs::read_to_string(&path).ok() == text {
+        return Ok(());
+    }
+    with_writable_boot(boot, || match &text {
+        Some(text) => {
+            let mut file = File::create(&path)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        }
+        None => fs::remove_file(&path),
+    })
+    .with_context(|| format!("changing {}", path.display()))
+}
+
+/// Runs `work` with a writable boot partition. If the partition was read-only, it is read-only again
+/// afterwards.
+pub fn with_writable_boot(boot: &Path, work: impl FnOnce() -> io::Result<()>) -> Result<()> {
+    let state = rustix::fs::statvfs(boot).with_context(|| boot.display().to_string())?;
+    if !state.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return Ok(work()?);
+    }
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    mount_remount(boot, flags, c"").context("making the boot partition writable")?;
+    let result = work();
+    // If this fails, the partition stays writable until the next boot.
+    if let Err(error) = mount_remount(boot, flags | MountFlags::RDONLY, c"") {
+        eprintln!("warning: {} stays writable: {error}", boot.display());
+    }
+    Ok(result?)
+}

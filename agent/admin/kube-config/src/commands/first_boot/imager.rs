@@ -1,0 +1,73 @@
+//! Imports the settings that Raspberry Pi Imager wrote onto the card. They are stored with the node's state.
+//! Imager's files are removed from the card, because they contain the Wi-Fi password.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use card_settings::{IMAGER_FILES, ImagerSettings, MAX_SETTINGS_FILE_SIZE, import_imager_settings};
+
+use super::apply;
+use crate::host::files::replace_file;
+
+const IMPORTED_SETTINGS_FILE: &str = "imager.json";
+
+/// Reads the files that Imager left on the card. Returns `None` if there are none.
+pub fn import_from_card(boot: &Path, is_time_zone: &dyn Fn(&str) -> bool) -> Option<ImagerSettings> {
+    let mut errors = Vec::new();
+    let mut files = Vec::new();
+    for name in IMAGER_FILES {
+        match apply::read_boot_text_file(boot, name) {
+            Ok(Some(text)) => files.push((name, text)),
+            Ok(None) => {}
+            Err(error) => errors.push(format!("{:#}", anyhow::Error::from(error))),
+        }
+    }
+    if files.is_empty() && errors.is_empty() {
+        return None;
+    }
+    let mut imager_settings = import_imager_settings(&files, is_time_zone);
+    imager_settings.skipped.append(&mut errors);
+    Some(imager_settings)
+}
+
+/// Returns the settings that an earlier boot imported.
+pub fn load_imported_settings(state: &Path) -> Result<Option<ImagerSettings>> {
+    let path = state.join(IMPORTED_SETTINGS_FILE);
+    match fs::read(&path) {
+        Ok(text) => serde_json::from_slice(&text).map(Some).with_context(|| path.display().to_string()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| path.display().to_string()),
+    }
+}
+
+pub fn save_imported_settings(state: &Path, imager_settings: &ImagerSettings) -> Result<()> {
+    replace_file(&state.join(IMPORTED_SETTINGS_FILE), &serde_json::to_vec(imager_settings)?, 0o600)
+}
+
+/// Removes Imager's files from the card. They are overwritten first, because otherwise the passwords would
+/// stay in free blocks.
+pub fn remove_imager_files(boot: &Path) -> Result<()> {
+    for path in IMAGER_FILES.map(|name| boot.join(name)) {
+        let length = match fs::metadata(&path) {
+            Ok(metadata) => metadata.len().min(MAX_SETTINGS_FILE_SIZE),
+            Err(_) => continue,
+        };
+        apply::with_writable_boot(boot, || {
+            let mut file = OpenOptions::new().write(true).open(&path)?;
+            io::copy(&mut io::repeat(b' ').take(length), &mut file)?;
+            file.flush()?;
+            file.sync_all()?;
+            fs::remove_file(&path)
+        })
+        .with_context(|| format!("removing {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Returns the report about settings that could not be used, or `None` if all were used.
+pub fn format_skipped_settings(imager_settings: &ImagerSettings) -> Option<String> {
+    let lines: String = imager_settings.skipped.iter().map(|line| format!("  {line}\n")).collect();
+    (!lines.is_empty()).then(|| format!("Raspberry Pi Imager's settings were used, except:\n{lines}"))
+}

@@ -1,0 +1,121 @@
+//! `kube-config image`: lists, removes and pins the container images of this node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use agent_socket::{ImageCommand, NodeImage, describe_age};
+use anyhow::Result;
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::agent_request::post_to_agent;
+use crate::output::json::print_json;
+use crate::output::table::align_columns;
+
+/// Number of hex digits of a digest that the table shows, as in the output of `docker images`.
+const SHOWN_DIGEST_LENGTH: usize = 12;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ImageSubcommand {
+    /// List the images, with the pods that use them.
+    Ls,
+    /// Remove images that no pod uses.
+    Rm {
+        /// Names, or the first digits of a digest.
+        #[arg(required = true)]
+        images: Vec<String>,
+    },
+    /// Keep images although no pod uses them and the disk fills up.
+    Pin {
+        /// Names, or the first digits of a digest.
+        #[arg(required = true)]
+        images: Vec<String>,
+    },
+    /// Allow that pinned images are removed again.
+    Unpin {
+        /// Names, or the first digits of a digest.
+        #[arg(required = true)]
+        images: Vec<String>,
+    },
+}
+
+pub(crate) async fn run(command: &ImageSubcommand, socket: &Path, json: bool) -> Result<()> {
+    let request = match command {
+        ImageSubcommand::Ls => return list_images(socket, json).await,
+        ImageSubcommand::Rm { images } => ImageCommand::Remove { images: images.clone() },
+        ImageSubcommand::Pin { images } => ImageCommand::Pin { images: images.clone() },
+        ImageSubcommand::Unpin { images } => ImageCommand::Unpin { images: images.clone() },
+    };
+    post_to_agent(socket, "/image-command", &request).await?;
+    Ok(())
+}
+
+async fn list_images(socket: &Path, as_json: bool) -> Result<()> {
+    let images = post_to_agent(socket, "/image-command", &ImageCommand::List).await?;
+    if as_json {
+        print_json(&json!({ "images": images }))?;
+    } else {
+        let images: Vec<NodeImage> = serde_json::from_value(images)?;
+        format_table(&images).iter().for_each(|line| println!("{line}"));
+    }
+    Ok(())
+}
+
+/// Returns a header, and a line for each name of each image.
+fn format_table(images: &[NodeImage]) -> Vec<String> {
+    let header = ["NAME", "DIGEST", "SIZE", "AGE", "PINNED", "PODS"].map(str::to_owned);
+    align_columns([header].into_iter().chain(images.iter().flat_map(image_rows)))
+}
+
+fn image_rows(image: &NodeImage) -> Vec<[String; 6]> {
+    let digest = image.digests.first().unwrap_or(&image.id);
+    let hex_digits = digest.rsplit(':').next().unwrap_or_default();
+    let names = if image.tags.is_empty() { vec![untagged_name(image)] } else { image.tags.clone() };
+    let new_row = |name: String| {
+        [
+            name,
+            hex_digits.chars().take(SHOWN_DIGEST_LENGTH).collect(),
+            format!("{} MB", image.size_bytes.div_ceil(1_000_000)),
+            image.age_seconds.map_or_else(String::new, |age| describe_age(Duration::from_secs(age))),
+            if image.pinned { "yes" } else { "no" }.to_owned(),
+            image.pods.join(", "),
+        ]
+    };
+    names.into_iter().map(new_row).collect()
+}
+
+/// The repository of an image whose tag refers to another image now.
+fn untagged_name(image: &NodeImage) -> String {
+    let repository = image.digests.first().and_then(|name| name.split('@').next());
+    format!("{}:<none>", repository.unwrap_or("<none>"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_has_a_line_for_each_name() {
+        let image = |tags: &[&str], digests: &[&str]| NodeImage {
+            id: format!("sha256:{}", "0".repeat(64)),
+            tags: tags.iter().map(ToString::to_string).collect(),
+            digests: digests.iter().map(|digest| format!("{digest}{}", "a".repeat(64))).collect(),
+            size_bytes: 4_200_001,
+            age_seconds: Some(7200),
+            pinned: tags.len() > 1,
+            pods: tags.iter().map(|tag| format!("default/{tag}")).collect(),
+        };
+        let images =
+            [image(&["app:1", "app:2"], &["app@sha256:"]), image(&[], &["old@sha256:"]), image(&[], &[])];
+        assert_eq!(
+            format_table(&images),
+            [
+                "NAME            DIGEST         SIZE   AGE       PINNED   PODS",
+                "app:1           aaaaaaaaaaaa   5 MB   2 hours   yes      default/app:1, default/app:2",
+                "app:2           aaaaaaaaaaaa   5 MB   2 hours   yes      default/app:1, default/app:2",
+                "old:<none>      aaaaaaaaaaaa   5 MB   2 hours   no",
+                "<none>:<none>   000000000000   5 MB   2 hours   no",
+            ]
+        );
+    }
+}

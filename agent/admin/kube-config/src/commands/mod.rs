@@ -1,0 +1,15 @@
+//! The subcommands of `kube-config`.
+
+pub(crate) mod addons;
+pub(crate) mod backup;
+pub(crate) mod check;
+pub(crate) mod completion;
+pub(crate) mod first_boot;
+pub(crate) mod healthy;
+pub(crate) mod image;
+pub(crate) mod info;
+pub(crate) mod install;
+pub(crate) mod services;
+pub(crate) mod support_bundle;
+pub(crate) mod uninstall;
+pub(crate) mod upgrade;

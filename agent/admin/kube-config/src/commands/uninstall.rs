@@ -1,0 +1,56 @@
+//! `kube-config uninstall`: reverts `kube-config install` and removes everything that the node left on this
+//! system.
+//!
+//! It runs the removal scripts of the Debian package, so that both kinds of installation are removed the same
+//! way.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use agent_socket::command_as_root;
+use anyhow::{Context, Result, bail};
+
+use crate::host::systemd_service;
+
+const PRERM_SCRIPT: &str = include_str!("../../../../../image-builder/deb/prerm");
+const POSTRM_SCRIPT: &str = include_str!("../../../../../image-builder/deb/postrm");
+/// Exists while this node is in a cluster.
+const NODE_STATE_FILE: &str = "/var/lib/bramble/node.json";
+
+/// Removes the node. `purge` also deletes the configuration and the volumes of pods.
+pub(crate) fn run(purge: bool) -> Result<()> {
+    systemd_service::require_no_packaged_agent(Path::new("/"))?;
+    let program = std::env::current_exe().context("cannot find the path of this program")?;
+    let kube_config = command_as_root("kube-config");
+    systemd_service::require_no_agent_in_terminal(&format!(
+        "type `{kube_config} disable-node`, end it with Ctrl+C"
+    ))?;
+    if !systemd_service::is_service_installed() && Path::new(NODE_STATE_FILE).exists() {
+        bail!(
+            "this node is in a cluster: start the agent with `{} agent`, type `{kube_config} disable-node`, \
+             end the agent with Ctrl+C, then type this again",
+            command_as_root("bramble")
+        );
+    }
+    run_script(PRERM_SCRIPT, "remove", &program)?;
+    systemd_service::remove_service()?;
+    run_script(POSTRM_SCRIPT, if purge { "purge" } else { "remove" }, &program)?;
+    println!("Bramble is removed from this system.");
+    println!("`cargo uninstall bramble` removes the programs that cargo installed.");
+    Ok(())
+}
+
+/// Runs a removal script of the Debian package. As with `dpkg`, its argument is the action.
+fn run_script(script: &str, action: &str, program: &Path) -> Result<()> {
+    // The script runs `kube-config`: the installed one, or the one that `cargo install` put into the same
+    // directory as this program.
+    let own_directory = program.parent().map(Path::to_owned);
+    let inherited_path = std::env::var_os("PATH").unwrap_or_default();
+    let directories: Vec<PathBuf> = std::env::split_paths(&inherited_path).chain(own_directory).collect();
+    let path = std::env::join_paths(directories).context("PATH")?;
+    let status = Command::new("sh").args(["-c", script, "bramble", action]).env("PATH", path).status();
+    if !status.context("cannot run sh")?.success() {
+        bail!("the removal did not finish; type this again");
+    }
+    Ok(())
+}

@@ -1,0 +1,6 @@
+//! What commands read and change on this machine.
+
+pub(crate) mod agent_settings;
+pub(crate) mod files;
+pub(crate) mod programs;
+pub(crate) mod systemd_service;

@@ -1,0 +1,9 @@
+//! Decodes the bodies of requests, and encodes responses.
+
+pub(crate) mod body_chunks;
+pub(crate) mod raw_list;
+pub(crate) mod request_body;
+pub(crate) mod response_format;
+pub(crate) mod responses;
+pub(crate) mod watch_response;
+pub(crate) mod websocket;

@@ -1,0 +1,302 @@
+//! Encodes lists from the stored JSON of their objects, and parses as little of it as possible.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::{Response, StatusCode};
+use resources::KindDescriptor;
+use resources::encoding::protobuf;
+use resources::table::{IncludeObject, META_API_VERSION, RowEncoder};
+use serde_json::Value;
+use store::KvRecord;
+
+use crate::http::encoding::body_chunks::{GzipChunks, body_from_chunks};
+use crate::http::encoding::response_format::{
+    GZIP_THRESHOLD_BYTES, ObjectView, PROTOBUF_MEDIA_TYPE, ResponseEncoding, ResponseFormat, empty_response,
+    set_gzip_headers,
+};
+use crate::object::{str_at, unix_now};
+use crate::processing_budget::{MAX_BYTES_WITHOUT_YIELD, ProcessingBudget};
+use crate::status::{Result, Status};
+use crate::storage::{
+    decode_record, is_stored_as_served, write_metadata_json, write_partial_object, write_record_json,
+};
+
+/// A list that is encoded in chunks while the client reads it, so a slow client costs little memory.
+pub(in crate::http) struct RawList {
+    records: std::vec::IntoIter<KvRecord>,
+    items: ItemEncoder,
+    header: Vec<u8>,
+    /// `None` after the last chunk.
+    trailer: Option<Vec<u8>>,
+    /// A comma is needed before the next item.
+    needs_comma: bool,
+}
+
+impl RawList {
+    /// Maximum size of a chunk in bytes. Its last object may exceed this.
+    const CHUNK_BYTES: usize = 64 << 10;
+    /// Maximum size of the encoded items that are kept while the total size is computed. Later items are
+    /// encoded twice.
+    const MAX_BUFFERED_BYTES: usize = 256 << 10;
+
+    /// `metadata` is that of the list. The encoding must be compact JSON or protobuf.
+    pub async fn new(
+        kind: &Arc<KindDescriptor>,
+        records: Vec<KvRecord>,
+        metadata: Value,
+        format: &ResponseFormat,
+    ) -> Result<Self> {
+        let empty_list = format.convert_list(kind, Vec::new(), metadata);
+        let mut items = ItemEncoder::new(kind, format)?;
+        let (header, trailer, buffered_count) = match items.encoding {
+            ItemEncoding::Protobuf(encoder) => {
+                let (size, buffered_count, mut buffered_items) = items.measure_items(&records).await?;
+                let (api_version, list_kind) =
+                    (str_at(&empty_list, "/apiVersion"), str_at(&empty_list, "/kind"));
+                let header = encoder.encode_header(api_version, list_kind, &empty_list["metadata"], size);
+                let mut header = header.map_err(Status::internal_error)?;
+                header.append(&mut buffered_items);
+                (header, Vec::new(), buffered_count)
+            }
+            _ => {
+                let items_field = if format.view == ObjectView::Table { "\"rows\":[" } else { "\"items\":[" };
+                let text = format!("{empty_list}\n");
+                let items_start = text.find(items_field).map_or(0, |start| start + items_field.len());
+                let (header, trailer) = text.split_at(items_start);
+                (header.into(), trailer.into(), 0)
+            }
+        };
+        let mut records = records.into_iter();
+        records.by_ref().take(buffered_count).for_each(drop);
+        Ok(Self { records, items, header, trailer: Some(trailer), needs_comma: false })
+    }
+
+    /// Returns a response that encodes the list while the client reads it.
+    pub async fn into_response(mut self, format: &ResponseFormat) -> Result<Response<Body>> {
+        let media_type = if format.encoding == ResponseEncoding::Protobuf {
+            PROTOBUF_MEDIA_TYPE
+        } else {
+            "application/json"
+        };
+        let mut response = empty_response(StatusCode::OK, media_type);
+        // The size decides whether the response is compressed.
+        let (mut first_chunks, mut size) = (Vec::new(), 0);
+        while size <= GZIP_THRESHOLD_BYTES {
+            let Some(chunk) = self.next() else { break };
+            let chunk = chunk.map_err(Status::internal_error)?;
+            size += chunk.len();
+            first_chunks.push(chunk);
+            if !self.is_finished() {
+                tokio::task::yield_now().await;
+            }
+        }
+        *response.body_mut() = if size <= GZIP_THRESHOLD_BYTES {
+            Body::from(first_chunks.concat())
+        } else {
+            let chunks = first_chunks.into_iter().map(Ok).chain(self);
+            if format.gzip {
+                set_gzip_headers(&mut response);
+                body_from_chunks(GzipChunks::new(chunks))
+            } else {
+                body_from_chunks(chunks)
+            }
+        };
+        Ok(response)
+    }
+
+    /// Whether the last chunk has been returned.
+    fn is_finished(&self) -> bool {
+        self.trailer.is_none()
+    }
+}
+
+impl Iterator for RawList {
+    type Item = io::Result<Vec<u8>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.trailer.as_ref()?;
+        let mut chunk = std::mem::take(&mut self.header);
+        let mut read_bytes = 0;
+        // The rows of a Table are much smaller than their objects.
+        while chunk.len() < Self::CHUNK_BYTES && read_bytes < MAX_BYTES_WITHOUT_YIELD {
+            let Some(record) = self.records.next() else {
+                chunk.append(&mut self.trailer.take()?);
+                break;
+            };
+            read_bytes += record.value.len();
+            if !matches!(self.items.encoding, ItemEncoding::Protobuf(_)) {
+                chunk.extend(self.needs_comma.then_some(b','));
+                self.needs_comma = true;
+            }
+            if let Err(status) = self.items.encode_item(&record, &mut chunk) {
+                // The client notices the error because the end of the list is missing.
+                self.trailer = None;
+                return Some(Err(io::Error::other(status.message)));
+            }
+        }
+        Some(Ok(chunk))
+    }
+}
+
+enum ItemEncoding {
+    Json,
+    Protobuf(protobuf::ListEncoder),
+    TableRow(RowEncoder),
+}
+
+struct ItemEncoder {
+    kind: Arc<KindDescriptor>,
+    /// The part of each object that the list includes.
+    include_object: IncludeObject,
+    encoding: ItemEncoding,
+    /// The JSON of the last object. The buffer is reused.
+    json: Vec<u8>,
+    /// The fields of the last object that its row needed. Their memory is reused.
+    row_fields: Value,
+}
+
+impl ItemEncoder {
+    fn new(kind: &Arc<KindDescriptor>, format: &ResponseFormat) -> Result<Self> {
+        let include_object = match format.view {
+            ObjectView::Object => IncludeObject::Object,
+            ObjectView::Metadata => IncludeObject::Metadata,
+            ObjectView::Table => format.include,
+        };
+        let encoding = if format.view == ObjectView::Table {
+            ItemEncoding::TableRow(RowEncoder::new(kind, unix_now()))
+        } else if format.encoding == ResponseEncoding::Protobuf {
+            let encoder = match format.view {
+                ObjectView::Metadata => {
+                    protobuf::ListEncoder::for_kind(META_API_VERSION, "PartialObjectMetadata")
+                }
+                _ => protobuf::ListEncoder::for_kind(&kind.api_version(), &kind.kind),
+            };
+            let missing_message = || Status::internal_error("there is no message for these objects");
+            ItemEncoding::Protobuf(encoder.ok_or_else(missing_message)?)
+        } else {
+            ItemEncoding::Json
+        };
+        let kind = Arc::clone(kind);
+        Ok(Self { kind, include_object, encoding, json: Vec::new(), row_fields: Value::Null })
+    }
+
+    fn encode_item(&mut self, record: &KvRecord, out: &mut Vec<u8>) -> Result<()> {
+        self.json.clear();
+        let result = match &self.encoding {
+            ItemEncoding::Json => return write_object(&self.kind, self.include_object, record, None, out),
+            ItemEncoding::Protobuf(encoder) => {
+                write_object(&self.kind, self.include_object, record, None, &mut self.json)?;
+                encoder.encode_item(&self.json, out)
+            }
+            ItemEncoding::TableRow(encoder) => {
+                let metadata = if is_stored_as_served(&self.kind) {
+                    let metadata = encoder.parse_fields(&record.value, &mut self.row_fields);
+                    metadata.map_err(Status::internal_error)?
+                } else {
+                    self.row_fields = decode_record(&self.kind, record)?;
+                    None
+                };
+                write_object(&self.kind, self.include_object, record, metadata, &mut self.json)?;
+                encoder.encode_row(&self.kind, &self.row_fields, &self.json, out)
+            }
+        };
+        result.map_err(Status::internal_error)
+    }
+
+    /// Returns the total size of the encoded items, and the first ones up to `MAX_BUFFERED_BYTES` with their
+    /// number.
+    async fn measure_items(&mut self, records: &[KvRecord]) -> Result<(usize, usize, Vec<u8>)> {
+        let (mut size, mut buffered_count, mut buffered_items) = (0, 0, Vec::new());
+        let mut budget = ProcessingBudget::default();
+        for (i, record) in records.iter().enumerate() {
+            budget.consume(record.value.len()).await;
+            let start = buffered_items.len();
+            self.encode_item(record, &mut buffered_items)?;
+            size += buffered_items.len() - start;
+            if buffered_count == i && buffered_items.len() <= RawList::MAX_BUFFERED_BYTES {
+                buffered_count += 1;
+            } else {
+                buffered_items.truncate(start);
+            }
+        }
+        Ok((size, buffered_count, buffered_items))
+    }
+}
+
+/// Appends a stored object, or a part of it, as JSON. `metadata` is its text if the caller knows it.
+fn write_object(
+    kind: &KindDescriptor,
+    include_object: IncludeObject,
+    record: &KvRecord,
+    metadata: Option<&[u8]>,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    match (include_object, metadata) {
+        (IncludeObject::None, _) => out.extend_from_slice(b"null"),
+        (IncludeObject::Metadata, Some(metadata)) => {
+            write_partial_object(metadata, record.mod_revision, out);
+        }
+        (IncludeObject::Metadata, None) => write_metadata_json(kind, record, record.mod_revision, out)?,
+        (IncludeObject::Object, _) => write_record_json(kind, record, record.mod_revision, out)?,
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn chunks_of_a_table_are_limited_by_the_size_of_its_objects() {
+        let kind = resources::find_builtin_by_resource("", "v1", "configmaps").unwrap();
+        let object = json!({"data": {"a": "x".repeat(MAX_BYTES_WITHOUT_YIELD)}, "metadata": {"name": "a"}});
+        let value = object.to_string().into();
+        let record = KvRecord { key: "a".into(), value, create_revision: 1, mod_revision: 1 };
+        let mut format = ResponseFormat::default_json();
+        format.view = ObjectView::Table;
+        let list = RawList::new(kind, vec![record; 10], json!({}), &format).await.unwrap();
+        let chunks = list.collect::<io::Result<Vec<_>>>().unwrap();
+        assert_eq!(chunks.len(), 11, "one for each object, and the end");
+        let table: Value = serde_json::from_slice(&chunks.concat()).unwrap();
+        assert_eq!(table["rows"].as_array().unwrap().len(), 10);
+    }
+
+    #[tokio::test]
+    async fn tables_equal_those_of_decoded_objects() {
+        let metadata =
+            json!({"creationTimestamp": "1970-01-01T00:00:00Z", "labels": {"a": "\"}"}, "name": "a"});
+        let container = json!({"ready": true, "state": {"running": {"startedAt": "1970-01-01T00:00:00Z"}}});
+        let objects = [
+            json!({"metadata": metadata, "spec": {"nodeName": "pi", "containers": [{"name": "b"}]},
+                "status": {"phase": "Running", "containerStatuses": [container]}}),
+            json!({"metadata": {"name": "b"}, "status": {"phase": "Failed", "reason": "Evicted"}}),
+            json!({"metadata": {}}),
+        ];
+        let records: Vec<KvRecord> = (1..)
+            .zip(&objects)
+            .map(|(revision, object)| {
+                let value = object.to_string().into();
+                KvRecord { key: "a".into(), value, create_revision: 1, mod_revision: revision }
+            })
+            .collect();
+        for (group, plural) in [("", "pods"), ("", "configmaps"), ("autoscaling", "horizontalpodautoscalers")]
+        {
+            let kind = resources::find_builtin_by_resource(group, "v1", plural).unwrap();
+            for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
+                let mut format = ResponseFormat::default_json();
+                (format.view, format.include) = (ObjectView::Table, include);
+                let list = RawList::new(kind, records.clone(), json!({}), &format).await.unwrap();
+                let chunks = list.collect::<io::Result<Vec<_>>>().unwrap();
+                let decoded_objects = records.iter().map(|record| decode_record(kind, record).unwrap());
+                assert_eq!(
+                    serde_json::from_slice::<Value>(&chunks.concat()).unwrap(),
+                    format.convert_list(kind, decoded_objects.collect(), json!({})),
+                    "{plural}"
+                );
+            }
+        }
+    }
+}

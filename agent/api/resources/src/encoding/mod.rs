@@ -1,0 +1,7 @@
+//! The encodings of objects: JSON, YAML and protobuf.
+
+pub mod field_mask;
+pub(crate) mod json;
+pub mod object_text;
+pub mod protobuf;
+pub mod yaml;

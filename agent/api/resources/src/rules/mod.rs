@@ -1,0 +1,8 @@
+//! Rules about pods, quotas and volumes that several components share.
+
+pub(crate) mod disruption;
+pub(crate) mod image;
+pub(crate) mod object_references;
+pub(crate) mod pod_trimming;
+pub mod quota;
+pub mod storage;

@@ -1,0 +1,348 @@
+//! Computes how much of a namespace's ResourceQuota objects use. Admission and the quota controller share
+//! these rules.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::encoding::json::{array_at, object_at, str_at};
+use crate::values::quantity::ResourceQuantity;
+
+/// Quantities by resource name, such as `pods`, `requests.cpu` or `count/deployments.apps`, as in upstream's
+/// `ResourceList`.
+pub type ResourceList = BTreeMap<String, ResourceQuantity>;
+
+/// Returns what an object uses of a quota. A finished pod uses only `count/pods`.
+pub fn quota_usage(group: &str, plural: &str, object: &Value) -> ResourceList {
+    let mut used = ResourceList::new();
+    let group_resource = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
+    add_quantity(&mut used, &format!("count/{group_resource}"), quantity_of_one());
+    match (group, plural) {
+        ("", "pods") => add_pod_usage(object, &mut used),
+        ("", "services") => add_service_usage(object, &mut used),
+        ("", "persistentvolumeclaims") => add_claim_usage(object, &mut used),
+        ("", "configmaps" | "secrets" | "replicationcontrollers" | "resourcequotas") => {
+            add_quantity(&mut used, plural, quantity_of_one())
+        }
+        _ => {}
+    }
+    used
+}
+
+/// Adds each quantity of `increase` to `total`.
+pub fn add_resources(total: &mut ResourceList, increase: &ResourceList) {
+    for (name, amount) in increase {
+        add_quantity(total, name, *amount);
+    }
+}
+
+/// Returns by how much the usage of an object increases in an update. Resources that do not increase are left
+/// out.
+pub fn usage_increase(new: &ResourceList, old: &ResourceList) -> ResourceList {
+    let increases = new.iter().filter_map(|(name, amount)| {
+        let increase = old.get(name).map_or(*amount, |old_amount| *amount - *old_amount);
+        (!increase.is_zero() && !increase.is_negative()).then(|| (name.clone(), increase))
+    });
+    increases.collect()
+}
+
+/// Returns the hard limits in the `spec` of a quota.
+pub fn hard_limits(quota: &Value) -> ResourceList {
+    parse_resource_list(quota, "/spec/hard")
+}
+
+/// Whether a quota counts this object. A quota with scopes counts only pods that are in all of them.
+pub fn quota_covers(quota: &Value, group: &str, plural: &str, object: &Value) -> bool {
+    let scopes = array_at(quota, "/spec/scopes").iter().filter_map(Value::as_str);
+    let scope_expressions = array_at(quota, "/spec/scopeSelector/matchExpressions");
+    let mut conditions = scopes
+        .map(|scope| is_pod_in_scope(scope, "Exists", &[], object))
+        .chain(scope_expressions.iter().map(|e| {
+            is_pod_in_scope(str_at(e, "/scopeName"), str_at(e, "/operator"), array_at(e, "/values"), object)
+        }))
+        .peekable();
+    conditions.peek().is_none() || ((group, plural) == ("", "pods") && conditions.all(|holds| holds))
+}
+
+fn is_pod_in_scope(scope: &str, operator: &str, values: &[Value], pod: &Value) -> bool {
+    let is_in_scope = match scope {
+        "Terminating" => pod.pointer("/spec/activeDeadlineSeconds").is_some_and(Value::is_number),
+        "NotTerminating" => !pod.pointer("/spec/activeDeadlineSeconds").is_some_and(Value::is_number),
+        "BestEffort" => is_best_effort(pod),
+        "NotBestEffort" => !is_best_effort(pod),
+        "PriorityClass" => {
+            let class = str_at(pod, "/spec/priorityClassName");
+            return match operator {
+                "In" => values.iter().any(|v| v == class),
+                "NotIn" => !values.iter().any(|v| v == class),
+                "DoesNotExist" => class.is_empty(),
+                _ => !class.is_empty(),
+            };
+        }
+        "CrossNamespacePodAffinity" => false,
+        _ => true,
+    };
+    is_in_scope != (operator == "DoesNotExist")
+}
+
+fn is_best_effort(pod: &Value) -> bool {
+    let has_resources = |c: &Value| {
+        ["requests", "limits"]
+            .iter()
+            .any(|side| !parse_resource_list(c, &format!("/resources/{side}")).is_empty())
+    };
+    !pod_containers(pod).any(has_resources)
+}
+
+fn pod_containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    array_at(pod, "/spec/containers").iter().chain(array_at(pod, "/spec/initContainers"))
+}
+
+/// Returns the requests and limits that a quota requires of each container and that this pod lacks, such as
+/// `limits.cpu for: main`.
+pub fn missing_container_resources(hard: &ResourceList, pod: &Value) -> Vec<String> {
+    let is_specified = |container: &Value, name: &str| {
+        let (side, resource) = name.split_once('.').unwrap_or(("requests", name));
+        container
+            .pointer(&format!("/resources/{side}"))
+            .is_some_and(|amounts| amounts.get(resource).is_some())
+    };
+    let required_resources = hard.keys().filter(|name| {
+        let resource = name.split_once('.').map_or(name.as_str(), |(_, resource)| resource);
+        ["cpu", "memory", "ephemeral-storage"].contains(&resource)
+    });
+    required_resources
+        .filter_map(|name| {
+            let container_names: Vec<&str> =
+                pod_containers(pod).filter(|c| !is_specified(c, name)).map(|c| str_at(c, "/name")).collect();
+            (!container_names.is_empty()).then(|| format!("{name} for: {}", container_names.join(",")))
+        })
+        .collect()
+}
+
+/// Returns upstream's message if a request would exceed a quota, with the requested, used and limited
+/// quantities. `None` if the request fits.
+pub fn exceeded_quota_message(
+    hard: &ResourceList,
+    used: &ResourceList,
+    requested: &ResourceList,
+) -> Option<String> {
+    let zero = ResourceQuantity::from_value(0);
+    let exceeded_limits: Vec<(&String, ResourceQuantity, ResourceQuantity, ResourceQuantity)> = hard
+        .iter()
+        .filter_map(|(name, limit)| {
+            let requested_amount = requested.get(name).copied().filter(|amount| !amount.is_zero())?;
+            let used_amount = used.get(name).copied().unwrap_or(zero);
+            (used_amount + requested_amount > *limit).then_some((name, requested_amount, used_amount, *limit))
+        })
+        .collect();
+    if exceeded_limits.is_empty() {
+        return None;
+    }
+    let format_amounts = |select_amount: fn(
+        &(&String, ResourceQuantity, ResourceQuantity, ResourceQuantity),
+    ) -> ResourceQuantity| {
+        exceeded_limits.iter().map(|b| format!("{}={}", b.0, select_amount(b))).collect::<Vec<_>>().join(",")
+    };
+    Some(format!(
+        "requested: {}, used: {}, limited: {}",
+        format_amounts(|b| b.1),
+        format_amounts(|b| b.2),
+        format_amounts(|b| b.3)
+    ))
+}
+
+fn quantity_of_one() -> ResourceQuantity {
+    ResourceQuantity::from_value(1)
+}
+
+fn add_quantity(total: &mut ResourceList, name: &str, amount: ResourceQuantity) {
+    let sum = total.get(name).map_or(amount, |old| *old + amount);
+    total.insert(name.to_owned(), sum);
+}
+
+fn parse_resource_list(object: &Value, pointer: &str) -> ResourceList {
+    let parse = |value: &Value| match value {
+        Value::String(text) => ResourceQuantity::parse(text).ok(),
+        other => ResourceQuantity::parse(&other.to_string()).ok(),
+    };
+    object_at(object, pointer)
+        .into_iter()
+        .flatten()
+        .filter_map(|(name, value)| Some((name.clone(), parse(value)?)))
+        .collect()
+}
+
+/// Adds the usage of a pod to `used`. A finished pod uses nothing, except that `count/pods` includes its
+/// object.
+fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
+    if ["Succeeded", "Failed"].contains(&str_at(pod, "/status/phase")) {
+        return;
+    }
+    add_quantity(used, "pods", quantity_of_one());
+    for requests_or_limits in ["requests", "limits"] {
+        for (name, amount) in pod_resources(pod, requests_or_limits) {
+            add_quantity(used, &format!("{requests_or_limits}.{name}"), amount);
+            // In a quota, the names `cpu`, `memory` and `ephemeral-storage` mean requests.
+            if requests_or_limits == "requests"
+                && ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str())
+            {
+                add_quantity(used, &name, amount);
+            }
+        }
+    }
+}
+
+/// Returns the requests or limits of a pod. Those that are set for the pod as a whole override those of its
+/// containers. `side` is `requests` or `limits`.
+fn pod_resources(pod: &Value, side: &str) -> ResourceList {
+    let mut total = total_container_resources(&pod["spec"], side);
+    total.extend(parse_resource_list(pod, &format!("/spec/resources/{side}")));
+    add_resources(&mut total, &parse_resource_list(pod, "/spec/overhead"));
+    total
+}
+
+/// Returns the requests or limits of all containers in a pod's `spec`. Containers and sidecars run at the
+/// same time, so their resources are added. An init container runs earlier, together with the sidecars that
+/// were started before it, so the result is at least the sum of their resources. `side` is `requests` or
+/// `limits`.
+pub(crate) fn total_container_resources(spec: &Value, side: &str) -> ResourceList {
+    let container_resources =
+        |container: &Value| parse_resource_list(container, &format!("/resources/{side}"));
+    let mut total = ResourceList::new();
+    for container in array_at(spec, "/containers") {
+        add_resources(&mut total, &container_resources(container));
+    }
+    let (mut sidecars, mut startup_peak) = (ResourceList::new(), ResourceList::new());
+    for container in array_at(spec, "/initContainers") {
+        let mut startup_usage = sidecars.clone();
+        add_resources(&mut startup_usage, &container_resources(container));
+        if str_at(container, "/restartPolicy") == "Always" {
+            sidecars.clone_from(&startup_usage);
+        }
+        raise_to_minimum(&mut startup_peak, &startup_usage);
+    }
+    add_resources(&mut total, &sidecars);
+    raise_to_minimum(&mut total, &startup_peak);
+    total
+}
+
+fn raise_to_minimum(total: &mut ResourceList, minimum: &ResourceList) {
+    for (name, amount) in minimum {
+        let maximum = total.get(name).map_or(*amount, |old| (*old).max(*amount));
+        total.insert(name.clone(), maximum);
+    }
+}
+
+fn add_service_usage(service: &Value, used: &mut ResourceList) {
+    add_quantity(used, "services", quantity_of_one());
+    let kind = str_at(service, "/spec/type");
+    let ports = i64::try_from(array_at(service, "/spec/ports").len()).unwrap_or(i64::MAX);
+    let allocates_node_ports =
+        service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
+    if kind == "LoadBalancer" {
+        add_quantity(used, "services.loadbalancers", quantity_of_one());
+    }
+    if kind == "NodePort" || (kind == "LoadBalancer" && allocates_node_ports) {
+        add_quantity(used, "services.nodeports", ResourceQuantity::from_value(ports));
+    }
+}
+
+fn add_claim_usage(claim: &Value, used: &mut ResourceList) {
+    let storage = parse_resource_list(claim, "/spec/resources/requests").get("storage").copied();
+    let storage = storage.unwrap_or(ResourceQuantity::from_value(0));
+    add_quantity(used, "persistentvolumeclaims", quantity_of_one());
+    add_quantity(used, "requests.storage", storage);
+    let class = str_at(claim, "/spec/storageClassName");
+    if !class.is_empty() {
+        add_quantity(
+            used,
+            &format!("{class}.storageclass.storage.k8s.io/persistentvolumeclaims"),
+            quantity_of_one(),
+        );
+        add_quantity(used, &format!("{class}.storageclass.storage.k8s.io/requests.storage"), storage);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn quantity_text(amounts: &ResourceList, name: &str) -> String {
+        amounts.get(name).map(ResourceQuantity::to_string).unwrap_or_default()
+    }
+
+    #[test]
+    fn pod_usage_counts_containers_that_run_together() {
+        let cpu = |amount: &str| json!({"resources": {"requests": {"cpu": amount}}});
+        let mut sidecar = cpu("100m");
+        sidecar["restartPolicy"] = "Always".into();
+        let pod = json!({"spec": {"containers": [cpu("200m"), cpu("300m")], "initContainers": [sidecar, cpu("2")]}});
+        let usage = quota_usage("", "pods", &pod);
+        assert_eq!(quantity_text(&usage, "requests.cpu"), "2100m");
+        assert_eq!(
+            (quantity_text(&usage, "cpu"), quantity_text(&usage, "pods")),
+            ("2100m".into(), "1".into())
+        );
+        let finished_pod = json!({"spec": pod["spec"], "status": {"phase": "Succeeded"}});
+        let usage = quota_usage("", "pods", &finished_pod);
+        assert_eq!(
+            (quantity_text(&usage, "pods"), quantity_text(&usage, "count/pods")),
+            (String::new(), "1".into())
+        );
+    }
+
+    #[test]
+    fn exceeded_quotas_and_missing_limits_are_reported() {
+        let quota = json!({"spec": {"hard": {"pods": "2", "limits.cpu": "1"}}});
+        let hard = hard_limits(&quota);
+        let used = ResourceList::from([("pods".to_owned(), ResourceQuantity::from_value(2))]);
+        let requested = ResourceList::from([("pods".to_owned(), ResourceQuantity::from_value(1))]);
+        assert_eq!(
+            exceeded_quota_message(&hard, &used, &requested).unwrap(),
+            "requested: pods=1, used: pods=2, limited: pods=2"
+        );
+        assert_eq!(exceeded_quota_message(&hard, &ResourceList::new(), &requested), None);
+        let pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b", "resources": {"limits": {"cpu": "1"}}}]}});
+        assert_eq!(missing_container_resources(&hard, &pod), ["limits.cpu for: a"]);
+    }
+
+    #[test]
+    fn quota_scopes_select_pods() {
+        let pod = json!({"spec": {"containers": [{"name": "a"}], "priorityClassName": "high"}});
+        let quota_with_scope = |scope: &str| json!({"spec": {"scopes": [scope]}});
+        assert!(
+            quota_covers(&quota_with_scope("BestEffort"), "", "pods", &pod)
+                && !quota_covers(&quota_with_scope("NotBestEffort"), "", "pods", &pod)
+        );
+        assert!(
+            quota_covers(&quota_with_scope("NotTerminating"), "", "pods", &pod)
+                && !quota_covers(&quota_with_scope("Terminating"), "", "pods", &pod)
+        );
+        assert!(!quota_covers(&quota_with_scope("BestEffort"), "", "services", &json!({})));
+        let quota_for_class = json!({"spec": {"scopeSelector": {"matchExpressions": [
+            {"scopeName": "PriorityClass", "operator": "In", "values": ["high"]}]}}});
+        assert!(
+            quota_covers(&quota_for_class, "", "pods", &pod)
+                && !quota_covers(&quota_for_class, "", "pods", &json!({}))
+        );
+        assert!(quota_covers(&json!({"spec": {}}), "apps", "deployments", &json!({})));
+    }
+
+    #[test]
+    fn services_claims_and_object_counts_are_charged() {
+        let usage = quota_usage("apps", "deployments", &json!({}));
+        assert_eq!(quantity_text(&usage, "count/deployments.apps"), "1");
+        let service = json!({"spec": {"type": "LoadBalancer", "ports": [{}, {}]}});
+        let usage = quota_usage("", "services", &service);
+        assert_eq!(
+            (quantity_text(&usage, "services.nodeports"), quantity_text(&usage, "services.loadbalancers")),
+            ("2".into(), "1".into())
+        );
+        let claim =
+            json!({"spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "1Gi"}}}});
+        let usage = quota_usage("", "persistentvolumeclaims", &claim);
+        assert_eq!(quantity_text(&usage, "fast.storageclass.storage.k8s.io/requests.storage"), "1Gi");
+    }
+}

@@ -1,0 +1,6 @@
+//! The validation that all kinds share, and its messages.
+
+pub(crate) mod metadata;
+pub mod names;
+pub mod normalization;
+pub(crate) mod status_causes;

@@ -1,0 +1,6 @@
+//! The formats of single values: quantities, times and URLs.
+
+pub(crate) mod go_url;
+pub(crate) mod percent_encoding;
+pub mod quantity;
+pub mod time;

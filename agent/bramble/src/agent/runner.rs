@@ -1,0 +1,59 @@
+//! Runs the agent of a node from its start until a signal stops it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use runtime::LibcontainerRuntime;
+
+use crate::agent::NodeAgent;
+use crate::agent::admin_socket;
+use crate::config::AgentConfig;
+use crate::process;
+use crate::process::preconditions::{InstanceLock, create_private_directory, require_root};
+
+/// Runs the agent until the process receives a signal to stop.
+pub async fn run_agent(config_path: &Path) -> Result<()> {
+    require_root()?;
+    let agent_config = AgentConfig::from_file(config_path)?;
+    let defaults = if config_path.exists() { "" } else { " (does not exist, defaults apply)" };
+    tracing::info!(
+        node = %agent_config.node_name_or_hostname(),
+        version = %env!("CARGO_PKG_VERSION"),
+        config = format_args!("{}{defaults}", config_path.display()),
+        "starting agent"
+    );
+    run_until_stopped(Arc::new(agent_config)).await
+}
+
+async fn run_until_stopped(config: Arc<AgentConfig>) -> Result<()> {
+    create_private_directory(&config.run_dir)?;
+    let _lock = InstanceLock::acquire(&config.run_dir)?;
+    create_private_directory(&config.data_dir)?;
+    let runtime = LibcontainerRuntime::open(config.runtime_config())
+        .await
+        .context("cannot start the container runtime")?;
+    let path = config.run_dir.join("agent.sock");
+    let agent = Arc::new(NodeAgent::new(config, runtime));
+    let socket = admin_socket::bind_admin_socket(&path)?;
+    tokio::select! {
+        result = admin_socket::serve_admin_api(agent.clone(), socket) => result?,
+        () = agent.keep_node_running() => {}
+        () = notify_systemd_watchdog() => {}
+        result = process::wait_for_stop_signal() => result?,
+    }
+    // Without the socket, `kube-config` reports that no agent runs.
+    let _ = std::fs::remove_file(&path);
+    agent.stop_pods_if_machine_shuts_down().await;
+    agent.stop().await;
+    Ok(())
+}
+
+/// Reports to systemd that the agent is alive, three times per `WatchdogSec`.
+async fn notify_systemd_watchdog() {
+    let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+    loop {
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+        tokio::time::sleep(watchdog_timeout / 3).await;
+    }
+}

@@ -1,0 +1,129 @@
+//! Starts the process that serves Ingresses while one exists, and ends it after the last one was deleted.
+//!
+//! The process outlives the agent. The next agent finds it by its control socket, and replaces it if its program or
+//! settings are outdated.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use api_client::ApiClient;
+use ingress::RunningIngressProxy;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::config::AgentConfig;
+use crate::networking::ingress_process::{
+    INGRESS_SUBCOMMAND, IngressProcessSettings, READY_LINE, describe_process,
+};
+
+const SSH_PORT: u16 = 22;
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pauses after the process failed. They double after each failure.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+pub struct IngressSupervisor {
+    settings: IngressProcessSettings,
+}
+
+impl IngressSupervisor {
+    pub fn new(config: &AgentConfig, node_name: &str) -> Self {
+        let settings = IngressProcessSettings {
+            node_name: node_name.to_owned(),
+            data_dir: config.data_dir.clone(),
+            control_socket: config.run_dir.join("ingress.sock"),
+            api_port: config.api_port,
+            reserved_ports: vec![SSH_PORT, config.api_port, config.kubelet_port, config.status_port],
+            ingress: config.ingress.clone(),
+        };
+        Self { settings }
+    }
+
+    pub async fn run(self, client: ApiClient) {
+        let (demand_sender, demand) = watch::channel(None);
+        tokio::select! {
+            () = ingress::watch_ingress_demand(client, demand_sender) => {}
+            () = self.follow_demand(demand) => {}
+        }
+    }
+
+    /// `demand` is `None` until the API has answered. A running process continues until then.
+    async fn follow_demand(&self, mut demand: watch::Receiver<Option<bool>>) {
+        let mut retry_delay = MIN_RETRY_DELAY;
+        loop {
+            let is_needed = match demand.wait_for(Option::is_some).await {
+                Ok(is_needed) => *is_needed == Some(true),
+                Err(_) => return,
+            };
+            let result = if is_needed {
+                self.run_process(&mut demand).await
+            } else {
+                self.stop_process().await;
+                let _ = demand.wait_for(|is_needed| *is_needed == Some(true)).await;
+                Ok(())
+            };
+            match result {
+                Ok(()) => retry_delay = MIN_RETRY_DELAY,
+                Err(error) => {
+                    tracing::warn!(error = format_args!("{error:#}"), "cannot serve ingresses yet");
+                    sleep(retry_delay).await;
+                    retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+                }
+            }
+        }
+    }
+
+    /// Starts the process unless it runs already. Returns when it has ended, or is no longer needed.
+    async fn run_process(&self, demand: &mut watch::Receiver<Option<bool>>) -> Result<()> {
+        let settings = serde_json::to_string(&self.settings)?;
+        let description = describe_process(&settings).context("cannot read /proc/self/exe")?;
+        let mut process = match self.find_process(&description).await {
+            Some(process) => process,
+            None => {
+                start_process(&settings).await.context("cannot start the ingress process")?;
+                self.find_process(&description).await.context("the ingress process has ended")?
+            }
+        };
+        tokio::select! {
+            () = process.wait_until_finished() => {}
+            _ = demand.wait_for(|is_needed| *is_needed == Some(false)) => {}
+        }
+        Ok(())
+    }
+
+    async fn find_process(&self, description: &str) -> Option<RunningIngressProxy> {
+        let process = RunningIngressProxy::find(&self.settings.control_socket).await.ok();
+        process.filter(|process| process.description == description)
+    }
+
+    async fn stop_process(&self) {
+        let control_socket = &self.settings.control_socket;
+        if let Ok(mut process) = RunningIngressProxy::find(control_socket).await
+            && ingress::stop_ingress_proxy(control_socket).await.is_ok()
+            && timeout(STOP_TIMEOUT, process.wait_until_finished()).await.is_ok()
+        {
+            tracing::info!("stopped ingress process, since no ingress is left");
+        }
+    }
+}
+
+/// Starts the process, and waits until it serves all ports.
+async fn start_process(settings: &str) -> Result<()> {
+    let mut child = Command::new("/proc/self/exe")
+        .arg0("bramble")
+        .args([INGRESS_SUBCOMMAND, settings])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        // Ctrl+C in the agent's terminal must not end it.
+        .process_group(0)
+        .spawn()?;
+    let output = child.stdout.take().context("the process has no output")?;
+    let mut line = String::new();
+    BufReader::new(output).read_line(&mut line).await?;
+    ensure!(line == READY_LINE, "the process has ended, the log shows the reason");
+    tracing::info!(pid = child.id(), "started ingress process");
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! Starts the node's part of the network: pod network, services and ingress.
+
+pub(crate) mod client_addresses;
+pub(crate) mod forwarder_process;
+pub(crate) mod ingress_process;
+pub(crate) mod ingress_supervisor;
+pub(crate) mod node_address;
+pub(crate) mod node_ipv6;
+pub(crate) mod pod_network;
+pub(crate) mod service_connections;

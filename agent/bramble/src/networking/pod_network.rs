@@ -1,0 +1,370 @@
+//! Runs the pod network of a node. Node objects provide its own pod range and the ranges and addresses of the
+//! other nodes.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use api_client::watch::{ListWatch, ObjectStore, WatchHealth};
+use api_client::{ApiClient, ResourceApi};
+use bramble_control_plane::health::fault_registry::FaultRegistry;
+use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
+use cluster::address_ranges::{DualStackCidr, Ipv6Ranges};
+use futures::StreamExt;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+use kube_core::ResourceExt;
+use kube_core::params::Patch;
+use kubelet::PodNetworkError;
+use machine_monitor::{FaultImpact, NodeFault};
+use network::{
+    ClientAddressNetworks, ClusterIpNamespace, ExternalPort, NetworkError, NodeNetwork, PeerNode,
+    TransportProtocol,
+};
+use network_policy::PolicyEnforcerHandle;
+use tokio::sync::watch;
+
+use crate::networking::forwarder_process;
+use crate::networking::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
+
+/// The network bridge to which a node's pods are connected.
+const POD_BRIDGE_NAME: &str = "bramble0";
+/// The name of the fault while the network cannot be updated.
+const POD_NETWORK_CHECK: &str = "pod-network";
+/// The UDP port of VXLAN. It is the port of flannel, which firewalls often allow, not the standard port 4789.
+const VXLAN_PORT: u16 = 8472;
+
+/// The pod network of this node. Its methods wait until the network is up, for which the leader has to assign
+/// a pod range.
+#[derive(Clone)]
+pub struct NodePodNetwork {
+    network: watch::Receiver<Option<Arc<NodeNetwork>>>,
+    /// The network namespace in which cluster IPs are served.
+    pub service_namespace: ClusterIpNamespace,
+    policy_enforcer: PolicyEnforcerHandle,
+    /// The service ranges that this node can serve, IPv4 first.
+    pub service_cidrs: Vec<IpNet>,
+    /// The node's IPv6 address, if it has one for clients outside the cluster.
+    pub secondary_address: watch::Receiver<Option<IpAddr>>,
+}
+
+/// Lets the proxy listen in the network namespace of cluster IPs.
+#[derive(Debug)]
+pub struct ServiceNamespace(pub ClusterIpNamespace);
+
+#[async_trait::async_trait]
+impl proxy::BindNamespace for ServiceNamespace {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.file().as_fd()
+    }
+
+    async fn set_routes_to_namespace(
+        &self,
+        frontends: &BTreeSet<proxy::Frontend>,
+    ) -> Result<(), proxy::RouteError> {
+        let external_port = |frontend: &proxy::Frontend| {
+            let transport = match frontend.protocol {
+                proxy::Protocol::Tcp => TransportProtocol::Tcp,
+                proxy::Protocol::Udp => TransportProtocol::Udp,
+            };
+            match frontend.address {
+                SocketAddr::V4(address) => Some(ExternalPort { protocol: transport, address }),
+                SocketAddr::V6(_) => None,
+            }
+        };
+        Ok(self.0.route_external_ports(&frontends.iter().filter_map(external_port).collect()).await?)
+    }
+}
+
+#[async_trait::async_trait]
+impl kubelet::PodNetwork for NodePodNetwork {
+    async fn attach(&self, pod_uid: &str, netns: &Path) -> Result<Vec<IpAddr>, PodNetworkError> {
+        let (network, ipv4_address) = loop {
+            let network = self.wait_until_up().await?;
+            match network.attach_pod(pod_uid, netns).await {
+                Err(NetworkError::Replaced) => {}
+                result => break (network, result?),
+            }
+        };
+        let addresses = network.config().pod_addresses(ipv4_address);
+        // Static pods start without the API, which knows the policies. Their rules follow.
+        if !kubelet::is_static_pod_uid(pod_uid) {
+            self.policy_enforcer.wait_until_enforced(pod_uid, addresses.clone()).await?;
+        }
+        Ok(addresses)
+    }
+
+    async fn detach(&self, pod_uid: &str) -> Result<(), PodNetworkError> {
+        loop {
+            match self.wait_until_up().await?.detach_pod(pod_uid).await {
+                Err(NetworkError::Replaced) => {}
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    async fn attached_pods(&self) -> Vec<String> {
+        match self.wait_until_up().await {
+            Ok(network) => network.attached_pods().await,
+            Err(_) => Vec::new(),
+        }
+    }
+}
+
+impl NodePodNetwork {
+    async fn wait_until_up(&self) -> Result<Arc<NodeNetwork>, PodNetworkError> {
+        let mut network = self.network.clone();
+        let network = network.wait_for(Option::is_some).await.map_err(|_| "the node is shutting down")?;
+        network.clone().ok_or_else(|| "the pod network is not up".into())
+    }
+
+    /// See [`NodeNetwork::client_address_networks`]. Waits until the network is up.
+    pub async fn client_address_networks(&self, port: u16) -> Result<ClientAddressNetworks, PodNetworkError> {
+        Ok(self.wait_until_up().await?.client_address_networks(port).await)
+    }
+
+    /// Returns `None` while the network is not up.
+    pub fn current_network(&self) -> Option<Arc<NodeNetwork>> {
+        self.network.borrow().clone()
+    }
+
+    /// See [`NodeNetwork::retire`]. Copies of this value can outlive the node's services.
+    pub async fn retire(&self) {
+        if let Some(network) = self.current_network() {
+            network.retire().await;
+        }
+    }
+
+    /// This node's pod network, if its pods reply to each other without passing the node.
+    pub fn bridged_network(&self) -> Option<IpNet> {
+        let network = self.network.borrow();
+        let network = network.as_ref().filter(|network| !network.isolates_pods())?;
+        Some(network.config().pod_cidr.into())
+    }
+
+    /// Why NetworkPolicies do not apply to all pods of this node. `None` if they do.
+    pub fn policy_problem(&self) -> Option<String> {
+        let direct_links_problem =
+            |_| "they do not apply between pods of this node, because /proc/sys/net is read-only".to_owned();
+        self.policy_enforcer.problem().or_else(|| self.bridged_network().map(direct_links_problem))
+    }
+
+    pub async fn wait_until_ready(&self) -> Result<(), PodNetworkError> {
+        self.wait_until_up().await.map(drop)
+    }
+}
+
+/// Updates the pod network when Node objects change.
+pub struct PodNetworkController {
+    config: network::NetworkConfig,
+    state: NodeMembershipState,
+    /// The pod ranges in `node.json`. The file does not exist yet while a node joins.
+    saved_pod_cidr: Option<DualStackCidr>,
+    files: NodeFiles,
+    network: watch::Sender<Option<Arc<NodeNetwork>>>,
+    service_namespace: ClusterIpNamespace,
+    node_changes: watch::Sender<()>,
+    are_peers_restored: watch::Sender<bool>,
+    /// `None` if this node uses only IPv4.
+    ipv6_monitor: Option<NodeIpv6Monitor>,
+}
+
+impl PodNetworkController {
+    /// Starts the network at once if the node already has a pod range.
+    pub async fn start(
+        mut state: NodeMembershipState,
+        files: NodeFiles,
+        run_dir: &Path,
+        policy_enforcer: PolicyEnforcerHandle,
+    ) -> Result<(Self, NodePodNetwork)> {
+        state.settings.ipv6 = usable_ipv6_ranges(&state.settings).await;
+        let (address_sender, secondary_address) = watch::channel(None);
+        let ipv6_monitor = match state.settings.ipv6 {
+            Some(_) => Some(NodeIpv6Monitor::start(state.address()?, address_sender).await?),
+            None => None,
+        };
+        let config = network::NetworkConfig {
+            cluster_cidr: state.settings.cluster_cidr,
+            service_cidr: state.settings.service_cidr,
+            pod_cidr: state.pod_cidr.unwrap_or(state.settings.cluster_cidr),
+            node_ip: state.address()?,
+            bridge_name: POD_BRIDGE_NAME.into(),
+            vxlan_port: VXLAN_PORT,
+            ipv6: None,
+        };
+        let (network, receiver) = watch::channel(None);
+        // The kernel needs some milliseconds to create a network namespace.
+        let path = forwarder_process::service_namespace_path(run_dir);
+        let service_namespace = sys::run_blocking(move || ClusterIpNamespace::open_or_create(&path)).await?;
+        let pod_network = NodePodNetwork {
+            network: receiver,
+            service_namespace: service_namespace.clone(),
+            policy_enforcer,
+            service_cidrs: state.settings.service_cidrs(),
+            secondary_address,
+        };
+        let (saved_pod_cidr, node_changes) = (state.pod_cidrs(), watch::Sender::new(()));
+        let mut controller = Self {
+            config,
+            saved_pod_cidr,
+            state,
+            files,
+            network,
+            service_namespace,
+            node_changes,
+            are_peers_restored: watch::Sender::new(saved_pod_cidr.is_none()),
+            ipv6_monitor,
+        };
+        if let Some(ranges) = saved_pod_cidr {
+            controller.start_network(ranges).await.context("cannot set up the pod network")?;
+        }
+        Ok((controller, pod_network))
+    }
+
+    /// Notifies when a Node object was created, changed or deleted.
+    pub fn subscribe_to_node_changes(&self) -> watch::Receiver<()> {
+        self.node_changes.subscribe()
+    }
+
+    /// The value becomes true after the first attempt to connect the network to the other nodes. It is true from the
+    /// start if the node had no pod range, and therefore no peers.
+    pub fn subscribe_to_peer_restoration(&self) -> watch::Receiver<bool> {
+        self.are_peers_restored.subscribe()
+    }
+
+    async fn start_network(&mut self, pod_cidrs: DualStackCidr) -> Result<()> {
+        let cluster_ipv6 = self.state.settings.ipv6.filter(|ranges| are_ranges_of_cluster(ranges, pod_cidrs));
+        let ipv6 = cluster_ipv6
+            .zip(pod_cidrs.ipv6)
+            .map(|(ranges, pod_cidr)| network::Ipv6Config { cluster_cidr: ranges.cluster_cidr, pod_cidr });
+        let config = network::NetworkConfig { pod_cidr: pod_cidrs.ipv4, ipv6, ..self.config.clone() };
+        // Until the new network is up, pods wait for it.
+        if let Some(previous_network) = self.network.send_replace(None) {
+            previous_network.retire().await;
+        }
+        let network = NodeNetwork::start(config).await?;
+        self.service_namespace.connect_service_cidr(self.config.service_cidr).await?;
+        if let Some(ranges) = cluster_ipv6 {
+            let result = self.service_namespace.connect_ipv6_service_cidr(ranges.service_cidr).await;
+            // Without IPv6 addresses, pods need only the IPv4 network. The log says why they have none.
+            if network.config().ipv6.is_some() {
+                result?;
+            }
+        }
+        self.state.set_pod_cidrs(pod_cidrs);
+        self.network.send_replace(Some(network));
+        Ok(())
+    }
+
+    /// Updates the network after each change of a Node object.
+    pub async fn run(mut self, client: ApiClient, watch_health: WatchHealth, faults: FaultRegistry) {
+        let nodes = ObjectStore::default();
+        let node_api = ResourceApi::<Node>::all(client);
+        let nodes_watch =
+            ListWatch::new(node_api.clone()).report_health_to(&watch_health, "nodes (pod network)");
+        let mut changes = pin!(nodes_watch.store_in(&nodes));
+        loop {
+            tokio::select! {
+                change = changes.next() => if change.is_none() { return },
+                monitor = wait_for_address_change(&mut self.ipv6_monitor) => monitor.read_addresses().await,
+            }
+            if !nodes.is_ready() {
+                continue;
+            }
+            while let Err(error) = self.update_network(&nodes.state(), &node_api).await {
+                let message = format!("cannot update the pod network ({error:#})");
+                let remedy = "the agent tries again every second; `kube-config check` looks for the cause";
+                faults.record(NodeFault::new(POD_NETWORK_CHECK, FaultImpact::Pods, message, remedy));
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            faults.clear(POD_NETWORK_CHECK);
+            self.node_changes.send_replace(());
+        }
+    }
+
+    async fn update_network(&mut self, nodes: &[Arc<Node>], node_api: &ResourceApi<Node>) -> Result<()> {
+        let own_name = self.state.member.name.clone();
+        let own_node = nodes.iter().find(|n| n.name_any() == own_name);
+        let pod_cidrs = own_node.and_then(|n| pod_cidrs_of_node(n));
+        if let Some(ranges) = pod_cidrs
+            && (self.state.pod_cidrs() != Some(ranges) || self.network.borrow().is_none())
+        {
+            self.start_network(ranges).await?;
+        }
+        // The service proxy waits for this, so it precedes the writes, which can fail for a long time.
+        let peer_result = self.update_peers(nodes).await;
+        // Other tasks may have changed the rest of the file, so this replaces only the pod ranges.
+        if let Some(ranges) = pod_cidrs.filter(|ranges| self.saved_pod_cidr != Some(*ranges)) {
+            let files = self.files.clone();
+            let save_ranges = move || files.update_state(|state| state.set_pod_cidrs(ranges));
+            if sys::run_blocking(save_ranges).await?.is_some() {
+                self.saved_pod_cidr = Some(ranges);
+            }
+        }
+        let ipv6_monitor = self.ipv6_monitor.as_ref();
+        if let Some(patch) = ipv6_monitor.zip(own_node).and_then(|(monitor, n)| monitor.annotation_patch(n)) {
+            node_api.patch(&own_name, &Patch::Merge(patch)).await?;
+        }
+        peer_result
+    }
+
+    async fn update_peers(&self, nodes: &[Arc<Node>]) -> Result<()> {
+        let network = self.network.borrow().clone();
+        let Some(network) = network else { return Ok(()) };
+        let peers = nodes.iter().filter(|n| n.name_any() != self.state.member.name).filter_map(|n| {
+            let pod_cidrs = pod_cidrs_of_node(n)?;
+            Some(PeerNode {
+                name: n.name_any(),
+                address: internal_ip_of_node(n)?,
+                pod_cidr: pod_cidrs.ipv4,
+                ipv6: self.ipv6_monitor.as_ref().and_then(|monitor| monitor.peer_ipv6(n, pod_cidrs.ipv6)),
+            })
+        });
+        let result = network.set_peers(peers.collect()).await;
+        // A route that cannot be set must not prevent the start of the service proxy.
+        self.are_peers_restored.send_replace(true);
+        Ok(result?)
+    }
+}
+
+/// Whether the leader assigns pod ranges from these IPv6 ranges. When IPv6 is added to a cluster, each node takes them
+/// from its own configuration.
+fn are_ranges_of_cluster(ranges: &Ipv6Ranges, pod_cidrs: DualStackCidr) -> bool {
+    let Some(assigned) = pod_cidrs.ipv6.filter(|pod_cidr| !ranges.cluster_cidr.contains(pod_cidr)) else {
+        return true;
+    };
+    let configured = ranges.cluster_cidr;
+    tracing::warn!(
+        %assigned, %configured,
+        "the cluster has another IPv6 network than this node, whose pods get only IPv4 addresses: \
+         correct cluster_cidr and service_cidr in config.toml, and restart the agent"
+    );
+    false
+}
+
+/// Waits until addresses of this machine have changed. Never completes without a monitor.
+async fn wait_for_address_change(monitor: &mut Option<NodeIpv6Monitor>) -> &mut NodeIpv6Monitor {
+    match monitor {
+        Some(monitor) => {
+            monitor.wait_for_change().await;
+            monitor
+        }
+        None => std::future::pending().await,
+    }
+}
+
+fn pod_cidrs_of_node(node: &Node) -> Option<DualStackCidr> {
+    let spec = node.spec.as_ref()?;
+    let ipv6 = spec.pod_cidrs.iter().flatten().find_map(|cidr| cidr.parse().ok());
+    Some(DualStackCidr { ipv4: spec.pod_cidr.as_deref()?.parse().ok()?, ipv6 })
+}
+
+fn internal_ip_of_node(node: &Node) -> Option<IpAddr> {
+    let addresses = node.status.as_ref()?.addresses.as_ref()?;
+    addresses.iter().find(|a| a.type_ == "InternalIP")?.address.parse().ok()
+}

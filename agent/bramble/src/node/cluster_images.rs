@@ -1,0 +1,291 @@
+//! Connects this node's images with the cluster: layers come from other nodes before the internet is used,
+//! and the cluster's registry runs on this node while it is enabled.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use api_client::ApiClient;
+use axum::Extension;
+use bramble_control_plane::ControlPlane;
+use bramble_control_plane::peers::http_port::{HttpClient, HttpPort};
+use bramble_control_plane::peers::image_node_stream::{ImageNodeTransport, NodeBlobRouter};
+use bramble_control_plane::state::join_tokens::current_unix_time;
+use bramble_control_plane::state::member_roster::MemberRoster;
+use cluster::members::ClusterMember;
+use cluster::pki::{self, CertificateSubject};
+use registry::{
+    BlobStore, ImageRegistry, NodeContent, PeerLayers, REGISTRY_PORT, RegistryConnection, RegistrySettings,
+    RegistryUser, follow_registry_settings, node_blob_router, registry_router,
+};
+use runtime::{ClusterRegistry, ImageSharing, RegistryAuth};
+use rustls::{ClientConfig, ServerConfig};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::node::events::NodeEventRecorder;
+use crate::ports::listeners::listen_on_all_addresses;
+
+/// Pause before the port of the registry is tried again, if another program uses it.
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The directory with this node's part of the cluster's registry.
+pub fn registry_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("registry")
+}
+
+/// Copies images of the cluster's registry that only this node has to other nodes, before it leaves the cluster.
+pub async fn copy_registry_content(own_name: &str, plane: &ControlPlane, data_dir: &Path) -> Result<()> {
+    let dir = registry_dir(data_dir);
+    // The only member ends its cluster.
+    if plane.roster.get().len() <= 1 || !dir.exists() {
+        return Ok(());
+    }
+    let tls = plane.tls.raft_client.subscribe();
+    let transport = ImageNodeTransport::new(own_name.to_owned(), plane.roster.clone(), tls);
+    let client = ApiClient::new(plane.client.clone());
+    registry::copy_blobs_before_leaving(&dir, client, Arc::new(transport))
+        .await
+        .context("cannot copy images of the registry to other nodes")
+}
+
+/// Deletes what this node stores of the cluster's registry, after the node has left the cluster. Other nodes
+/// have copies.
+pub fn delete_registry_content(data_dir: &Path) -> Result<()> {
+    let dir = registry_dir(data_dir);
+    sys::remove_tree(&dir).with_context(|| format!("cannot delete {}", dir.display()))
+}
+
+pub struct ClusterImages {
+    pub data_dir: PathBuf,
+    pub own_name: String,
+    /// The cluster's DNS domain.
+    pub domain: String,
+    pub client: ApiClient,
+    pub roster: MemberRoster,
+    pub sharing: Arc<ImageSharing>,
+    /// For connections to other nodes.
+    pub node_tls: watch::Receiver<Arc<ClientConfig>>,
+    /// For clients of the registry, which may have a certificate.
+    pub server_tls: watch::Receiver<Arc<ServerConfig>>,
+    pub node_blob_router: NodeBlobRouter,
+}
+
+impl ClusterImages {
+    /// Never returns, except if the directory for blobs cannot be used.
+    pub async fn run(self) {
+        let dir = registry_dir(&self.data_dir);
+        let blobs = match sys::run_blocking(move || BlobStore::open(&dir)).await {
+            Ok(blobs) => Arc::new(blobs),
+            Err(error) => {
+                tracing::error!(%error, "cannot open the registry directory, images are not shared with other nodes");
+                return;
+            }
+        };
+        let transport = Arc::new(ImageNodeTransport::new(
+            self.own_name.clone(),
+            self.roster.clone(),
+            self.node_tls.clone(),
+        ));
+        let content = NodeContent::new(blobs.clone(), self.sharing.clone());
+        // This is set once for each start of the node's services.
+        let _ = self.node_blob_router.set(node_blob_router(content.clone()));
+        let layers = PeerLayers::new(self.own_name.clone(), content, transport.clone());
+        let _connection = self.sharing.connect(Arc::new(layers));
+
+        let settings = watch::Sender::new(RegistrySettings::default());
+        let runtime_password = format!("{:032x}", rand::random::<u128>());
+        let registry = Arc::new(ImageRegistry::new(
+            self.client.clone(),
+            blobs,
+            transport,
+            settings.subscribe(),
+            &runtime_password,
+        ));
+        tokio::join!(
+            self.sharing.layers.delete_expired_layers(),
+            follow_registry_settings(self.client.clone(), &settings),
+            registry.maintain_copies(self.roster.subscribe()),
+            self.run_registry_while_enabled(&registry, settings.subscribe(), &runtime_password),
+        );
+    }
+
+    async fn run_registry_while_enabled(
+        &self,
+        registry: &Arc<ImageRegistry>,
+        mut settings: watch::Receiver<RegistrySettings>,
+        runtime_password: &str,
+    ) {
+        // This fails when the node stops.
+        while settings.wait_for(|settings| settings.enabled).await.is_ok() {
+            tokio::select! {
+                () = self.run_registry(registry, runtime_password) => {}
+                _ = settings.wait_for(|settings| !settings.enabled) => {}
+            }
+            self.sharing.set_cluster_registry(None);
+            tracing::info!("stopped image registry");
+        }
+    }
+
+    async fn run_registry(&self, registry: &Arc<ImageRegistry>, runtime_password: &str) {
+        let listener = self.bind_registry_port().await;
+        tracing::info!(port = REGISTRY_PORT, "started image registry");
+        let shutdown = CancellationToken::new();
+        let (router, roster) = (registry_router(registry.clone()), self.roster.clone());
+        let port = HttpPort {
+            listener,
+            purpose: "registry",
+            tls: self.server_tls.clone(),
+            shutdown: shutdown.clone(),
+        };
+        let _stop_connections = shutdown.drop_guard();
+        tokio::join!(
+            registry.maintain(),
+            self.keep_registry_names_updated(runtime_password),
+            port.serve(move |client| {
+                Ok(router.clone().layer(Extension(registry_connection(&client, &roster)?)))
+            }),
+        );
+    }
+
+    async fn bind_registry_port(&self) -> TcpListener {
+        let mut is_reported = false;
+        loop {
+            match listen_on_all_addresses(REGISTRY_PORT) {
+                Ok(listener) => return listener,
+                Err(error) if !std::mem::replace(&mut is_reported, true) => {
+                    let message = format!(
+                        "The image registry cannot listen on port {REGISTRY_PORT} ({error}): stop the program that \
+                         `ss -ltnp 'sport = :{REGISTRY_PORT}'` shows"
+                    );
+                    tracing::error!("{message}");
+                    let events = NodeEventRecorder::start(self.client.clone(), &self.own_name);
+                    events.record_warnings("PortUnavailable", [message]).await;
+                }
+                Err(_) => {}
+            }
+            sleep(BIND_RETRY_DELAY).await;
+        }
+    }
+
+    /// Tells the runtime which names in image references mean the cluster's registry.
+    async fn keep_registry_names_updated(&self, runtime_password: &str) {
+        let mut members = self.roster.subscribe();
+        loop {
+            let hosts = registry_hosts(&members.borrow_and_update(), &self.domain);
+            self.sharing.set_cluster_registry(Some(ClusterRegistry {
+                hosts,
+                address: SocketAddr::from(([127, 0, 0, 1], REGISTRY_PORT)),
+                auth: RegistryAuth { username: "node".to_owned(), password: runtime_password.to_owned() },
+            }));
+            if members.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// The names of the registry in image references, with its port.
+fn registry_hosts(members: &[ClusterMember], domain: &str) -> BTreeSet<String> {
+    let common_names = [
+        "localhost",
+        "127.0.0.1",
+        "[::1]",
+        "bramble.local",
+        "registry.kube-system",
+        "registry.kube-system.svc",
+    ];
+    let node_names =
+        members.iter().flat_map(|member| [member.name.clone(), format!("{}.local", member.name)]);
+    let addresses = members.iter().flat_map(|member| &member.addresses).map(|address| match address {
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => format!("[{address}]"),
+    });
+    common_names
+        .map(str::to_owned)
+        .into_iter()
+        .chain([format!("registry.kube-system.svc.{domain}")])
+        .chain(node_names)
+        .chain(addresses)
+        .map(|host| format!("{host}:{REGISTRY_PORT}"))
+        .collect()
+}
+
+/// What the registry knows about a client before its requests.
+fn registry_connection(client: &HttpClient<'_>, roster: &MemberRoster) -> Result<RegistryConnection> {
+    let certificate = client.tls.and_then(|tls| tls.peer_certificates()?.first());
+    let certificate_user = match certificate {
+        // TLS accepts expired certificates, because nodes renew theirs with them.
+        Some(certificate) if pki::certificate_expiry(certificate)? > current_unix_time() => {
+            certificate_user(CertificateSubject::from_certificate(certificate)?, roster)
+        }
+        _ => None,
+    };
+    let is_local = client.address.to_canonical().is_loopback();
+    Ok(RegistryConnection { certificate_user, is_encrypted: client.tls.is_some(), is_local })
+}
+
+/// The user that a client certificate names. `None` if it belongs to a node that left the cluster.
+fn certificate_user(subject: CertificateSubject, roster: &MemberRoster) -> Option<RegistryUser> {
+    if !roster.is_current(&subject) {
+        return None;
+    }
+    let groups = subject.groups.into_iter().chain(["system:authenticated".to_owned()]).collect();
+    Some(RegistryUser { name: subject.user, groups })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn test_member(name: &str, address: &str) -> ClusterMember {
+        ClusterMember {
+            name: name.to_owned(),
+            id: 1,
+            addresses: vec![address.parse().unwrap()],
+            port: 6443,
+            vote: true,
+            key: format!("key of {name}"),
+            format: 0,
+        }
+    }
+
+    #[test]
+    fn registry_has_the_names_and_addresses_of_all_nodes() {
+        let members = [test_member("node1", "192.168.1.1"), test_member("node2", "fd00::2")];
+        let hosts = registry_hosts(&members, "cluster.local");
+        for host in [
+            "localhost:5000",
+            "node1:5000",
+            "node2.local:5000",
+            "192.168.1.1:5000",
+            "[fd00::2]:5000",
+            "registry.kube-system:5000",
+            "registry.kube-system.svc.cluster.local:5000",
+        ] {
+            assert!(hosts.contains(host), "{host}");
+        }
+    }
+
+    #[test]
+    fn certificates_of_former_nodes_are_ignored() {
+        let roster = MemberRoster::new(vec![test_member("node1", "192.168.1.1")], 0);
+        let user_of = |user: &str, group: &str, key: &str| {
+            let subject = CertificateSubject {
+                user: user.to_owned(),
+                groups: vec![group.to_owned()],
+                key_fingerprint: key.to_owned(),
+            };
+            certificate_user(subject, &roster).map(|user| user.name)
+        };
+        assert_eq!(user_of("admin", pki::MASTERS_GROUP, "any"), Some("admin".to_owned()));
+        let node = "system:node:node1";
+        assert_eq!(user_of(node, pki::NODES_GROUP, "key of node1"), Some(node.to_owned()));
+        assert_eq!(user_of(node, pki::NODES_GROUP, "old key"), None);
+    }
+}

@@ -1,0 +1,391 @@
+//! Applies the manifests in a directory of this node, and follows its changes.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::{DirBuilder, Metadata};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use api_client::ApiClient;
+use bramble_control_plane::keys::administrator_access::AdministratorAccess;
+use manifests::{FileContent, ManifestFile, ManifestProblem, ManifestSource};
+use sys::DirectoryWatch;
+use tokio::time::sleep;
+
+use crate::node::events::NodeEventRecorder;
+
+const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+/// A file `web.yaml.skip` keeps changes of `web.yaml` from being applied.
+const SKIP_SUFFIX: &str = ".skip";
+/// Contains a random id, which tells this directory from an empty one on a new card or below a missing mount.
+const ID_FILE: &str = ".bramble-id";
+/// Larger files would take too much memory.
+const MAX_MANIFEST_BYTES: u64 = 8 << 20;
+/// Pauses after a failure. They double after each.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// From this pause on, a failure is more than the start or the election of a leader.
+const REPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Applies the manifests of one directory.
+pub struct ManifestDirectory {
+    pub path: PathBuf,
+    pub node_name: String,
+    pub access: AdministratorAccess,
+}
+
+/// Tells a directory from others with the same path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct DirectoryIdentity {
+    /// The content of `ID_FILE`.
+    id: String,
+    device: u64,
+    inode: u64,
+}
+
+/// The content of the directory and all directories in it.
+struct DirectoryContent {
+    identity: DirectoryIdentity,
+    directories: Vec<PathBuf>,
+    files: Vec<ManifestFile>,
+}
+
+impl ManifestDirectory {
+    pub async fn run(self) {
+        let directory = self.path.display();
+        let path = self.path.clone();
+        if let Err(error) = sys::run_blocking(move || create_directory(&path)).await {
+            tracing::warn!(%directory, %error, "cannot create directory for manifests");
+        }
+        let mut watch = match DirectoryWatch::new(&self.path) {
+            Ok(watch) => watch,
+            Err(error) => return tracing::error!(%directory, %error, "cannot watch manifests"),
+        };
+        let (mut history, mut retry_delay) = (ProblemHistory::default(), MIN_RETRY_DELAY);
+        let mut known_identity = None;
+        let events = NodeEventRecorder::start(ApiClient::new(self.access.client.clone()), &self.node_name);
+        loop {
+            let needs_retry = match self.synchronize(&mut watch, &mut known_identity).await {
+                Ok(problems) => {
+                    let needs_retry = problems.iter().any(|problem| problem.is_temporary);
+                    report_problems(&events, history.add(problems)).await;
+                    needs_retry
+                }
+                Err(error) => {
+                    let error = format_args!("{error:#}");
+                    if retry_delay < REPORTED_RETRY_DELAY {
+                        tracing::debug!(%directory, error, "cannot apply manifests yet");
+                    } else {
+                        tracing::warn!(%directory, error, "cannot apply manifests");
+                    }
+                    true
+                }
+            };
+            tokio::select! {
+                () = watch.changed() => retry_delay = MIN_RETRY_DELAY,
+                () = sleep(retry_delay), if needs_retry => retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY),
+            }
+        }
+    }
+
+    /// `known_identity` is the one that the directory had before.
+    async fn synchronize(
+        &self,
+        watch: &mut DirectoryWatch,
+        known_identity: &mut Option<DirectoryIdentity>,
+    ) -> Result<Vec<ManifestProblem>> {
+        let (id, files) = loop {
+            let (root, open_files, old_identity) =
+                (self.path.clone(), watch.open_files().clone(), known_identity.clone());
+            let read = move || read_directory(&root, &open_files, old_identity.as_ref());
+            let content = sys::run_blocking(read).await;
+            let DirectoryContent { identity, directories, files } =
+                content.with_context(|| format!("cannot read {}", self.path.display()))?;
+            let id = identity.id.clone();
+            *known_identity = Some(identity);
+            // A new directory may have changed before it was watched.
+            if !watch.add_directories(&directories).context("cannot watch the directory")? {
+                break (id, files);
+            }
+        };
+        let client = self.access.create_client().await?;
+        let source = ManifestSource::new(client, format!("manifests-{}", self.node_name), id);
+        Ok(source.synchronize(files).await?)
+    }
+}
+
+/// Logs problems, and records an event of the node for each.
+async fn report_problems(events: &NodeEventRecorder, problems: Vec<ManifestProblem>) {
+    if problems.is_empty() {
+        return;
+    }
+    for ManifestProblem { file, message, .. } in &problems {
+        tracing::warn!(%file, problem = %message, "cannot apply manifest");
+    }
+    let messages = problems.iter().map(ToString::to_string);
+    events.record_warnings("InvalidManifest", messages).await;
+}
+
+/// Remembers problems, so that each is reported once.
+#[derive(Debug, Default)]
+struct ProblemHistory {
+    last: BTreeSet<ManifestProblem>,
+    reported: BTreeSet<ManifestProblem>,
+}
+
+impl ProblemHistory {
+    /// Returns the problems to report. Temporary ones are reported when they happen again: often an object only needs
+    /// another one that is created at the same time.
+    fn add(&mut self, problems: Vec<ManifestProblem>) -> Vec<ManifestProblem> {
+        let problems: BTreeSet<ManifestProblem> = problems.into_iter().collect();
+        self.reported.retain(|problem| problems.contains(problem));
+        let is_new = |problem: &&ManifestProblem| {
+            !self.reported.contains(*problem) && (!problem.is_temporary || self.last.contains(*problem))
+        };
+        let new_problems: Vec<ManifestProblem> = problems.iter().filter(is_new).cloned().collect();
+        self.reported.extend(new_problems.iter().cloned());
+        self.last = problems;
+        new_problems
+    }
+}
+
+/// Only root can read the directory, since manifests contain Secrets.
+fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Reads all manifests, sorted by path. Follows links, and reads each directory once.
+fn read_directory(
+    root: &Path,
+    open_files: &HashSet<PathBuf>,
+    known_identity: Option<&DirectoryIdentity>,
+) -> io::Result<DirectoryContent> {
+    let identity = load_identity(root, known_identity)?;
+    let mut content = DirectoryContent { identity, directories: Vec::new(), files: Vec::new() };
+    let real_root = root.canonicalize()?;
+    // Links come last, so that a directory with two paths is read under its own name.
+    let (mut directories, mut linked_directories) = (vec![root.to_owned()], BTreeSet::new());
+    let mut visited = HashSet::new();
+    while let Some(directory) = directories.pop().or_else(|| linked_directories.pop_first()) {
+        let real_path = directory.canonicalize()?;
+        // A link to a directory above the manifests would include all of the node's data.
+        let is_above_root = real_path != real_root && real_root.starts_with(&real_path);
+        if is_above_root || !visited.insert(real_path) {
+            continue;
+        }
+        for entry in std::fs::read_dir(&directory)? {
+            let entry = entry?;
+            let path = entry.path();
+            // Editors and `kubectl cp` use hidden files for incomplete versions.
+            if entry.file_name().as_encoded_bytes().starts_with(b".") {
+                continue;
+            }
+            let is_link = entry.file_type()?.is_symlink();
+            let file_content = match std::fs::metadata(&path) {
+                Ok(metadata) if metadata.is_dir() => {
+                    if is_link {
+                        linked_directories.insert(path);
+                    } else {
+                        directories.push(path);
+                    }
+                    continue;
+                }
+                Ok(metadata) if is_manifest(&path) => read_manifest(&path, &metadata, open_files),
+                // The target of a link can be a directory on a disk that is not mounted.
+                Err(error) if !is_missing(&path) => unreadable(&error),
+                _ => continue,
+            };
+            let relative_path = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
+            content.files.push(ManifestFile { path: relative_path, content: file_content });
+        }
+        content.directories.push(directory);
+    }
+    content.files.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(content)
+}
+
+/// Reads the id of the directory, and creates it if there is none. An id that is not the known one came with the files of
+/// another directory that are being copied, or with another disk. It is replaced, because files that are not copied yet
+/// would count as deleted.
+fn load_identity(root: &Path, known: Option<&DirectoryIdentity>) -> io::Result<DirectoryIdentity> {
+    let (path, metadata) = (root.join(ID_FILE), std::fs::metadata(root)?);
+    let identity = |id| DirectoryIdentity { id, device: metadata.dev(), inode: metadata.ino() };
+    let stored_id = match std::fs::read(&path) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).trim().to_owned(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Err(error) => return Err(error),
+    };
+    if !stored_id.is_empty() && known.is_none_or(|known| known.id == stored_id) {
+        return Ok(identity(stored_id));
+    }
+    let new_id = match known {
+        // Programs such as `rsync --delete` remove the file.
+        Some(known) if stored_id.is_empty() && *known == identity(known.id.clone()) => known.id.clone(),
+        _ => format!("{:016x}", rand::random::<u64>()),
+    };
+    match std::fs::write(&path, &new_id) {
+        // Such a directory cannot be the empty one below a missing mount.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(identity(stored_id)),
+        result => result.map(|()| identity(new_id)),
+    }
+}
+
+/// Logs a warning if a directory that this node does not apply contains files. The cluster may have been restored on
+/// another node.
+pub fn warn_about_unused_directory(directory: &Path) {
+    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    if entries.any(|entry| !entry.file_name().as_encoded_bytes().starts_with(b".")) {
+        tracing::warn!(
+            directory = %directory.display(),
+            "this node does not apply its manifests: set manifests_dir in config.toml to this directory, or move the files to the first node"
+        );
+    }
+}
+
+/// Whether a file was deleted after its directory was read. A link without a target is not missing.
+fn is_missing(path: &Path) -> bool {
+    std::fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+fn is_manifest(path: &Path) -> bool {
+    let extension = path.extension().and_then(|extension| extension.to_str());
+    extension.is_some_and(|extension| MANIFEST_EXTENSIONS.contains(&extension))
+}
+
+/// Reads a file. If that is impossible, its objects stay as they are: the card may be failing.
+fn read_manifest(path: &Path, metadata: &Metadata, open_files: &HashSet<PathBuf>) -> FileContent {
+    let mut skip_file = path.as_os_str().to_owned();
+    skip_file.push(SKIP_SUFFIX);
+    if open_files.contains(path) || Path::new(&skip_file).exists() {
+        return FileContent::Ignored;
+    }
+    let invalid = |message: String| Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    let result = match metadata.len() {
+        _ if !metadata.is_file() => invalid("it is not a regular file".to_owned()),
+        0..=MAX_MANIFEST_BYTES => text_file::read_text(path),
+        size => invalid(format!("the file has {} MiB, and at most 8 are possible", size >> 20)),
+    };
+    result.map_or_else(|error| unreadable(&error), FileContent::Text)
+}
+
+fn unreadable(error: &io::Error) -> FileContent {
+    let is_temporary = error.kind() != io::ErrorKind::InvalidData;
+    FileContent::Unreadable { message: format!("cannot be read: {error}"), is_temporary }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manifests_in_all_directories_are_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("manifests");
+        let write = |path: &str, text: &str| {
+            let path = root.join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        };
+        create_directory(&root).unwrap();
+        assert!(read_directory(&root, &HashSet::new(), None).unwrap().files.is_empty());
+        for path in [
+            "b.yml",
+            "apps/a.json",
+            "skipped.yaml",
+            "skipped.yaml.skip",
+            "open.yaml",
+            ".hidden.yaml",
+            "notes.txt",
+        ] {
+            write(path, path);
+        }
+        std::os::unix::fs::symlink(root.join("notes.txt"), root.join("link.yaml")).unwrap();
+        std::os::unix::fs::symlink(root.join("missing"), root.join("dangling.yaml")).unwrap();
+        let open_files = HashSet::from([root.join("open.yaml")]);
+        let content = read_directory(&root, &open_files, None).unwrap();
+        assert_eq!(content.directories, [root.clone(), root.join("apps")]);
+        let text = |text: &str| FileContent::Text(text.to_owned());
+        let files: Vec<_> = content.files.into_iter().map(|file| (file.path, file.content)).collect();
+        let expected_files = [
+            ("apps/a.json", text("apps/a.json")),
+            ("b.yml", text("b.yml")),
+            ("dangling.yaml", unreadable(&rustix::io::Errno::NOENT.into())),
+            ("link.yaml", text("notes.txt")),
+            ("open.yaml", FileContent::Ignored),
+            ("skipped.yaml", FileContent::Ignored),
+        ];
+        assert_eq!(files, expected_files.map(|(path, content)| (path.to_owned(), content)));
+    }
+
+    #[test]
+    fn linked_directories_are_read_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["manifests/own", "repo"] {
+            create_directory(&path(name)).unwrap();
+            std::fs::write(path(name).join("a.yaml"), b"\xff\xfea\0\r\0\n\0").unwrap();
+        }
+        std::fs::write(path("state.json"), "{}").unwrap();
+        std::fs::write(path("repo/latin1.yaml"), b"a: \xe4").unwrap();
+        for (link, target) in [
+            ("manifests/alias", "own"),
+            ("manifests/disk", "../missing"),
+            ("manifests/repo", "../repo"),
+            ("manifests/up", ".."),
+            ("repo/back", "../manifests"),
+            ("repo/itself", "."),
+        ] {
+            std::os::unix::fs::symlink(target, path(link)).unwrap();
+        }
+        let content = read_directory(&path("manifests"), &HashSet::new(), None).unwrap();
+        assert_eq!(content.directories, ["manifests", "manifests/own", "manifests/repo"].map(path));
+        let describe = |file: &ManifestFile| match &file.content {
+            FileContent::Unreadable { is_temporary, .. } => format!("{} temporary={is_temporary}", file.path),
+            content => format!("{} {content:?}", file.path),
+        };
+        let expected = [
+            "disk temporary=true",
+            r#"own/a.yaml Text("a\n")"#,
+            r#"repo/a.yaml Text("a\n")"#,
+            "repo/latin1.yaml temporary=false",
+        ];
+        assert_eq!(content.files.iter().map(describe).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn directory_keeps_its_id_and_refuses_a_copied_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let identity = load_identity(root, None).unwrap();
+        assert_eq!(load_identity(root, None).unwrap(), identity);
+        assert_eq!(load_identity(root, Some(&identity)).unwrap(), identity);
+        std::fs::write(root.join(ID_FILE), "copied").unwrap();
+        let new_identity = load_identity(root, Some(&identity)).unwrap();
+        assert!(new_identity.id != "copied" && new_identity != identity);
+        std::fs::remove_file(root.join(ID_FILE)).unwrap();
+        assert_eq!(load_identity(root, Some(&new_identity)).unwrap(), new_identity, "rsync --delete");
+        // Another disk was mounted or removed.
+        std::fs::remove_file(root.join(ID_FILE)).unwrap();
+        let on_other_disk = DirectoryIdentity { device: 0, ..new_identity.clone() };
+        assert_ne!(load_identity(root, Some(&on_other_disk)).unwrap().id, new_identity.id);
+    }
+
+    #[test]
+    fn problems_are_reported_once() {
+        let problem = |message: &str, is_temporary| ManifestProblem {
+            file: "a.yaml".to_owned(),
+            message: message.to_owned(),
+            is_temporary,
+        };
+        let (invalid, missing) = (problem("invalid", false), problem("no namespace", true));
+        let mut history = ProblemHistory::default();
+        let both = || vec![invalid.clone(), missing.clone()];
+        assert_eq!(history.add(both()), std::slice::from_ref(&invalid));
+        assert_eq!(history.add(both()), std::slice::from_ref(&missing));
+        assert!(history.add(both()).is_empty());
+        assert!(history.add(Vec::new()).is_empty());
+        assert_eq!(history.add(both()), std::slice::from_ref(&invalid));
+    }
+}

@@ -1,0 +1,9 @@
+//! A node that is in a cluster: start and stop of its parts, health, drain and upgrade.
+
+pub(crate) mod cluster_images;
+pub(crate) mod drain;
+pub(crate) mod events;
+pub(crate) mod health_check;
+pub(crate) mod manifest_directory;
+pub(crate) mod running_node;
+pub(crate) mod upgrader;

@@ -1,0 +1,195 @@
+//! Serves the kubelet's port with TLS. Only clients with an administrator's certificate can use all endpoints. Clients with a
+//! bearer token, such as Prometheus, can read what RBAC allows. Other nodes can read the state of the machine.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use api_client::{ApiClient, ResourceApi};
+use axum::Extension;
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use bramble_control_plane::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
+use cluster::pki::{self, CertificateSubject, MASTERS_GROUP, NODES_GROUP};
+use http::{Method, StatusCode, header};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
+use kubelet::ClientUser;
+use rustls::ServerConfig;
+use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use crate::ports::machine_reports::MACHINE_REPORT_PATH;
+
+/// Maximum number of connections. Most of them are for logs and `kubectl exec`.
+const MAX_CONNECTIONS: usize = 256;
+
+/// The endpoints that a client can use, depending on its certificate.
+#[derive(Clone)]
+struct KubeletRouters {
+    for_administrators: axum::Router,
+    /// For other nodes of the cluster.
+    for_nodes: axum::Router,
+    /// For clients with a bearer token.
+    for_tokens: axum::Router,
+}
+
+/// Serves the kubelet's endpoints until `shutdown`. Nodes can use `machine_router` without a token.
+pub async fn serve_kubelet_port(
+    listener: TcpListener,
+    tls: watch::Receiver<Arc<ServerConfig>>,
+    kubelet_router: axum::Router,
+    machine_router: axum::Router,
+    authorizer: KubeletAuthorizer,
+    shutdown: CancellationToken,
+) {
+    let router = kubelet_router.merge(machine_router.clone());
+    let for_tokens = router.clone().layer(middleware::from_fn_with_state(authorizer, authorize_read_request));
+    let routers = KubeletRouters {
+        for_administrators: router,
+        for_nodes: machine_router.fallback_service(for_tokens.clone()),
+        for_tokens,
+    };
+    let handle = |stream, permit| handle_connection(stream, permit, tls.borrow().clone(), routers.clone());
+    accept_connections(
+        listener,
+        ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS / 4 * 3),
+        shutdown.clone(),
+        shutdown,
+        Some("kubelet"),
+        handle,
+    )
+    .await;
+}
+
+/// Asks the API server whether a bearer token allows a request.
+#[derive(Clone)]
+pub struct KubeletAuthorizer {
+    /// Accesses the API as this node.
+    pub client: ApiClient,
+    pub node_name: String,
+}
+
+impl KubeletAuthorizer {
+    /// Returns the user of this token if they may read a subresource of this node.
+    async fn authorize_token(&self, token: &str, subresource: &str) -> Result<Option<ClientUser>> {
+        let token_review = TokenReview {
+            spec: TokenReviewSpec { token: token.to_owned(), audiences: None },
+            ..TokenReview::default()
+        };
+        let reviews: ResourceApi<TokenReview> = ResourceApi::all(self.client.clone());
+        let token_status = reviews.create(&token_review).await?.status.unwrap_or_default();
+        let Some(user) = token_status.user.filter(|_| token_status.authenticated == Some(true)) else {
+            return Ok(None);
+        };
+        let client = ClientUser(user.username.clone().unwrap_or_default());
+        let attributes = ResourceAttributes {
+            verb: Some("get".into()),
+            version: Some("v1".into()),
+            resource: Some("nodes".into()),
+            subresource: Some(subresource.to_owned()),
+            name: Some(self.node_name.clone()),
+            ..ResourceAttributes::default()
+        };
+        let access_review = SubjectAccessReview {
+            spec: SubjectAccessReviewSpec {
+                user: user.username,
+                groups: user.groups,
+                uid: user.uid,
+                extra: user.extra,
+                resource_attributes: Some(attributes),
+                ..SubjectAccessReviewSpec::default()
+            },
+            ..SubjectAccessReview::default()
+        };
+        let reviews: ResourceApi<SubjectAccessReview> = ResourceApi::all(self.client.clone());
+        let access_review = reviews.create(&access_review).await?;
+        Ok(access_review.status.is_some_and(|status| status.allowed).then_some(client))
+    }
+}
+
+/// The subresource of the node that a user must be allowed to read for this path. `None` if tokens do not
+/// give access to it.
+fn required_subresource(path: &str) -> Option<&'static str> {
+    match path {
+        "/metrics" | "/metrics/resource" | "/metrics/cadvisor" => Some("metrics"),
+        "/stats/summary" | MACHINE_REPORT_PATH => Some("stats"),
+        "/pods" | "/healthz" => Some("proxy"),
+        _ => None,
+    }
+}
+
+async fn authorize_read_request(
+    State(authorizer): State<KubeletAuthorizer>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let token = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let Some(token) = token.and_then(|text| text.strip_prefix("Bearer ")).map(str::to_owned) else {
+        return (StatusCode::UNAUTHORIZED, "Unauthorized").into_response();
+    };
+    let subresource = required_subresource(request.uri().path()).filter(|_| request.method() == Method::GET);
+    let Some(subresource) = subresource else {
+        return (StatusCode::FORBIDDEN, "Forbidden: only the API server can use this endpoint")
+            .into_response();
+    };
+    match authorizer.authorize_token(&token, subresource).await {
+        Ok(Some(client)) => {
+            request.extensions_mut().insert(client);
+            next.run(request).await
+        }
+        Ok(None) => (
+            StatusCode::FORBIDDEN,
+            format!("Forbidden (verb=get, resource=nodes, subresource={subresource})"),
+        )
+            .into_response(),
+        Err(error) => {
+            tracing::debug!(error = format_args!("{error:#}"), "cannot authorize request");
+            (StatusCode::SERVICE_UNAVAILABLE, "the API server cannot check your permissions now: try again")
+                .into_response()
+        }
+    }
+}
+
+async fn handle_connection(
+    stream: TcpStream,
+    permit: ConnectionPermit,
+    tls: Arc<ServerConfig>,
+    routers: KubeletRouters,
+) -> Result<()> {
+    let stream = MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))?;
+    let stream = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))
+        .await
+        .context("the TLS handshake took too long")??;
+    let subject = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(|c| c.first())
+        .map(CertificateSubject::from_certificate)
+        .transpose()?;
+    let is_in_group =
+        |group: &str| subject.as_ref().is_some_and(|subject| subject.groups.iter().any(|g| g == group));
+    let router = if is_in_group(MASTERS_GROUP) {
+        let user = subject.map(|subject| subject.user).unwrap_or_default();
+        routers.for_administrators.layer(Extension(ClientUser(user)))
+    } else if is_in_group(NODES_GROUP) {
+        routers.for_nodes
+    } else {
+        routers.for_tokens
+    };
+    let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
+    let service = TowerToHyperService::new(router);
+    let result = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
+    result.map_err(|e| anyhow::anyhow!(e))
+}

@@ -1,0 +1,84 @@
+//! Connects the status pages with the parts of the agent that they show.
+
+use std::sync::Arc;
+
+use api_client::ApiClient;
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use bramble_control_plane::KUBERNETES_VERSION;
+use bramble_control_plane::keys::node_tls::NodeTls;
+use bramble_control_plane::peers::node_client::NodeClient;
+use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, RaftStatus};
+use dns::DnsMetrics;
+use machine_monitor::MachineMonitor;
+use prometheus_text::MetricsText;
+use proxy::ProxyMetrics;
+use store::Store;
+use tokio::sync::watch;
+
+use crate::config::AgentConfig;
+
+/// What the parts of this node measure.
+#[derive(Clone, Debug)]
+pub struct NodeMetrics {
+    pub machine: MachineMonitor,
+    pub proxy: Arc<ProxyMetrics>,
+    pub dns: Arc<DnsMetrics>,
+}
+
+impl NodeMetrics {
+    pub fn new(config: &AgentConfig) -> Self {
+        Self { machine: MachineMonitor::new(&config.data_dir), proxy: Arc::default(), dns: Arc::default() }
+    }
+}
+
+/// The parts of the agent that the status pages show.
+pub struct StatusPageParts<'a> {
+    pub config: &'a AgentConfig,
+    pub node_name: String,
+    pub client: &'a NodeClient,
+    pub tls: &'a NodeTls,
+    pub store: &'a Store,
+    pub machine_reports: Arc<dyn MachineReportSource>,
+    pub raft_status: watch::Receiver<RaftStatus>,
+    pub metrics: &'a NodeMetrics,
+}
+
+impl StatusPageParts<'_> {
+    pub fn into_router(self) -> axum::Router {
+        let anonymous_client = self.client.without_identity(self.tls.anonymous_api_client.subscribe());
+        let (store, metrics) = (self.store.clone(), self.metrics.clone());
+        let proxy_metrics = metrics.proxy.clone();
+        let sources = DashboardSources {
+            client: ApiClient::new(self.client.clone()),
+            anonymous_client: ApiClient::new(anonymous_client),
+            raft: self.raft_status,
+            machine_reports: self.machine_reports,
+            append_component_metrics: Arc::new(move |text: &mut MetricsText| {
+                store.append_metrics(text);
+                metrics.proxy.append_to(text);
+                metrics.dns.append_to(text);
+            }),
+        };
+        let config = DashboardConfig {
+            node_name: self.node_name,
+            version: KUBERNETES_VERSION.to_owned(),
+            allows_anonymous: self.config.status_page.anonymous,
+        };
+        dashboard::dashboard_router(config, sources)
+            .layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics))
+    }
+}
+
+/// Reads the counters of the forwarder, which is another process, before they are shown.
+async fn refresh_proxy_metrics(
+    State(metrics): State<Arc<ProxyMetrics>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if request.uri().path() == "/metrics" {
+        metrics.read_report().await;
+    }
+    next.run(request).await
+}

@@ -1,0 +1,85 @@
+//! Serves the status page's port. It needs no authentication.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use bramble_control_plane::peers::http_port::HttpPort;
+use dashboard::{ClientAddress, EncryptedConnection};
+use rustls::ServerConfig;
+use serde::Deserialize;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The table `[status_page]` of the configuration file.
+#[derive(Clone, Debug, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(deny_unknown_fields, default)]
+pub struct StatusPageSettings {
+    /// Whether users can see the status pages without signing in.
+    pub anonymous: bool,
+}
+
+impl Default for StatusPageSettings {
+    fn default() -> Self {
+        Self { anonymous: true }
+    }
+}
+
+/// Serves the status page until `shutdown`.
+pub async fn serve_status_port(
+    listener: TcpListener,
+    tls: watch::Receiver<Arc<ServerConfig>>,
+    router: axum::Router,
+    shutdown: CancellationToken,
+) {
+    let port = HttpPort { listener, purpose: "status-page", tls, shutdown };
+    port.serve(move |client| {
+        let router = router.clone().layer(Extension(ClientAddress(client.address)));
+        Ok(if client.tls.is_some() { router.layer(Extension(EncryptedConnection)) } else { router })
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use rustls::pki_types::ServerName;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+    use tokio_rustls::TlsConnector;
+
+    use super::*;
+    use bramble_control_plane::peers::http_port::tests::test_tls;
+
+    #[tokio::test]
+    async fn http_and_https_are_served_on_the_same_port() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (server_tls, client_tls) = test_tls();
+        let describe = |Extension(ClientAddress(client)): Extension<ClientAddress>,
+                        encrypted: Option<Extension<EncryptedConnection>>| async move {
+            format!("{client} {}", if encrypted.is_some() { "encrypted" } else { "plain" })
+        };
+        let router = axum::Router::new().route("/", get(describe));
+        let shutdown = CancellationToken::new();
+        tokio::spawn(serve_status_port(listener, server_tls, router, shutdown.clone()));
+        let request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
+
+        let mut plain_client = TcpStream::connect(address).await.unwrap();
+        plain_client.write_all(request).await.unwrap();
+        let mut response = String::new();
+        plain_client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("127.0.0.1 plain"), "{response}");
+
+        let stream = TcpStream::connect(address).await.unwrap();
+        let name = ServerName::try_from("localhost").unwrap();
+        let mut encrypted_client = TlsConnector::from(client_tls).connect(name, stream).await.unwrap();
+        encrypted_client.write_all(request).await.unwrap();
+        let mut response = Vec::new();
+        // The server may close the connection without a TLS alert.
+        let _ = encrypted_client.read_to_end(&mut response).await;
+        assert!(response.ends_with(b"127.0.0.1 encrypted"), "{}", String::from_utf8_lossy(&response));
+        shutdown.cancel();
+    }
+}

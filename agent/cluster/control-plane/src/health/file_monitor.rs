@@ -1,0 +1,25 @@
+//! Verifies and repairs the files of a running node, so that damage does not remain until the next start.
+
+use std::time::Duration;
+
+use machine_monitor::{FaultImpact, NodeFault};
+
+use crate::health::fault_registry::FaultRegistry;
+use crate::state::node_files::NodeFiles;
+
+const FAULT_NAME: &str = "node-files";
+/// A check only reads a few kilobytes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+pub async fn keep_files_intact(files: NodeFiles, faults: FaultRegistry) {
+    loop {
+        let files = files.clone();
+        let first_error = sys::run_blocking(move || files.repair()).await.into_iter().next();
+        // The running node has everything that it needs in memory.
+        let fault = first_error.map(|error| {
+            NodeFault::new(FAULT_NAME, FaultImpact::Warning, format!("{:#}", error.cause), error.remedy)
+        });
+        faults.set(FAULT_NAME, fault);
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,55 @@
+//! Translates the faults of the leader into the checks of `/readyz`.
+
+use std::sync::Arc;
+
+use apiserver::{ReadinessCheck, ReadinessSource};
+use machine_monitor::{FaultImpact, NodeFault};
+
+use crate::health::fault_registry::FaultRegistry;
+use crate::state::member_roster::MemberRoster;
+
+pub fn api_readiness(registry: &FaultRegistry, roster: MemberRoster) -> ReadinessSource {
+    let faults = registry.subscribe();
+    ReadinessSource(Arc::new(move |check| {
+        let is_only_node = roster.get().len() <= 1;
+        faults
+            .borrow()
+            .iter()
+            .find(|fault| failed_check(fault, is_only_node) == Some(check))
+            .map(ToString::to_string)
+    }))
+}
+
+/// Load balancers stop to use the API when `/readyz` fails, and all nodes give the leader's answer. So the leader's pods
+/// count only if no other node could run them.
+fn failed_check(fault: &NodeFault, is_only_node: bool) -> Option<ReadinessCheck> {
+    match fault.impact {
+        FaultImpact::Api | FaultImpact::Unknown => Some(ReadinessCheck::Agent),
+        FaultImpact::Writes => Some(ReadinessCheck::Store),
+        FaultImpact::Pods => is_only_node.then_some(ReadinessCheck::Pods),
+        FaultImpact::Starting | FaultImpact::Warning => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_fail_while_their_fault_exists() {
+        let registry = FaultRegistry::default();
+        let readiness = api_readiness(&registry, MemberRoster::new(Vec::new(), 0)).0;
+        registry.record(NodeFault::new("quota", FaultImpact::Warning, "nearly full", "delete objects"));
+        assert_eq!(readiness(ReadinessCheck::Store), None);
+        registry.record(NodeFault::new("quota", FaultImpact::Writes, "full", "delete objects"));
+        assert_eq!(readiness(ReadinessCheck::Store).unwrap(), "full: delete objects");
+        assert_eq!(readiness(ReadinessCheck::Agent), None);
+    }
+
+    #[test]
+    fn pods_of_the_leader_count_only_without_other_nodes() {
+        let fault = NodeFault::with_log_remedy("kubelet", FaultImpact::Pods, "it has stopped");
+        assert_eq!(failed_check(&fault, true), Some(ReadinessCheck::Pods));
+        assert_eq!(failed_check(&fault, false), None);
+    }
+}

@@ -1,0 +1,58 @@
+//! API clients with the rights of an administrator, for what the administrator of this node has asked for: the manifests
+//! directory and add-ons.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use api_client::ApiClient;
+use axum::body::Body;
+use cluster::key_sync::{KeySyncRequest, KeySyncResponse};
+use cluster::pki::{self, CertificateAndKey, MASTERS_GROUP};
+use http::Request;
+
+use crate::keys::ca_rotation::ClusterCas;
+use crate::keys::cluster_keys::ClusterKeys;
+use crate::keys::node_tls::{NodeCredentials, NodeTls};
+use crate::keys::sync::{key_report, read_response};
+use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
+use crate::state::join_tokens::current_unix_time;
+
+/// Creates administrators' clients on any node that may vote.
+#[derive(Clone)]
+pub struct AdministratorAccess {
+    pub client: NodeClient,
+    pub cluster_keys: ClusterKeys,
+    pub tls: Arc<NodeTls>,
+}
+
+impl AdministratorAccess {
+    /// Creates a client for requests of the next hours. Its certificate is not renewed.
+    pub async fn create_client(&self) -> Result<ApiClient> {
+        let credentials = self.tls.credentials.borrow().clone();
+        // The leader also needs a certificate, for requests after it has lost its leadership.
+        let administrator = match self.client.is_leading() {
+            true => ClusterCas::load(&self.cluster_keys.kv)?
+                .signing_authority()?
+                .with_limited_lifetime(current_unix_time())
+                .create_client_certificate("kubernetes-admin", &[MASTERS_GROUP])?,
+            false => self.request_certificate(&credentials).await?,
+        };
+        let tls = pki::tls_client_config(&credentials.trusted_cas, &administrator, &[b"h2"])?;
+        Ok(ApiClient::new(self.client.for_administrator(tls)))
+    }
+
+    async fn request_certificate(&self, credentials: &NodeCredentials) -> Result<CertificateAndKey> {
+        let body = KeySyncRequest {
+            report: key_report(&self.cluster_keys, credentials),
+            csr: None,
+            needs_administrator_certificate: true,
+        };
+        let request = Request::post(format!("{MEMBERSHIP_API_PREFIX}keys"))
+            .body(Body::from(serde_json::to_vec(&body)?))?;
+        let response = self.client.send_request(request).await.map_err(|error| anyhow::anyhow!(error))?;
+        let response: KeySyncResponse = read_response(response).await?;
+        response.administrator.context(
+            "this node was added with --no-vote, so it cannot get an administrator's certificate: run this on another node",
+        )
+    }
+}

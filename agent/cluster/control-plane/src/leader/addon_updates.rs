@@ -1,0 +1,38 @@
+//! Keeps add-ons, and the definitions of built-in custom kinds, at the version of the agent that leads.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use api_client::ApiClient;
+use manifests::AddonSettings;
+use tokio::time::sleep;
+
+/// Pauses after a failure. They double after each.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// From this pause on, a failure is more than the start of a leader.
+const REPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Updates everything once, and then waits forever: only a new agent brings other versions.
+pub async fn keep_addons_updated(client: ApiClient, settings: AddonSettings) {
+    // A trial system may be rolled back.
+    upgrade::wait_until_trial_ends().await;
+    let mut retry_delay = MIN_RETRY_DELAY;
+    while let Err(error) = update_addons(&client, settings).await {
+        if retry_delay < REPORTED_RETRY_DELAY {
+            tracing::debug!(error = format_args!("{error:#}"), "cannot update add-ons yet");
+        } else {
+            tracing::warn!(error = format_args!("{error:#}"), "cannot update add-ons");
+        }
+        sleep(retry_delay).await;
+        retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+    }
+    std::future::pending().await
+}
+
+async fn update_addons(client: &ApiClient, settings: AddonSettings) -> Result<()> {
+    // Add-ons are updated even if the definitions are refused.
+    let definitions_result = manifests::apply_builtin_definitions(client).await;
+    manifests::update_enabled_addons(client, settings).await?;
+    Ok(definitions_result?)
+}

@@ -1,0 +1,5 @@
+//! How nodes join and leave, and how their member records stay current.
+
+pub mod api;
+pub mod member_sync;
+pub mod node_name;

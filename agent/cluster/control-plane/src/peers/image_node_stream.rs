@@ -1,0 +1,220 @@
+//! Connections between nodes for image layers and the blobs of the cluster's registry. They carry HTTP over
+//! TLS, in which both nodes authenticate.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use axum::Extension;
+use axum::body::Body;
+use cluster::members::ClusterMember;
+use cluster::pki::CertificateSubject;
+use http::{Request, Response, header};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use registry::{NodeTransport, RequestingNode};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ServerConfig};
+use tcp_connections::{ConnectionPermit, MonitoredStream, record_connection_purpose};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::peers::node_stream::{self, NodeStreamKind};
+use crate::peers::raft_transport::verify_member_certificate;
+use crate::state::member_roster::MemberRoster;
+
+/// Timeout for a TLS handshake and the header of a request.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time to connect to a node. Others can send the layer, or the registry.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node whose kernel does not respond for this long is considered gone.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that could not be reached is not asked again for this long, so that it delays only one pull.
+const UNREACHABLE_NODE_PAUSE: Duration = Duration::from_secs(60);
+
+/// Answers the requests of other nodes. It is set when the node's services start, after the listener.
+pub type NodeBlobRouter = Arc<OnceLock<axum::Router>>;
+
+/// Serves a connection from another node.
+pub async fn serve_image_node_stream(
+    stream: TcpStream,
+    permit: Option<ConnectionPermit>,
+    tls: Arc<ServerConfig>,
+    roster: &MemberRoster,
+    router: &NodeBlobRouter,
+) -> Result<()> {
+    record_connection_purpose("images");
+    let stream = MonitoredStream::new(stream, PEER_TIMEOUT, permit)?;
+    let stream = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))
+        .await
+        .context("the TLS handshake took too long")??;
+    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let subject = CertificateSubject::from_certificate(certificate.context("the node has no certificate")?)?;
+    let name = subject.node_name().context("the certificate does not belong to a node")?.to_owned();
+    ensure!(roster.is_current(&subject), "{name} is no member of the cluster");
+    let router = router.get().context("the node is still starting")?.clone();
+    let service = TowerToHyperService::new(router.layer(Extension(RequestingNode(name))));
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HANDSHAKE_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), service);
+    Ok(connection.await?)
+}
+
+/// Sends requests for layers and blobs to other members.
+pub struct ImageNodeTransport {
+    own_name: String,
+    roster: MemberRoster,
+    /// The TLS configuration with this node's certificate.
+    tls: watch::Receiver<Arc<ClientConfig>>,
+    /// When nodes could not be reached, by name.
+    unreachable_nodes: Mutex<HashMap<String, Instant>>,
+}
+
+impl ImageNodeTransport {
+    pub fn new(own_name: String, roster: MemberRoster, tls: watch::Receiver<Arc<ClientConfig>>) -> Self {
+        Self { own_name, roster, tls, unreachable_nodes: Mutex::default() }
+    }
+
+    fn lock_unreachable_nodes(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
+        self.unreachable_nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn connect(&self, member: &ClusterMember) -> Result<hyper::client::conn::http1::SendRequest<Body>> {
+        let incarnation = self.roster.incarnation();
+        let stream = node_stream::connect_to_member(member, NodeStreamKind::Images, incarnation).await?;
+        let stream = MonitoredStream::new(stream, PEER_TIMEOUT, None)?;
+        let name = ServerName::try_from(member.name.clone())?;
+        let handshake = TlsConnector::from(self.tls.borrow().clone()).connect(name, stream);
+        let stream = handshake.await?;
+        verify_member_certificate(member, stream.get_ref().1.peer_certificates())?;
+        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        // The connection ends with its only request.
+        sys::spawn_boxed(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "connection to another node failed");
+            }
+        });
+        Ok(sender)
+    }
+}
+
+#[async_trait::async_trait]
+impl NodeTransport for ImageNodeTransport {
+    fn other_nodes(&self) -> Vec<String> {
+        let mut unreachable_nodes = self.lock_unreachable_nodes();
+        unreachable_nodes.retain(|_, failed_at| failed_at.elapsed() < UNREACHABLE_NODE_PAUSE);
+        let members = self.roster.get();
+        let names = members.iter().map(|member| &member.name);
+        names
+            .filter(|name| **name != self.own_name && !unreachable_nodes.contains_key(*name))
+            .cloned()
+            .collect()
+    }
+
+    async fn send_request(&self, node: &str, mut request: Request<Body>) -> io::Result<Response<Body>> {
+        let member = self.roster.find_by_name(node);
+        let member = member.ok_or_else(|| io::Error::other(format!("{node} is no member of the cluster")))?;
+        let connection = timeout(CONNECT_TIMEOUT, self.connect(&member)).await;
+        let mut sender = match connection.context("the node did not respond in time").flatten() {
+            Ok(sender) => sender,
+            Err(error) => {
+                self.lock_unreachable_nodes().insert(node.to_owned(), Instant::now());
+                return Err(io::Error::other(format!("{error:#}")));
+            }
+        };
+        request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("node"));
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        Ok(response.map(Body::new))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use axum::routing::get;
+    use cluster::key_sync::NodeCertificates;
+    use cluster::pki::{self, CertificateAuthority};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::keys::node_tls::{NodeCredentials, NodeTls};
+
+    fn new_node(authority: &CertificateAuthority, name: &str, port: u16) -> (ClusterMember, NodeTls) {
+        let key = pki::generate_private_key().unwrap();
+        let signing_request = pki::create_signing_request(&key).unwrap();
+        let (certificate, fingerprint) = authority.sign_node_certificate(&signing_request, name).unwrap();
+        let credentials = NodeCredentials {
+            key,
+            certificates: NodeCertificates { node: certificate.clone(), kubelet: certificate },
+            trusted_cas: authority.certificate_and_key().certificate.clone(),
+        };
+        let member = ClusterMember {
+            name: name.to_owned(),
+            id: 1,
+            addresses: vec![Ipv4Addr::LOCALHOST.into()],
+            port,
+            vote: true,
+            key: fingerprint,
+            format: 0,
+        };
+        (member, NodeTls::new(credentials, Arc::default()).unwrap())
+    }
+
+    /// Serves connections from other nodes as the API listener does.
+    async fn serve_nodes(listener: TcpListener, tls: Arc<ServerConfig>, roster: MemberRoster) {
+        let router = NodeBlobRouter::default();
+        let respond = |Extension(RequestingNode(name)): Extension<RequestingNode>| async move { name };
+        router.set(axum::Router::new().route("/name", get(respond))).unwrap();
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut preface = [0; 8];
+            stream.read_exact(&mut preface).await.unwrap();
+            assert_eq!(preface[7], NodeStreamKind::Images.to_byte());
+            stream.write_all(&[node_stream::STREAM_ACCEPTED]).await.unwrap();
+            let _ = serve_image_node_stream(stream, None, tls.clone(), &roster, &router).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn only_members_of_the_cluster_are_answered() {
+        let authority = CertificateAuthority::create("test").unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (server, server_tls) = new_node(&authority, "node1", port);
+        let (client, client_tls) = new_node(&authority, "node2", 1);
+        let (former_member, former_tls) = new_node(&authority, "node3", 1);
+        let roster = MemberRoster::new(vec![server, client], 0);
+        tokio::spawn(serve_nodes(listener, server_tls.raft_server.borrow().clone(), roster.clone()));
+        let send_request = async |name: &str, tls: &NodeTls| {
+            let transport =
+                ImageNodeTransport::new(name.to_owned(), roster.clone(), tls.raft_client.subscribe());
+            let response =
+                transport.send_request("node1", Request::get("/name").body(Body::empty()).unwrap());
+            axum::body::to_bytes(response.await?.into_body(), 100).await.map_err(io::Error::other)
+        };
+        assert_eq!(send_request("node2", &client_tls).await.unwrap(), "node2");
+        assert!(send_request(&former_member.name, &former_tls).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn unreachable_nodes_are_left_out_for_some_time() {
+        let authority = CertificateAuthority::create("test").unwrap();
+        // Nothing listens on this port.
+        let unused_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let (other, _) = new_node(&authority, "node1", unused_port);
+        let (own, tls) = new_node(&authority, "node2", 1);
+        let roster = MemberRoster::new(vec![other, own], 0);
+        let transport = ImageNodeTransport::new("node2".to_owned(), roster, tls.raft_client.subscribe());
+        assert_eq!(transport.other_nodes(), ["node1"]);
+        let request = Request::get("/").body(Body::empty()).unwrap();
+        assert!(transport.send_request("node1", request).await.is_err());
+        assert!(transport.other_nodes().is_empty());
+    }
+}

@@ -1,0 +1,118 @@
+//! The client of the join protocol. A new node verifies that the server knows the secret, proves the same and
+//! sends its join request.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use cluster::join::{
+    self, CHANNEL_BINDING_LENGTH, JoinResponse, JoinToken, ProofSide, ServerProof, SignedJoinRequest,
+    TLS_EXPORTER_LABEL,
+};
+use cluster::pki;
+use http::Request;
+use http_body_util::{BodyExt, Limited};
+use hyper::client::conn::http1::SendRequest;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
+
+/// Timeout of each step: connect, handshake, request and response.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum size of a response. It lists all members, and this is enough for thousands.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// A connection to a server that is not trusted yet.
+pub struct JoinClient {
+    request_sender: SendRequest<Body>,
+    channel_binding: [u8; CHANNEL_BINDING_LENGTH],
+    /// The address of this node that the connection uses.
+    pub local_address: IpAddr,
+    server_address: SocketAddr,
+}
+
+impl JoinClient {
+    /// Connects to a node without verifying its certificate.
+    pub async fn connect(host: SocketAddr) -> Result<Self> {
+        let stream = timeout(STEP_TIMEOUT, TcpStream::connect(host))
+            .await
+            .map_err(|_| std::io::ErrorKind::TimedOut.into());
+        let stream: TcpStream = stream.and_then(|s| s).with_context(|| {
+            format!("no Bramble node answers at {host}: check that kube-config enable-master has run there and that no firewall blocks the port")
+        })?;
+        let local_address = stream.local_addr()?.ip();
+        let name = ServerName::IpAddress(host.ip().into());
+        let handshake = TlsConnector::from(pki::unverified_tls_client_config()?).connect(name, stream);
+        let not_a_master = || format!("the host at {host} is not a Bramble master");
+        let stream =
+            timeout(STEP_TIMEOUT, handshake).await.with_context(not_a_master)?.with_context(not_a_master)?;
+        let channel_binding = stream.get_ref().1.export_keying_material(
+            [0; CHANNEL_BINDING_LENGTH],
+            TLS_EXPORTER_LABEL,
+            None,
+        )?;
+        let (request_sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        sys::spawn_boxed(connection);
+        Ok(Self { request_sender, channel_binding, local_address, server_address: host })
+    }
+
+    /// Verifies that the server knows the secret.
+    pub async fn verify_server(&mut self, token: &JoinToken) -> Result<()> {
+        let path = format!("{MEMBERSHIP_API_PREFIX}join?token={}", token.id);
+        let request = Request::get(path).body(Body::empty())?;
+        let response = self.send_request(request).await?;
+        let server_proof: ServerProof = serde_json::from_slice(&response)
+            .with_context(|| format!("the host at {} is not a Bramble master", self.server_address))?;
+        let proof = BASE64.decode(server_proof.proof).unwrap_or_default();
+        ensure!(
+            join::verify_join_proof(ProofSide::Server, &token.secret, &self.channel_binding, b"", &proof),
+            "the host at {} does not know this cluster's secret: wrong address, a card of another batch, or a hostile host; nothing was sent to it",
+            self.server_address
+        );
+        Ok(())
+    }
+
+    /// Sends the join request with this node's proof.
+    pub async fn send_join_request(
+        &mut self,
+        token: &JoinToken,
+        request: &join::JoinRequest,
+    ) -> Result<JoinResponse> {
+        let request = serde_json::to_string(request)?;
+        let proof = join::compute_join_proof(
+            ProofSide::JoiningNode,
+            &token.secret,
+            &self.channel_binding,
+            request.as_bytes(),
+        );
+        let body = serde_json::to_vec(&SignedJoinRequest { request, proof: BASE64.encode(proof) })?;
+        let request = Request::post(format!("{MEMBERSHIP_API_PREFIX}join")).body(Body::from(body))?;
+        Ok(serde_json::from_slice(&self.send_request(request).await?)?)
+    }
+
+    async fn send_request(&mut self, mut request: Request<Body>) -> Result<Vec<u8>> {
+        request.headers_mut().insert(http::header::HOST, pki::API_SERVER_DNS_NAME.parse()?);
+        let host = self.server_address;
+        let response = timeout(STEP_TIMEOUT, self.request_sender.send_request(request));
+        let response = response.await.with_context(|| format!("{host} does not answer"))?;
+        let response = response.with_context(|| format!("the host at {host} is not a Bramble master"))?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
+        let body = timeout(STEP_TIMEOUT, body).await.with_context(|| format!("{host} does not answer"))?;
+        let body = body.map_err(|e| anyhow::anyhow!("cannot read the response of {host}: {e}"))?.to_bytes();
+        if !status.is_success() {
+            let text: String =
+                String::from_utf8_lossy(&body).chars().filter(|c| !c.is_control()).take(300).collect();
+            bail!("{host} refuses: {text}");
+        }
+        Ok(body.to_vec())
+    }
+}

@@ -1,0 +1,13 @@
+//! Connections to other nodes: Raft, requests to the leader, and image layers.
+
+pub mod http_port;
+pub mod image_node_stream;
+pub mod join_client;
+pub mod leader_relay;
+pub mod member_discovery;
+pub mod node_client;
+pub mod node_request;
+pub mod node_stream;
+pub mod raft_runtime;
+pub mod raft_status;
+pub mod raft_transport;

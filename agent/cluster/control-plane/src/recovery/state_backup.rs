@@ -1,0 +1,156 @@
+//! Creates backups of the cluster's state. The leader does this for all nodes, because only it has all
+//! acknowledged writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use axum::body::Body;
+use bytes::Bytes;
+use cluster::backup::{BACKUP_FORMAT, Manifest, StateBackup};
+use cluster::storage_keys::StorageKeys;
+use http::{Request, StatusCode};
+use http_body_util::BodyExt;
+use store::{KeyspaceSnapshot, Kv, Store};
+
+use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
+use crate::recovery::backup_verification::{VerifiedState, verify_backup, verify_state};
+use crate::state::node_files::STORAGE_KEYS_FILE;
+use crate::state::node_storage_keys::NodeStorageKeys;
+
+/// Why the leader did not return the cluster's state.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchStateError {
+    /// The leader answered, but does not return the state to this node.
+    #[error("the leader refuses: {0}")]
+    Refused(String),
+    #[error("the leader does not return the cluster's state: {0:#}")]
+    Unavailable(anyhow::Error),
+}
+
+/// Interprets the leader's response. Returns `None` if the state has not changed.
+fn read_response(status: StatusCode, body: Bytes) -> Result<Option<Bytes>, FetchStateError> {
+    let text = || String::from_utf8_lossy(&body).into_owned();
+    match status {
+        StatusCode::OK => Ok(Some(body)),
+        StatusCode::NOT_MODIFIED => Ok(None),
+        StatusCode::SERVICE_UNAVAILABLE => Err(FetchStateError::Unavailable(anyhow::anyhow!(text()))),
+        StatusCode::NOT_FOUND => {
+            Err(FetchStateError::Unavailable(anyhow::anyhow!("its version is too old, upgrade it")))
+        }
+        _ => Err(FetchStateError::Refused(text())),
+    }
+}
+
+/// Creates backups from this node's replica.
+#[derive(Clone)]
+pub struct StateExporter {
+    pub kv: Arc<dyn Kv>,
+    pub storage_keys: Arc<NodeStorageKeys>,
+    pub incarnation: u64,
+}
+
+impl StateExporter {
+    /// Returns a backup of the state that this node's replica has now.
+    pub async fn export(&self) -> Result<StateBackup> {
+        let space = self.kv.space();
+        crate::health::store_space::ensure_memory_for_backup(space.used_bytes, space)?;
+        let this = self.clone();
+        sys::run_blocking(move || {
+            let snapshot = KeyspaceSnapshot::from_kv(&*this.kv);
+            assemble_backup(snapshot, &this.storage_keys.get(), this.incarnation)
+        })
+        .await
+    }
+
+    /// Returns an encoded backup, or `None` if the state still has the revision `known_revision`.
+    pub async fn export_if_changed(&self, known_revision: Option<u64>) -> Result<Option<Bytes>> {
+        if known_revision == Some(self.kv.revision()) {
+            return Ok(None);
+        }
+        Ok(Some(encode_backup(self.export().await?).await?))
+    }
+}
+
+/// Returns a backup of these records, or an error if it could not be restored.
+pub fn assemble_backup(
+    snapshot: KeyspaceSnapshot,
+    keys: &StorageKeys,
+    incarnation: u64,
+) -> Result<StateBackup> {
+    let state = verify_state(&snapshot, keys).context("a backup of this node could not be restored")?;
+    let manifest = Manifest {
+        format: BACKUP_FORMAT,
+        created: jiff::Timestamp::now().as_second(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster_id: state.cluster_id,
+        revision: snapshot.revision,
+        incarnation,
+        volumes: None,
+    };
+    let files = BTreeMap::from([(STORAGE_KEYS_FILE.to_owned(), serde_json::to_vec(keys)?)]);
+    Ok(StateBackup { manifest, state: snapshot.encode(), files })
+}
+
+/// Compresses a backup on a thread where this may take long.
+pub async fn encode_backup(backup: StateBackup) -> Result<Bytes> {
+    let bytes = sys::run_blocking(move || backup.encode()).await;
+    Ok(bytes.context("cannot encode the backup")?.into())
+}
+
+/// Decompresses a backup and verifies that it can be restored, on a thread where this may take long.
+pub async fn decode_backup(bytes: Bytes) -> Result<(StateBackup, VerifiedState)> {
+    sys::run_blocking(move || {
+        let backup = StateBackup::read(&mut &*bytes)?;
+        let state = verify_backup(&backup)?;
+        Ok((backup, state))
+    })
+    .await
+}
+
+/// Gets backups of the cluster's current state, from this node if it leads.
+#[derive(Clone)]
+pub struct StateFetcher {
+    pub store: Store,
+    pub exporter: StateExporter,
+    pub client: NodeClient,
+}
+
+impl StateFetcher {
+    /// Returns an encoded backup, or `None` if the state still has the revision `known_revision`.
+    pub async fn fetch_if_changed(
+        &self,
+        known_revision: Option<u64>,
+    ) -> Result<Option<Bytes>, FetchStateError> {
+        if self.store.status().borrow().leading {
+            return self
+                .exporter
+                .export_if_changed(known_revision)
+                .await
+                .map_err(FetchStateError::Unavailable);
+        }
+        let query = known_revision.map(|revision| format!("?known-revision={revision}")).unwrap_or_default();
+        let request =
+            || anyhow::Ok(Request::get(format!("{MEMBERSHIP_API_PREFIX}backup{query}")).body(Body::empty())?);
+        let exchange = async {
+            let response = self.client.send_request(request()?).await.map_err(|e| anyhow::anyhow!(e))?;
+            let status = response.status();
+            anyhow::Ok((status, response.into_body().collect().await?.to_bytes()))
+        };
+        let (status, body) = exchange.await.map_err(FetchStateError::Unavailable)?;
+        read_response(status, body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Then `kube-config backup` uses the newest state on this node.
+    #[test]
+    fn leader_with_an_earlier_version_does_not_refuse() {
+        let read = |status| read_response(status, Bytes::from_static(b"text"));
+        assert!(matches!(read(StatusCode::NOT_FOUND), Err(FetchStateError::Unavailable(_))));
+        assert!(matches!(read(StatusCode::FORBIDDEN), Err(FetchStateError::Refused(text)) if text == "text"));
+    }
+}

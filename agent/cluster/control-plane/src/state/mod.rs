@@ -1,0 +1,9 @@
+//! What a node stores: its own files, and its records in the cluster's store.
+
+pub mod encrypted_kv;
+pub mod join_tokens;
+pub mod lease_store;
+pub mod member_roster;
+pub mod node_files;
+pub mod node_storage_keys;
+pub mod system_clock;

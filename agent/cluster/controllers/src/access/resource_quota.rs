@@ -1,0 +1,148 @@
+//! The resource quota controller: reports the usage of quotas in their status. Admission control computes the
+//! usage itself.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::{
+    api::core::v1::{ResourceQuota, ResourceQuotaStatus},
+    apimachinery::pkg::api::resource::Quantity,
+};
+use resources::rules::quota::{self, ResourceList};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::cache::cluster_state::ClusterState;
+use crate::cache::kind::{Kinds, Object, TypedKind};
+use crate::cache::metadata_index::MetadataEntry;
+use crate::framework::controller::{Controller, ObjectChange, ObjectName, WatchAll, names_of};
+use crate::framework::reconcile::ReconcileContext;
+use crate::framework::write::{ApiWrite, ReconcileOutcome};
+
+pub(crate) static RESOURCE_QUOTA_CONTROLLER: Controller = Controller {
+    name: "resourcequota-controller",
+    reconcile: reconcile_quota,
+    kind: Some(ResourceQuota::KIND),
+    owns: &[],
+    watches: &[&WatchAll(quotas_of_object)],
+};
+
+/// Returns the quotas whose usage a change may concern.
+fn quotas_of_object(change: &ObjectChange<'_, Object>) -> Vec<ObjectName> {
+    let namespace = change.object.meta().namespace.as_deref();
+    match namespace.filter(|_| change.old.is_none_or(|old| may_change_usage(old, change.object))) {
+        Some(namespace) => names_of(change.cluster.resource_quotas.in_namespace(namespace)),
+        None => Vec::new(),
+    }
+}
+
+/// Whether the usage of quotas may differ between two versions of an object. Most status updates of pods do not
+/// change it.
+fn may_change_usage(old: &Object, new: &Object) -> bool {
+    match (old, new) {
+        (Object::Pod(old), Object::Pod(new)) => {
+            crate::pod::is_pod_finished(old) != crate::pod::is_pod_finished(new) || old.spec != new.spec
+        }
+        (Object::Service(old), Object::Service(new)) => old.spec != new.spec,
+        _ => false,
+    }
+}
+
+fn reconcile_quota(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
+    let Some(resource_quota) = cx.cluster.resource_quotas.get(namespace, name) else {
+        return ReconcileOutcome::default();
+    };
+    let quota_json = to_json(resource_quota);
+    let mut usage = compute_usage(&quota_json, namespace, cx.cluster);
+    let hard = quota::hard_limits(&quota_json);
+    usage.retain(|name, _| hard.contains_key(name));
+    for name in hard.keys() {
+        usage
+            .entry(name.clone())
+            .or_insert_with(|| resources::values::quantity::ResourceQuantity::from_value(0));
+    }
+    let to_api_quantities = |amounts: &ResourceList| -> BTreeMap<String, Quantity> {
+        amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect()
+    };
+    let hard = resource_quota.spec.as_ref().and_then(|spec| spec.hard.clone());
+    let new_status = ResourceQuotaStatus { hard, used: Some(to_api_quantities(&usage)) };
+    if resource_quota.status.as_ref() == Some(&new_status) {
+        return ReconcileOutcome::default();
+    }
+    ReconcileOutcome::new(vec![ApiWrite::update_status(ResourceQuota {
+        status: Some(new_status),
+        ..resource_quota.clone()
+    })])
+}
+
+fn compute_usage(quota: &Value, namespace: &str, cluster: &ClusterState) -> ResourceList {
+    let mut usage = ResourceList::new();
+    let mut add_usage = |group: &str, plural: &str, object: &Value| {
+        if quota::quota_covers(quota, group, plural, object) {
+            quota::add_resources(&mut usage, &quota::quota_usage(group, plural, object));
+        }
+    };
+    for pod in cluster.pods.in_namespace(namespace) {
+        add_usage("", "pods", &to_json(pod));
+    }
+    for service in cluster.services.in_namespace(namespace) {
+        add_usage("", "services", &to_json(service));
+    }
+    for claim in cluster.persistent_volume_claims.in_namespace(namespace) {
+        add_usage("", "persistentvolumeclaims", &to_json(claim));
+    }
+    let kinds = cluster.kinds.as_ref();
+    for entry in cluster.metadata.in_namespace(namespace) {
+        let Some((group, plural)) = kinds.and_then(|kinds| group_and_plural(kinds, entry)) else { continue };
+        // The loops above have already counted these kinds.
+        if !group.is_empty() || !["pods", "services", "persistentvolumeclaims"].contains(&plural) {
+            add_usage(group, plural, &Value::Null);
+        }
+    }
+    usage
+}
+
+fn group_and_plural<'a>(kinds: &'a Kinds, entry: &MetadataEntry) -> Option<(&'a str, &'a str)> {
+    let info = kinds.get(entry.kind)?;
+    Some((info.resource.group.as_str(), info.resource.plural.as_str()))
+}
+
+fn to_json(object: &impl Serialize) -> Value {
+    serde_json::to_value(object).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::framework::controller::ReconcileKey;
+    use crate::testing::{SimulatedApi, run_reconcile, test_config};
+    use k8s_openapi::api::core::v1::{Pod, Service};
+    use serde_json::json;
+    use tokio::time::Instant;
+
+    fn reconciled_usage(sim: &SimulatedApi) -> Option<Value> {
+        let (key, now) = (ReconcileKey::new(&RESOURCE_QUOTA_CONTROLLER, "d", "q"), Instant::now());
+        let outcome = run_reconcile(&sim.cluster_state(now), &key, &test_config(), now, 1);
+        outcome.writes.first().map(|write| match write {
+            ApiWrite::UpdateStatus { object } => object.to_json().unwrap()["status"]["used"].clone(),
+            write => panic!("{write:?}"),
+        })
+    }
+
+    #[test]
+    fn quota_status_contains_usage() {
+        let mut sim = SimulatedApi::new();
+        sim.add::<ResourceQuota>(json!({"metadata": {"name": "q", "namespace": "d"},
+            "spec": {"hard": {"pods": "3", "requests.cpu": "2", "count/services": "1", "secrets": "4"}}}));
+        for (name, phase) in [("a", "Running"), ("b", "Succeeded")] {
+            sim.add::<Pod>(json!({"metadata": {"name": name, "namespace": "d"}, "status": {"phase": phase},
+                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "300m"}}}]}}));
+        }
+        sim.add::<Service>(json!({"metadata": {"name": "s", "namespace": "d"}, "spec": {}}));
+        sim.add::<Service>(json!({"metadata": {"name": "s", "namespace": "other"}, "spec": {}}));
+        let usage = reconciled_usage(&sim).unwrap();
+        assert_eq!(
+            usage,
+            json!({"pods": "1", "requests.cpu": "300m", "count/services": "1", "secrets": "0"})
+        );
+    }
+}

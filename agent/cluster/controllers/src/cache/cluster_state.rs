@@ -1,0 +1,422 @@
+//! The state of the cluster as the controllers know it: cached objects, and when they were seen to change.
+//! One task owns it; reconciles only read it.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use api_client::node::is_node_ready;
+use k8s_openapi::{
+    api::{core::v1::Pod, discovery::v1::EndpointSlice},
+    apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
+};
+use kube_core::Resource;
+use tokio::time::Instant;
+
+use crate::cache::kind::{KindId, Kinds, Object, TYPED_KIND_COUNT, TypedKind, typed, with_typed_kinds};
+use crate::cache::metadata_index::{MetadataIndex, ObjectKey};
+use crate::cache::slice_index::SliceIndex;
+use crate::nodes::conditions;
+use crate::pod;
+use crate::workloads::shared::pod_backoff::{self, PodFailures};
+
+pub(crate) const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
+/// The API server sets this annotation together with the token.
+pub(crate) const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
+
+/// The cached objects of one typed kind, by namespace and name.
+#[derive(Debug)]
+pub(crate) struct Cache<K>(BTreeMap<(String, String), Arc<K>>);
+
+impl<K> Default for Cache<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Resource> Cache<K> {
+    pub(crate) fn get(&self, namespace: &str, name: &str) -> Option<&K> {
+        self.0.get(&(namespace.to_owned(), name.to_owned())).map(Arc::as_ref)
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
+        self.0.values().map(Arc::as_ref)
+    }
+
+    pub(crate) fn all_shared(&self) -> impl Iterator<Item = &Arc<K>> {
+        self.0.values()
+    }
+
+    pub(crate) fn in_namespace<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a K> {
+        self.0
+            .range((namespace.to_owned(), String::new())..)
+            .take_while(move |((ns, _), _)| ns == namespace)
+            .map(|(_, object)| object.as_ref())
+    }
+
+    fn insert(&mut self, object: Arc<K>) -> Option<Arc<K>> {
+        let meta = object.meta();
+        let key = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
+        self.0.insert(key, object)
+    }
+
+    fn remove(&mut self, namespace: &str, name: &str) -> Option<Arc<K>> {
+        self.0.remove(&(namespace.to_owned(), name.to_owned()))
+    }
+}
+
+impl<K: TypedKind> Cache<K> {
+    /// Sets the deletion timestamp of an object. Returns `None` if it already has one: an object with
+    /// finalizers can exist for a long time after its deletion was accepted.
+    fn mark_deleting(&mut self, namespace: &str, name: &str) -> Option<Diff> {
+        let object = self.0.get_mut(&(namespace.to_owned(), name.to_owned()))?;
+        if object.meta().deletion_timestamp.is_some() {
+            return None;
+        }
+        let old = K::share(Arc::clone(object));
+        Arc::make_mut(object).meta_mut().deletion_timestamp = Some(Time(jiff::Timestamp::now()));
+        Some(Diff { old: Some(old), new: Some(K::share(Arc::clone(object))) })
+    }
+}
+
+/// A change that a list, a watch or the response to a write reported.
+#[derive(Debug)]
+pub(crate) enum Change {
+    /// All objects of a kind at a resource version.
+    Listed {
+        kind: KindId,
+        version: u64,
+        objects: Vec<Object>,
+    },
+    /// An object was created or changed.
+    Applied(Object),
+    Deleted(Object),
+    /// The API accepted a request to delete an object. The object may exist for some time after that.
+    DeleteAccepted {
+        uid: String,
+    },
+}
+
+/// One object before and after a change. `None` means that it does not exist.
+#[derive(Debug)]
+pub(crate) struct Diff {
+    pub(crate) old: Option<Object>,
+    pub(crate) new: Option<Object>,
+}
+
+impl Diff {
+    /// The object after the change, or its last version if it was deleted.
+    pub(crate) fn latest(&self) -> Option<&Object> {
+        self.new.as_ref().or(self.old.as_ref())
+    }
+}
+
+/// When a node was seen to change, by the local monotonic clock.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeHeartbeat {
+    /// When the node's lease or the heartbeat in its status last changed.
+    pub(crate) last_change: Instant,
+    /// The last heartbeat in the node's status. It is only compared with the next one, as the clocks of nodes
+    /// may differ.
+    pub(crate) reported_time: Option<Time>,
+    /// Since when the node has reported that it is not ready. `None` while it reports that it is ready.
+    pub(crate) not_ready_since: Option<Instant>,
+    /// When each of the node's taints was first seen, by the taint's key.
+    pub(crate) taints_first_seen: BTreeMap<String, Instant>,
+}
+
+macro_rules! define_cluster_state {
+    ($($cache:ident $kind:ident)*) => {
+        /// Everything that the controllers know about the cluster.
+        #[derive(Default)]
+        pub(crate) struct ClusterState {
+            $(pub(crate) $cache: Cache<typed::$kind>,)*
+            pub(crate) metadata: MetadataIndex,
+            pub(crate) kinds: Option<Kinds>,
+            /// When each ready pod was first seen to be ready, by uid.
+            pub(crate) ready_since: HashMap<String, Instant>,
+            /// Recent failures of pods whose owner replaces them, by the owner's uid and the pod's
+            /// `backoff_key`.
+            pub(crate) pod_failures: HashMap<(String, String), PodFailures>,
+            /// By node name.
+            pub(crate) heartbeats: HashMap<String, NodeHeartbeat>,
+            /// When heartbeats could be received again after an interruption. No node counts as silent before its
+            /// grace period has passed since then.
+            pub(crate) monitoring_resumed: Option<Instant>,
+            node_monitor_grace: Duration,
+            /// When each event was last seen to change, by uid.
+            pub(crate) events_last_seen: HashMap<String, Instant>,
+            /// For each Secret that still needs a service account token, the name of the service account, by
+            /// the Secret's uid. Secrets themselves are not cached.
+            pub(crate) missing_tokens: HashMap<String, String>,
+            /// Every pod CIDR that was ever requested, by node. A write may have succeeded although its
+            /// response was lost.
+            pub(crate) cidr_allocations: BTreeMap<String, Vec<ipnet::IpNet>>,
+            pub(crate) slice_index: SliceIndex,
+            listed_kinds: HashSet<KindId>,
+        }
+
+        impl ClusterState {
+            /// Adds an object to the cache of its kind. Returns the version that it replaces.
+            fn cache_object(&mut self, object: Object) -> Option<Object> {
+                match object {
+                    $(Object::$kind(object) => self.$cache.insert(object).map(TypedKind::share),)*
+                    Object::Meta(..) => None,
+                }
+            }
+
+            fn uncache_object(&mut self, kind: KindId, namespace: &str, name: &str) -> Option<Object> {
+                match kind {
+                    $(typed::$kind::KIND => self.$cache.remove(namespace, name).map(TypedKind::share),)*
+                    _ => None,
+                }
+            }
+
+            fn mark_cached_object_deleting(&mut self, (kind, namespace, name): &ObjectKey) -> Option<Diff> {
+                match *kind {
+                    $(typed::$kind::KIND => self.$cache.mark_deleting(namespace, name),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+with_typed_kinds!(define_cluster_state);
+
+impl ClusterState {
+    pub(crate) fn new(kinds: Kinds, node_monitor_grace: Duration) -> Self {
+        Self { kinds: Some(kinds), node_monitor_grace, ..Self::default() }
+    }
+
+    /// Whether every typed kind has been listed once. Other kinds may never be listed: their webhook or API
+    /// server may be down, and may itself wait for a controller.
+    pub(crate) fn has_synced(&self) -> bool {
+        (0..TYPED_KIND_COUNT).all(|id| self.listed_kinds.contains(&KindId(id)))
+    }
+
+    /// Whether this is the id of the kind with this API group and name.
+    pub(crate) fn is_kind(&self, id: KindId, group: &str, name: &str) -> bool {
+        let info = self.kinds.as_ref().and_then(|kinds| kinds.get(id));
+        info.is_some_and(|info| info.resource.group == group && info.resource.kind == name)
+    }
+
+    /// Whether every kind has been listed once, including those of which only the metadata is cached.
+    pub(crate) fn has_listed_all_kinds(&self) -> bool {
+        self.kinds.as_ref().is_some_and(|kinds| self.listed_kinds.len() >= kinds.len())
+    }
+
+    /// Applies a change and returns the objects that it changed.
+    pub(crate) fn apply(&mut self, change: Change, now: Instant) -> Vec<Diff> {
+        match change {
+            Change::Listed { kind, version, objects } => self.apply_list(kind, version, objects, now),
+            Change::Applied(object) => self.apply_object(object, now).into_iter().collect(),
+            Change::Deleted(object) => {
+                let was_known = self.metadata.delete(object.kind(), object.meta());
+                let meta = object.meta();
+                let (namespace, name) =
+                    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
+                self.forget_object(&object);
+                if was_known {
+                    vec![Diff {
+                        old: self.uncache_object(object.kind(), &namespace, &name).or(Some(object)),
+                        new: None,
+                    }]
+                } else {
+                    Vec::new()
+                }
+            }
+            Change::DeleteAccepted { uid } => {
+                let key = self.metadata.mark_deleting(&uid);
+                key.and_then(|key| self.mark_cached_object_deleting(&key)).into_iter().collect()
+            }
+        }
+    }
+
+    fn apply_list(&mut self, kind: KindId, version: u64, objects: Vec<Object>, now: Instant) -> Vec<Diff> {
+        let listed_names: HashSet<_> = objects
+            .iter()
+            .map(|o| {
+                (o.meta().namespace.clone().unwrap_or_default(), o.meta().name.clone().unwrap_or_default())
+            })
+            .collect();
+        let missing_keys = self.metadata.find_missing(kind, version, &listed_names);
+        let mut diffs: Vec<Diff> = missing_keys.iter().filter_map(|key| self.remove_missing(key)).collect();
+        diffs.extend(objects.into_iter().filter_map(|object| self.apply_object(object, now)));
+        self.listed_kinds.insert(kind);
+        diffs
+    }
+
+    fn remove_missing(&mut self, key: &ObjectKey) -> Option<Diff> {
+        let entry = self.metadata.remove_missing(key)?;
+        let meta = ObjectMeta {
+            name: Some(entry.name.clone()),
+            namespace: Some(entry.namespace.clone()).filter(|ns| !ns.is_empty()),
+            uid: Some(entry.uid.clone()),
+            owner_references: Some(entry.owners.clone()),
+            ..ObjectMeta::default()
+        };
+        let old = self.uncache_object(key.0, &key.1, &key.2);
+        let old = old.unwrap_or_else(|| Object::Meta(key.0, Box::new(meta)));
+        self.forget_object(&old);
+        Some(Diff { old: Some(old), new: None })
+    }
+
+    /// Returns the EndpointSlices with the label of a service.
+    pub(crate) fn slices_of_service<'a>(
+        &'a self,
+        namespace: &'a str,
+        name: &str,
+    ) -> impl Iterator<Item = &'a EndpointSlice> {
+        let slices = self.slice_index.slices_of_service(namespace, name);
+        slices.filter_map(move |slice| self.endpoint_slices.get(namespace, slice))
+    }
+
+    fn apply_object(&mut self, object: Object, now: Instant) -> Option<Diff> {
+        if !self.metadata.apply(object.kind(), object.meta()) {
+            return None;
+        }
+        self.record_observed_times(&object, now);
+        self.record_missing_token(&object);
+        let old = self.cache_object(object.clone());
+        old.iter().for_each(|old| self.slice_index.remove(old));
+        self.slice_index.add(&object);
+        Some(Diff { old, new: Some(object) })
+    }
+
+    /// Records when a pod became ready, a node last reported, and an event last changed.
+    fn record_observed_times(&mut self, object: &Object, now: Instant) {
+        match object {
+            Object::Pod(pod) => {
+                let Some(uid) = pod.metadata.uid.clone() else { return };
+                self.record_pod_termination(pod, now);
+                if pod::is_pod_ready(pod) {
+                    self.ready_since.entry(uid).or_insert(now);
+                } else {
+                    self.ready_since.remove(&uid);
+                }
+            }
+            Object::Lease(lease) => {
+                if let (Some(conditions::LEASE_NAMESPACE), Some(name)) =
+                    (lease.metadata.namespace.as_deref(), &lease.metadata.name)
+                {
+                    self.record_heartbeat(name, now);
+                }
+            }
+            Object::Node(node) => {
+                let Some(name) = &node.metadata.name else { return };
+                let is_ready = is_node_ready(node);
+                let reported_heartbeat = conditions::last_reported_heartbeat(node);
+                if reported_heartbeat.is_some()
+                    && self.node_heartbeat(name, now).reported_time != reported_heartbeat
+                {
+                    self.record_heartbeat(name, now).reported_time = reported_heartbeat;
+                }
+                let heartbeat = self.node_heartbeat(name, now);
+                heartbeat.not_ready_since =
+                    if is_ready { None } else { heartbeat.not_ready_since.or(Some(now)) };
+                let keys = node.spec.iter().flat_map(|s| s.taints.iter().flatten()).map(|t| t.key.clone());
+                let first_seen_times = keys
+                    .map(|key| (key.clone(), heartbeat.taints_first_seen.get(&key).copied().unwrap_or(now)));
+                heartbeat.taints_first_seen = first_seen_times.collect();
+            }
+            Object::Meta(kind, meta) if self.is_kind(*kind, "", "Event") => {
+                if let Some(uid) = &meta.uid {
+                    self.events_last_seen.insert(uid.clone(), now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn record_missing_token(&mut self, object: &Object) {
+        let Object::Meta(kind, meta) = object else { return };
+        let Some(uid) = meta.uid.as_ref().filter(|_| self.is_kind(*kind, "", "Secret")) else { return };
+        match account_of_missing_token(meta) {
+            Some(account) => drop(self.missing_tokens.insert(uid.clone(), account.to_owned())),
+            None => drop(self.missing_tokens.remove(uid)),
+        }
+    }
+
+    /// Counts a failed pod when it is first seen to have ended. A successful pod resets the count.
+    fn record_pod_termination(&mut self, pod: &Pod, now: Instant) {
+        let Some(termination) = pod_backoff::pod_termination(pod) else { return };
+        let meta = &pod.metadata;
+        let old_pod = self
+            .pods
+            .get(meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
+            .filter(|old| old.metadata.uid == meta.uid);
+        if old_pod.is_some_and(|old| pod_backoff::pod_termination(old).is_some()) {
+            return;
+        }
+        let key = (termination.owner_uid.to_owned(), termination.backoff_key.to_owned());
+        // Until all kinds are listed, it is unknown when a pod was rejected. Pods that are rejected during a
+        // backoff were created together and count once.
+        let is_waiting =
+            || !pod_backoff::remaining_rejection_backoff(self.pod_failures.get(&key), now).is_zero();
+        if termination.backoff_key == pod_backoff::REJECTED_PODS_BACKOFF_KEY
+            && (!self.has_synced() || is_waiting())
+        {
+            return;
+        }
+        if termination.succeeded {
+            self.pod_failures.remove(&key);
+        } else {
+            let failures = PodFailures::with_another_failure(self.pod_failures.get(&key), &termination, now);
+            self.pod_failures.insert(key, failures);
+        }
+    }
+
+    /// If no node at all has reported for a whole grace period, the fault was on this machine or in its network.
+    fn record_heartbeat(&mut self, node: &str, now: Instant) -> &mut NodeHeartbeat {
+        let last_of_all = self.heartbeats.values().map(|heartbeat| heartbeat.last_change).max();
+        if last_of_all.is_some_and(|last| now.saturating_duration_since(last) >= self.node_monitor_grace) {
+            self.monitoring_resumed = Some(now);
+        }
+        let heartbeat = self.node_heartbeat(node, now);
+        heartbeat.last_change = now;
+        heartbeat
+    }
+
+    fn node_heartbeat(&mut self, node: &str, now: Instant) -> &mut NodeHeartbeat {
+        self.heartbeats.entry(node.to_owned()).or_insert(NodeHeartbeat {
+            last_change: now,
+            reported_time: None,
+            not_ready_since: None,
+            taints_first_seen: BTreeMap::new(),
+        })
+    }
+
+    /// Removes what was recorded about a deleted object.
+    fn forget_object(&mut self, object: &Object) {
+        self.slice_index.remove(object);
+        let meta = object.meta();
+        if let Some(uid) = &meta.uid {
+            self.ready_since.remove(uid);
+            self.events_last_seen.remove(uid);
+            self.missing_tokens.remove(uid);
+            if matches!(
+                object,
+                Object::Job(_)
+                    | Object::DaemonSet(_)
+                    | Object::ReplicaSet(_)
+                    | Object::ReplicationController(_)
+                    | Object::StatefulSet(_)
+            ) {
+                self.pod_failures.retain(|(owner, _), _| owner != uid);
+            }
+        }
+        if let (Object::Node(_), Some(name)) = (object, &meta.name) {
+            self.heartbeats.remove(name);
+            self.cidr_allocations.remove(name);
+        }
+    }
+}
+
+/// Returns the name of the service account for which a Secret still needs a token.
+fn account_of_missing_token(secret: &ObjectMeta) -> Option<&str> {
+    let annotations = secret.annotations.as_ref()?;
+    let account = annotations.get(ACCOUNT_NAME_ANNOTATION)?;
+    (!annotations.contains_key(ACCOUNT_UID_ANNOTATION)).then_some(account)
+}

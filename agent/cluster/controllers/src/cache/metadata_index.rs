@@ -1,0 +1,215 @@
+//! An index of the metadata of all objects, by uid, name, owner and namespace. It also rejects outdated
+//! versions of objects.
+//!
+//! Watches of different kinds and the responses to our own writes arrive in any order. Resource versions of
+//! one kind are comparable numbers, so an older version never replaces a newer one, and a deleted object does
+//! not come back.
+
+use std::{
+    borrow::Borrow,
+    collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
+    hash::{Hash, Hasher},
+    sync::Arc,
+};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+
+use crate::cache::kind::KindId;
+
+/// Number of deleted objects that are remembered, so that a late response does not bring one of them back.
+const MAX_DELETED_UIDS: usize = 8192;
+
+/// The metadata of an object that the garbage collector and the namespace controller need.
+#[derive(Clone, Debug)]
+pub(crate) struct MetadataEntry {
+    pub(crate) kind: KindId,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
+    pub(crate) revision: u64,
+    pub(crate) resource_version: String,
+    pub(crate) owners: Vec<OwnerReference>,
+    pub(crate) finalizers: Vec<String>,
+    pub(crate) deleting: bool,
+}
+
+/// Kind, namespace and name of an object.
+pub(crate) type ObjectKey = (KindId, String, String);
+
+/// An entry that is found by its uid.
+struct EntryByUid(Arc<MetadataEntry>);
+
+impl Borrow<str> for EntryByUid {
+    fn borrow(&self) -> &str {
+        &self.0.uid
+    }
+}
+
+// Sets need the same hashes and comparisons as for `str`.
+
+impl Hash for EntryByUid {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.uid.as_str().hash(state);
+    }
+}
+
+impl PartialEq for EntryByUid {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.uid == other.0.uid
+    }
+}
+
+impl Eq for EntryByUid {}
+
+#[derive(Default)]
+pub(crate) struct MetadataIndex {
+    by_key: BTreeMap<ObjectKey, Arc<MetadataEntry>>,
+    by_uid: HashSet<EntryByUid>,
+    /// The uids of owners, each with the uid of a dependent.
+    dependents: BTreeSet<(Box<str>, Box<str>)>,
+    delete_accepted: HashSet<String>,
+    deleted_uids: HashSet<String>,
+    deleted_uids_order: VecDeque<String>,
+}
+
+impl MetadataIndex {
+    /// Stores a version of an object. Returns `false` if it is not newer than the stored one.
+    pub(crate) fn apply(&mut self, kind: KindId, meta: &ObjectMeta) -> bool {
+        let Some(entry) = metadata_entry(kind, meta) else { return false };
+        if self.deleted_uids.contains(&entry.uid)
+            || (self.delete_accepted.contains(&entry.uid) && !entry.deleting)
+        {
+            return false;
+        }
+        let key = object_key(&entry);
+        if self.by_key.get(&key).is_some_and(|old| old.revision >= entry.revision) {
+            return false;
+        }
+        self.remove(&key);
+        self.dependents.extend(entry.owners.iter().map(|owner| dependent_pair(owner, &entry)));
+        self.insert(key, entry);
+        true
+    }
+
+    /// Removes a deleted object. Returns `false` if the index did not contain it.
+    pub(crate) fn delete(&mut self, kind: KindId, meta: &ObjectMeta) -> bool {
+        let Some(uid) = &meta.uid else { return false };
+        self.remember_deleted(uid);
+        let Some(key) = self.get(uid).map(object_key) else { return false };
+        key.0 == kind && self.remove(&key).is_some()
+    }
+
+    /// Returns the objects that a list at resource version `version` does not contain. Objects that are newer
+    /// than the list are not missing.
+    pub(crate) fn find_missing(
+        &self,
+        kind: KindId,
+        version: u64,
+        listed_names: &HashSet<(String, String)>,
+    ) -> Vec<ObjectKey> {
+        let start_key = (kind, String::new(), String::new());
+        let entries = self.by_key.range(start_key..).take_while(|(key, _)| key.0 == kind);
+        entries
+            .filter(|(key, entry)| {
+                entry.revision <= version && !listed_names.contains(&(key.1.clone(), key.2.clone()))
+            })
+            .map(|(key, _)| key.clone())
+            .collect()
+    }
+
+    /// Removes an object that a list did not contain.
+    pub(crate) fn remove_missing(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
+        let entry = self.remove(key)?;
+        self.remember_deleted(&entry.uid);
+        Some(entry)
+    }
+
+    /// Marks an object as being deleted, once the API has accepted its deletion.
+    pub(crate) fn mark_deleting(&mut self, uid: &str) -> Option<ObjectKey> {
+        let entry = self.get(uid)?;
+        let (key, entry) = (object_key(entry), MetadataEntry { deleting: true, ..entry.clone() });
+        self.insert(key.clone(), entry);
+        self.delete_accepted.insert(uid.to_owned());
+        Some(key)
+    }
+
+    pub(crate) fn get(&self, uid: &str) -> Option<&MetadataEntry> {
+        self.by_uid.get(uid).map(|entry| &*entry.0)
+    }
+
+    pub(crate) fn get_by_name(&self, kind: KindId, namespace: &str, name: &str) -> Option<&MetadataEntry> {
+        self.by_key.get(&(kind, namespace.to_owned(), name.to_owned())).map(Arc::as_ref)
+    }
+
+    /// Returns the objects that have this uid in their owner references.
+    pub(crate) fn dependents(&self, uid: &str) -> impl Iterator<Item = &MetadataEntry> {
+        let pairs = self.dependents.range((Box::from(uid), Box::default())..);
+        pairs.take_while(move |(owner, _)| **owner == *uid).filter_map(|(_, dependent)| self.get(dependent))
+    }
+
+    pub(crate) fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &MetadataEntry> {
+        let last_kind = self.by_key.last_key_value().map(|((kind, ..), _)| kind.0);
+        let kinds = (0..=last_kind.unwrap_or_default()).map(KindId);
+        kinds.flat_map(move |kind| {
+            let entries = self.by_key.range((kind, namespace.to_owned(), String::new())..);
+            let entries = entries.take_while(move |(key, _)| key.0 == kind && key.1 == namespace);
+            entries.map(|(_, entry)| entry.as_ref())
+        })
+    }
+
+    /// Inserts an entry, or replaces that with the same uid.
+    fn insert(&mut self, key: ObjectKey, entry: MetadataEntry) {
+        let entry = Arc::new(entry);
+        self.by_uid.replace(EntryByUid(entry.clone()));
+        self.by_key.insert(key, entry);
+    }
+
+    fn remember_deleted(&mut self, uid: &str) {
+        self.delete_accepted.remove(uid);
+        if self.deleted_uids.insert(uid.to_owned()) {
+            self.deleted_uids_order.push_back(uid.to_owned());
+        }
+        while self.deleted_uids_order.len() > MAX_DELETED_UIDS {
+            if let Some(oldest) = self.deleted_uids_order.pop_front() {
+                self.deleted_uids.remove(&oldest);
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &ObjectKey) -> Option<Arc<MetadataEntry>> {
+        let entry = self.by_key.remove(key)?;
+        self.by_uid.remove(entry.uid.as_str());
+        for owner in &entry.owners {
+            self.dependents.remove(&dependent_pair(owner, &entry));
+        }
+        Some(entry)
+    }
+}
+
+fn object_key(entry: &MetadataEntry) -> ObjectKey {
+    (entry.kind, entry.namespace.clone(), entry.name.clone())
+}
+
+fn dependent_pair(owner: &OwnerReference, dependent: &MetadataEntry) -> (Box<str>, Box<str>) {
+    (owner.uid.as_str().into(), dependent.uid.as_str().into())
+}
+
+fn metadata_entry(kind: KindId, meta: &ObjectMeta) -> Option<MetadataEntry> {
+    let resource_version = meta.resource_version.clone()?;
+    Some(MetadataEntry {
+        kind,
+        namespace: meta.namespace.clone().unwrap_or_default(),
+        name: meta.name.clone()?,
+        uid: meta.uid.clone()?,
+        revision: parse_resource_version(&resource_version),
+        resource_version,
+        owners: meta.owner_references.clone().unwrap_or_default(),
+        finalizers: meta.finalizers.clone().unwrap_or_default(),
+        deleting: meta.deletion_timestamp.is_some(),
+    })
+}
+
+/// Parses a resource version. One that is not a number counts as older than all others.
+pub(crate) fn parse_resource_version(resource_version: &str) -> u64 {
+    resource_version.parse().unwrap_or(0)
+}

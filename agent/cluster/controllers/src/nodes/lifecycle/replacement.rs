@@ -1,0 +1,127 @@
+//! Decides whether the eviction of a pod from a failed node leads to a replacement on another node.
+
+use std::cell::OnceCell;
+
+use k8s_openapi::api::{
+    batch::v1::Job,
+    core::v1::{Node, PersistentVolume, Pod, PodTemplateSpec},
+};
+use resources::rules::storage::{bound_volume_name, selected_node};
+use scheduler::SpareCapacity;
+
+use super::{node_name, silent_since};
+use crate::cache::cluster_state::ClusterState;
+use crate::framework::reconcile::ReconcileContext;
+use crate::{pod, selector};
+
+/// Finds nodes for the pods of one failed node.
+pub(super) struct ReplacementFinder<'a> {
+    failed_node: &'a str,
+    cx: &'a ReconcileContext<'a>,
+    /// Computed on first use, because it reads all pods.
+    capacity: OnceCell<SpareCapacity>,
+}
+
+impl<'a> ReplacementFinder<'a> {
+    pub(super) fn new(failed_node: &'a str, cx: &'a ReconcileContext<'a>) -> Self {
+        Self { failed_node, cx, capacity: OnceCell::new() }
+    }
+
+    /// Whether a controller would replace the pod, and another node could run the replacement now.
+    pub(super) fn can_replace(&self, p: &Pod) -> bool {
+        let cluster = self.cx.cluster;
+        if !is_replaced_by_controller(p, cluster) {
+            return false;
+        }
+        let is_candidate = |node: &&Node| {
+            node_name(node) != self.failed_node
+                && api_client::node::is_node_ready(node)
+                && silent_since(node, self.cx).is_none()
+                && can_reach_volumes(p, node, cluster)
+        };
+        let candidates: Vec<&str> = cluster.nodes.all().filter(is_candidate).map(node_name).collect();
+        !candidates.is_empty() && self.capacity().fits_on_any(p, &candidates)
+    }
+
+    fn capacity(&self) -> &SpareCapacity {
+        self.capacity.get_or_init(|| {
+            let cluster = self.cx.cluster;
+            let other_pods =
+                cluster.pods.all_shared().filter(|p| pod::assigned_node(p) != Some(self.failed_node));
+            SpareCapacity::new(cluster.nodes.all(), other_pods, cluster.namespaces.all())
+        })
+    }
+}
+
+/// Whether the pod's controller creates another pod that the scheduler may place. Controllers of unknown kinds are
+/// assumed to do that.
+fn is_replaced_by_controller(p: &Pod, cluster: &ClusterState) -> bool {
+    let Some(owner) = pod::controller_of(&p.metadata) else { return false };
+    let (namespace, name) = (p.metadata.namespace.as_deref().unwrap_or_default(), owner.name.as_str());
+    let template: Option<&PodTemplateSpec> = match (owner.api_version.as_str(), owner.kind.as_str()) {
+        ("apps/v1", "ReplicaSet") => {
+            cluster.replica_sets.get(namespace, name).and_then(|set| set.spec.as_ref()?.template.as_ref())
+        }
+        ("v1", "ReplicationController") => cluster
+            .replication_controllers
+            .get(namespace, name)
+            .and_then(|rc| rc.spec.as_ref()?.template.as_ref()),
+        ("apps/v1", "StatefulSet") => {
+            cluster.stateful_sets.get(namespace, name).and_then(|set| Some(&set.spec.as_ref()?.template))
+        }
+        ("batch/v1", "Job") => {
+            let job = cluster.jobs.get(namespace, name).filter(|job| has_retries_left(job));
+            job.and_then(|job| Some(&job.spec.as_ref()?.template))
+        }
+        ("apps/v1", "DaemonSet") => None,
+        _ => return true,
+    };
+    template
+        .and_then(|template| template.spec.as_ref())
+        .is_some_and(|spec| spec.node_name.as_deref().is_none_or(str::is_empty))
+}
+
+/// An evicted pod counts as a failure of its Job, unless the Job's failure policy ignores disruptions.
+fn has_retries_left(job: &Job) -> bool {
+    let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
+    let ignoring_rules =
+        policy.iter().flat_map(|policy| &policy.rules).filter(|rule| rule.action == "Ignore");
+    let mut ignored_conditions = ignoring_rules.flat_map(|rule| rule.on_pod_conditions.iter().flatten());
+    if ignored_conditions.any(|condition| condition.type_ == "DisruptionTarget") {
+        return true;
+    }
+    let failures = job.status.as_ref().and_then(|status| status.failed).unwrap_or(0);
+    job.spec.as_ref().and_then(|spec| spec.backoff_limit).is_none_or(|limit| failures < limit)
+}
+
+/// Whether a replacement finds the data of all claims on this node. It gets new claims for ephemeral volumes.
+fn can_reach_volumes(p: &Pod, node: &Node, cluster: &ClusterState) -> bool {
+    let namespace = p.metadata.namespace.as_deref().unwrap_or_default();
+    let volumes = p.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let mut sources =
+        volumes.filter(|v| v.ephemeral.is_none()).filter_map(|v| v.persistent_volume_claim.as_ref());
+    sources.all(|source| {
+        let Some(claim) = cluster.persistent_volume_claims.get(namespace, &source.claim_name) else {
+            return false;
+        };
+        match bound_volume_name(claim) {
+            Some(name) => {
+                cluster.persistent_volumes.get("", name).is_some_and(|v| is_volume_on_node(v, node))
+            }
+            None => selected_node(claim).is_none_or(|selected| selected == node_name(node)),
+        }
+    })
+}
+
+fn is_volume_on_node(volume: &PersistentVolume, node: &Node) -> bool {
+    let Some(spec) = &volume.spec else { return false };
+    match spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) {
+        Some(required) => selector::node_selector_matches(
+            required,
+            node_name(node),
+            &node.metadata.labels.clone().unwrap_or_default(),
+        ),
+        // A directory of the same name on another node does not have the data.
+        None => spec.host_path.is_none() && spec.local.is_none(),
+    }
+}

@@ -1,0 +1,4 @@
+//! The controllers of persistent volumes and their claims.
+
+pub(crate) mod ephemeral_volumes;
+pub(crate) mod volumes;

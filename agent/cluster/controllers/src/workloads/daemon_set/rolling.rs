@@ -1,0 +1,83 @@
+//! Rolling updates of daemon sets: decides how many pods may be replaced now.
+
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{COMPONENT, DaemonNode, DaemonPlacement, DaemonSetView, manage};
+use crate::framework::reconcile::ReconcileContext;
+use crate::framework::write::ApiWrite;
+use crate::workloads::shared::ownership;
+
+/// Returns the updated and the old pod of a node, or `None` if there is more than one updated or more than
+/// one old pod.
+fn updated_and_old_pod<'a>(
+    view: &DaemonSetView<'_>,
+    daemon_node: &DaemonNode<'a>,
+) -> Option<(Option<&'a Pod>, Option<&'a Pod>)> {
+    let undeleted_pods = daemon_node.pods.iter().copied().filter(|p| p.metadata.deletion_timestamp.is_none());
+    let (new_pods, old_pods): (Vec<_>, Vec<_>) = undeleted_pods.partition(|p| view.is_updated(p));
+    (new_pods.len() <= 1 && old_pods.len() <= 1)
+        .then(|| (new_pods.first().copied(), old_pods.first().copied()))
+}
+
+/// Returns the writes of the next step of a rolling update.
+pub(super) fn next_update_writes(view: &DaemonSetView<'_>, cx: &mut ReconcileContext<'_>) -> Vec<ApiWrite> {
+    let (max_surge, max_unavailable) = view.surge_and_unavailable();
+    if max_surge > 0 {
+        replace_with_surge(view, max_surge, cx)
+    } else {
+        replace_without_surge(view, max_unavailable, cx)
+    }
+}
+
+/// Deletes old pods, so that new ones can replace them. At most `max_unavailable` pods are unavailable, but
+/// old pods that are unavailable anyway are deleted at once.
+fn replace_without_surge(
+    view: &DaemonSetView<'_>,
+    max_unavailable: usize,
+    cx: &ReconcileContext<'_>,
+) -> Vec<ApiWrite> {
+    let (mut unavailable_count, mut unavailable_old, mut candidates) = (0_usize, Vec::new(), Vec::new());
+    for daemon_node in view.nodes.values().filter(|node| node.placement == DaemonPlacement::MustRun) {
+        match updated_and_old_pod(view, daemon_node) {
+            Some((Some(new), None)) => unavailable_count += usize::from(!view.is_available(new, cx)),
+            Some((None, Some(old))) if view.is_available(old, cx) => candidates.push(old),
+            Some((None, Some(old))) => {
+                // The old pod counts as unavailable until its replacement is available.
+                unavailable_count += 1;
+                unavailable_old.push(old);
+            }
+            _ => unavailable_count += 1,
+        }
+    }
+    candidates.truncate(max_unavailable.saturating_sub(unavailable_count));
+    unavailable_old.extend(candidates);
+    unavailable_old.into_iter().map(|p| ownership::delete_pod(COMPONENT, view.set, p)).collect()
+}
+
+/// Creates new pods next to old ones, at most `max_surge` at a time. Where the old pod is unavailable, the
+/// new one is created at once.
+fn replace_with_surge(
+    view: &DaemonSetView<'_>,
+    max_surge: usize,
+    cx: &mut ReconcileContext<'_>,
+) -> Vec<ApiWrite> {
+    let (mut surge_count, mut nodes_to_update, mut candidates, mut replaced_pods) =
+        (0_usize, Vec::new(), Vec::new(), Vec::new());
+    for (node, daemon_node) in
+        view.nodes.iter().filter(|(_, daemon_node)| daemon_node.placement == DaemonPlacement::MustRun)
+    {
+        match updated_and_old_pod(view, daemon_node) {
+            Some((_, None)) => {}
+            Some((None, Some(old))) if view.is_available(old, cx) => candidates.push(*node),
+            Some((None, Some(_))) => nodes_to_update.push(*node),
+            Some((Some(new), Some(old))) if view.is_available(new, cx) => replaced_pods.push(old),
+            Some((Some(_), Some(_))) | None => surge_count += 1,
+        }
+    }
+    candidates.truncate(max_surge.saturating_sub(surge_count));
+    nodes_to_update.extend(candidates);
+    let mut writes: Vec<ApiWrite> =
+        replaced_pods.into_iter().map(|p| ownership::delete_pod(COMPONENT, view.set, p)).collect();
+    writes.extend(nodes_to_update.into_iter().map(|node| manage::create_daemon_pod(view, node, cx)));
+    writes
+}

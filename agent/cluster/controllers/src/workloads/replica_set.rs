@@ -1,0 +1,349 @@
+//! The controller of ReplicaSets and ReplicationControllers, which work in the same way.
+
+use std::{cmp::Ordering, collections::HashMap, time::Duration};
+
+use k8s_openapi::{
+    api::{
+        apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus},
+        core::v1::{
+            Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
+            ReplicationControllerStatus,
+        },
+    },
+    apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference},
+};
+
+use crate::cache::kind::TypedKind;
+use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch};
+use crate::framework::reconcile::ReconcileContext;
+use crate::framework::write::{ApiWrite, ReconcileOutcome};
+use crate::workloads::shared::generated_names::random_name;
+use crate::workloads::shared::ownership::{
+    self, BURST_REPLICAS, count_to_i32, duration_from_seconds, is_namespace_terminating, omit_zero,
+    owner_reference,
+};
+use crate::{pod, selector};
+
+/// The specification that ReplicaSets and ReplicationControllers have in common.
+struct ReplicaControllerSpec<'a> {
+    component: &'static str,
+    meta: &'a ObjectMeta,
+    owner: OwnerReference,
+    selector: LabelSelector,
+    template: Option<&'a PodTemplateSpec>,
+    desired_replicas: usize,
+    min_ready: Duration,
+}
+
+/// The counts that the statuses of both kinds have in common.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct ReplicaCounts {
+    replicas: i32,
+    fully_labeled: i32,
+    ready: i32,
+    available: i32,
+    terminating: i32,
+}
+
+pub(crate) static REPLICA_SET_CONTROLLER: Controller = Controller {
+    name: "replicaset-controller",
+    reconcile: reconcile_replica_set,
+    kind: Some(ReplicaSet::KIND),
+    owns: &[Pod::KIND],
+    watches: &[&Watch(adopting_replica_sets)],
+};
+
+pub(crate) static REPLICATION_CONTROLLER_CONTROLLER: Controller = Controller {
+    name: "replicationcontroller-controller",
+    reconcile: reconcile_replication_controller,
+    kind: Some(ReplicationController::KIND),
+    owns: &[Pod::KIND],
+    watches: &[&Watch(adopting_replication_controllers)],
+};
+
+fn adopting_replica_sets(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
+    ownership::find_adopters(change, &change.cluster.replica_sets, |set, labels| {
+        selector::non_empty_selector_matches(set.spec.as_ref().map(|spec| &spec.selector), labels)
+    })
+}
+
+fn adopting_replication_controllers(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
+    ownership::find_adopters(change, &change.cluster.replication_controllers, |rc, labels| {
+        selector::contains_labels(rc.spec.as_ref().and_then(|s| s.selector.as_ref()), labels)
+    })
+}
+
+fn reconcile_replica_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
+    let Some(set) = cx.cluster.replica_sets.get(namespace, name) else { return ReconcileOutcome::default() };
+    let Some(spec) = &set.spec else { return ReconcileOutcome::default() };
+    let view = ReplicaControllerSpec {
+        component: "replicaset-controller",
+        meta: &set.metadata,
+        owner: owner_reference(set),
+        selector: spec.selector.clone(),
+        template: spec.template.as_ref(),
+        desired_replicas: usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or(0),
+        min_ready: duration_from_seconds(spec.min_ready_seconds),
+    };
+    let (mut outcome, counts) = manage_replicas(&view, set, cx);
+    if let Some(counts) = counts {
+        let old_status = set.status.clone().unwrap_or_default();
+        let failure = cx.last_failure.map(|f| ReplicaSetCondition {
+            type_: "ReplicaFailure".to_owned(),
+            status: "True".to_owned(),
+            reason: Some(f.reason.clone()),
+            message: Some(f.message.clone()),
+            last_transition_time: Some(cx.api_timestamp()),
+        });
+        let status = ReplicaSetStatus {
+            replicas: counts.replicas,
+            fully_labeled_replicas: omit_zero(counts.fully_labeled),
+            ready_replicas: omit_zero(counts.ready),
+            available_replicas: omit_zero(counts.available),
+            terminating_replicas: omit_zero(counts.terminating),
+            observed_generation: set.metadata.generation,
+            conditions: with_replica_failure(
+                old_status.conditions.as_deref(),
+                failure,
+                |c| &c.type_,
+                |a, b| a.reason == b.reason,
+            ),
+        };
+        if set.status.as_ref() != Some(&status) {
+            outcome
+                .writes
+                .insert(0, ApiWrite::update_status(ReplicaSet { status: Some(status), ..set.clone() }));
+        }
+    }
+    outcome
+}
+
+fn reconcile_replication_controller(
+    namespace: &str,
+    name: &str,
+    cx: &mut ReconcileContext<'_>,
+) -> ReconcileOutcome {
+    let Some(rc) = cx.cluster.replication_controllers.get(namespace, name) else {
+        return ReconcileOutcome::default();
+    };
+    let Some(spec) = &rc.spec else { return ReconcileOutcome::default() };
+    let labels = spec.template.as_ref().and_then(|t| t.metadata.as_ref()?.labels.clone());
+    let view = ReplicaControllerSpec {
+        component: "replication-controller",
+        meta: &rc.metadata,
+        owner: owner_reference(rc),
+        selector: LabelSelector {
+            match_labels: spec.selector.clone().filter(|s| !s.is_empty()).or(labels),
+            match_expressions: None,
+        },
+        template: spec.template.as_ref(),
+        desired_replicas: usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or(0),
+        min_ready: duration_from_seconds(spec.min_ready_seconds),
+    };
+    let (mut outcome, counts) = manage_replicas(&view, rc, cx);
+    if let Some(counts) = counts {
+        let old_status = rc.status.clone().unwrap_or_default();
+        let failure = cx.last_failure.map(|f| ReplicationControllerCondition {
+            type_: "ReplicaFailure".to_owned(),
+            status: "True".to_owned(),
+            reason: Some(f.reason.clone()),
+            message: Some(f.message.clone()),
+            last_transition_time: Some(cx.api_timestamp()),
+        });
+        let status = ReplicationControllerStatus {
+            replicas: counts.replicas,
+            fully_labeled_replicas: omit_zero(counts.fully_labeled),
+            ready_replicas: omit_zero(counts.ready),
+            available_replicas: omit_zero(counts.available),
+            observed_generation: rc.metadata.generation,
+            conditions: with_replica_failure(
+                old_status.conditions.as_deref(),
+                failure,
+                |c| &c.type_,
+                |a, b| a.reason == b.reason,
+            ),
+        };
+        if rc.status.as_ref() != Some(&status) {
+            outcome.writes.insert(
+                0,
+                ApiWrite::update_status(ReplicationController { status: Some(status), ..rc.clone() }),
+            );
+        }
+    }
+    outcome
+}
+
+/// Creates or deletes pods to reach the desired number. Returns the counts if the status can be written: once
+/// the number is right, or after a failure.
+fn manage_replicas<K: TypedKind>(
+    view: &ReplicaControllerSpec<'_>,
+    object: &K,
+    cx: &mut ReconcileContext<'_>,
+) -> (ReconcileOutcome, Option<ReplicaCounts>) {
+    let namespace = view.meta.namespace.as_deref().unwrap_or_default();
+    let is_deleting = view.meta.deletion_timestamp.is_some();
+    if !is_deleting {
+        let pods = cx.cluster.pods.in_namespace(namespace);
+        let claims = ownership::claim_objects(pods, &view.selector, &view.owner, pod::is_pod_active);
+        if !claims.is_empty() {
+            return (ReconcileOutcome::new(claims), None);
+        }
+    }
+    let owned_pods: Vec<&Pod> = cx
+        .cluster
+        .pods
+        .in_namespace(namespace)
+        .filter(|p| ownership::is_controlled_by(&p.metadata, &view.owner.uid))
+        .collect();
+    let active_pods: Vec<&Pod> = owned_pods.iter().copied().filter(|p| pod::is_pod_active(p)).collect();
+    let mut outcome = ReconcileOutcome::default();
+    let counts = count_replicas(view, &owned_pods, &active_pods, cx, &mut outcome);
+    if is_deleting || is_namespace_terminating(cx.cluster, namespace) {
+        return (outcome, Some(counts));
+    }
+    let backoff = ownership::rejection_backoff(cx, view.meta.uid.as_deref());
+    if active_pods.len() < view.desired_replicas && !backoff.is_zero() {
+        outcome.requeue_within(backoff);
+    } else if active_pods.len() < view.desired_replicas {
+        let missing_count = (view.desired_replicas - active_pods.len()).min(BURST_REPLICAS);
+        outcome.writes = (0..missing_count).filter_map(|_| create_replica(view, object, cx)).collect();
+    } else if active_pods.len() > view.desired_replicas {
+        let surplus_count = (active_pods.len() - view.desired_replicas).min(BURST_REPLICAS);
+        outcome.writes = select_pods_to_delete(active_pods, surplus_count, cx)
+            .into_iter()
+            .map(|p| delete_replica(view, object, p))
+            .collect();
+    }
+    // After a failure, the status is written before the next attempt. It comes first, as a failed write skips
+    // the rest.
+    let can_write_status = outcome.writes.is_empty() || cx.last_failure.is_some();
+    (outcome, can_write_status.then_some(counts))
+}
+
+fn count_replicas(
+    view: &ReplicaControllerSpec<'_>,
+    owned_pods: &[&Pod],
+    active_pods: &[&Pod],
+    cx: &ReconcileContext<'_>,
+    outcome: &mut ReconcileOutcome,
+) -> ReplicaCounts {
+    let template_labels = view.template.and_then(|t| t.metadata.as_ref()?.labels.as_ref());
+    let mut counts = ReplicaCounts { replicas: count_to_i32(active_pods.len()), ..ReplicaCounts::default() };
+    counts.terminating = count_to_i32(
+        owned_pods
+            .iter()
+            .filter(|p| p.metadata.deletion_timestamp.is_some() && !pod::is_pod_finished(p))
+            .count(),
+    );
+    for p in active_pods {
+        if template_labels.is_none() || selector::contains_labels(template_labels, p.metadata.labels.as_ref())
+        {
+            counts.fully_labeled += 1;
+        }
+        if !pod::is_pod_ready(p) {
+            continue;
+        }
+        counts.ready += 1;
+        match ownership::time_until_available(p, view.min_ready, cx) {
+            Duration::ZERO => counts.available += 1,
+            wait => outcome.requeue_within(wait),
+        }
+    }
+    counts
+}
+
+fn create_replica<K: TypedKind>(
+    view: &ReplicaControllerSpec<'_>,
+    object: &K,
+    cx: &mut ReconcileContext<'_>,
+) -> Option<ApiWrite> {
+    let name_prefix = format!("{}-", view.meta.name.as_deref()?);
+    let mut pod = ownership::pod_from_template(object, view.template?, random_name(&name_prefix, cx.rng));
+    pod.metadata.generate_name = Some(name_prefix);
+    Some(ownership::create_pod(view.component, object, pod))
+}
+
+fn delete_replica<K: TypedKind>(view: &ReplicaControllerSpec<'_>, object: &K, p: &Pod) -> ApiWrite {
+    ownership::delete_pod(view.component, object, p)
+}
+
+/// Selects the pods to delete in a scale-down, in upstream's order: first those that are not bound, not ready
+/// or new.
+pub(crate) fn select_pods_to_delete<'a>(
+    mut active_pods: Vec<&'a Pod>,
+    surplus_count: usize,
+    cx: &ReconcileContext<'_>,
+) -> Vec<&'a Pod> {
+    let mut pods_per_node: HashMap<&str, usize> = HashMap::new();
+    for p in &active_pods {
+        if let Some(node) = pod::assigned_node(p) {
+            *pods_per_node.entry(node).or_default() += 1;
+        }
+    }
+    let pods_on_same_node =
+        |p: &Pod| pod::assigned_node(p).and_then(|node| pods_per_node.get(node)).copied().unwrap_or(0);
+    active_pods
+        .sort_by(|a, b| compare_deletion_priority(a, b, pods_on_same_node(a), pods_on_same_node(b), cx));
+    active_pods.truncate(surplus_count);
+    active_pods
+}
+
+fn compare_deletion_priority(
+    a: &Pod,
+    b: &Pod,
+    same_node_a: usize,
+    same_node_b: usize,
+    cx: &ReconcileContext<'_>,
+) -> Ordering {
+    let phase = |p: &Pod| match pod::pod_phase(p) {
+        "Pending" => 0,
+        "Unknown" => 1,
+        _ => 2,
+    };
+    let ready_since =
+        |p: &Pod| p.metadata.uid.as_ref().and_then(|uid| cx.cluster.ready_since.get(uid)).copied();
+    pod::assigned_node(a)
+        .is_some()
+        .cmp(&pod::assigned_node(b).is_some())
+        .then_with(|| phase(a).cmp(&phase(b)))
+        .then_with(|| pod::is_pod_ready(a).cmp(&pod::is_pod_ready(b)))
+        .then_with(|| pod_deletion_cost(a).cmp(&pod_deletion_cost(b)))
+        .then_with(|| same_node_b.cmp(&same_node_a))
+        .then_with(|| ready_since(b).cmp(&ready_since(a)))
+        .then_with(|| pod::container_restarts(b).cmp(&pod::container_restarts(a)))
+        .then_with(|| b.metadata.creation_timestamp.cmp(&a.metadata.creation_timestamp))
+        .then_with(|| a.metadata.name.cmp(&b.metadata.name))
+}
+
+fn pod_deletion_cost(p: &Pod) -> i32 {
+    let annotations = p.metadata.annotations.as_ref();
+    annotations
+        .and_then(|map| map.get("controller.kubernetes.io/pod-deletion-cost")?.parse().ok())
+        .unwrap_or(0)
+}
+
+/// Returns the conditions with ReplicaFailure set to `new_condition`, or removed. The old condition stays if
+/// its reason is the same, as the message contains a different pod name after each attempt.
+fn with_replica_failure<C: Clone>(
+    old_conditions: Option<&[C]>,
+    new_condition: Option<C>,
+    condition_type: impl Fn(&C) -> &String,
+    has_same_reason: impl Fn(&C, &C) -> bool,
+) -> Option<Vec<C>> {
+    let mut conditions: Vec<C> = old_conditions
+        .unwrap_or_default()
+        .iter()
+        .filter(|c| condition_type(c) != "ReplicaFailure")
+        .cloned()
+        .collect();
+    if let Some(new_condition) = new_condition {
+        let old_condition = old_conditions.unwrap_or_default().iter().find(|c| {
+            condition_type(c) == condition_type(&new_condition) && has_same_reason(c, &new_condition)
+        });
+        conditions.push(old_condition.cloned().unwrap_or(new_condition));
+    }
+    Some(conditions).filter(|list| !list.is_empty())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,107 @@
+//! The resources and host ports that a pod requests.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::{
+    api::core::v1::{Container, Pod, PodSpec},
+    apimachinery::pkg::api::resource::Quantity,
+};
+
+use crate::rules::quantity::quantity_to_milli;
+
+/// Amounts by resource name, in thousandths of the resource's unit.
+pub(crate) type MilliResources = BTreeMap<String, i128>;
+
+/// A port that a pod occupies on its node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HostPort {
+    pub(crate) ip: String,
+    pub(crate) protocol: String,
+    pub(crate) port: i32,
+}
+
+impl HostPort {
+    /// Whether these ports of two pods exclude each other on one node.
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+        let is_wildcard = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
+        self.port == other.port
+            && self.protocol == other.protocol
+            && (is_wildcard(&self.ip) || is_wildcard(&other.ip) || self.ip == other.ip)
+    }
+}
+
+pub(crate) fn to_milli_resources(list: Option<&BTreeMap<String, Quantity>>) -> MilliResources {
+    list.into_iter().flatten().map(|(name, quantity)| (name.clone(), quantity_to_milli(quantity))).collect()
+}
+
+/// Returns the resources that a pod needs on its node. This is the sum for its containers and sidecars, or
+/// what its init containers need if that is more.
+pub(crate) fn total_requests(pod: &Pod) -> MilliResources {
+    let Some(spec) = &pod.spec else { return MilliResources::new() };
+    let mut total = MilliResources::new();
+    for container in &spec.containers {
+        add_resources(&mut total, &container_requests(container));
+    }
+    let mut sidecars = MilliResources::new();
+    let mut init_requests = MilliResources::new();
+    for container in spec.init_containers.iter().flatten() {
+        let requests = container_requests(container);
+        if container.restart_policy.as_deref() == Some("Always") {
+            add_resources(&mut sidecars, &requests);
+            raise_to_at_least(&mut init_requests, &sidecars);
+        } else {
+            let mut step = sidecars.clone();
+            add_resources(&mut step, &requests);
+            raise_to_at_least(&mut init_requests, &step);
+        }
+    }
+    add_resources(&mut total, &sidecars);
+    raise_to_at_least(&mut total, &init_requests);
+    apply_pod_level_requests(&mut total, spec);
+    add_resources(&mut total, &to_milli_resources(spec.overhead.as_ref()));
+    total
+}
+
+/// Requests for the whole pod replace the sum of its containers' requests.
+fn apply_pod_level_requests(total: &mut MilliResources, spec: &PodSpec) {
+    let pod_level = spec.resources.as_ref().map(|r| to_milli_resources(r.requests.as_ref()));
+    total.extend(pod_level.into_iter().flatten());
+}
+
+fn container_requests(container: &Container) -> MilliResources {
+    let Some(resources) = &container.resources else { return MilliResources::new() };
+    let mut requests = to_milli_resources(resources.limits.as_ref());
+    requests.extend(to_milli_resources(resources.requests.as_ref()));
+    requests
+}
+
+pub(crate) fn add_resources(total: &mut MilliResources, added_resources: &MilliResources) {
+    for (name, amount) in added_resources {
+        let sum = total.entry(name.clone()).or_default();
+        *sum = sum.saturating_add(*amount);
+    }
+}
+
+fn raise_to_at_least(total: &mut MilliResources, minimum: &MilliResources) {
+    for (name, amount) in minimum {
+        let total_amount = total.entry(name.clone()).or_default();
+        *total_amount = (*total_amount).max(*amount);
+    }
+}
+
+/// Returns the host ports of a pod. In the host network, these are all ports of its containers.
+pub(crate) fn pod_host_ports(pod: &Pod) -> Vec<HostPort> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let host_network = spec.host_network == Some(true);
+    let ports = spec.containers.iter().flat_map(|c| c.ports.iter().flatten());
+    ports
+        .filter_map(|p| {
+            let default_port = host_network.then_some(p.container_port);
+            Some(HostPort {
+                port: p.host_port.filter(|port| *port > 0).or(default_port)?,
+                protocol: p.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
+                ip: p.host_ip.clone().unwrap_or_default(),
+            })
+        })
+        .collect()
+}

@@ -1,0 +1,73 @@
+//! Opens sockets to endpoints. If possible, they have the client's address, so that the endpoint sees the real
+//! client.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::errno::Errno;
+use nix::libc;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+
+use crate::protocol::settings::ForwarderSettings;
+
+/// Whether connections can reuse the local ports of closed ones after a second instead of a minute. The kernel recognizes
+/// late packets by their timestamps. 0: no, 1: yes, 2 (the default): only on the loopback interface.
+const PORT_REUSE_SETTING: &str = "/proc/sys/net/ipv4/tcp_tw_reuse";
+
+/// Enables the reuse of local ports, unless the user has disabled it. Otherwise, 28,000 short connections within a minute
+/// from one address to one endpoint would use up all ports.
+pub(crate) fn enable_port_reuse() {
+    let is_default = fs::read_to_string(PORT_REUSE_SETTING).is_ok_and(|value| value.trim() == "2");
+    if is_default && let Err(error) = fs::write(PORT_REUSE_SETTING, "1") {
+        tracing::debug!(%error, "cannot enable the reuse of local ports");
+    }
+}
+
+/// Opens a socket for connections from a client to an endpoint. It is not connected yet.
+pub(crate) fn open_endpoint_socket(
+    client: IpAddr,
+    endpoint: SocketAddr,
+    kind: SocketType,
+    settings: &ForwarderSettings,
+) -> io::Result<OwnedFd> {
+    let family = if endpoint.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    if let Some(source) = settings.preserved_client_address(client, endpoint.ip()) {
+        bind_to_client_address(&socket, source, settings.client_address_mark)?;
+    } else if let Some(mark) = settings.pod_mark(client, endpoint.ip()) {
+        set_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
+    }
+    Ok(socket)
+}
+
+/// Binds a socket to the address of another machine. Replies to that address must be routed back to this node.
+fn bind_to_client_address(socket: &OwnedFd, client: IpAddr, mark: u32) -> io::Result<()> {
+    match client {
+        IpAddr::V4(_) => set_option(socket, libc::SOL_IP, libc::IP_TRANSPARENT, 1)?,
+        IpAddr::V6(_) => set_option(socket, libc::SOL_IPV6, libc::IPV6_TRANSPARENT, 1)?,
+    }
+    // The kernel chooses the port later, when it knows the endpoint. One port can then serve many endpoints.
+    set_option(socket, libc::SOL_IP, libc::IP_BIND_ADDRESS_NO_PORT, 1)?;
+    if mark != 0 {
+        set_option(socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
+    }
+    Ok(rustix::net::bind(socket, &SocketAddr::new(client, 0))?)
+}
+
+#[allow(unsafe_code)]
+fn set_option(socket: &OwnedFd, level: libc::c_int, option: libc::c_int, value: u32) -> io::Result<()> {
+    // SAFETY: the kernel reads an integer of that size, which outlives the call.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            (&raw const value).cast(),
+            size_of_val(&value) as libc::socklen_t,
+        )
+    };
+    Errno::result(result)?;
+    Ok(())
+}

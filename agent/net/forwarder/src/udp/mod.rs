@@ -1,0 +1,4 @@
+//! Forwards UDP datagrams.
+
+pub(crate) mod activity;
+pub(crate) mod flows;

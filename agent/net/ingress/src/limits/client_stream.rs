@@ -1,0 +1,83 @@
+//! The socket of a client. Received data is charged to the client, and writes fail when it reads nothing for too long.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use tcp_connections::MonitoredStream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
+
+use crate::limits::connection_usage::ConnectionUsage;
+
+/// It keeps the charge of the connection, also after an upgrade to WebSocket.
+pub(crate) struct ClientStream {
+    stream: MonitoredStream,
+    usage: Arc<ConnectionUsage>,
+    /// Exists while the kernel accepts no more data.
+    stall_timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl ClientStream {
+    pub fn new(stream: MonitoredStream, usage: Arc<ConnectionUsage>) -> Self {
+        Self { stream, usage, stall_timer: None }
+    }
+
+    fn fail_if_stalled(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if write.is_ready() {
+            self.stall_timer = None;
+            return write;
+        }
+        let limit = self.usage.budget.limits.stall_timeout;
+        ready!(self.stall_timer.get_or_insert_with(|| Box::pin(sleep(limit))).as_mut().poll(cx));
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client read nothing for too long")))
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.usage.poll_read_allowed(cx));
+        let remaining_before = buf.remaining();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        self.usage.record_input(remaining_before - buf.remaining());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let write = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.fail_if_stalled(cx, write)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let write = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.fail_if_stalled(cx, write)
+    }
+
+    /// Otherwise hyper copies responses into a buffer of its own, which is not charged and never shrinks.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

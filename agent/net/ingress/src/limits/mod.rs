@@ -1,0 +1,9 @@
+//! Bounds the memory and the time that clients can use.
+
+pub(crate) mod client_body;
+pub(crate) mod client_stream;
+pub(crate) mod connection_usage;
+pub(crate) mod memory_budget;
+pub(crate) mod message_limits;
+pub(crate) mod paced_body;
+pub(crate) mod transfer;

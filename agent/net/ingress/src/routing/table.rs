@@ -1,0 +1,215 @@
+//! The routes of all ports, and which of them a request takes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use http::StatusCode;
+use jiff::Timestamp;
+use rustls::client::verify_server_name;
+use rustls::pki_types::ServerName;
+use rustls::server::ParsedCertificate;
+use rustls::sign::CertifiedKey;
+
+use crate::routing::backend_protocol::BackendProtocol;
+use crate::routing::host_map::{HostMap, is_below};
+use crate::routing::namespaced_name::NamespacedName;
+use crate::routing::request_matcher::{
+    MatchPrecedence, PathMatcher, RequestFacts, RequestMatcher, literal_prefix,
+};
+use crate::routing::route_policy::RoutePolicy;
+use crate::routing::url_path::{PathRewrite, UrlRedirect, normalize_rule_path};
+
+/// The routes by port.
+#[derive(Debug, Default)]
+pub(crate) struct RoutingTable {
+    pub ports: BTreeMap<u16, PortRoutes>,
+}
+
+/// The routes and certificates of one port.
+#[derive(Debug, Default)]
+pub(crate) struct PortRoutes {
+    pub uses_tls: bool,
+    routes: HostMap<Vec<Arc<Route>>>,
+    certificates: HostMap<Vec<Arc<CertifiedKey>>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Route {
+    /// The Ingress or HTTPRoute, for the log.
+    pub owner: String,
+    pub matcher: RequestMatcher,
+    /// Whether `*.example.com` includes `a.b.example.com`. It does in the Gateway API, but not for Ingresses.
+    pub covers_nested_subdomains: bool,
+    /// The hosts and wildcards that belong to more specific listeners of the route's Gateway.
+    pub excluded_hosts: Vec<String>,
+    /// Whether ingress-nginx would treat all paths of the host as expressions because of this route.
+    pub enables_regex: bool,
+    /// Set if the route restricts access.
+    pub protection: Option<ProtectedPath>,
+    pub policy: Arc<RoutePolicy>,
+    pub action: RouteAction,
+    pub order: RouteOrder,
+}
+
+/// Keeps requests for a path with access rules away from other routes.
+#[derive(Clone, Debug)]
+pub(crate) struct ProtectedPath {
+    /// An ordinary path as an expression: `/admin` also matches `/ADMIN` and `/admin.php`. Other controllers protect
+    /// these requests if the host has expressions, or if the type of the path is `ImplementationSpecific`.
+    pub regex_matcher: Option<PathMatcher>,
+    pub is_implementation_specific: bool,
+    /// The path and one below it. A route that matches them all would make the access rules useless.
+    pub sample_paths: Vec<String>,
+}
+
+impl ProtectedPath {
+    pub fn new(matcher: &PathMatcher) -> Self {
+        let start = match matcher {
+            PathMatcher::Regex { source, .. } => normalize_rule_path(literal_prefix(source)),
+            PathMatcher::Prefix(path) if path.is_empty() => "/".to_owned(),
+            PathMatcher::Prefix(path) | PathMatcher::Exact(path) => path.clone(),
+        };
+        let below =
+            (!matches!(matcher, PathMatcher::Exact(_))).then(|| format!("{}/-", start.trim_end_matches('/')));
+        let sample_paths = [start].into_iter().chain(below).collect();
+        Self { regex_matcher: None, is_implementation_specific: false, sample_paths }
+    }
+}
+
+/// The kinds of routes of a host, in the order in which they are tried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RouteRank {
+    AcmeChallenge,
+    RefusedHost,
+    SnippetLocation,
+    Rule,
+    /// Default backends get what no other route of the host takes.
+    Fallback,
+}
+
+/// Sorts routes of the same host. If two match the same requests, the older object wins.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RouteOrder {
+    pub rank: RouteRank,
+    pub precedence: Reverse<MatchPrecedence>,
+    pub creation_time: Option<Timestamp>,
+    pub object: NamespacedName,
+    pub index: usize,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum RouteAction {
+    Forward(Vec<WeightedBackend>),
+    Redirect(RedirectTarget),
+    /// The route cannot be served as it is configured. The text is for clients.
+    Fail(StatusCode, &'static str),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct WeightedBackend {
+    pub weight: u32,
+    pub protocol: BackendProtocol,
+    /// See [`CookieAffinity`](crate::routing::route_policy::CookieAffinity).
+    pub service_uid: String,
+    pub endpoints: Vec<SocketAddr>,
+    /// The backend's reference is invalid. Requests that it would get fail.
+    pub is_invalid: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum RedirectTarget {
+    Url(UrlRedirect),
+    /// The URL of the request with other parts.
+    Parts {
+        scheme: Option<String>,
+        hostname: Option<String>,
+        port: Option<u16>,
+        path: Option<PathRewrite>,
+        status: StatusCode,
+    },
+}
+
+impl Route {
+    fn serves_host(&self, host: &str, wildcard_labels: usize) -> bool {
+        (wildcard_labels <= 1 || self.covers_nested_subdomains)
+            && !self.excluded_hosts.iter().any(|excluded| host == excluded || is_below(host, excluded))
+    }
+
+    fn is_match(&self, request: &RequestFacts<'_>, host_has_regex: bool) -> bool {
+        let protection =
+            self.protection.as_ref().filter(|path| host_has_regex || path.is_implementation_specific);
+        let regex_matcher = protection.and_then(|path| path.regex_matcher.as_ref());
+        self.matcher.is_match(request) || regex_matcher.is_some_and(|matcher| matcher.is_match(request.path))
+    }
+
+    /// Whether this route has no access rules and would take all requests of a later one that has some. An example is
+    /// `/app(/|$)(.*)`, which is longer than `/app/admin`.
+    fn hides_protected_route(&self, later: &Route) -> bool {
+        let is_hidden =
+            |path: &ProtectedPath| path.sample_paths.iter().all(|path| self.matcher.path.is_match(path));
+        self.order.rank == RouteRank::Rule
+            && self.protection.is_none()
+            && self.matcher.has_only_path()
+            && later.protection.as_ref().is_some_and(is_hidden)
+    }
+}
+
+impl RoutingTable {
+    /// Whether a host has a certificate on this port.
+    pub fn has_certificate(&self, port: u16, host: &str) -> bool {
+        self.ports.get(&port).is_some_and(|routes| routes.find_certificate(host).is_some())
+    }
+
+    /// Sorts the routes. They can be searched after that.
+    pub fn sort_routes(&mut self) {
+        for routes in self.ports.values_mut().flat_map(|port| port.routes.values_mut()) {
+            routes.sort_by(|a, b| a.order.cmp(&b.order));
+        }
+    }
+}
+
+impl PortRoutes {
+    pub fn new(uses_tls: bool) -> Self {
+        Self { uses_tls, ..Self::default() }
+    }
+
+    pub fn add_route(&mut self, host: &str, route: Arc<Route>) {
+        self.routes.get_or_default(host).push(route);
+    }
+
+    pub fn add_certificate(&mut self, host: &str, certificate: &Arc<CertifiedKey>) {
+        let certificates = self.certificates.get_or_default(host);
+        if !certificates.iter().any(|known| Arc::ptr_eq(known, certificate)) {
+            certificates.push(certificate.clone());
+        }
+    }
+
+    pub fn find_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<&Arc<Route>> {
+        self.routes.matches(host).find_map(|(wildcard_labels, routes)| {
+            let has_regex = routes.iter().any(|route| route.enables_regex);
+            let mut routes = routes.iter().filter(|route| route.serves_host(host, wildcard_labels));
+            let first = routes.find(|route| route.is_match(request, has_regex))?;
+            let hidden =
+                routes.find(|route| first.hides_protected_route(route) && route.is_match(request, has_regex));
+            Some(hidden.unwrap_or(first))
+        })
+    }
+
+    /// Of several certificates for a host, returns the first that has its name, or else the first.
+    pub fn find_certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
+        // The wildcard of a certificate stands for one label.
+        let (_, certificates) =
+            self.certificates.matches(host).find(|(wildcard_labels, _)| *wildcard_labels <= 1)?;
+        match &certificates[..] {
+            [only] => Some(only),
+            all => all.iter().find(|certificate| has_host_name(certificate, host)).or(all.first()),
+        }
+    }
+}
+
+fn has_host_name(certificate: &CertifiedKey, host: &str) -> bool {
+    let (Some(leaf), Ok(name)) = (certificate.cert.first(), ServerName::try_from(host)) else { return false };
+    ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, &name).is_ok())
+}

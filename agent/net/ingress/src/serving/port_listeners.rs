@@ -1,0 +1,316 @@
+//! Accepts connections on the ports of Ingresses and Gateways, and serves HTTP on them.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{Either, ready};
+use http::header::{CONNECTION, HeaderValue};
+use http::{Request, StatusCode, Version};
+use hyper::body::Incoming;
+use hyper::rt::Executor;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use rustls::ServerConfig;
+use rustls::sign::CertifiedKey;
+use tcp_connections::{
+    ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections, limit_unsent_bytes,
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tower::BoxError;
+
+use crate::limits::client_body::ClientBody;
+use crate::limits::client_stream::ClientStream;
+use crate::limits::connection_usage::ConnectionUsage;
+use crate::limits::memory_budget::{ClientLimits, MemoryBudget};
+use crate::limits::message_limits::{
+    HTTP2_UPLOAD_WINDOW, MAX_HEADER_BYTES, MAX_HTTP2_STREAMS, MAX_REQUEST_FIELDS, TLS_SEND_BUFFER_BYTES,
+};
+use crate::limits::paced_body::PacedBody;
+use crate::limits::transfer::Transfer;
+use crate::routing::tls_certificates::tls_server_config;
+use crate::serving::forwarded_headers::{ClientConnection, client_address, is_trusted_proxy};
+use crate::serving::proxy_protocol::read_proxy_header;
+use crate::serving::request_handler::{RequestHandler, too_many_requests};
+
+/// The number of connections that are open at the same time, with those of WebSockets. Further ones wait in the
+/// kernel's queue. The [`MemoryBudget`] allows fewer if they are busy.
+pub(crate) const MAX_CONNECTIONS: usize = 2048;
+/// The same for a client address, which may be that of a router with many devices behind it.
+pub(crate) const MAX_CONNECTIONS_PER_ADDRESS: usize = MAX_CONNECTIONS / 2;
+/// How much data waits in the kernel until a client can receive it. With the default of several megabytes, slow clients
+/// would use the node's memory, and their progress would show too rarely to tell them from stalled ones.
+const MAX_KERNEL_UNSENT_BYTES: u16 = 48 << 10;
+/// How many connections can wait in the kernel's queue.
+const LISTEN_BACKLOG: u32 = 1024;
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a client can take for the header of a request, or wait between two requests.
+const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// When the process ends, clients can send requests on open connections for this long. The responses tell them to
+/// connect again. A connection that is closed at once could have a request on its way.
+const CLOSE_DELAY: Duration = Duration::from_secs(5);
+/// Interval and timeout of HTTP/2 pings, which detect clients that vanished.
+const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// A client whose kernel does not respond for this long is considered gone.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The open ports.
+pub(crate) struct PortListeners {
+    handler: Arc<RequestHandler>,
+    default_certificate: Arc<CertifiedKey>,
+    pub connection_limiter: ConnectionLimiter,
+    pub budget: Arc<MemoryBudget>,
+    ports: BTreeMap<u16, OpenPort>,
+    /// Sockets of the process that this one replaces.
+    inherited_sockets: BTreeMap<u16, OwnedFd>,
+    connections: TaskTracker,
+    /// Cancelled when open connections should end after their current requests.
+    is_ending: CancellationToken,
+}
+
+struct OpenPort {
+    uses_tls: bool,
+    socket: OwnedFd,
+    _accept_task: AbortOnDropHandle<()>,
+}
+
+impl PortListeners {
+    pub fn new(
+        handler: Arc<RequestHandler>,
+        default_certificate: Arc<CertifiedKey>,
+        connection_limiter: ConnectionLimiter,
+    ) -> Self {
+        Self {
+            budget: MemoryBudget::new(ClientLimits::default(), handler.trusted_proxies.clone()),
+            handler,
+            default_certificate,
+            connection_limiter,
+            ports: BTreeMap::new(),
+            inherited_sockets: BTreeMap::new(),
+            connections: TaskTracker::new(),
+            is_ending: CancellationToken::new(),
+        }
+    }
+
+    /// Uses these sockets when their ports are opened.
+    pub fn inherit_sockets(&mut self, sockets: BTreeMap<u16, OwnedFd>) {
+        self.inherited_sockets = sockets;
+    }
+
+    /// Opens and closes ports, so that exactly these are open. The value says whether a port uses TLS. Returns the
+    /// ports that cannot be opened. Connections to closed ports continue.
+    pub fn set_ports(&mut self, ports: &BTreeMap<u16, bool>) -> Vec<(u16, io::Error)> {
+        self.ports.retain(|port, _| ports.contains_key(port));
+        let mut failures = Vec::new();
+        for (port, uses_tls) in ports {
+            if self.ports.get(port).is_none_or(|open_port| open_port.uses_tls != *uses_tls)
+                && let Err(error) = self.open_port(*port, *uses_tls)
+            {
+                failures.push((*port, error));
+            }
+        }
+        self.inherited_sockets.clear();
+        failures
+    }
+
+    fn open_port(&mut self, port: u16, uses_tls: bool) -> io::Result<()> {
+        // A port that changes between HTTP and HTTPS keeps its socket. The former task closes its copy later, and the
+        // kernel refuses another socket until then.
+        let former_socket = self.ports.remove(&port).map(|open_port| open_port.socket);
+        let socket = match former_socket.or_else(|| self.inherited_sockets.remove(&port)) {
+            Some(socket) => socket,
+            None => listen_on_port(port)?.into_std()?.into(),
+        };
+        let listener = TcpListener::from_std(socket.try_clone()?.into())?;
+        let tls = if uses_tls {
+            let config =
+                tls_server_config(port, self.handler.table.clone(), self.default_certificate.clone());
+            Some(config.map_err(io::Error::other)?)
+        } else {
+            None
+        };
+        let server = PortServer {
+            port,
+            tls,
+            handler: self.handler.clone(),
+            budget: self.budget.clone(),
+            is_ending: self.is_ending.clone(),
+        };
+        let connections = self.connections.clone();
+        let serve = move |stream, permit| connections.track_future(server.clone().serve(stream, permit));
+        // Accepting ends with the task, and `is_ending` ends the connections.
+        let never = CancellationToken::new();
+        let limiter = self.connection_limiter.clone();
+        let accept = accept_connections(listener, limiter, never.clone(), never, Some("ingress"), serve);
+        let accept_task = AbortOnDropHandle::new(tokio::spawn(accept));
+        self.ports.insert(port, OpenPort { uses_tls, socket, _accept_task: accept_task });
+        Ok(())
+    }
+
+    /// Returns copies of the listening sockets, for the process that replaces this one.
+    pub fn copy_sockets(&self) -> io::Result<Vec<(u16, OwnedFd)>> {
+        self.ports.iter().map(|(port, open)| Ok((*port, open.socket.try_clone()?))).collect()
+    }
+
+    /// Closes all ports, and waits until the open connections have ended.
+    pub async fn finish(mut self) {
+        self.ports.clear();
+        self.is_ending.cancel();
+        self.connections.close();
+        self.connections.wait().await;
+        self.handler.upgraded_connections.close();
+        self.handler.upgraded_connections.wait().await;
+    }
+}
+
+/// Serves the connections to one port.
+#[derive(Clone)]
+struct PortServer {
+    port: u16,
+    tls: Option<Arc<ServerConfig>>,
+    handler: Arc<RequestHandler>,
+    budget: Arc<MemoryBudget>,
+    is_ending: CancellationToken,
+}
+
+impl PortServer {
+    async fn serve(self, mut stream: TcpStream, permit: ConnectionPermit) -> Result<(), BoxError> {
+        let mut address = stream.peer_addr()?.ip().to_canonical();
+        if is_trusted_proxy(address, &self.handler.trusted_proxies) {
+            let proxied_client = timeout(REQUEST_HEADER_TIMEOUT, read_proxy_header(&mut stream)).await??;
+            address = proxied_client.unwrap_or(address);
+        }
+        let connection = ClientConnection { address, port: self.port, uses_tls: self.tls.is_some() };
+        let usage = ConnectionUsage::open(self.budget.clone(), connection)
+            .ok_or("the client has used up its memory")?;
+        let _end_guard = usage.end.clone().drop_guard();
+        limit_unsent_bytes(&stream, MAX_KERNEL_UNSENT_BYTES)?;
+        let stream =
+            ClientStream::new(MonitoredStream::new(stream, CLIENT_TIMEOUT, Some(permit))?, usage.clone());
+        tokio::select! {
+            result = self.serve_client(stream, usage.clone()) => result,
+            () = usage.watch_for_stalls() => Err("the client has stalled or used up its memory".into()),
+        }
+    }
+
+    /// The futures are boxed, so that a connection only has the memory of its own protocol and phase.
+    async fn serve_client(self, stream: ClientStream, usage: Arc<ConnectionUsage>) -> Result<(), BoxError> {
+        let Some(tls) = self.tls else {
+            return Box::pin(serve_http(stream, usage, self.handler, self.is_ending)).await;
+        };
+        let mut stream =
+            Box::pin(timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))).await??;
+        stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
+        Box::pin(serve_http(Box::new(stream), usage, self.handler, self.is_ending)).await
+    }
+}
+
+/// Starts the task of an HTTP/2 stream so that it can be ended. hyper calls it directly after the service has received
+/// the stream's request. A body cannot end its stream, because it is not polled while the client reads nothing.
+#[derive(Clone)]
+struct StreamExecutor(Arc<ConnectionUsage>);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        let end = self.0.lock().new_stream_end.take().unwrap_or_else(|| self.0.end.clone());
+        if !end.is_cancelled() {
+            tokio::spawn(end.run_until_cancelled_owned(Box::pin(stream)));
+        }
+    }
+}
+
+fn http_server(usage: Arc<ConnectionUsage>) -> auto::Builder<StreamExecutor> {
+    let mut server = auto::Builder::new(StreamExecutor(usage)).title_case_headers(true);
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(REQUEST_HEADER_TIMEOUT)
+        .max_headers(MAX_REQUEST_FIELDS)
+        .max_buf_size(MAX_HEADER_BYTES);
+    server
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(MAX_HTTP2_STREAMS)
+        .max_header_list_size(MAX_HEADER_BYTES as u32)
+        .initial_connection_window_size(HTTP2_UPLOAD_WINDOW)
+        .keep_alive_interval(HTTP2_KEEP_ALIVE)
+        .keep_alive_timeout(HTTP2_KEEP_ALIVE);
+    server
+}
+
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    usage: Arc<ConnectionUsage>,
+    handler: Arc<RequestHandler>,
+    is_ending: CancellationToken,
+) -> Result<(), BoxError> {
+    let (server, connection) = (http_server(usage.clone()), usage.connection);
+    let end = is_ending.clone();
+    let (version_sender, request_versions) = watch::channel(Version::default());
+    let service = service_fn(move |request: Request<Incoming>| {
+        let request = ClientBody::wrap_request(request);
+        version_sender.send_replace(request.version());
+        let client = client_address(&connection, request.headers(), &handler.trusted_proxies);
+        let Some(transfer) = Transfer::begin(&usage, client, &request) else {
+            return Either::Left(ready(Ok(PacedBody::wrap_response(too_many_requests(), None))));
+        };
+        let (handler, end) = (handler.clone(), end.clone());
+        // Without the box, the task of a refused request would be as large as this future.
+        Either::Right(Box::pin(async move {
+            let is_http1 = request.version() < Version::HTTP_2;
+            let mut response = handler.handle_request(connection, request, &transfer).await;
+            if is_http1 && end.is_cancelled() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(PacedBody::wrap_response(response, Some(transfer)))
+        }))
+    });
+    let mut exchange = pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let close_time = async {
+        is_ending.cancelled().await;
+        tokio::time::sleep(CLOSE_DELAY).await;
+    };
+    tokio::select! {
+        result = exchange.as_mut() => return result,
+        () = close_time => {}
+        () = wait_until_idle(request_versions) => {}
+    }
+    exchange.as_mut().graceful_shutdown();
+    exchange.await
+}
+
+/// Waits until a client sends no new request for a while. `versions` changes with each request. With HTTP/1, hyper
+/// closes idle connections itself, but only after it has received enough to know the version.
+async fn wait_until_idle(mut versions: watch::Receiver<Version>) {
+    while let Ok(change) = timeout(REQUEST_HEADER_TIMEOUT, versions.changed()).await {
+        if change.is_err() || *versions.borrow_and_update() < Version::HTTP_2 {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Listens on all addresses of the machine.
+fn listen_on_port(port: u16) -> io::Result<TcpListener> {
+    let listen = |socket: TcpSocket, address: SocketAddr| {
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(LISTEN_BACKLOG)
+    };
+    match TcpSocket::new_v6() {
+        Ok(socket) => listen(socket, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
+        // The kernel does not support IPv6.
+        Err(_) => listen(TcpSocket::new_v4()?, SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))),
+    }
+}

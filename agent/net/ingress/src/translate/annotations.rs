@@ -1,0 +1,494 @@
+//! Reads the annotations of ingress controllers, which many charts set.
+//!
+//! Each of them is implemented, or is known to be harmless, or makes the routes of its Ingress answer with an error. An
+//! invalid access rule has that effect too. In all cases but the first, the Ingress gets an event.
+
+mod catalog;
+mod snippet;
+mod snippet_syntax;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue, StatusCode};
+use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::Ingress;
+
+pub(crate) use self::catalog::RefusalScope;
+use self::catalog::{AnnotationDialect, NGINX_DOMAIN, is_harmless, refusal_scope, split_key};
+use self::snippet::{SnippetLocation, apply_snippet};
+use crate::auth::password_file::PasswordSecretFormat;
+use crate::routing::backend_protocol::BackendProtocol;
+use crate::routing::cors::CorsPolicy;
+use crate::routing::namespaced_name::NamespacedName;
+use crate::routing::route_policy::{ClientAddressRules, CookieAffinity, HttpsRedirect, RoutePolicy};
+use crate::routing::url_path::UrlRedirect;
+
+/// Lists the annotations without which the user wants an Ingress to be served, separated by commas.
+pub(crate) const WAIVER_ANNOTATION: &str = "bramble.io/ignore-annotations";
+
+/// What the annotations of an Ingress say.
+#[derive(Debug, Default)]
+pub(crate) struct IngressAnnotations {
+    pub policy: RoutePolicy,
+    pub uses_regex: bool,
+    pub rewrite_target: Option<String>,
+    pub redirect: Option<UrlRedirect>,
+    pub basic_auth: Option<BasicAuthAnnotations>,
+    pub backend_protocol: Option<BackendProtocol>,
+    pub server_aliases: Vec<String>,
+    pub redirects_from_www: bool,
+    /// A canary only adds to another Ingress, which is not supported.
+    pub is_canary: bool,
+    /// The Ingress names only the entry point for HTTP of Traefik.
+    pub is_http_only: bool,
+    /// The paths that snippets refuse or redirect, in the order in which they are tried.
+    pub locations: Vec<SnippetLocation>,
+    /// Set if an annotation that may restrict access is invalid or not supported.
+    pub refusal: Option<RefusalScope>,
+    pub problems: Vec<AnnotationProblem>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BasicAuthAnnotations {
+    pub secret: NamespacedName,
+    pub format: PasswordSecretFormat,
+    pub realm: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AnnotationProblem {
+    pub reason: &'static str,
+    pub message: String,
+    /// Whether requests get an error because of the annotation.
+    pub is_refusal: bool,
+}
+
+/// Why an annotation has no effect.
+enum AnnotationError {
+    /// The value is invalid, and the default is safe. The text says what is expected.
+    Invalid(String),
+    InvalidAccessRule(String),
+    /// The catalog says whether the annotation can be ignored.
+    Unsupported,
+    /// The snippet has these directives, which may restrict access.
+    UnsupportedDirectives(BTreeSet<String>),
+}
+
+impl AnnotationError {
+    fn invalid(expected: &str) -> Self {
+        Self::Invalid(expected.to_owned())
+    }
+}
+
+/// Settings that belong together, but are spread over several annotations.
+#[derive(Default)]
+struct PartialSettings {
+    ssl_redirect: Option<bool>,
+    force_ssl_redirect: bool,
+    /// An annotation of another controller forbids requests without TLS.
+    requires_tls: bool,
+    permanent_redirect: Option<String>,
+    permanent_redirect_code: Option<StatusCode>,
+    temporal_redirect: Option<String>,
+    temporal_redirect_code: Option<StatusCode>,
+    has_basic_auth: bool,
+    auth_secret: Option<String>,
+    auth_format: PasswordSecretFormat,
+    auth_realm: Option<String>,
+    has_affinity: bool,
+    affinity: CookieAffinity,
+    has_cors: bool,
+    cors: CorsPolicy,
+    /// The harmless annotations and directives that have no effect.
+    ignored: Vec<String>,
+}
+
+impl IngressAnnotations {
+    pub fn parse(ingress: &Ingress) -> Self {
+        let (mut parsed, mut partial) = (Self::default(), PartialSettings::default());
+        let no_annotations = BTreeMap::new();
+        let annotations = ingress.metadata.annotations.as_ref().unwrap_or(&no_annotations);
+        let waived: Vec<&str> =
+            annotations.get(WAIVER_ANNOTATION).into_iter().flat_map(|list| parse_list(list)).collect();
+        let verify_client = annotations.get(&format!("{NGINX_DOMAIN}/auth-tls-verify-client"));
+        let has_client_certificates_off = verify_client.is_some_and(|value| value.trim() == "off");
+        let backend_protocol = annotations.get(&format!("{NGINX_DOMAIN}/backend-protocol"));
+        let has_tls_backend = backend_protocol
+            .and_then(|value| BackendProtocol::from_annotation(value.trim()))
+            .is_some_and(BackendProtocol::uses_tls);
+        for (key, value) in annotations {
+            let Some((dialect, name)) = split_key(key) else { continue };
+            let (name, value) = (name.to_lowercase(), value.trim());
+            let result = match (dialect, name.as_str()) {
+                (_, "configuration-snippet" | "server-snippet" | "location-snippets" | "server-snippets") => {
+                    parsed.read_snippet(key, value, &mut partial)
+                }
+                // ingress-nginx also ends TLS itself unless a flag is set. Charts name the protocol for this case.
+                (AnnotationDialect::IngressNginx, "ssl-passthrough") if has_tls_backend => {
+                    partial.requires_tls |= parse_bool(value).unwrap_or(false);
+                    partial.ignored.push(key.clone());
+                    Ok(())
+                }
+                (AnnotationDialect::IngressNginx, name) => {
+                    parsed.read_nginx_annotation(name, value, &mut partial)
+                }
+                (AnnotationDialect::Other, name) => {
+                    parsed.read_other_annotation(key, name, value, &mut partial)
+                }
+            };
+            let is_disabled = has_client_certificates_off
+                && dialect == AnnotationDialect::IngressNginx
+                && name.starts_with("auth-tls-");
+            match result {
+                Ok(()) => {}
+                Err(AnnotationError::Unsupported) if is_disabled || is_harmless(dialect, &name, value) => {
+                    partial.ignored.push(key.clone());
+                }
+                Err(error) => parsed.report_error(key, value, &error, refusal_scope(&name), &waived),
+            }
+        }
+        let secret_key = format!("{NGINX_DOMAIN}/auth-secret");
+        let has_auth_type = annotations.contains_key(&format!("{NGINX_DOMAIN}/auth-type"));
+        if let Some(secret) = partial.auth_secret.as_ref().filter(|_| !has_auth_type) {
+            let error = AnnotationError::InvalidAccessRule("used with auth-type".to_owned());
+            parsed.report_error(&secret_key, secret, &error, RefusalScope::Paths, &waived);
+        }
+        parsed.complete(partial, ingress.metadata.namespace.as_deref().unwrap_or_default());
+        parsed
+    }
+
+    /// Whether some clients must not reach the application.
+    pub fn restricts_access(&self) -> bool {
+        self.refusal.is_some()
+            || self.policy.basic_auth.is_some()
+            || self.policy.client_addresses != ClientAddressRules::default()
+    }
+
+    /// Reports an annotation that has no effect, and refuses requests if it may restrict access.
+    fn report_error(
+        &mut self,
+        key: &str,
+        value: &str,
+        error: &AnnotationError,
+        scope: RefusalScope,
+        waived: &[&str],
+    ) {
+        let (reason, problem) = match error {
+            AnnotationError::Invalid(expected) | AnnotationError::InvalidAccessRule(expected) => {
+                ("InvalidAnnotation", format!("is {value:?}, but has to be {expected}"))
+            }
+            AnnotationError::Unsupported => ("UnsupportedAnnotation", "is not supported".to_owned()),
+            AnnotationError::UnsupportedDirectives(names) => {
+                ("UnsupportedAnnotation", format!("has directives that are not supported ({})", join(names)))
+            }
+        };
+        let (is_harmless, is_waived) = (matches!(error, AnnotationError::Invalid(_)), waived.contains(&key));
+        let consequence = if is_harmless {
+            String::new()
+        } else if is_waived {
+            format!(": the Ingress is served, because {WAIVER_ANNOTATION} names it")
+        } else {
+            self.refusal = self.refusal.max(Some(scope));
+            let refused = match scope {
+                RefusalScope::Paths => "paths",
+                RefusalScope::Hosts => "hosts",
+            };
+            format!(
+                ": it may restrict access, so all requests for the {refused} of this Ingress get an error. To serve them \
+                 without this protection, add {key} to the annotation {WAIVER_ANNOTATION}"
+            )
+        };
+        let message = format!("the annotation {key} {problem}{consequence}");
+        self.problems.push(AnnotationProblem { reason, message, is_refusal: !is_harmless && !is_waived });
+    }
+
+    fn read_snippet(
+        &mut self,
+        key: &str,
+        text: &str,
+        partial: &mut PartialSettings,
+    ) -> Result<(), AnnotationError> {
+        let skipped = apply_snippet(text, &mut self.policy, &mut self.locations)
+            .ok_or_else(|| AnnotationError::InvalidAccessRule("valid configuration of nginx".to_owned()))?;
+        if !skipped.harmless.is_empty() {
+            partial.ignored.push(format!("parts of {key} ({})", join(&skipped.harmless)));
+        }
+        if skipped.unsupported.is_empty() {
+            Ok(())
+        } else {
+            Err(AnnotationError::UnsupportedDirectives(skipped.unsupported))
+        }
+    }
+
+    /// Reads the annotations with which other controllers select HTTP or HTTPS.
+    fn read_other_annotation(
+        &mut self,
+        key: &str,
+        name: &str,
+        value: &str,
+        partial: &mut PartialSettings,
+    ) -> Result<(), AnnotationError> {
+        let has_item = |names: [&str; 2]| parse_list(value).any(|item| names.contains(&item));
+        let (has_http, has_https) = (has_item(["web", "http"]), has_item(["websecure", "https"]));
+        let parse_switch = || parse_bool(value).map_err(|_| AnnotationError::Unsupported);
+        match name {
+            // These select the controller. The chart of GitLab sets the second one.
+            "class" | "provider" => {}
+            // Other entry points can be ports that only some clients reach.
+            "router.entrypoints" | "frontend-entry-points" if has_http || has_https => {
+                self.is_http_only = !has_https;
+                partial.requires_tls |= !has_http;
+            }
+            "redirect-entry-point" if has_https => partial.requires_tls = true,
+            "router.tls" if value.is_empty() => partial.requires_tls = true,
+            "router.tls" | "force-ssl-redirect" | "redirect-to-https" => {
+                partial.requires_tls |= parse_switch()?
+            }
+            "allow-http" => partial.requires_tls |= !parse_switch()?,
+            // Traefik serves such a router only with TLS. Here, the certificate comes from a Secret.
+            _ if name == "router.tls.certresolver" || name.starts_with("router.tls.domains.") => {
+                partial.requires_tls = true;
+                partial.ignored.push(key.to_owned());
+            }
+            _ => return Err(AnnotationError::Unsupported),
+        }
+        Ok(())
+    }
+
+    fn read_nginx_annotation(
+        &mut self,
+        name: &str,
+        value: &str,
+        partial: &mut PartialSettings,
+    ) -> Result<(), AnnotationError> {
+        let policy = &mut self.policy;
+        match name {
+            "ssl-redirect" => partial.ssl_redirect = Some(parse_bool(value)?),
+            "force-ssl-redirect" => partial.force_ssl_redirect = parse_bool(value)?,
+            "permanent-redirect" => partial.permanent_redirect = Some(value.to_owned()),
+            "permanent-redirect-code" => partial.permanent_redirect_code = Some(parse_redirect_code(value)?),
+            "temporal-redirect" => partial.temporal_redirect = Some(value.to_owned()),
+            "temporal-redirect-code" => partial.temporal_redirect_code = Some(parse_redirect_code(value)?),
+            "from-to-www-redirect" => self.redirects_from_www = parse_bool(value)?,
+            "app-root" => policy.app_root = Some(parse_path(value)?),
+            "rewrite-target" => {
+                self.rewrite_target = Some(value.to_owned()).filter(|target| !target.is_empty())
+            }
+            "use-regex" => self.uses_regex = parse_bool(value)?,
+            "server-alias" => self.server_aliases = parse_list(value).map(str::to_lowercase).collect(),
+            "proxy-body-size" => policy.max_body_bytes = parse_size(value)?,
+            "proxy-connect-timeout" => policy.timeouts.connect = parse_seconds(value)?,
+            "proxy-read-timeout" => policy.timeouts.read = parse_seconds(value)?,
+            "proxy-send-timeout" => policy.timeouts.send = parse_seconds(value)?,
+            "backend-protocol" => match BackendProtocol::from_annotation(value) {
+                Some(protocol) => self.backend_protocol = Some(protocol),
+                None => return Err(AnnotationError::invalid("HTTP, HTTPS, GRPC or GRPCS")),
+            },
+            "upstream-vhost" => policy.upstream_host = Some(parse_header_value(value)?),
+            "x-forwarded-prefix" => policy
+                .request_headers
+                .set
+                .push((HeaderName::from_static("x-forwarded-prefix"), parse_header_value(value)?)),
+            "whitelist-source-range" | "allowlist-source-range" => {
+                let (networks, allowed) = (parse_networks(value)?, &mut policy.client_addresses.allowed);
+                // With both names, a client has to be in both lists.
+                *allowed = Some(match allowed.take() {
+                    Some(others) => common_networks(&networks, &others),
+                    None => networks,
+                });
+            }
+            "denylist-source-range" => policy.client_addresses.denied = parse_networks(value)?,
+            "auth-type" if value == "basic" => partial.has_basic_auth = true,
+            "auth-type" => return Err(AnnotationError::InvalidAccessRule("basic".to_owned())),
+            "auth-secret" => partial.auth_secret = Some(value.to_owned()),
+            "auth-secret-type" => match value {
+                "auth-file" => partial.auth_format = PasswordSecretFormat::File,
+                "auth-map" => partial.auth_format = PasswordSecretFormat::Map,
+                _ => return Err(AnnotationError::invalid("auth-file or auth-map")),
+            },
+            "auth-realm" => partial.auth_realm = Some(value.to_owned()),
+            "canary" => self.is_canary = parse_bool(value)?,
+            _ => return partial.read_cors_or_affinity(name, value),
+        }
+        Ok(())
+    }
+
+    fn complete(&mut self, partial: PartialSettings, namespace: &str) {
+        if self.is_canary {
+            // No route of a canary exists, so its other annotations refuse nothing.
+            let message =
+                format!("the annotation {NGINX_DOMAIN}/canary is not supported: the Ingress is not served");
+            self.problems =
+                vec![AnnotationProblem { reason: "UnsupportedAnnotation", message, is_refusal: false }];
+            return;
+        }
+        if !partial.ignored.is_empty() {
+            let message = format!(
+                "these annotations are not supported and have no effect: {}",
+                partial.ignored.join(", ")
+            );
+            self.problems.push(AnnotationProblem {
+                reason: "UnsupportedAnnotation",
+                message,
+                is_refusal: false,
+            });
+        }
+        self.is_http_only &= !partial.requires_tls;
+        self.policy.https_redirect = if partial.force_ssl_redirect || partial.requires_tls {
+            HttpsRedirect::Always
+        } else if partial.ssl_redirect == Some(false) || self.is_http_only {
+            HttpsRedirect::Never
+        } else {
+            HttpsRedirect::WithCertificate
+        };
+        let permanent = partial.permanent_redirect.map(|target| UrlRedirect {
+            target,
+            status: partial.permanent_redirect_code.unwrap_or(StatusCode::MOVED_PERMANENTLY),
+            rewrite_pattern: None,
+        });
+        let temporary = partial.temporal_redirect.map(|target| UrlRedirect {
+            target,
+            status: partial.temporal_redirect_code.unwrap_or(StatusCode::FOUND),
+            rewrite_pattern: None,
+        });
+        self.redirect = temporary.or(permanent);
+        self.policy.affinity = partial.has_affinity.then_some(partial.affinity);
+        self.policy.cors = partial.has_cors.then_some(partial.cors);
+        if partial.has_basic_auth {
+            let secret = partial.auth_secret.unwrap_or_default();
+            let secret = match secret.split_once('/') {
+                Some((namespace, name)) => NamespacedName::new(namespace, name),
+                None => NamespacedName::new(namespace, &secret),
+            };
+            // Another namespace's Secret could belong to someone else.
+            if secret.name.is_empty() || secret.namespace != namespace {
+                self.refusal = self.refusal.max(Some(RefusalScope::Paths));
+                let message = format!(
+                    "the annotation {NGINX_DOMAIN}/auth-secret is \"{secret}\", but has to be the name of a Secret in the \
+                     namespace of the Ingress: all requests for its paths get an error"
+                );
+                self.problems.push(AnnotationProblem {
+                    reason: "InvalidAnnotation",
+                    message,
+                    is_refusal: true,
+                });
+            }
+            let realm = partial.auth_realm.unwrap_or_else(|| "Authentication Required".to_owned());
+            self.basic_auth = Some(BasicAuthAnnotations { secret, format: partial.auth_format, realm });
+        }
+    }
+}
+
+impl PartialSettings {
+    fn read_cors_or_affinity(&mut self, name: &str, value: &str) -> Result<(), AnnotationError> {
+        let (cors, affinity) = (&mut self.cors, &mut self.affinity);
+        match name {
+            "enable-cors" => self.has_cors = parse_bool(value)?,
+            "cors-allow-origin" => cors.allowed_origins = parse_list(value).map(str::to_owned).collect(),
+            "cors-allow-methods" => value.clone_into(&mut cors.allowed_methods),
+            "cors-allow-headers" => value.clone_into(&mut cors.allowed_headers),
+            "cors-expose-headers" => value.clone_into(&mut cors.exposed_headers),
+            "cors-allow-credentials" => cors.allows_credentials = parse_bool(value)?,
+            "cors-max-age" => cors.max_age_seconds = parse_number(value)?,
+            "affinity" if value == "cookie" => self.has_affinity = true,
+            "affinity" => return Err(AnnotationError::invalid("cookie")),
+            "session-cookie-name" => value.clone_into(&mut affinity.name),
+            "session-cookie-path" => value.clone_into(&mut affinity.path),
+            "session-cookie-domain" => affinity.domain = Some(value.to_owned()),
+            // Browsers prefer `Max-Age` if a cookie has both.
+            "session-cookie-max-age" | "session-cookie-expires" => {
+                affinity.max_age_seconds = Some(parse_number(value)?);
+            }
+            "session-cookie-secure" => affinity.is_secure = parse_bool(value)?,
+            "session-cookie-samesite" => affinity.same_site = Some(value.to_owned()),
+            _ => return Err(AnnotationError::Unsupported),
+        }
+        Ok(())
+    }
+}
+
+fn join(names: &BTreeSet<String>) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// Accepts what Go's `strconv.ParseBool` accepts.
+fn parse_bool(value: &str) -> Result<bool, AnnotationError> {
+    match value {
+        "true" | "True" | "TRUE" | "t" | "T" | "1" => Ok(true),
+        "false" | "False" | "FALSE" | "f" | "F" | "0" => Ok(false),
+        _ => Err(AnnotationError::invalid("\"true\" or \"false\"")),
+    }
+}
+
+fn parse_number<T: FromStr>(value: &str) -> Result<T, AnnotationError> {
+    value.parse().map_err(|_| AnnotationError::invalid("a number"))
+}
+
+/// Accepts `60` and `60s`.
+fn parse_seconds(value: &str) -> Result<Duration, AnnotationError> {
+    let seconds: u32 = parse_number(value.strip_suffix('s').unwrap_or(value))?;
+    // nginx treats 0 as no time at all, which no request can meet.
+    if seconds == 0 {
+        Err(AnnotationError::invalid("at least 1"))
+    } else {
+        Ok(Duration::from_secs(seconds.into()))
+    }
+}
+
+/// Parses a size as nginx does. Zero means no limit.
+fn parse_size(value: &str) -> Result<Option<u64>, AnnotationError> {
+    let text = value.to_lowercase();
+    let units = [("k", 10), ("m", 20), ("g", 30)];
+    let with_unit = units.iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift)));
+    let (digits, shift) = with_unit.unwrap_or((text.as_str(), 0));
+    let size = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
+    let size = size.ok_or_else(|| AnnotationError::invalid("a size such as 8m"))?;
+    Ok(Some(size).filter(|size| *size > 0))
+}
+
+fn parse_redirect_code(value: &str) -> Result<StatusCode, AnnotationError> {
+    let code = value.parse::<StatusCode>().ok().filter(StatusCode::is_redirection);
+    code.ok_or_else(|| AnnotationError::invalid("a status from 300 to 399"))
+}
+
+fn parse_path(value: &str) -> Result<String, AnnotationError> {
+    if value.starts_with('/') {
+        Ok(value.to_owned())
+    } else {
+        Err(AnnotationError::invalid("an absolute path"))
+    }
+}
+
+fn parse_header_value(value: &str) -> Result<HeaderValue, AnnotationError> {
+    HeaderValue::from_str(value).map_err(|_| AnnotationError::invalid("printable text"))
+}
+
+fn parse_list(value: &str) -> impl Iterator<Item = &str> {
+    value.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn parse_networks(value: &str) -> Result<Vec<IpNet>, AnnotationError> {
+    let parse = |item: &str| {
+        item.parse::<IpNet>().ok().or_else(|| Some(IpNet::from(item.parse::<std::net::IpAddr>().ok()?)))
+    };
+    let networks = parse_list(value).map(parse).collect::<Option<Vec<IpNet>>>();
+    networks.filter(|networks| !networks.is_empty()).ok_or_else(|| {
+        let expected = "addresses or networks such as 192.168.1.0/24, separated by commas";
+        AnnotationError::InvalidAccessRule(expected.to_owned())
+    })
+}
+
+/// Two networks have common addresses only if one contains the other.
+fn common_networks(first: &[IpNet], second: &[IpNet]) -> Vec<IpNet> {
+    let is_in = |network: &IpNet, list: &[IpNet]| list.iter().any(|other| other.contains(network));
+    first
+        .iter()
+        .chain(second)
+        .filter(|network| is_in(network, first) && is_in(network, second))
+        .copied()
+        .collect()
+}

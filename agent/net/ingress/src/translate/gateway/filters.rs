@@ -1,0 +1,215 @@
+//! Translates the matches and filters of HTTPRoutes.
+
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+use regex::Regex;
+
+use super::types::{
+    HeaderField, HeaderModifier, HttpRouteFilter, HttpRouteMatch, HttpRouteTimeouts, NamedValueMatch,
+    PathModifier,
+};
+use crate::routing::request_matcher::{
+    PathMatcher, RequestMatcher, TextMatcher, compile_regex, decode_regex_escapes,
+};
+use crate::routing::route_policy::{HeaderChanges, ProxyTimeouts, RoutePolicy};
+use crate::routing::table::RedirectTarget;
+use crate::routing::url_path::PathRewrite;
+
+/// Translates a match. If a condition is not supported, `problem` names it, and the result matches at least the requests
+/// that the condition could match, so that they do not reach another rule.
+pub(super) fn translate_match(route_match: &HttpRouteMatch, problem: &mut Option<String>) -> RequestMatcher {
+    let mut report = |text: String| {
+        problem.get_or_insert(text);
+    };
+    if let Some(field) = route_match.unsupported.first() {
+        report(format!("field {field}"));
+    }
+    let path = route_match.path.clone().unwrap_or_default();
+    let value = path.value.unwrap_or_else(|| "/".to_owned());
+    let path = match path.match_type.as_deref().unwrap_or("PathPrefix") {
+        "Exact" => Some(PathMatcher::from_exact(&value)),
+        "PathPrefix" => Some(PathMatcher::from_prefix(&value)),
+        "RegularExpression" => compile_full_match(&decode_regex_escapes(&value))
+            .map(|regex| PathMatcher::Regex { regex, source: value.clone() }),
+        _ => None,
+    };
+    let mut matcher = RequestMatcher::from_path(path.unwrap_or_else(|| {
+        report(format!("path {value:?}"));
+        PathMatcher::from_unsupported_regex(&value)
+    }));
+    match route_match.method.as_ref().map(|method| method.parse::<Method>()).transpose() {
+        Ok(method) => matcher.method = method,
+        Err(_) => report("method".to_owned()),
+    }
+    for header in &route_match.headers {
+        match header.name.parse::<HeaderName>() {
+            Ok(name) => matcher.headers.push((name, translate_value_match(header, &mut report))),
+            Err(_) => report(format!("header {:?}", header.name)),
+        }
+    }
+    for parameter in &route_match.query_params {
+        matcher
+            .query_parameters
+            .push((parameter.name.clone(), translate_value_match(parameter, &mut report)));
+    }
+    matcher
+}
+
+fn translate_value_match(value_match: &NamedValueMatch, report: &mut impl FnMut(String)) -> TextMatcher {
+    let value = &value_match.value;
+    let matcher = match value_match.match_type.as_deref().unwrap_or("Exact") {
+        "Exact" => Some(TextMatcher::Exact(value.clone())),
+        "RegularExpression" => compile_full_match(value).map(TextMatcher::Regex),
+        _ => None,
+    };
+    matcher.unwrap_or_else(|| {
+        report(format!("value {value:?}"));
+        TextMatcher::Any
+    })
+}
+
+/// Compiles an expression that the whole text has to match.
+fn compile_full_match(pattern: &str) -> Option<Regex> {
+    compile_regex(&format!("(?s)^(?:{pattern})$")).ok()
+}
+
+/// Applies filters to the policy of a route. Returns the redirect, if there is one. `path` is the prefix that a filter
+/// can replace. The error says which filter is invalid or not supported.
+pub(super) fn apply_filters(
+    filters: &[HttpRouteFilter],
+    path: &PathMatcher,
+    policy: &mut RoutePolicy,
+) -> Result<Option<RedirectTarget>, String> {
+    let mut redirect = None;
+    let changes_url =
+        |filter: &&HttpRouteFilter| ["RequestRedirect", "URLRewrite"].contains(&&*filter.filter_type);
+    if filters.iter().filter(changes_url).count() > 1 {
+        return Err("second redirect or rewrite".to_owned());
+    }
+    for filter in filters {
+        if let Some(field) = unused_field(filter) {
+            return Err(format!("field {field}"));
+        }
+        match filter.filter_type.as_str() {
+            "RequestHeaderModifier" => {
+                add_header_changes(filter.request_header_modifier.as_ref(), &mut policy.request_headers)?;
+            }
+            "ResponseHeaderModifier" => {
+                add_header_changes(filter.response_header_modifier.as_ref(), &mut policy.response_headers)?;
+            }
+            "RequestRedirect" => {
+                let settings = filter.request_redirect.clone().unwrap_or_default();
+                let status = StatusCode::from_u16(settings.status_code.unwrap_or(302));
+                redirect = Some(RedirectTarget::Parts {
+                    scheme: settings.scheme,
+                    hostname: settings.hostname,
+                    port: settings.port,
+                    path: settings
+                        .path
+                        .map(|modifier| translate_path_modifier(modifier, path))
+                        .transpose()?,
+                    status: status.map_err(|_| "statusCode".to_owned())?,
+                });
+            }
+            "URLRewrite" => {
+                let settings = filter.url_rewrite.clone().unwrap_or_default();
+                let host = settings.hostname.map(|host| HeaderValue::from_str(&host)).transpose();
+                policy.upstream_host = host.map_err(|_| "hostname".to_owned())?;
+                policy.rewrite =
+                    settings.path.map(|modifier| translate_path_modifier(modifier, path)).transpose()?;
+            }
+            other => return Err(format!("type {other}")),
+        }
+    }
+    Ok(redirect)
+}
+
+/// Returns a field that is not supported, or that belongs to another type of filter.
+fn unused_field(filter: &HttpRouteFilter) -> Option<&str> {
+    let fields = [
+        ("requestHeaderModifier", filter.request_header_modifier.is_some()),
+        ("responseHeaderModifier", filter.response_header_modifier.is_some()),
+        ("requestRedirect", filter.request_redirect.is_some()),
+        ("urlRewrite", filter.url_rewrite.is_some()),
+    ];
+    let mut set_fields = fields.into_iter().filter_map(|(name, is_set)| is_set.then_some(name));
+    filter.unsupported.first().or(set_fields.find(|name| !name.eq_ignore_ascii_case(&filter.filter_type)))
+}
+
+fn translate_path_modifier(modifier: PathModifier, path: &PathMatcher) -> Result<PathRewrite, String> {
+    match (modifier.modifier_type.as_str(), modifier.replace_full_path, modifier.replace_prefix_match, path) {
+        ("ReplaceFullPath", Some(replacement), None, _) => Ok(PathRewrite::ReplaceFullPath(replacement)),
+        (
+            "ReplacePrefixMatch",
+            None,
+            Some(replacement),
+            PathMatcher::Prefix(prefix) | PathMatcher::Exact(prefix),
+        ) => Ok(PathRewrite::ReplacePrefix { prefix: prefix.clone(), replacement }),
+        (modifier_type, ..) => Err(format!("path of the type {modifier_type}")),
+    }
+}
+
+fn add_header_changes(modifier: Option<&HeaderModifier>, changes: &mut HeaderChanges) -> Result<(), String> {
+    let Some(modifier) = modifier else { return Ok(()) };
+    let parse_name = |name: &String| name.parse::<HeaderName>().map_err(|_| format!("header {name:?}"));
+    let parse_fields = |fields: &[HeaderField]| {
+        let parse = |field: &HeaderField| -> Result<_, String> {
+            let value =
+                HeaderValue::from_str(&field.value).map_err(|_| format!("value of {:?}", field.name))?;
+            Ok((parse_name(&field.name)?, value))
+        };
+        fields.iter().map(parse).collect::<Result<Vec<_>, String>>()
+    };
+    changes.set.extend(parse_fields(&modifier.set)?);
+    changes.add.extend(parse_fields(&modifier.add)?);
+    changes.remove.extend(modifier.remove.iter().map(parse_name).collect::<Result<Vec<_>, String>>()?);
+    Ok(())
+}
+
+pub(super) fn translate_timeouts(timeouts: Option<&HttpRouteTimeouts>) -> ProxyTimeouts {
+    let request = timeouts.and_then(|timeouts| parse_duration(timeouts.request.as_deref()?));
+    let backend = timeouts.and_then(|timeouts| parse_duration(timeouts.backend_request.as_deref()?));
+    ProxyTimeouts { response: request.into_iter().chain(backend).min(), ..ProxyTimeouts::default() }
+}
+
+/// Parses a duration such as `1m30s` (GEP-2257). Zero means no limit.
+fn parse_duration(text: &str) -> Option<Duration> {
+    let (mut total, mut number) = (Duration::ZERO, 0_u32);
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        if let Some(digit) = character.to_digit(10) {
+            number = number.checked_mul(10)?.checked_add(digit)?;
+            continue;
+        }
+        let is_milliseconds = character == 'm' && characters.next_if_eq(&'s').is_some();
+        let unit = match character {
+            _ if is_milliseconds => Duration::from_millis(1),
+            'h' => Duration::from_secs(3600),
+            'm' => Duration::from_secs(60),
+            's' => Duration::from_secs(1),
+            _ => return None,
+        };
+        total += unit.checked_mul(number)?;
+        number = 0;
+    }
+    Some(total).filter(|total| !total.is_zero())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed() {
+        for (text, expected) in [
+            ("1m30s", Some(90_000)),
+            ("500ms", Some(500)),
+            ("2h", Some(7_200_000)),
+            ("0s", None),
+            ("1d", None),
+        ] {
+            assert_eq!(parse_duration(text), expected.map(Duration::from_millis), "{text}");
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Translates Ingresses into routes.
+
+mod paths;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use api_client::object_reference;
+use http::StatusCode;
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressSpec};
+
+use self::paths::IngressPath;
+use crate::INGRESS_CONTROLLER_NAME;
+use crate::auth::password_file::PasswordFile;
+use crate::routing::namespaced_name::NamespacedName;
+use crate::routing::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, compile_regex};
+use crate::routing::route_policy::{BasicAuth, HttpsRedirect, RoutePolicy};
+use crate::routing::service_endpoints::ServicePortRef;
+use crate::routing::table::{RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
+use crate::routing::url_path::{PathRewrite, UrlRedirect, is_url};
+use crate::translate::annotations::{AnnotationProblem, IngressAnnotations, RefusalScope};
+use crate::translate::routing_builder::{IngressRuleKey, RoutingBuilder, RoutingProblem, SecretProblem};
+
+/// The deprecated way to set the class of an Ingress.
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+pub(crate) const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+const REFUSAL: RouteAction = RouteAction::Fail(
+    StatusCode::SERVICE_UNAVAILABLE,
+    "An access rule of this site is invalid or not supported.",
+);
+
+/// Whether this controller serves an Ingress. One without a class belongs to the default class.
+pub(crate) fn is_served_ingress(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
+    let annotation = ingress.metadata.annotations.as_ref().and_then(|all| all.get(CLASS_ANNOTATION));
+    let name = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref()).or(annotation);
+    let class = match name {
+        Some(name) => classes.iter().find(|class| class.metadata.name.as_ref() == Some(name)),
+        None => classes.iter().filter(|class| is_default_class(class)).max_by(|a, b| {
+            // The newest default class counts, as for new Ingresses.
+            a.metadata.creation_timestamp.cmp(&b.metadata.creation_timestamp)
+        }),
+    };
+    class.is_some_and(|class| is_own_class(class)) && ingress.metadata.deletion_timestamp.is_none()
+}
+
+fn is_own_class(class: &IngressClass) -> bool {
+    class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(INGRESS_CONTROLLER_NAME)
+}
+
+/// Reports the classes of this controller that have parameters. Their Ingresses are served.
+pub(crate) fn report_class_parameters(builder: &mut RoutingBuilder<'_>, classes: &[Arc<IngressClass>]) {
+    for class in classes.iter().filter(|class| is_own_class(class)) {
+        let Some(parameters) = class.spec.as_ref().and_then(|spec| spec.parameters.as_ref()) else {
+            continue;
+        };
+        let message = format!(
+            "spec.parameters is not supported, so the {} {} has no effect: use annotations of the Ingresses",
+            parameters.kind, parameters.name
+        );
+        builder.report_problem(&object_reference(&**class), "UnsupportedParameters", message);
+    }
+}
+
+pub(crate) fn is_default_class(class: &IngressClass) -> bool {
+    let annotations = class.metadata.annotations.as_ref();
+    annotations.and_then(|all| all.get(DEFAULT_CLASS_ANNOTATION)).is_some_and(|value| value == "true")
+}
+
+/// Adds the routes of an Ingress.
+pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
+    let mut annotations = IngressAnnotations::parse(ingress);
+    let object = object_reference(ingress);
+    for AnnotationProblem { reason, message, is_refusal } in std::mem::take(&mut annotations.problems) {
+        builder.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal });
+    }
+    let Some(spec) = ingress.spec.as_ref().filter(|_| !annotations.is_canary) else { return };
+    let name = NamespacedName::from_metadata(&ingress.metadata);
+    if let Some(auth) = annotations.basic_auth.take().filter(|_| annotations.refusal.is_none()) {
+        let users = builder.secret(&auth.secret).and_then(|secret| {
+            let users = secret.data.as_ref().and_then(|data| PasswordFile::from_secret(data, auth.format));
+            users.ok_or_else(|| SecretProblem::NoUsers(auth.secret.clone()))
+        });
+        if let Err(problem) = &users {
+            builder.report_secret_problem(&object, problem);
+        }
+        annotations.policy.basic_auth =
+            Some(BasicAuth { realm: auth.realm, users: users.ok().map(Arc::new) });
+    }
+    let mut translation = IngressTranslation { builder, ingress, name, object, annotations, route_count: 0 };
+    translation.add_certificates(spec);
+    translation.add_rules(spec);
+}
+
+struct IngressTranslation<'a, 'b> {
+    builder: &'a mut RoutingBuilder<'b>,
+    ingress: &'a Ingress,
+    name: NamespacedName,
+    object: ObjectReference,
+    annotations: IngressAnnotations,
+    route_count: usize,
+}
+
+impl IngressTranslation<'_, '_> {
+    fn add_certificates(&mut self, spec: &IngressSpec) {
+        for tls in spec.tls.iter().flatten() {
+            let Some(secret) = tls.secret_name.as_ref().filter(|name| !name.is_empty()) else { continue };
+            let secret = NamespacedName::new(&self.name.namespace, secret);
+            let certificate = match self.builder.certificate(&secret) {
+                Ok(certificate) => certificate,
+                Err(problem) => {
+                    self.builder.report_secret_problem(&self.object, &problem);
+                    continue;
+                }
+            };
+            let mut hosts = tls.hosts.clone().unwrap_or_default();
+            if hosts.is_empty() {
+                hosts =
+                    spec.rules.iter().flatten().map(|rule| rule.host.clone().unwrap_or_default()).collect();
+            }
+            let https_port = self.builder.ports.https;
+            if let Some(port) = self.builder.port(https_port, true) {
+                hosts.iter().for_each(|host| port.add_certificate(&host.to_lowercase(), &certificate));
+            }
+        }
+    }
+
+    fn add_rules(&mut self, spec: &IngressSpec) {
+        let mut all_hosts = Vec::new();
+        for rule in spec.rules.iter().flatten() {
+            let host = rule.host.as_deref().unwrap_or_default().to_lowercase();
+            self.builder.add_host_aliases(&host, &self.annotations.server_aliases);
+            for path in rule.http.iter().flat_map(|http| &http.paths) {
+                self.add_path(&host, path);
+            }
+            if self.annotations.redirects_from_www && !host.is_empty() {
+                self.add_www_redirect(&host);
+            }
+            all_hosts.push(host);
+        }
+        // A default backend beside rules is only for their hosts.
+        if all_hosts.is_empty() && spec.default_backend.is_some() {
+            all_hosts.push(String::new());
+        }
+        if let Some(backend) = &spec.default_backend {
+            let (action, policy) = (self.backend_action(backend), self.annotations.policy.clone());
+            let route = self.new_route(RouteRank::Fallback, PathMatcher::from_prefix("/"), policy, action);
+            self.add_route(&all_hosts, route);
+        }
+        self.add_host_routes(&all_hosts);
+    }
+
+    /// Adds the routes that come before the rules of all Ingresses of these hosts.
+    fn add_host_routes(&mut self, hosts: &[String]) {
+        if self.annotations.refusal == Some(RefusalScope::Hosts) {
+            let root = PathMatcher::from_prefix("/");
+            let route = self.new_route(RouteRank::RefusedHost, root, RoutePolicy::default(), REFUSAL);
+            self.builder.add_ingress_route(hosts, &Arc::new(route), false);
+        }
+        for location in std::mem::take(&mut self.annotations.locations) {
+            let mut route = self.new_route(
+                RouteRank::SnippetLocation,
+                location.path,
+                RoutePolicy::default(),
+                location.action,
+            );
+            // The locations are sorted already.
+            route.order.precedence = Reverse(MatchPrecedence::default());
+            self.builder.add_ingress_route(hosts, &Arc::new(route), false);
+        }
+    }
+
+    fn add_path(&mut self, host: &str, rule: &HTTPIngressPath) {
+        let (hosts, path) = (&[host.to_owned()], IngressPath::new(rule));
+        let key = IngressRuleKey {
+            host: host.to_owned(),
+            path: path.text.to_owned(),
+            is_exact: path.is_exact,
+            is_http_only: self.annotations.is_http_only,
+        };
+        self.builder.report_duplicate_rule(key, &self.object);
+        if path.is_acme_challenge() {
+            let (policy, action) = (self.acme_challenge_policy(), self.backend_action(&rule.backend));
+            let route = self.new_route(RouteRank::AcmeChallenge, path.literal_matcher(), policy, action);
+            return self.add_route(hosts, route);
+        }
+        let mut route = self
+            .path_route(&path, &rule.backend)
+            .unwrap_or_else(|error| self.invalid_path_route(&path, &error));
+        if self.annotations.restricts_access() {
+            route.protection = Some(path.protection(&route.matcher.path));
+        }
+        self.add_route(hosts, route);
+    }
+
+    /// cert-manager can add the path of its solver to the Ingress of an application.
+    fn acme_challenge_policy(&self) -> RoutePolicy {
+        RoutePolicy {
+            https_redirect: HttpsRedirect::Never,
+            basic_auth: None,
+            // This only resolves `..`, so that no other page is available without the password.
+            rewrite: Some(PathRewrite::ReplacePrefix { prefix: String::new(), replacement: String::new() }),
+            ..self.annotations.policy.clone()
+        }
+    }
+
+    /// With `use-regex` or `rewrite-target`, paths are expressions without regard to case, as for ingress-nginx.
+    fn path_route(
+        &mut self,
+        path: &IngressPath<'_>,
+        backend: &IngressBackend,
+    ) -> Result<Route, regex::Error> {
+        // ingress-nginx does not rewrite if the target is the path.
+        let target = self.annotations.rewrite_target.clone().filter(|target| target != path.text);
+        let is_regex = self.annotations.uses_regex || (target.is_some() && path.has_regex_characters());
+        let regex = is_regex.then(|| path.compile()).transpose()?;
+        let matcher = match regex.clone() {
+            Some(regex) => PathMatcher::Regex { regex, source: path.text.to_owned() },
+            None => path.literal_matcher(),
+        };
+        let enables_regex = is_regex || target.is_some();
+        let (mut policy, mut action) = (self.annotations.policy.clone(), None);
+        if path.is_acme_challenge_regex() {
+            policy = self.acme_challenge_policy();
+            // A rewrite could lead to any page of the application.
+            if target.is_some() {
+                policy.basic_auth = self.annotations.policy.basic_auth.clone();
+            }
+        }
+        if let Some(target) = target {
+            // An ordinary path has no groups. The empty expression matches each path.
+            let pattern = regex.map_or_else(|| compile_regex(""), Ok)?;
+            if !is_url(&target) {
+                policy.rewrite = Some(PathRewrite::ExpandCaptures { pattern, template: target });
+            } else if self.annotations.refusal.is_none() {
+                let redirect =
+                    UrlRedirect { target, status: StatusCode::FOUND, rewrite_pattern: Some(pattern) };
+                action = Some(RouteAction::Redirect(RedirectTarget::Url(redirect)));
+            }
+        }
+        let action = action.unwrap_or_else(|| self.backend_action(backend));
+        Ok(Route { enables_regex, ..self.new_route(RouteRank::Rule, matcher, policy, action) })
+    }
+
+    /// Refuses the requests that an expression might match. Without access rules, other rules can still serve them.
+    fn invalid_path_route(&mut self, path: &IngressPath<'_>, error: &regex::Error) -> Route {
+        // The error of the crate has several lines, and the last one says what is wrong.
+        let error = error.to_string();
+        let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        let message =
+            format!("the path {:?} is not served: it is not a valid expression: {reason}", path.text);
+        self.builder.report_problem(&self.object, "InvalidPath", message);
+        let rank = if self.annotations.restricts_access() { RouteRank::Rule } else { RouteRank::Fallback };
+        let action = RouteAction::Fail(StatusCode::SERVICE_UNAVAILABLE, "A path of this site is invalid.");
+        let matcher = PathMatcher::from_unsupported_regex(path.text);
+        Route { enables_regex: true, ..self.new_route(rank, matcher, RoutePolicy::default(), action) }
+    }
+
+    fn backend_action(&mut self, backend: &IngressBackend) -> RouteAction {
+        if self.annotations.refusal.is_some() {
+            return REFUSAL;
+        }
+        if let Some(redirect) = &self.annotations.redirect {
+            return RouteAction::Redirect(RedirectTarget::Url(redirect.clone()));
+        }
+        let Some(service) = &backend.service else {
+            let message = "a backend is a resource, but only services are supported".to_owned();
+            self.builder.report_problem(&self.object, "UnsupportedBackend", message);
+            return RouteAction::Fail(StatusCode::SERVICE_UNAVAILABLE, "This site has no application.");
+        };
+        let port = service.port.as_ref();
+        let port = match port.and_then(|port| port.name.as_deref()).filter(|name| !name.is_empty()) {
+            Some(name) => ServicePortRef::Name(name),
+            None => ServicePortRef::Number(port.and_then(|port| port.number).unwrap_or_default()),
+        };
+        let service_name = NamespacedName::new(&self.name.namespace, &service.name);
+        match self.builder.services.find_endpoints(&service_name, port) {
+            Ok(found) => RouteAction::Forward(vec![WeightedBackend {
+                weight: 1,
+                protocol: self.annotations.backend_protocol.or(found.protocol).unwrap_or_default(),
+                service_uid: found.service_uid,
+                endpoints: found.addresses,
+                is_invalid: false,
+            }]),
+            Err(error) => {
+                self.builder.report_problem(&self.object, "InvalidBackend", error.to_string());
+                RouteAction::Fail(StatusCode::SERVICE_UNAVAILABLE, "This site has no application.")
+            }
+        }
+    }
+
+    /// Redirects from `www.example.com` to `example.com`, or vice versa.
+    fn add_www_redirect(&mut self, host: &str) {
+        let other_host = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
+        let target = format!("$scheme://{host}$request_uri");
+        let redirect = UrlRedirect { target, status: StatusCode::PERMANENT_REDIRECT, rewrite_pattern: None };
+        let action = RouteAction::Redirect(RedirectTarget::Url(redirect));
+        let route = self.new_route(
+            RouteRank::Fallback,
+            PathMatcher::from_prefix("/"),
+            RoutePolicy::default(),
+            action,
+        );
+        self.add_route(&[other_host], route);
+    }
+
+    fn new_route(
+        &mut self,
+        rank: RouteRank,
+        path: PathMatcher,
+        policy: RoutePolicy,
+        action: RouteAction,
+    ) -> Route {
+        let matcher = RequestMatcher::from_path(path);
+        let order = RouteOrder {
+            rank,
+            precedence: Reverse(matcher.precedence()),
+            creation_time: self.ingress.metadata.creation_timestamp.as_ref().map(|time| time.0),
+            object: self.name.clone(),
+            index: self.route_count,
+        };
+        self.route_count += 1;
+        Route {
+            owner: format!("ingress {}", self.name),
+            matcher,
+            covers_nested_subdomains: false,
+            excluded_hosts: Vec::new(),
+            enables_regex: false,
+            protection: None,
+            policy: Arc::new(policy),
+            action,
+            order,
+        }
+    }
+
+    fn add_route(&mut self, hosts: &[String], route: Route) {
+        self.builder.add_ingress_route(hosts, &Arc::new(route), self.annotations.is_http_only);
+    }
+}

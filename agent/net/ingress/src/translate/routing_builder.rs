@@ -1,0 +1,201 @@
+//! Builds the routing table from the objects of the cluster. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{ObjectReference, Secret};
+use rustls::sign::CertifiedKey;
+
+use crate::routing::namespaced_name::NamespacedName;
+use crate::routing::service_endpoints::ServiceIndex;
+use crate::routing::table::{PortRoutes, Route, RoutingTable};
+use crate::routing::tls_certificates::CertificateCache;
+
+/// The ports on which Ingresses are served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IngressPorts {
+    pub http: u16,
+    pub https: u16,
+}
+
+/// A Secret that a route needs.
+#[derive(Clone, Debug)]
+pub(crate) enum SecretState {
+    /// The API has not answered yet.
+    Unknown,
+    Missing,
+    Present(Arc<Secret>),
+}
+
+/// Provides the Secrets that routes need.
+pub(crate) trait SecretSource {
+    fn get_secret(&self, name: &NamespacedName) -> SecretState;
+}
+
+/// Something in an object that has no effect as it is. Users see it as an event.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RoutingProblem {
+    pub object: ObjectReference,
+    pub reason: &'static str,
+    pub message: String,
+    /// Whether requests get an error because of an annotation.
+    pub is_refusal: bool,
+}
+
+/// What makes two rules of Ingresses duplicates.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IngressRuleKey {
+    pub host: String,
+    pub path: String,
+    pub is_exact: bool,
+    pub is_http_only: bool,
+}
+
+/// A route of an Ingress for one host.
+struct HostRoute {
+    host: String,
+    route: Arc<Route>,
+    is_http_only: bool,
+}
+
+/// Collects routes, and the problems of the objects that define them.
+pub(crate) struct RoutingBuilder<'a> {
+    pub ports: IngressPorts,
+    pub services: ServiceIndex<'a>,
+    secrets: &'a dyn SecretSource,
+    certificates: &'a mut CertificateCache,
+    table: RoutingTable,
+    ingress_rules: BTreeMap<IngressRuleKey, ObjectReference>,
+    ingress_routes: Vec<HostRoute>,
+    host_aliases: BTreeMap<String, BTreeSet<String>>,
+    pub wanted_secrets: BTreeSet<NamespacedName>,
+    /// Whether a route needs a Secret that was not read yet.
+    pub has_unknown_secrets: bool,
+    pub problems: Vec<RoutingProblem>,
+}
+
+impl<'a> RoutingBuilder<'a> {
+    pub fn new(
+        ports: IngressPorts,
+        services: ServiceIndex<'a>,
+        secrets: &'a dyn SecretSource,
+        certificates: &'a mut CertificateCache,
+    ) -> Self {
+        Self {
+            ports,
+            services,
+            secrets,
+            certificates,
+            table: RoutingTable::default(),
+            ingress_rules: BTreeMap::new(),
+            ingress_routes: Vec::new(),
+            host_aliases: BTreeMap::new(),
+            wanted_secrets: BTreeSet::new(),
+            has_unknown_secrets: false,
+            problems: Vec::new(),
+        }
+    }
+
+    pub fn finish(mut self) -> (RoutingTable, BTreeSet<NamespacedName>, Vec<RoutingProblem>) {
+        for HostRoute { host, route, is_http_only } in std::mem::take(&mut self.ingress_routes) {
+            for alias in self.host_aliases.get(&host).cloned().unwrap_or_default() {
+                self.add_to_ingress_ports(&alias, &route, is_http_only);
+            }
+        }
+        self.table.sort_routes();
+        self.certificates.retain(&self.wanted_secrets);
+        (self.table, self.wanted_secrets, self.problems)
+    }
+
+    /// Returns the routes of a port. `None` if the port is already used with TLS and now without, or vice versa.
+    pub fn port(&mut self, number: u16, uses_tls: bool) -> Option<&mut PortRoutes> {
+        let routes = self.table.ports.entry(number).or_insert_with(|| PortRoutes::new(uses_tls));
+        (routes.uses_tls == uses_tls).then_some(routes)
+    }
+
+    /// Tells both Ingresses if another one has the same rule.
+    pub fn report_duplicate_rule(&mut self, key: IngressRuleKey, object: &ObjectReference) {
+        let address = format!("{}{}", key.host, key.path);
+        let first = self.ingress_rules.entry(key).or_insert_with(|| object.clone()).clone();
+        if first == *object {
+            return;
+        }
+        for (reported, other) in [(object, &first), (&first, object)] {
+            let message = format!(
+                "the Ingress {}/{} also has a rule for {address}: the one that restricts access is served, or else the \
+                 older one",
+                other.namespace.as_deref().unwrap_or_default(),
+                other.name.as_deref().unwrap_or_default()
+            );
+            self.report_problem(reported, "DuplicatePath", message);
+        }
+    }
+
+    /// Gives a host further names. They get the routes of all its Ingresses, because one of them may protect a path.
+    pub fn add_host_aliases(&mut self, host: &str, aliases: &[String]) {
+        for alias in aliases.iter().filter(|alias| *alias != host) {
+            self.host_aliases.entry(host.to_owned()).or_default().insert(alias.clone());
+        }
+    }
+
+    /// Adds a route to the ports of Ingresses.
+    pub fn add_ingress_route(&mut self, hosts: &[String], route: &Arc<Route>, is_http_only: bool) {
+        for host in hosts {
+            self.add_to_ingress_ports(host, route, is_http_only);
+            self.ingress_routes.push(HostRoute { host: host.clone(), route: route.clone(), is_http_only });
+        }
+    }
+
+    fn add_to_ingress_ports(&mut self, host: &str, route: &Arc<Route>, is_http_only: bool) {
+        let https = (!is_http_only).then_some((self.ports.https, true));
+        for (number, uses_tls) in [(self.ports.http, false)].into_iter().chain(https) {
+            if let Some(port) = self.port(number, uses_tls) {
+                port.add_route(host, route.clone());
+            }
+        }
+    }
+
+    /// Returns a Secret, and remembers that it is needed.
+    pub fn secret(&mut self, name: &NamespacedName) -> Result<Arc<Secret>, SecretProblem> {
+        self.wanted_secrets.insert(name.clone());
+        match self.secrets.get_secret(name) {
+            SecretState::Unknown => {
+                self.has_unknown_secrets = true;
+                Err(SecretProblem::Unknown)
+            }
+            SecretState::Missing => Err(SecretProblem::Missing(name.clone())),
+            SecretState::Present(secret) => Ok(secret),
+        }
+    }
+
+    /// Returns the certificate in a Secret.
+    pub fn certificate(&mut self, name: &NamespacedName) -> Result<Arc<CertifiedKey>, SecretProblem> {
+        let secret = self.secret(name)?;
+        let certificate = self.certificates.parse(name, &secret);
+        certificate.map_err(|reason| SecretProblem::InvalidCertificate(name.clone(), reason))
+    }
+
+    pub fn report_problem(&mut self, object: &ObjectReference, reason: &'static str, message: String) {
+        self.problems.push(RoutingProblem { object: object.clone(), reason, message, is_refusal: false });
+    }
+
+    /// Reports a problem with a Secret, unless the Secret was only not read yet.
+    pub fn report_secret_problem(&mut self, object: &ObjectReference, problem: &SecretProblem) {
+        if !matches!(problem, SecretProblem::Unknown) {
+            self.report_problem(object, "InvalidSecret", problem.to_string());
+        }
+    }
+}
+
+/// Why a Secret cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SecretProblem {
+    #[error("the Secret was not read yet")]
+    Unknown,
+    #[error("the Secret {0} does not exist")]
+    Missing(NamespacedName),
+    #[error("the Secret {0} has no users (see the annotation auth-secret-type)")]
+    NoUsers(NamespacedName),
+    #[error("the Secret {0} has no valid certificate: {1}")]
+    InvalidCertificate(NamespacedName, String),
+}

@@ -1,0 +1,70 @@
+//! Watches of the objects that define routes.
+
+use std::sync::Arc;
+
+use api_client::watch::{ListWatch, ObjectStore};
+use api_client::{ApiClient, ResourceApi};
+use futures::StreamExt;
+use futures::stream::{BoxStream, select_all, unfold};
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::translate::gateway::objects::{GatewayObjects, watch_gateway_objects};
+use crate::translate::gateway::routes::served_gateways;
+use crate::translate::ingress_routes::is_served_ingress;
+use crate::watches::watched_store::start_watch;
+
+/// The objects with which users define routes.
+#[derive(Debug)]
+pub(crate) struct RouteObjects {
+    /// The Ingresses of this controller.
+    pub ingresses: Vec<Arc<Ingress>>,
+    pub classes: Vec<Arc<IngressClass>>,
+    pub gateways: Arc<GatewayObjects>,
+}
+
+impl RouteObjects {
+    /// Whether a node has to serve anything.
+    pub fn is_empty(&self) -> bool {
+        self.ingresses.is_empty() && served_gateways(&self.gateways).next().is_none()
+    }
+}
+
+/// Watches the objects with which users define routes.
+pub(crate) struct RouteObjectWatch {
+    ingresses: ObjectStore<Ingress>,
+    classes: ObjectStore<IngressClass>,
+    gateways: watch::Receiver<Option<Arc<GatewayObjects>>>,
+    _gateway_watch: AbortOnDropHandle<()>,
+}
+
+impl RouteObjectWatch {
+    /// Starts the watch. The stream yields an item after each change.
+    pub fn start(client: &ApiClient) -> (Self, BoxStream<'static, ()>) {
+        let (ingresses, ingress_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
+        let (classes, class_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
+        let (gateway_sender, gateways) = watch::channel(None);
+        let gateway_watch = tokio::spawn(watch_gateway_objects(client.clone(), gateway_sender));
+        let gateway_changes = unfold(gateways.clone(), |mut gateways| async move {
+            gateways.changed().await.ok()?;
+            Some(((), gateways))
+        });
+        let changes = select_all([ingress_changes, class_changes, gateway_changes.boxed()]);
+        let watch =
+            Self { ingresses, classes, gateways, _gateway_watch: AbortOnDropHandle::new(gateway_watch) };
+        (watch, changes.boxed())
+    }
+
+    /// Returns `None` until all objects have been listed once.
+    pub fn current_objects(&self) -> Option<RouteObjects> {
+        let gateways = self.gateways.borrow().clone()?;
+        if !self.ingresses.is_ready() || !self.classes.is_ready() {
+            return None;
+        }
+        let classes = self.classes.state();
+        let mut ingresses = self.ingresses.state();
+        ingresses.retain(|ingress| is_served_ingress(ingress, &classes));
+        Some(RouteObjects { ingresses, classes, gateways })
+    }
+}

@@ -1,0 +1,6 @@
+//! Packet-filter rules with nf_tables.
+
+pub(crate) mod firewall;
+pub(crate) mod masquerade;
+pub mod nft;
+pub(crate) mod rule_watch;

@@ -1,0 +1,126 @@
+//! Assigns addresses to the pods of a node. It does no I/O: the leases are stored in the kernel, as the
+//! documentation of the crate describes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+
+use crate::NetworkError;
+
+/// The first address of a pod CIDR, which the bridge of that node has.
+pub(crate) fn gateway_address(cidr: Ipv4Net) -> Ipv4Addr {
+    Ipv4Addr::from(u32::from(cidr.network()) + 1)
+}
+
+/// The address leases of one node's pods.
+#[derive(Debug)]
+pub(crate) struct PodIpam {
+    cidr: Ipv4Net,
+    leases_by_pod_id: BTreeMap<String, Ipv4Addr>,
+    used_addresses: BTreeSet<Ipv4Addr>,
+    /// The address after the last assigned one. A freed address is reused as late as possible, because other
+    /// machines may still associate it with the old pod.
+    next_address: u32,
+}
+
+impl PodIpam {
+    /// Starts with existing leases. Those outside the CIDR, from an earlier configuration, are kept until
+    /// they are released.
+    pub(crate) fn new(cidr: Ipv4Net, existing_leases: impl IntoIterator<Item = (String, Ipv4Addr)>) -> Self {
+        let leases_by_pod_id: BTreeMap<_, _> = existing_leases.into_iter().collect();
+        let used_addresses: BTreeSet<_> = leases_by_pod_id.values().copied().collect();
+        let next_address = used_addresses
+            .range(cidr.network()..=cidr.broadcast())
+            .next_back()
+            .map_or(0, |a| u32::from(*a) + 1);
+        Self { cidr, leases_by_pod_id, used_addresses, next_address }
+    }
+
+    /// Returns the address of a pod, and whether it is new. A pod without an address inside the CIDR gets a
+    /// new one.
+    pub(crate) fn lease_address(&mut self, pod_id: &str) -> Result<(Ipv4Addr, bool), NetworkError> {
+        if let Some(address) =
+            self.leases_by_pod_id.get(pod_id).filter(|address| self.cidr.contains(*address))
+        {
+            return Ok((*address, false));
+        }
+        let address = self.find_free_address().ok_or(NetworkError::AddressesExhausted(self.cidr))?;
+        self.release_address(pod_id);
+        self.leases_by_pod_id.insert(pod_id.to_owned(), address);
+        self.used_addresses.insert(address);
+        self.next_address = u32::from(address) + 1;
+        Ok((address, true))
+    }
+
+    fn find_free_address(&self) -> Option<Ipv4Addr> {
+        // The network address, the gateway and the broadcast address are reserved.
+        let first = u32::from(self.cidr.network()) + 2;
+        let last = u32::from(self.cidr.broadcast()) - 1;
+        let start = if (first..=last).contains(&self.next_address) { self.next_address } else { first };
+        (start..=last)
+            .chain(first..start)
+            .map(Ipv4Addr::from)
+            .find(|address| !self.used_addresses.contains(address))
+    }
+
+    pub(crate) fn release_address(&mut self, pod_id: &str) {
+        if let Some(address) = self.leases_by_pod_id.remove(pod_id) {
+            self.used_addresses.remove(&address);
+        }
+    }
+
+    pub(crate) fn pod_address(&self, pod_id: &str) -> Option<Ipv4Addr> {
+        self.leases_by_pod_id.get(pod_id).copied()
+    }
+
+    pub(crate) fn pod_ids(&self) -> Vec<String> {
+        self.leases_by_pod_id.keys().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn test_cidr() -> Ipv4Net {
+        "10.1.3.0/24".parse().unwrap()
+    }
+
+    #[test]
+    fn addresses_are_unique_until_all_are_used() {
+        let mut ipam = PodIpam::new(test_cidr(), []);
+        let mut addresses = BTreeSet::new();
+        for n in 0..253 {
+            let (address, is_new) = ipam.lease_address(&format!("pod-{n}")).unwrap();
+            assert!(is_new && addresses.insert(address) && test_cidr().contains(&address));
+        }
+        for reserved in ["10.1.3.0", "10.1.3.1", "10.1.3.255"] {
+            assert!(!addresses.contains(&reserved.parse().unwrap()));
+        }
+        assert!(matches!(ipam.lease_address("one-more"), Err(NetworkError::AddressesExhausted(_))));
+        ipam.release_address("pod-17");
+        assert!(ipam.lease_address("one-more").unwrap().1);
+    }
+
+    #[test]
+    fn lease_is_stable_and_freed_address_is_not_reused_at_once() {
+        let mut ipam = PodIpam::new(test_cidr(), []);
+        let (address, _) = ipam.lease_address("a").unwrap();
+        assert_eq!(ipam.lease_address("a").unwrap(), (address, false));
+        ipam.release_address("a");
+        assert_eq!(ipam.pod_address("a"), None);
+        assert_ne!(ipam.lease_address("b").unwrap().0, address);
+    }
+
+    #[test]
+    fn existing_lease_is_kept_unless_it_is_outside_the_cidr() {
+        let existing_leases =
+            [("a".to_owned(), Ipv4Addr::new(10, 1, 3, 2)), ("old".to_owned(), Ipv4Addr::new(10, 1, 9, 2))];
+        let mut ipam = PodIpam::new(test_cidr(), existing_leases);
+        assert_eq!(ipam.lease_address("a").unwrap(), (Ipv4Addr::new(10, 1, 3, 2), false));
+        assert_eq!(ipam.pod_address("old"), Some(Ipv4Addr::new(10, 1, 9, 2)));
+        assert_eq!(ipam.lease_address("old").unwrap(), (Ipv4Addr::new(10, 1, 3, 3), true));
+        assert_eq!(ipam.pod_ids(), ["a", "old"]);
+    }
+}

@@ -1,0 +1,313 @@
+//! Routes packets to the pods of other nodes. The caller names the nodes, and the kernel's routing table
+//! tells how each one is reached.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use crate::pods::ipam::gateway_address;
+use crate::routing::routes::{self, NextHop, Reachability};
+use crate::routing::vxlan::{self, POD_TUNNEL, TunnelEndpoints};
+use crate::{NetworkConfig, NetworkError, NodeNetwork, networks_overlap};
+
+/// Another node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerNode {
+    /// Only used in log messages.
+    pub name: String,
+    pub address: IpAddr,
+    pub pod_cidr: Ipv4Net,
+    /// `None` if the pods of that node have only IPv4 addresses.
+    pub ipv6: Option<PeerIpv6>,
+}
+
+/// The IPv6 addresses of another node and its pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerIpv6 {
+    pub pod_cidr: Ipv6Net,
+    /// The next hop to the pods on a common link. Without it, packets use VXLAN.
+    pub link_local: Option<Ipv6Addr>,
+    /// The other IPv6 addresses of the node. Its pods see the address of this node instead of them.
+    pub node_addresses: BTreeSet<Ipv6Addr>,
+}
+
+impl PeerNode {
+    /// The gateway of the node's pods, which identifies the node.
+    pub(crate) fn gateway(&self) -> Ipv4Addr {
+        gateway_address(self.pod_cidr)
+    }
+
+    /// The networks of the node's pods.
+    pub(crate) fn pod_networks(&self) -> impl Iterator<Item = IpNet> {
+        let ipv6_network = self.ipv6.as_ref().map(|ipv6| IpNet::V6(ipv6.pod_cidr));
+        [IpNet::V4(self.pod_cidr)].into_iter().chain(ipv6_network)
+    }
+}
+
+/// The routes and tunnels that this node needs to reach the pods of other nodes.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PeerRoutes {
+    routes: BTreeMap<IpNet, NextHop>,
+    tunnels: TunnelEndpoints,
+}
+
+/// Leaves out nodes with impossible addresses, so that a wrong Node object cannot redirect the pods of this
+/// node, its LAN or another node's pods. If two nodes claim the same addresses, the first one gets them.
+fn select_valid_peers(config: &NetworkConfig, peers: &[PeerNode]) -> Vec<PeerNode> {
+    let mut valid_peers: Vec<PeerNode> = Vec::new();
+    for peer in peers {
+        let overlaps_own_pods = networks_overlap(peer.pod_cidr, config.pod_cidr);
+        let is_outside_cluster = !config.cluster_cidr.contains(&peer.pod_cidr);
+        let is_pod_address =
+            matches!(peer.address, IpAddr::V4(address) if config.cluster_cidr.contains(&address));
+        let is_claimed = valid_peers.iter().any(|other| networks_overlap(other.pod_cidr, peer.pod_cidr));
+        if overlaps_own_pods
+            || is_outside_cluster
+            || is_pod_address
+            || is_claimed
+            || peer.address == config.node_ip
+        {
+            let PeerNode { name, address, pod_cidr, .. } = peer;
+            tracing::warn!(node = %name, %address, %pod_cidr, "ignored node with invalid addresses");
+        } else {
+            valid_peers
+                .push(PeerNode { ipv6: valid_ipv6_of_peer(config, peer, &valid_peers), ..peer.clone() });
+        }
+    }
+    valid_peers
+}
+
+/// Returns the IPv6 addresses of a peer, unless they are impossible or this node does not use IPv6.
+fn valid_ipv6_of_peer(config: &NetworkConfig, peer: &PeerNode, valid_peers: &[PeerNode]) -> Option<PeerIpv6> {
+    let (own, ipv6) = (config.ipv6?, peer.ipv6.as_ref()?);
+    let is_claimed = valid_peers
+        .iter()
+        .filter_map(|other| other.ipv6.as_ref())
+        .any(|other| networks_overlap(other.pod_cidr, ipv6.pod_cidr));
+    let is_valid = own.cluster_cidr.contains(&ipv6.pod_cidr)
+        && !networks_overlap(own.pod_cidr, ipv6.pod_cidr)
+        && !is_claimed
+        && ipv6.link_local.is_none_or(|address| address.is_unicast_link_local());
+    if !is_valid {
+        tracing::warn!(node = %peer.name, pod_cidr = %ipv6.pod_cidr, "ignored invalid IPv6 addresses of node");
+    }
+    is_valid.then(|| ipv6.clone())
+}
+
+/// Whether a node's pods, or only their IPv6 addresses, are reached by VXLAN. The two ends of a tunnel must have the same
+/// IP version.
+fn needs_tunnel(config: &NetworkConfig, peer: &PeerNode, reach: Reachability) -> bool {
+    let lacks_ipv6_next_hop = peer.ipv6.as_ref().is_some_and(|ipv6| ipv6.link_local.is_none());
+    let is_tunnel_possible = peer.address.is_ipv4() == config.node_ip.is_ipv4();
+    match reach {
+        Reachability::BehindRouter => is_tunnel_possible,
+        Reachability::DirectlyConnected(_) => is_tunnel_possible && lacks_ipv6_next_hop,
+        Reachability::LocalAddress | Reachability::Unreachable => false,
+    }
+}
+
+fn plan_peer_routes(
+    config: &NetworkConfig,
+    peers: &[(&PeerNode, Reachability)],
+    vxlan_index: Option<u32>,
+) -> PeerRoutes {
+    let mut plan = PeerRoutes::default();
+    for (peer, reach) in peers {
+        let tunnel_index = vxlan_index.filter(|_| needs_tunnel(config, peer, *reach));
+        if tunnel_index.is_some() {
+            plan.tunnels.insert(peer.gateway(), peer.address);
+        }
+        if let Some(next_hop) = ipv4_next_hop(config, peer, *reach, tunnel_index) {
+            plan.routes.insert(peer.pod_cidr.trunc().into(), next_hop);
+        }
+        if let Some(ipv6) = &peer.ipv6
+            && let Some(next_hop) = ipv6_next_hop(config, peer, ipv6, *reach, tunnel_index)
+        {
+            plan.routes.insert(ipv6.pod_cidr.trunc().into(), next_hop);
+        }
+    }
+    plan
+}
+
+fn ipv4_next_hop(
+    config: &NetworkConfig,
+    peer: &PeerNode,
+    reach: Reachability,
+    tunnel_index: Option<u32>,
+) -> Option<NextHop> {
+    match (reach, tunnel_index) {
+        (Reachability::DirectlyConnected(interface_index), _) => {
+            Some(NextHop { gateway: peer.address, interface_index, source: None })
+        }
+        (_, Some(interface_index)) => Some(NextHop {
+            gateway: peer.gateway().into(),
+            interface_index,
+            source: Some(config.pod_gateway().into()),
+        }),
+        _ => None,
+    }
+}
+
+fn ipv6_next_hop(
+    config: &NetworkConfig,
+    peer: &PeerNode,
+    ipv6: &PeerIpv6,
+    reach: Reachability,
+    tunnel_index: Option<u32>,
+) -> Option<NextHop> {
+    // The other node may have no route to this node's own IPv6 addresses.
+    let source = config.ipv6_pod_address(config.pod_gateway()).map(IpAddr::V6);
+    match (reach, ipv6.link_local, tunnel_index) {
+        (Reachability::DirectlyConnected(interface_index), Some(link_local), _) => {
+            Some(NextHop { gateway: link_local.into(), interface_index, source })
+        }
+        (_, _, Some(interface_index)) => {
+            let gateway = vxlan::ipv6_next_hop(peer.gateway()).into();
+            Some(NextHop { gateway, interface_index, source })
+        }
+        _ => None,
+    }
+}
+
+/// Changes the kernel's routes and tunnels so that packets reach the pods of these nodes.
+pub(crate) async fn apply_peers(network: &NodeNetwork, peers: &[PeerNode]) -> Result<(), NetworkError> {
+    let (config, handle, bridge) = (&network.config, &network.handle, &network.bridge);
+    let peers = select_valid_peers(config, peers);
+    network.update_client_tunnel(&peers).await;
+    let mut peer_reachability = Vec::new();
+    for peer in &peers {
+        peer_reachability.push((peer, routes::look_up_reachability(handle, peer.address).await?));
+    }
+    let mtu_with_vxlan = bridge.pod_mtu_with_vxlan();
+    if !peer_reachability.iter().any(|(peer, reach)| needs_tunnel(config, peer, *reach)) {
+        let route_result =
+            routes::reconcile_node_routes(handle, &plan_peer_routes(config, &peer_reachability, None).routes)
+                .await;
+        vxlan::remove_vxlan_device(handle, POD_TUNNEL).await?;
+        bridge.set_pod_mtu(handle, bridge.node_mtu()).await?;
+        return route_result;
+    }
+    let index = vxlan::ensure_vxlan_device(handle, config, POD_TUNNEL, mtu_with_vxlan).await?;
+    bridge.set_pod_mtu(handle, mtu_with_vxlan).await?;
+    let plan = plan_peer_routes(config, &peer_reachability, Some(index));
+    let tunnel_result = vxlan::reconcile_tunnel_endpoints(handle, config, index, &plan.tunnels).await;
+    routes::reconcile_node_routes(handle, &plan.routes).await.and(tunnel_result)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn test_config() -> NetworkConfig {
+        NetworkConfig {
+            bridge_name: "bramble0".into(),
+            cluster_cidr: "10.1.0.0/16".parse().unwrap(),
+            service_cidr: "10.0.0.0/24".parse().unwrap(),
+            pod_cidr: "10.1.0.0/24".parse().unwrap(),
+            node_ip: "192.168.1.7".parse().unwrap(),
+            vxlan_port: 8472,
+            ipv6: None,
+        }
+    }
+
+    fn new_peer(address: &str, pod_cidr: &str) -> PeerNode {
+        let (address, pod_cidr) = (address.parse().unwrap(), pod_cidr.parse().unwrap());
+        PeerNode { name: "n".into(), address, pod_cidr, ipv6: None }
+    }
+
+    #[test]
+    fn nodes_with_invalid_addresses_are_left_out() {
+        let valid = new_peer("192.168.1.8", "10.1.1.0/24");
+        let invalid = [
+            new_peer("192.168.1.9", "10.1.0.0/24"),    // pods of this node
+            new_peer("192.168.1.9", "10.1.0.0/16"),    // pods of all nodes
+            new_peer("192.168.1.9", "192.168.1.0/24"), // the LAN
+            new_peer("192.168.1.9", "10.1.1.128/25"),  // pods of the valid node
+            new_peer("10.1.5.2", "10.1.5.0/24"),       // address inside the pod network
+            new_peer("192.168.1.7", "10.1.6.0/24"),    // address of this node
+        ];
+        let peers: Vec<PeerNode> = [valid.clone()].into_iter().chain(invalid).collect();
+        assert_eq!(select_valid_peers(&test_config(), &peers), [valid]);
+    }
+
+    #[test]
+    fn route_depends_on_how_the_node_is_reached() {
+        let (lan_peer, routed_peer) =
+            (new_peer("192.168.1.8", "10.1.1.0/24"), new_peer("172.16.0.9", "10.1.2.0/24"));
+        let (local_peer, unreachable_peer) =
+            (new_peer("192.168.1.200", "10.1.3.0/24"), new_peer("172.17.0.9", "10.1.4.0/24"));
+        let ipv6_peer = new_peer("2001:db8::1", "10.1.5.0/24");
+        let peer_reachability = [
+            (&lan_peer, Reachability::DirectlyConnected(3)),
+            (&routed_peer, Reachability::BehindRouter),
+            (&local_peer, Reachability::LocalAddress),
+            (&unreachable_peer, Reachability::Unreachable),
+            (&ipv6_peer, Reachability::BehindRouter),
+        ];
+        let plan = plan_peer_routes(&test_config(), &peer_reachability, Some(9));
+        assert_eq!(plan.routes.len(), 2);
+        assert_eq!(
+            plan.routes[&IpNet::from(lan_peer.pod_cidr)],
+            NextHop { gateway: lan_peer.address, interface_index: 3, source: None }
+        );
+        let tunnel = plan.routes[&IpNet::from(routed_peer.pod_cidr)];
+        assert_eq!((tunnel.gateway, tunnel.interface_index), ("10.1.2.1".parse().unwrap(), 9));
+        assert_eq!(tunnel.source, Some("10.1.0.1".parse().unwrap()));
+        assert_eq!(plan.tunnels, TunnelEndpoints::from([("10.1.2.1".parse().unwrap(), routed_peer.address)]));
+    }
+
+    #[test]
+    fn ipv6_routes_use_the_link_or_vxlan() {
+        let ipv6 = |cluster_cidr: &str, pod_cidr: &str| {
+            let [cluster_cidr, pod_cidr] = [cluster_cidr, pod_cidr].map(|cidr| cidr.parse().unwrap());
+            Some(crate::Ipv6Config { cluster_cidr, pod_cidr })
+        };
+        let config = NetworkConfig { ipv6: ipv6("fd01::/56", "fd01::/64"), ..test_config() };
+        let with_ipv6 = |peer: PeerNode, pod_cidr: &str, link_local: Option<&str>| {
+            let link_local = link_local.map(|address| address.parse().unwrap());
+            let (pod_cidr, node_addresses) = (pod_cidr.parse().unwrap(), BTreeSet::new());
+            PeerNode { ipv6: Some(PeerIpv6 { pod_cidr, link_local, node_addresses }), ..peer }
+        };
+        let peers = [
+            with_ipv6(new_peer("192.168.1.8", "10.1.1.0/24"), "fd01:0:0:1::/64", Some("fe80::8")),
+            with_ipv6(new_peer("192.168.1.9", "10.1.2.0/24"), "fd01:0:0:2::/64", None),
+            with_ipv6(new_peer("172.16.0.9", "10.1.3.0/24"), "fd01:0:0:3::/64", Some("fe80::9")),
+            // Invalid: pods of this node, pods of another one, outside the cluster, and no link-local address.
+            with_ipv6(new_peer("192.168.1.10", "10.1.4.0/24"), "fd01::/64", Some("fe80::10")),
+            with_ipv6(new_peer("192.168.1.11", "10.1.5.0/24"), "fd01:0:0:1::/64", Some("fe80::11")),
+            with_ipv6(new_peer("192.168.1.12", "10.1.6.0/24"), "fd02::/64", Some("fe80::12")),
+            with_ipv6(new_peer("192.168.1.13", "10.1.7.0/24"), "fd01:0:0:7::/64", Some("fd01::1")),
+        ];
+        let plan = |config: &NetworkConfig, vxlan_index: Option<u32>| {
+            let peers = select_valid_peers(config, &peers);
+            let reachability = |peer: &PeerNode| match peer.address {
+                IpAddr::V4(address) if address.octets()[0] == 172 => Reachability::BehindRouter,
+                _ => Reachability::DirectlyConnected(3),
+            };
+            let peers: Vec<_> = peers.iter().map(|peer| (peer, reachability(peer))).collect();
+            plan_peer_routes(config, &peers, vxlan_index)
+        };
+        let ipv4_plan = plan(&test_config(), None);
+        let plan = plan(&config, Some(9));
+        let next_hops: Vec<String> = plan
+            .routes
+            .iter()
+            .map(|(network, hop)| format!("{network} via {} dev {}", hop.gateway, hop.interface_index))
+            .collect();
+        assert_eq!(next_hops[1], "10.1.2.0/24 via 192.168.1.9 dev 3", "IPv4 packets need no tunnel there");
+        assert_eq!(
+            next_hops[7..],
+            [
+                "fd01:0:0:1::/64 via fe80::8 dev 3",
+                "fd01:0:0:2::/64 via fe80::a01:201 dev 9",
+                "fd01:0:0:3::/64 via fe80::a01:301 dev 9",
+            ]
+        );
+        let tunnel = plan.routes[&"fd01:0:0:3::/64".parse::<IpNet>().unwrap()];
+        assert_eq!(tunnel.source, Some("fd01::1".parse().unwrap()));
+        assert_eq!(plan.tunnels.len(), 2);
+        // Without IPv6 on this node, there are only IPv4 routes.
+        assert!(ipv4_plan.routes.keys().all(|network| network.network().is_ipv4()));
+    }
+}

@@ -1,0 +1,209 @@
+//! Connects this node to others with VXLAN devices, without multicast or learning. The MAC address of each tunnel
+//! endpoint is derived from that node's pod CIDR, so the nodes need not exchange it.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
+
+use crate::error::{NetlinkContext, ignore_missing};
+use crate::kernel::links::{self, mac_address_for};
+use crate::{NetworkConfig, NetworkError, ipv6};
+
+/// The name of a VXLAN device, and the number that distinguishes its packets from those of others.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct VxlanDevice {
+    pub(crate) name: &'static str,
+    network_id: u32,
+}
+
+/// Connects the pods of nodes that are behind a router.
+pub(crate) const POD_TUNNEL: VxlanDevice = VxlanDevice { name: "bramble.vx", network_id: 1 };
+/// See [`client_tunnel`](crate::services::client_tunnel).
+pub(crate) const CLIENT_TUNNEL: VxlanDevice = VxlanDevice { name: "bramble.client", network_id: 2 };
+
+/// Maps the gateway of another node's pods to the address of that node.
+pub(crate) type TunnelEndpoints = BTreeMap<Ipv4Addr, IpAddr>;
+
+/// The next hop of IPv6 packets to the node with this gateway. No interface has this address: it only leads to the
+/// gateway's MAC address.
+pub(crate) fn ipv6_next_hop(gateway: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).to_bits() | u128::from(gateway.to_bits()))
+}
+
+/// Creates or corrects the VXLAN device, and returns its index.
+pub(crate) async fn ensure_vxlan_device(
+    handle: &Handle,
+    config: &NetworkConfig,
+    device: VxlanDevice,
+    mtu: u32,
+) -> Result<u32, NetworkError> {
+    let mut link = links::find_link(handle, device.name).await?;
+    if let Some(outdated_link) = link.as_ref().filter(|link| !has_vxlan_config(link, config, device)) {
+        links::delete_link(handle, outdated_link.header.index).await?;
+        link = None;
+    }
+    let index = match link {
+        Some(link) => link.header.index,
+        None => create_vxlan_device(handle, config, device).await?,
+    };
+    let change = LinkUnspec::new_with_index(index)
+        .address(mac_address_for(config.pod_gateway()).to_vec())
+        .mtu(mtu)
+        .up();
+    handle.link().set(change.build()).execute().await.with_context(|| format!("set up {}", device.name))?;
+    if config.ipv6.is_some() {
+        ipv6::prepare_own_interface(device.name)?;
+    }
+    Ok(index)
+}
+
+async fn create_vxlan_device(
+    handle: &Handle,
+    config: &NetworkConfig,
+    device: VxlanDevice,
+) -> Result<u32, NetworkError> {
+    let link = LinkVxlan::new(device.name, device.network_id).port(config.vxlan_port).learning(false);
+    let link = match config.node_ip {
+        IpAddr::V4(address) => link.local(address),
+        IpAddr::V6(address) => link.local6(address),
+    };
+    handle.link().add(link.build()).execute().await.with_context(|| format!("create {}", device.name))?;
+    Ok(links::get_link(handle, device.name).await?.header.index)
+}
+
+/// Whether an existing device was created with this configuration, which cannot be changed later.
+fn has_vxlan_config(link: &LinkMessage, config: &NetworkConfig, device: VxlanDevice) -> bool {
+    let data: Vec<&InfoVxlan> = links::link_infos(link)
+        .flat_map(|info| match info {
+            LinkInfo::Data(InfoData::Vxlan(data)) => data.as_slice(),
+            _ => &[],
+        })
+        .collect();
+    let local_address = match config.node_ip {
+        IpAddr::V4(address) => InfoVxlan::Local(address),
+        IpAddr::V6(address) => InfoVxlan::Local6(address),
+    };
+    links::link_kind(link) == Some(&InfoKind::Vxlan)
+        && [InfoVxlan::Id(device.network_id), InfoVxlan::Port(config.vxlan_port), local_address]
+            .iter()
+            .all(|attribute| data.contains(&attribute))
+}
+
+pub(crate) async fn remove_vxlan_device(handle: &Handle, device: VxlanDevice) -> Result<(), NetworkError> {
+    match links::find_link(handle, device.name).await? {
+        Some(link) => links::delete_link(handle, link.header.index).await,
+        None => Ok(()),
+    }
+}
+
+/// Makes `endpoints` the only tunnel endpoints of the VXLAN device.
+pub(crate) async fn reconcile_tunnel_endpoints(
+    handle: &Handle,
+    config: &NetworkConfig,
+    index: u32,
+    endpoints: &TunnelEndpoints,
+) -> Result<(), NetworkError> {
+    let mut outcome = Ok(());
+    for family in [AddressFamily::Inet, AddressFamily::Inet6, AddressFamily::Bridge] {
+        for message in list_permanent_neighbours(handle, index, family).await? {
+            if !is_neighbour_of_endpoint(&message, endpoints) {
+                let result = handle.neighbours().del(message).execute().await;
+                outcome =
+                    outcome.and(ignore_missing(result).with_context(|| "remove a tunnel endpoint".into()));
+            }
+        }
+    }
+    for (gateway, address) in endpoints {
+        outcome = outcome.and(set_tunnel_endpoint(handle, index, *gateway, *address).await);
+        if config.ipv6.is_some() {
+            outcome =
+                outcome.and(set_neighbour(handle, index, ipv6_next_hop(*gateway).into(), *gateway).await);
+        }
+    }
+    outcome
+}
+
+async fn set_tunnel_endpoint(
+    handle: &Handle,
+    index: u32,
+    gateway: Ipv4Addr,
+    node_ip: IpAddr,
+) -> Result<(), NetworkError> {
+    set_neighbour(handle, index, gateway.into(), gateway).await?;
+    let mac = mac_address_for(gateway);
+    let forwarding_entry =
+        handle.neighbours().add_bridge(index, &mac).destination(node_ip).flags(NeighbourFlags::Own).replace();
+    forwarding_entry.execute().await.with_context(|| format!("set the tunnel endpoint {node_ip}"))
+}
+
+/// Maps a next hop to the MAC address of the node with this gateway.
+async fn set_neighbour(
+    handle: &Handle,
+    index: u32,
+    next_hop: IpAddr,
+    gateway: Ipv4Addr,
+) -> Result<(), NetworkError> {
+    let mac = mac_address_for(gateway);
+    let neighbour = handle.neighbours().add(index, next_hop).link_layer_address(&mac).replace();
+    neighbour.execute().await.with_context(|| format!("set the neighbour {next_hop}"))
+}
+
+/// Lists the permanent neighbour entries of the device, with only those attributes that are needed to delete
+/// them.
+async fn list_permanent_neighbours(
+    handle: &Handle,
+    index: u32,
+    family: AddressFamily,
+) -> Result<Vec<NeighbourMessage>, NetworkError> {
+    let neighbours: Vec<NeighbourMessage> = handle
+        .neighbours()
+        .get()
+        .set_address_family(family)
+        .execute()
+        .try_collect()
+        .await
+        .with_context(|| "list the neighbours".into())?;
+    let is_permanent = |message: &NeighbourMessage| {
+        message.header.ifindex == index && message.header.state == NeighbourState::Permanent
+    };
+    Ok(neighbours
+        .into_iter()
+        .filter(is_permanent)
+        .map(|mut message| {
+            message.attributes.retain(|attribute| {
+                matches!(
+                    attribute,
+                    NeighbourAttribute::Destination(_) | NeighbourAttribute::LinkLayerAddress(_)
+                )
+            });
+            message
+        })
+        .collect())
+}
+
+fn is_neighbour_of_endpoint(message: &NeighbourMessage, endpoints: &TunnelEndpoints) -> bool {
+    let (mut address, mut mac) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(IpAddr::V4(*ip)),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => address = Some(IpAddr::V6(*ip)),
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = Some(bytes.as_slice()),
+            _ => {}
+        }
+    }
+    endpoints.iter().any(|(gateway, node_address)| {
+        let expected_address = match message.header.family {
+            AddressFamily::Inet => IpAddr::V4(*gateway),
+            AddressFamily::Inet6 => IpAddr::V6(ipv6_next_hop(*gateway)),
+            _ => *node_address,
+        };
+        address == Some(expected_address) && mac == Some(&mac_address_for(*gateway))
+    })
+}

@@ -1,0 +1,10 @@
+//! Starts one container: image, environment, resources, probes and hooks.
+
+pub(crate) mod env;
+pub(crate) mod image_pull;
+pub(crate) mod probes_and_hooks;
+pub(crate) mod pull_secrets;
+pub(crate) mod resource_limits;
+pub(crate) mod resources;
+pub(crate) mod spec;
+pub(crate) mod start;

@@ -1,0 +1,89 @@
+//! Limits the cgroups above those of containers.
+//!
+//! `kubepods` contains all pods. Guaranteed pods are directly below it, Burstable and BestEffort pods in one cgroup
+//! for each of these classes. CPU shares at each level are what the pods request, so if all CPUs are busy, BestEffort
+//! pods get nearly nothing, and the others at least what they requested.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::ResourceExt;
+use runtime::{LinuxContainerResources, RuntimeError};
+use tokio_util::sync::CancellationToken;
+
+use crate::container::resource_limits::{
+    self, BEST_EFFORT_CGROUP, BURSTABLE_CGROUP, MIN_CPU_SHARES, PODS_CGROUP,
+};
+use crate::node::local_node::LocalNode;
+use crate::node::machine_info::{MachineInfo, format_mebibytes};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Limits all pods together, so that the system and the agent keep what is reserved for them. This fails while pods
+/// that an earlier version of the agent started use more, and is then repeated.
+pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
+    let machine = MachineInfo::read_without_blocking(&node.config).await;
+    let allocatable = node.config.node_allocatable(&machine);
+    if allocatable.ignores_reserved_memory {
+        let memory = format_mebibytes(machine.memory_bytes);
+        tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
+    }
+    let limits = allocatable.pods_cgroup_settings();
+    let mut has_failed = false;
+    while let Err(error) = set_node_limits(node, &limits).await {
+        if !has_failed {
+            tracing::warn!(%error, "cannot limit the resources of all pods, trying again every minute");
+        }
+        has_failed = true;
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(RETRY_INTERVAL) => {}
+        }
+    }
+}
+
+async fn set_node_limits(node: &LocalNode, limits: &LinuxContainerResources) -> Result<(), RuntimeError> {
+    node.runtime.update_cgroup_resources(PODS_CGROUP, limits.clone()).await?;
+    set_cpu_shares(node, BEST_EFFORT_CGROUP, MIN_CPU_SHARES).await
+}
+
+async fn set_cpu_shares(node: &LocalNode, cgroup: &str, shares: u64) -> Result<(), RuntimeError> {
+    let resources =
+        LinuxContainerResources { cpu_shares: Some(shares), ..LinuxContainerResources::default() };
+    node.runtime.update_cgroup_resources(cgroup, resources).await
+}
+
+/// Reduces the CPU shares of the Burstable pods when one of them has ended, until shut down.
+pub async fn release_cpu_shares(node: &LocalNode, shutdown: CancellationToken) {
+    let mut releases = node.resources_released.subscribe();
+    while let Some(Ok(())) = shutdown.run_until_cancelled(releases.changed()).await {
+        if let Err(error) = update_burstable_shares(node).await {
+            tracing::debug!(%error, "cannot set the CPU shares of Burstable pods");
+        }
+    }
+}
+
+/// Gives the Burstable pods together as many CPU shares as they request.
+async fn update_burstable_shares(node: &LocalNode) -> Result<(), RuntimeError> {
+    if !node.has_listed_pods() {
+        return Ok(());
+    }
+    let mut current_shares = node.burstable_cpu_shares.lock().await;
+    let active_pods = node.active_pods();
+    let burstable_pods =
+        active_pods.iter().filter(|pod| resource_limits::qos_class(pod.spec.as_ref()) == "Burstable");
+    let shares = burstable_pods.map(|pod| resource_limits::pod_cpu_shares(pod)).sum();
+    if *current_shares != Some(shares) {
+        set_cpu_shares(node, BURSTABLE_CGROUP, shares).await?;
+        *current_shares = Some(shares);
+    }
+    Ok(())
+}
+
+/// Limits the cgroup of a pod, before its containers start and after its resources have changed.
+pub async fn limit_pod(node: &LocalNode, pod: &Pod) -> Result<(), RuntimeError> {
+    update_burstable_shares(node).await?;
+    let cgroup = resource_limits::pod_cgroup_path(pod.spec.as_ref(), &pod.uid().unwrap_or_default());
+    let limits = resource_limits::pod_cgroup_settings(pod, node.config.pod_pids_limit);
+    node.runtime.update_cgroup_resources(&cgroup, limits).await
+}

@@ -1,0 +1,284 @@
+//! Keeps a pod's status in the API equal to the one that the kubelet has computed, whatever changes it there. Then
+//! deletes the pod object if requested.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_client::pod::has_final_phase;
+use api_client::{ApiError, ResourceApi};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use kube_core::ResourceExt;
+use kube_core::params::{DeleteParams, Patch, Preconditions};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::pod::status::{TERMINATION_BY_KUBELET_REASON, is_kubelet_condition};
+
+pub const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two repairs of a status that another client keeps overwriting. Each repair doubles it.
+const INITIAL_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REPAIR_INTERVAL: Duration = Duration::from_secs(300);
+/// If the watch has not delivered a write after this time, the API may have lost it, for example in a restore.
+const WATCH_LAG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The status that the API should have, and whether to delete the pod.
+#[derive(Clone, Debug)]
+pub struct DesiredPodStatus {
+    /// `None` until the worker has computed the first status.
+    pub status: Option<PodStatus>,
+    /// The newest version of the pod that the worker has. The status was derived from it.
+    pub pod: Arc<Pod>,
+    /// Deletes the pod object after the status is written.
+    pub delete_pod: bool,
+}
+
+/// The result of [`PodStatusWriter::sync`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StatusSyncOutcome {
+    UpToDate,
+    /// The watch shows a different status. It is written again at this time, unless the watch shows it by then.
+    RepairAt(Instant),
+    PodDeleted,
+}
+
+/// Writes the status of one pod object.
+pub struct PodStatusWriter {
+    api: ResourceApi<Pod>,
+    /// The status that was last sent.
+    requested_status: Option<PodStatus>,
+    /// The status that the API made of it. A comparison with the sent one would never end if the API or a webhook
+    /// changes a value.
+    stored_status: PodStatus,
+    stored_version: u64,
+    written_at: Instant,
+    /// The earliest time of the next repair, and the pause that precedes it.
+    repair_backoff: Option<(Instant, Duration)>,
+}
+
+impl PodStatusWriter {
+    /// Creates a writer that continues with the status that `pod` has in the API.
+    pub fn new(api: ResourceApi<Pod>, pod: &Pod) -> PodStatusWriter {
+        PodStatusWriter {
+            api,
+            requested_status: pod.status.clone(),
+            stored_status: pod.status.clone().unwrap_or_default(),
+            stored_version: resource_version_number(pod),
+            written_at: Instant::now(),
+            repair_backoff: None,
+        }
+    }
+
+    /// The status that the API had after the last write.
+    pub fn stored_status(&self) -> &PodStatus {
+        &self.stored_status
+    }
+
+    /// Writes a status if it is new, or if `watched_pod` shows that another client has overwritten it.
+    pub async fn sync(
+        &mut self,
+        watched_pod: &Pod,
+        status: &PodStatus,
+    ) -> Result<StatusSyncOutcome, ApiError> {
+        if self.requested_status.as_ref() != Some(status) {
+            return self.write_status(watched_pod, status).await;
+        }
+        if watched_pod.status.as_ref().map(kubelet_fields) == Some(kubelet_fields(&self.stored_status)) {
+            return Ok(StatusSyncOutcome::UpToDate);
+        }
+        let now = Instant::now();
+        let is_watch_behind = resource_version_number(watched_pod) < self.stored_version;
+        let earliest_time = if is_watch_behind { self.written_at + WATCH_LAG_TIMEOUT } else { now };
+        let repair_time = self.repair_backoff.map_or(earliest_time, |(time, _)| time.max(earliest_time));
+        if now < repair_time {
+            return Ok(StatusSyncOutcome::RepairAt(repair_time));
+        }
+        let outcome = self.write_status(watched_pod, status).await?;
+        let interval = match self.repair_backoff {
+            Some((time, interval)) if now < time + MAX_RETRY_DELAY.max(interval) => {
+                (interval * 2).min(MAX_REPAIR_INTERVAL)
+            }
+            _ => INITIAL_REPAIR_INTERVAL,
+        };
+        self.repair_backoff = Some((now + interval, interval));
+        Ok(outcome)
+    }
+
+    /// Writes a status that was derived from `pod`. If other clients have changed the pod since then, their final
+    /// phase and their own conditions are kept.
+    async fn write_status(&mut self, pod: &Pod, status: &PodStatus) -> Result<StatusSyncOutcome, ApiError> {
+        let (name, mut new_status) = (pod.name_any(), status.clone());
+        let mut resource_version = resource_version_number(pod);
+        if self.stored_version > resource_version {
+            resource_version = self.stored_version;
+            keep_foreign_changes(&mut new_status, self.stored_status.clone());
+        }
+        // A write whose response is lost may have succeeded, so the previous status no longer counts as written.
+        self.requested_status = None;
+        loop {
+            let mut patch = serde_json::json!({"metadata": {"uid": pod.metadata.uid}, "status": new_status});
+            if resource_version > 0 {
+                patch["metadata"]["resourceVersion"] = resource_version.to_string().into();
+            }
+            // A merge patch removes only fields that are null.
+            patch["status"]["reason"] = new_status.reason.clone().into();
+            patch["status"]["message"] = new_status.message.clone().into();
+            match self.api.patch_status(&name, &Patch::Merge(patch)).await {
+                Ok(stored_pod) => {
+                    self.stored_version = resource_version_number(&stored_pod);
+                    self.stored_status = stored_pod.status.unwrap_or_default();
+                    (self.requested_status, self.written_at) = (Some(status.clone()), Instant::now());
+                    return Ok(StatusSyncOutcome::RepairAt(self.written_at + WATCH_LAG_TIMEOUT));
+                }
+                Err(ApiError::Status(error)) if error.code == 404 => {
+                    return Ok(StatusSyncOutcome::PodDeleted);
+                }
+                Err(ApiError::Status(error)) if error.code == 409 => match self.api.get_opt(&name).await? {
+                    Some(stored_pod) if stored_pod.metadata.uid == pod.metadata.uid => {
+                        resource_version = resource_version_number(&stored_pod);
+                        keep_foreign_changes(&mut new_status, stored_pod.status.unwrap_or_default());
+                    }
+                    _ => return Ok(StatusSyncOutcome::PodDeleted),
+                },
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Returns the part of a status that only the kubelet should write.
+fn kubelet_fields(status: &PodStatus) -> PodStatus {
+    let conditions = status.conditions.iter().flatten().filter(|c| is_kubelet_condition(&c.type_));
+    let mut conditions: Vec<PodCondition> = conditions.cloned().collect();
+    conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
+    PodStatus {
+        conditions: Some(conditions),
+        nominated_node_name: None,
+        resource_claim_statuses: None,
+        extended_resource_claim_status: None,
+        ..status.clone()
+    }
+}
+
+/// Keeps the status in the API up to date, until the pod object is deleted or the sender of `desired_status` is
+/// dropped.
+pub async fn run_status_writer(
+    api: ResourceApi<Pod>,
+    pod: Arc<Pod>,
+    mut desired_status: watch::Receiver<DesiredPodStatus>,
+    is_pod_deleted: watch::Sender<bool>,
+) {
+    let mut writer = PodStatusWriter::new(api, &pod);
+    let mut delay = INITIAL_RETRY_DELAY;
+    loop {
+        let current = desired_status.borrow_and_update().clone();
+        let result = with_timeout(write_status_and_delete(&mut writer, current)).await;
+        if result.is_ok() {
+            delay = INITIAL_RETRY_DELAY;
+        }
+        let wake_time = match result {
+            Ok(StatusSyncOutcome::UpToDate) => None,
+            Ok(StatusSyncOutcome::RepairAt(time)) => Some(time),
+            Ok(StatusSyncOutcome::PodDeleted) => {
+                is_pod_deleted.send_replace(true);
+                return;
+            }
+            Err(error) => {
+                tracing::debug!(pod = pod.name_any(), %error, "cannot write pod status, retrying");
+                let retry_time = Instant::now() + delay;
+                delay = (delay * 2).min(MAX_RETRY_DELAY);
+                Some(retry_time)
+            }
+        };
+        tokio::select! {
+            result = desired_status.changed() => if result.is_err() { return },
+            () = sleep_until(wake_time) => {}
+        }
+    }
+}
+
+async fn write_status_and_delete(
+    writer: &mut PodStatusWriter,
+    desired_status: DesiredPodStatus,
+) -> Result<StatusSyncOutcome, ApiError> {
+    let outcome = match &desired_status.status {
+        Some(status) => writer.sync(&desired_status.pod, status).await?,
+        None => StatusSyncOutcome::UpToDate,
+    };
+    if desired_status.delete_pod && outcome != StatusSyncOutcome::PodDeleted {
+        delete_pod_object(&writer.api, &desired_status.pod).await?;
+        return Ok(StatusSyncOutcome::PodDeleted);
+    }
+    Ok(outcome)
+}
+
+/// Limits the time of requests that write a pod.
+pub async fn with_timeout<T>(request: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    let result = tokio::time::timeout(STATUS_WRITE_TIMEOUT, request).await;
+    result.unwrap_or_else(|elapsed| Err(ApiError::Service(Box::new(elapsed))))
+}
+
+/// Waits forever if there is no time.
+pub async fn sleep_until(wake_time: Option<Instant>) {
+    match wake_time {
+        Some(time) => tokio::time::sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Deletes a pod object without a grace period, unless it is gone already.
+pub async fn delete_pod_object(api: &ResourceApi<Pod>, pod: &Pod) -> Result<(), ApiError> {
+    let preconditions = Preconditions { uid: pod.metadata.uid.clone(), ..Preconditions::default() };
+    let params = DeleteParams {
+        grace_period_seconds: Some(0),
+        preconditions: Some(preconditions),
+        ..DeleteParams::default()
+    };
+    match api.delete(&pod.name_any(), &params).await {
+        Ok(()) => Ok(()),
+        Err(error) => ignore_error_if_pod_is_gone(api, pod, error).await,
+    }
+}
+
+/// Returns the resource version as a number, or 0 if there is none.
+fn resource_version_number(pod: &Pod) -> u64 {
+    pod.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
+/// Keeps what other clients have written: a final phase, and conditions that the kubelet does not own.
+fn keep_foreign_changes(status: &mut PodStatus, stored_status: PodStatus) {
+    if has_final_phase(&stored_status) {
+        (status.phase, status.reason, status.message) =
+            (stored_status.phase, stored_status.reason, stored_status.message);
+    }
+    let foreign_conditions: Vec<_> =
+        stored_status.conditions.into_iter().flatten().filter(|c| !is_kubelet_condition(&c.type_)).collect();
+    let conditions = status.conditions.get_or_insert_default();
+    // The kubelet shares this type with other clients, and its own reason to end a pod has precedence.
+    let is_own_disruption =
+        |condition: &PodCondition| condition.reason.as_deref() == Some(TERMINATION_BY_KUBELET_REASON);
+    conditions.retain(|condition| is_kubelet_condition(&condition.type_) || is_own_disruption(condition));
+    for condition in foreign_conditions {
+        if !conditions.iter().any(|own_condition| own_condition.type_ == condition.type_) {
+            conditions.push(condition);
+        }
+    }
+}
+
+/// Ignores a failed deletion if the pod no longer exists. A different pod with the same name may exist
+/// instead.
+async fn ignore_error_if_pod_is_gone(
+    api: &ResourceApi<Pod>,
+    pod: &Pod,
+    error: ApiError,
+) -> Result<(), ApiError> {
+    match &error {
+        ApiError::Status(status) if status.code == 404 => Ok(()),
+        ApiError::Status(status) if status.code == 409 => match api.get_opt(&pod.name_any()).await? {
+            Some(stored_pod) if stored_pod.metadata.uid == pod.metadata.uid => Err(error),
+            _ => Ok(()),
+        },
+        _ => Err(error),
+    }
+}

@@ -1,0 +1,595 @@
+//! State of one container of a pod: decides when it starts, restarts, resizes and stops. Has no I/O;
+//! `PodStateMachine` calls it.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::container::resources::ContainerResources;
+use crate::error_message::ErrorMessage;
+use crate::state_machine::retryable_operation::{OperationState, RetryableOperation};
+use crate::state_machine::types::{
+    ClockReading, ContainerKind, ContainerSettings, ContainerStartError, ContainerTermination,
+    KubernetesEvent, ProbeThresholds, ProbeType, RecoveredContainer, StateMachineAction,
+};
+
+/// Delay before the first retry of a crashed container or a failed image pull. Each further failure doubles
+/// it.
+pub const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+pub const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// If a container ran for this long before it crashed, it restarts without delay.
+pub const BACKOFF_RESET_RUN_TIME: Duration = Duration::from_secs(600);
+/// A failed pull is shown as `ErrImagePull` for this long, then as `ImagePullBackOff`.
+const PULL_ERROR_DISPLAY_TIME: Duration = Duration::from_secs(3);
+/// SIGKILL is repeated at this interval until the container has exited.
+const SIGKILL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Time that a process gets to exit after its preStop hook has used up the grace period. Upstream's value.
+const MINIMUM_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ContainerPhase {
+    /// Not running yet, or waiting for a restart.
+    Waiting {
+        reason: &'static str,
+        message: String,
+        /// Earliest start on the monotonic clock, or `None` to start at once.
+        not_before: Option<Duration>,
+    },
+    /// The worker pulls the images and creates the container.
+    Starting,
+    Running {
+        id: String,
+        image_id: String,
+        /// Time of the start by the wall clock, for the status.
+        started_at: Timestamp,
+        /// Time of the start by the monotonic clock, which does not jump.
+        started_at_monotonic: Duration,
+        stop: Option<StopProgress>,
+    },
+    /// The container has exited. The restart policy decides whether it starts again.
+    Terminated(ContainerTermination),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StopProgress {
+    deadline: Duration,
+    phase: StopPhase,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StopPhase {
+    PreStopHook,
+    StopSignalSent,
+    SigkillSent { repeat_at: Duration },
+}
+
+#[derive(Clone, Debug, Default)]
+struct ProbeCounter {
+    successes: u32,
+    failures: u32,
+}
+
+impl ProbeCounter {
+    /// Counts a probe's result. Returns whether the probe has passed or failed, once a threshold is reached.
+    fn record_result(&mut self, is_success: bool, threshold: ProbeThresholds) -> Option<bool> {
+        if is_success {
+            (self.successes, self.failures) = (self.successes + 1, 0);
+            (self.successes >= threshold.success_threshold).then_some(true)
+        } else {
+            (self.successes, self.failures) = (0, self.failures + 1);
+            (self.failures >= threshold.failure_threshold).then_some(false)
+        }
+    }
+}
+
+/// One container of a pod, across its restarts.
+#[derive(Clone, Debug)]
+pub struct ContainerState {
+    pub(crate) settings: ContainerSettings,
+    pub(crate) phase: ContainerPhase,
+    /// How the container ended before its current phase.
+    pub(crate) last_termination: Option<ContainerTermination>,
+    /// Restart count, or `None` before the first start.
+    pub(crate) attempt: Option<u32>,
+    /// Resources that the running container has. `settings` may already have different ones.
+    pub(crate) applied_resources: ContainerResources,
+    pub(crate) resize_operation: RetryableOperation,
+    /// The container's image or resources changed in a way that requires a restart.
+    pub(crate) needs_restart: bool,
+    has_passed_startup_probe: bool,
+    has_passed_readiness_probe: bool,
+    /// How long the container had been running when this agent started.
+    run_time_before_recovery: Duration,
+    crash_backoff: Duration,
+    start_retry_backoff: Duration,
+    /// Image that could not be pulled: the container's own, or one that it mounts as a volume.
+    unavailable_image: String,
+    /// Indexed by `ProbeType`.
+    probe_counters: [ProbeCounter; 3],
+}
+
+impl ContainerState {
+    pub(crate) fn new(settings: ContainerSettings) -> ContainerState {
+        ContainerState {
+            applied_resources: settings.resources.clone(),
+            resize_operation: RetryableOperation::new(false),
+            settings,
+            phase: ContainerPhase::Waiting {
+                reason: "ContainerCreating",
+                message: String::new(),
+                not_before: None,
+            },
+            last_termination: None,
+            attempt: None,
+            needs_restart: false,
+            has_passed_startup_probe: false,
+            has_passed_readiness_probe: false,
+            run_time_before_recovery: Duration::ZERO,
+            crash_backoff: Duration::ZERO,
+            start_retry_backoff: Duration::ZERO,
+            unavailable_image: String::new(),
+            probe_counters: Default::default(),
+        }
+    }
+
+    pub(crate) fn recover(&mut self, recovered_container: RecoveredContainer, now: ClockReading) {
+        self.attempt = Some(recovered_container.attempt);
+        // A restart of the agent must not reset the back-off of a container that crashes.
+        let doublings = recovered_container.attempt.min(6);
+        self.crash_backoff = (1..=doublings).fold(Duration::ZERO, |delay, _| next_backoff(delay));
+        match (recovered_container.running, recovered_container.last_termination) {
+            (Some((id, image_id, started_at)), termination) => {
+                self.last_termination = termination;
+                // Zero if the clock was set back since the container started.
+                self.run_time_before_recovery =
+                    Duration::try_from(now.wall_clock.duration_since(started_at)).unwrap_or_default();
+                self.phase = ContainerPhase::Running {
+                    id,
+                    image_id,
+                    started_at,
+                    started_at_monotonic: now.monotonic,
+                    stop: None,
+                };
+                // Earlier probe results are valid until the probes run again.
+                self.has_passed_startup_probe =
+                    self.settings.startup_probe.is_none() || recovered_container.started;
+                self.has_passed_readiness_probe =
+                    self.settings.readiness_probe.is_none() || recovered_container.ready;
+            }
+            (None, Some(termination)) => self.phase = ContainerPhase::Terminated(termination),
+            (None, None) => {}
+        }
+    }
+
+    /// An init container has to run again if the pod's sandbox was lost.
+    pub(crate) fn rerun_init_container(&mut self) {
+        if self.settings.kind == ContainerKind::Init {
+            self.allow_restart();
+        }
+    }
+
+    /// Lets a terminated container start again, regardless of its restart policy.
+    pub(crate) fn allow_restart(&mut self) {
+        if let ContainerPhase::Terminated(termination) = &self.phase {
+            self.last_termination = Some(termination.clone());
+            self.phase = ContainerPhase::Waiting {
+                reason: "PodInitializing",
+                message: String::new(),
+                not_before: None,
+            };
+        }
+    }
+
+    pub(crate) fn has_been_created(&self) -> bool {
+        self.attempt.is_some()
+    }
+
+    pub(crate) fn running_id(&self) -> Option<&str> {
+        match &self.phase {
+            ContainerPhase::Running { id, .. } => Some(id),
+            _ => None,
+        }
+    }
+
+    /// How long the container has been running, including the time before a restart of the agent.
+    pub(crate) fn run_time(&self, now: ClockReading) -> Option<Duration> {
+        match &self.phase {
+            ContainerPhase::Running { started_at_monotonic: start, .. } => {
+                Some(now.monotonic.saturating_sub(*start) + self.run_time_before_recovery)
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_starting_or_running(&self) -> bool {
+        matches!(self.phase, ContainerPhase::Running { .. } | ContainerPhase::Starting)
+    }
+
+    pub(crate) fn has_succeeded(&self) -> bool {
+        matches!(&self.phase, ContainerPhase::Terminated(termination) if termination.effective_exit_code() == 0)
+    }
+
+    pub(crate) fn has_started(&self) -> bool {
+        self.running_id().is_some() && self.has_passed_startup_probe
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.has_started() && self.has_passed_readiness_probe
+    }
+
+    /// Returns the restart count of the next start. A failed start that created no container does not count.
+    fn next_attempt(&self) -> u32 {
+        self.attempt.map_or(0, |attempt| attempt + 1)
+    }
+
+    /// Whether this exit restarts all containers of the pod.
+    pub(crate) fn restarts_all_containers(&self, termination: &ContainerTermination) -> bool {
+        self.running_id() == Some(&termination.container_id)
+            && self
+                .settings
+                .find_restart_rule(termination.effective_exit_code())
+                .is_some_and(|rule| rule.restarts_all_containers)
+    }
+
+    fn should_restart(&self, code: i32) -> bool {
+        self.needs_restart || self.settings.restarts_after_exit(code)
+    }
+
+    /// Whether the container has exited and its restart policy does not start it again.
+    pub(crate) fn is_finished(&self) -> bool {
+        matches!(&self.phase, ContainerPhase::Terminated(termination) if !self.should_restart(termination.effective_exit_code()))
+    }
+
+    pub(crate) fn start_if_due(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+        let is_due = match &self.phase {
+            ContainerPhase::Waiting { not_before: start_time, .. } => {
+                start_time.is_none_or(|time| now.monotonic >= time)
+            }
+            ContainerPhase::Terminated(termination) => self.should_restart(termination.effective_exit_code()),
+            ContainerPhase::Starting | ContainerPhase::Running { .. } => false,
+        };
+        if !is_due {
+            self.report_image_pull_backoff(now, actions);
+            return;
+        }
+        if let ContainerPhase::Terminated(termination) = &self.phase {
+            self.last_termination = Some(termination.clone());
+        }
+        let attempt = self.next_attempt();
+        self.applied_resources = self.settings.resources.clone();
+        self.phase = ContainerPhase::Starting;
+        actions.push(StateMachineAction::StartContainer { container: self.settings.name.clone(), attempt });
+    }
+
+    /// Changes the reason from `ErrImagePull` to `ImagePullBackOff` after [`PULL_ERROR_DISPLAY_TIME`].
+    fn report_image_pull_backoff(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+        if let ContainerPhase::Waiting { reason, message, not_before: Some(start_time) } = &mut self.phase
+            && *reason == "ErrImagePull"
+            && now.monotonic + self.start_retry_backoff >= *start_time + PULL_ERROR_DISPLAY_TIME
+        {
+            let summary = format!("Back-off pulling image {:?}", self.unavailable_image);
+            *reason = "ImagePullBackOff";
+            *message = format!("{summary}: ErrImagePull: {message}");
+            actions.push(self.record_event_action(false, "BackOff", summary));
+            actions.push(self.record_event_action(true, "Failed", "Error: ImagePullBackOff".to_owned()));
+        }
+    }
+
+    pub(crate) fn handle_started(&mut self, now: ClockReading, id: String, image_id: String) {
+        self.attempt = Some(self.next_attempt());
+        self.reset_probes();
+        (self.start_retry_backoff, self.run_time_before_recovery) = (Duration::ZERO, Duration::ZERO);
+        self.phase = ContainerPhase::Running {
+            id,
+            image_id,
+            started_at: now.wall_clock,
+            started_at_monotonic: now.monotonic,
+            stop: None,
+        };
+    }
+
+    fn reset_probes(&mut self) {
+        self.has_passed_startup_probe = self.settings.startup_probe.is_none();
+        self.has_passed_readiness_probe = self.settings.readiness_probe.is_none();
+        (self.needs_restart, self.resize_operation) = (false, RetryableOperation::new(false));
+        self.probe_counters = Default::default();
+    }
+
+    pub(crate) fn handle_start_failure(
+        &mut self,
+        now: ClockReading,
+        error: ContainerStartError,
+        is_terminating: bool,
+        pod: &str,
+        actions: &mut Vec<StateMachineAction>,
+    ) {
+        if self.phase != ContainerPhase::Starting {
+            return;
+        }
+        match error {
+            ContainerStartError::ImageUnavailable { image, reason, message } => {
+                self.unavailable_image = image;
+                self.schedule_start_retry(now, reason, message);
+            }
+            ContainerStartError::NotCreated { reason, message } => {
+                self.schedule_start_retry(now, reason, message)
+            }
+            ContainerStartError::ProcessNotStarted(termination) => {
+                self.attempt = Some(self.next_attempt());
+                self.reset_probes();
+                self.record_termination(now, *termination, Duration::ZERO, is_terminating, pod, actions);
+            }
+        }
+    }
+
+    fn schedule_start_retry(&mut self, now: ClockReading, reason: &'static str, message: String) {
+        self.start_retry_backoff = next_backoff(self.start_retry_backoff);
+        self.phase = ContainerPhase::Waiting {
+            reason,
+            message,
+            not_before: Some(now.monotonic + self.start_retry_backoff),
+        };
+    }
+
+    pub(crate) fn handle_exit(
+        &mut self,
+        now: ClockReading,
+        termination: ContainerTermination,
+        is_terminating: bool,
+        pod: &str,
+        actions: &mut Vec<StateMachineAction>,
+    ) {
+        let run_time = self.run_time(now).unwrap_or_default();
+        let ContainerPhase::Running { id, image_id, started_at, .. } = &self.phase else { return };
+        if *id != termination.container_id {
+            return;
+        }
+        let termination =
+            ContainerTermination { image_id: image_id.clone(), started_at: Some(*started_at), ..termination };
+        self.record_termination(now, termination, run_time, is_terminating, pod, actions);
+    }
+
+    fn record_termination(
+        &mut self,
+        now: ClockReading,
+        termination: ContainerTermination,
+        run_time: Duration,
+        is_terminating: bool,
+        pod: &str,
+        actions: &mut Vec<StateMachineAction>,
+    ) {
+        if run_time >= BACKOFF_RESET_RUN_TIME {
+            self.crash_backoff = Duration::ZERO;
+        }
+        (self.has_passed_startup_probe, self.has_passed_readiness_probe) = (false, false);
+        let delay = self.crash_backoff;
+        if is_terminating || !self.should_restart(termination.effective_exit_code()) || delay.is_zero() {
+            self.crash_backoff = next_backoff(delay);
+            self.phase = ContainerPhase::Terminated(termination);
+            return;
+        }
+        self.crash_backoff = next_backoff(delay);
+        let name = &self.settings.name;
+        let message =
+            format!("back-off {} restarting failed container={name} pod={pod}", format_duration(delay));
+        actions.push(self.record_event_action(
+            true,
+            "BackOff",
+            format!("Back-off restarting failed container {name} in pod {pod}"),
+        ));
+        self.last_termination = Some(termination);
+        self.phase = ContainerPhase::Waiting {
+            reason: "CrashLoopBackOff",
+            message,
+            not_before: Some(now.monotonic + delay),
+        };
+    }
+
+    pub(crate) fn update_settings(&mut self, settings: ContainerSettings) {
+        if settings.resources != self.settings.resources
+            && self.resize_operation.state != OperationState::InProgress
+        {
+            self.resize_operation = RetryableOperation::new(false);
+        }
+        self.settings = settings;
+    }
+
+    /// Whether the running container does not have the resources in its settings yet.
+    pub(crate) fn is_resize_pending(&self) -> bool {
+        self.running_id().is_some() && self.applied_resources != self.settings.resources
+    }
+
+    /// Applies changed resources to the running container, or restarts it if its resize policy requires that.
+    pub(crate) fn resize_if_needed(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+        let ContainerPhase::Running { id, stop: None, .. } = &self.phase else { return };
+        if self.applied_resources == self.settings.resources {
+            return;
+        }
+        if self.settings.resources.requires_restart(&self.applied_resources, &self.settings.resize_policy) {
+            self.needs_restart = true;
+        } else if self.resize_operation.begin_if_due(now) {
+            let (container, resources) = (self.settings.name.clone(), self.settings.resources.clone());
+            actions.push(StateMachineAction::ResizeContainer { container, id: id.clone(), resources });
+        }
+    }
+
+    pub(crate) fn handle_resize_result(
+        &mut self,
+        now: ClockReading,
+        container_id: &str,
+        resources: ContainerResources,
+        result: Result<(), ErrorMessage>,
+    ) {
+        if self.running_id() != Some(container_id) {
+            return;
+        }
+        match result {
+            Ok(()) => {
+                (self.applied_resources, self.resize_operation) = (resources, RetryableOperation::new(false))
+            }
+            Err(message) => self.resize_operation.finish(now, Err(message)),
+        }
+    }
+
+    /// Begins to stop the container. If it is being stopped already, only shortens the deadline.
+    pub(crate) fn begin_stop(
+        &mut self,
+        now: ClockReading,
+        deadline: Duration,
+        message: &str,
+        actions: &mut Vec<StateMachineAction>,
+    ) {
+        let (container, pre_stop) = (self.settings.name.clone(), self.settings.has_pre_stop_hook);
+        let ContainerPhase::Running { id, stop, .. } = &mut self.phase else { return };
+        if let Some(stop) = stop {
+            stop.deadline = stop.deadline.min(deadline);
+            return;
+        }
+        let id = id.clone();
+        let timeout = deadline.saturating_sub(now.monotonic);
+        let phase =
+            if pre_stop && !timeout.is_zero() { StopPhase::PreStopHook } else { StopPhase::StopSignalSent };
+        *stop = Some(StopProgress { deadline, phase });
+        actions.push(self.record_event_action(false, "Killing", message.to_owned()));
+        actions.push(match phase {
+            StopPhase::PreStopHook => StateMachineAction::RunPreStopHook { container, id, timeout },
+            _ => StateMachineAction::SignalContainer { container, id, is_kill: false },
+        });
+    }
+
+    pub(crate) fn handle_pre_stop_finished(
+        &mut self,
+        container_id: &str,
+        actions: &mut Vec<StateMachineAction>,
+    ) {
+        let container = self.settings.name.clone();
+        if let ContainerPhase::Running { id, stop: Some(stop), .. } = &mut self.phase
+            && id == container_id
+            && stop.phase == StopPhase::PreStopHook
+        {
+            stop.phase = StopPhase::StopSignalSent;
+            actions.push(StateMachineAction::SignalContainer { container, id: id.clone(), is_kill: false });
+        }
+    }
+
+    /// Sends SIGKILL once the grace period has passed, and repeats it until the container exits.
+    pub(crate) fn advance_stop(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
+        let container = self.settings.name.clone();
+        let ContainerPhase::Running { id, stop: Some(stop), .. } = &mut self.phase else { return };
+        let id = id.clone();
+        let kill_time = match stop.phase {
+            StopPhase::PreStopHook if now.monotonic >= stop.deadline => {
+                // The preStop hook used up the grace period. The process still gets a minimum of time to
+                // exit.
+                stop.phase = StopPhase::StopSignalSent;
+                stop.deadline = now.monotonic + MINIMUM_GRACE_PERIOD;
+                actions.push(StateMachineAction::SignalContainer { container, id, is_kill: false });
+                return;
+            }
+            StopPhase::PreStopHook => return,
+            StopPhase::StopSignalSent => stop.deadline,
+            StopPhase::SigkillSent { repeat_at } => repeat_at,
+        };
+        if now.monotonic >= kill_time {
+            stop.phase = StopPhase::SigkillSent { repeat_at: now.monotonic + SIGKILL_RETRY_INTERVAL };
+            actions.push(StateMachineAction::SignalContainer { container, id, is_kill: true });
+        }
+    }
+
+    pub(crate) fn handle_probe_result(
+        &mut self,
+        now: ClockReading,
+        container_id: &str,
+        probe: ProbeType,
+        result: Result<(), ErrorMessage>,
+        grace: Duration,
+        actions: &mut Vec<StateMachineAction>,
+    ) {
+        if self.running_id() != Some(container_id) {
+            return;
+        }
+        let (threshold, name) = match probe {
+            ProbeType::Startup => (self.settings.startup_probe, "Startup"),
+            ProbeType::Liveness => (self.settings.liveness_probe, "Liveness"),
+            ProbeType::Readiness => (self.settings.readiness_probe, "Readiness"),
+        };
+        let Some(threshold) = threshold else { return };
+        let outcome = self.probe_counters[probe as usize].record_result(result.is_ok(), threshold);
+        if let Err(message) = &result {
+            actions.push(self.record_event_action(
+                true,
+                "Unhealthy",
+                format!("{name} probe failed: {message}"),
+            ));
+        }
+        match (probe, outcome) {
+            (ProbeType::Startup, Some(true)) => self.has_passed_startup_probe = true,
+            (ProbeType::Readiness, Some(is_ready)) => self.has_passed_readiness_probe = is_ready,
+            (ProbeType::Liveness | ProbeType::Startup, Some(false)) => {
+                let message = format!(
+                    "Container {} failed {} probe, will be restarted",
+                    self.settings.name,
+                    name.to_lowercase()
+                );
+                self.begin_stop(
+                    now,
+                    now.monotonic + threshold.termination_grace_period.unwrap_or(grace),
+                    &message,
+                    actions,
+                );
+            }
+            _ => {}
+        }
+    }
+
+    /// When a waiting container starts, on the monotonic clock.
+    pub(crate) fn next_start_time(&self) -> Option<Duration> {
+        match &self.phase {
+            ContainerPhase::Waiting { not_before, .. } => *not_before,
+            _ => None,
+        }
+    }
+
+    /// Returns when the state can next change without an event, on the monotonic clock.
+    pub(crate) fn next_wake_time(&self, is_terminating: bool) -> Option<Duration> {
+        match &self.phase {
+            ContainerPhase::Waiting { reason, not_before: Some(start_time), .. } if !is_terminating => {
+                let display_end =
+                    (start_time.saturating_sub(self.start_retry_backoff)) + PULL_ERROR_DISPLAY_TIME;
+                Some(if *reason == "ErrImagePull" { display_end.min(*start_time) } else { *start_time })
+            }
+            ContainerPhase::Running { stop: Some(stop), .. } => Some(match stop.phase {
+                StopPhase::SigkillSent { repeat_at } => repeat_at,
+                _ => stop.deadline,
+            }),
+            ContainerPhase::Running { stop: None, .. } if !is_terminating && self.is_resize_pending() => {
+                self.resize_operation.state.retry_time()
+            }
+            _ => None,
+        }
+    }
+
+    fn record_event_action(
+        &self,
+        is_warning: bool,
+        reason: &'static str,
+        message: String,
+    ) -> StateMachineAction {
+        StateMachineAction::RecordEvent(KubernetesEvent {
+            is_warning,
+            reason: reason.into(),
+            message,
+            container: Some(self.settings.name.clone()),
+        })
+    }
+}
+
+fn next_backoff(delay: Duration) -> Duration {
+    (delay * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF)
+}
+
+/// Formats a duration like upstream's messages, for example `2m40s`.
+fn format_duration(delay: Duration) -> String {
+    let seconds = delay.as_secs();
+    if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
+}

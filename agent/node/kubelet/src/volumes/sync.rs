@@ -1,0 +1,70 @@
+//! Keeps the files in a running pod's volumes up to date: follows ConfigMaps, Secrets and the pod's labels
+//! and annotations, and renews service account tokens.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::select_all;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::ResourceExt;
+use tokio::sync::watch;
+
+use crate::error_message::ErrorMessage;
+use crate::node::local_node::LocalNode;
+use crate::pod::files::PodDir;
+use crate::state_machine::pod_settings::namespaced_name;
+use crate::volumes::{self, VolumeMounter};
+
+/// How often tokens are checked for renewal, and failed updates are retried.
+const VOLUME_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Updates the pod's volumes until the task is aborted.
+pub async fn sync_pod_volumes(node: Arc<LocalNode>, mut pod_updates: watch::Receiver<Arc<Pod>>, dir: PodDir) {
+    let initial_pod = pod_updates.borrow_and_update().clone();
+    let namespace = initial_pod.namespace().unwrap_or_default();
+    let watches = volumes::referenced_config_objects(&initial_pod)
+        .into_iter()
+        .map(|source| node.sources.watch_changes(&namespace, &source));
+    let (mut changes, host_ip) = (select_all(watches), node.host_ip());
+    let mut has_failed = false;
+    loop {
+        let has_changes = tokio::select! {
+            Some(()) = changes.next() => true,
+            Ok(()) = pod_updates.changed() => true,
+            () = tokio::time::sleep(VOLUME_CHECK_INTERVAL) => has_failed,
+        };
+        let pod = pod_updates.borrow_and_update().clone();
+        let mounter = volume_mounter(&node, &pod, &dir, &host_ip);
+        let result = if has_changes { mounter.refresh_volumes().await } else { mounter.renew_tokens().await };
+        if let Err(error) = &result {
+            let (pod, error) = (namespaced_name(&pod), ErrorMessage::new(error));
+            if has_failed {
+                tracing::debug!(pod, %error, "failed to update volumes again");
+            } else {
+                tracing::warn!(pod, %error, "failed to update volumes, trying again every minute");
+            }
+        }
+        has_failed = result.is_err();
+    }
+}
+
+pub fn volume_mounter<'a>(
+    node: &'a LocalNode,
+    pod: &'a Pod,
+    dir: &'a PodDir,
+    host_ip: &'a str,
+) -> VolumeMounter<'a> {
+    let sources = &*node.sources;
+    let (node_name, can_mount) = (&*node.config.node_name, node.config.can_mount);
+    VolumeMounter {
+        pod,
+        pod_dir: dir,
+        sources,
+        local_volumes: &node.local_volumes,
+        node_name,
+        host_ip,
+        node_capacity: node.capacity,
+        can_mount,
+    }
+}

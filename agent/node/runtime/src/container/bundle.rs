@@ -1,0 +1,130 @@
+//! The directory of one container and the files in it: an OCI bundle with Bramble's own state.
+//!
+//! The agent writes `job.json` before it starts the shim. The shim writes `state.json` while it runs, and
+//! `exit.json` when the container has exited. If the shim was killed, the agent writes `exit.json`. A
+//! container that has an `exit.json` has ended.
+//!
+//! Only `exit.json` is synced to disk. If a power cut deletes the `job.json` of a new container, that
+//! container counts as never started, and the next start of the agent removes its directory.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{ContainerExit, ContainerSpec};
+
+/// What a shim needs to create its container. Stored as `job.json`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct ShimJob {
+    pub(crate) spec: ContainerSpec,
+    pub(crate) layers_dir: PathBuf,
+    /// Directory names of the image's layers, lowest first.
+    pub(crate) layers: Vec<String>,
+    /// Layers of the images that the container mounts as volumes, by image ID.
+    #[serde(default)]
+    pub(crate) mounted: BTreeMap<String, Vec<String>>,
+    /// Paths that the image declares as `VOLUME`.
+    #[serde(default)]
+    pub(crate) volumes: Vec<String>,
+    /// Absolute path of the container's cgroup, including the configured cgroup root.
+    pub(crate) cgroup: String,
+    /// Unix socket on which the shim accepts clients that attach to the container.
+    pub(crate) socket: PathBuf,
+}
+
+impl ShimJob {
+    /// Where the exit is recorded if the disk is full: next to the socket, on tmpfs.
+    pub(crate) fn fallback_exit_path(&self) -> PathBuf {
+        self.socket.with_extension("exit")
+    }
+}
+
+/// The processes of a container: its shim and, after the start, its main process. Stored as `state.json`.
+#[derive(Clone, Debug, Deserialize, Serialize, PartialEq, Eq)]
+pub(crate) struct ShimState {
+    pub(crate) boot_id: String,
+    pub(crate) shim: ProcessIdentity,
+    pub(crate) init: Option<ProcessIdentity>,
+    pub(crate) started_at: Option<String>,
+}
+
+/// Identifies a process by PID and start time, because PIDs are reused. Only valid until the next reboot.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
+pub(crate) struct ProcessIdentity {
+    pub(crate) pid: u32,
+    pub(crate) start_time: u64,
+}
+
+impl ProcessIdentity {
+    pub(crate) fn from_pid(pid: u32) -> Option<Self> {
+        sys::process_start_time(pid).map(|start_time| Self { pid, start_time })
+    }
+
+    pub(crate) fn open_pidfd(self) -> Option<std::os::fd::OwnedFd> {
+        sys::open_pidfd(self.pid, self.start_time)
+    }
+}
+
+/// The directory of one container, below `RuntimeConfig::state_dir`.
+#[derive(Clone, Debug)]
+pub(crate) struct ContainerBundle(PathBuf);
+
+impl ContainerBundle {
+    pub(crate) fn new(path: PathBuf) -> Self {
+        Self(path)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn join(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Where libcontainer stores its own state.
+    pub(crate) fn libcontainer_dir(&self) -> PathBuf {
+        self.0.join("library")
+    }
+
+    pub(crate) fn rootfs_dir(&self) -> PathBuf {
+        self.0.join("rootfs")
+    }
+
+    pub(crate) fn read_shim_job(&self) -> io::Result<ShimJob> {
+        read_json(&self.0.join("job.json"))
+    }
+
+    pub(crate) fn write_shim_job(&self, job: &ShimJob) -> io::Result<()> {
+        sys::write_atomic_unsynced(&self.0.join("job.json"), &serde_json::to_vec(job)?)
+    }
+
+    pub(crate) fn read_state(&self) -> Option<ShimState> {
+        read_json(&self.0.join("state.json")).ok()
+    }
+
+    pub(crate) fn write_state(&self, state: &ShimState) -> io::Result<()> {
+        sys::write_atomic_unsynced(&self.0.join("state.json"), &serde_json::to_vec(state)?)
+    }
+
+    /// Reads the recorded exit. `None` if the container has not ended.
+    pub(crate) fn read_exit(&self, job: &ShimJob) -> Option<ContainerExit> {
+        read_json(&self.0.join("exit.json")).or_else(|_| read_json(&job.fallback_exit_path())).ok()
+    }
+
+    /// Records how the container ended. If the disk is full, the record is written to tmpfs, where the agent
+    /// finds it until the next reboot.
+    pub(crate) fn write_exit(&self, job: &ShimJob, exit: &ContainerExit) -> io::Result<()> {
+        let text = serde_json::to_vec(exit)?;
+        sys::write_atomic(&self.0.join("exit.json"), &text)
+            .or_else(|_| sys::write_atomic_unsynced(&job.fallback_exit_path(), &text))
+    }
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    serde_json::from_slice(&fs::read(path)?).map_err(io::Error::other)
+}

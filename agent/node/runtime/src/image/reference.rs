@@ -1,0 +1,214 @@
+//! Parses image references, and determines the registries and mirrors that an image is pulled from. Does no
+//! I/O.
+
+use std::net::IpAddr;
+
+use oci_spec::distribution::Reference;
+
+use crate::api::{RegistryAuth, RuntimeError};
+use crate::config::RegistryConfigs;
+use crate::image::reference_parser::parse_reference;
+
+/// Maximum length of a reference in bytes. Longer references are refused before they are parsed.
+const MAX_REFERENCE_LENGTH: usize = 512;
+
+/// Parses an image reference and adds what it leaves out: `nginx` becomes `docker.io/library/nginx:latest`.
+pub(crate) fn parse_image_reference(reference: &str) -> Result<Reference, RuntimeError> {
+    let invalid_reference = |why: String| RuntimeError::InvalidReference {
+        reference: reference.chars().take(MAX_REFERENCE_LENGTH).collect(),
+        why,
+    };
+    if reference.len() > MAX_REFERENCE_LENGTH {
+        return Err(invalid_reference(format!("longer than {MAX_REFERENCE_LENGTH} bytes")));
+    }
+    parse_reference(reference).map_err(|error| invalid_reference(error.to_string()))
+}
+
+/// Returns the registry and the repository of a reference: `docker.io/library/nginx` for `nginx:1.27`.
+pub fn repository_name(reference: &str) -> Result<String, RuntimeError> {
+    parse_image_reference(reference)
+        .map(|reference| format!("{}/{}", reference.registry(), reference.repository()))
+}
+
+/// Returns `registry/repository:tag`, or `None` if the reference has a digest. The CRI calls this
+/// `repo_tags`.
+pub(crate) fn repo_tag(reference: &Reference) -> Option<String> {
+    match (reference.tag(), reference.digest()) {
+        (Some(tag), None) => Some(format!("{}/{}:{tag}", reference.registry(), reference.repository())),
+        _ => None,
+    }
+}
+
+/// Returns `registry/repository@digest`. The CRI calls this `repo_digests`.
+pub(crate) fn repo_digest(reference: &Reference, digest: &str) -> String {
+    format!("{}/{}@{digest}", reference.registry(), reference.repository())
+}
+
+/// A registry, or a mirror of it, from which an image can be pulled.
+#[derive(Clone, Debug)]
+pub(crate) struct RegistryEndpoint {
+    /// The registry of which this endpoint is a mirror. `None` if it is the registry itself.
+    pub(crate) mirror_of: Option<String>,
+    pub(crate) use_plain_http: bool,
+    pub(crate) host: String,
+    pub(crate) repository: String,
+    pub(crate) auth: Option<RegistryAuth>,
+    pub(crate) ca_file: Option<std::path::PathBuf>,
+}
+
+/// Returns the endpoints to try in this order: the mirrors, then the registry. Only the registry gets the
+/// pull's credentials.
+pub(crate) fn registry_endpoints(
+    reference: &Reference,
+    registries: &RegistryConfigs,
+    auth: Option<RegistryAuth>,
+) -> Vec<RegistryEndpoint> {
+    let registry_config = registries.hosts.get(reference.registry()).cloned().unwrap_or_default();
+    let mut endpoints: Vec<RegistryEndpoint> =
+        registry_config.mirrors.iter().map(|url| mirror_endpoint(url, reference, registries)).collect();
+    let host = match reference.registry() {
+        "docker.io" => "registry-1.docker.io",
+        other => other,
+    };
+    endpoints.push(RegistryEndpoint {
+        mirror_of: None,
+        use_plain_http: registry_config.use_plain_http
+            || registry_config.ca_file.is_none() && is_loopback_host(host),
+        host: host.to_owned(),
+        repository: reference.repository().to_owned(),
+        auth: auth.or(registry_config.auth),
+        ca_file: registry_config.ca_file,
+    });
+    endpoints
+}
+
+/// Whether a registry runs on this node. It usually has no certificate, so plain HTTP is used, as other
+/// container runtimes do.
+pub(crate) fn is_loopback_host(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let address = name.trim_start_matches('[').trim_end_matches(']');
+    name == "localhost" || address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+fn mirror_endpoint(url: &str, reference: &Reference, registries: &RegistryConfigs) -> RegistryEndpoint {
+    let repository = reference.repository();
+    let (scheme, rest) = url.split_once("://").map_or((None, url), |(scheme, rest)| (Some(scheme), rest));
+    let rest = rest.trim_end_matches('/');
+    let (host, repository) = match rest.split_once('/') {
+        Some((host, prefix)) => (host, format!("{prefix}/{repository}")),
+        None => (rest, repository.to_owned()),
+    };
+    let mirror_config = registries.hosts.get(host);
+    let default_plain_http = || match mirror_config {
+        Some(registry) => registry.use_plain_http || registry.ca_file.is_none() && is_loopback_host(host),
+        None => is_loopback_host(host),
+    };
+    RegistryEndpoint {
+        mirror_of: Some(reference.registry().to_owned()),
+        // If the URL has no scheme, the mirror's own registry configuration decides.
+        use_plain_http: scheme.map_or_else(default_plain_http, |scheme| scheme == "http"),
+        host: host.to_owned(),
+        repository,
+        auth: mirror_config.and_then(|r| r.auth.clone()),
+        ca_file: mirror_config.and_then(|r| r.ca_file.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RegistryConfig;
+
+    #[test]
+    fn short_references_get_default_registry_and_tag() {
+        for (reference, expected) in [
+            ("nginx", "docker.io/library/nginx:latest"),
+            ("nginx:1.27", "docker.io/library/nginx:1.27"),
+            ("luxas/nginx", "docker.io/luxas/nginx:latest"),
+            ("127.0.0.1:5000/a/b:c", "127.0.0.1:5000/a/b:c"),
+            ("localhost/x", "localhost/x:latest"),
+            ("[::1]:5000/a/b", "[::1]:5000/a/b:latest"),
+            ("[fd00::7]/a:1", "[fd00::7]/a:1"),
+        ] {
+            assert_eq!(
+                repo_tag(&parse_image_reference(reference).unwrap()).as_deref(),
+                Some(expected),
+                "{reference}"
+            );
+        }
+        let digest = format!("[::1]:5000/a@sha256:{}", "0".repeat(64));
+        assert_eq!(parse_image_reference(&digest).unwrap().to_string(), digest);
+        for reference in ["UPPER case", "[::1]", "[::1]:5000", "[127.0.0.1]/a", "[::1/a"] {
+            assert!(parse_image_reference(reference).is_err(), "{reference}");
+        }
+        assert_eq!(repository_name("nginx:1.27").unwrap(), "docker.io/library/nginx");
+        assert!(parse_image_reference(&"a".repeat(4096)).is_err());
+    }
+
+    #[test]
+    fn loopback_registries_use_plain_http() {
+        let mut registries = RegistryConfigs::default();
+        let tls_registry = RegistryConfig { ca_file: Some("/ca.pem".into()), ..RegistryConfig::default() };
+        registries.hosts.insert("localhost:5443".into(), tls_registry);
+        for (name, plain_http) in [
+            ("localhost:5000/a", true),
+            ("localhost/a", true),
+            ("127.0.0.1:5000/a", true),
+            ("127.8.9.1/a", true),
+            ("[::1]:5000/a", true),
+            ("[::1]/a", true),
+            ("localhost:5443/a", false),
+            ("localhost.example:5000/a", false),
+            ("192.168.1.1:5000/a", false),
+            ("[fd00::1]:5000/a", false),
+            ("nginx", false),
+        ] {
+            let endpoint =
+                registry_endpoints(&parse_image_reference(name).unwrap(), &registries, None).remove(0);
+            assert_eq!(endpoint.use_plain_http, plain_http, "{name}");
+        }
+    }
+
+    #[test]
+    fn mirrors_come_first_and_get_no_credentials() {
+        let mut registries = RegistryConfigs::default();
+        registries.hosts.insert(
+            "docker.io".into(),
+            RegistryConfig {
+                mirrors: [
+                    "http://10.0.0.9:5000",
+                    "https://m/cache/",
+                    "plain:5000",
+                    "https://plain:5000",
+                    "other:5000",
+                ]
+                .map(String::from)
+                .to_vec(),
+                ..Default::default()
+            },
+        );
+        let plain_http_registry = RegistryConfig { use_plain_http: true, ..Default::default() };
+        registries.hosts.insert("plain:5000".into(), plain_http_registry);
+        let auth = RegistryAuth { username: "u".into(), password: "p".into() };
+        let registry_endpoints =
+            registry_endpoints(&parse_image_reference("nginx").unwrap(), &registries, Some(auth));
+        let summary: Vec<_> = registry_endpoints
+            .iter()
+            .map(|e| (e.use_plain_http, e.host.as_str(), e.repository.as_str(), e.auth.is_some()))
+            .collect();
+        assert_eq!(
+            summary,
+            [
+                (true, "10.0.0.9:5000", "library/nginx", false),
+                (false, "m", "cache/library/nginx", false),
+                (true, "plain:5000", "library/nginx", false),
+                (false, "plain:5000", "library/nginx", false),
+                (false, "other:5000", "library/nginx", false),
+                (false, "registry-1.docker.io", "library/nginx", true),
+            ]
+        );
+    }
+}

@@ -1,0 +1,6 @@
+//! What is published besides card images.
+
+pub mod bundle;
+pub mod deb_package;
+pub mod os_list;
+pub mod sbom;

@@ -1,0 +1,6 @@
+//! Files and programs of the build machine.
+
+pub(crate) mod atomic_file;
+pub mod hash;
+pub mod programs;
+pub mod toolchain;

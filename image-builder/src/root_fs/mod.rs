@@ -1,0 +1,8 @@
+//! The content of the root file system.
+
+pub mod accounts;
+pub mod builder;
+pub mod file_tree;
+pub mod kernel_modules;
+pub mod preloaded_images;
+pub mod systemd_units;

@@ -1,0 +1,8 @@
+//! Nodes that join, leave, fail, or run different versions.
+
+mod failover;
+mod joining;
+mod lifecycle;
+mod outage;
+mod prerequisites;
+mod versions;

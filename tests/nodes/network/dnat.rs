@@ -1,0 +1,165 @@
+//! The kernel passes connections from outside to the only endpoint of a port, if it is on the same node.
+
+use tests::TestCluster;
+
+use crate::network::forwarder::wait_for_endpoints;
+
+const MANIFESTS: &str = r#"
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: web}
+data:
+  nginx.conf: |
+    daemon off;
+    pid /run/nginx.pid;
+    error_log /dev/stderr;
+    events {}
+    http {
+        access_log off;
+        keepalive_timeout 1h;
+        client_header_timeout 1h;
+        server { listen 80; return 200 "client $remote_addr\n"; }
+    }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers:
+      - name: nginx
+        image: luxas/nginx-test
+        volumeMounts: [{name: config, mountPath: /etc/nginx/nginx.conf, subPath: nginx.conf}]
+        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
+      volumes: [{name: config, configMap: {name: web}}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, nodePort: 30080}]}
+"#;
+
+/// Keeps a connection open until the file `stop` exists, and then uses it again. The arguments are the node's address and
+/// the directory of the files.
+const KEPT_CONNECTION: &str = r"
+import http.client, os, sys, time
+
+connection = http.client.HTTPConnection(sys.argv[1], 30080, timeout=30)
+connection.request('GET', '/')
+connection.getresponse().read()
+deadline = time.monotonic() + 600
+while not os.path.exists(sys.argv[2] + '/stop') and time.monotonic() < deadline:
+    time.sleep(0.1)
+connection.request('GET', '/')
+print(connection.getresponse().read().decode(), end='')
+";
+
+const LIST_TABLE: &str = "nft list table ip bramble-dnat";
+
+#[test]
+fn kernel_passes_connections_to_the_only_endpoint() {
+    let cluster = &TestCluster::start("dnat", "--nodes 1");
+    cluster.write_file("web.yaml", MANIFESTS);
+    cluster.run(1, "kubectl apply -f web.yaml");
+    cluster.wait_for_deployment("web", 1);
+    wait_for_translation(cluster, true);
+    let node = cluster.node_address(1);
+    let page = format!("client {}.1\n", node.rsplit_once('.').expect("an IPv4 address").0);
+    let request = format!("curl -sS --max-time 5 {node}:30080");
+    for _ in 0..3 {
+        assert_eq!(cluster.run("lan", &request), page);
+    }
+    wait_for_counts(cluster, 3, 0);
+
+    cluster.write_file("kept.py", KEPT_CONNECTION);
+    let directory = cluster.working_dir_on_host(1);
+    let kept_connection = format!("python3 {0}/kept.py {node} {0}", directory.display());
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| cluster.try_run("lan", &kept_connection));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            wait_for_counts(cluster, 4, 1);
+            let forwarded_connections = cluster.run(1, "ss -Htn state established sport = :30080");
+            assert_eq!(forwarded_connections, "", "the node has no socket for the client");
+            check_second_endpoint(cluster, &request, &page);
+            check_firewall(cluster, &request, &page);
+            check_restarts(cluster, &request, &page);
+        }));
+        cluster.write_file("stop", "");
+        let output = client.join().expect("the client ends");
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        assert_eq!(output.stdout, page, "the connection has survived all changes: {}", output.stderr);
+    });
+    cluster.run(1, "kube-config disable-node --skip-drain");
+    cluster.expect_failure(1, LIST_TABLE);
+}
+
+fn wait_for_translation(cluster: &TestCluster, is_translated: bool) {
+    cluster.wait_until(&format!("translation of the node port is {is_translated}"), 60, |cluster| {
+        (cluster.try_run(1, LIST_TABLE).stdout.contains("tcp dport 30080") == is_translated).then_some(())
+    });
+}
+
+fn wait_for_counts(cluster: &TestCluster, connections: u64, open_connections: u64) {
+    let labels = r#"{namespace="default",service="web"}"#;
+    for line in [
+        format!("bramble_proxy_service_connections_total{labels} {connections}\n"),
+        format!("bramble_proxy_service_open_connections{labels} {open_connections}\n"),
+    ] {
+        cluster.wait_for_output(1, "curl -s localhost:8080/metrics | grep bramble_proxy_service", &line, 30);
+    }
+    let listeners = cluster.service_listeners(1, "web").expect("the agent responds");
+    let endpoints = listeners.iter().flat_map(|listener| listener["endpoints"].as_array().expect("a list"));
+    let open_at_endpoints: u64 = endpoints.filter_map(|endpoint| endpoint["openConnections"].as_u64()).sum();
+    assert_eq!(open_at_endpoints, open_connections, "{listeners:?}");
+}
+
+/// The forwarder selects among several endpoints. The counters include both ways.
+fn check_second_endpoint(cluster: &TestCluster, request: &str, page: &str) {
+    let first_pod = cluster.running_pod_names("app=web").remove(0);
+    let keep_pod = "controller.kubernetes.io/pod-deletion-cost=1";
+    cluster.run(1, &format!("kubectl annotate pod {first_pod} {keep_pod}"));
+    cluster.run(1, "kubectl scale deployment web --replicas=2");
+    cluster.wait_for_deployment("web", 2);
+    wait_for_endpoints(cluster, 1, "web", 2);
+    cluster.expect_failure(1, LIST_TABLE);
+    assert_eq!(cluster.run("lan", request), page);
+    wait_for_counts(cluster, 5, 1);
+    cluster.run(1, "kubectl scale deployment web --replicas=1");
+    wait_for_translation(cluster, true);
+}
+
+/// A firewall of the node decides who may connect to its ports.
+fn check_firewall(cluster: &TestCluster, request: &str, page: &str) {
+    let chain =
+        "chain input { type filter hook input priority filter; tcp dport 30080 tcp flags syn reject; }";
+    cluster.run(1, &format!("nft 'add table inet firewall {{ {chain}; }}'"));
+    wait_for_translation(cluster, false);
+    cluster.expect_failure("lan", request);
+    cluster.run(1, "nft flush table inet firewall");
+    assert_eq!(cluster.run("lan", request), page);
+    cluster.run(1, "nft delete table inet firewall");
+    wait_for_translation(cluster, true);
+    wait_for_counts(cluster, 6, 1);
+    cluster.run(1, "nft delete table ip bramble-dnat");
+    wait_for_translation(cluster, true);
+}
+
+/// An agent removes the rules of the previous one only if its settings demand that.
+fn check_restarts(cluster: &TestCluster, request: &str, page: &str) {
+    cluster.run_node_actions(1, "--kill-agent");
+    cluster.run(1, LIST_TABLE);
+    cluster.wait_for_output(1, "kube-config services", "default/web", 60);
+    for (setting, is_translated) in [("false", false), ("true", true)] {
+        cluster.run(1, "sed -i '/^direct_service_connections/d' /etc/bramble/config.toml");
+        cluster
+            .run(1, &format!("sed -i '1i direct_service_connections = {setting}' /etc/bramble/config.toml"));
+        cluster.run_node_actions(1, "--kill-agent");
+        assert_eq!(cluster.run("lan", request), page);
+        cluster.wait_for_output(1, "kube-config services", "default/web", 60);
+        wait_for_translation(cluster, is_translated);
+        assert_eq!(cluster.run("lan", request), page);
+    }
+}

@@ -1,0 +1,10 @@
+//! The pod network, services, DNS and network policies.
+
+mod client_addresses;
+mod connect_redirect;
+mod dnat;
+mod dns;
+mod dual_stack;
+mod endpoint_selection;
+pub mod forwarder;
+mod network_policy;

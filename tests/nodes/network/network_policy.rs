@@ -1,0 +1,420 @@
+//! NetworkPolicies apply within a node, between nodes, and through services, with IPv4 and IPv6.
+
+use tests::TestCluster;
+
+use crate::network::dual_stack::{IPV6_SETTINGS, add_lan_addresses, addresses, url};
+
+/// All pods have curl. The server also listens on IPv6, unlike the nginx of the image.
+const MANIFESTS: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: server, labels: {app: server}}
+spec:
+  nodeName: node2
+  terminationGracePeriodSeconds: 1
+  containers:
+  - name: main
+    image: bramble/web
+    command: [httpd, -f, -p, "80", -h, /var/www/html]
+    ports: [{name: http, containerPort: 80}]
+    readinessProbe: {httpGet: {port: http}, periodSeconds: 1}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: friend, labels: {role: friend}}
+spec: {nodeName: node1, terminationGracePeriodSeconds: 1, containers: [{name: main, image: bramble/web}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: neighbor}
+spec: {nodeName: node2, terminationGracePeriodSeconds: 1, containers: [{name: main, image: bramble/web}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: server}
+spec: {type: NodePort, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 80, nodePort: 30080}]}
+---
+# With session affinity, the pod's own node also uses the forwarder instead of DNAT.
+apiVersion: v1
+kind: Service
+metadata: {name: forwarded}
+spec:
+  type: NodePort
+  ipFamilyPolicy: RequireDualStack
+  sessionAffinity: ClientIP
+  selector: {app: server}
+  ports: [{port: 80, nodePort: 30081}]
+"#;
+
+const INGRESS_POLICY: &str = r"
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: server}
+spec:
+  podSelector: {matchLabels: {app: server}}
+  ingress: [{from: [{podSelector: {matchLabels: {role: friend}}}], ports: [{port: http}]}]
+";
+
+const LAN_POLICY: &str = r"
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: lan}
+spec:
+  podSelector: {matchLabels: {app: server}}
+  ingress: [{from: [{ipBlock: {cidr: LAN_CLIENT/32}}, {ipBlock: {cidr: 'fd77::1/128'}}]}]
+";
+
+const EGRESS_POLICY: &str = r"
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: no-egress}
+spec: {podSelector: {matchLabels: {role: closed}}, policyTypes: [Egress]}
+";
+
+const HOST_SERVICE: &str = r"
+apiVersion: v1
+kind: Service
+metadata: {name: host}
+spec: {ipFamilies: [IPv6], ports: [{port: 80}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: host, labels: {kubernetes.io/service-name: host}}
+addressType: IPv6
+ports: [{name: '', port: 8080}]
+endpoints: [{addresses: ['ADDRESS']}]
+";
+
+const RESTRICTED_SERVICE: &str = r"
+apiVersion: v1
+kind: Service
+metadata: {name: restricted, annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: 'RANGES'}}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: server}, ports: [{port: 8099, targetPort: 80}]}
+";
+
+/// Its first command connects to the API server, which is on another node.
+const CLIENT_POD: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: ROLE, labels: {role: ROLE}}
+spec:
+  nodeName: node2
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 1
+  containers: [{name: main, image: bramble/web, command: [curl, -skS, --max-time, "5", "https://SERVER:6443/"]}]
+"#;
+
+struct PolicyTest<'a> {
+    cluster: &'a TestCluster,
+    /// The addresses of the pod `server` and of its Service, for each IP version.
+    server_addresses: Vec<String>,
+    /// The addresses of the nodes at which clients outside the cluster reach the Service.
+    node_addresses: Vec<String>,
+}
+
+impl<'a> PolicyTest<'a> {
+    /// Starts two nodes with the pods of [`MANIFESTS`].
+    fn start(cluster: &'a TestCluster) -> Self {
+        cluster.write_file("pods.yaml", MANIFESTS);
+        cluster.run(
+            1,
+            "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s",
+        );
+        let mut server_addresses = addresses(&cluster.kubectl_get("pod server")["status"]["podIPs"]);
+        server_addresses.extend(addresses(&cluster.kubectl_get("service server")["spec"]["clusterIPs"]));
+        assert_eq!(server_addresses.len(), 4, "{server_addresses:?}");
+        let mut node_addresses: Vec<String> = [1, 2].map(|node| cluster.node_address(node)).into();
+        node_addresses.extend(add_lan_addresses(cluster, [1, 2]));
+        Self { cluster, server_addresses, node_addresses }
+    }
+
+    /// Connects until the result is the expected one for all URLs.
+    fn expect(&self, client: &str, urls: &[String], is_allowed: bool) {
+        let curl = format!(
+            "for url in {}; do curl -gsko /dev/null --max-time 5 $url && echo yes || echo no; done",
+            urls.join(" ")
+        );
+        let (machine, script) = match client {
+            "lan" | "1" | "2" => (client, curl),
+            pod => ("1", format!("kubectl exec {pod} -- sh -c '{curl}'")),
+        };
+        let expected_output = if is_allowed { "yes\n" } else { "no\n" }.repeat(urls.len());
+        let expectation = if is_allowed { "can" } else { "cannot" };
+        self.cluster.wait_until(&format!("{client} {expectation} connect to {urls:?}"), 30, |cluster| {
+            (cluster.try_run(machine, &script).stdout == expected_output).then_some(())
+        });
+    }
+
+    fn expect_server(&self, client: &str, is_allowed: bool) {
+        let urls: Vec<String> = self.server_addresses.iter().map(|address| url(address)).collect();
+        self.expect(client, &urls, is_allowed);
+    }
+
+    fn expect_from_pods(&self, is_friend_allowed: bool, is_neighbor_allowed: bool) {
+        self.expect_server("friend", is_friend_allowed);
+        self.expect_server("neighbor", is_neighbor_allowed);
+    }
+
+    fn expect_from_lan(&self, is_allowed: bool) {
+        let node_port_urls = |address: &String| [30080, 30081].map(|port| format!("{}:{port}", url(address)));
+        let urls: Vec<String> = self.node_addresses.iter().flat_map(node_port_urls).collect();
+        self.expect("lan", &urls, is_allowed);
+    }
+
+    fn expect_dns(&self, pod: &str, is_allowed: bool) {
+        let resolve = format!("kubectl exec {pod} -- timeout 4 nslookup server.default.svc.cluster.local");
+        let expectation = if is_allowed { "can" } else { "cannot" };
+        self.cluster.wait_until(&format!("{pod} {expectation} resolve names"), 30, |cluster| {
+            ((cluster.try_run(1, &resolve).code == 0) == is_allowed).then_some(())
+        });
+    }
+
+    fn apply(&self, manifest: &str) {
+        self.cluster.write_file("policy.yaml", manifest);
+        let output = self.cluster.try_run(1, "kubectl apply -f policy.yaml");
+        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{}", output.stdout);
+    }
+}
+
+#[test]
+fn network_policies_are_enforced() {
+    let cluster = &TestCluster::start_with_settings("netpol", "--nodes 2", IPV6_SETTINGS);
+    let test = PolicyTest::start(cluster);
+    test.expect_from_pods(true, true);
+    test.expect_from_lan(true);
+
+    test.apply(INGRESS_POLICY);
+    test.expect_from_pods(true, false);
+    test.expect_from_lan(false);
+    // The node of a pod can always reach it, as its probes do.
+    test.expect(
+        "2",
+        &test.server_addresses[..2].iter().map(|address| url(address)).collect::<Vec<_>>(),
+        true,
+    );
+    let route = cluster.run("lan", &format!("ip -o route get {}", cluster.node_address(1)));
+    let lan_client = route.split(" src ").nth(1).and_then(|text| text.split_whitespace().next());
+    let lan_client = lan_client.expect("a source address");
+    test.apply(&LAN_POLICY.replace("LAN_CLIENT", lan_client));
+    test.expect_from_lan(true);
+    test.expect_from_pods(true, false);
+
+    // The labels of a running pod change.
+    cluster.run(1, "kubectl label pod neighbor role=friend && kubectl label pod friend role-");
+    test.expect_from_pods(false, true);
+
+    check_saved_ruleset(&test);
+    check_rules_during_agent_restart(&test);
+    test.apply(EGRESS_POLICY);
+    for (role, result) in [("open", "Completed"), ("closed", "Error")] {
+        test.apply(&CLIENT_POD.replace("ROLE", role).replace("SERVER", &cluster.node_address(1)));
+        cluster.wait_for_output(1, &format!("kubectl get pod {role}"), result, 60);
+    }
+
+    check_egress_to_ipv6_host(&test);
+
+    cluster.run(1, "kubectl delete networkpolicy --all");
+    test.expect_from_pods(true, true);
+    let wait_for_removal = |node| {
+        cluster.wait_until("the rules are removed", 30, |cluster| {
+            (!cluster.run(node, "nft list tables").contains("bramble-policy")).then_some(())
+        });
+    };
+    [1, 2].into_iter().for_each(wait_for_removal);
+    cluster.run(2, "nft -f saved.nft");
+    wait_for_removal(2);
+    assert!(!cluster.run(2, "kube-config info").contains("network policies:"));
+    check_source_ranges(&test, lan_client);
+    check_firewall_of_node(&test);
+}
+
+/// A saved firewall loads, and its outdated copy of the policies does not stay.
+fn check_saved_ruleset(test: &PolicyTest<'_>) {
+    let cluster = test.cluster;
+    cluster.run(2, "{ echo flush ruleset; nft list ruleset; } > saved.nft");
+    cluster.run(1, "kubectl label pod neighbor role-");
+    test.expect_from_pods(false, false);
+    cluster.run(2, "nft -f saved.nft");
+    test.expect_from_pods(false, false);
+    cluster.run(1, "kubectl label pod neighbor role=friend");
+    test.expect_from_pods(false, true);
+}
+
+/// The forwarder connects from the node's address to an endpoint that is not a pod: here, the status page of node 2.
+fn check_egress_to_ipv6_host(test: &PolicyTest<'_>) {
+    test.apply(&HOST_SERVICE.replace("ADDRESS", &test.node_addresses[3]));
+    let urls = [format!("{}/healthz", url(&test.cluster.cluster_ip("host")))];
+    test.expect("friend", &urls, true);
+    test.cluster.run(1, "kubectl label pod friend role=closed");
+    test.expect("friend", &urls, false);
+}
+
+fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
+    let urls: Vec<String> =
+        test.node_addresses.iter().map(|address| format!("{}:8099", url(address))).collect();
+    let (ipv4_urls, ipv6_urls) = urls.split_at(2);
+    test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!(" {lan_client}/32 , fd77::1/128")));
+    test.expect("lan", &urls, true);
+    test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!("{lan_client}/32")));
+    test.expect("lan", ipv6_urls, false);
+    test.expect("lan", ipv4_urls, true);
+    // An address without a prefix length is no range.
+    test.apply(&RESTRICTED_SERVICE.replace("RANGES", lan_client));
+    test.expect("lan", &urls, false);
+    test.cluster.wait_for_output(1, "kubectl describe service restricted", "InvalidSourceRange", 30);
+}
+
+/// The agent adds a rule for pods to a firewall like ufw. `check` names the rule that other firewalls need.
+fn check_firewall_of_node(test: &PolicyTest<'_>) {
+    let cluster = test.cluster;
+    let status_page = [format!("{}:8080/healthz", url(&cluster.node_address(2)))];
+    let script = format!(
+        "iptables -A INPUT -i lo -j ACCEPT && iptables -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT \
+         && iptables -A INPUT -s {} -j ACCEPT && iptables -P INPUT DROP && iptables -P FORWARD DROP",
+        cluster.cluster_setting("SUBNET")
+    );
+    cluster.run(2, &script);
+    test.expect("neighbor", &status_page, true);
+    let check = || cluster.try_run(2, "kube-config check | grep 'pod network'").stdout;
+    assert!(check().starts_with("ok "), "{}", check());
+    let chain =
+        "chain input { type filter hook input priority filter; ip saddr 10.1.0.0/16 iif != lo reject; }";
+    cluster.run(2, &format!("nft 'add table inet firewall {{ {chain}; }}'"));
+    let result = check();
+    assert!(result.starts_with("problem ") && result.contains(r#"iifname "bramble0" accept"#), "{result}");
+}
+
+/// The rules stay while the agent is away, and return if another program removes them.
+fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
+    let cluster = test.cluster;
+    let connect = format!(
+        "kubectl exec friend -- curl -s -o /dev/null --max-time 5 {}",
+        url(&test.server_addresses[0])
+    );
+    cluster.run_node_actions(2, "--kill-agent");
+    for _attempt in 0..10 {
+        assert_ne!(cluster.try_run(1, &connect).code, 0, "the pod is reachable during the restart");
+    }
+    cluster.wait_for_output(1, "kubectl get nodes node2", " Ready", 60);
+    cluster.run(2, "nft flush ruleset");
+    cluster.wait_until("the rules are restored", 30, |cluster| {
+        cluster.run(2, "nft list tables").contains("bramble-policy").then_some(())
+    });
+    test.expect_from_pods(false, true);
+}
+
+/// A client, a server, and whether they can connect.
+type Expectation = (&'static str, &'static str, bool);
+
+/// Policies like those in the manual of Kubernetes, each with the expected results. Each policy replaces the previous
+/// one. Its first expectation must be false under the previous one, so that the others are checked after the replacement.
+const EXAMPLES: &[(&str, &[Expectation])] = &[
+    // Deny all ingress.
+    (
+        "{podSelector: {}, policyTypes: [Ingress]}",
+        &[("friend", "server", false), ("-n other stranger", "server", false), ("friend", "dns", true)],
+    ),
+    // Allow all ingress.
+    (
+        "{podSelector: {}, policyTypes: [Ingress], ingress: [{}]}",
+        &[("friend", "server", true), ("-n other stranger", "server", true), ("lan", "server", true)],
+    ),
+    // Allow a namespace by its name.
+    (
+        "{podSelector: {matchLabels: {app: server}}, ingress: [{from: [{namespaceSelector: \
+          {matchLabels: {kubernetes.io/metadata.name: other}}}]}]}",
+        &[("friend", "server", false), ("-n other stranger", "server", true), ("lan", "server", false)],
+    ),
+    // Allow addresses with exceptions.
+    (
+        "{podSelector: {matchLabels: {app: server}}, ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.1.0.0/16]}}, \
+          {ipBlock: {cidr: '::/0', except: ['fd01::/56']}}]}]}",
+        &[("lan", "server", true), ("friend", "server", false), ("neighbor", "server", false)],
+    ),
+    // Select pods and namespaces by expressions, with all operators.
+    (
+        "{podSelector: {matchExpressions: [{key: app, operator: In, values: [database, server]}]}, ingress: [{from: [\
+          {podSelector: {matchExpressions: [{key: role, operator: Exists}]}}, \
+          {namespaceSelector: {matchExpressions: [{key: kubernetes.io/metadata.name, operator: NotIn, values: [default]}]}, \
+          podSelector: {matchExpressions: [{key: role, operator: DoesNotExist}]}}]}]}",
+        &[("friend", "server", true), ("-n other stranger", "server", true), ("neighbor", "server", false)],
+    ),
+    // Deny all egress.
+    (
+        "{podSelector: {}, policyTypes: [Egress]}",
+        &[
+            ("friend", "server", false),
+            ("friend", "dns", false),
+            ("friend", "api", false),
+            ("lan", "server", true),
+        ],
+    ),
+    // Allow all egress.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{}]}",
+        &[("friend", "server", true), ("friend", "dns", true), ("friend", "api", true)],
+    ),
+    // Allow DNS, by the labels of CoreDNS.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{namespaceSelector: {matchLabels: \
+          {kubernetes.io/metadata.name: kube-system}}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], \
+          ports: [{port: 53, protocol: UDP}, {port: 53}]}]}",
+        &[("friend", "server", false), ("friend", "dns", true), ("friend", "api", false)],
+    ),
+    // Allow the pods of a Service, with a range of ports.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{podSelector: {matchLabels: {app: server}}}], \
+          ports: [{port: 79, endPort: 81}]}]}",
+        &[("friend", "server", true), ("neighbor", "server", true), ("friend", "dns", false)],
+    ),
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{ports: [{port: 81, endPort: 6000}]}]}",
+        &[("friend", "server", false), ("friend", "api", false)],
+    ),
+    // Allow a named port, and the API server by its port.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{podSelector: {}}], ports: [{port: http}]}, \
+          {ports: [{port: 6443}]}]}",
+        &[("friend", "server", true), ("friend", "api", true), ("friend", "dns", false)],
+    ),
+    // Allow egress to the addresses of pods. For a Service, the address of its endpoint counts.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 10.1.0.0/16}}, \
+          {ipBlock: {cidr: 'fd01::/56'}}]}]}",
+        &[("friend", "api", false), ("friend", "server", true)],
+    ),
+    // Allow egress to all other addresses.
+    (
+        "{podSelector: {}, policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.1.0.0/16]}}, \
+          {ipBlock: {cidr: '::/0', except: ['fd01::/56']}}]}]}",
+        &[("friend", "api", true), ("friend", "server", false)],
+    ),
+];
+
+#[test]
+fn policies_of_the_kubernetes_manual_have_the_documented_effect() {
+    let cluster = &TestCluster::start_with_settings("netpol-examples", "--nodes 2", IPV6_SETTINGS);
+    let test = PolicyTest::start(cluster);
+    cluster.run(
+        1,
+        "kubectl create namespace other && kubectl run stranger -n other --image bramble/web \
+         && kubectl wait -n other pod stranger --for=condition=Ready --timeout=60s",
+    );
+    for (spec, expectations) in EXAMPLES {
+        test.apply(&format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: example}}\nspec: {spec}\n"
+        ));
+        for (client, target, is_allowed) in *expectations {
+            match *target {
+                "server" if *client == "lan" => test.expect_from_lan(*is_allowed),
+                "server" => test.expect_server(client, *is_allowed),
+                "dns" => test.expect_dns(client, *is_allowed),
+                _ => test.expect(
+                    client,
+                    &[format!("https://{}", cluster.cluster_ip("kubernetes"))],
+                    *is_allowed,
+                ),
+            }
+        }
+    }
+}

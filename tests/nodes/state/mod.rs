@@ -1,0 +1,7 @@
+//! The cluster's state: backups, damage, space and keys.
+
+mod backup;
+pub mod certificates;
+mod damaged_state;
+mod security;
+mod store_space;
