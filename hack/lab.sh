@@ -49,7 +49,7 @@ lock_cluster() {
 node_ns() { echo "$NAME-n$1"; }
 lan_ns() { echo "$NAME-lan"; }
 
-# node_ip I: nodes 1 to 3 have the last octets 102, 101 and 100, as in docs/install.md. The others continue with 103.
+# node_ip I: nodes 1 to 3 have the last octets 102, 101 and 100, as in docs/get-started/install.md. The others continue with 103.
 node_ip() {
   local octet
   case $1 in 1) octet=102 ;; 2) octet=101 ;; 3) octet=100 ;; *) octet=$((99 + $1)) ;; esac

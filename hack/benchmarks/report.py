@@ -1,4 +1,4 @@
-"""Formats results as tables, and writes them to docs/benchmarks.md and README.md."""
+"""Formats results as tables, and writes them to docs/reference/benchmarks.md and README.md."""
 
 import argparse
 import inspect
@@ -46,7 +46,7 @@ def describe_machine() -> str:
     return f"{os.cpu_count()} cores ({name}), {total} GiB, Linux {kernel}"
 
 
-# Titles of the sections in docs/benchmarks.md. By default, the title is the name of the benchmark.
+# Titles of the sections in docs/reference/benchmarks.md. By default, the title is the name of the benchmark.
 SECTION_TITLES = {
     "memory": "Memory and CPU",
     "pod-start": "Pod start",
@@ -64,7 +64,7 @@ SECTION_TITLES = {
     "wear": "Writes to the card",
     "loop": "Development loop",
 }
-# Rows of the summaries in docs/benchmarks.md and README.md. Each shows the median of a row in a section, multiplied by a factor:
+# Rows of the summaries in docs/reference/benchmarks.md and README.md. Each shows the median of a row in a section, multiplied by a factor:
 # title of the section, name of the row, factor, unit.
 SUMMARY_ROWS = {
     "memory of an agent, idle": ("Memory and CPU", "agent RSS, MiB", 1, "MiB"),
@@ -101,8 +101,8 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
 
 
 def write_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
-    """Replaces or adds the section of a benchmark in docs/benchmarks.md, and updates the summaries."""
-    page, readme = REPO / "docs/benchmarks.md", REPO / "README.md"
+    """Replaces or adds the section of a benchmark in docs/reference/benchmarks.md, and updates the summaries."""
+    page, readme = REPO / "docs/reference/benchmarks.md", REPO / "README.md"
     sections = split_sections(page.read_text())
     commit = run_command("git", "rev-parse", "--short=10", "HEAD", check=False).strip() or "unknown"
     origin = f"`{describe_command(name, args)}` at commit {commit} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."

@@ -20,7 +20,7 @@ use crate::config::dns_settings::DnsSettings;
 use crate::networking::ingress_process::IngressSettings;
 use crate::ports::status_port::StatusPageSettings;
 
-/// The content of the configuration file. `docs/configuration.md` describes the keys.
+/// The content of the configuration file. `docs/reference/configuration.md` describes the keys.
 #[derive(Clone, Debug, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
 #[serde(deny_unknown_fields, default)]

@@ -1,4 +1,4 @@
-//! Compares `docs/configuration.md` with the code. The page has to list every setting with its default, and
+//! Compares `docs/reference/configuration.md` with the code. The page has to list every setting with its default, and
 //! no others.
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
 
-pub const CONFIGURATION_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+pub const CONFIGURATION_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
 
 /// The default of a setting, according to the code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub enum DefaultValue {
 /// Settings by their names on the page, such as `audit.log` and `bake --agent FILE`.
 pub type DocumentedSettings = BTreeMap<String, DefaultValue>;
 
-/// A setting in a table of `docs/configuration.md`.
+/// A setting in a table of `docs/reference/configuration.md`.
 #[derive(Debug)]
 pub struct SettingRow {
     pub name: String,
@@ -45,10 +45,10 @@ impl SettingRow {
     }
 }
 
-/// Reads the settings in a section of `docs/configuration.md`. The title includes its backticks.
+/// Reads the settings in a section of `docs/reference/configuration.md`. The title includes its backticks.
 #[must_use]
 pub fn settings_in_section(title: &str) -> Vec<SettingRow> {
-    let page = std::fs::read_to_string(CONFIGURATION_PAGE).expect("docs/configuration.md can be read");
+    let page = std::fs::read_to_string(CONFIGURATION_PAGE).expect("docs/reference/configuration.md can be read");
     let heading = format!("\n## {title}\n");
     let (_, after_heading) =
         page.split_once(&heading).unwrap_or_else(|| panic!("{CONFIGURATION_PAGE}: no section {title}"));
@@ -76,7 +76,7 @@ pub fn settings_in_section(title: &str) -> Vec<SettingRow> {
     rows
 }
 
-/// Compares a section of `docs/configuration.md` with the settings that the code accepts.
+/// Compares a section of `docs/reference/configuration.md` with the settings that the code accepts.
 pub fn assert_documented(title: &str, accepted_settings: &DocumentedSettings) {
     let rows = settings_in_section(title);
     let mut mistakes: Vec<String> = accepted_settings
@@ -107,7 +107,7 @@ pub fn assert_documented(title: &str, accepted_settings: &DocumentedSettings) {
             mistakes.push(format!("`{name}` is listed twice"));
         }
     }
-    assert!(mistakes.is_empty(), "docs/configuration.md, {title}, is wrong:\n  {}", mistakes.join("\n  "));
+    assert!(mistakes.is_empty(), "docs/reference/configuration.md, {title}, is wrong:\n  {}", mistakes.join("\n  "));
 }
 
 /// Returns the settings of a configuration file. `defaults` is the serialized default of the type that reads

@@ -1,4 +1,4 @@
-//! Checks that `docs/configuration.md` lists exactly the environment variables that the programs' source code
+//! Checks that `docs/reference/configuration.md` lists exactly the environment variables that the programs' source code
 //! reads.
 
 use std::collections::BTreeSet;
@@ -49,13 +49,13 @@ fn every_environment_variable_is_documented() {
     }
     assert!(
         unused_defaults.is_empty(),
-        "docs/configuration.md: the programs' source code lacks the defaults {unused_defaults:?}"
+        "docs/reference/configuration.md: the programs' source code lacks the defaults {unused_defaults:?}"
     );
     let documented_variables: BTreeSet<String> = rows.iter().map(|row| row.name.clone()).collect();
     let difference: Vec<&String> = read_variables.symmetric_difference(&documented_variables).collect();
     assert!(
         difference.is_empty(),
-        "docs/configuration.md, Environment variables: these are either undocumented, or not read by any program: {difference:?}"
+        "docs/reference/configuration.md, Environment variables: these are either undocumented, or not read by any program: {difference:?}"
     );
 }
 

@@ -1,9 +1,9 @@
-//! Compares `docs/metrics.md` with the metrics that a component serves. Each section of the page has to list all
+//! Compares `docs/reference/metrics.md` with the metrics that a component serves. Each section of the page has to list all
 //! metrics of its component with their types and labels, and no others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-const METRICS_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+const METRICS_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
 
 /// A metric in Prometheus' text format.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ struct ServedMetric {
     has_samples: bool,
 }
 
-/// Compares a section of `docs/metrics.md` with a response in Prometheus' text format. The response has to contain
+/// Compares a section of `docs/reference/metrics.md` with a response in Prometheus' text format. The response has to contain
 /// all metrics that the component can have.
 pub fn assert_documented(section_title: &str, metrics_text: &str) {
     let served_metrics = parse_metrics(metrics_text);
@@ -36,7 +36,7 @@ pub fn assert_documented(section_title: &str, metrics_text: &str) {
             mistakes.push(format!("`{name}` has the labels {:?}, not {labels:?}", metric.labels));
         }
     }
-    assert!(mistakes.is_empty(), "docs/metrics.md, {section_title}, is wrong:\n  {}", mistakes.join("\n  "));
+    assert!(mistakes.is_empty(), "docs/reference/metrics.md, {section_title}, is wrong:\n  {}", mistakes.join("\n  "));
 }
 
 fn parse_metrics(text: &str) -> BTreeMap<String, ServedMetric> {
@@ -67,7 +67,7 @@ fn parse_metrics(text: &str) -> BTreeMap<String, ServedMetric> {
 
 /// Reads the metrics in a section of the page: their types and the names of their labels.
 fn metrics_in_section(title: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
-    let page = std::fs::read_to_string(METRICS_PAGE).expect("docs/metrics.md can be read");
+    let page = std::fs::read_to_string(METRICS_PAGE).expect("docs/reference/metrics.md can be read");
     let heading = format!("\n## {title}\n");
     let (_, after_heading) =
         page.split_once(&heading).unwrap_or_else(|| panic!("{METRICS_PAGE}: no section {title}"));

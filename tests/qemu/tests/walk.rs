@@ -1,4 +1,4 @@
-//! Runs the commands that `docs/install.md` lists for new Raspberry Pis: writes two cards, boots them, forms
+//! Runs the commands that `docs/get-started/install.md` lists for new Raspberry Pis: writes two cards, boots them, forms
 //! a cluster and uses it.
 
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ fn repository_root() -> PathBuf {
 
 /// Reads the commands in the section about new Raspberry Pis: a list of lines for each `sh` block.
 fn documented_command_blocks() -> Result<Vec<Vec<String>>> {
-    let page = std::fs::read_to_string(repository_root().join("docs/install.md"))?;
+    let page = std::fs::read_to_string(repository_root().join("docs/get-started/install.md"))?;
     let section = page
         .split("\n## Three Raspberry Pis from scratch\n")
         .nth(1)
-        .context("docs/install.md lacks the section about Raspberry Pis")?;
+        .context("docs/get-started/install.md lacks the section about Raspberry Pis")?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let blocks = section.split("\n```sh\n").skip(1).filter_map(|rest| rest.split("\n```").next());
     Ok(blocks.map(|block| block.lines().map(str::to_owned).collect()).collect())
@@ -60,7 +60,7 @@ fn write_cards(lines: &[String], directory: &Path, registry: &ImageRegistry) -> 
 fn documented_installation_works() -> Result<()> {
     let blocks = documented_command_blocks()?;
     let [build, write, master, worker, usage] = &blocks[..] else {
-        anyhow::bail!("docs/install.md has different commands from those that this test expects: {blocks:?}")
+        anyhow::bail!("docs/get-started/install.md has different commands from those that this test expects: {blocks:?}")
     };
     assert_eq!(
         build[..],
@@ -72,7 +72,7 @@ fn documented_installation_works() -> Result<()> {
     let cards: [SdCard; 2] = write_cards(&write[..2], directory.path(), &registry)?
         .try_into()
         .ok()
-        .context("docs/install.md does not write two cards")?;
+        .context("docs/get-started/install.md does not write two cards")?;
     let [first_card, second_card] = cards;
     let switch = VirtualSwitch::with_host()?;
     let mut first_guest = Guest::with_card(

@@ -1,10 +1,10 @@
-//! Checks the generated table of kinds in `docs/api.md`, or updates it, and the metrics in `docs/metrics.md`.
+//! Checks the generated table of kinds in `docs/reference/api.md`, or updates it, and the metrics in `docs/reference/metrics.md`.
 
 use super::*;
 use compatibility::metrics_docs;
 use std::fmt::Write as _;
 
-const API_DOCS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/api.md");
+const API_DOCS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/api.md");
 
 const KINDS_TABLE_HEADER: &str =
     "| group/version | kind | resource | short names | namespaced | subresources | |
@@ -79,7 +79,7 @@ async fn documentation_lists_every_kind() {
     }
     assert!(
         current_page == page,
-        "docs/api.md does not match the served kinds: the line after its table has the command that updates it"
+        "docs/reference/api.md does not match the served kinds: the line after its table has the command that updates it"
     );
 }
 
