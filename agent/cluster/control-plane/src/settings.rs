@@ -8,6 +8,7 @@ use manifests::AddonSettings;
 use crate::audit_config::AuditLogConfig;
 
 /// A part of the node's configuration. Most of it applies to the whole cluster while this node leads.
+#[derive(Clone)]
 pub struct ControlPlaneSettings {
     pub api_port: u16,
     pub kubelet_port: u16,

@@ -226,7 +226,7 @@ impl Kubelet {
                         reason,
                         message,
                         disruption_message: Some(NODE_SHUTDOWN_MESSAGE.into()),
-                        ..state_machine_types::PodFailure::default()
+                        ..state_machine::types::PodFailure::default()
                     },
                 );
             }
