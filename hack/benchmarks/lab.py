@@ -89,7 +89,7 @@ def cluster_setting(name: str) -> str:
 
 
 def node_address(number: int) -> str:
-    """The address that `node_ip` in hack/lab.sh assigns to one of the first three nodes."""
+    """The address that `node_ip` in hack/lib/lab.sh assigns to one of the first three nodes."""
     return f"{cluster_setting('SUBNET').rsplit('.', 1)[0]}.{103 - number}"
 
 

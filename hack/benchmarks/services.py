@@ -32,7 +32,7 @@ def configure_network() -> None:
 
 
 def lan_address() -> str:
-    """The address that hack/lab.sh assigns to the machine in the network of the nodes."""
+    """The address that hack/lib/lab.sh assigns to the machine in the network of the nodes."""
     return f"{lab.cluster_setting('SUBNET').rsplit('.', 1)[0]}.1"
 
 

@@ -174,7 +174,7 @@ fn check_clients_after_node_1_fails(cluster: &TestCluster) {
         (run_host_kubectl(cluster, "--request-timeout=5s get configmap kept").code == 0).then_some(())
     });
     println!("another node answered {:?} after node 1 was killed", kill_time.elapsed());
-    // `hack/forward` now begins with the node that answered last.
+    // `hack/lib/forward` now begins with the node that answered last.
     let start = Instant::now();
     assert_eq!(run_host_kubectl(cluster, "--request-timeout=5s get configmap kept").code, 0);
     println!("the next response took {:?}", start.elapsed());

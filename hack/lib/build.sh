@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that build the agent and the workspace, and run tests. Source this file after hack/lib.sh.
+# Functions that build the agent and the workspace, and run tests. Source this file after hack/lib/common.sh.
 
 # Files and directories that the agent contains or is compiled from.
 AGENT_SOURCES=(Cargo.toml Cargo.lock agent image-builder systemd)
@@ -7,7 +7,7 @@ AGENT_SOURCES=(Cargo.toml Cargo.lock agent image-builder systemd)
 TEST_BINARIES="$OUT/test-binaries.json"
 
 # cargo_build PROFILE ARGUMENTS...: runs `cargo build` and shows the remaining time. Callers can set `progress_options`, the
-# options of hack/progress.
+# options of hack/lib/progress.
 cargo_build() {
   local profile=$1 color=never
   shift
@@ -16,7 +16,7 @@ cargo_build() {
   MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always} \
     run_cargo --color "$color" --config 'term.progress.when="always"' --config term.progress.width=1000 \
     build --profile "$profile" --locked --message-format json-render-diagnostics "$@" 2>&1 |
-    python3 "$REPO/hack/progress" --profile "$profile" ${progress_options[@]+"${progress_options[@]}"}
+    python3 "$REPO/hack/lib/progress" --profile "$profile" ${progress_options[@]+"${progress_options[@]}"}
 }
 
 # build_agent PROFILE. Other workspace crates can enable features of dependencies that the agent alone does not need. If the

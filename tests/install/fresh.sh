@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Functions that install a minimal Debian into a directory. hack/fresh-debian and hack/fresh-deb source this file after
-# hack/lib.sh, and set `ROOT` (the new root directory) and `scratch` (a temporary directory).
+# Functions that install a minimal Debian into a directory. tests/install/fresh-debian and tests/install/fresh-deb source this file after
+# hack/lib/common.sh, and set `ROOT` (the new root directory) and `scratch` (a temporary directory).
 # shellcheck disable=SC2154 # scratch is set by the script.
 
 # Prints the address of the Debian mirror that this machine uses.

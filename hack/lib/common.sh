@@ -1,7 +1,7 @@
 # shellcheck shell=bash
-# Paths, messages, errors and cargo. All scripts in hack/ source this file.
+# Paths, messages, errors and cargo. All scripts in hack/ and tests/install/ source this file.
 
-REPO=$(cd "${BASH_SOURCE[0]%/*}/.." && pwd -P)
+REPO=$(cd "${BASH_SOURCE[0]%/*}/../.." && pwd -P)
 OUT="$REPO/out"
 export REPO OUT
 # hack/setup downloads programs to out/tools.

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that cross-compile the agent and /init for a board. hack/image and hack/deb source this file after hack/lib.sh,
+# Functions that cross-compile the agent and /init for a board. hack/image and hack/deb source this file after hack/lib/common.sh,
 # and define `run_image_builder`. Programs go to out/cross, downloads to ~/.cache/bramble.
 
 CROSS="$OUT/cross"
@@ -15,7 +15,7 @@ PROFILE=image
 is_check_only=no
 
 # Arguments of rustc that link the agent. hack/image adds some.
-agent_link_args=(-C "link-arg=-Wl,-T,hack/no-unwind.ld")
+agent_link_args=(-C "link-arg=-Wl,-T,hack/lib/no-unwind.ld")
 
 # cross_program_path TARGET PROGRAM
 cross_program_path() { echo "$CROSS/$1/$PROFILE/$2"; }
@@ -25,7 +25,7 @@ gnu_triplet() {
   case "$1" in
     aarch64-unknown-linux-gnu) echo aarch64-linux-gnu ;;
     armv7-unknown-linux-gnueabihf) echo arm-linux-gnueabihf ;;
-    *) die "no cross compiler is known for $1" "add it to gnu_triplet in hack/cross.sh" ;;
+    *) die "no cross compiler is known for $1" "add it to gnu_triplet in hack/lib/cross.sh" ;;
   esac
 }
 

@@ -358,7 +358,7 @@ start_node() {
     # Under nohup, SIGHUP is ignored, and node-init could not handle it.
     exec setsid env --default-signal=HUP nsenter --net="/run/netns/$(node_ns "$1")" -- \
       unshare --mount --propagation private --uts --ipc --pid --fork \
-      "$REPO/hack/node-init" "$LAB" "$1" "$REPO" </dev/null >>"$LAB/n$1.log" 2>&1
+      "$REPO/hack/lib/node-init" "$LAB" "$1" "$REPO" </dev/null >>"$LAB/n$1.log" 2>&1
   ) &
   wait_for 15 test -s "$LAB/n$1/pid" ||
     die "node $1 did not start: $(tail -n 3 "$LAB/n$1.log")" "see $LAB/n$1.log"
