@@ -3,7 +3,8 @@
 # directory and cgroup. The nodes are connected by a bridge in another network namespace, `lan`, so the network of the machine
 # does not change.
 #
-# A cluster consists of the directory $LAB, the network namespaces $NAME-* and the cgroup /bramble-lab/$NAME. The directory has:
+# A cluster consists of the directory $LAB, the network namespaces $NAME-* and the cgroups /bramble-lab.$NAME.*.
+# The directory has:
 #   cluster.env        subnet, number of nodes, ports
 #   bin/               bramble and kubectl, which nodes see in /usr/lib/bramble
 #   nI/disk/           the disk of node I: etc, var, root. With hack/up --disk, it is the file system in nI/disk.img
@@ -25,7 +26,6 @@ use_cluster() {
   [[ $NAME =~ ^[a-z][a-z0-9-]{0,30}$ ]] ||
     die "\"$NAME\" is not a valid name for a cluster" "use at most 31 characters: a-z, 0-9 and -, with a letter first"
   LAB="$LAB_ROOT/$NAME"
-  CGROUP="bramble-lab/$NAME"
   NODES=0 SUBNET="" API_PORT=0 PAGE_PORT=0 MEMORY="" DISK_SIZE=""
   # shellcheck disable=SC1091 # Written by save_cluster.
   if [ -e "$LAB/cluster.env" ]; then source "$LAB/cluster.env"; fi
@@ -106,6 +106,31 @@ find_free_subnet() {
 }
 
 # --- cgroups -------------------------------------------------------------------------------------------------------
+
+# The kernel divides processor time among siblings. The cgroup of each node is therefore a child of the root, where its default
+# weight equals that of an autogroup (one session, such as a terminal with a compiler; sched(7)) or of a slice of systemd. Below a
+# common parent, all nodes together would have this weight.
+node_cgroup() { echo "bramble-lab.$NAME.n$1"; }
+lan_cgroup() { echo "bramble-lab.$NAME.lan"; }
+
+# Scripts of older commits put a cluster into this cgroup. Such a cluster can only be removed.
+nested_cgroup() { echo "bramble-lab/$NAME"; }
+
+# Without this check, a second agent would start on the disk of a running node.
+refuse_nested_cgroup() {
+  [ -z "$(cgroup_pids "$(nested_cgroup)")" ] ||
+    die "cluster $NAME was started by an older hack/up" "hack/down --name $NAME"
+}
+
+# Lists the cgroups that the cluster has in any hierarchy.
+list_cluster_cgroups() {
+  local mount path
+  while read -r mount; do
+    for path in "$mount/bramble-lab.$NAME".* "$mount/$(nested_cgroup)"; do
+      if [ -d "$path" ]; then echo "${path#"$mount"/}"; fi
+    done
+  done < <(cgroup_mounts) | sort -u
+}
 
 # Lists the mount points of cgroup hierarchies: one for v2, one for each v1 controller.
 cgroup_mounts() { awk '($3 == "cgroup" || $3 == "cgroup2") && !seen[$2]++ {print $2}' /proc/self/mounts; }
@@ -225,7 +250,7 @@ make_lan() {
     ip -n "$ns" addr add "$(host_ip $LAN_HOST)/24" dev br0
     ip -n "$ns" link set br0 up
   fi
-  make_cgroup "$CGROUP/lan"
+  make_cgroup "$(lan_cgroup)"
 }
 
 # start_service NAME COMMAND...: starts a background process for the cluster, unless it runs. It has a log and a PID file.
@@ -234,7 +259,7 @@ start_service() {
   shift
   if is_service_running "$service"; then return; fi
   (
-    enter_cgroup "$CGROUP/lan"
+    enter_cgroup "$(lan_cgroup)"
     exec {LOCK_FD}>&-
     cd /
     exec setsid "$@" </dev/null >>"$LAB/$service.log" 2>&1
@@ -245,7 +270,7 @@ start_service() {
 is_service_running() {
   local pid
   pid=$(cat "$LAB/$1.pid" 2>/dev/null) || return 1
-  cgroup_pids "$CGROUP/lan" | grep -qx "$pid"
+  cgroup_pids "$(lan_cgroup)" | grep -qx "$pid"
 }
 
 start_registry() {
@@ -283,7 +308,7 @@ node_exists() { [[ $1 =~ ^[1-9][0-9]?$ ]] && [ "$1" -le "$NODES" ]; }
 node_pid() {
   local pid
   read -r pid 2>/dev/null <"$LAB/n$1/pid" || return 1
-  grep -q "/$CGROUP/n$1/" "/proc/$pid/cgroup" 2>/dev/null || return 1
+  grep -qF "/$(node_cgroup "$1")/" "/proc/$pid/cgroup" 2>/dev/null || return 1
   echo "$pid"
 }
 
@@ -315,7 +340,7 @@ write_system_files() {
     umask 077
     cat >"$etc/bramble/config.toml" <<EOF
 cluster_secret = "$(cat "$LAB/secret")"
-cgroup_root = "/$CGROUP/n$1"
+cgroup_root = "/$(node_cgroup "$1")"
 # No name server runs at this address, so lookups of names outside the cluster fail immediately.
 upstream_dns = ["$(host_ip $LAN_HOST):53"]
 $(cat "$LAB/config.extra.toml" 2>/dev/null || true)
@@ -344,15 +369,16 @@ connect_node() {
 
 start_node() {
   if node_pid "$1" >/dev/null; then return; fi
+  refuse_nested_cgroup
   mount_disk "$1"
   write_system_files "$1"
   connect_node "$1"
-  make_cgroup "$CGROUP/n$1/system"
-  if [ -n "$MEMORY" ]; then limit_cgroup "$CGROUP/n$1" "$MEMORY"; fi
+  make_cgroup "$(node_cgroup "$1")/system"
+  if [ -n "$MEMORY" ]; then limit_cgroup "$(node_cgroup "$1")" "$MEMORY"; fi
   mkdir -p "$LAB/n$1/root"
   rm -f "$LAB/n$1/pid"
   (
-    enter_cgroup "$CGROUP/n$1/system"
+    enter_cgroup "$(node_cgroup "$1")/system"
     exec {LOCK_FD}>&-
     cd /
     # Under nohup, SIGHUP is ignored, and node-init could not handle it.
@@ -368,9 +394,9 @@ start_node() {
 kill_node() {
   # Disconnect the network first. Otherwise the kernel would close the connections of the killed processes.
   ip -n "$(lan_ns)" link del "n$1" 2>/dev/null || true
-  kill_cgroup "$CGROUP/n$1"
+  kill_cgroup "$(node_cgroup "$1")"
   if netns_exists "$(node_ns "$1")"; then ip netns del "$(node_ns "$1")"; fi
-  remove_cgroup "$CGROUP/n$1"
+  remove_cgroup "$(node_cgroup "$1")"
   rm -f "$LAB/n$1/pid"
 }
 
@@ -380,7 +406,7 @@ run_on_node() {
   shift
   pid=$(node_pid "$node") || die "node $node of cluster $NAME does not run" "hack/node --name $NAME $node --start"
   (
-    enter_cgroup "$CGROUP/n$node/system"
+    enter_cgroup "$(node_cgroup "$node")/system"
     if [ -n "${LOCK_FD-}" ]; then exec {LOCK_FD}>&-; fi
     # shellcheck disable=SC2016 # Expanded by the shell on the node.
     exec nsenter -t "$pid" --mount --net --uts --ipc --pid -- \
@@ -417,14 +443,14 @@ thaw_disks() {
 
 # Removes a cluster, also if it is incomplete.
 remove_cluster() {
-  local ns mount
+  local ns mount cgroup
   thaw_disks
-  kill_cgroup "$CGROUP"
+  for cgroup in $(list_cluster_cgroups); do kill_cgroup "$cgroup"; done
   for ns in /run/netns/"$NAME"-lan /run/netns/"$NAME"-n[0-9]*; do
     if [ -e "$ns" ]; then ip netns del "$(basename "$ns")" || rm -f "$ns"; fi
   done
   while read -r mount; do umount -l "$mount"; done < <(awk -v p="$LAB/" 'index($2, p) == 1 {print $2}' /proc/self/mounts | sort -r)
-  remove_cgroup "$CGROUP"
+  for cgroup in $(list_cluster_cgroups); do remove_cgroup "$cgroup"; done
   rm -rf --one-file-system -- "$LAB"
   rm -f "$LAB_ROOT/.$NAME.lock"
   remove_shared_resources

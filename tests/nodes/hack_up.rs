@@ -27,6 +27,7 @@ fn hack_up_repairs_cluster_and_hack_down_removes_it() {
     let cluster = TestCluster::not_started("lab");
     let initial_snapshot = HostSnapshot::take(cluster.cluster_name());
     check_first_hack_up(&cluster);
+    check_each_node_has_its_own_cpu_weight(&cluster);
     check_second_hack_up(&cluster);
     cluster.run(1, "kubectl create configmap kept --from-literal=a=b");
     check_signals_without_agent(&cluster);
@@ -78,6 +79,21 @@ fn check_first_hack_up(cluster: &TestCluster) {
     let nodes = run_host_kubectl(cluster, "get nodes --no-headers");
     assert_eq!(nodes.stdout.matches(" Ready ").count(), 3, "{}{}", nodes.stdout, nodes.stderr);
     cluster.wait_for_deployment("web", 3);
+}
+
+/// A cgroup competes for processor time with its siblings, so each node needs a child of the root with the default
+/// weight.
+fn check_each_node_has_its_own_cpu_weight(cluster: &TestCluster) {
+    for node in 1..=3 {
+        let cgroup = format!("bramble-lab.{}.n{node}", cluster.cluster_name());
+        let agent_cgroups = cluster.run(node, "cat /proc/$(cat /run/agent.pid)/cgroup");
+        assert!(agent_cgroups.lines().all(|line| line.contains(&format!(":/{cgroup}/"))), "{agent_cgroups}");
+        let weight = cluster.run(
+            node,
+            &format!("cat /sys/fs/cgroup/{cgroup}/cpu.weight || cat /sys/fs/cgroup/cpu/{cgroup}/cpu.shares"),
+        );
+        assert!(["100", "1024"].contains(&weight.trim()), "node {node} has the weight {weight}");
+    }
 }
 
 /// Runs kubectl on the host, with the kubeconfig that `hack/up` has written.
@@ -281,7 +297,7 @@ struct ClusterProcesses {
 impl ClusterProcesses {
     fn find(cluster: &TestCluster) -> Self {
         let list_pids = format!(
-            "find /sys/fs/cgroup -path '*/bramble-lab/{}/*' -name cgroup.procs -exec cat {{}} + | sort -u",
+            "find /sys/fs/cgroup -path '*/bramble-lab.{}.*' -name cgroup.procs -exec cat {{}} + | sort -u",
             cluster.cluster_name()
         );
         let host_namespaces: Vec<String> = namespaces_of_process("self");
@@ -303,7 +319,7 @@ impl ClusterProcesses {
             }
             let command_line = read_proc_file("cmdline").replace('\0', " ");
             assert!(
-                !read_proc_file("cgroup").contains(&format!("/bramble-lab/{}/", self.cluster_name)),
+                !read_proc_file("cgroup").contains(&format!("/bramble-lab.{}.", self.cluster_name)),
                 "{pid} {command_line}"
             );
             assert!(

@@ -57,7 +57,7 @@ impl HostSnapshot {
             self.other_clusters.iter().chain(&earlier.other_clusters).collect();
         let belongs_to_others = |line: &str| {
             let belongs_to = |name: &str| {
-                ["netns/", "namespace ", "bramble-lab/", "bramble-lab/."]
+                ["netns/", "namespace ", "bramble-lab/", "bramble-lab/.", "bramble-lab."]
                     .iter()
                     .any(|prefix| line.contains(&format!("{prefix}{name}")))
             };
