@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Functions that cross-compile the agent and /init for a board. hack/image and hack/deb source this file after hack/lib/common.sh,
-# and define `run_image_builder`. Programs go to out/cross, downloads to ~/.cache/bramble.
+# Functions that cross-compile the agent and /init for a board. hack/image and hack/deb source this file after
+# hack/lib/common.sh, and define `run_image_builder`. Programs go to out/cross, downloads to ~/.cache/bramble.
 
 CROSS="$OUT/cross"
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/bramble"
@@ -8,8 +8,8 @@ CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/bramble"
 # Prints the directory where cargo writes programs for this machine.
 host_target_dir() { echo "${CARGO_TARGET_DIR:-$REPO/target}"; }
 
-# Cargo's build profile: `image`, or `quick`, which builds larger programs in a fraction of the time.
-PROFILE=image
+# Cargo's build profile: `release`, or `quick`, which builds larger programs in a fraction of the time.
+PROFILE=release
 
 # With `yes`, the programs are only checked for compile errors.
 is_check_only=no

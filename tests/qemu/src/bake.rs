@@ -60,7 +60,7 @@ fn create_bake_directory() -> Result<TempDir> {
 }
 
 fn run_bake(board: &str, layers: &[&Path], output_directory: &Path) -> Result<PathBuf> {
-    let programs = crate::output_directory().join("cross").join(TARGET_TRIPLE).join("image").canonicalize();
+    let programs = crate::output_directory().join("cross").join(TARGET_TRIPLE).join("release").canonicalize();
     let programs = programs
         .with_context(|| format!("there are no programs for the image, run hack/image {LAYER_TEST_BOARD}"))?;
     let mut command = image_builder_command("bake")?;
