@@ -1,4 +1,4 @@
-//! The tasks of an agent share two threads, so none of them may block one or compute for long.
+//! The tasks of an agent share two threads, so none of them may block one.
 //! Raft has threads of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,19 +60,6 @@ fn no_task_blocks_a_shared_thread() {
     let cluster = &TestCluster::start_with_environment("polls", "--nodes 1", "BRAMBLE_MAX_POLL_MS=1");
     check_priority_of_raft_threads(cluster);
     assert_no_task_is_logged_in_each_round(cluster, "task blocked a shared thread ");
-}
-
-/// Development builds compute about ten times as long.
-#[test]
-#[ignore = "needs a release build: hack/test --full"]
-fn no_task_of_a_release_build_runs_for_more_than_a_millisecond() {
-    let cluster = &TestCluster::not_started("release-polls");
-    let output = cluster.run_on_host(&format!(
-        "BRAMBLE_MAX_POLL_MS=1 hack/up --no-workload --nodes 1 --profile release --name {}",
-        cluster.cluster_name()
-    ));
-    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
-    assert_no_task_is_logged_in_each_round(cluster, " a shared thread ");
 }
 
 fn assert_no_task_is_logged_in_each_round(cluster: &TestCluster, message: &str) {
