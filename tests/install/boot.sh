@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that boot a Linux system in namespaces, as a container. tests/install/fresh-deb and tests/install/fresh-install source this file
+# Functions that boot a Linux system in namespaces, as a container. fresh-deb and fresh-install source this file
 # after hack/lib/common.sh, and set `ROOT` (the system's root directory), `NAME` (a unique name), `INIT` (its first process) and
 # `scratch` (a temporary directory).
 # The system has its own processes, mounts, cgroups and network: one interface with the address 192.0.2.10 and no way out. It

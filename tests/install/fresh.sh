@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that install a minimal Debian into a directory. tests/install/fresh-debian and tests/install/fresh-deb source this file after
+# Functions that install a minimal Debian into a directory. fresh-debian and fresh-deb source this file after
 # hack/lib/common.sh, and set `ROOT` (the new root directory) and `scratch` (a temporary directory).
 # shellcheck disable=SC2154 # scratch is set by the script.
 
