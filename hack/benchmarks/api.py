@@ -1,71 +1,108 @@
-"""Benchmarks of the API server."""
+"""Compares the API server with that of upstream Kubernetes."""
 
 import argparse
 import json
-import statistics
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
 
-from benchmarks import lab
+from benchmarks import lab, upstream
+from benchmarks.cluster import process_usage
 from benchmarks.lab import run_command
+from benchmarks.programs import load_generator
+from benchmarks.report import BRAMBLE, UPSTREAM, Comparison
+from benchmarks.upstream import ApiServer
 
-# For each benchmark: the result of kube-apiserver 1.36 with etcd 3.5, then the targets for the median and for the 99th
-# percentile. A target is a minimum for results per second, and a maximum for ms and MiB. The upstream results were measured once,
-# with 1,000 pods on a machine with two cores, because no package registry has these programs.
-UPSTREAM_AND_TARGETS: dict[str, tuple[int | None, int | None, int | None]] = {
-    "whole agent, idle": (522, 64, None),
-    "create, one connection": (81, 3 * 81, None),
-    "create, eight connections": (159, 3 * 159, None),
-    "get, one connection": (581, 3 * 581, None),
-    "list of 1,000 pods as JSON": (102, 25, None),
-    "whole agent with 1,000 pods": (809, 96, None),
-    "1,000 pods as Table, in pages as kubectl get": (None, 25, None),
-    "1,000 pods as one Table": (None, 25, None),
-    "1,000 pods as JSON, in pages": (None, 25, None),
-    "watch, write sent to event read": (10, 2, 20),
-    "memory of 1,000 watchers": (None, 32, None),
-    "one event to 1,000 watchers": (None, 50, None),
-    "get, eight readers during creation and lists of pods": (None, None, 20),
-    "whole agent with 100 custom definitions": (None, 96, None),
-    "peak memory with 100 custom definitions": (None, 160, None),
-}
+MAX_ROUNDS = 5
+# The servers count as idle if together they use less than this part of a core for `IDLE_INTERVAL` seconds.
+IDLE_CPU = 0.15
+IDLE_INTERVAL = 0.2
+IDLE_TIMEOUT = 10
+# Seconds in which a server can free the memory that a burst of requests needed.
+MEMORY_DELAY = 5
+DISK_SYNCS = 200
 
 
-def format_results(output: str) -> tuple[str, list[str]]:
-    """Formats the output of api-bench as a table, and lists the benchmarks that missed a target."""
-    lines = ["| what | min | median | p99 | kube-apiserver + etcd | target |", "|---|---|---|---|---|---|"]
-    missed: list[str] = []
-    for line in output.splitlines():
-        result = json.loads(line)
-        name, unit, values = result["what"], result["unit"], sorted(result["values"])
-        minimum, median, p99 = values[0], statistics.median(values), values[min(len(values) - 1, len(values) * 99 // 100)]
-        upstream, median_target, p99_target = UPSTREAM_AND_TARGETS.get(name, (None, None, None))
-        is_rate = unit == "1/s"
-        targets = [f"{'>' if is_rate else '<'} {median_target} {unit}"] if median_target else []
-        targets += [f"p99 < {p99_target} {unit}"] if p99_target else []
-        digits = 0 if max(values) >= 100 else 1 if max(values) >= 10 else 2
-        columns = f" | {median:.1f} {unit} | "
-        if len(values) > 1:
-            columns = f"{minimum:.{digits}f} | {median:.{digits}f} {unit} | {p99:.{digits}f}"
-        lines.append(f"| {name} | {columns} | {upstream or ''} | {', '.join(targets)} |")
-        is_median_missed = median_target and (median < median_target if is_rate else median > median_target)
-        if is_median_missed or (p99_target and p99 > p99_target):
-            missed.append(name)
-    return "\n".join(lines), missed
+class ApiBenchmark:
+    """Runs the steps of api-bench on both servers."""
+
+    def __init__(self, program: Path, servers: dict[str, ApiServer], results: Comparison) -> None:
+        self.program, self.servers, self.results = program, servers, results
+
+    def wait_until_idle(self) -> None:
+        """Keeps the background work of one step, such as that of controllers, out of the next one."""
+        pids = [pid for server in self.servers.values() for pid in server.pids]
+        deadline = time.monotonic() + IDLE_TIMEOUT
+        while time.monotonic() < deadline:
+            before = process_usage(pids)["cpu"]
+            time.sleep(IDLE_INTERVAL)
+            if process_usage(pids)["cpu"] - before < IDLE_CPU * IDLE_INTERVAL:
+                return
+
+    def run_steps(self, *steps: str, rounds: int = 1) -> None:
+        for number in range(rounds):
+            print(f"{', '.join(steps)}: round {number + 1} of {rounds}", file=sys.stderr, flush=True)
+            for step in steps:
+                # Neither server always runs first.
+                for side in sorted(self.servers, reverse=number % 2 == 1):
+                    self.run_step(step, side)
+
+    def run_step(self, step: str, side: str) -> None:
+        server = self.servers[side]
+        self.wait_until_idle()
+        command = [self.program, step, server.address, *server.credentials, *server.pids]
+        for line in run_command("nsenter", f"--net=/run/netns/{server.namespace}", *command).splitlines():
+            result = json.loads(line)
+            self.results.add(result["what"], side, result["value"])
+
+    def measure_memory(self, state: str) -> None:
+        time.sleep(MEMORY_DELAY)
+        for side, server in self.servers.items():
+            usage = process_usage(server.pids)
+            self.results.add(f"memory {state}, MiB", side, usage["rss"])
+            self.results.add(f"peak memory {state}, MiB", side, usage["peak"])
 
 
-def run_api_bench(program: str, benchmark: str, agent: str | None) -> str:
-    """Runs a benchmark on a new node, so that the memory of the agent does not include earlier measurements."""
-    with lab.temporary_cluster(agent, "--nodes", "1", "--no-workload"):
-        files, agent_pid = lab.ApiClient().files, lab.agent_pids()[1]
-        server = [f"{lab.node_address(1)}:6443", *(files[name] for name in ("ca", "cert", "key"))]
-        command = [program, benchmark, *server, agent_pid, lab.CLUSTER.directory]
-        return run_command("nsenter", f"--net=/run/netns/{lab.CLUSTER.name}-lan", *command)
+@contextmanager
+def new_servers(agent: str | None) -> Generator[dict[str, ApiServer]]:
+    with lab.temporary_cluster(agent, "--nodes", "1", "--no-workload"), upstream.running_control_plane() as peer:
+        credentials = list(lab.ApiClient().files.values())
+        node = ApiServer(f"{lab.CLUSTER.name}-n1", f"{lab.node_address(1)}:6443", credentials, lab.agent_processes()[1])
+        yield {BRAMBLE: node, UPSTREAM: peer}
+
+
+def measure_disk_sync_rate() -> float:
+    with tempfile.TemporaryFile(dir=lab.LAB_DIRECTORY, buffering=0) as file:
+        start_time = time.monotonic()
+        for _ in range(DISK_SYNCS):
+            file.write(b"x" * 4096)
+            os.fdatasync(file.fileno())
+        return DISK_SYNCS / (time.monotonic() - start_time)
 
 
 def measure_api(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """One node, with requests from its network over open TLS connections with client certificates. Every write is on disk
-    before the response. With fewer than 100 values, p99 is the largest. The column kube-apiserver + etcd is version 1.36 with
-    etcd 3.5 on a machine with two cores. Custom definitions are measured on a second node."""
-    run_command("cargo", "build", "-q", "--release", "--locked", "--workspace", "--bin", "api-bench")
-    target = json.loads(run_command("cargo", "metadata", "--format-version=1", "--no-deps"))["target_directory"]
-    outputs = [run_api_bench(f"{target}/release/api-bench", benchmark, args.bin) for benchmark in ("requests", "definitions")]
-    return format_results("".join(outputs))
+    """One node and [upstream's control plane](#method) take turns in each round. The same client sends the same JSON requests
+    over loopback, with TLS and an administrator's certificate. Both write to the same disk before they answer. The pods are
+    never scheduled. A time is the median of its round, unless it says p99. CPU time and memory (RSS) are the sums of all
+    processes of a side. The 100 CustomResourceDefinitions (9 MiB) are created on new servers, and then all OpenAPI documents
+    are read."""
+    versions, program = upstream.install(), load_generator("api-bench", args.client)
+    results, rounds = Comparison(), min(args.rounds, MAX_ROUNDS)
+    with new_servers(args.bin) as servers:
+        benchmark = ApiBenchmark(program, servers, results)
+        sync_rate = measure_disk_sync_rate()
+        benchmark.run_steps("delete", "create", "delete", "create-parallel", rounds=rounds)
+        benchmark.run_steps("read", rounds=rounds)
+        benchmark.measure_memory("with 1,000 pods")
+        benchmark.run_steps("report-running")
+        benchmark.run_steps("list", "watch", "many-watchers", "read-during-creation", rounds=rounds)
+    with new_servers(args.bin) as servers:
+        benchmark = ApiBenchmark(program, servers, results)
+        benchmark.run_steps("create-definitions", "read-openapi")
+        benchmark.measure_memory("with 100 CustomResourceDefinitions")
+    disk = f"The disk appends and syncs 4 KiB {sync_rate:.0f} times per second."
+    return f"{results.format_table()}\n\n{versions} {disk}", []

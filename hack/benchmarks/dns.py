@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from benchmarks import lab
 from benchmarks.debian_programs import unpack_program
 from benchmarks.lab import REPO, run_command
-from benchmarks.store import bench_program, stop_at_end
+from benchmarks.programs import load_generator
+from benchmarks.store import stop_at_end
 
 # The names that dns-bench resolves.
 NAME_COUNT = 100
@@ -87,7 +88,7 @@ def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
     agent of a node and `dnsmasq` of Debian answer them in turn, on the loopback interface of the node. The rate is
     5,000 queries per second, except in the last column. The values are medians."""
     dnsmasq_program = unpack_program("dnsmasq-base", "dnsmasq")
-    program = bench_program("dns-bench", None)
+    program = load_generator("dns-bench", args.client)
     results: dict[str, dict[int, list[dict[str, float]]]] = {}
     with (
         lab.temporary_cluster(args.bin, "--nodes", "1", "--no-workload"),

@@ -206,13 +206,13 @@ def mount_disks() -> None:
 
 def format_results(results: dict[str, list[float]], limits: tuple[int, int]) -> tuple[str, list[str]]:
     """Formats outages in milliseconds as a table, and lists the faults after which they were too long."""
-    lines = ["| what | min | median | p99 | n | limit |", "|---|---|---|---|---|---|"]
+    lines = ["| what | min | median | p99 | n |", "|---|---|---|---|---|"]
     missed: list[str] = []
     for name, outages in results.items():
         outages.sort()
         median, p99 = statistics.median(outages), outages[len(outages) * 99 // 100]
         spread = f"{outages[0]:.0f} | {median:.0f} | {p99:.0f} | {len(outages)}"
-        lines.append(f"| {name} -> write acknowledged, ms | {spread} | {limits[0]}, p99 {limits[1]} |")
+        lines.append(f"| {name} -> write acknowledged, ms | {spread} |")
         if median > limits[0] or p99 > limits[1]:
             missed.append(name)
     return "\n".join(lines), missed

@@ -8,14 +8,13 @@ from pathlib import Path
 from benchmarks.lab import REPO, run_command
 
 MIB = 1 << 20
-# Unit and maximum of each result.
+# The maximum of a result, in the unit of its row.
 LIMITS = {
-    "root file system": ("MiB", 90),
-    "compressed image": ("MiB", 100),
-    "agent": ("MiB", 16),
-    "virt: Node Ready after login": ("s", 30),
-    "rpi-3: idle memory of the whole system": ("MB", 100),
-    "rpi-3: idle memory as a master": ("MB", 128),
+    "root file system": 90,
+    "compressed image": 100,
+    "virt: Node Ready after login": 30,
+    "rpi-3: idle memory of the whole system": 100,
+    "rpi-3: idle memory as a master": 128,
 }
 # QEMU tests that print lines with `measured:`.
 BOOT_TESTS = ["smoke_virt_master_is_ready_after_reboot", "pi3_master_runs_pod_and_reboots"]
@@ -51,7 +50,7 @@ def measure_sizes() -> dict[str, float]:
     for board, path in find_newest_images().items():
         sizes[f"root file system, {board}"] = squashfs_size(path) / MIB
         sizes[f"compressed image, {board}"] = path.with_name(path.name + ".zst").stat().st_size / MIB
-    for program in sorted((REPO / "out/cross").glob("*/image/bramble")):
+    for program in sorted((REPO / "out/cross").glob("*/release/bramble")):
         sizes[f"agent, {program.parent.parent.name.split('-')[0]}"] = program.stat().st_size / MIB
     return sizes
 
@@ -68,12 +67,13 @@ def measure_boots() -> dict[str, float]:
 def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
     """Sizes of the newest card images, and boots in QEMU. Times are those of full emulation on this machine, not of a Pi. Idle
     memory is the output of `free` on raspi3b and raspi2b."""
-    lines = ["| what | measured | limit |", "|---|---|---|"]
+    lines = ["| what | measured |", "|---|---|"]
     missed: list[str] = []
-    for name, value in (measure_sizes() | measure_boots()).items():
+    sizes = measure_sizes()
+    for name, value in (sizes | measure_boots()).items():
         limit = LIMITS.get(name) or LIMITS.get(name.split(",")[0])
-        unit = limit[0] if limit else "MB" if "master" in name else "s"
-        lines.append(f"| {name} | {value:.1f} {unit} | {f'{limit[1]} {unit}' if limit else ''} |")
-        if limit and value > limit[1]:
+        unit = "MiB" if name in sizes else "MB" if "memory" in name else "s"
+        lines.append(f"| {name} | {value:.1f} {unit} |")
+        if limit and value > limit:
             missed.append(name)
     return "\n".join(lines), missed

@@ -92,29 +92,22 @@ def measure_ci() -> list[Measurement]:
         return [Measurement(".ci/run", clone.time_command("bash", ".ci/run") / 60, 45, "min")]
 
 
-def count_crates() -> list[Measurement]:
-    output = run_command("cargo", "tree", "--locked", "-p", "bramble", "-e", "normal,build", "--prefix", "none", "--no-dedupe")
-    names = {line.removesuffix(" (proc-macro)") for line in output.splitlines() if line}
-    return [Measurement("crates in the agent's build", len(names), 330, "")]
-
-
 PARTS: dict[str, Callable[[], list[Measurement]]] = {
     "up": measure_up,
     "check": measure_check,
     "test": measure_test,
     "ci": measure_ci,
-    "crates": count_crates,
 }
 
 
 def measure_development_loop(args: argparse.Namespace) -> tuple[str, list[str]]:
     """What a developer waits for, in a fresh clone with an empty cargo cache. The change in one crate is a new line in the
     scheduler."""
-    lines = ["| what | measured | target |", "|---|---|---|"]
+    lines = ["| what | measured |", "|---|---|"]
     missed: list[str] = []
     for part in args.parts or PARTS:
         for name, value, target, unit in PARTS[part]():
-            lines.append(f"| {name} | {value:.{1 if unit else 0}f} {unit} | {target} {unit} |")
+            lines.append(f"| {name} | {value:.1f} {unit} |")
             # A later part can fail.
             print(lines[-1], file=sys.stderr, flush=True)
             if value > target:

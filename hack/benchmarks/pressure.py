@@ -75,14 +75,14 @@ class PressureReport:
 
     def __init__(self, has_limits: bool = True) -> None:
         self.has_limits = has_limits
-        self.rows: list[str] = ["| what | measured | limit |", "|---|---|---|"]
+        self.rows: list[str] = ["| what | measured |", "|---|---|"]
         self.missed: list[str] = []
 
     def add(self, what: str, value: float, unit: str, limit: float | None = None) -> None:
         decimals = 0 if isinstance(value, int) or value >= 100 else 1
-        self.rows.append(f"| {what} | {value:.{decimals}f} {unit} | {f'{limit} {unit}' if limit else ''} |")
+        self.rows.append(f"| {what} | {value:.{decimals}f} {unit} |")
         if self.has_limits and limit and value > limit:
-            self.missed.append(what)
+            self.missed.append(f"{what}: {value:.{decimals}f} {unit}, above {limit} {unit}")
 
     def check(self, what: str, is_ok: bool, details: object = "") -> None:
         if not is_ok:

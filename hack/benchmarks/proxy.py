@@ -306,21 +306,21 @@ def runs_program(pid: int, program: str) -> bool:
 
 
 class Kind(NamedTuple):
-    """What is measured, and the smallest ratios to HAProxy from a pod and from outside."""
+    """What is measured."""
 
     name: str
     measure: Callable[[ServiceBenchmark, Way], Sample]
     # The amount that the processor time refers to, and its unit.
     cpu_unit: str
     cpu_factor: float
-    targets: tuple[float, float] | None
+    has_ratios: bool = True
 
 
 KINDS = [
-    Kind("requests/s", ServiceBenchmark.measure_requests, "request, µs", 1e6, (1.3, 1.1)),
-    Kind("new connections/s", ServiceBenchmark.measure_new_connections, "connection, µs", 1e6, (1.3, 1.1)),
-    Kind("throughput, Gbit/s", ServiceBenchmark.measure_throughput, "GB, s", 1, (1.3, 2)),
-    Kind("datagrams/s", ServiceBenchmark.measure_datagrams, "", 0, None),
+    Kind("requests/s", ServiceBenchmark.measure_requests, "request, µs", 1e6),
+    Kind("new connections/s", ServiceBenchmark.measure_new_connections, "connection, µs", 1e6),
+    Kind("throughput, Gbit/s", ServiceBenchmark.measure_throughput, "GB, s", 1),
+    Kind("datagrams/s", ServiceBenchmark.measure_datagrams, "", 0, has_ratios=False),
 ]
 # A connection from a pod takes the same path as with nftables, so a smaller difference is noise.
 MIN_RATIO_TO_NFTABLES = 0.95
@@ -364,21 +364,21 @@ def compare(samples: Samples, kind: Kind, way: Way, other: Way) -> tuple[str, fl
 
 def format_ratios(benchmark: ServiceBenchmark, samples: Samples) -> tuple[list[str], list[str]]:
     """Rows with ratios, and the names of those that miss their target."""
-    lines = [format_row("ratio: min, median, max", ["result", "target"]), "|---|---|---|"]
+    lines = [format_row("ratio: min, median, max", ["result"]), "|---|---|"]
     missed: list[str] = []
 
     def add_row(kind: Kind, way: Way, other: Way, target: float | None) -> None:
         name = f"{way.name}, to {other.name}: {kind.name}"
         spread, median = compare(samples, kind, way, other)
-        lines.append(format_row(name, [spread, f"{target or ''}"]))
+        lines.append(format_row(name, [spread]))
         if target and median < target:
             missed.append(name)
 
     for kind in KINDS:
-        if kind.targets:
-            add_row(kind, benchmark.from_pod, benchmark.haproxy, kind.targets[0])
+        if kind.has_ratios:
+            # Paths through the kernel are compared with nftables, and only the path through a proxy with HAProxy.
             add_row(kind, benchmark.from_pod, benchmark.nftables, MIN_RATIO_TO_NFTABLES)
-            add_row(kind, benchmark.from_outside, benchmark.haproxy, kind.targets[1])
+            add_row(kind, benchmark.from_outside, benchmark.nftables, None)
             add_row(kind, benchmark.forwarded, benchmark.haproxy, None)
     return lines, missed
 

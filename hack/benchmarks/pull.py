@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 from benchmarks.debian_programs import unpack_program
 from benchmarks.lab import REPO, run_command
+from benchmarks.programs import measured_program
 from benchmarks.sampler import Sampler
-from benchmarks.store import DISK_DIRECTORY, bench_program, free_port, stop_at_end, wait_until_listening
+from benchmarks.store import DISK_DIRECTORY, free_port, stop_at_end, wait_until_listening
 
 sys.path.append(str(REPO / "tests/images"))
 
@@ -155,7 +156,7 @@ def measure_pull(args: argparse.Namespace) -> tuple[str, list[str]]:
     if not shutil.which("skopeo"):
         sys.exit("skopeo not found; run hack/setup --test")
     umoci = unpack_program("umoci", "umoci")
-    program = bench_program("runtime-helper", args.bin)
+    program = measured_program("runtime-helper", args.bin)
     pulls: dict[str, list[Pull]] = {"Bramble": [], "skopeo and umoci": []}
     with tempfile.TemporaryDirectory(prefix="bramble-pull-", dir=DISK_DIRECTORY) as root, run_registry(Path(root)) as registry:
         directory = Path(root) / "pull"
@@ -180,8 +181,9 @@ def measure_pull(args: argparse.Namespace) -> tuple[str, list[str]]:
         spread = f"{min(times):.2f} | {statistics.median(times):.2f} s | {max(times):.2f}"
         lines.append(f"| {name} | {spread} | {max(pull.memory for pull in results):.0f} MiB |")
     ours, theirs = pulls.values()
-    ratio = statistics.median(other.seconds / own.seconds for own, other in zip(ours, theirs, strict=True))
-    lines.append(f"| ratio, target > 1 and < {MAX_MEMORY_MIB} MiB | | {ratio:.1f} | | |")
+    ratios = [other.seconds / own.seconds for own, other in zip(ours, theirs, strict=True)]
+    ratio = statistics.median(ratios)
+    lines.append(f"| skopeo and umoci / Bramble | {min(ratios):.1f} | {ratio:.1f} | {max(ratios):.1f} | |")
     missed = ["time of a pull"] if ratio <= 1 else []
     if max(pull.memory for pull in ours) >= MAX_MEMORY_MIB:
         missed.append("memory of a pull")

@@ -7,6 +7,7 @@ import platform
 import re
 import statistics
 import time
+import tomllib
 from pathlib import Path
 
 from benchmarks.lab import REPO, first_match, run_command
@@ -15,6 +16,8 @@ from benchmarks.lab import REPO, first_match, run_command
 Results = dict[str, list[float]]
 # The options of hack/bench that change what is measured.
 DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000}
+# The sides of a comparison.
+BRAMBLE, UPSTREAM = "Bramble", "upstream"
 
 
 def format_table(results: Results) -> str:
@@ -27,15 +30,53 @@ def format_table(results: Results) -> str:
 
 
 def format_limited_table(results: list[tuple[str, list[float], float | None]]) -> tuple[str, list[str]]:
-    """Formats the values of each row next to their limit. Also returns the rows in which a value reaches its limit."""
-    lines = ["| what | min | median | max | n | limit |", "|---|---|---|---|---|---|"]
-    missed: list[str] = []
-    for name, values, limit in results:
-        spread = f"{min(values):.1f} | {statistics.median(values):.1f} | {max(values):.1f}"
-        lines.append(f"| {name} | {spread} | {len(values)} | {limit or ''} |")
-        if limit and max(values) >= limit:
-            missed.append(name)
-    return "\n".join(lines), missed
+    """Formats the values of each row. Also returns the rows in which a value reaches its limit."""
+    missed = [name for name, values, limit in results if limit and max(values) >= limit]
+    return format_table({name: values for name, values, _ in results}), missed
+
+
+def format_number(value: float) -> str:
+    return f"{value:.{0 if value >= 100 or value == 0 else 1 if value >= 10 else 2 if value >= 0.1 else 3}f}"
+
+
+def format_spread(values: list[float]) -> str:
+    """The median, followed by the range if there are several values."""
+    if len(values) < 2:
+        return "".join(map(format_number, values))
+    return f"{format_number(statistics.median(values))} ({format_number(min(values))} to {format_number(max(values))})"
+
+
+class Comparison:
+    """The values of Bramble and of upstream in each row, one for each round."""
+
+    def __init__(self) -> None:
+        self.rows: dict[str, Results] = {}
+
+    def add(self, name: str, side: str, value: float) -> None:
+        self.rows.setdefault(name, {BRAMBLE: [], UPSTREAM: []})[side].append(value)
+
+    def format_table(self) -> str:
+        lines = ["| median (min to max) | Bramble | upstream | Bramble / upstream | rounds |", "|---|---|---|---|---|"]
+        for name, sides in self.rows.items():
+            ours, theirs = sides[BRAMBLE], sides[UPSTREAM]
+            ratios = [own / other for own, other in zip(ours, theirs, strict=True)] if theirs and all(theirs) else []
+            lines.append(f"| {name} | {' | '.join(map(format_spread, (ours, theirs, ratios)))} | {len(ours)} |")
+        return "\n".join(lines)
+
+
+def is_release_build(program: str | None) -> bool:
+    """A program does not record its profile, so this relies on the name of cargo's output directory."""
+    return not program or Path(program).resolve().parent.name == "release"
+
+
+def describe_build(name: str, args: argparse.Namespace) -> str:
+    if name == "loop":
+        return "Profile `dev`."
+    if not is_release_build(args.bin):
+        return f"Not the profile `release`: {args.bin}."
+    profile = tomllib.loads((REPO / "Cargo.toml").read_text())["profile"]["release"]
+    client = " The load generator was given with `--client`." if args.client and name in ("api", "dns") else ""
+    return f"Profile `release` (opt-level {profile['opt-level']}, {profile['lto']} LTO).{client}"
 
 
 def describe_machine() -> str:
@@ -64,15 +105,28 @@ SECTION_TITLES = {
     "wear": "Writes to the card",
     "loop": "Development loop",
 }
-# Rows of the summaries in docs/reference/benchmarks.md and README.md. Each shows the median of a row in a section, multiplied by a factor:
-# title of the section, name of the row, factor, unit.
+# Rows of the summary in README.md. Each shows the medians of a row in a section: title of the section, name of the row, factor,
+# and the text, in which `{0}` and `{1}` are the first two columns of values.
 SUMMARY_ROWS = {
-    "memory of an agent, idle": ("Memory and CPU", "agent RSS, MiB", 1, "MiB"),
-    "CPU of an agent, idle": ("Memory and CPU", "idle CPU, % of one core", 1, "% of a core"),
-    "pod start, image present": ("Pod start", "API create -> Running, ms", 1, "ms"),
-    "objects created per second, one client": ("API", "create, one connection", 1, ""),
-    "list of 1,000 pods": ("API", "list of 1,000 pods as JSON", 1, "ms"),
-    "writes accepted again after the leader was killed": ("Failover", "leader killed -> write acknowledged, ms", 0.001, "s"),
+    "memory of an idle node with the control plane": (
+        "Memory and CPU",
+        "leader: memory, MiB",
+        1,
+        "{0:.0f} MiB (upstream's control plane: {1:.0f} MiB)",
+    ),
+    "pods created per second, one client": (
+        "API",
+        "create, one connection, 1/s",
+        1,
+        "{0:.0f} (kube-apiserver with etcd: {1:.0f})",
+    ),
+    "pod start, image present": ("Pod start", "API create -> Running, ms", 1, "{1:.0f} ms"),
+    "writes accepted again after the leader was killed": (
+        "Failover",
+        "leader killed -> write acknowledged, ms",
+        0.001,
+        "{1:.1f} s",
+    ),
 }
 
 
@@ -84,11 +138,10 @@ def split_sections(text: str) -> dict[str, str]:
 
 def update_summary(text: str, sections: dict[str, str]) -> str:
     """Replaces the values in the summary table of a page by those in the sections."""
-    for label, (title, row, factor, unit) in SUMMARY_ROWS.items():
-        match = re.search(rf"^\| {re.escape(row)} \| [^|]*\| *([\d.]+)", sections.get(title, ""), re.M)
+    for label, (title, row, factor, template) in SUMMARY_ROWS.items():
+        match = re.search(rf"^\| {re.escape(row)} \| ([\d.]+)[^|]*\| ([\d.]+)", sections.get(title, ""), re.M)
         if match:
-            value = float(match[1]) * factor
-            result = f"{value:.{0 if value >= 100 else 1}f} {unit}".strip()
+            result = template.format(*(float(value) * factor for value in match.groups()))
             text = re.sub(rf"^(\| {re.escape(label)} \| )[^|]*", rf"\g<1>{result} ", text, flags=re.M)
     return text
 
@@ -100,15 +153,17 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
     return " ".join(["hack/bench", name, *options])
 
 
-def write_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
-    """Replaces or adds the section of a benchmark in docs/reference/benchmarks.md, and updates the summaries."""
-    page, readme = REPO / "docs/reference/benchmarks.md", REPO / "README.md"
-    sections = split_sections(page.read_text())
+def publish_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
+    """Prints the section of a benchmark. With --write, also puts it into docs/reference/benchmarks.md and updates README.md."""
     commit = run_command("git", "rev-parse", "--short=10", "HEAD", check=False).strip() or "unknown"
     origin = f"`{describe_command(name, args)}` at commit {commit} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
     title = "Failover under load" if name == "failover" and args.load else SECTION_TITLES.get(name, name)
-    sections[title] = f"\n{inspect.cleandoc(description)}\n\n{origin}\n\n{table}\n"
+    body = f"\n{inspect.cleandoc(description)}\n\n{origin}\n{describe_build(name, args)}\n\n{table}\n"
+    print(f"## {title}\n{body}", flush=True)
+    if not args.write:
+        return
+    page, readme = REPO / "docs/reference/benchmarks.md", REPO / "README.md"
+    sections = split_sections(page.read_text()) | {title: body}
     text = sections.pop("").rstrip("\n") + "\n"
-    text += "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items())
-    page.write_text(update_summary(text, sections))
+    page.write_text(text + "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items()))
     readme.write_text(update_summary(readme.read_text(), sections))

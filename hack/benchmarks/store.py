@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from benchmarks.debian_programs import unpack_program
 from benchmarks.lab import run_command
+from benchmarks.programs import measured_program
 
 CLIENT_COUNTS = (1, 8, 64)
 ROUNDS = 7
@@ -35,15 +36,6 @@ IMAGE_BYTES = 512 << 20
 class Result(NamedTuple):
     rate: float
     p99: float
-
-
-def bench_program(name: str, path: str | None) -> Path:
-    """The program at this path, or else a release build of `name`."""
-    if path:
-        return Path(path).absolute()
-    run_command("cargo", "build", "-q", "--release", "--locked", "--workspace", "--bin", name)
-    target = json.loads(run_command("cargo", "metadata", "--format-version=1", "--no-deps"))["target_directory"]
-    return Path(target) / "release" / name
 
 
 @contextlib.contextmanager
@@ -99,7 +91,7 @@ def measure_store(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Commits of 500 bytes per second, each on disk before the response, next to `etcd-server` of Debian on the same file system.
     The same client sends the same gRPC requests without TLS to etcd and to a minimal server in front of Bramble's store, in turn.
     The ratio is that of two runs which follow each other."""
-    program = bench_program("store-bench", args.bin)
+    program = measured_program("store-bench", args.bin)
     columns = ["clients", "Bramble, 1/s", "etcd, 1/s", "ratio: min, median, max", "Bramble, p99", "etcd, p99"]
     lines = [f"| {' | '.join(columns)} |", "|---" * len(columns) + "|"]
     missed: list[str] = []
@@ -152,8 +144,8 @@ def written_bytes(disk: Path, device: str) -> int:
 def measure_wear(args: argparse.Namespace) -> tuple[str, list[str]]:
     """What the store writes to a disk with ext4 for each commit of 500 bytes: the log, snapshots and the metadata of the file
     system, as the device counts it. The store has written enough before to use the space of its old files again."""
-    program = bench_program("store-bench", args.bin)
-    lines = ["| clients | written per commit | target |", "|---|---|---|"]
+    program = measured_program("store-bench", args.bin)
+    lines = ["| clients | written per commit |", "|---|---|"]
     missed: list[str] = []
     with (
         tempfile.TemporaryDirectory(prefix="bramble-wear-", dir=DISK_DIRECTORY) as directory,
@@ -166,7 +158,7 @@ def measure_wear(args: argparse.Namespace) -> tuple[str, list[str]]:
             before = written_bytes(disk, device)
             run_commits(program, address, clients, WEAR_COMMITS)
             per_commit = (written_bytes(disk, device) - before) / WEAR_COMMITS
-            lines.append(f"| {clients} | {per_commit:.0f} bytes | {MAX_BYTES_PER_COMMIT} bytes |")
+            lines.append(f"| {clients} | {per_commit:.0f} bytes |")
             if per_commit > MAX_BYTES_PER_COMMIT:
                 missed.append(f"wear with {clients} clients")
     return "\n".join(lines), missed

@@ -1,11 +1,8 @@
-//! The measured API server: connections to it, and the memory and CPU time of its process.
+//! The measured API server: connections to it, and the CPU time of its processes.
 
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -22,23 +19,18 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::{PODS_PATH, Result, USAGE, rate_since};
-
-const DISK_SYNC_COUNT: usize = 200;
-/// After this delay, the server has freed the memory that a burst of requests needed.
-const IDLE_DELAY: Duration = Duration::from_secs(5);
+use crate::{PODS_PATH, Result, USAGE};
 
 /// The API server that is measured, and the client's TLS configuration.
 pub struct BenchTarget {
     address: SocketAddr,
     tls_config: ClientConfig,
-    pid: String,
-    directory: PathBuf,
+    pids: Vec<String>,
 }
 
 impl BenchTarget {
     pub fn new(arguments: &[String]) -> Result<Self> {
-        let [address, ca, certificate, key, pid, directory] = arguments else {
+        let [address, ca, certificate, key, pids @ ..] = arguments else {
             return Err(USAGE.into());
         };
         let mut roots = RootCertStore::empty();
@@ -50,12 +42,7 @@ impl BenchTarget {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(key)?)?;
-        Ok(Self {
-            address: address.parse()?,
-            tls_config: config,
-            pid: pid.clone(),
-            directory: directory.into(),
-        })
+        Ok(Self { address: address.parse()?, tls_config: config, pids: pids.to_vec() })
     }
 
     pub async fn connect_tls(&self, alpn_protocol: &str) -> Result<TokioIo<TlsStream<TcpStream>>> {
@@ -73,52 +60,19 @@ impl BenchTarget {
         Ok(Http1Client(sender))
     }
 
-    /// Resident memory of the server in MiB.
-    pub fn resident_memory(&self) -> Result<f64> {
-        self.read_memory_field("VmRSS:")
-    }
-
-    /// Waits until the server is idle. Returns its resident memory and its peak memory so far, in MiB.
-    pub async fn idle_and_peak_memory(&self) -> Result<(f64, f64)> {
-        tokio::time::sleep(IDLE_DELAY).await;
-        Ok((self.resident_memory()?, self.read_memory_field("VmHWM:")?))
-    }
-
-    /// Reads a size from the server's `/proc/PID/status` (see proc_pid_status(5)), in MiB.
-    fn read_memory_field(&self, field: &str) -> Result<f64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid))?;
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix(field))
-            .ok_or("/proc/PID/status lacks a memory size")?;
-        Ok(line.trim().trim_end_matches("kB").trim().parse::<f64>()? / 1024.0)
-    }
-
     /// CPU time that the server's threads have used, in microseconds. The source is `schedstat`, see
     /// proc_pid_schedstat(5).
     pub fn cpu_time_micros(&self) -> Result<f64> {
         let mut sum = 0.0;
-        for task in fs::read_dir(format!("/proc/{}/task", self.pid))? {
-            // The thread may have ended since the directory was read.
-            let Ok(text) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
-            sum += text.split(' ').next().ok_or("a thread's schedstat is empty")?.parse::<f64>()? / 1000.0;
+        for pid in &self.pids {
+            for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+                // The thread may have ended since the directory was read.
+                let Ok(text) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
+                sum +=
+                    text.split(' ').next().ok_or("a thread's schedstat is empty")?.parse::<f64>()? / 1000.0;
+            }
         }
         Ok(sum)
-    }
-
-    /// Measures how often per second 4 KiB can be appended to a file and synced, on the disk that the server
-    /// uses.
-    pub fn measure_disk_sync_rate(&self) -> Result<f64> {
-        let path = self.directory.join("api-bench.tmp");
-        let mut file = File::create(&path)?;
-        let start = Instant::now();
-        for _ in 0..DISK_SYNC_COUNT {
-            file.write_all(&[7; 4096])?;
-            file.sync_data()?;
-        }
-        let rate = rate_since(DISK_SYNC_COUNT, start);
-        fs::remove_file(path)?;
-        Ok(rate)
     }
 }
 
@@ -182,7 +136,9 @@ impl Http1Client {
     }
 
     pub async fn annotate_pod(&mut self, name: &str, round: usize) -> Result<()> {
-        let patch = json!({"metadata": {"annotations": {"round": round.to_string()}}});
+        // A patch that repeats one of an earlier process would change nothing, and cause no event.
+        let annotations = json!({"round": round.to_string(), "client": std::process::id().to_string()});
+        let patch = json!({"metadata": {"annotations": annotations}});
         self.fetch_body(Method::PATCH, &format!("{PODS_PATH}/{name}"), Some(&patch)).await.map(drop)
     }
 }

@@ -1,13 +1,15 @@
-//! Measures how much memory the agent needs for custom resources with schemas as large as those of common
-//! projects.
+//! Custom resources with schemas as large as those of common projects.
+
+use std::time::{Duration, Instant};
 
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
+use crate::Result;
 use crate::bench_target::BenchTarget;
-use crate::{Result, print_measurement};
 
 const DEFINITION_COUNT: usize = 100;
+const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFINITIONS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 /// Number of fields in the schemas of definitions: a few embed a whole pod template, as those of the
 /// Prometheus operator do, and most have some dozen fields. A field has about 200 bytes.
@@ -103,32 +105,33 @@ fn definition(number: usize) -> Value {
     })
 }
 
-/// Creates definitions with an object each, and reads all documents that describe the API. Measures the
-/// memory of the agent after both, and its peak.
-pub async fn measure_memory(target: &BenchTarget) -> Result<()> {
+/// Creates definitions with an object each.
+pub async fn create_definitions(target: &BenchTarget) -> Result<()> {
     let mut client = target.connect_http1().await?;
-    let mut definition_bytes = 0;
-    for number in 0..DEFINITION_COUNT {
-        let definition = definition(number);
-        definition_bytes += definition.to_string().len();
-        client.fetch_body(Method::POST, DEFINITIONS_PATH, Some(&definition)).await?;
+    let definitions: Vec<Value> = (0..DEFINITION_COUNT).map(definition).collect();
+    for definition in &definitions {
+        client.fetch_body(Method::POST, DEFINITIONS_PATH, Some(definition)).await?;
+    }
+    for definition in &definitions {
         let (spec, kind) = (&definition["spec"], &definition["spec"]["names"]["kind"]);
         let (group, plural) =
             (spec["group"].as_str().unwrap_or(""), spec["names"]["plural"].as_str().unwrap_or(""));
         let object = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": "example"}, "spec": {}});
         let uri = format!("/apis/{group}/v1/namespaces/default/{plural}");
-        client.fetch_body(Method::POST, &uri, Some(&object)).await?;
+        // kube-apiserver establishes a definition in the background, and answers 404 until then.
+        let deadline = Instant::now() + ESTABLISH_TIMEOUT;
+        while let Err(error) = client.fetch_body(Method::POST, &uri, Some(&object)).await {
+            if Instant::now() > deadline {
+                return Err(error);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
-    print_measurement(
-        "100 custom definitions: their size",
-        "MiB",
-        &[definition_bytes as f64 / f64::from(1 << 20)],
-    );
-    print_measurement(
-        "whole agent with 100 custom definitions",
-        "MiB",
-        &[target.idle_and_peak_memory().await?.0],
-    );
+    Ok(())
+}
+
+/// Reads all documents that describe the API: discovery, OpenAPI v2 and OpenAPI v3.
+pub async fn read_api_documents(target: &BenchTarget) -> Result<()> {
     let mut client = target.connect_http1().await?;
     for path in ["/api", "/apis"] {
         client.fetch_encoded(path, DISCOVERY_TYPE, "gzip").await?;
@@ -141,8 +144,5 @@ pub async fn measure_memory(target: &BenchTarget) -> Result<()> {
         let uri = entry["serverRelativeURL"].as_str().ok_or("a document has no URL")?;
         client.fetch_encoded(uri, "application/json", "gzip").await?;
     }
-    let (idle_memory, peak_memory) = target.idle_and_peak_memory().await?;
-    print_measurement("the same after reading OpenAPI v2 and v3", "MiB", &[idle_memory]);
-    print_measurement("peak memory with 100 custom definitions", "MiB", &[peak_memory]);
     Ok(())
 }

@@ -10,14 +10,15 @@ use tokio::task::JoinSet;
 
 use crate::bench_target::{BenchTarget, Http1Client};
 use crate::{
-    BenchError, LIST_COUNT, PARALLEL_CONNECTIONS, POD_COUNT, PODS_PATH, Result, create_pods,
-    milliseconds_since, print_measurement,
+    BenchError, LIST_COUNT, PARALLEL_CONNECTIONS, POD_COUNT, PODS_PATH, Result, create_pods, delete_pods,
+    milliseconds_since, print_percentile,
 };
 
 const TABLE_TYPES: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
 const JSON_TYPE: &str = "application/json";
 /// kubectl's default `--chunk-size`.
 const PAGE_SIZE: usize = 500;
+const NEW_POD_COUNT: usize = 100;
 
 /// The status of a running pod, as the kubelet writes it.
 fn running_status(number: usize) -> Value {
@@ -37,7 +38,8 @@ fn running_status(number: usize) -> Value {
     }})
 }
 
-async fn report_running_pods(client: &mut Http1Client) -> Result<()> {
+pub async fn report_running_pods(target: &BenchTarget) -> Result<()> {
+    let mut client = target.connect_http1().await?;
     for number in 0..POD_COUNT {
         let uri = format!("{PODS_PATH}/pod-{number}/status?fieldManager=kubelet");
         client.fetch_body(Method::PATCH, &uri, Some(&running_status(number))).await?;
@@ -74,22 +76,21 @@ async fn list_pods(client: &mut Http1Client, accept: &str, page_size: usize) -> 
 /// Measures lists of running pods in the formats that clients request.
 pub async fn measure_lists(target: &BenchTarget) -> Result<()> {
     let mut client = target.connect_http1().await?;
-    report_running_pods(&mut client).await?;
     for (name, accept, page_size) in [
-        ("1,000 pods as Table, in pages as kubectl get", TABLE_TYPES, PAGE_SIZE),
-        ("1,000 pods as one Table", TABLE_TYPES, 0),
-        ("1,000 pods as JSON, in pages", JSON_TYPE, PAGE_SIZE),
+        ("1,000 running pods as Table, in pages as kubectl get", TABLE_TYPES, PAGE_SIZE),
+        ("1,000 running pods as one Table", TABLE_TYPES, 0),
+        ("1,000 running pods as JSON, in pages", JSON_TYPE, PAGE_SIZE),
     ] {
         let mut times = Vec::new();
         for _ in 0..LIST_COUNT {
             times.push(list_pods(&mut client, accept, page_size).await?);
         }
-        print_measurement(name, "ms", &times);
+        print_percentile(name, &mut times, 50)?;
     }
     Ok(())
 }
 
-/// Measures the response times of eight clients that read pods, while another client creates 1,000 pods and
+/// Measures the response times of eight clients that read pods, while another client creates more pods and
 /// a third one lists all pods over and over.
 pub async fn measure_reads_during_creation(target: &BenchTarget) -> Result<()> {
     let mut readers = JoinSet::new();
@@ -115,13 +116,15 @@ pub async fn measure_reads_during_creation(target: &BenchTarget) -> Result<()> {
         }
         Ok::<_, BenchError>(())
     });
-    create_pods(target, "new", 1).await?;
+    create_pods(target, "new", NEW_POD_COUNT, 1).await?;
     stop.send(true)?;
     lister.await??;
     let mut times = Vec::new();
     while let Some(result) = readers.join_next().await {
         times.extend(result??);
     }
-    print_measurement("get, eight readers during creation and lists of pods", "ms", &times);
-    Ok(())
+    let name = "get, eight readers during creation and lists of pods";
+    print_percentile(name, &mut times, 50)?;
+    print_percentile(&format!("{name}: p99"), &mut times, 99)?;
+    delete_pods(target, "new").await
 }

@@ -1,9 +1,9 @@
-//! Measures an API server with HTTP requests. `hack/bench api` runs it and makes a table of its results.
+//! Measures an API server with HTTP requests. Each call runs one step once, so that `hack/bench api` can
+//! alternate between two servers.
 //!
-//! `api-bench requests|definitions ADDRESS CA CERTIFICATE KEY PID DIRECTORY`: what is measured (requests for
-//! pods, or the memory that custom definitions need), the server's address, the administrator's certificate
-//! files, the server's process ID (to read its memory and CPU time), and a directory on the server's disk.
-//! Each measurement is printed as a line of JSON with its name, unit and values.
+//! `api-bench STEP ADDRESS CA CERTIFICATE KEY PID...`: a step of `run_step`, the server's address, the
+//! administrator's certificate files, and the server's processes (to read their CPU time). Each measurement
+//! is printed as a line of JSON with its name and its value.
 //!
 //! The created pods name a scheduler that does not exist, so that only the API is measured. Requests use
 //! persistent HTTP/1.1 connections. The 1,000 watchers share HTTP/2 connections, as those of client-go do.
@@ -20,7 +20,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -29,82 +29,75 @@ use bench_target::{BenchTarget, Http1Client, build_request};
 type BenchError = Box<dyn std::error::Error + Send + Sync>;
 type Result<T> = std::result::Result<T, BenchError>;
 
-const USAGE: &str = "usage: api-bench requests|definitions ADDRESS CA CERTIFICATE KEY PID DIRECTORY";
+const USAGE: &str = "usage: api-bench STEP ADDRESS CA CERTIFICATE KEY PID...";
 const POD_COUNT: usize = 1000;
 const PARALLEL_CONNECTIONS: usize = 8;
 const GET_COUNT: usize = 2000;
-/// Number of runs of a measurement if each run yields a single value.
-const RUNS_PER_MEASUREMENT: usize = 5;
-const LIST_COUNT: usize = 20;
-const EVENT_COUNT: usize = 500;
+const LIST_COUNT: usize = 5;
+const EVENT_COUNT: usize = 200;
 const WATCHER_COUNT: usize = 1000;
 /// Number of watches that share an HTTP/2 connection. A Go client would open up to 250, the default limit of
 /// Go's servers.
 const WATCHES_PER_CONNECTION: usize = 100;
-const BROADCAST_COUNT: usize = 20;
+const BROADCAST_COUNT: usize = 5;
 const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
-fn bench_pod(name: &str) -> Value {
+fn bench_pod(app: &str, number: usize) -> Value {
     let container = json!({
         "name": "main", "image": "example.org/app:1", "ports": [{"containerPort": 80}],
         "env": [{"name": "MODE", "value": "bench"}],
         "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": "32Mi"}},
     });
     json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "bench"}},
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("{app}-{number}"), "labels": {"app": app}},
         "spec": {"schedulerName": "nobody", "terminationGracePeriodSeconds": 0, "containers": [container]},
     })
 }
 
-fn print_measurement(name: &str, unit: &str, values: &[f64]) {
-    println!("{}", json!({"what": name, "unit": unit, "values": values}));
+fn print_measurement(name: &str, value: f64) {
+    println!("{}", json!({"what": name, "value": value}));
 }
 
-fn rate_since(count: usize, start: Instant) -> f64 {
-    count as f64 / start.elapsed().as_secs_f64()
+/// Prints a percentile of times in milliseconds.
+fn print_percentile(name: &str, times: &mut [f64], percent: usize) -> Result<()> {
+    times.sort_by(f64::total_cmp);
+    let time = times.get(times.len() * percent / 100).ok_or("no request was measured")?;
+    print_measurement(&format!("{name}, ms"), *time);
+    Ok(())
 }
 
 fn milliseconds_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1000.0
 }
 
-/// Request rates of repeated runs, and the server's CPU time per request in microseconds.
-#[derive(Default)]
-struct RequestRates {
-    rates: Vec<f64>,
-    cpu_micros_per_request: Vec<f64>,
+/// Measures the rate of `count` requests, and the server's CPU time for each.
+async fn measure_rate(
+    target: &BenchTarget,
+    name: &str,
+    count: usize,
+    requests: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let (cpu_time_before, start) = (target.cpu_time_micros()?, Instant::now());
+    requests.await?;
+    print_measurement(&format!("{name}, 1/s"), count as f64 / start.elapsed().as_secs_f64());
+    let cpu_time = target.cpu_time_micros()? - cpu_time_before;
+    print_measurement(&format!("{name}: CPU time of the server, µs"), cpu_time / count as f64);
+    Ok(())
 }
 
-impl RequestRates {
-    async fn measure_run(
-        &mut self,
-        target: &BenchTarget,
-        count: usize,
-        requests: impl Future<Output = Result<()>>,
-    ) -> Result<()> {
-        let (cpu_time_before, start) = (target.cpu_time_micros()?, Instant::now());
-        requests.await?;
-        self.rates.push(rate_since(count, start));
-        self.cpu_micros_per_request.push((target.cpu_time_micros()? - cpu_time_before) / count as f64);
-        Ok(())
-    }
-
-    fn print_measurements(&self, name: &str) {
-        print_measurement(name, "1/s", &self.rates);
-        print_measurement(&format!("{name}: the agent's processor time"), "µs", &self.cpu_micros_per_request);
-    }
-}
-
-/// Creates `POD_COUNT` pods with these names and a number, over this many parallel connections.
-async fn create_pods(target: &BenchTarget, name: &'static str, connections: usize) -> Result<()> {
+/// Creates `count` pods that are named and labelled after `app`, over this many parallel connections.
+async fn create_pods(
+    target: &BenchTarget,
+    app: &'static str,
+    count: usize,
+    connections: usize,
+) -> Result<()> {
     let mut tasks = JoinSet::new();
     for first_pod in 0..connections {
         let mut client = target.connect_http1().await?;
         tasks.spawn(async move {
-            for number in (first_pod..POD_COUNT).step_by(connections) {
-                client
-                    .fetch_body(Method::POST, PODS_PATH, Some(&bench_pod(&format!("{name}-{number}"))))
-                    .await?;
+            for number in (first_pod..count).step_by(connections) {
+                client.fetch_body(Method::POST, PODS_PATH, Some(&bench_pod(app, number))).await?;
             }
             Ok::<(), BenchError>(())
         });
@@ -115,25 +108,14 @@ async fn create_pods(target: &BenchTarget, name: &'static str, connections: usiz
     Ok(())
 }
 
-/// Measures how fast pods are created. Those of the last run stay for the later measurements.
-async fn measure_creates(target: &BenchTarget) -> Result<()> {
-    let (mut single_connection, mut eight_connections, mut syncs) =
-        (RequestRates::default(), RequestRates::default(), Vec::new());
-    let pods_to_delete = format!("{PODS_PATH}?labelSelector=app%3Dbench&gracePeriodSeconds=0");
-    for _ in 0..RUNS_PER_MEASUREMENT {
-        for (connections, rates) in
-            [(1, &mut single_connection), (PARALLEL_CONNECTIONS, &mut eight_connections)]
-        {
-            // A new connection is necessary, because the server closes connections that are idle for 30 s.
-            target.connect_http1().await?.fetch_body(Method::DELETE, &pods_to_delete, None).await?;
-            syncs.push(target.measure_disk_sync_rate()?);
-            rates.measure_run(target, POD_COUNT, create_pods(target, "pod", connections)).await?;
-        }
-    }
-    print_measurement("the disk: 4 KiB appended and synced", "1/s", &syncs);
-    single_connection.print_measurements("create, one connection");
-    eight_connections.print_measurements("create, eight connections");
-    Ok(())
+async fn delete_pods(target: &BenchTarget, app: &str) -> Result<()> {
+    let uri = format!("{PODS_PATH}?labelSelector=app%3D{app}&gracePeriodSeconds=0");
+    target.connect_http1().await?.fetch_body(Method::DELETE, &uri, None).await.map(drop)
+}
+
+/// Measures how fast pods are created. They stay for the later steps.
+async fn measure_creates(target: &BenchTarget, name: &str, connections: usize) -> Result<()> {
+    measure_rate(target, name, POD_COUNT, create_pods(target, "pod", POD_COUNT, connections)).await
 }
 
 async fn get_pods(client: &mut Http1Client) -> Result<()> {
@@ -145,11 +127,7 @@ async fn get_pods(client: &mut Http1Client) -> Result<()> {
 
 async fn measure_reads(target: &BenchTarget) -> Result<()> {
     let mut client = target.connect_http1().await?;
-    let mut rates = RequestRates::default();
-    for _ in 0..RUNS_PER_MEASUREMENT {
-        rates.measure_run(target, GET_COUNT, get_pods(&mut client)).await?;
-    }
-    rates.print_measurements("get, one connection");
+    measure_rate(target, "get, one connection", GET_COUNT, get_pods(&mut client)).await?;
     let mut times = Vec::new();
     for _ in 0..LIST_COUNT {
         let start = Instant::now();
@@ -160,8 +138,7 @@ async fn measure_reads(target: &BenchTarget) -> Result<()> {
             return Err(format!("the list has {items} pods").into());
         }
     }
-    print_measurement("list of 1,000 pods as JSON", "ms", &times);
-    Ok(())
+    print_percentile("list of 1,000 pending pods as JSON", &mut times, 50)
 }
 
 /// Reads the events of a watch. Sends the value of each pod's annotation `round`, and when the event arrived.
@@ -185,40 +162,36 @@ async fn read_watch_events(
     Ok(())
 }
 
-/// Measures how long a watch event takes to arrive, from the moment the write was sent, and from the moment
-/// it was answered.
+/// Measures how long a watch event takes to arrive, from the moment the write was sent.
 async fn measure_watch_latency(target: &BenchTarget) -> Result<()> {
     let (mut client, mut watcher) = (target.connect_http1().await?, target.connect_http1().await?);
     let uri = format!("{PODS_PATH}?watch=true&resourceVersion={}", client.pods_resource_version().await?);
     let (sender, mut arrivals) = mpsc::unbounded_channel();
     let watch = watcher.send_request(Method::GET, &uri, None).await?;
     let watch = tokio::spawn(read_watch_events(watch.into_body(), sender));
-    let (mut from_request, mut from_response, mut writes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut from_request, mut writes) = (Vec::new(), Vec::new());
     for round in 0..EVENT_COUNT {
         let send_time = Instant::now();
         client.annotate_pod(&format!("pod-{}", round % POD_COUNT), round).await?;
         let response_time = Instant::now();
         let (_, arrival_time) = arrivals.recv().await.ok_or("the watch ended")?;
         from_request.push((arrival_time - send_time).as_secs_f64() * 1000.0);
-        from_response.push(arrival_time.saturating_duration_since(response_time).as_secs_f64() * 1000.0);
         writes.push((response_time - send_time).as_secs_f64() * 1000.0);
         tokio::time::sleep(Duration::from_millis(4)).await;
     }
     watch.abort();
-    print_measurement("patch, sent to answered", "ms", &writes);
-    print_measurement("watch, write sent to event read", "ms", &from_request);
-    print_measurement("watch, write answered to event read", "ms", &from_response);
-    Ok(())
+    print_percentile("patch, sent to answered", &mut writes, 50)?;
+    print_percentile("watch, write sent to event read", &mut from_request, 50)?;
+    print_percentile("watch, write sent to event read: p99", &mut from_request, 99)
 }
 
-/// Measures how much memory 1,000 watchers of pods need, and how long one event takes to reach them all.
+/// Measures how long one event takes to reach 1,000 watchers of pods.
 async fn measure_many_watchers(target: &BenchTarget) -> Result<()> {
     let mut client = target.connect_http1().await?;
     let uri = format!(
         "https://kubernetes{PODS_PATH}?watch=true&resourceVersion={}",
         client.pods_resource_version().await?
     );
-    let initial_memory = target.resident_memory()?;
     let (sender, mut arrivals) = mpsc::unbounded_channel();
     let mut tasks = JoinSet::new();
     for _ in 0..WATCHER_COUNT / WATCHES_PER_CONNECTION {
@@ -230,7 +203,6 @@ async fn measure_many_watchers(target: &BenchTarget) -> Result<()> {
             tasks.spawn(read_watch_events(response.into_body(), sender.clone()));
         }
     }
-    print_measurement("memory of 1,000 watchers", "MiB", &[target.resident_memory()? - initial_memory]);
     let mut times = Vec::new();
     for round in EVENT_COUNT..EVENT_COUNT + BROADCAST_COUNT {
         let start = Instant::now();
@@ -242,36 +214,34 @@ async fn measure_many_watchers(target: &BenchTarget) -> Result<()> {
         }
         times.push((last - start).as_secs_f64() * 1000.0);
     }
-    print_measurement("one event to 1,000 watchers", "ms", &times);
     tasks.abort_all();
-    Ok(())
+    print_percentile("one event to 1,000 watchers", &mut times, 50)
 }
 
-fn measure_requests(target: &BenchTarget) -> Result<()> {
-    let runtime = Runtime::new()?;
-    runtime.block_on(async {
-        print_measurement("whole agent, idle", "MiB", &[target.idle_and_peak_memory().await?.0]);
-        measure_creates(target).await?;
-        measure_reads(target).await?;
-        let (idle_memory, peak_memory) = target.idle_and_peak_memory().await?;
-        print_measurement("whole agent with 1,000 pods", "MiB", &[idle_memory]);
-        print_measurement("peak memory until then", "MiB", &[peak_memory]);
-        kubectl_requests::measure_lists(target).await
-    })?;
-    // These run on a single thread. Otherwise the results would include the time that the client's threads
-    // need to wake each other.
-    Builder::new_current_thread().enable_all().build()?.block_on(measure_watch_latency(target))?;
-    runtime.block_on(measure_many_watchers(target))?;
-    runtime.block_on(kubectl_requests::measure_reads_during_creation(target))
+/// The steps from `read` to `read-during-creation` need the pods of a step that creates them.
+async fn run_step(step: &str, target: &BenchTarget) -> Result<()> {
+    match step {
+        "delete" => delete_pods(target, "pod").await,
+        "create" => measure_creates(target, "create, one connection", 1).await,
+        "create-parallel" => measure_creates(target, "create, eight connections", PARALLEL_CONNECTIONS).await,
+        "read" => measure_reads(target).await,
+        "report-running" => kubectl_requests::report_running_pods(target).await,
+        "list" => kubectl_requests::measure_lists(target).await,
+        "watch" => measure_watch_latency(target).await,
+        "many-watchers" => measure_many_watchers(target).await,
+        "read-during-creation" => kubectl_requests::measure_reads_during_creation(target).await,
+        "create-definitions" => custom_definitions::create_definitions(target).await,
+        "read-openapi" => custom_definitions::read_api_documents(target).await,
+        _ => Err(USAGE.into()),
+    }
 }
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [benchmark, target @ ..] = arguments.as_slice() else { return Err(USAGE.into()) };
+    let [step, target @ ..] = arguments.as_slice() else { return Err(USAGE.into()) };
     let target = BenchTarget::new(target)?;
-    match benchmark.as_str() {
-        "requests" => measure_requests(&target),
-        "definitions" => Runtime::new()?.block_on(custom_definitions::measure_memory(&target)),
-        _ => Err(USAGE.into()),
-    }
+    // With several threads, the delay of an event would include the time that they need to wake each other.
+    let mut builder =
+        if step == "watch" { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.enable_all().build()?.block_on(run_step(step, &target))
 }
