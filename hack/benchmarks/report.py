@@ -166,4 +166,4 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
     sections = split_sections(page.read_text()) | {title: body}
     text = sections.pop("").rstrip("\n") + "\n"
     page.write_text(text + "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items()))
-    readme.write_text(update_summary(readme.read_text(), sections))
+    readme.write_text(update_summary(readme.read_text(), {title: body}))
