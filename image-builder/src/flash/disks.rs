@@ -140,17 +140,13 @@ impl HostDisks {
 
     /// Lists all mounts and swap areas with the disks below them.
     fn list_disk_uses(&self) -> Vec<DiskUse> {
-        let mounts = self.mountinfo.lines().filter_map(|line| {
-            let (fields, rest) = line.split_once(" - ")?;
-            let fields: Vec<&str> = fields.split(' ').collect();
-            let (number, mount_point) = (fields.get(2)?, fields.get(4)?);
-            let source = rest.split(' ').nth(1)?;
+        let mounts = sys::parse_mountinfo(&self.mountinfo).filter_map(|mount| {
             // A file system on several disks, such as btrfs, has a device number of its own. Then the source
             // is used.
             let directory = self
-                .sysfs_path_of_device_number(number)
-                .or_else(|| self.sysfs_path_of_device_file(source))?;
-            Some((directory, mount_point.replace("\\040", " ")))
+                .sysfs_path_of_device_number(mount.device_number)
+                .or_else(|| self.sysfs_path_of_device_file(mount.source))?;
+            Some((directory, mount.mount_point.to_string_lossy().into_owned()))
         });
         let swaps = self.swaps.lines().skip(1).filter_map(|line| {
             Some((self.sysfs_path_of_device_file(line.split_ascii_whitespace().next()?)?, "swap".to_owned()))

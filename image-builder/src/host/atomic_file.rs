@@ -1,4 +1,5 @@
-//! Creates files atomically: they appear complete or not at all.
+//! Creates files atomically: they appear complete or not at all. Build outputs need no sync and can have concurrent
+//! writers, so this uses `tempfile` instead of `sys::FileReplacement`.
 
 use anyhow::{Context, Result};
 use std::fs::{self, Permissions};

@@ -277,8 +277,7 @@ impl Status {
 
 /// Formats an error with all its causes, outermost first. Clients see this text in a Status.
 pub(crate) fn describe_error(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    sys::join_error_messages(sys::error_chain(error), |_, _| false)
 }
 
 /// Returns the Status for a success that leaves no object to return.

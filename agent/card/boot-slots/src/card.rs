@@ -52,6 +52,7 @@ pub fn set_configured_slot(boot: &Path, slot: Slot) -> io::Result<()> {
             file.sync_all()
         }
         ConfigTxtChange::ReplaceFile(content) => {
+            // The initramfs contains this crate, so it does not depend on `sys` and its async runtime.
             let new_path = boot.join("config.new");
             let mut file = File::create(&new_path)?;
             file.write_all(&content)?;

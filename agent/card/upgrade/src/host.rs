@@ -100,7 +100,7 @@ pub(crate) fn find_card_device(sys: &Path, running: Slot) -> Result<CardDevice, 
 
 /// Returns `major:minor` of each mounted device.
 fn mounted_devices(mountinfo: &str) -> impl Iterator<Item = &str> {
-    mountinfo.lines().filter_map(|line| line.split(' ').nth(2))
+    sys::parse_mountinfo(mountinfo).map(|mount| mount.device_number)
 }
 
 /// Returns the name of the disk and the number of the partition, if `device` is a partition.
@@ -206,17 +206,13 @@ fn find_mount_of_device(device: &Path) -> io::Result<Option<(PathBuf, bool)>> {
     use std::os::unix::fs::MetadataExt;
     let number = fs::metadata(device)?.rdev();
     let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-    Ok(parse_mountinfo(&fs::read_to_string(MOUNTINFO_FILE)?, &number))
+    Ok(find_mount_in_table(&fs::read_to_string(MOUNTINFO_FILE)?, &number))
 }
 
-fn parse_mountinfo(mountinfo: &str, device: &str) -> Option<(PathBuf, bool)> {
-    mountinfo.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split(' ').collect();
-        let (number, path, options) = (fields.get(2)?, fields.get(4)?, fields.last()?);
-        let mount_options = fields.get(5)?;
-        let read_only = [options, mount_options].iter().any(|list| list.split(',').any(|word| word == "ro"));
-        (*number == device).then(|| (PathBuf::from(path.replace("\\040", " ")), read_only))
-    })
+fn find_mount_in_table(mountinfo: &str, device: &str) -> Option<(PathBuf, bool)> {
+    let mount = sys::parse_mountinfo(mountinfo).find(|mount| mount.device_number == device)?;
+    let is_read_only = mount.is_read_only();
+    Some((mount.mount_point, is_read_only))
 }
 
 fn mount_boot_writable(device: &Path) -> io::Result<BootMount> {
@@ -273,9 +269,9 @@ mod tests {
                     31 24 179:1 / /boot\\040x rw,relatime shared:1 - vfat /dev/mmcblk0p1 ro,fmask=0022\n\
                     32 24 179:4 / /data rw - ext4 /dev/mmcblk0p4 rw\n";
         assert_eq!(mounted_devices(text).collect::<Vec<_>>(), ["179:2", "179:1", "179:4"]);
-        assert_eq!(parse_mountinfo(text, "179:1"), Some((PathBuf::from("/boot x"), true)));
-        assert_eq!(parse_mountinfo(text, "179:4"), Some((PathBuf::from("/data"), false)));
-        assert_eq!(parse_mountinfo(text, "8:1"), None);
+        assert_eq!(find_mount_in_table(text, "179:1"), Some((PathBuf::from("/boot x"), true)));
+        assert_eq!(find_mount_in_table(text, "179:4"), Some((PathBuf::from("/data"), false)));
+        assert_eq!(find_mount_in_table(text, "8:1"), None);
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! State files that are replaced atomically: after a power cut they have either the old or the new content.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sys::{FileReplacement, ReplaceFileError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum StateFileError {
@@ -25,7 +25,7 @@ pub enum StateFileError {
     },
 }
 
-/// Replaces the content of a file: writes a temporary file, syncs it, renames it and syncs the directory.
+/// Replaces the content of a file through one with the extension `new`, and creates its directory.
 /// `mode` contains the permission bits of the file.
 pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> Result<(), StateFileError> {
     replace_through(path, &path.with_extension("new"), content, mode)
@@ -39,26 +39,13 @@ pub(crate) fn replace_through(
     mode: u32,
 ) -> Result<(), StateFileError> {
     let directory = path.parent().unwrap_or(Path::new("."));
-    let io_error = |action, path: &Path| {
-        let path = path.to_owned();
-        move |source| StateFileError::Io { action, path, source }
-    };
-    fs::create_dir_all(directory).map_err(io_error("create directory", directory))?;
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(temporary_path)
-        .map_err(io_error("create", temporary_path))?;
-    let result = file.write_all(content).and_then(|()| file.sync_all());
-    if let Err(source) = result {
-        // On a full disk, the temporary file would use the last free bytes.
-        let _ = fs::remove_file(temporary_path);
-        return Err(StateFileError::Io { action: "write", path: temporary_path.to_owned(), source });
-    }
-    fs::rename(temporary_path, path).map_err(io_error("replace", path))?;
-    File::open(directory).and_then(|f| f.sync_all()).map_err(io_error("sync directory", directory))
+    fs::create_dir_all(directory).map_err(|source| StateFileError::Io {
+        action: "create directory",
+        path: directory.to_owned(),
+        source,
+    })?;
+    let result = FileReplacement::new(path, temporary_path).with_mode(mode).write(content);
+    result.map_err(|ReplaceFileError { action, path, source }| StateFileError::Io { action, path, source })
 }
 
 /// Stores a value as JSON with [`write_atomically`].

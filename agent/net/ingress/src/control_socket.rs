@@ -4,16 +4,11 @@
 //! A client sends one command as a line. The process closes the connection when it stops to accept connections.
 
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags,
-};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -85,36 +80,15 @@ pub(crate) async fn send_sockets(stream: &UnixStream, sockets: &[(u16, OwnedFd)]
     let ports: Vec<String> = sockets.iter().map(|(port, _)| port.to_string()).collect();
     let text = format!("{}\n", ports.join(" "));
     let descriptors: Vec<BorrowedFd<'_>> = sockets.iter().map(|(_, socket)| socket.as_fd()).collect();
-    let send = || -> io::Result<()> {
-        let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
-        let mut control = SendAncillaryBuffer::new(&mut buffer);
-        if !descriptors.is_empty() {
-            control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        }
-        rustix::net::sendmsg(stream, &[IoSlice::new(text.as_bytes())], &mut control, SendFlags::NOSIGNAL)?;
-        Ok(())
-    };
+    let send = || sys::send_with_fds(stream, text.as_bytes(), &descriptors, MAX_SOCKETS).map(drop);
     stream.async_io(Interest::WRITABLE, send).await
 }
 
 async fn receive_sockets(stream: &UnixStream) -> io::Result<BTreeMap<u16, OwnedFd>> {
     let receive = || -> io::Result<BTreeMap<u16, OwnedFd>> {
         let mut text = [0; MAX_MESSAGE_BYTES];
-        let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
-        let mut control = RecvAncillaryBuffer::new(&mut buffer);
-        let received = rustix::net::recvmsg(
-            stream,
-            &mut [IoSliceMut::new(&mut text)],
-            &mut control,
-            RecvFlags::CMSG_CLOEXEC,
-        )?;
-        let mut sockets = Vec::new();
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-                sockets.extend(descriptors);
-            }
-        }
-        let text = String::from_utf8_lossy(&text[..received.bytes]).into_owned();
+        let (length, sockets) = sys::receive_with_fds(stream, &mut text, MAX_SOCKETS)?;
+        let text = String::from_utf8_lossy(&text[..length]);
         let ports = text.split_whitespace().filter_map(|port| port.parse().ok());
         Ok(ports.zip(sockets).collect())
     };

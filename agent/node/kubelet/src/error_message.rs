@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::iter::successors;
 
 use api_client::ApiError;
 
@@ -12,16 +13,9 @@ pub struct ErrorMessage(String);
 
 impl ErrorMessage {
     pub fn new(error: &(dyn Error + 'static)) -> ErrorMessage {
-        let (mut message, mut current) = (error.to_string(), error);
-        while let Some(source) = current.source().filter(|_| !is_self_contained(current)) {
-            let cause = source.to_string();
-            // An error that adds nothing has the text of its source.
-            if !message.ends_with(&cause) {
-                message = format!("{message}: {cause}");
-            }
-            current = source;
-        }
-        ErrorMessage(message)
+        let errors = successors(Some(error), |&error| error.source().filter(|_| !is_self_contained(error)));
+        // An error that adds nothing has the text of its source.
+        ErrorMessage(sys::join_error_messages(errors, |message, cause| message.ends_with(cause)))
     }
 }
 

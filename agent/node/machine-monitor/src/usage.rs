@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use sys::{CpuTicks, MachineMemory};
 
 use crate::history::UsageSample;
 
@@ -30,25 +31,20 @@ pub(crate) struct UsageCounters {
     pub(crate) amounts: ResourceAmounts,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct CpuTicks {
-    busy: u64,
-    total: u64,
-}
-
 impl UsageCounters {
     pub(crate) fn read(system_root: &Path, data_dir: &Path) -> Self {
         let read = |path: &str| fs::read_to_string(system_root.join(path)).unwrap_or_default();
-        let [memory_bytes, available_memory_bytes] = parse_memory(&read("proc/meminfo"));
+        let proc_dir = system_root.join("proc");
+        let memory = MachineMemory::read(&proc_dir).unwrap_or_default();
         let [received_bytes, sent_bytes] =
             parse_transferred_bytes(&read("proc/net/dev"), &read("proc/net/route"));
         let disk = rustix::fs::statvfs(data_dir).ok();
         Self {
             taken_at: Instant::now(),
-            cpu: parse_cpu_ticks(&read("proc/stat")),
+            cpu: CpuTicks::read(&proc_dir).unwrap_or_default(),
             amounts: ResourceAmounts {
-                memory_bytes,
-                available_memory_bytes,
+                memory_bytes: memory.total_bytes,
+                available_memory_bytes: memory.available_bytes.unwrap_or(0),
                 disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks * disk.f_frsize),
                 available_disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail * disk.f_frsize),
                 received_bytes,
@@ -86,28 +82,6 @@ fn percent_used(available: u64, total: u64) -> u8 {
 fn percent(part: u64, total: u64) -> u8 {
     let percent = u128::from(part) * 100 / u128::from(total.max(1));
     u8::try_from(percent.min(100)).unwrap_or(100)
-}
-
-/// Parses the first line of `/proc/stat`. Fields 3 and 4 are the time without work; fields after 7 are part of
-/// earlier ones.
-fn parse_cpu_ticks(stat: &str) -> CpuTicks {
-    let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).take(8);
-    let mut ticks = CpuTicks::default();
-    for (index, field) in fields.enumerate() {
-        let count: u64 = field.parse().unwrap_or(0);
-        ticks.total += count;
-        ticks.busy += if matches!(index, 3 | 4) { 0 } else { count };
-    }
-    ticks
-}
-
-/// Returns the total and the available memory in bytes.
-fn parse_memory(meminfo: &str) -> [u64; 2] {
-    ["MemTotal:", "MemAvailable:"].map(|name| {
-        let value = meminfo.lines().find_map(|line| line.strip_prefix(name));
-        let kibibytes = value.and_then(|value| value.trim().trim_end_matches(" kB").parse::<u64>().ok());
-        kibibytes.unwrap_or(0) * 1024
-    })
 }
 
 /// Returns the bytes that the machine has received from and sent to its network. Only interfaces with a default
@@ -153,14 +127,6 @@ mod tests {
         let routes = "Iface\tDestination\tGateway\neth0\t00000000\t0101A8C0\nbramble0\t0000010A\t00000000\n";
         assert_eq!(parse_transferred_bytes(NET_DEV, routes), [1000, 4096]);
         assert_eq!(parse_transferred_bytes(NET_DEV, ""), [1070, 4176]);
-    }
-
-    #[test]
-    fn memory_and_cpu_time_are_parsed() {
-        let meminfo = "MemTotal:         948304 kB\nMemFree:          100 kB\nMemAvailable:     474152 kB\n";
-        assert_eq!(parse_memory(meminfo), [948_304 * 1024, 474_152 * 1024]);
-        let stat = "cpu  10 1 5 100 20 0 2 2 7 0\ncpu0 10 1 5 100 20 0 2 2 7 0\n";
-        assert_eq!(parse_cpu_ticks(stat), CpuTicks { busy: 20, total: 140 });
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::api::{CgroupUsage, LinuxContainerResources, RuntimeError};
 
 const CGROUP_MOUNT_POINT: &str = "/sys/fs/cgroup";
+const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
 const CGROUP2_SUPER_MAGIC: u64 = 0x6367_7270;
 /// Controllers that containers need.
 const REQUIRED_V1_CONTROLLERS: &[&str] = &["cpu", "cpuacct", "memory", "pids", "devices"];
@@ -47,22 +48,19 @@ impl CgroupHierarchy {
         Ok(if is_unified {
             Self::V2(CGROUP_MOUNT_POINT.into())
         } else {
-            Self::from_v1_mounts(&fs::read_to_string("/proc/self/mounts")?)
+            Self::from_v1_mounts(&fs::read_to_string(MOUNTINFO_PATH)?)
         })
     }
 
-    /// Finds the cgroup v1 hierarchies in the content of `/proc/self/mounts`, and a v2 hierarchy beside them.
+    /// Finds the cgroup v1 hierarchies in the content of a mountinfo file, and a v2 hierarchy beside them.
     fn from_v1_mounts(mounts: &str) -> Self {
-        let hierarchies = mounts.lines().filter_map(|line| {
-            let mut fields = line.split(' ').skip(1);
-            let (path, kind, options) = (PathBuf::from(fields.next()?), fields.next()?, fields.next()?);
-            let mut options = options.split(',').map(str::to_owned);
-            match kind {
-                "cgroup" => Some((options.collect(), path)),
-                // Inside a container, it can be read-only.
-                "cgroup2" => options.any(|option| option == "rw").then_some((Vec::new(), path)),
-                _ => None,
+        let hierarchies = sys::parse_mountinfo(mounts).filter_map(|mount| match mount.file_system_type {
+            "cgroup" => {
+                Some((mount.superblock_options.split(',').map(str::to_owned).collect(), mount.mount_point))
             }
+            // Inside a container, it can be read-only.
+            "cgroup2" if !mount.is_read_only() => Some((Vec::new(), mount.mount_point)),
+            _ => None,
         });
         Self::V1(hierarchies.collect())
     }
@@ -347,7 +345,7 @@ pub fn run_preflight_checks(cgroup_root: &str) -> Result<(), RuntimeError> {
             "the kernel has no overlayfs: `modprobe overlay`, or use a kernel with CONFIG_OVERLAY_FS".into(),
         ));
     }
-    let hierarchy = CgroupHierarchy::detect().map_err(|e| node_error(format!("/proc/self/mounts: {e}")))?;
+    let hierarchy = CgroupHierarchy::detect().map_err(|e| node_error(format!("{MOUNTINFO_PATH}: {e}")))?;
     let (required_controllers, available_controllers): (_, Vec<String>) = match &hierarchy {
         CgroupHierarchy::V1(mounts) => {
             (REQUIRED_V1_CONTROLLERS, mounts.iter().flat_map(|(options, _)| options.clone()).collect())
@@ -409,14 +407,15 @@ mod tests {
 
     #[test]
     fn v1_controllers_are_found_in_their_hierarchies() {
-        let mounts = "cgroup /c/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\ncgroup2 /c/unified cgroup2 rw 0 0\n";
+        let mounts = "30 21 0:26 / /c/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
+                      31 21 0:27 / /c/unified rw - cgroup2 cgroup2 rw\n";
         let hierarchy = CgroupHierarchy::from_v1_mounts(mounts);
         assert!(!hierarchy.is_v2());
         assert_eq!(hierarchy.controller_dir("cpuacct", "/a/b"), Some("/c/cpu,cpuacct/a/b".into()));
         assert_eq!(hierarchy.controller_dir("memory", "/a"), None);
         assert_eq!(hierarchy.unified_dir("/a/b"), Some("/c/unified/a/b".into()));
         assert_eq!(hierarchy.cgroup_dirs("/a"), ["/c/cpu,cpuacct/a", "/c/unified/a"].map(PathBuf::from));
-        let read_only = CgroupHierarchy::from_v1_mounts(&mounts.replace("cgroup2 rw", "cgroup2 ro"));
+        let read_only = CgroupHierarchy::from_v1_mounts(&mounts.replace("unified rw", "unified ro"));
         assert_eq!(read_only.unified_dir("/a/b"), None);
         assert_eq!(
             CgroupHierarchy::V2(CGROUP_MOUNT_POINT.into()).controller_dir("memory", "a"),

@@ -1,11 +1,11 @@
 //! Writes system files so that a power failure never leaves a partial one, and removes them.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use sys::FileReplacement;
 
 /// Replaces a file atomically and syncs it to the disk. Creates its directory. The old file may be a running
 /// program. This also works on FAT, where Linux ignores permissions.
@@ -15,17 +15,7 @@ pub(crate) fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<()>
     let new_path = directory.join(format!(".{name}.new"));
     let write = || -> io::Result<()> {
         fs::create_dir_all(directory)?;
-        match fs::remove_file(&new_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new_path)?;
-        file.write_all(content)?;
-        // The umask may have removed permissions.
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.sync_all()?;
-        fs::rename(&new_path, path)?;
-        File::open(directory)?.sync_all()
+        Ok(FileReplacement::new(path, &new_path).exclusive().with_exact_mode(mode).write(content)?)
     };
     write().with_context(|| format!("writing {}", path.display()))
 }
@@ -39,17 +29,12 @@ pub(crate) fn write_new_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> 
     if fs::symlink_metadata(path).is_ok_and(|old_file| !old_file.is_file()) {
         bail!("it exists and is not a regular file; - is the standard output");
     }
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let new_path = directory.join(format!(".{name}.{}.new", std::process::id()));
-    let write_and_sync = || {
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new_path)?;
-        let mut output = BufWriter::new(file);
-        write(&mut output)?;
-        output.into_inner()?.sync_all()?;
-        fs::rename(&new_path, path)?;
-        anyhow::Ok(File::open(directory)?.sync_all()?)
-    };
-    write_and_sync().inspect_err(|_| drop(fs::remove_file(&new_path)))
+    let new_path = path.with_file_name(format!(".{name}.{}.new", std::process::id()));
+    let replacement = FileReplacement::new(path, &new_path).exclusive().with_mode(0o600);
+    let mut output = BufWriter::new(replacement.create().map_err(io::Error::from)?);
+    write(&mut output)?;
+    let file = output.into_inner().map_err(io::Error::from)?;
+    Ok(file.commit().map_err(io::Error::from)?)
 }
 
 /// Removes a file if it exists.
@@ -64,6 +49,8 @@ pub(crate) fn remove_file(path: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]

@@ -5,14 +5,9 @@
 //! ```
 //! The descriptors are attached to the first byte.
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
-};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -47,12 +42,7 @@ impl MessageStream {
         let (text_len, fd_count) = header.split_at_mut(4);
         text_len.copy_from_slice(&u32::try_from(text.len()).map_err(io::Error::other)?.to_le_bytes());
         fd_count.copy_from_slice(&u32::try_from(fds.len()).map_err(io::Error::other)?.to_le_bytes());
-        let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_MESSAGE_FDS))];
-        let mut control = SendAncillaryBuffer::new(&mut control_buffer);
-        if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
-            return Err(io::Error::other("the message has too many file descriptors"));
-        }
-        let sent_bytes = sendmsg(&self.0, &[IoSlice::new(&header)], &mut control, SendFlags::NOSIGNAL)?;
+        let sent_bytes = sys::send_with_fds(&self.0, &header, fds, MAX_MESSAGE_FDS)?;
         self.0.write_all(&header[sent_bytes..])?;
         self.0.write_all(&text)
     }
@@ -65,19 +55,9 @@ impl MessageStream {
 
     fn receive_text(&mut self) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
         let mut header = [0; HEADER_LEN];
-        let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_MESSAGE_FDS))];
-        let mut control = RecvAncillaryBuffer::new(&mut control_buffer);
-        let first_part =
-            recvmsg(&self.0, &mut [IoSliceMut::new(&mut header)], &mut control, RecvFlags::CMSG_CLOEXEC)?
-                .bytes;
+        let (first_part, fds) = sys::receive_with_fds(&self.0, &mut header, MAX_MESSAGE_FDS)?;
         if first_part == 0 {
             return Ok(None);
-        }
-        let mut fds = Vec::new();
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(rights) = message {
-                fds.extend(rights);
-            }
         }
         self.0.read_exact(&mut header[first_part..])?;
         let read_number =

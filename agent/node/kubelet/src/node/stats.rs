@@ -2,6 +2,7 @@
 //! values are stored for comparison.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -128,10 +129,7 @@ pub fn container_uptime(container: &RuntimeContainer) -> Duration {
 /// Returns the CPU time that the machine has spent on anything but idling. /proc/stat counts it in hundredths
 /// of a second.
 pub fn machine_cpu_nanos() -> u64 {
-    let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let fields = text.lines().next().unwrap_or_default().split_whitespace().skip(1);
-    let ticks = fields.enumerate().filter(|(index, _)| !matches!(index, 3 | 4) && *index < 8);
-    ticks.filter_map(|(_, field)| field.parse::<u64>().ok()).sum::<u64>().saturating_mul(10_000_000)
+    sys::CpuTicks::read(Path::new("/proc")).unwrap_or_default().busy.saturating_mul(10_000_000)
 }
 
 #[cfg(test)]

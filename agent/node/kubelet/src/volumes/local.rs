@@ -6,7 +6,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kube_core::ResourceExt;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
-use sys::is_mount_point;
+use sys::{FileReplacement, is_mount_point};
 
 use crate::pod::files::PodDir;
 
@@ -225,18 +225,10 @@ fn create_volume_directory(path: &Path) -> io::Result<()> {
 
 /// Replaces a file atomically and durably.
 pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(path);
-    fs::create_dir_all(directory)?;
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
     // Two pods can record the same volume at the same time.
     let new_path = path.with_extension(format!("{:x}", rand::random::<u32>()));
-    let write = || {
-        let mut file = File::create(&new_path)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&new_path, path)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&new_path)))?;
-    File::open(directory)?.sync_all()
+    Ok(FileReplacement::new(path, &new_path).write(content)?)
 }
 
 #[cfg(test)]

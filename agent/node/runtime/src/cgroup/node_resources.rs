@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use sys::MachineMemory;
+
 use crate::cgroup::{self, CgroupHierarchy, join_cgroup_path};
 
 const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
@@ -60,7 +62,7 @@ impl NodeResources {
     /// below it that contains all pods.
     pub fn read(cgroup_root: &str, pods_cgroup: &str) -> NodeResources {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let mut memory = parse_meminfo(&read("/proc/meminfo"));
+        let mut memory = machine_memory(MachineMemory::read(Path::new("/proc")).unwrap_or_default());
         let [pid_max, threads_max] = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"]
             .map(|path| read(path).trim().parse().unwrap_or(32768));
         let mut pids = machine_pids(pid_max, threads_max, &read("/proc/loadavg"));
@@ -112,13 +114,11 @@ fn cgroup_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn parse_meminfo(meminfo: &str) -> ResourceAmount {
-    let bytes = |name: &str| {
-        let value = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value?.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
-    };
-    let capacity = bytes("MemTotal").unwrap_or(0);
-    ResourceAmount { capacity, available: bytes("MemAvailable").unwrap_or(capacity) }
+fn machine_memory(memory: MachineMemory) -> ResourceAmount {
+    ResourceAmount {
+        capacity: memory.total_bytes,
+        available: memory.available_bytes.unwrap_or(memory.total_bytes),
+    }
 }
 
 fn machine_pids(pid_max: u64, threads_max: u64, loadavg: &str) -> ResourceAmount {
@@ -161,8 +161,10 @@ mod tests {
 
     #[test]
     fn machine_resources_are_parsed() {
-        let meminfo = "MemTotal:        948304 kB\nMemFree:  100 kB\nMemAvailable:    512000 kB\n";
-        let memory = parse_meminfo(meminfo);
+        let memory = machine_memory(MachineMemory {
+            total_bytes: 948_304 << 10,
+            available_bytes: Some(512_000 << 10),
+        });
         assert_eq!(memory, ResourceAmount { capacity: 948_304 << 10, available: 512_000 << 10 });
         assert_eq!(memory.used(), (948_304 - 512_000) << 10);
         let pids = machine_pids(32768, 7000, "0.20 0.18 0.12 1/80 11206\n");

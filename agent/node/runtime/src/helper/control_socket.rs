@@ -1,14 +1,10 @@
 //! The socket pair between the agent and a helper process. Each packet is one JSON message and can carry file
 //! descriptors.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
-};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
@@ -57,13 +53,7 @@ pub(crate) fn send_message<T: Serialize>(
             "the command and its arguments are longer than {MAX_MESSAGE_BYTES} bytes"
         )));
     }
-    let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_MESSAGE_FDS))];
-    let mut control = SendAncillaryBuffer::new(&mut control_buffer);
-    if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
-        return Err(io::Error::other("message carries too many file descriptors"));
-    }
-    rustix::net::sendmsg(socket, &[IoSlice::new(&text)], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
+    sys::send_with_fds(socket, &text, fds, MAX_MESSAGE_FDS).map(drop)
 }
 
 /// Receives one message. Returns `None` if the other side has closed the socket.
@@ -77,21 +67,8 @@ pub(crate) fn receive_message<T: DeserializeOwned>(
 /// Receives one packet and the file descriptors that it carries.
 pub(crate) fn receive_packet(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut text = vec![0; MAX_MESSAGE_BYTES];
-    let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_MESSAGE_FDS))];
-    let mut control = RecvAncillaryBuffer::new(&mut control_buffer);
-    let packet = rustix::net::recvmsg(
-        socket,
-        &mut [IoSliceMut::new(&mut text)],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?;
-    text.truncate(packet.bytes);
-    let mut fds = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(rights) = message {
-            fds.extend(rights);
-        }
-    }
+    let (length, fds) = sys::receive_with_fds(socket, &mut text, MAX_MESSAGE_FDS)?;
+    text.truncate(length);
     Ok((text, fds))
 }
 

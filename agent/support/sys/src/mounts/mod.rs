@@ -1,54 +1,21 @@
-//! Reads the mounts of this mount namespace from `/proc/<pid>/mountinfo` (see proc_pid_mountinfo(5)), and
-//! unmounts them.
+//! Examines the mounts of this mount namespace, changes their propagation, and unmounts them.
 
-use std::ffi::OsString;
+pub(crate) mod table;
+
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
+use table::{MountEntry, parse_mountinfo};
+
 /// Contains the mounts that the calling thread sees.
 const MOUNTINFO_PATH: &str = "/proc/thread-self/mountinfo";
 
-/// One line of a mountinfo file.
-#[derive(Debug, PartialEq, Eq)]
-struct MountEntry {
-    mount_point: PathBuf,
-    /// Mounts and unmounts propagate between all mounts of a peer group, also to other mount namespaces.
-    peer_group: Option<u32>,
-}
-
-/// Parses a mountinfo file. If several mounts have the same mount point, the last one is on top.
-fn parse_mountinfo(table: &str) -> impl DoubleEndedIterator<Item = MountEntry> {
-    table.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(4);
-        let mount_point = unescape_path(fields.next()?);
-        let mut tags = fields.skip(1).take_while(|field| *field != "-");
-        let peer_group = tags.find_map(|tag| tag.strip_prefix("shared:")?.parse().ok());
-        Some(MountEntry { mount_point, peer_group })
-    })
-}
-
-/// Decodes a path of a mountinfo file, in which spaces and some other characters are written as a backslash
-/// and three octal digits.
-fn unescape_path(field: &str) -> PathBuf {
-    let field = field.as_bytes();
-    let mut path = Vec::with_capacity(field.len());
-    let mut index = 0;
-    while let Some(byte) = field.get(index) {
-        let digits = (*byte == b'\\').then(|| field.get(index + 1..index + 4)).flatten();
-        let code = digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        path.push(code.unwrap_or(*byte));
-        index += if code.is_some() { 4 } else { 1 };
-    }
-    PathBuf::from(OsString::from_vec(path))
-}
-
 /// Returns the mount that contains a path.
-fn find_containing_mount(table: &str, path: &Path) -> Option<MountEntry> {
+fn find_containing_mount<'t>(table: &'t str, path: &Path) -> Option<MountEntry<'t>> {
     let containing_mounts = parse_mountinfo(table).filter(|entry| path.starts_with(&entry.mount_point));
     containing_mounts.max_by_key(|entry| entry.mount_point.components().count())
 }
@@ -96,7 +63,8 @@ fn resolve_parent_dir(path: &Path) -> io::Result<Option<PathBuf>> {
 /// this change, unmounting something below the bind mount also unmounts it on the host.
 pub fn isolate_from_host_mounts(path: &Path) -> io::Result<()> {
     let Some(path) = resolve_parent_dir(path)? else { return Ok(()) };
-    let entries: Vec<MountEntry> = parse_mountinfo(&fs::read_to_string(MOUNTINFO_PATH)?).collect();
+    let table = fs::read_to_string(MOUNTINFO_PATH)?;
+    let entries: Vec<MountEntry<'_>> = parse_mountinfo(&table).collect();
     for mount_point in find_host_peers(&entries, &path) {
         match rustix::mount::mount_change(
             mount_point,
@@ -111,13 +79,13 @@ pub fn isolate_from_host_mounts(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the mounts at and below `path` that have other mounts below them and a peer outside `path`.
-fn find_host_peers<'e>(entries: &'e [MountEntry], path: &Path) -> Vec<&'e Path> {
+fn find_host_peers<'e>(entries: &'e [MountEntry<'_>], path: &Path) -> Vec<&'e Path> {
     let (entries_below, other_entries): (Vec<_>, Vec<_>) =
         entries.iter().partition(|entry| entry.mount_point.starts_with(path));
-    let has_peer = |entry: &MountEntry| {
+    let has_peer = |entry: &MountEntry<'_>| {
         entry.peer_group.is_some() && other_entries.iter().any(|other| other.peer_group == entry.peer_group)
     };
-    let is_parent = |entry: &MountEntry| {
+    let is_parent = |entry: &MountEntry<'_>| {
         let mut points = entries_below.iter().map(|other| &other.mount_point);
         points.any(|point| *point != entry.mount_point && point.starts_with(&entry.mount_point))
     };
@@ -155,12 +123,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_points_are_unescaped() {
-        assert_eq!(unescape_path(r"/mnt\0402\134"), Path::new(r"/mnt 2\"));
-        assert_eq!(unescape_path(r"/a\04"), Path::new(r"/a\04"));
-    }
-
-    #[test]
     fn mount_points_are_found_through_symbolic_links() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
@@ -180,7 +142,7 @@ mod tests {
                      32 31 0:5 / /pods/u/pin/stick rw shared:2 - vfat t rw\n\
                      33 21 0:6 / /pods/u/own rw shared:3 - tmpfs t rw\n\
                      34 33 0:7 / /pods/u/own/a rw shared:4 - tmpfs t rw\n";
-        let entries: Vec<MountEntry> = parse_mountinfo(table).collect();
+        let entries: Vec<MountEntry<'_>> = parse_mountinfo(table).collect();
         assert_eq!(find_host_peers(&entries, Path::new("/pods/u")), [Path::new("/pods/u/pin")]);
         assert!(find_host_peers(&entries, Path::new("/pods/u/own")).is_empty());
     }
