@@ -20,7 +20,7 @@ pub fn append_file(
 
 /// Creates a docker-save archive of an image with one layer. `settings` is the field `config` of its config.
 pub fn create_image_archive(image_name: &str, layer: &[u8], settings: &serde_json::Value) -> Vec<u8> {
-    let diff_id = digest(&SHA256, layer).as_ref().iter().map(|b| format!("{b:02x}")).collect::<String>();
+    let diff_id = hex::encode(digest(&SHA256, layer));
     let architecture = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
     let config = serde_json::json!({
         "architecture": architecture, "os": "linux", "config": settings,

@@ -230,7 +230,7 @@ fn compress(content: &[u8]) -> Result<Vec<u8>> {
 fn build_md5sums(files: &[PackageFile]) -> String {
     let line = |file: &PackageFile| match &file.content {
         PackageFileContent::File(bytes) => {
-            Some(format!("{}  {}\n", crate::host::hash::to_hex(&Md5::digest(bytes)), file.path))
+            Some(format!("{}  {}\n", hex::encode(Md5::digest(bytes)), file.path))
         }
         _ => None,
     };

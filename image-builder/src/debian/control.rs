@@ -1,5 +1,8 @@
 //! Parses Debian's control format (deb822): paragraphs of `Field: value`, package indexes, and relations
 //! between packages.
+//!
+//! The format is stable and indexes are verified before they are parsed, so the crate `debian-control` is not
+//! needed.
 
 use crate::debian::version::DebianVersion;
 use std::cmp::Ordering;

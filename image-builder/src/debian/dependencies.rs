@@ -1,6 +1,8 @@
 //! Selects the packages that a request needs with their dependencies. There is no search for alternatives:
 //! the first one that exists is selected. That is enough within one Debian release, and a recipe can name a
 //! different alternative.
+//!
+//! This rule is too simple to need a library for resolving dependencies.
 
 use crate::debian::control::{DebianPackage, PackageRelation};
 use std::collections::{BTreeMap, BTreeSet};

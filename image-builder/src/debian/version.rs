@@ -1,4 +1,6 @@
 //! Compares version numbers as Debian does: deb-version(7).
+//!
+//! The rules are short and stable, so the crate `debversion` is not needed.
 
 use std::cmp::Ordering;
 

@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use sha2::{Digest, Sha256};
+use hex::FromHex;
+
+use crate::host::hash::sha256;
 
 /// Maximum size of a block map in bytes. Real block maps are much smaller.
 const MAX_BLOCK_MAP_SIZE: u64 = 16 << 20;
@@ -101,16 +103,9 @@ fn block_map_paths(image: &Path) -> Vec<PathBuf> {
 /// Calculates the checksum of a block map. During the calculation, the field of the checksum has zeros.
 fn block_map_checksum(text: &str, sum: &str) -> Option<[u8; 32]> {
     let zeros = "0".repeat(sum.len());
-    Some(Sha256::digest(text.replacen(sum, &zeros, 1).as_bytes()).into())
+    Some(sha256(text.replacen(sum, &zeros, 1).as_bytes()))
 }
 
 fn parse_sha256(text: &str) -> Option<[u8; 32]> {
-    let mut bytes = [0; 32];
-    if text.len() != 64 || !text.is_ascii() {
-        return None;
-    }
-    for (byte, offset) in bytes.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&text[offset..offset + 2], 16).ok()?;
-    }
-    Some(bytes)
+    <[u8; 32]>::from_hex(text).ok()
 }

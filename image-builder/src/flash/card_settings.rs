@@ -74,7 +74,7 @@ pub(crate) fn read_or_create_secret(file: &Path) -> Result<String> {
                 .fill(&mut bytes)
                 .ok()
                 .context("the system has no random bytes")?;
-            let secret: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            let secret = hex::encode(bytes);
             let mut secret_file =
                 OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).with_context(name)?;
             secret_file.write_all(format!("{secret}\n").as_bytes()).with_context(name)?;

@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt;
 use anyhow::{Result, anyhow, bail};
 use indicatif::HumanBytes;
 use rustix::io::Errno;
-use sha2::{Digest, Sha256};
 
 use super::bmap::{BlockMap, ImageExtent};
 use super::image_reader::{CHUNK_SIZE, ImageReader};
 use super::progress::{FlashPhase, ProgressCallback};
+use crate::host::hash::Sha256Hasher;
 
 /// The device or file that an image is written to. Tests simulate faulty cards.
 pub(crate) trait FlashDevice {
@@ -98,7 +98,7 @@ fn verify_card(map: &BlockMap, card: &mut impl FlashDevice, progress: ProgressCa
     let mut done_bytes = 0;
     let mut buffer = vec![0; CHUNK_SIZE];
     for ImageExtent { start, len, sha256 } in &map.extents {
-        let mut sum = Sha256::new();
+        let mut sum = Sha256Hasher::default();
         let mut offset = *start;
         while offset < start + len {
             let count = usize::try_from(start + len - offset).unwrap_or(usize::MAX).min(CHUNK_SIZE);
@@ -109,7 +109,7 @@ fn verify_card(map: &BlockMap, card: &mut impl FlashDevice, progress: ProgressCa
             done_bytes += count as u64;
             progress(FlashPhase::Verifying, done_bytes, total);
         }
-        if <[u8; 32]>::from(sum.finalize()) != *sha256 {
+        if sum.finish() != *sha256 {
             bail!(
                 "the card returns different data from what was written (in the {} starting at byte {start}): it is worn out, or smaller \
                  than it reports; use another",

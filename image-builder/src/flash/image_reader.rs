@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use sha2::{Digest, Sha256};
 
 use super::bmap::{BlockMap, ImageExtent};
 use super::progress::{FlashPhase, ProgressCallback};
+use crate::host::hash::Sha256Hasher;
 
 /// Bytes that are read and written at once. Cards are fastest with large writes.
 pub(crate) const CHUNK_SIZE: usize = 1 << 20;
@@ -114,13 +114,13 @@ impl ImageReader {
         if !self.is_compressed && self.file.metadata()?.len() != map.image_size {
             bail!("its size differs from that in its block map: download both again");
         }
-        let (mut sum, mut done_bytes, total) = (Sha256::new(), 0, map.mapped_size());
+        let (mut sum, mut done_bytes, total) = (Sha256Hasher::default(), 0, map.mapped_size());
         self.for_each_chunk(&map.extents, |extent, offset, piece| {
             sum.update(piece);
             done_bytes += piece.len() as u64;
             progress(FlashPhase::Checking, done_bytes, total);
             let is_extent_complete = offset + piece.len() as u64 == extent.start + extent.len;
-            if is_extent_complete && <[u8; 32]>::from(sum.finalize_reset()) != extent.sha256 {
+            if is_extent_complete && std::mem::take(&mut sum).finish() != extent.sha256 {
                 bail!(
                     "damaged: its content starting at byte {} does not match its block map: download it again",
                     extent.start
@@ -138,7 +138,7 @@ impl ImageReader {
         let size = self.file.metadata()?.len();
         let mut bytes = self.open_stream()?;
         let mut buffer = vec![0; CHUNK_SIZE];
-        let (mut sum, mut read_bytes) = (Sha256::new(), 0_u64);
+        let (mut sum, mut read_bytes) = (Sha256Hasher::default(), 0_u64);
         loop {
             let read_count = read_until_full(&mut bytes, &mut buffer)?;
             if read_count == 0 {
@@ -152,7 +152,7 @@ impl ImageReader {
             progress(FlashPhase::Checking, read_bytes, if is_compressed { read_bytes + 1 } else { size });
         }
         progress(FlashPhase::Checking, read_bytes, read_bytes);
-        let extent = ImageExtent { start: 0, len: read_bytes, sha256: sum.finalize().into() };
+        let extent = ImageExtent { start: 0, len: read_bytes, sha256: sum.finish() };
         Ok(BlockMap { image_size: read_bytes, extents: vec![extent] })
     }
 }

@@ -8,8 +8,8 @@ use super::image_reader::ImageReader;
 use super::*;
 use crate::disk::boot_partition::BootPartition;
 use crate::disk::test_card::{self, TEST_SETTINGS};
+use crate::host::hash::sha256_hex;
 use proptest::prelude::*;
-use sha2::{Digest, Sha256};
 
 fn flash_args(image: &Path, target: &Path) -> FlashArgs {
     FlashArgs {
@@ -32,16 +32,12 @@ fn block_map_text(size: u64, ranges: &str) -> String {
          <ChecksumType> sha256 </ChecksumType>\n<BmapFileChecksum> {zeros} </BmapFileChecksum>\n\
          <BlockMap>\n{ranges}</BlockMap>\n</bmap>\n"
     );
-    let sum = to_hex(&Sha256::digest(text.as_bytes()));
+    let sum = sha256_hex(text.as_bytes());
     text.replacen(&zeros, &sum, 1)
 }
 
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn block_map_range(first: u64, last: u64, content: &[u8]) -> String {
-    format!("<Range chksum=\"{}\"> {first}-{last} </Range>\n", to_hex(&Sha256::digest(content)))
+    format!("<Range chksum=\"{}\"> {first}-{last} </Range>\n", sha256_hex(content))
 }
 
 #[test]

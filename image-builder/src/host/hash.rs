@@ -1,22 +1,31 @@
 //! SHA-256 checksums as lower-case hexadecimal text, like those of `sha256sum`, and UUIDs from them.
 
-use sha2::{Digest, Sha256};
 use std::io::{self, Read};
 
-pub fn sha256_hex(bytes: &[u8]) -> String {
-    to_hex(&Sha256::digest(bytes))
+use ring::digest::{Context, SHA256};
+
+/// Calculates the checksum of data that arrives in parts.
+pub struct Sha256Hasher(Context);
+
+impl Default for Sha256Hasher {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
 }
 
-/// Hashes everything that a reader returns. Also returns its size in bytes.
-pub fn hash_reader(mut reader: impl Read) -> io::Result<(String, u64)> {
-    let mut hasher = Sha256::new();
-    let size = io::copy(&mut reader, &mut HashWriter(&mut hasher))?;
-    Ok((to_hex(&hasher.finalize()), size))
+impl Sha256Hasher {
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    pub fn finish(self) -> [u8; 32] {
+        let mut checksum = [0; 32];
+        checksum.copy_from_slice(self.0.finish().as_ref());
+        checksum
+    }
 }
 
-struct HashWriter<'a>(&'a mut Sha256);
-
-impl io::Write for HashWriter<'_> {
+impl io::Write for Sha256Hasher {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.update(bytes);
         Ok(bytes.len())
@@ -27,15 +36,27 @@ impl io::Write for HashWriter<'_> {
     }
 }
 
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let mut hasher = Sha256Hasher::default();
+    hasher.update(bytes);
+    hasher.finish()
+}
+
+pub fn sha256_hex(bytes: &[u8]) -> String {
+    hex::encode(sha256(bytes))
+}
+
+/// Hashes everything that a reader returns. Also returns its size in bytes.
+pub fn hash_reader(mut reader: impl Read) -> io::Result<(String, u64)> {
+    let mut hasher = Sha256Hasher::default();
+    let size = io::copy(&mut reader, &mut hasher)?;
+    Ok((hex::encode(hasher.finish()), size))
+}
+
 /// Returns a UUID (version 8) that only depends on the text.
 pub fn uuid_from_text(text: &str) -> String {
     let h = sha256_hex(text.as_bytes());
     format!("{}-{}-8{}-8{}-{}", &h[..8], &h[8..12], &h[13..16], &h[17..20], &h[20..32])
-}
-
-/// Formats bytes as lower-case hexadecimal.
-pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// Checks whether a text is a SHA-256 in lower-case hexadecimal. Checksums are compared as text.

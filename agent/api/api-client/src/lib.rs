@@ -1,5 +1,7 @@
 //! The Kubernetes API client that all components of the agent use.
 //!
+//! The client of the crate `kube` is not used: it needs 48 more crates, and does not report the health of watches.
+//!
 //! [`ApiClient`] sends requests through any HTTP transport. [`ResourceApi`] reads and writes the objects of
 //! one kind. Request builders and common types come from `kube_core`. For long-running watches use
 //! [`watch`].

@@ -1,5 +1,7 @@
 //! Reads values from the text of a `bramble.toml`, and collects all problems with their lines instead of
 //! stopping at the first.
+//!
+//! The crate `toml` parses the text. Its support for `serde` is not used, because it reports only one problem.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -120,7 +120,7 @@ fn copy_to_sink<S: BundleSink>(
         sink.write_chunk(file, offset, &buffer[..count])?;
         offset += count as u64;
     }
-    Ok(to_hex(hasher.finish().as_ref()))
+    Ok(hex::encode(hasher.finish()))
 }
 
 fn read_entry<R: Read>(entry: tar::Entry<'_, R>, limit: u64) -> Result<Vec<u8>, BundleReadError> {
@@ -145,12 +145,4 @@ fn classify_tar_error(error: io::Error) -> BundleReadError {
     } else {
         BundleReadError::Io(error)
     }
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

@@ -6,7 +6,6 @@ use ring::digest::{Context, SHA256};
 
 use crate::keys::SigningKey;
 use crate::manifest::{BundleFile, BundleManifest, ManifestError};
-use crate::reader::to_hex;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BundleWriteError {
@@ -35,7 +34,7 @@ pub fn describe_file(name: &str, mut input: impl Read) -> io::Result<BundleFile>
     loop {
         let count = input.read(&mut buffer)?;
         if count == 0 {
-            return Ok(BundleFile { name: name.to_owned(), size, sha256: to_hex(hasher.finish().as_ref()) });
+            return Ok(BundleFile { name: name.to_owned(), size, sha256: hex::encode(hasher.finish()) });
         }
         hasher.update(&buffer[..count]);
         size += count as u64;

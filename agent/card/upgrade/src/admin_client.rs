@@ -1,5 +1,7 @@
 //! Creates an API client from the node's kubeconfig. The agent writes that file, but users may change it with
 //! `kubectl config`.
+//!
+//! The file is parsed here because the agent does not contain the client of the crate `kube` (see `api_client`).
 
 use std::collections::BTreeMap;
 use std::io;

@@ -144,7 +144,7 @@ pub fn find_issuer(certificate: &CertificateDer<'_>, ca_certificates: &str) -> O
 }
 
 pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
-    ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 /// The common parameters of all leaf certificates, following RFC 5280. They are valid from 2016, since a Pi

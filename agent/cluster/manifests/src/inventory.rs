@@ -139,7 +139,7 @@ impl Inventory {
 }
 
 pub(crate) fn hex_digest(text: &str) -> String {
-    digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA256, text.as_bytes()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Responses in wire format, which can be sent to many clients. It does no I/O.
+//!
+//! With the types of `hickory_proto`, a forwarded response would be decoded, and encoded again for each client.
 
 use hickory_proto::op::{Message, ResponseCode};
 

@@ -1,5 +1,8 @@
 //! The wire format of DNS messages (RFC 1035, section 4): reads queries, and finds the records of a message. It does
 //! no I/O.
+//!
+//! `hickory_proto` decodes whole messages, but the server caches and forwards them encoded. All reads are checked,
+//! and compression pointers are never followed.
 
 use hickory_proto::{
     op::ResponseCode,

@@ -1,6 +1,9 @@
 //! Forwards TCP connections and UDP datagrams from the addresses of Services to their endpoints. It runs as a
 //! process of its own, `bramble forwarder`, so that it outlives the agent.
 //!
+//! The workers use epoll directly instead of `tokio`, so that the whole state of a connection can be handed to the
+//! next process.
+//!
 //! ```text
 //!     agent (crate `proxy`) ── rules ──▶ Unix socket ── control thread ── opens and closes listeners
 //!                                                            │

@@ -1,6 +1,8 @@
 //! Shell completion. The scripts for the shells are small: they call `kube-config complete` with the words before the
 //! cursor, and it derives from the definitions of the commands what can follow.
 //!
+//! This is a small part of what the crate `clap_complete` does, so it is not used.
+//!
 //! Packages and card images contain the same scripts.
 
 use clap::builder::StyledStr;

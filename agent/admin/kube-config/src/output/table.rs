@@ -1,4 +1,6 @@
 //! Formats tables for people.
+//!
+//! Aligned columns are a small part of what crates for tables do, so none is used.
 
 /// Returns one line for each row, with columns as wide as their longest cell.
 pub(crate) fn align_columns<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> Vec<String> {

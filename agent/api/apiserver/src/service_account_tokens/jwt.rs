@@ -1,4 +1,7 @@
 //! JSON Web Tokens (RFC 7519), signed with ES256 only.
+//!
+//! One fixed algorithm on `ring` needs no library such as `jsonwebtoken`. The signature is verified before the
+//! claims are read.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;

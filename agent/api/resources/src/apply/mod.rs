@@ -1,5 +1,7 @@
 //! Server-side apply: merges an applied configuration into a live object and records in
 //! `metadata.managedFields` which client manages which field. Does no I/O and does not panic on any input.
+//!
+//! No published crate implements these rules of Kubernetes.
 
 mod compare;
 mod empty_object;

@@ -277,7 +277,7 @@ fn format_radix(verb: char, n: u64) -> String {
 }
 
 fn format_hex(verb: char, bytes: &[u8]) -> String {
-    bytes.iter().map(|b| if verb == 'x' { format!("{b:02x}") } else { format!("{b:02X}") }).collect()
+    if verb == 'x' { hex::encode(bytes) } else { hex::encode_upper(bytes) }
 }
 
 /// Implements `base64.encode(bytes)` and `base64.decode(string)`.

@@ -1,4 +1,6 @@
 //! JSONPath as in printer columns: fields, indices, slices, `[*]`, `..` and simple filters.
+//!
+//! The crate `jsonpath-rust` does not read the dialect of Kubernetes.
 
 use serde_json::Value;
 

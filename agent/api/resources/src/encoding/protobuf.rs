@@ -1,5 +1,7 @@
 //! Converts objects between JSON and Kubernetes' protobuf encoding (`application/vnd.kubernetes.protobuf`).
 //!
+//! `prost` and `k8s-pb` would need a generated type for each message, but objects are JSON values here.
+//!
 //! One generic decoder and one encoder serve all messages. They follow the schemas of built-in kinds.
 
 mod decode;

@@ -1,6 +1,8 @@
 //! Applies strategic merge patches: merge patches (RFC 7396) that also merge lists item by item if the items
 //! have a key.
 //!
+//! No published crate implements this format, which only Kubernetes uses.
+//!
 //! Merged lists have upstream's order: items of the patch keep their order, items that only the server has
 //! keep theirs, and new items come before the server's.
 

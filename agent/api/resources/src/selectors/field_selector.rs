@@ -1,4 +1,6 @@
 //! Parses and evaluates field selectors, such as `metadata.name=x,status.phase!=Running`.
+//!
+//! The syntax and the error messages have to be upstream's, so no crate is used.
 
 use serde_json::Value;
 

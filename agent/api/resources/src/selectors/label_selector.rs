@@ -1,4 +1,6 @@
 //! Parses and evaluates label selectors, from the text of a query parameter or from a `LabelSelector` object.
+//!
+//! The syntax and the error messages have to be upstream's. `kube_core` builds selectors, but does not parse them.
 
 use std::fmt;
 

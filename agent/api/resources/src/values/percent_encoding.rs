@@ -1,4 +1,5 @@
-//! Percent-encoding of URLs (RFC 3986, section 2.1).
+//! Decodes the percent-encoding of URLs (RFC 3986, section 2.1). Unlike the crate `percent-encoding`, it refuses
+//! invalid escapes.
 
 /// Decodes a text. Returns `None` if an escape sequence is invalid.
 pub fn percent_decode(text: &str) -> Option<Vec<u8>> {

@@ -1,4 +1,6 @@
 //! Parses, formats and adds quantities of resources, such as `100m`, `1.5Gi` and `1e3`.
+//!
+//! Rounding and the canonical form have to match upstream's. `k8s_openapi` only keeps the text of a quantity.
 
 use std::cmp::Ordering;
 use std::fmt;

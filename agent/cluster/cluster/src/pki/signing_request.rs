@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::cri_attributes::ParsedCriAttribute;
-use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
+use x509_parser::prelude::{FromDer, ParsedExtension};
 use x509_parser::x509::X509Name;
 
 use super::{CertificateAuthority, PkiError, leaf_certificate_params};
@@ -132,58 +132,39 @@ impl CertificateAuthority {
     }
 }
 
-/// A placeholder, until [`replace_certificate_subject`] writes the real subject. It differs from the name of
-/// every CA, so that it occurs only once in the certificate.
+/// A placeholder, until [`replace_certificate_subject`] writes the real subject.
 const PLACEHOLDER_SUBJECT: &str = "subject";
-/// A subject without any parts in DER.
-const EMPTY_SUBJECT_DER: [u8; 2] = [DER_SEQUENCE_TAG, 0];
+/// A subject without any parts in DER: an empty sequence.
+const EMPTY_SUBJECT_DER: [u8; 2] = [0x30, 0];
 const SUBJECT_ALT_NAME_OID: &[u64] = &[2, 5, 29, 17];
-const DER_SEQUENCE_TAG: u8 = 0x30;
-const DER_BIT_STRING_TAG: u8 = 0x03;
+/// The subject follows the version, serial number, signature algorithm, issuer and validity (RFC 5280, section 4.1).
+const SUBJECT_FIELD_INDEX: usize = 5;
 
-/// Replaces the subject of a certificate (DER) and signs it again.
+/// Replaces the subject of a certificate (DER, version 3) and signs it again.
 fn replace_certificate_subject(
     certificate: &[u8],
     subject: &[u8],
     ca_key: &KeyPair,
 ) -> Result<Vec<u8>, PkiError> {
-    let (_, x509) = X509Certificate::from_der(certificate).map_err(|_| PkiError::InvalidCertificate)?;
-    let (signed_part, old_subject) = (x509.tbs_certificate.as_ref(), x509.subject().as_raw());
-    let start = signed_part
-        .windows(old_subject.len())
-        .position(|part| part == old_subject)
-        .ok_or(PkiError::InvalidCertificate)?;
-    let (part_before_subject, part_after_subject) =
-        (&signed_part[der_header_length(signed_part)..start], &signed_part[start + old_subject.len()..]);
-    let new_signed_part =
-        encode_der_element(DER_SEQUENCE_TAG, &[part_before_subject, subject, part_after_subject].concat());
-    // The signature algorithm follows the signed part and does not change.
-    let algorithm = &certificate[der_header_length(certificate) + signed_part.len()..];
-    let algorithm = &algorithm[..der_header_length(algorithm) + usize::from(algorithm[1])];
-    let signature =
-        encode_der_element(DER_BIT_STRING_TAG, &[&[0], ca_key.sign(&new_signed_part)?.as_slice()].concat());
-    Ok(encode_der_element(
-        DER_SEQUENCE_TAG,
-        &[new_signed_part.as_slice(), algorithm, signature.as_slice()].concat(),
-    ))
-}
-
-/// The length of the tag and the length field at the start of a DER element.
-fn der_header_length(element: &[u8]) -> usize {
-    let length = element[1];
-    if length < 0x80 { 2 } else { 2 + usize::from(length & 0x7f) }
-}
-
-fn encode_der_element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = content.len().to_be_bytes();
-    // DER omits leading zeros, but keeps at least one octet.
-    let zeros = length[..length.len() - 1].iter().take_while(|octet| **octet == 0).count();
-    let length = &length[zeros..];
-    let mut element = vec![tag];
-    if content.len() >= 0x80 {
-        element.push(0x80 | length.len() as u8);
-    }
-    element.extend(length);
-    element.extend(content);
-    element
+    let (mut fields, algorithm) = yasna::parse_der(certificate, |reader| {
+        reader.read_sequence(|parts| {
+            let fields = parts.next().collect_sequence_of(|field| field.read_der())?;
+            let algorithm = parts.next().read_der()?;
+            let _old_signature = parts.next().read_der()?;
+            Ok((fields, algorithm))
+        })
+    })
+    .map_err(|_| PkiError::InvalidCertificate)?;
+    *fields.get_mut(SUBJECT_FIELD_INDEX).ok_or(PkiError::InvalidCertificate)? = subject.to_vec();
+    let signed_part = yasna::construct_der(|writer| {
+        writer.write_sequence(|sequence| fields.iter().for_each(|field| sequence.next().write_der(field)));
+    });
+    let signature = ca_key.sign(&signed_part)?;
+    Ok(yasna::construct_der(|writer| {
+        writer.write_sequence(|parts| {
+            parts.next().write_der(&signed_part);
+            parts.next().write_der(&algorithm);
+            parts.next().write_bitvec_bytes(&signature, 8 * signature.len());
+        });
+    }))
 }

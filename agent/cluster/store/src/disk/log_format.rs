@@ -2,6 +2,9 @@
 //! one is written. So a power failure can only damage the last frame, and a damaged frame before a valid one
 //! means that the file is corrupt.
 //!
+//! A crate such as `raft-log` is not used, because the log has to continue on a full disk and to write little to
+//! the card.
+//!
 //! The log starts after its base position. The space after the last frame contains zeros, or frames of an
 //! older log whose file is used again. Their checksums contain another salt, so they are not valid.
 

@@ -1,5 +1,8 @@
 //! A file that grows at its end and is written in sectors, past the page cache.
 //!
+//! A crate such as `raft-log` is not used, because the log has to continue on a full disk and to write little to
+//! the card.
+//!
 //! The page cache writes pages of 4 KiB, so a commit of 500 bytes would write eight times as much to the SD
 //! card. Each write is on disk when it returns.
 

@@ -1,5 +1,8 @@
 //! Writes the store's directory, which contains these files:
 //!
+//! A crate such as `raft-log` is not used, because the log has to continue on a full disk and to write little to
+//! the card.
+//!
 //! * `snapshot`, the newest one, and `log` with the entries after it
 //! * `snapshot.prev`, the one before, and `log.prev` with the entries between them. With these two, one
 //!   corrupt snapshot loses no data. If no snapshot precedes the newest one, `snapshot.prev` is a copy of it

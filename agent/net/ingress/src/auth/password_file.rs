@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::ByteString;
 
+use crate::auth::password_hash::is_des_hash;
+
 /// The key of a Secret with the content of an htpasswd file.
 const AUTH_FILE_KEY: &str = "auth";
 
@@ -34,6 +36,10 @@ impl PasswordFile {
 
     pub fn password_hash(&self, user: &str) -> Option<&str> {
         self.0.get(user).map(String::as_str)
+    }
+
+    pub fn des_hash_count(&self) -> usize {
+        self.0.values().filter(|hash| is_des_hash(hash)).count()
     }
 }
 

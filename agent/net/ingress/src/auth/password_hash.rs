@@ -29,6 +29,11 @@ pub(crate) fn verify_password(password: &str, hash: &str) -> bool {
     }
 }
 
+/// Whether this is a hash of DES crypt, for which only the first 8 characters of a password count.
+pub(crate) fn is_des_hash(hash: &str) -> bool {
+    hash.len() == des_crypt::HASH_LENGTH && hash.bytes().all(|byte| CRYPT_DIGITS.contains(&byte))
+}
+
 /// Compares in constant time. It compares digests, because `ct_eq` returns early for different lengths.
 fn is_same_secret(first: &str, second: &str) -> bool {
     let [first, second] = [first, second].map(|text| digest(&SHA256, text.as_bytes()));
@@ -105,6 +110,32 @@ mod tests {
         ] {
             assert!(verify_password(password, hash), "{hash}");
             assert!(!verify_password("wrong", hash), "{hash}");
+        }
+    }
+
+    /// The hashes were created with crypt(3). In the last one, an unused bit of the salt was set afterwards.
+    #[test]
+    fn unusual_salts_are_accepted() {
+        for hash in [
+            "$5$$o1w7HPzHt8gHmL5zUzDkRqt6Az.BjDfkvuDNNLWnXx5",
+            "$6$my_salt$ErehmeNDVzHsPq/1stRnP5ODbL/ctrh5bF9EetnJ1UPI34i4C6miTVH6N7Kkx6dx9NflZQbY7CQ2HoF3RgsF.0",
+            "$5$0123456789abcdef$r6nzC5LUC0uVXFw52gWstJ181ms.XFW71j20yui2zG7",
+            "$2a$04$abcdefghijklmnopqrstuv2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW",
+        ] {
+            assert!(verify_password("secret", hash), "{hash}");
+            assert!(!verify_password("wrong", hash), "{hash}");
+        }
+    }
+
+    #[test]
+    fn cost_and_rounds_are_limited() {
+        for settings in [
+            "$2y$03$abcdefghijklmnopqrstuu",
+            "$2y$16$abcdefghijklmnopqrstuu",
+            "$5$rounds=999$salt$",
+            "$6$rounds=1000001$salt$",
+        ] {
+            assert_eq!(expected_hash(b"secret", settings), None, "{settings}");
         }
     }
 

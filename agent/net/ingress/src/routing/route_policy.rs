@@ -133,7 +133,7 @@ impl CookieAffinity {
     pub fn endpoint_value(service_uid: &str, endpoint: SocketAddr) -> String {
         let digest =
             ring::digest::digest(&ring::digest::SHA256, format!("{service_uid} {endpoint}").as_bytes());
-        digest.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&digest.as_ref()[..16])
     }
 
     pub fn requested_value<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {

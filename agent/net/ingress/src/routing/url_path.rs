@@ -3,12 +3,30 @@
 //! Routes are selected by the normalized path. Otherwise `/%61dmin` or `/x/../admin` would avoid the route of `/admin`
 //! with its access rules, although the application treats all three as the same page.
 
-use std::fmt::Write;
-
 use http::uri::PathAndQuery;
 use http::{StatusCode, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use regex::Regex;
 use resources::percent_decode;
+
+const ESCAPED_IN_QUERY_VALUE: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~')
+    .remove(b'!')
+    .remove(b'$')
+    .remove(b'\'')
+    .remove(b'(')
+    .remove(b')')
+    .remove(b'*')
+    .remove(b',')
+    .remove(b';')
+    .remove(b':')
+    .remove(b'@');
+const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED_IN_QUERY_VALUE.remove(b'&').remove(b'+').remove(b'=');
+const ESCAPED_IN_ENCODED_PATH: &AsciiSet = &ESCAPED_IN_PATH.remove(b'%');
 
 /// The variables of nginx that the target of a redirect can have, apart from groups.
 const REDIRECT_VARIABLES: [&str; 9] =
@@ -53,31 +71,19 @@ fn normalize_path_bytes(path: &str) -> Option<Vec<u8>> {
 
 /// Encodes a decoded path for a request line.
 fn encode_path(path: &[u8]) -> String {
-    percent_encode(path, b"/-._~!$&'()*+,;=:@")
+    percent_encode(path, ESCAPED_IN_PATH).to_string()
 }
 
 /// Encodes the path of a filter, which may have escapes already.
 fn encode_filter_path(path: &str) -> String {
     match percent_decode(path) {
-        Some(_) => percent_encode(path.as_bytes(), b"/-._~!$&'()*+,;=:@%"),
+        Some(_) => percent_encode(path.as_bytes(), ESCAPED_IN_ENCODED_PATH).to_string(),
         None => encode_path(path.as_bytes()),
     }
 }
 
 fn encode_query_value(value: &[u8]) -> String {
-    percent_encode(value, b"/-._~!$'()*,;:@")
-}
-
-fn percent_encode(text: &[u8], unescaped_characters: &[u8]) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for &byte in text {
-        if byte.is_ascii_alphanumeric() || unescaped_characters.contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
+    percent_encode(value, ESCAPED_IN_QUERY_VALUE).to_string()
 }
 
 /// How the path of a request changes on the way to the application.

@@ -81,8 +81,17 @@ pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
             let users = secret.data.as_ref().and_then(|data| PasswordFile::from_secret(data, auth.format));
             users.ok_or_else(|| SecretProblem::NoUsers(auth.secret.clone()))
         });
-        if let Err(problem) = &users {
-            builder.report_secret_problem(&object, problem);
+        match users.as_ref().map(PasswordFile::des_hash_count) {
+            Ok(0) => {}
+            Ok(count) => {
+                let message = format!(
+                    "the Secret {} has DES hashes for {count} of its users, so only the first 8 characters of their \
+                     passwords are checked: create these entries again with htpasswd -B",
+                    auth.secret
+                );
+                builder.report_problem(&object, "WeakPasswordHash", message);
+            }
+            Err(problem) => builder.report_secret_problem(&object, problem),
         }
         annotations.policy.basic_auth =
             Some(BasicAuth { realm: auth.realm, users: users.ok().map(Arc::new) });

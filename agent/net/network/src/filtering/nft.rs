@@ -1,6 +1,9 @@
 //! Installs packet-filter rules with nf_tables over netlink. An [`NftBatch`] is one transaction: its messages take
 //! effect together or not at all. [`NftRule`] builds the rules in it.
 //!
+//! The messages are encoded here because the licence of the crate `rustables` is GPL-3.0, and `nftnl` needs a C
+//! library.
+//!
 //! Users save their firewall with `nft list ruleset`, which includes these tables. `nft` has to accept its own output
 //! for each of them, or it loads nothing of the file. The kernel is less strict than `nft`: it compares values of any
 //! type, and accepts ranges with a single value.

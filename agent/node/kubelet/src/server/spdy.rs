@@ -1,5 +1,7 @@
 //! SPDY/3.1, as far as Kubernetes clients use it. This module encodes frames, [`session`] manages streams.
 //!
+//! The crate `spdy-mux` cannot be used, because its licence is GPL-3.0.
+//!
 //! kubectl up to 1.29 uses SPDY for exec and attach. Every version uses it for port-forward, newer ones
 //! inside WebSocket messages. kubectl's SPDY library has no flow control, so a slow reader of one stream
 //! blocks the whole connection.

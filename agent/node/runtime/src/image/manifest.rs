@@ -1,4 +1,6 @@
 //! Parses image manifests, indexes and configs in the same way as containerd.
+//!
+//! The crate `oci-client` does not follow containerd, for example for platform variants.
 
 use std::collections::BTreeMap;
 
@@ -235,12 +237,7 @@ pub fn sha256_digest(bytes: &[u8]) -> String {
 
 /// Formats a digest as `sha256:<hex>`.
 pub fn format_sha256_digest(digest: &Digest) -> String {
-    use std::fmt::Write;
-    digest.as_ref().iter().fold("sha256:".to_owned(), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("sha256:{}", hex::encode(digest))
 }
 
 /// Computes the OCI chain IDs of an image's layers. They identify unpacked layers, because unpacking a layer

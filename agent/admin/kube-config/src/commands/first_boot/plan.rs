@@ -96,10 +96,7 @@ fn agent_config(settings: &NodeSettings) -> Result<String, toml::ser::Error> {
 /// Returns the configuration of wpa_supplicant. The SSID is in hexadecimal digits, because it may contain any
 /// bytes.
 fn wpa_supplicant_config(wifi: &WifiSettings) -> String {
-    let ssid = wifi.ssid.bytes().fold(String::new(), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    });
+    let ssid = hex::encode(&wifi.ssid);
     // A key of 64 digits works only with WPA2. A passphrase also works with WPA3, if the chip supports that.
     // wpa_supplicant has no escapes between the quotes.
     let secret = if wifi.password.len() == 64 {

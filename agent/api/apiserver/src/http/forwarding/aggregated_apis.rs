@@ -18,6 +18,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use resource_list::parse_resource_list;
 use resources::KindDescriptor;
 use serde_json::Value;
@@ -168,10 +169,22 @@ fn set_remote_user_headers(user: &User, headers: &mut HeaderMap) -> Result<()> {
 
 /// Percent-encodes the bytes of a key that are not allowed in a header name.
 fn escape_header_name(key: &str) -> String {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$&'*+-.^_`|~".contains(&byte);
-    let escape_byte =
-        |byte: u8| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    key.bytes().map(escape_byte).collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'!')
+        .remove(b'#')
+        .remove(b'$')
+        .remove(b'&')
+        .remove(b'\'')
+        .remove(b'*')
+        .remove(b'+')
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'^')
+        .remove(b'_')
+        .remove(b'`')
+        .remove(b'|')
+        .remove(b'~');
+    utf8_percent_encode(key, ESCAPED).to_string()
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Encodes OpenAPI v2 as protobuf (`openapi.v2` of the gnostic project), which kubectl before 1.27 requires.
 //!
+//! `prost` would need generated types, and a copy of the whole document in them.
+//!
 //! A document is encoded part by part, so that it is never in memory as a whole: protobuf merges concatenated
 //! messages.
 

@@ -75,7 +75,7 @@ impl ChartSources {
         let config = self.config.as_ref().map(|config| &config["spec"]);
         let secrets: Vec<&Value> = self.secrets.iter().map(|secret| &secret["data"]).collect();
         let text = json!([self.chart["spec"], config, secrets]).to_string();
-        digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(digest(&SHA256, text.as_bytes()))
     }
 
     fn has_release(&self) -> bool {

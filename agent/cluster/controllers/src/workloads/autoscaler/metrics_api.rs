@@ -14,6 +14,7 @@ use k8s_openapi::{
         apis::meta::v1::{LabelSelector, ObjectMeta, Time},
     },
 };
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use resources::selectors::label_selector::Selector;
 use resources::values::quantity::ResourceQuantity;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -226,10 +227,6 @@ pub(super) fn selector_text(selector: Option<&LabelSelector>) -> String {
 }
 
 fn encode_query_value(text: &str) -> String {
-    text.bytes()
-        .map(|byte| match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
-            _ => format!("%{byte:02X}"),
-        })
-        .collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }

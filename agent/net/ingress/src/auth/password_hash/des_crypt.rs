@@ -1,9 +1,12 @@
 //! The traditional hash of crypt(3), which `htpasswd -d` writes: 25 rounds of DES, in which the salt swaps bits. It
 //! works on single bits, which is slow, but a password is only hashed once.
+//!
+//! The crate `htpasswd-verify` is not used, because it needs the abandoned `rust-crypto`. Only 8 characters of a
+//! password count, so an Ingress with such hashes gets an event.
 
 use super::CRYPT_DIGITS;
 
-const HASH_LENGTH: usize = 13;
+pub(super) const HASH_LENGTH: usize = 13;
 
 const INITIAL_PERMUTATION: [u8; 64] = [
     58, 50, 42, 34, 26, 18, 10, 2, 60, 52, 44, 36, 28, 20, 12, 4, 62, 54, 46, 38, 30, 22, 14, 6, 64, 56, 48,

@@ -1,4 +1,7 @@
 //! The MD5-based hashes of htpasswd (`$apr1$`) and crypt(3) (`$1$`). They differ only in their prefix.
+//!
+//! `$apr1$` is the default of `htpasswd`. The crate `htpasswd-verify` is not used, because it needs the abandoned
+//! `rust-crypto`.
 
 use md5::{Digest, Md5};
 

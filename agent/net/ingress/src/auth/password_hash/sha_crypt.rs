@@ -1,14 +1,15 @@
 //! The hashes of crypt(3) that use SHA-256 (`$5$`) and SHA-512 (`$6$`).
+//!
+//! The text is parsed and written here to limit the rounds, and because the verifier of `sha_crypt` refuses salts that
+//! crypt(3) accepts, such as empty ones and those with `_`.
 
-use ring::digest::{Algorithm, Context, Digest, SHA256, SHA512};
+use sha_crypt::{Params, sha256_crypt, sha512_crypt};
 
 use super::push_crypt_digits;
 
 const DEFAULT_ROUNDS: u32 = 5000;
-const MIN_ROUNDS: u32 = 1000;
 /// The standard allows more, but each request would then occupy a processor for seconds.
 const MAX_ROUNDS: u32 = 1_000_000;
-const MAX_SALT_LENGTH: usize = 16;
 
 /// `format` is `5` or `6`. `settings` are the optional number of rounds, the salt, and an existing hash.
 pub(super) fn hash_password(password: &[u8], format: &str, settings: &str) -> Option<String> {
@@ -17,58 +18,17 @@ pub(super) fn hash_password(password: &[u8], format: &str, settings: &str) -> Op
         None => (None, settings),
     };
     let rounds = match rounds_text {
-        Some(text) => text.parse().ok().filter(|rounds| (MIN_ROUNDS..=MAX_ROUNDS).contains(rounds))?,
+        Some(text) => text.parse().ok().filter(|rounds| *rounds <= MAX_ROUNDS)?,
         None => DEFAULT_ROUNDS,
     };
     let (salt, _) = rest.split_once('$')?;
-    let algorithm = if format == "5" { &SHA256 } else { &SHA512 };
-    let digest =
-        hash_rounds(algorithm, password, salt.get(..MAX_SALT_LENGTH).unwrap_or(salt).as_bytes(), rounds);
+    let params = Params::new(rounds).ok()?;
+    let encoded_digest = match format {
+        "5" => encode(&sha256_crypt(password, salt.as_bytes(), params)),
+        _ => encode(&sha512_crypt(password, salt.as_bytes(), params)),
+    };
     let rounds_prefix = rounds_text.map(|text| format!("rounds={text}$")).unwrap_or_default();
-    Some(format!("${format}${rounds_prefix}{salt}${}", encode(digest.as_ref())))
-}
-
-fn digest_of(algorithm: &'static Algorithm, parts: &[&[u8]]) -> Digest {
-    let mut context = Context::new(algorithm);
-    parts.iter().for_each(|part| context.update(part));
-    context.finish()
-}
-
-/// Repeats bytes up to a length.
-fn repeat_to_length(bytes: &[u8], length: usize) -> Vec<u8> {
-    bytes.iter().copied().cycle().take(length).collect()
-}
-
-fn hash_rounds(algorithm: &'static Algorithm, password: &[u8], salt: &[u8], rounds: u32) -> Digest {
-    let alternate = digest_of(algorithm, &[password, salt, password]);
-    let mut context = Context::new(algorithm);
-    context.update(password);
-    context.update(salt);
-    context.update(&repeat_to_length(alternate.as_ref(), password.len()));
-    let mut length = password.len();
-    while length > 0 {
-        context.update(if length & 1 == 1 { alternate.as_ref() } else { password });
-        length >>= 1;
-    }
-    let mut digest = context.finish();
-    let password_digest = digest_of(algorithm, &vec![password; password.len()]);
-    let password_sequence = repeat_to_length(password_digest.as_ref(), password.len());
-    let salt_digest = digest_of(algorithm, &vec![salt; 16 + usize::from(digest.as_ref()[0])]);
-    let salt_sequence = repeat_to_length(salt_digest.as_ref(), salt.len());
-    for round in 0..rounds {
-        let mut context = Context::new(algorithm);
-        let is_odd = round % 2 == 1;
-        context.update(if is_odd { &password_sequence } else { digest.as_ref() });
-        if round % 3 != 0 {
-            context.update(&salt_sequence);
-        }
-        if round % 7 != 0 {
-            context.update(&password_sequence);
-        }
-        context.update(if is_odd { digest.as_ref() } else { &password_sequence });
-        digest = context.finish();
-    }
-    digest
+    Some(format!("${format}${rounds_prefix}{salt}${encoded_digest}"))
 }
 
 /// Encodes three bytes at a time. The algorithm takes them from the three parts of the digest, and rotates the parts.

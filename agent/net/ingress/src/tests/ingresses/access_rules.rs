@@ -178,6 +178,21 @@ async fn password_covers_everything_but_acme_challenges() {
     }
 }
 
+#[test]
+fn des_passwords_are_reported() {
+    let problems_of = |users: &str| {
+        let web = one_path("web", &[("auth-type", "basic"), ("auth-secret", "users")], "Prefix", "/");
+        let objects = [vec![web, secret("users", &[("auth", users)])], service("web", &[80])].concat();
+        build_routes(&TestObjects(objects), PORTS).problems
+    };
+    let other_users = "me:{PLAIN}secret\nyou:$apr1$ab$S8K6Sgp3W8c9Jb6LxgywZ.";
+    assert!(problems_of(other_users).is_empty());
+    let problems = problems_of(&format!("{other_users}\nold:rlcg0.fZequS."));
+    let [problem] = &problems[..] else { panic!("{} problems", problems.len()) };
+    assert_eq!((problem.reason, problem.is_refusal), ("WeakPasswordHash", false));
+    assert!(problem.message.contains("shop/users has DES hashes for 1 of"), "{}", problem.message);
+}
+
 #[tokio::test]
 async fn snippets_change_headers_and_refuse_or_redirect_paths() {
     let port = start_application("web").await;

@@ -1,4 +1,6 @@
 //! The types of the Gateway API, as far as this controller implements them.
+//!
+//! They are a small part of the types in the crate `gateway-api`, so it is not used.
 
 use std::collections::BTreeMap;
 

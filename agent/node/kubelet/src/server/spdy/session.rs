@@ -1,4 +1,6 @@
 //! The server's side of a SPDY session. Only the client opens streams.
+//!
+//! The crate `spdy-mux` cannot be used, because its licence is GPL-3.0.
 
 use std::collections::HashMap;
 use std::io;

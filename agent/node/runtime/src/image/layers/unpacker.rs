@@ -1,6 +1,8 @@
 //! The `unpack` helper process. It unpacks one image layer and is confined to the layer's directory with
 //! `chroot`, so no path in the archive can lead out of it.
 //!
+//! The crate `tar` only reads the archive, because its own unpacking knows no whiteouts.
+//!
 //! The layer is unpacked while the agent downloads it. If an entry cannot be created exactly as the archive specifies
 //! it, the whole layer fails. The agent only moves the directory to its final name after the layer's digest is
 //! verified and everything is synced to disk.

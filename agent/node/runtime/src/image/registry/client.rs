@@ -1,5 +1,7 @@
 //! HTTP client for container registries. Handles authorization, redirects and retries, and reports the
 //! registry's own error messages.
+//!
+//! Unlike the crate `oci-client`, it follows containerd for mirrors and redirects.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;

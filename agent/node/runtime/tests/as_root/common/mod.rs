@@ -24,7 +24,7 @@ const BUSYBOX_APPLETS: &[&str] = &[
 ];
 
 pub fn sha256_hex(bytes: &[u8]) -> String {
-    digest(&SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(digest(&SHA256, bytes))
 }
 
 /// Whether `/sys/fs/cgroup` is a cgroup v2 mount.
