@@ -16,6 +16,8 @@ mod admission;
 mod authorization;
 mod bootstrap;
 mod config;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod http;
 mod object;
 mod processing_budget;

@@ -3,7 +3,7 @@
 //! The signing key is in the store, but no API path leads to it. A token is valid while the objects it is
 //! bound to exist: the service account, and the pod, Secret or node that it names.
 
-mod jwt;
+pub(crate) mod jwt;
 
 use crate::authorization::User;
 use crate::object::{self, array_at, object_name, str_at};

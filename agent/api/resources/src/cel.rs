@@ -8,6 +8,8 @@ mod context;
 mod convert;
 mod eval;
 mod format_value;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod lexer;
 mod lists;
 mod net;

@@ -19,6 +19,8 @@
 mod corefile;
 mod custom_names;
 mod encoded_response;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod local_names;
 pub mod mdns;
 mod metrics;

@@ -2,6 +2,8 @@
 //! address. Users need not know any address, and the nodes find each other again if all their addresses have
 //! changed.
 //!
+//! This is a small part of what the crate `mdns-sd` does, so it is not used.
+//!
 //! Only IPv4 addresses of this one name are served. All nodes share the record, so the cache-flush bit is
 //! never set. The names of single machines are left to systemd-resolved or avahi, which use the same port.
 
@@ -143,7 +145,7 @@ impl MdnsRateLimiter {
 
 /// Returns the response to a packet and its destination. Returns `None` if the packet is not a query for
 /// [`CLUSTER_HOSTNAME`].
-fn build_mdns_response(
+pub(crate) fn build_mdns_response(
     packet: &[u8],
     sender: SocketAddr,
     own_address: Ipv4Addr,

@@ -19,6 +19,8 @@
 mod auth;
 mod control_socket;
 mod default_classes;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod ingress_controller;
 mod ingress_proxy;
 mod limits;

@@ -16,6 +16,8 @@
 mod container;
 mod error_message;
 mod eviction;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod node;
 mod pod;
 mod server;

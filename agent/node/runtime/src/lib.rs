@@ -24,6 +24,8 @@ mod api;
 mod cgroup;
 mod config;
 mod container;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod helper;
 mod image;
 

@@ -1,5 +1,7 @@
 //! The formats of single values: quantities, times and URLs.
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 pub(crate) mod go_url;
 pub(crate) mod percent_encoding;
 pub mod quantity;

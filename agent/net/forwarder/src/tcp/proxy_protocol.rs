@@ -1,4 +1,6 @@
 //! The header by which a proxy tells a server who its client is (PROXY protocol, version 2).
+//!
+//! Writing it takes too few lines to justify the crate `ppp`.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,7 +1,7 @@
 //! Forwards requests to the HTTP servers of pods, services and nodes:
 //! `/api/v1/namespaces/x/pods/web:8080/proxy/a/b`.
 
-mod html;
+pub(crate) mod html;
 
 use crate::admission::AdmissionOperation;
 use crate::http::forwarding::connection::forward_request;

@@ -1,5 +1,7 @@
 //! Rewrites the links of proxied HTML pages while they are streamed. The list of tags and attributes is
 //! upstream's.
+//!
+//! The crate `lol_html` would add an engine for CSS selectors, only for `kubectl proxy`.
 
 use axum::body::{Body, Bytes};
 use flate2::Compression;
@@ -145,7 +147,7 @@ enum HtmlContext {
 }
 
 /// Rewrites the links in HTML that arrives in chunks.
-struct LinkRewriter<F> {
+pub(crate) struct LinkRewriter<F> {
     /// The start of a tag or marker whose end has not arrived yet.
     incomplete: Vec<u8>,
     content: HtmlContext,
@@ -153,11 +155,11 @@ struct LinkRewriter<F> {
 }
 
 impl<F: Fn(&str) -> Option<String>> LinkRewriter<F> {
-    fn new(rewrite: F) -> Self {
+    pub fn new(rewrite: F) -> Self {
         Self { incomplete: Vec::new(), content: HtmlContext::Text, rewrite }
     }
 
-    fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
+    pub fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
         let mut input = std::mem::take(&mut self.incomplete);
         input.extend_from_slice(chunk);
         let (mut out, mut offset) = (Vec::with_capacity(input.len()), 0);
@@ -168,7 +170,7 @@ impl<F: Fn(&str) -> Option<String>> LinkRewriter<F> {
         out
     }
 
-    fn finish(self) -> Vec<u8> {
+    pub fn finish(self) -> Vec<u8> {
         self.incomplete
     }
 

@@ -1,0 +1,49 @@
+//! What the targets in `tests/fuzz` call. Each function panics if a parser breaks a rule. The property tests below
+//! call the same functions.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use crate::corefile::parse_custom_corefile;
+use crate::encoded_response::{EncodedResponse, ResponseOptions};
+use crate::mdns::build_mdns_response;
+use crate::wire::{DnsQuery, ReceivedPacket, parse_packet, read_question};
+
+/// Reads the input as a query, as the response of an upstream server, as multicast DNS, and as a Corefile. A response
+/// to a client has the client's ID and fits into its packet.
+pub fn check_messages(input: &[u8]) {
+    if let ReceivedPacket::Query(query) = parse_packet(input) {
+        let _ = (query.query_type(), query.cache_key(), query.name().map(|name| query.with_name(&name)));
+    }
+    if let (Some(response), Some(question)) = (EncodedResponse::from_wire(input), read_question(input)) {
+        response.cache_ttl();
+        let query = DnsQuery { id: 7, flags: 0, question: question.to_vec(), edns: None };
+        let packet = response.to_bytes(&query, ResponseOptions { max_len: 512, age: 3, rotation: 1 });
+        assert!(packet.len() <= 512 && packet.starts_with(&[0, 7]), "{packet:?}");
+    }
+    let address = Ipv4Addr::new(192, 0, 2, 1);
+    let _ = build_mdns_response(input, SocketAddr::from((address, 5353)), address);
+    if let Ok(text) = str::from_utf8(input) {
+        let data = ["NodeHosts", "a.override", "a.server"].map(|key| (key.to_owned(), text.to_owned()));
+        let _ = parse_custom_corefile(&BTreeMap::from(data));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn records_after_a_valid_question_do_not_panic(
+            flags in prop::sample::select(vec![0x01_u8, 0x81]),
+            counts in [0..3_u8, 0..3_u8, 0..3_u8],
+            records in prop::collection::vec(prop::sample::select(vec![0_u8, 0, 0, 1, 4, 6, 12, 41, 0xc0]), 0..60),
+        ) {
+            let header = [0, 1, flags, 0, 0, 1, 0, counts[0], 0, counts[1], 0, counts[2]];
+            check_messages(&[&header[..], b"\x03web\0\0\x01\0\x01", &records].concat());
+        }
+    }
+}
