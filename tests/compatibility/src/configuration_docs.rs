@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
 
-pub const CONFIGURATION_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+pub const CONFIGURATION_PAGE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
 
 /// The default of a setting, according to the code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +49,8 @@ impl SettingRow {
 /// Reads the settings in a section of `docs/reference/configuration.md`. The title includes its backticks.
 #[must_use]
 pub fn settings_in_section(title: &str) -> Vec<SettingRow> {
-    let page = std::fs::read_to_string(CONFIGURATION_PAGE).expect("docs/reference/configuration.md can be read");
+    let page =
+        std::fs::read_to_string(CONFIGURATION_PAGE).expect("docs/reference/configuration.md can be read");
     let heading = format!("\n## {title}\n");
     let (_, after_heading) =
         page.split_once(&heading).unwrap_or_else(|| panic!("{CONFIGURATION_PAGE}: no section {title}"));
@@ -107,7 +109,11 @@ pub fn assert_documented(title: &str, accepted_settings: &DocumentedSettings) {
             mistakes.push(format!("`{name}` is listed twice"));
         }
     }
-    assert!(mistakes.is_empty(), "docs/reference/configuration.md, {title}, is wrong:\n  {}", mistakes.join("\n  "));
+    assert!(
+        mistakes.is_empty(),
+        "docs/reference/configuration.md, {title}, is wrong:\n  {}",
+        mistakes.join("\n  ")
+    );
 }
 
 /// Returns the settings of a configuration file. `defaults` is the serialized default of the type that reads
@@ -175,7 +181,7 @@ pub(crate) fn format_argument(argument: &Arg) -> String {
     }
 }
 
-pub(crate) fn default_of_argument(argument: &Arg) -> DefaultValue {
+fn default_of_argument(argument: &Arg) -> DefaultValue {
     let values: Vec<_> = argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     match argument.get_action() {
         ArgAction::SetTrue => DefaultValue::Off,

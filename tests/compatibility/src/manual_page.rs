@@ -1,11 +1,12 @@
 //! Generates the manual page of a program from its command line. Debian packages and card images contain the pages.
 
-use std::fmt::Write;
+use std::io;
 
-use clap::builder::PossibleValue;
-use clap::{Arg, Command};
+use clap::Command;
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
 
-use crate::configuration_docs::{DefaultValue, default_of_argument, format_argument};
+use crate::configuration_docs::format_argument;
 
 const MANUAL_DIRECTORY: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -25,64 +26,58 @@ pub fn assert_current(program: &Command, section: u8, other_sections: &[(&str, &
     assert!(current_page == page, "{path} is outdated: run the tests once with BRAMBLE_WRITE_DOCS=1");
 }
 
+/// `clap_mangen` would write a page for each command. Here, the commands are parts of the program's page.
 fn render_page(program: &Command, section: u8, other_sections: &[(&str, &str)]) -> String {
-    let name = program.get_name();
-    let about = program.get_about().map(ToString::to_string).unwrap_or_default();
-    let mut page = format!(".TH {} {section} \"\" Bramble\n", escape(&name.to_uppercase()));
-    let _ = write!(page, ".SH NAME\n{} \\- {}\n", escape(name), escape(&about));
-    let _ = write!(page, ".SH SYNOPSIS\n\\fB{}\\fR \\fICOMMAND\\fR\n", escape(name));
+    let mut program = program.clone().disable_help_subcommand(true);
+    program.build();
+    let title = program.get_name().to_uppercase();
+    // The date is a character without width, because an empty argument would be left out.
+    let manual =
+        Man::new(program.clone()).title(title).section(section.to_string()).date(r"\&").source("Bramble");
+    let mut page = Roff::new().render();
+    for render in [
+        Man::render_title,
+        Man::render_name_section,
+        Man::render_synopsis_section,
+        Man::render_options_section,
+    ] {
+        page += &render_part(&manual, render);
+    }
     page += ".SH COMMANDS\n";
     for command in program.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let positionals = command.get_positionals().map(|argument| format!(" {}", format_argument(argument)));
-        let usage = format!("{name} {}{}", command.get_name(), positionals.collect::<String>());
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        push_entry(&mut page, &usage, &about);
-        let arguments: Vec<&Arg> =
-            command.get_arguments().filter(|argument| !argument.is_hide_set()).collect();
-        if !arguments.is_empty() {
-            page += ".RS\n";
-            arguments.into_iter().for_each(|argument| push_argument(&mut page, argument));
-            page += ".RE\n";
+        let positionals: String =
+            command.get_positionals().map(|argument| format!(" {}", format_argument(argument))).collect();
+        let usage = format!("{} {}{positionals}", program.get_name(), command.get_name());
+        // Without arguments, this macro takes the next line as the heading.
+        page += &Roff::new().control("SS", []).text([roman(usage)]).to_roff();
+        let manual = Man::new(command.clone().mut_args(|argument| {
+            let is_hidden = argument.is_hide_set() || argument.is_global_set() || argument.get_id() == "help";
+            argument.hide(is_hidden)
+        }));
+        for render in [Man::render_description_section, Man::render_options_section] {
+            // The first line is the heading of a section.
+            if let Some((_, text)) = render_part(&manual, render).split_once('\n') {
+                page += ".PP\n";
+                page += text;
+            }
         }
     }
-    let mut options = program.get_arguments().filter(|argument| !argument.is_hide_set()).peekable();
-    if options.peek().is_some() {
-        page += ".SH OPTIONS\n";
-        options.for_each(|argument| push_argument(&mut page, argument));
-    }
     for (title, text) in other_sections {
-        let _ = write!(page, ".SH {title}\n{}\n", escape(text));
+        page += &Roff::new().control("SH", [*title]).text([roman(*text)]).to_roff();
     }
     page
 }
 
-fn push_argument(page: &mut String, argument: &Arg) {
-    let mut help = argument.get_help().map(ToString::to_string).unwrap_or_default();
-    let values = argument.get_possible_values();
-    if !values.is_empty() {
-        let names: Vec<&str> = values.iter().map(PossibleValue::get_name).collect();
-        let _ = write!(help, " ({})", names.join(", "));
-    }
-    if let DefaultValue::Value(value) = default_of_argument(argument) {
-        let _ = write!(help, ". The default is {value}");
-    }
-    push_entry(page, &format_argument(argument), &help);
-}
-
-/// Appends an entry of a list: a term, and an indented sentence. clap removes the full stop of a description.
-fn push_entry(page: &mut String, term: &str, description: &str) {
-    let _ = write!(page, ".TP\n\\fB{}\\fR\n{}.\n", escape(term), escape(description.trim_end_matches('.')));
-}
-
-/// Escapes characters with a meaning in roff. A line must not begin with a full stop or an apostrophe.
-fn escape(text: &str) -> String {
-    let text = text.replace('\\', "\\e").replace('-', "\\-").replace('\n', " ");
-    if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
+/// Returns a part without the definitions that `clap_mangen` writes before each of them.
+fn render_part(manual: &Man, render: fn(&Man, &mut dyn io::Write) -> io::Result<()>) -> String {
+    let mut part = Vec::new();
+    render(manual, &mut part).expect("writing to memory succeeds");
+    String::from_utf8_lossy(&part).replacen(&Roff::new().render(), "", 1)
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::ArgAction;
+    use clap::{Arg, ArgAction};
 
     use super::*;
 
@@ -100,33 +95,39 @@ mod tests {
             )
             .subcommand(Command::new("hidden").hide(true))
             .subcommand(Command::new("info").about("Show .toml"));
-        let expected = r#".TH KUBE\-CONFIG 1 "" Bramble
+        let expected = r#".ie \n(.g .ds Aq \(aq
+.el .ds Aq '
+.TH KUBE-CONFIG 1 \& Bramble
 .SH NAME
 kube\-config \- Make a node
 .SH SYNOPSIS
-\fBkube\-config\fR \fICOMMAND\fR
-.SH COMMANDS
-.TP
-\fBkube\-config join ADDRESS\fR
-Join a cluster.
-.RS
-.TP
-\fBADDRESS\fR
-Any node.
-.TP
-\fB\-\-wait SECONDS\fR
-Maximum time. The default is 5.
-.RE
-.TP
-\fBkube\-config info\fR
-Show .toml.
+\fBkube\-config\fR [\fB\-\-json\fR] [\fB\-h\fR|\fB\-\-help\fR] [\fIsubcommands\fR]
 .SH OPTIONS
 .TP
 \fB\-\-json\fR
-Print JSON.
+Print JSON
+.TP
+\fB\-h\fR, \fB\-\-help\fR
+Print help
+.SH COMMANDS
+.SS
+kube\-config join ADDRESS
+.PP
+Join a cluster
+.PP
+.TP
+\fB\-\-wait\fR \fI<SECONDS>\fR [default: 5]
+Maximum time
+.TP
+<\fIADDRESS\fR>
+Any node
+.SS
+kube\-config info
+.PP
+Show .toml
 .SH FILES
 \&.kube
 "#;
-        assert_eq!(render_page(&program, 1, &[("FILES", ".kube")]), expected);
+        assert_eq!(render_page(&program, 1, &[("FILES", ".kube")]).replace(" \n", "\n"), expected);
     }
 }
