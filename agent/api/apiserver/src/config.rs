@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::http::{AuditLogger, ReadinessSource, StaticTokens};
+use crate::http::audit::AuditLogger;
+use crate::http::auth::static_tokens::StaticTokens;
+use crate::http::health::ReadinessSource;
 
 #[derive(Clone, Debug)]
 pub struct ApiServerConfig {

@@ -1,12 +1,12 @@
 //! The HTTP layer: routes, authenticates and authorizes requests, and answers them with the verbs.
 
-mod audit;
+pub(crate) mod audit;
 pub(crate) mod auth;
 mod computed_resources;
 pub(crate) mod discovery;
 pub(crate) mod encoding;
 pub(crate) mod forwarding;
-mod health;
+pub(crate) mod health;
 mod metrics;
 mod openapi;
 mod request_options;

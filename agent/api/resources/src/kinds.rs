@@ -47,14 +47,14 @@ mod service_validation;
 mod stateful_set;
 mod storage_class;
 mod table_columns;
-pub(crate) mod webhook_configuration;
+mod webhook_configuration;
 mod workload;
 
 pub use certificate_signing_request::CERTIFICATE_SIGNING_REQUEST;
 pub use object_warnings::object_warnings;
 pub use pod::{validate_ephemeral_containers_update, validate_pod_resize};
 pub use pod_spec::find_pod_spec;
-pub use pod_spec::resize::apply_resize as resized;
+pub use pod_spec::resize::apply_resize;
 pub use service_addresses::{ip_family, validate_service_addresses};
 pub use service_exposure::{is_externally_accessible, needs_health_check};
 

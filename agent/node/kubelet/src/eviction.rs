@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::eviction::image_gc::remove_unused_images;
 use crate::node::local_node::LocalNode;
 use crate::node::machine_info::format_mebibytes;
+use crate::node::pressure::{EVICTED_REASON, PressureCondition};
 use crate::pod::cleanup::remove_dead_containers;
 use crate::state_machine::pod_settings::{duration_from_seconds, namespaced_name};
 use crate::state_machine::types::PodFailure;
@@ -37,13 +38,9 @@ use pressure_tracker::{ExceededThreshold, PressureTracker};
 use ranking::PodUsage;
 pub use signal::EvictionSignal;
 use signal::StarvedResource;
-pub(crate) use signal::{
-    FileSystemStats, NodePressure, PressureCondition, ResourceGroup, SignalValue, SignalValues, read_signals,
-};
+pub(crate) use signal::{FileSystemStats, ResourceGroup, SignalValue, SignalValues, read_signals};
 use stall_monitor::MemoryStallMonitor;
 
-/// The reason of evicted pods and of pods that are rejected under pressure.
-pub(crate) const EVICTED_REASON: &str = "Evicted";
 /// No board that runs Bramble fills its memory or disk faster. The signals are read again before that could
 /// happen.
 const MAX_BYTES_PER_SECOND: f64 = 1e9;

@@ -167,7 +167,7 @@ pub(super) fn prepare_for_update(
             );
             *new = base;
         }
-        ObjectPart::Resize => *new = resources::resized(old, new),
+        ObjectPart::Resize => *new = resources::apply_resize(old, new),
         _ => {}
     }
     let server_fields: &[&str] =

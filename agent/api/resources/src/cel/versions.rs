@@ -7,8 +7,7 @@ use semver::Version;
 
 use super::CelError;
 use super::value::{CelValue, FunctionResult, evaluation_error, saturating_int};
-use crate::custom;
-use crate::validation::names;
+use crate::validation::{formats, names};
 
 /// Returns an error message for each violation of the format; empty if the string is valid.
 type FormatValidator = fn(&str) -> Vec<String>;
@@ -31,7 +30,7 @@ const NAMED_FORMATS: [(&str, FormatValidator); 13] = [
 ];
 
 fn validate_schema_format(format: &str, text: &str, message: &str) -> Vec<String> {
-    if custom::has_format(format, text) { Vec::new() } else { vec![message.to_owned()] }
+    if formats::has_format(format, text) { Vec::new() } else { vec![message.to_owned()] }
 }
 
 /// Replaces a trailing dash: it is allowed in a prefix because more characters follow.

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::encoding::json::{array_at, object_at, str_at};
-use crate::kinds::webhook_configuration::REVIEW_VERSIONS;
+use crate::rules::webhook_client_config::REVIEW_VERSIONS;
 use crate::validation::metadata;
 
 /// Builds the request that asks a webhook (`spec.conversion.webhook` of a CRD) to convert objects to the API

@@ -4,17 +4,23 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{CRD_CLEANUP_FINALIZER, structural};
+use super::structural;
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{
     array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, object_mut, set_default, str_at,
 };
-use crate::kinds::webhook_configuration;
+use crate::rules::webhook_client_config;
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, too_many_items,
     unsupported_value, validate_text,
 };
 use crate::validation::{metadata, names};
+
+/// The finalizer that keeps a deleted CRD until all objects of its kind are deleted.
+pub const CRD_CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// The API group of the kind CustomResourceDefinition.
+pub const CRD_GROUP: &str = "apiextensions.k8s.io";
+pub const CRD_PLURAL: &str = "customresourcedefinitions";
 
 const MAX_CRD_VERSIONS: usize = 32;
 const MAX_PRINTER_COLUMNS: usize = 64;
@@ -31,7 +37,7 @@ pub fn set_crd_defaults(object: &mut Value) {
         set_default(conversion, "strategy", "None");
         let webhook = object_mut(conversion, "webhook");
         if let Some(client) = webhook.and_then(|webhook| object_mut(webhook, "clientConfig")) {
-            webhook_configuration::set_client_config_defaults(client);
+            webhook_client_config::set_client_config_defaults(client);
         }
     }
     for version in array_objects_mut(spec, "versions") {
@@ -127,7 +133,7 @@ fn validate_conversion(conversion: &Value, causes: &mut StatusCauses) {
         }
     }
     match client {
-        Some(client) => webhook_configuration::validate_client_config(client, CLIENT_CONFIG_FIELD, causes),
+        Some(client) => webhook_client_config::validate_client_config(client, CLIENT_CONFIG_FIELD, causes),
         None => causes.push(required_value(CLIENT_CONFIG_FIELD, "required when strategy is set to Webhook")),
     }
     let mut seen_versions = BTreeSet::new();
@@ -141,12 +147,12 @@ fn validate_conversion(conversion: &Value, causes: &mut StatusCauses) {
     }
     if versions.is_empty() {
         causes.push(required_value(REVIEW_VERSIONS_FIELD, ""));
-    } else if !webhook_configuration::REVIEW_VERSIONS
+    } else if !webhook_client_config::REVIEW_VERSIONS
         .iter()
         .any(|supported_version| seen_versions.contains(supported_version))
     {
         let message =
-            format!("must include at least one of {}", webhook_configuration::REVIEW_VERSIONS.join(", "));
+            format!("must include at least one of {}", webhook_client_config::REVIEW_VERSIONS.join(", "));
         causes.push(invalid_value(REVIEW_VERSIONS_FIELD, versions.to_vec(), &message));
     }
 }
@@ -401,4 +407,11 @@ pub fn add_cleanup_finalizer(definition: &mut Value) {
     {
         finalizer_list.push(CRD_CLEANUP_FINALIZER.into());
     }
+}
+
+/// Returns a CRD with the finalizer that keeps it until all objects of its kind are deleted.
+pub fn with_cleanup_finalizer(definition: &Value) -> Value {
+    let mut updated_definition = definition.clone();
+    add_cleanup_finalizer(&mut updated_definition);
+    updated_definition
 }

@@ -5,16 +5,15 @@ use std::collections::{BTreeSet, HashMap};
 
 use serde_json::{Map, Value};
 
-use super::formats;
 use crate::StatusCause;
 use crate::schema::{
     AdditionalProperties, MergeStrategy, NumberBound, SchemaComposition, SchemaField, StructuralSchema,
     ValueConstraints, ValueType,
 };
-use crate::validation::names;
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, invalid_value, required_value, too_many_items, unsupported_value,
 };
+use crate::validation::{formats, names};
 
 /// Maximum number of reported errors.
 const MAX_CAUSES: usize = 100;

@@ -10,8 +10,8 @@ use super::field_warnings::{
 use super::ingress;
 use super::pod_spec::{pod_warnings, warn_deprecated_volume_source, warn_unsupported_volume_source};
 use crate::KindDescriptor;
-use crate::custom::unrecognized_formats;
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
+use crate::validation::formats::unrecognized_formats;
 use crate::validation::names;
 
 const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";

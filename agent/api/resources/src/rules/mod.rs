@@ -1,4 +1,4 @@
-//! Rules about pods, quotas and volumes that several components share.
+//! Rules about pods, quotas, volumes and webhooks that several components share.
 
 pub(crate) mod disruption;
 pub(crate) mod image;
@@ -6,3 +6,4 @@ pub(crate) mod object_references;
 pub(crate) mod pod_trimming;
 pub mod quota;
 pub mod storage;
+pub(crate) mod webhook_client_config;

@@ -1,13 +1,13 @@
 //! Builds the OpenAPI schemas of all kinds. For built-in kinds they come from [`crate::schema`], without
-//! descriptions. For custom kinds they come from the CustomResourceDefinition. [`schema_v2`] and [`gnostic`]
-//! convert them for clients that need OpenAPI v2.
+//! descriptions. For custom kinds they come from the CustomResourceDefinition. [`convert_schema_to_v2`] and
+//! [`gnostic`] convert them for clients that need OpenAPI v2.
 
 pub mod gnostic;
 mod metrics;
 mod v2;
 
 pub use crate::schema::builtin::schemas_hash;
-pub use v2::convert_schema_to_v2 as schema_v2;
+pub use v2::convert_schema_to_v2;
 
 use crate::schema::builtin::{self, MessageSchema};
 use crate::schema::{FieldPresence, MergeStrategy, SchemaField, StructuralSchema, ValueType};

@@ -1,5 +1,6 @@
 //! The validation that all kinds share, and its messages.
 
+pub(crate) mod formats;
 pub(crate) mod metadata;
 pub mod names;
 pub mod normalization;

@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::container::resource_limits::{container_limit, quantity_integer_value, sum_container_limits};
 use crate::container::spec::label;
-use crate::eviction::EVICTED_REASON;
 use crate::eviction::disk_usage::{container_files, disk_backed_empty_dirs, measure_disk_usage};
-use crate::node::admission::is_critical_pod;
 use crate::node::local_node::LocalNode;
+use crate::node::pressure::EVICTED_REASON;
 use crate::pod::files::PodDir;
+use crate::pod::priority::is_critical_pod;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::PodFailure;
 

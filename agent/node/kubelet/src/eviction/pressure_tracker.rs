@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::config::{EvictionConfig, EvictionThreshold, MAX_PRESSURE_TRANSITION_PERIOD};
-use super::signal::{NodePressure, PressureCondition, SignalValue, SignalValues};
+use super::signal::{SignalValue, SignalValues};
+use crate::node::pressure::{NodePressure, PressureCondition};
 
 /// A threshold that requires the eviction of pods, and the value that exceeded it.
 #[derive(Clone, Copy, Debug, PartialEq)]

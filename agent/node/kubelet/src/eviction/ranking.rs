@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::node::admission::{is_critical_pod, pod_priority};
+use crate::pod::priority::{is_critical_pod, pod_priority};
 
 /// How much a pod uses of the resource that runs out.
 #[derive(Clone, Debug)]

@@ -1,10 +1,11 @@
 //! The signals that show how much of the node's resources is available.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::KubeletConfig;
 use crate::node::machine_info::MachineInfo;
+use crate::node::pressure::PressureCondition;
 
 /// An eviction signal of upstream's kubelet. The order is that in which resources are reclaimed if several
 /// run out.
@@ -98,56 +99,14 @@ pub(crate) enum ResourceGroup {
     Disk,
 }
 
-/// A condition of the Node object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum PressureCondition {
-    Memory,
-    Disk,
-    Pid,
-}
-
 impl PressureCondition {
-    pub(crate) const ALL: [PressureCondition; 3] =
-        [PressureCondition::Memory, PressureCondition::Disk, PressureCondition::Pid];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            PressureCondition::Memory => "MemoryPressure",
-            PressureCondition::Disk => "DiskPressure",
-            PressureCondition::Pid => "PIDPressure",
-        }
-    }
-
     pub(crate) fn group(self) -> ResourceGroup {
         match self {
             PressureCondition::Memory | PressureCondition::Pid => ResourceGroup::MemoryAndPids,
             PressureCondition::Disk => ResourceGroup::Disk,
         }
     }
-
-    /// Returns the reason and message of the condition.
-    pub(crate) fn describe(self, is_true: bool) -> (&'static str, &'static str) {
-        match (self, is_true) {
-            (PressureCondition::Memory, true) => {
-                ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available")
-            }
-            (PressureCondition::Memory, false) => {
-                ("KubeletHasSufficientMemory", "kubelet has sufficient memory available")
-            }
-            (PressureCondition::Disk, true) => ("KubeletHasDiskPressure", "kubelet has disk pressure"),
-            (PressureCondition::Disk, false) => ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
-            (PressureCondition::Pid, true) => {
-                ("KubeletHasInsufficientPID", "kubelet has insufficient PID available")
-            }
-            (PressureCondition::Pid, false) => {
-                ("KubeletHasSufficientPID", "kubelet has sufficient PID available")
-            }
-        }
-    }
 }
-
-/// The pressure conditions that are true.
-pub(crate) type NodePressure = BTreeSet<PressureCondition>;
 
 /// How much of a resource the node has, and how much of it is available. Bytes, or a number of inodes or
 /// processes.

@@ -12,10 +12,11 @@ use kube_core::ResourceExt;
 use scheduler::AdmissionFailure;
 
 use crate::container::resource_limits::qos_class;
-use crate::eviction::{EVICTED_REASON, NodePressure, PressureCondition};
 use crate::node::local_node::LocalNode;
 use crate::node::machine_info::MachineInfo;
 use crate::node::preemption;
+use crate::node::pressure::{EVICTED_REASON, NodePressure, PressureCondition};
+use crate::pod::priority::{is_critical_pod, pod_priority};
 use crate::pod::security::check_sysctls_are_allowed;
 use crate::pod::source::is_static_pod;
 use crate::state_machine::types::PodFailure;
@@ -24,8 +25,6 @@ const NODE_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a static pod waits for the Node object, whose labels its node selector may need.
 const STATIC_POD_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const OS_LABEL: &str = "kubernetes.io/os";
-/// The priority of `system-cluster-critical`. A pod with this or a higher priority is critical.
-const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 impl LocalNode {
     /// Reserves the node's resources for a pod, or returns why the pod must fail. A pod that was admitted
@@ -185,14 +184,6 @@ fn rejection_from_admission_failure(failure: &AdmissionFailure) -> PodFailure {
 
 fn is_node_affinity_failure(failure: &AdmissionFailure) -> bool {
     matches!(failure, AdmissionFailure::Predicate { name: "NodeAffinity", .. })
-}
-
-pub(crate) fn pod_priority(pod: &Pod) -> Option<i32> {
-    pod.spec.as_ref()?.priority
-}
-
-pub(crate) fn is_critical_pod(pod: &Pod) -> bool {
-    is_static_pod(pod) || pod_priority(pod).is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY)
 }
 
 fn is_preemptable(preemptor: &Pod, preemptee: &Pod) -> bool {

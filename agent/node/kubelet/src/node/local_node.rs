@@ -18,8 +18,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::container::env::NodeCapacity;
-use crate::eviction::NodePressure;
 use crate::node::machine_info::MachineInfo;
+use crate::node::pressure::NodePressure;
 use crate::node::resize::{self, CpuAndMemory, PendingResize};
 use crate::node::stats::CpuUsageHistory;
 use crate::state_machine::pod_settings::namespaced_name;

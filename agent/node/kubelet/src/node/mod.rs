@@ -6,6 +6,7 @@ pub(crate) mod local_node;
 pub(crate) mod machine_info;
 pub(crate) mod pod_cgroups;
 pub(crate) mod preemption;
+pub(crate) mod pressure;
 pub(crate) mod resize;
 pub(crate) mod shutdown;
 pub(crate) mod stats;

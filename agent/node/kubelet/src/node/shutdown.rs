@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::Kubelet;
 use crate::container::spec::label;
-use crate::node::admission::is_critical_pod;
 use crate::pod::files::PodDir;
+use crate::pod::priority::is_critical_pod;
 use crate::pod::recovery::stop_container_within;
 use crate::pod::source::is_static_pod_uid;
 

@@ -22,9 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::KubeletConfig;
 use crate::error_message::ErrorMessage;
-use crate::eviction::{NodePressure, PressureCondition};
 use crate::node::allocatable;
 use crate::node::machine_info::MachineInfo;
+use crate::node::pressure::{NodePressure, PressureCondition};
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 const NODE_STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);

@@ -4,6 +4,7 @@ pub(crate) mod cleanup;
 pub(crate) mod containers;
 pub(crate) mod files;
 pub(crate) mod logs;
+pub(crate) mod priority;
 pub(crate) mod problem;
 pub(crate) mod recovery;
 pub(crate) mod security;

@@ -6,7 +6,9 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use resources::KindDescriptor;
-use resources::schema::openapi::{custom_schema, gnostic, openapi_schemas, schema_name, schema_v2};
+use resources::schema::openapi::{
+    convert_schema_to_v2, custom_schema, gnostic, openapi_schemas, schema_name,
+};
 use serde_json::{Map, Value, json};
 
 use super::descriptions::DescriptionsText;
@@ -71,7 +73,7 @@ pub fn write_v2_builtin_kinds(encoding: V2Encoding, version: &str, out: &mut imp
     }
     let mut entries = JsonEntries::default();
     visit_schemas(&kinds, |name, schema| {
-        write_v2_definition(encoding, name, &schema_v2(&schema), &mut entries, out)
+        write_v2_definition(encoding, name, &convert_schema_to_v2(&schema), &mut entries, out)
     })
 }
 
@@ -87,7 +89,7 @@ pub fn write_v2_custom_kinds(
     }
     let mut entries = JsonEntries { has_entries: true };
     for (name, kind) in custom_kinds_by_schema(&kinds) {
-        let schema = schema_v2(&custom_schema(kind).unwrap_or_default());
+        let schema = convert_schema_to_v2(&custom_schema(kind).unwrap_or_default());
         write_v2_definition(encoding, &name, &schema, &mut entries, out)?;
     }
     if encoding == V2Encoding::Json { out.write_all(b"}}") } else { Ok(()) }

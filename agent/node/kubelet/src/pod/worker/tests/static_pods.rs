@@ -167,5 +167,5 @@ async fn annotation_does_not_make_a_pod_static() {
     harness.api.put(POD_PATH, json!({"metadata": metadata, "spec": single_container_spec("serve")}));
     harness.wait_until_pod_ready().await;
     let node = &harness.kubelet.as_ref().unwrap().node;
-    assert!(!crate::node::admission::is_critical_pod(&node.find_pod("default", "p").unwrap()));
+    assert!(!crate::pod::priority::is_critical_pod(&node.find_pod("default", "p").unwrap()));
 }

@@ -1,47 +1,15 @@
-//! Kinds that a CustomResourceDefinition (CRD) defines: their descriptors, defaults, pruning and validation.
+//! Describes the kinds that a stored CustomResourceDefinition serves.
 
-mod accepted_names;
-pub mod conversion;
-pub(crate) mod definition;
-mod formats;
-mod json_path;
-pub(crate) mod openapi;
-mod printer_columns;
-mod prune;
-mod stored_definition;
-mod structural;
-mod structural_completeness;
-#[cfg(test)]
-mod tests;
-mod validate;
-mod validation_rules;
-mod version;
+use std::sync::Arc;
 
-pub use accepted_names::update_crd_status;
-pub(crate) use formats::{has_format, unrecognized_formats};
-pub use version::CustomResourceVersion;
+use bytes::Bytes;
+use serde_json::Value;
 
+use super::stored_definition::StoredDefinition;
+use super::version::{CustomResourceVersion, to_json_pointer};
 use crate::describe::descriptor::{KindDescriptor, KindRules};
 use crate::describe::subresource::{CowStr, Subresource};
 use crate::encoding::json::{array_at, bool_at, str_at};
-use bytes::Bytes;
-use serde_json::Value;
-use std::sync::Arc;
-use stored_definition::StoredDefinition;
-use version::to_json_pointer;
-
-/// The finalizer that keeps a deleted CRD until all objects of its kind are deleted.
-pub const CRD_CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// The API group of the kind CustomResourceDefinition.
-pub const CRD_GROUP: &str = "apiextensions.k8s.io";
-pub const CRD_PLURAL: &str = "customresourcedefinitions";
-
-/// Returns a CRD with the finalizer that keeps it until all objects of its kind are deleted.
-pub fn with_cleanup_finalizer(definition: &Value) -> Value {
-    let mut updated_definition = definition.clone();
-    definition::add_cleanup_finalizer(&mut updated_definition);
-    updated_definition
-}
 
 /// Returns a descriptor for each served version of a stored CRD; none until the CRD is established. The
 /// descriptors share the memory of `json`.
