@@ -9,7 +9,7 @@ function formatTwoUnits(first, firstUnit, second, secondUnit) {
   return first + firstUnit + (second ? second + secondUnit : '');
 }
 
-// Must give the same result as `format_age` on the server.
+// Must give the same result as `format_duration_without_years` on the server.
 function formatAge(seconds) {
   const minutes = Math.floor(seconds / 60), hours = Math.floor(seconds / 3600), days = Math.floor(seconds / 86400);
   if (seconds <= 0) return '0s';

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
+use resources::values::time::format_duration_without_years;
 use std::fmt;
 
 pub(crate) const MAX_NAME_CHARS: usize = 256;
@@ -79,9 +80,10 @@ pub(crate) struct ObjectTime(pub(crate) Option<Timestamp>);
 
 impl ObjectTime {
     /// The time since this timestamp in at most two units, such as `45s`, `3m20s`, `5h12m` or `4d`.
+    /// `formatAge` in `live.js` must give the same result.
     pub(crate) fn age(self, now: Timestamp) -> String {
         match self.0 {
-            Some(time) => format_age(now.as_second().saturating_sub(time.as_second())),
+            Some(time) => format_duration_without_years(now.as_second().saturating_sub(time.as_second())),
             None => "–".to_owned(),
         }
     }
@@ -122,28 +124,6 @@ impl From<Option<&Time>> for ObjectTime {
 impl From<Option<&MicroTime>> for ObjectTime {
     fn from(time: Option<&MicroTime>) -> Self {
         Self(time.map(|time| time.0))
-    }
-}
-
-/// Formats an age as `kubectl` does. `formatAge` in `live.js` must give the same result.
-fn format_age(seconds: i64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
-    match seconds {
-        ..=0 => "0s".to_owned(),
-        1..120 => format!("{seconds}s"),
-        120..600 => format_two_units(minutes, "m", seconds % 60, "s"),
-        600..10_800 => format!("{minutes}m"),
-        10_800..28_800 => format_two_units(hours, "h", minutes % 60, "m"),
-        28_800..172_800 => format!("{hours}h"),
-        172_800..691_200 => format_two_units(days, "d", hours % 24, "h"),
-        _ => format!("{days}d"),
-    }
-}
-
-fn format_two_units(first: i64, first_unit: &str, second: i64, second_unit: &str) -> String {
-    match second {
-        0 => format!("{first}{first_unit}"),
-        _ => format!("{first}{first_unit}{second}{second_unit}"),
     }
 }
 

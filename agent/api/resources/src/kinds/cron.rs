@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned, tz::TimeZone};
 
+use crate::values::time::parse_go_duration;
+
 /// Minimum, maximum and names of the values for minute, hour, day of month, month and day of week.
 const CRON_FIELDS: [(u32, u32, &[&str]); 5] = [
     (0, 59, &[]),
@@ -88,7 +90,7 @@ impl CronSchedule {
     pub fn parse(text: &str) -> Result<Self, ParseCronError> {
         if let Some(duration) = text.strip_prefix("@every ") {
             let interval =
-                parse_go_duration(duration).ok_or_else(|| ParseCronError::Duration(text.to_owned()))?;
+                parse_interval(duration).ok_or_else(|| ParseCronError::Duration(text.to_owned()))?;
             // As upstream, the interval is a whole number of seconds, and at least one.
             return Ok(Self::Interval(Duration::from_secs(interval.as_secs().max(1))));
         }
@@ -206,23 +208,13 @@ pub fn find_time_zone(name: &str) -> Option<TimeZone> {
     TimeZone::tzif(name, data).ok()
 }
 
-/// Parses a Go duration such as `1h30m`.
-fn parse_go_duration(text: &str) -> Option<Duration> {
-    const DURATION_UNITS: [(&str, f64); 6] =
-        [("ms", 1e-3), ("us", 1e-6), ("ns", 1e-9), ("h", 3600.0), ("m", 60.0), ("s", 1.0)];
-    let (mut rest, mut seconds) = (text, 0.0);
-    while !rest.is_empty() {
-        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
-        let (number, tail) = rest.split_at(digits);
-        let (unit, seconds_per_unit) = DURATION_UNITS.iter().find(|(unit, _)| tail.starts_with(unit))?;
-        seconds += number.parse::<f64>().ok()? * seconds_per_unit;
-        rest = &tail[unit.len()..];
+/// Parses the interval of `@every`: a Go duration in ASCII, with a unit and without a sign.
+fn parse_interval(text: &str) -> Option<Duration> {
+    if text == "0" || text.starts_with(['+', '-']) || !text.is_ascii() {
+        return None;
     }
     // Intervals of 2^33 seconds (272 years) or more are rejected.
-    (!text.is_empty())
-        .then(|| Duration::try_from_secs_f64(seconds).ok())
-        .flatten()
-        .filter(|d| d.as_secs() < 1 << 33)
+    Some(parse_go_duration(text)?.unsigned_abs()).filter(|interval| interval.as_secs() < 1 << 33)
 }
 
 /// Parses `*`, `5` or `1-5`, each with an optional `/step`. Returns the values as bits, and whether every
@@ -310,6 +302,8 @@ mod tests {
             ("1/2/3 * * * *", "too many slashes: 1/2/3"),
             ("x * * * *", "failed to parse int from x: strconv.Atoi: parsing \"x\": invalid syntax"),
             ("@never", "unrecognized descriptor: @never"),
+            ("@every -1s", "failed to parse duration @every -1s"),
+            ("@every 0", "failed to parse duration @every 0"),
             ("@every x", "failed to parse duration @every x"),
         ] {
             assert_eq!(validate_cron_schedule(bad), Err(message.to_owned()), "{bad}");

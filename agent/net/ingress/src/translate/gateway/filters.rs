@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use regex::Regex;
+use resources::values::time::parse_go_duration;
 
 use super::types::{
     HeaderField, HeaderModifier, HttpRouteFilter, HttpRouteMatch, HttpRouteTimeouts, NamedValueMatch,
@@ -173,27 +174,13 @@ pub(super) fn translate_timeouts(timeouts: Option<&HttpRouteTimeouts>) -> ProxyT
     ProxyTimeouts { response: request.into_iter().chain(backend).min(), ..ProxyTimeouts::default() }
 }
 
-/// Parses a duration such as `1m30s` (GEP-2257). Zero means no limit.
+/// Parses a duration of GEP-2257, such as `1m30s`: a Go duration with whole numbers of `h`, `m`, `s` and `ms`.
+/// Zero means no limit.
 fn parse_duration(text: &str) -> Option<Duration> {
-    let (mut total, mut number) = (Duration::ZERO, 0_u32);
-    let mut characters = text.chars().peekable();
-    while let Some(character) = characters.next() {
-        if let Some(digit) = character.to_digit(10) {
-            number = number.checked_mul(10)?.checked_add(digit)?;
-            continue;
-        }
-        let is_milliseconds = character == 'm' && characters.next_if_eq(&'s').is_some();
-        let unit = match character {
-            _ if is_milliseconds => Duration::from_millis(1),
-            'h' => Duration::from_secs(3600),
-            'm' => Duration::from_secs(60),
-            's' => Duration::from_secs(1),
-            _ => return None,
-        };
-        total += unit.checked_mul(number)?;
-        number = 0;
+    if !text.chars().all(|c| c.is_ascii_digit() || "hms".contains(c)) {
+        return None;
     }
-    Some(total).filter(|total| !total.is_zero())
+    Some(parse_go_duration(text)?.unsigned_abs()).filter(|duration| !duration.is_zero())
 }
 
 #[cfg(test)]
@@ -208,6 +195,9 @@ mod tests {
             ("2h", Some(7_200_000)),
             ("0s", None),
             ("1d", None),
+            ("1.5s", None),
+            ("-1s", None),
+            ("5us", None),
         ] {
             assert_eq!(parse_duration(text), expected.map(Duration::from_millis), "{text}");
         }
