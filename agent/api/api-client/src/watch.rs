@@ -59,6 +59,9 @@ enum ListWatchPhase {
 }
 
 /// Lists the objects of a kind, then watches them. After a failure it retries, forever.
+///
+/// Objects are returned without `metadata.managedFields`, which make up about half of an object. Such an object
+/// can still be written back: the API server keeps the stored `managedFields` if an update has none.
 pub struct ListWatch<K> {
     requests: RawListWatch,
     transform: fn(&mut K),
@@ -148,6 +151,7 @@ where
                 | ObjectEvent::Apply(object)
                 | ObjectEvent::Delete(object) = &mut event
                 {
+                    object.meta_mut().managed_fields = None;
                     (self.transform)(object);
                 }
                 if matches!(event, ObjectEvent::InitDone) {

@@ -573,8 +573,7 @@ async fn forward_watch_events<K>(
 ) where
     K: Resource + Clone + DeserializeOwned + Send + 'static,
 {
-    // The scheduler does not need `managedFields`, which use most of an object's memory.
-    let mut objects = ListWatch::new(api).with_transform(|object| object.meta_mut().managed_fields = None);
+    let mut objects = ListWatch::new(api);
     loop {
         if let Ok(event) = objects.next().await
             && sender.send(to_cluster_event(event)).await.is_err()

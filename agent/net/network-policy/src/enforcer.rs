@@ -137,8 +137,7 @@ impl PolicyEnforcer {
     /// Runs until the future is dropped. The rules remain in the kernel.
     pub async fn run(mut self, client: ApiClient) {
         let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone()));
-        let mut policy_events =
-            pin!(policy_watch.with_transform(|policy| policy.metadata.managed_fields = None).into_stream());
+        let mut policy_events = pin!(policy_watch.into_stream());
         let mut ruleset_changes = RulesetNotifications::subscribe()
             .inspect_err(|error| tracing::debug!(%error, "cannot watch nf_tables rules"))
             .ok();
@@ -315,8 +314,7 @@ impl PeerWatches {
         let (pods, namespaces) = (ObjectStore::default(), ObjectStore::default());
         let pod_watch =
             ListWatch::<Pod>::new(ResourceApi::all(client.clone())).with_transform(remove_unused_fields);
-        let namespace_watch = ListWatch::<Namespace>::new(ResourceApi::all(client.clone()))
-            .with_transform(|namespace| namespace.metadata.managed_fields = None);
+        let namespace_watch = ListWatch::<Namespace>::new(ResourceApi::all(client.clone()));
         let changes =
             futures::stream::select(pod_watch.store_in(&pods), namespace_watch.store_in(&namespaces));
         Self { pods, namespaces, changes: changes.boxed() }
@@ -366,7 +364,6 @@ fn dns_server_pod(address: IpAddr) -> Pod {
 
 /// Each node has a copy of all pods, so it keeps only what policies refer to.
 fn remove_unused_fields(pod: &mut Pod) {
-    pod.metadata.managed_fields = None;
     pod.metadata.owner_references = None;
     pod.metadata.annotations = None;
     let keep_ports = |container: Container| Container {

@@ -392,3 +392,20 @@ async fn list_watch_works_with_the_in_process_client() {
     server.put(&format!("{CONFIG_MAPS_PATH}/a"), config_map_manifest("a", "2")).await.expect_code(200);
     assert_eq!(name(objects.next().await), "a");
 }
+
+#[tokio::test]
+async fn list_watch_drops_managed_fields_and_an_update_from_it_keeps_them() {
+    let server = TestApiServer::new().await;
+    server
+        .create_object(&format!("{CONFIG_MAPS_PATH}?fieldManager=creator"), config_map_manifest("a", "1"))
+        .await;
+    let api = ResourceApi::<ConfigMap>::namespaced(server.api.in_process_client(User::admin()), "default");
+    let mut objects = ListWatch::new(api.clone()).applied_objects().boxed();
+    let mut listed = objects.next().await.unwrap();
+    assert_eq!(listed.metadata.managed_fields, None);
+
+    listed.data.get_or_insert_default().insert("added".to_owned(), "2".to_owned());
+    let entries = api.replace("a", &listed).await.unwrap().metadata.managed_fields.unwrap_or_default();
+    assert!(entries.iter().any(|entry| entry.manager.as_deref() == Some("creator")), "{entries:?}");
+    assert_eq!(objects.next().await.unwrap().metadata.managed_fields, None);
+}

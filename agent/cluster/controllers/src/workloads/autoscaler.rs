@@ -50,9 +50,7 @@ struct Autoscaler {
 impl Autoscaler {
     async fn run(mut self) {
         let store = ObjectStore::<HorizontalPodAutoscaler>::default();
-        let list_watch = ListWatch::new(ResourceApi::all(self.client.clone())).with_transform(
-            |autoscaler: &mut HorizontalPodAutoscaler| autoscaler.metadata.managed_fields = None,
-        );
+        let list_watch = ListWatch::new(ResourceApi::all(self.client.clone()));
         let mut changes = pin!(list_watch.store_in(&store));
         let mut next_sync = Instant::now();
         loop {

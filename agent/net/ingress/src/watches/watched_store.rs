@@ -12,7 +12,6 @@ where
     K: Resource + Clone + DeserializeOwned + Send + Sync + 'static,
 {
     let store = ObjectStore::default();
-    // Managed fields make up about half of an object.
-    let changes = objects.with_transform(|object| object.meta_mut().managed_fields = None).store_in(&store);
+    let changes = objects.store_in(&store);
     (store, changes.boxed())
 }

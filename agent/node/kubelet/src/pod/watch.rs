@@ -139,8 +139,6 @@ async fn record_existing_volumes(node: Arc<LocalNode>, revision: u64) {
 }
 
 fn prepare_api_pod(pod: &mut Pod) {
-    // The kubelet does not read this field, which takes most of an object's memory.
-    pod.metadata.managed_fields = None;
     // Only the kubelet decides which pods are static. Users could protect a pod from eviction otherwise.
     if let Some(annotations) = &mut pod.metadata.annotations {
         annotations.remove(CONFIG_SOURCE_ANNOTATION);
