@@ -1,6 +1,6 @@
 //! The metrics of the agent's process, the cluster and Raft.
 
-use prometheus_text::{MetricsText, format_labels};
+use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 
 use crate::status::DashboardStatus;
 
@@ -34,13 +34,16 @@ pub(crate) fn cluster_metrics(view: &DashboardStatus, usage: ProcessUsage, versi
 
 fn append_process_metrics(text: &mut MetricsText, usage: ProcessUsage, version: &str) {
     let build = (format_labels(&[("version", version)]), 1.0);
-    text.append_metric(("bramble_build_info", "gauge", "The version of the agent."), [build]);
+    text.append_metric(MetricDescriptor::gauge("bramble_build_info", "The version of the agent."), [build]);
     if let Some(bytes) = usage.resident_bytes {
         let help = "Resident memory of the agent.";
-        text.append_value(("process_resident_memory_bytes", "gauge", help), bytes as f64);
+        text.append_value(MetricDescriptor::gauge("process_resident_memory_bytes", help), bytes as f64);
     }
     if let Some(seconds) = usage.cpu_seconds {
-        text.append_value(("process_cpu_seconds_total", "counter", "CPU time of the agent."), seconds);
+        text.append_value(
+            MetricDescriptor::counter("process_cpu_seconds_total", "CPU time of the agent."),
+            seconds,
+        );
     }
 }
 
@@ -56,7 +59,7 @@ fn append_object_metrics(text: &mut MetricsText, view: &DashboardStatus) {
             if phase == "Unknown" { pods_in_phase(phase) + other_phase_count } else { pods_in_phase(phase) };
         (format_labels(&[("phase", phase)]), count as f64)
     });
-    text.append_metric(("bramble_pods", "gauge", "Pods by phase."), pods);
+    text.append_metric(MetricDescriptor::gauge("bramble_pods", "Pods by phase."), pods);
     for (name, help, value) in [
         ("bramble_nodes", "Nodes of the cluster.", headline.nodes),
         ("bramble_nodes_ready", "Nodes that are ready.", headline.nodes_ready),
@@ -68,7 +71,7 @@ fn append_object_metrics(text: &mut MetricsText, view: &DashboardStatus) {
             usize::from(headline.away.is_some()),
         ),
     ] {
-        text.append_value((name, "gauge", help), value as f64);
+        text.append_value(MetricDescriptor::gauge(name, help), value as f64);
     }
 }
 
@@ -89,7 +92,7 @@ fn append_raft_metrics(text: &mut MetricsText, view: &DashboardStatus) {
             u64::from(raft.disk_error.is_some()),
         ),
     ] {
-        text.append_value((name, "gauge", help), value as f64);
+        text.append_value(MetricDescriptor::gauge(name, help), value as f64);
     }
 }
 

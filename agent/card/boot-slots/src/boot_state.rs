@@ -128,11 +128,6 @@ impl BootState {
         Self { generation: 1, good, spare: SpareSlot::Empty }
     }
 
-    #[must_use]
-    pub fn trial_slot(&self) -> Option<Slot> {
-        matches!(self.spare, SpareSlot::Trial { .. }).then_some(self.good.other())
-    }
-
     /// Returns the state with these values and the next generation.
     pub(crate) fn next(self, good: Slot, spare: SpareSlot) -> Self {
         Self { generation: self.generation.saturating_add(1), good, spare }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use prometheus_text::{Counter, Histogram, MetricsText};
+use prometheus_text::{Counter, Histogram, MetricDescriptor, MetricsText};
 
 use crate::disk::space::StoreSpace;
 use crate::status::{RaftRole, StoreStatus};
@@ -60,11 +60,11 @@ impl StoreMetrics {
                 space.quota_bytes.unwrap_or(0),
             ),
         ] {
-            text.append_value((name, "gauge", help), value as f64);
+            text.append_value(MetricDescriptor::gauge(name, help), value as f64);
         }
         let help = "Changes of the leader that this node has seen.";
         let changes = self.leader_changes.get() as f64;
-        text.append_value(("etcd_server_leader_changes_seen_total", "counter", help), changes);
+        text.append_value(MetricDescriptor::counter("etcd_server_leader_changes_seen_total", help), changes);
         let help = "Time until an append to the log is on disk.";
         text.append_histogram("etcd_disk_wal_fsync_duration_seconds", help, &self.log_sync_duration);
     }

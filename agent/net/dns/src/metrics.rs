@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hickory_proto::{op::ResponseCode, rr::RecordType};
-use prometheus_text::{Counter, Histogram, LabeledCounters, MetricsText, format_labels};
+use prometheus_text::{Counter, Histogram, LabeledCounters, MetricDescriptor, MetricsText, format_labels};
 
 /// Upper bounds in seconds, the same as CoreDNS's.
 const DURATION_BUCKETS: [f64; 16] = [
@@ -81,12 +81,12 @@ impl DnsMetrics {
             queries.counts().map(move |(kind, count)| (labels(kind), count as f64))
         });
         text.append_metric(
-            ("coredns_dns_requests_total", "counter", "Queries by protocol and type."),
+            MetricDescriptor::counter("coredns_dns_requests_total", "Queries by protocol and type."),
             samples,
         );
         let responses = self.responses.counts();
         text.append_metric(
-            ("coredns_dns_responses_total", "counter", "Responses by their code."),
+            MetricDescriptor::counter("coredns_dns_responses_total", "Responses by their code."),
             responses.map(|(code, count)| (format_labels(&[("rcode", code)]), count as f64)),
         );
         let help = "Time until the response to a query.";
@@ -103,7 +103,7 @@ impl DnsMetrics {
                 &self.cache_misses,
             ),
         ] {
-            text.append_value((name, "counter", help), counter.get() as f64);
+            text.append_value(MetricDescriptor::counter(name, help), counter.get() as f64);
         }
     }
 }

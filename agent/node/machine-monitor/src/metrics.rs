@@ -1,58 +1,68 @@
 //! The metrics of the machine. Those that Prometheus' node exporter also has are named as there.
 
-use prometheus_text::MetricsText;
+use prometheus_text::{MetricDescriptor, MetricsText};
 
 use crate::MachineReport;
 
 impl MachineReport {
     pub fn append_metrics(&self, text: &mut MetricsText) {
         let amounts = &self.amounts;
-        for (name, kind, help, value) in [
-            ("node_memory_MemTotal_bytes", "gauge", "Size of the memory.", amounts.memory_bytes),
+        for (metric, value) in [
             (
-                "node_memory_MemAvailable_bytes",
-                "gauge",
-                "Memory that programs can still use.",
+                MetricDescriptor::gauge("node_memory_MemTotal_bytes", "Size of the memory."),
+                amounts.memory_bytes,
+            ),
+            (
+                MetricDescriptor::gauge(
+                    "node_memory_MemAvailable_bytes",
+                    "Memory that programs can still use.",
+                ),
                 amounts.available_memory_bytes,
             ),
             (
-                "node_filesystem_size_bytes",
-                "gauge",
-                "Size of the file system with the agent's state.",
+                MetricDescriptor::gauge(
+                    "node_filesystem_size_bytes",
+                    "Size of the file system with the agent's state.",
+                ),
                 amounts.disk_bytes,
             ),
             (
-                "node_filesystem_avail_bytes",
-                "gauge",
-                "Space that is available in this file system.",
+                MetricDescriptor::gauge(
+                    "node_filesystem_avail_bytes",
+                    "Space that is available in this file system.",
+                ),
                 amounts.available_disk_bytes,
             ),
             (
-                "node_filesystem_readonly",
-                "gauge",
-                "1 if this file system cannot be written.",
+                MetricDescriptor::gauge(
+                    "node_filesystem_readonly",
+                    "1 if this file system cannot be written.",
+                ),
                 self.storage.is_read_only.into(),
             ),
             (
-                "node_network_receive_bytes_total",
-                "counter",
-                "Bytes received from the machine's network.",
+                MetricDescriptor::counter(
+                    "node_network_receive_bytes_total",
+                    "Bytes received from the machine's network.",
+                ),
                 amounts.received_bytes,
             ),
             (
-                "node_network_transmit_bytes_total",
-                "counter",
-                "Bytes sent to the machine's network.",
+                MetricDescriptor::counter(
+                    "node_network_transmit_bytes_total",
+                    "Bytes sent to the machine's network.",
+                ),
                 amounts.sent_bytes,
             ),
             (
-                "bramble_file_system_errors",
-                "gauge",
-                "Errors that ext4 has found on the disks.",
+                MetricDescriptor::gauge(
+                    "bramble_file_system_errors",
+                    "Errors that ext4 has found on the disks.",
+                ),
                 self.storage.file_system_errors,
             ),
         ] {
-            text.append_value((name, kind, help), value as f64);
+            text.append_value(metric, value as f64);
         }
         let flag = |value: Option<bool>| value.map(|value| f64::from(u8::from(value)));
         let is_active = |alarm: Option<crate::PowerAlarm>| flag(alarm.map(|alarm| alarm.is_active));
@@ -76,7 +86,7 @@ impl MachineReport {
             ),
         ] {
             if let Some(value) = value {
-                text.append_value((name, "gauge", help), value);
+                text.append_value(MetricDescriptor::gauge(name, help), value);
             }
         }
     }

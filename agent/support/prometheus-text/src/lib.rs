@@ -1,6 +1,6 @@
 //! Counters and histograms of the agent's components, and their output in Prometheus' text format.
 //!
-//! Components change a [`Counter`], [`Gauge`] or [`Histogram`] without locks. [`MetricsText`] writes the values
+//! Components change a [`Counter`] or [`Histogram`] without locks. [`MetricsText`] writes the values
 //! when a client reads them. Nothing is stored on disk: after a restart all values begin at zero, which Prometheus
 //! recognizes.
 
@@ -9,5 +9,5 @@ mod text;
 mod values;
 
 pub use histogram::Histogram;
-pub use text::{MetricsText, format_labels};
-pub use values::{Counter, Gauge, GaugeGuard, LabeledCounters};
+pub use text::{MetricDescriptor, MetricsText, format_labels};
+pub use values::{Counter, LabeledCounters};

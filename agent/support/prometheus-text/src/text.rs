@@ -4,6 +4,26 @@ use std::fmt::Write as _;
 
 use crate::Histogram;
 
+/// The name, the type and the description of a metric.
+#[derive(Clone, Copy, Debug)]
+pub struct MetricDescriptor<'a> {
+    name: &'a str,
+    metric_type: &'static str,
+    help: &'a str,
+}
+
+impl<'a> MetricDescriptor<'a> {
+    /// Describes a value that only increases.
+    pub const fn counter(name: &'a str, help: &'a str) -> Self {
+        Self { name, metric_type: "counter", help }
+    }
+
+    /// Describes a value that can increase and decrease.
+    pub const fn gauge(name: &'a str, help: &'a str) -> Self {
+        Self { name, metric_type: "gauge", help }
+    }
+}
+
 /// Metrics in Prometheus' text format.
 #[derive(Debug, Default)]
 pub struct MetricsText(String);
@@ -12,27 +32,27 @@ impl MetricsText {
     /// The media type of the text.
     pub const CONTENT_TYPE: &'static str = "text/plain; version=0.0.4; charset=utf-8";
 
-    /// Appends a metric, given as name, type and description, with all its samples. A sample has labels from
-    /// [`format_labels`], or an empty string, and a value.
+    /// Appends a metric with all its samples. A sample has labels from [`format_labels`], or an empty string, and
+    /// a value.
     pub fn append_metric(
         &mut self,
-        (name, kind, help): (&str, &str, &str),
+        metric: MetricDescriptor<'_>,
         samples: impl IntoIterator<Item = (String, f64)>,
     ) {
-        self.append_header(name, kind, help);
+        self.append_header(metric);
         for (labels, value) in samples {
-            self.append_sample(name, &labels, value);
+            self.append_sample(metric.name, &labels, value);
         }
     }
 
     /// Appends a metric with a single sample without labels.
-    pub fn append_value(&mut self, metric: (&str, &str, &str), value: f64) {
+    pub fn append_value(&mut self, metric: MetricDescriptor<'_>, value: f64) {
         self.append_metric(metric, [(String::new(), value)]);
     }
 
     /// Appends a histogram of seconds without labels.
     pub fn append_histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
-        self.append_header(name, "histogram", help);
+        self.append_header(MetricDescriptor { name, metric_type: "histogram", help });
         let buckets = histogram.cumulative_buckets();
         for (bound, count) in &buckets {
             let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
@@ -43,8 +63,8 @@ impl MetricsText {
         self.append_sample(&format!("{name}_count"), "", count as f64);
     }
 
-    fn append_header(&mut self, name: &str, kind: &str, help: &str) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+    fn append_header(&mut self, MetricDescriptor { name, metric_type, help }: MetricDescriptor<'_>) {
+        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
     }
 
     fn append_sample(&mut self, name: &str, labels: &str, value: f64) {
@@ -86,7 +106,7 @@ mod tests {
         }
         let mut text = MetricsText::default();
         text.append_histogram("sync_seconds", "Duration of a sync.", &histogram);
-        text.append_value(("up", "gauge", "Whether it runs."), 1.0);
+        text.append_value(MetricDescriptor::gauge("up", "Whether it runs."), 1.0);
         assert_eq!(
             text.into_string(),
             "# HELP sync_seconds Duration of a sync.\n# TYPE sync_seconds histogram\n\

@@ -20,32 +20,6 @@ impl Counter {
     }
 }
 
-/// The number of things that exist now, such as open connections.
-#[derive(Debug, Default)]
-pub struct Gauge(AtomicU64);
-
-/// Counts one thing until it is dropped.
-#[derive(Debug)]
-pub struct GaugeGuard<'a>(&'a Gauge);
-
-impl Gauge {
-    /// Counts one more until the returned guard is dropped.
-    pub fn count_one(&self) -> GaugeGuard<'_> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        GaugeGuard(self)
-    }
-
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for GaugeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// One counter for each of `N` known values of a label. The last one also counts all unknown values, so that
 /// clients cannot fill the memory with labels.
 #[derive(Debug)]
@@ -75,15 +49,6 @@ impl<const N: usize> LabeledCounters<N> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn gauge_counts_until_guards_are_dropped() {
-        let gauge = Gauge::default();
-        let guards = [gauge.count_one(), gauge.count_one()];
-        assert_eq!(gauge.get(), 2);
-        drop(guards);
-        assert_eq!(gauge.get(), 0);
-    }
 
     #[test]
     fn unknown_labels_share_the_last_counter() {

@@ -10,7 +10,7 @@ use axum::routing::{get, post};
 use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, RaftStatus};
 use futures::{StreamExt, stream};
 use machine_monitor::{MachineReport, PowerAlarm, ResourceAmounts, UsageSample};
-use prometheus_text::MetricsText;
+use prometheus_text::{MetricDescriptor, MetricsText};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -65,7 +65,7 @@ impl FakeApi {
             raft,
             machine_reports: Arc::new(FakeMachines(self.clone())),
             append_component_metrics: Arc::new(|text: &mut MetricsText| {
-                text.append_value(("component_up", "gauge", "Up."), 1.0);
+                text.append_value(MetricDescriptor::gauge("component_up", "Up."), 1.0);
             }),
         }
     }

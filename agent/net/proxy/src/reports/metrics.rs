@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use prometheus_text::{Histogram, MetricsText, format_labels};
+use prometheus_text::{Histogram, MetricDescriptor, MetricsText, format_labels};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -68,18 +68,23 @@ impl ProxyMetrics {
                 .map(|(protocol, count)| (format_labels(&[("protocol", protocol)]), count as f64))
         };
         text.append_metric(
-            ("bramble_proxy_connections_total", "counter", "Forwarded TCP connections and UDP flows."),
+            MetricDescriptor::counter(
+                "bramble_proxy_connections_total",
+                "Forwarded TCP connections and UDP flows.",
+            ),
             by_protocol(tcp.connections, udp.connections),
         );
         text.append_metric(
-            ("bramble_proxy_open_connections", "gauge", "TCP connections and UDP flows that are open now."),
+            MetricDescriptor::gauge(
+                "bramble_proxy_open_connections",
+                "TCP connections and UDP flows that are open now.",
+            ),
             by_protocol(tcp.open_connections, udp.open_connections),
         );
         let refused = [("rejected", tcp.rejected_clients), ("no_endpoint", tcp.clients_without_endpoint)];
         text.append_metric(
-            (
+            MetricDescriptor::counter(
                 "bramble_proxy_refused_connections_total",
-                "counter",
                 "TCP connections that were not forwarded.",
             ),
             refused.map(|(reason, count)| (format_labels(&[("reason", reason)]), count as f64)),
@@ -92,7 +97,7 @@ impl ProxyMetrics {
             ),
             ("bramble_proxy_bytes_total", "Bytes forwarded over TCP in both directions.", report.tcp_bytes),
         ] {
-            text.append_value((name, "counter", help), count as f64);
+            text.append_value(MetricDescriptor::counter(name, help), count as f64);
         }
         append_service_metrics(&report, text);
         let help = "Time to apply changes of Services and endpoints.";
@@ -108,25 +113,22 @@ fn append_service_metrics(report: &ServiceReport, text: &mut MetricsText) {
         })
     };
     text.append_metric(
-        (
+        MetricDescriptor::counter(
             "bramble_proxy_service_connections_total",
-            "counter",
             "Forwarded TCP connections and UDP flows of a Service.",
         ),
         samples(|traffic| traffic.connections),
     );
     text.append_metric(
-        (
+        MetricDescriptor::gauge(
             "bramble_proxy_service_open_connections",
-            "gauge",
             "TCP connections and UDP flows of a Service that are open now.",
         ),
         samples(|traffic| traffic.open_connections),
     );
     text.append_metric(
-        (
+        MetricDescriptor::counter(
             "bramble_proxy_service_refused_clients_total",
-            "counter",
             "Clients of a Service that were not forwarded.",
         ),
         samples(|traffic| traffic.rejected_clients + traffic.clients_without_endpoint),

@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
-use prometheus_text::{MetricsText, format_labels};
+use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 use runtime::{CgroupUsage, RuntimeContainer};
 
 use crate::container::resource_limits;
@@ -75,15 +75,15 @@ pub(super) async fn serve_kubelet_metrics(State(node): State<Arc<LocalNode>>) ->
     let mut text = MetricsText::default();
     let name = format_labels(&[("node", &node.config.node_name)]);
     text.append_metric(
-        ("kubelet_node_name", "gauge", "The node's name. The count is always 1."),
+        MetricDescriptor::gauge("kubelet_node_name", "The node's name. The count is always 1."),
         [(name, 1.0)],
     );
     text.append_metric(
-        ("kubelet_running_pods", "gauge", "Pods that this node runs."),
+        MetricDescriptor::gauge("kubelet_running_pods", "Pods that this node runs."),
         single_sample(node.pods().len()),
     );
     let state = [(format_labels(&[("container_state", "running")]), running_count as f64)];
-    text.append_metric(("kubelet_running_containers", "gauge", "Containers by state."), state);
+    text.append_metric(MetricDescriptor::gauge("kubelet_running_containers", "Containers by state."), state);
     metrics_response(text)
 }
 
@@ -109,34 +109,40 @@ pub(super) async fn serve_resource_metrics(State(node): State<Arc<LocalNode>>) -
     let memory = "Current working set in bytes";
     let mut text = MetricsText::default();
     text.append_metric(
-        ("node_cpu_usage_seconds_total", "counter", cpu),
+        MetricDescriptor::counter("node_cpu_usage_seconds_total", cpu),
         [(String::new(), stats::machine_cpu_nanos() as f64 / NANOS_PER_SECOND)],
     );
     text.append_metric(
-        ("node_memory_working_set_bytes", "gauge", memory),
+        MetricDescriptor::gauge("node_memory_working_set_bytes", memory),
         [(String::new(), used_bytes as f64)],
     );
     let pod_samples = |value: fn(&CgroupUsage) -> f64| {
         pods.iter().map(move |(labels, usage)| (labels.clone(), value(usage)))
     };
-    text.append_metric(("pod_cpu_usage_seconds_total", "counter", cpu), pod_samples(cpu_seconds));
     text.append_metric(
-        ("pod_memory_working_set_bytes", "gauge", memory),
+        MetricDescriptor::counter("pod_cpu_usage_seconds_total", cpu),
+        pod_samples(cpu_seconds),
+    );
+    text.append_metric(
+        MetricDescriptor::gauge("pod_memory_working_set_bytes", memory),
         pod_samples(|usage| usage.working_set_bytes as f64),
     );
     text.append_metric(
-        ("container_cpu_usage_seconds_total", "counter", cpu),
+        MetricDescriptor::counter("container_cpu_usage_seconds_total", cpu),
         containers.iter().map(|c| (c.resource_labels(), cpu_seconds(&c.usage))),
     );
     text.append_metric(
-        ("container_memory_working_set_bytes", "gauge", memory),
+        MetricDescriptor::gauge("container_memory_working_set_bytes", memory),
         containers.iter().map(|c| (c.resource_labels(), c.usage.working_set_bytes as f64)),
     );
     text.append_metric(
-        ("container_start_time_seconds", "gauge", "Start time since the epoch in seconds"),
+        MetricDescriptor::gauge("container_start_time_seconds", "Start time since the epoch in seconds"),
         containers.iter().filter_map(|c| Some((c.resource_labels(), start_time_seconds(&c.container)?))),
     );
-    text.append_metric(("resource_scrape_error", "gauge", "1 if there was an error"), [(String::new(), 0.0)]);
+    text.append_metric(
+        MetricDescriptor::gauge("resource_scrape_error", "1 if there was an error"),
+        [(String::new(), 0.0)],
+    );
     metrics_response(text)
 }
 
@@ -155,15 +161,18 @@ pub(super) async fn serve_cadvisor_metrics(State(node): State<Arc<LocalNode>>) -
     let machine = MachineInfo::read_without_blocking(&node.config).await;
     let mut text = MetricsText::default();
     text.append_metric(
-        ("machine_cpu_cores", "gauge", "Number of logical CPU cores."),
+        MetricDescriptor::gauge("machine_cpu_cores", "Number of logical CPU cores."),
         [(String::new(), machine.cpus as f64)],
     );
     text.append_metric(
-        ("machine_memory_bytes", "gauge", "Memory of the machine."),
+        MetricDescriptor::gauge("machine_memory_bytes", "Memory of the machine."),
         [(String::new(), machine.memory_bytes as f64)],
     );
     text.append_metric(
-        ("container_cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds."),
+        MetricDescriptor::counter(
+            "container_cpu_usage_seconds_total",
+            "Cumulative cpu time consumed in seconds.",
+        ),
         containers.iter().map(|c| (format!("{},cpu=\"total\"", c.cadvisor_labels()), cpu_seconds(&c.usage))),
     );
     let sizes: [(&str, &str, UsageSelector); 5] = [
@@ -179,12 +188,15 @@ pub(super) async fn serve_cadvisor_metrics(State(node): State<Arc<LocalNode>>) -
     ];
     for (name, help, value) in sizes {
         text.append_metric(
-            (name, "gauge", help),
+            MetricDescriptor::gauge(name, help),
             containers.iter().map(|c| (c.cadvisor_labels(), value(&c.usage) as f64)),
         );
     }
     text.append_metric(
-        ("container_start_time_seconds", "gauge", "Start time of the container since unix epoch in seconds."),
+        MetricDescriptor::gauge(
+            "container_start_time_seconds",
+            "Start time of the container since unix epoch in seconds.",
+        ),
         containers.iter().filter_map(|c| Some((c.cadvisor_labels(), start_time_seconds(&c.container)?))),
     );
     let network_counters: Vec<(String, [u64; 8])> =
@@ -193,7 +205,10 @@ pub(super) async fn serve_cadvisor_metrics(State(node): State<Arc<LocalNode>>) -
         let name = format!("container_network_{name}_total");
         let samples =
             network_counters.iter().map(|(labels, counters)| (labels.clone(), counters[index] as f64));
-        text.append_metric((&name, "counter", "Cumulative count of the pod's network."), samples);
+        text.append_metric(
+            MetricDescriptor::counter(&name, "Cumulative count of the pod's network."),
+            samples,
+        );
     }
     metrics_response(text)
 }
