@@ -283,7 +283,18 @@ fn look_up_address(map: &impl AsFd, key: i16) -> Vec<Instruction> {
     code
 }
 
-/// The program that replaces the address of a service.
+/// The program that replaces the address of a service. It runs in `connect(2)` and always allows the call.
+///
+/// ```text
+/// if socket.protocol != TCP: return
+/// service = (socket.address, socket.port)
+/// entry = services[service]
+/// if entry is missing or entry.count == 0: return
+/// endpoint = entry.endpoints[random() % entry.count]
+/// if entry.service != service: return        # compares the last word of the address, and the port
+/// if endpoint in failures and now() - failures[endpoint] < FAILURE_SECONDS: return
+/// (socket.address, socket.port) = endpoint
+/// ```
 fn connect_program(services: &ServiceMap, failures: &FailureMap, family: AddressFamily) -> Vec<Instruction> {
     let mut code = bpf::Assembler::default();
     code.push([Instruction::copy(R6, R1), Instruction::load_u32(R1, R6, SOCK_ADDR_PROTOCOL)]);
@@ -357,6 +368,24 @@ fn connect_program(services: &ServiceMap, failures: &FailureMap, family: Address
 }
 
 /// The program that records endpoints to which a connection failed, until one succeeds.
+///
+/// ```text
+/// match event:
+///     connect:
+///         request the events "timeout" and "state changed"
+///         return
+///     state changed:
+///         request no more events
+///         if old_state != SYN_SENT: return
+///         has_failed = new_state == CLOSE
+///     timeout:
+///         if socket.state != SYN_SENT: return
+///         has_failed = true
+///     any other: return
+/// endpoint = (socket.remote_address, socket.remote_port)
+/// if has_failed: failures[endpoint] = now()
+/// else: delete failures[endpoint]
+/// ```
 fn failure_program(failures: &FailureMap) -> Vec<Instruction> {
     let mut code = bpf::Assembler::default();
     let request_events = |flags: i32| {

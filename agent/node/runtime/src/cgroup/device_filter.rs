@@ -55,6 +55,14 @@ fn allow_if_registers_match(conditions: &[(Register, i32)]) -> Vec<Instruction> 
 }
 
 /// Builds the BPF program. It allows creating any device node, and all access to the given devices.
+///
+/// ```text
+/// if request.access == MKNOD: allow
+/// for device in devices:                     # unrolled: the program contains one test per device
+///     if request.type == device.type and request.major == device.major
+///             and (device.minor is None or request.minor == device.minor): allow
+/// refuse
+/// ```
 fn build_filter_program(devices: &[AllowedDevice]) -> Vec<Instruction> {
     let mut code = vec![
         Instruction::load_u32(DEVICE_TYPE_REGISTER, Register::R1, 0),
