@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
-use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde_json::Value;
+use tcp_connections::send_http_request;
 use tokio::net::UnixStream;
 
 use crate::messages::{AgentInfo, AgentResponseLine};
@@ -76,14 +76,12 @@ async fn send_request(
     let stream = UnixStream::connect(socket)
         .await
         .map_err(|source| AgentRequestError::Connect { socket: socket.to_owned(), source })?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let driver = tokio::spawn(connection);
     let mut request = Request::new(Full::new(Bytes::from(body)));
     *request.method_mut() = method;
     *request.uri_mut() = Uri::from_static(path);
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("agent"));
     request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let mut response = sender.send_request(request).await?.into_body();
+    let mut response = send_http_request(stream, request).await?.into_body();
     let mut buffer = Vec::new();
     while let Some(frame) = response.frame().await {
         // A line can have many megabytes, so each byte is searched only once.
@@ -95,10 +93,7 @@ async fn send_request(
             match serde_json::from_slice(&line)? {
                 AgentResponseLine::Progress(text) => on_progress(&text),
                 AgentResponseLine::Error(text) => return Err(AgentRequestError::Failed(text)),
-                AgentResponseLine::Done(value) => {
-                    driver.abort();
-                    return Ok(value);
-                }
+                AgentResponseLine::Done(value) => return Ok(value),
             }
         }
     }

@@ -1,17 +1,19 @@
 //! Reads the state of the cluster from the status page of a node, which needs no credentials.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
+use http::{StatusCode, Version, header};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use serde_json::Value;
+use tls_trust::{AcceptAnyServerCertificate, client_config_builder};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first request makes the node list the objects of the cluster.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_RESPONSE_BYTES: u64 = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// The response of a status page.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,43 +24,41 @@ pub(crate) struct StatusPage {
     pub(crate) status: Value,
 }
 
-/// Requests `/api/status`. HTTP/1.0 has no chunks, and the server closes the connection at the end.
-pub(crate) fn fetch_status_page(address: SocketAddr) -> io::Result<StatusPage> {
-    let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-    stream.set_read_timeout(Some(READ_TIMEOUT))?;
-    stream.write_all(format!("GET /api/status HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
-    let mut response = String::new();
-    stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut response)?;
-    parse_response(&response)
-}
-
-fn parse_response(response: &str) -> io::Result<StatusPage> {
-    let invalid = |message: &str| io::Error::new(io::ErrorKind::InvalidData, message.to_owned());
-    let (head, body) =
-        response.split_once("\r\n\r\n").ok_or_else(|| invalid("the response is incomplete"))?;
-    let mut lines = head.lines();
-    let status_line = lines.next().unwrap_or_default();
-    if status_line.split(' ').nth(1) != Some("200") {
-        return Err(invalid(&format!("the status page answers {status_line}")));
+/// Requests `/api/status` directly, without a proxy.
+pub(crate) async fn fetch_status_page(address: SocketAddr) -> Result<StatusPage> {
+    // The request uses no TLS. Without a configuration, reqwest would still load the system's certificates.
+    let unused_tls = client_config_builder(AcceptAnyServerCertificate::default()).with_no_client_auth();
+    let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(unused_tls)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .build()?;
+    // With HTTP/1.0, the server closes the connection after this request.
+    let request = client.get(format!("http://{address}/api/status")).version(Version::HTTP_10);
+    let mut response = request.send().await?;
+    ensure!(response.status() == StatusCode::OK, "the status page answers {}", response.status());
+    let date = response.headers().get(header::DATE);
+    let date = date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        ensure!(body.len() <= MAX_RESPONSE_BYTES, "the response is longer than {MAX_RESPONSE_BYTES} bytes");
     }
-    let date = lines.find_map(|line| {
-        let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case("date").then_some(value.trim())
-    });
-    let date = date.and_then(|date| DateTimeParser::new().parse_timestamp(date).ok());
-    Ok(StatusPage { date, status: serde_json::from_str(body)? })
+    Ok(StatusPage { date, status: serde_json::from_slice(&body)? })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
     use serde_json::json;
 
     use super::*;
 
-    #[test]
-    fn status_and_date_are_read() {
+    async fn fetch_from_server(response: &'static str) -> Result<StatusPage> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let server = std::thread::spawn(move || {
@@ -66,20 +66,25 @@ mod tests {
             let mut request = [0; 1024];
             let length = stream.read(&mut request).unwrap();
             assert!(request[..length].starts_with(b"GET /api/status HTTP/1.0\r\n"));
-            stream
-                .write_all(b"HTTP/1.0 200 OK\r\ndate: Thu, 24 Dec 2026 18:00:00 GMT\r\n\r\n{\"nodes\":{}}")
-                .unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
         });
-        let page = fetch_status_page(address).unwrap();
+        let page = fetch_status_page(address).await;
         server.join().unwrap();
+        page
+    }
+
+    #[tokio::test]
+    async fn status_and_date_are_read() {
+        let response = "HTTP/1.0 200 OK\r\ndate: Thu, 24 Dec 2026 18:00:00 GMT\r\n\r\n{\"nodes\":{}}";
+        let page = fetch_from_server(response).await.unwrap();
         assert_eq!(page.date, Some("2026-12-24T18:00:00Z".parse().unwrap()));
         assert_eq!(page.status, json!({"nodes": {}}));
     }
 
-    #[test]
-    fn refusal_is_an_error() {
-        let error = parse_response("HTTP/1.0 401 Unauthorized\r\n\r\n").unwrap_err().to_string();
+    #[tokio::test]
+    async fn refusal_is_an_error() {
+        let error = fetch_from_server("HTTP/1.0 401 Unauthorized\r\n\r\n").await.unwrap_err().to_string();
         assert!(error.contains("401"), "{error}");
-        assert!(parse_response("HTTP/1.0 200 OK\r\n").is_err());
+        assert!(fetch_from_server("HTTP/1.0 200 OK\r\n").await.is_err());
     }
 }

@@ -11,8 +11,7 @@ use crate::object::str_at;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{Method, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use rustls::ClientConfig;
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use serde_json::Value;
@@ -20,9 +19,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tcp_connections::{HttpFetchError, HttpResponseLimits, fetch_http_response};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum duration of an attempt to connect to one of several addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -244,8 +243,6 @@ async fn post_json(
     limit: usize,
 ) -> Result<Value, OutboundError> {
     let stream = connect_any_tls(&endpoint.addresses, tls_config, endpoint.tls_server_name.clone()).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
     let body = serde_json::to_vec(value).map_err(OutboundError::Encode)?;
     // The response may contain the request, and more.
     let limit = limit.saturating_add(body.len()).saturating_mul(2);
@@ -257,17 +254,17 @@ async fn post_json(
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::USER_AGENT, "kube-apiserver-admission")
         .body(Full::new(bytes::Bytes::from(body)))?;
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    let bytes = match Limited::new(response.into_body(), limit).collect().await {
-        Ok(collected) => collected.to_bytes(),
-        Err(error) if error.is::<LengthLimitError>() => return Err(OutboundError::ResponseTooLong(limit)),
-        Err(error) => return Err(OutboundError::UnreadableResponse(error)),
-    };
-    if !status.is_success() {
-        return Err(OutboundError::ErrorResponse(ErrorResponse::new(status, &bytes)));
+    let limits = HttpResponseLimits { timeout: None, max_body_bytes: limit };
+    let response = fetch_http_response(stream, request, limits).await.map_err(|error| match error {
+        HttpFetchError::NoResponse(error) => OutboundError::Http(error),
+        HttpFetchError::TimedOut(_) => OutboundError::DeadlineExceeded,
+        HttpFetchError::BodyTooLong => OutboundError::ResponseTooLong(limit),
+        HttpFetchError::UnreadableBody(error) => OutboundError::UnreadableResponse(error),
+    })?;
+    if !response.status().is_success() {
+        return Err(OutboundError::ErrorResponse(ErrorResponse::new(response.status(), response.body())));
     }
-    serde_json::from_slice(&bytes).map_err(OutboundError::Decode)
+    serde_json::from_slice(response.body()).map_err(OutboundError::Decode)
 }
 
 /// An error response of a webhook.

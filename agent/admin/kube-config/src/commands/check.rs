@@ -153,7 +153,7 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
     checks.extend(check_agent(&agent, is_service_installed()));
     if let Some(address) = other_node {
         let own_name = (!is_member).then(|| settings.node_name_or_hostname());
-        checks.extend(other_node::check_other_node(address, &settings, own_name.as_deref()));
+        checks.extend(other_node::check_other_node(address, &settings, own_name.as_deref()).await);
     }
     CheckReport::new(checks)
 }

@@ -146,8 +146,8 @@ async fn collect_files(root: &Path, settings: &AgentSettings, socket: &Path) -> 
     }
     archive.add_json("info.json", info.and_then(|info| Ok(serde_json::to_value(info)?)));
     archive.add_json("check.json", serde_json::to_value(check::check_node(None, socket).await));
-    let page = fetch_status_page(SocketAddr::from((Ipv4Addr::LOCALHOST, settings.status_port)));
-    archive.add_json("status-page.json", page.map(|page| page.status));
+    let page = fetch_status_page(SocketAddr::from((Ipv4Addr::LOCALHOST, settings.status_port))).await;
+    archive.add_json("status-page.json", page.map(|page| page.status).map_err(|error| format!("{error:#}")));
     for (name, result) in cluster_objects::list_objects(&settings.data_dir.join("kubeconfig")).await {
         archive.add_json(&format!("cluster/{name}.json"), result);
     }

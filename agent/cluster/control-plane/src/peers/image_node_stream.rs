@@ -17,10 +17,11 @@ use hyper_util::service::TowerToHyperService;
 use registry::{NodeTransport, RequestingNode};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
-use tcp_connections::{ConnectionPermit, MonitoredStream, record_connection_purpose};
+use tcp_connections::{ConnectionPermit, MonitoredStream, record_connection_purpose, send_http_request};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::peers::node_stream::{self, NodeStreamKind};
@@ -84,7 +85,7 @@ impl ImageNodeTransport {
         self.unreachable_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn connect(&self, member: &ClusterMember) -> Result<hyper::client::conn::http1::SendRequest<Body>> {
+    async fn connect(&self, member: &ClusterMember) -> Result<TlsStream<MonitoredStream>> {
         let incarnation = self.roster.incarnation();
         let stream = node_stream::connect_to_member(member, NodeStreamKind::Images, incarnation).await?;
         let stream = MonitoredStream::new(stream, PEER_TIMEOUT, None)?;
@@ -92,14 +93,7 @@ impl ImageNodeTransport {
         let handshake = TlsConnector::from(self.tls.borrow().clone()).connect(name, stream);
         let stream = handshake.await?;
         verify_member_certificate(member, stream.get_ref().1.peer_certificates())?;
-        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // The connection ends with its only request.
-        sys::spawn_boxed(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection to another node failed");
-            }
-        });
-        Ok(sender)
+        Ok(stream)
     }
 }
 
@@ -120,15 +114,15 @@ impl NodeTransport for ImageNodeTransport {
         let member = self.roster.find_by_name(node);
         let member = member.ok_or_else(|| io::Error::other(format!("{node} is no member of the cluster")))?;
         let connection = timeout(CONNECT_TIMEOUT, self.connect(&member)).await;
-        let mut sender = match connection.context("the node did not respond in time").flatten() {
-            Ok(sender) => sender,
+        let stream = match connection.context("the node did not respond in time").flatten() {
+            Ok(stream) => stream,
             Err(error) => {
                 self.lock_unreachable_nodes().insert(node.to_owned(), Instant::now());
                 return Err(io::Error::other(format!("{error:#}")));
             }
         };
         request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("node"));
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let response = send_http_request(stream, request).await.map_err(io::Error::other)?;
         Ok(response.map(Body::new))
     }
 }

@@ -14,10 +14,8 @@ use cluster::join::{
 };
 use cluster::pki;
 use http::Request;
-use http_body_util::{BodyExt, Limited};
-use hyper::client::conn::http1::SendRequest;
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
+use tcp_connections::{HttpConnection, HttpFetchError, HttpResponseLimits};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -26,12 +24,13 @@ use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
 
 /// Timeout of each step: connect, handshake, request and response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum size of a response. It lists all members, and this is enough for thousands.
-const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// A response lists all members, and its size limit is enough for thousands.
+const RESPONSE_LIMITS: HttpResponseLimits =
+    HttpResponseLimits { timeout: Some(STEP_TIMEOUT), max_body_bytes: 4 << 20 };
 
 /// A connection to a server that is not trusted yet.
 pub struct JoinClient {
-    request_sender: SendRequest<Body>,
+    connection: HttpConnection<Body>,
     channel_binding: [u8; CHANNEL_BINDING_LENGTH],
     /// The address of this node that the connection uses.
     pub local_address: IpAddr,
@@ -58,10 +57,8 @@ impl JoinClient {
             TLS_EXPORTER_LABEL,
             None,
         )?;
-        let (request_sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        sys::spawn_boxed(connection);
-        Ok(Self { request_sender, channel_binding, local_address, server_address: host })
+        let connection = HttpConnection::new(stream).await?;
+        Ok(Self { connection, channel_binding, local_address, server_address: host })
     }
 
     /// Verifies that the server knows the secret.
@@ -101,14 +98,18 @@ impl JoinClient {
     async fn send_request(&mut self, mut request: Request<Body>) -> Result<Vec<u8>> {
         request.headers_mut().insert(http::header::HOST, pki::API_SERVER_DNS_NAME.parse()?);
         let host = self.server_address;
-        let response = timeout(STEP_TIMEOUT, self.request_sender.send_request(request));
-        let response = response.await.with_context(|| format!("{host} does not answer"))?;
-        let response = response.with_context(|| format!("the host at {host} is not a Bramble master"))?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
-        let body = timeout(STEP_TIMEOUT, body).await.with_context(|| format!("{host} does not answer"))?;
-        let body = body.map_err(|e| anyhow::anyhow!("cannot read the response of {host}: {e}"))?.to_bytes();
-        if !status.is_success() {
+        let response = self.connection.fetch(request, RESPONSE_LIMITS).await.map_err(|error| {
+            let context = match error {
+                HttpFetchError::TimedOut(_) => format!("{host} does not answer"),
+                HttpFetchError::NoResponse(_) => format!("the host at {host} is not a Bramble master"),
+                HttpFetchError::BodyTooLong | HttpFetchError::UnreadableBody(_) => {
+                    format!("cannot read the response of {host}")
+                }
+            };
+            anyhow::Error::new(error).context(context)
+        })?;
+        let (head, body) = response.into_parts();
+        if !head.status.is_success() {
             let text: String =
                 String::from_utf8_lossy(&body).chars().filter(|c| !c.is_control()).take(300).collect();
             bail!("{host} refuses: {text}");

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use prost::Message;
 use runtime::{ExecSpec, RuntimeError};
+use tcp_connections::send_http_request;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -282,11 +283,7 @@ async fn send_http_get(host: String, port: u16, action: &HTTPGetAction) -> Resul
         drain_response(send_without_tls_verification(request).await?).await
     } else {
         let request = request.body(Empty::<Bytes>::new())?;
-        let stream = TokioIo::new(connect_tcp(&host, port).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        // Connection errors are ignored: many servers close the connection after they have responded.
-        sys::spawn_boxed(connection);
-        drain_response(sender.send_request(request).await?).await
+        drain_response(send_http_request(connect_tcp(&host, port).await?, request).await?).await
     };
     if (200..400).contains(&status.as_u16()) { Ok(()) } else { Err(ProbeError::HttpStatus(status.as_u16())) }
 }

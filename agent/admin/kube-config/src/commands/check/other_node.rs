@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CLOCK_DIFFERENCE: i64 = 60;
 
 /// `own_name` is the name with which this machine would join, or `None` if it is in a cluster.
-pub(super) fn check_other_node(
+pub(super) async fn check_other_node(
     address: IpAddr,
     settings: &AgentSettings,
     own_name: Option<&str>,
@@ -32,7 +32,7 @@ pub(super) fn check_other_node(
         checks.push(describe_connection(address, &result));
     }
     // The status page may have another port, or be closed to anonymous users. Joining does not need it.
-    if let Ok(page) = fetch_status_page(SocketAddr::new(address, settings.status_port)) {
+    if let Ok(page) = fetch_status_page(SocketAddr::new(address, settings.status_port)).await {
         checks.push(describe_clock_difference(&page, Timestamp::now()));
         checks.extend(own_name.map(|own_name| describe_name_conflict(&page, own_name)));
     }
@@ -98,9 +98,9 @@ mod tests {
         assert!(silent.remedy.as_ref().unwrap().contains("firewall"), "{silent}");
     }
 
-    #[test]
-    fn own_address_is_refused() {
-        let checks = check_other_node("127.0.0.1".parse().unwrap(), &AgentSettings::default(), None);
+    #[tokio::test]
+    async fn own_address_is_refused() {
+        let checks = check_other_node("127.0.0.1".parse().unwrap(), &AgentSettings::default(), None).await;
         assert!(checks.len() == 1 && checks[0].message.contains("this machine itself"), "{checks:?}");
     }
 

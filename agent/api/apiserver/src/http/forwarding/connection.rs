@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
+use tcp_connections::send_http_request;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::Instrument;
 
@@ -30,13 +31,10 @@ pub(in crate::http) async fn forward_request(
     host: &str,
     to_status: &(dyn Fn(&dyn std::fmt::Display) -> Status + Sync),
 ) -> Result<Response<Body>> {
-    let client = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = client.map_err(|e| to_status(&e))?;
-    tokio::spawn(connection.with_upgrades());
     let trail = AuditTrail::from_request(&request);
     let upgrade = request.extensions_mut().remove::<hyper::upgrade::OnUpgrade>();
     let forwarded_request = build_forwarded_request(request, path, host)?;
-    let mut response = sender.send_request(forwarded_request).await.map_err(|e| to_status(&e))?;
+    let mut response = send_http_request(stream, forwarded_request).await.map_err(|e| to_status(&e))?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = hyper::upgrade::on(&mut response);
         let client = upgrade.ok_or_else(|| Status::bad_request("this connection cannot be upgraded"))?;
