@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use cluster::state_file::{self, StateFileError};
 use network::CLUSTER_IP_INTERFACE;
-use sys::DirectoryWatch;
+use sys::{Backoff, DirectoryWatch};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
@@ -225,16 +225,24 @@ fn resolv_conf_directories() -> Vec<PathBuf> {
     directories
 }
 
-#[derive(Default)]
 struct RetryDelay {
+    backoff: Backoff,
     last_use: Option<(Instant, Duration)>,
+}
+
+impl Default for RetryDelay {
+    fn default() -> Self {
+        Self { backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY), last_use: None }
+    }
 }
 
 impl RetryDelay {
     /// Returns twice the last delay, or the minimum if the last one is long ago.
     fn next(&mut self, now: Instant) -> Duration {
-        let recent_delay = self.last_use.filter(|(at, delay)| now - *at < *delay * 4 + MIN_RETRY_DELAY * 60);
-        let delay = recent_delay.map_or(MIN_RETRY_DELAY, |(_, delay)| (delay * 2).min(MAX_RETRY_DELAY));
+        if self.last_use.is_some_and(|(at, delay)| now - at >= delay * 4 + MIN_RETRY_DELAY * 60) {
+            self.backoff.reset();
+        }
+        let delay = self.backoff.next_delay();
         self.last_use = Some((now, delay));
         delay
     }

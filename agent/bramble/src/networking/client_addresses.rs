@@ -7,6 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use kubelet::PodNetworkError;
 use network::ClientAddressNetworks;
+use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -50,7 +51,7 @@ async fn publish_checked_networks<F>(
         return;
     }
     let (mut answering_networks, mut published_networks) = (BTreeMap::new(), None);
-    let mut retry_delay = MIN_RETRY_DELAY;
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let Ok(current_networks) = check_networks().await else { return };
         record_answers(&mut answering_networks, &current_networks);
@@ -60,19 +61,20 @@ async fn publish_checked_networks<F>(
             networks.send_replace(usable_networks.clone());
             published_networks = Some(usable_networks);
         }
-        let (delay, next_retry_delay) = if current_networks.unreachable.is_empty() {
-            (CHECK_INTERVAL, MIN_RETRY_DELAY)
+        let delay = if current_networks.unreachable.is_empty() {
+            backoff.reset();
+            CHECK_INTERVAL
         } else {
-            (retry_delay, (retry_delay * 2).min(MAX_RETRY_DELAY))
+            backoff.next_delay()
         };
         tokio::select! {
             result = node_changes.changed() => {
                 if result.is_err() {
                     return;
                 }
-                retry_delay = MIN_RETRY_DELAY;
+                backoff.reset();
             }
-            () = sleep(delay) => retry_delay = next_retry_delay,
+            () = sleep(delay) => {}
         }
     }
 }

@@ -9,10 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api_client::ApiClient;
 use ingress::RunningIngressProxy;
+use sys::Backoff;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::config::AgentConfig;
 use crate::networking::ingress_process::{
@@ -52,7 +53,7 @@ impl IngressSupervisor {
 
     /// `demand` is `None` until the API has answered. A running process continues until then.
     async fn follow_demand(&self, mut demand: watch::Receiver<Option<bool>>) {
-        let mut retry_delay = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let is_needed = match demand.wait_for(Option::is_some).await {
                 Ok(is_needed) => *is_needed == Some(true),
@@ -66,11 +67,10 @@ impl IngressSupervisor {
                 Ok(())
             };
             match result {
-                Ok(()) => retry_delay = MIN_RETRY_DELAY,
+                Ok(()) => backoff.reset(),
                 Err(error) => {
                     tracing::warn!(error = format_args!("{error:#}"), "cannot serve ingresses yet");
-                    sleep(retry_delay).await;
-                    retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+                    backoff.wait().await;
                 }
             }
         }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use api_client::ApiClient;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use manifests::{FileContent, ManifestFile, ManifestProblem, ManifestSource};
-use sys::DirectoryWatch;
+use sys::{Backoff, DirectoryWatch};
 use tokio::time::sleep;
 
 use crate::node::events::NodeEventRecorder;
@@ -63,10 +63,12 @@ impl ManifestDirectory {
             Ok(watch) => watch,
             Err(error) => return tracing::error!(%directory, %error, "cannot watch manifests"),
         };
-        let (mut history, mut retry_delay) = (ProblemHistory::default(), MIN_RETRY_DELAY);
+        let (mut history, mut backoff) =
+            (ProblemHistory::default(), Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
         let mut known_identity = None;
         let events = NodeEventRecorder::start(ApiClient::new(self.access.client.clone()), &self.node_name);
         loop {
+            let retry_delay = backoff.next_delay();
             let needs_retry = match self.synchronize(&mut watch, &mut known_identity).await {
                 Ok(problems) => {
                     let needs_retry = problems.iter().any(|problem| problem.is_temporary);
@@ -84,8 +86,8 @@ impl ManifestDirectory {
                 }
             };
             tokio::select! {
-                () = watch.changed() => retry_delay = MIN_RETRY_DELAY,
-                () = sleep(retry_delay), if needs_retry => retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY),
+                () = watch.changed() => backoff.reset(),
+                () = sleep(retry_delay), if needs_retry => {}
             }
         }
     }

@@ -8,6 +8,7 @@ use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use futures::StreamExt;
 use jiff::Timestamp;
+use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -179,7 +180,8 @@ impl ClusterWatcher {
     /// Watches one kind forever. After a failure it lists again, because only a complete list proves that the
     /// API works.
     async fn watch_kind<R: CachedRow>(&self) {
-        let mut failing_since: Option<(Timestamp, Duration)> = None;
+        let mut failing_since: Option<Timestamp> = None;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let mut events =
                 pin!(ListWatch::new(ResourceApi::<R::Object>::all(self.0.client.clone())).into_stream());
@@ -188,6 +190,7 @@ impl ClusterWatcher {
                     Some(Ok(event)) => {
                         if matches!(event, ObjectEvent::InitDone) {
                             failing_since = None;
+                            backoff.reset();
                         }
                         self.0
                             .cluster_cache
@@ -198,15 +201,14 @@ impl ClusterWatcher {
                 }
             };
             // One failure is normal when the leader changes. Only a second failure in a row is reported.
-            if let (Some((failure_time, _)), Some(error)) = (failing_since, &error) {
+            if let (Some(failure_time), Some(error)) = (failing_since, &error) {
                 let reason = describe_watch_error(error);
                 self.0
                     .cluster_cache
                     .send_modify(|cache| R::cached_rows(cache).mark_failed(failure_time, reason));
             }
-            let (failure_time, pause) = failing_since.unwrap_or_else(|| (Timestamp::now(), MIN_RETRY_DELAY));
-            failing_since = Some((failure_time, (pause * 2).min(MAX_RETRY_DELAY)));
-            sleep(pause).await;
+            failing_since.get_or_insert_with(Timestamp::now);
+            backoff.wait().await;
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Event;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use sys::Backoff;
 use tokio::time::Instant;
 
 use crate::ApiEvent;
@@ -90,8 +91,7 @@ impl EventAggregator {
             if series.is_created { EventWrite::UpdateCount(event) } else { EventWrite::Create(event) };
         series.is_created = true;
         series.has_unwritten_count = false;
-        series.next_write_at = now + series.repeat_interval;
-        series.repeat_interval = (series.repeat_interval * 2).min(MAX_REPEAT_INTERVAL);
+        series.next_write_at = now + series.repeat_interval.next_delay();
         Some(write)
     }
 
@@ -129,7 +129,7 @@ struct EventSeries {
     has_unwritten_count: bool,
     next_write_at: Instant,
     /// The time between the next write and the one after it.
-    repeat_interval: Duration,
+    repeat_interval: Backoff,
 }
 
 impl EventSeries {
@@ -148,7 +148,7 @@ impl EventSeries {
             is_created: false,
             has_unwritten_count: true,
             next_write_at: now,
-            repeat_interval: MIN_REPEAT_INTERVAL,
+            repeat_interval: Backoff::new(MIN_REPEAT_INTERVAL, MAX_REPEAT_INTERVAL),
         }
     }
 

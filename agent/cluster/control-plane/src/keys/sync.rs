@@ -13,6 +13,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
 use store::Store;
+use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -59,24 +60,32 @@ struct SyncState {
     signing_ca: Option<String>,
     /// When the node may request new certificates again.
     next_renewal: Instant,
-    /// The pause after the next request for certificates. It doubles after each.
-    renewal_pause: Duration,
-    /// The last pause while keys or CAs are replaced.
-    rotation_pause: Duration,
+    /// The pause after the next request for certificates.
+    renewal_backoff: Backoff,
+    /// The pause after a response without progress, while keys or CAs are replaced.
+    rotation_backoff: Backoff,
 }
 
 impl SyncState {
+    fn new() -> Self {
+        Self {
+            signing_ca: None,
+            next_renewal: Instant::now(),
+            renewal_backoff: Backoff::new(FIRST_RETRY_PAUSE, MAX_RENEWAL_PAUSE),
+            rotation_backoff: Backoff::new(2 * FIRST_PAUSE_DURING_ROTATION, SYNC_INTERVAL),
+        }
+    }
+
     /// The pause until the next request. `has_progressed` tells whether the leader has reported another state.
     fn next_pause(&mut self, is_rotating: bool, has_progressed: bool) -> Duration {
         if !is_rotating {
             return SYNC_INTERVAL;
         }
-        self.rotation_pause = if has_progressed {
-            FIRST_PAUSE_DURING_ROTATION
-        } else {
-            (self.rotation_pause * 2).min(SYNC_INTERVAL)
-        };
-        self.rotation_pause
+        if has_progressed {
+            self.rotation_backoff.reset();
+            return FIRST_PAUSE_DURING_ROTATION;
+        }
+        self.rotation_backoff.next_delay()
     }
 }
 
@@ -85,23 +94,20 @@ impl KeySync {
         // A trial system may be rolled back, and the earlier agent might neither decrypt the state nor renew
         // certificates.
         upgrade::wait_until_trial_ends().await;
-        let mut state = SyncState {
-            signing_ca: None,
-            next_renewal: Instant::now(),
-            renewal_pause: FIRST_RETRY_PAUSE,
-            rotation_pause: FIRST_PAUSE_DURING_ROTATION,
-        };
-        let mut retry_pause = FIRST_RETRY_PAUSE;
+        let mut state = SyncState::new();
+        let mut backoff = Backoff::new(FIRST_RETRY_PAUSE, SYNC_INTERVAL);
         let mut members = self.cluster_keys.roster.subscribe();
         loop {
-            let result = self.synchronize(&mut state).await;
-            let pause = *result.as_ref().unwrap_or(&retry_pause);
-            if let Err(error) = result {
-                retry_pause = (retry_pause * 2).min(SYNC_INTERVAL);
-                self.report_error(&error);
-            } else {
-                retry_pause = FIRST_RETRY_PAUSE;
-            }
+            let pause = match self.synchronize(&mut state).await {
+                Ok(pause) => {
+                    backoff.reset();
+                    pause
+                }
+                Err(error) => {
+                    self.report_error(&error);
+                    backoff.next_delay()
+                }
+            };
             tokio::select! {
                 () = sleep(pause) => {}
                 () = self.cluster_keys.sync_now.notified() => {}
@@ -140,8 +146,7 @@ impl KeySync {
             return self.renew_certificates_only(&credentials).await;
         };
         if response.certificates.is_some() {
-            state.next_renewal = Instant::now() + state.renewal_pause;
-            state.renewal_pause = (state.renewal_pause * 2).min(MAX_RENEWAL_PAUSE);
+            state.next_renewal = Instant::now() + state.renewal_backoff.next_delay();
         }
         let credentials = self.install_keys(&credentials, &response).await?;
         if let (Some(kubeconfig), Some(administrator)) = (outdated_kubeconfig, &response.administrator) {
@@ -154,7 +159,8 @@ impl KeySync {
             .send_if_modified(|status| std::mem::replace(status, response.status.clone()) != response.status);
         if state.signing_ca.as_ref() != Some(&response.signing_ca) {
             // The certificates may have to be renewed at once.
-            (state.next_renewal, state.renewal_pause) = (Instant::now(), FIRST_RETRY_PAUSE);
+            state.next_renewal = Instant::now();
+            state.renewal_backoff.reset();
             state.signing_ca = Some(response.signing_ca);
             return Ok(Duration::ZERO);
         }
@@ -167,11 +173,12 @@ impl KeySync {
         let interval = interval.min(until_drop.unwrap_or(interval));
         let requirements = self.requirements(&credentials, state.signing_ca.as_deref());
         if requirements.are_met_by(&credentials.certificates) {
-            state.renewal_pause = FIRST_RETRY_PAUSE;
+            state.renewal_backoff.reset();
             return Ok(interval);
         }
         // The leader may not know a new address of this node yet.
-        Ok(interval.min(state.renewal_pause))
+        let renewal_pause = state.renewal_backoff.clone().next_delay();
+        Ok(interval.min(renewal_pause))
     }
 
     /// Stores the keys, CAs and certificates that the leader has sent, and uses them.
@@ -288,12 +295,7 @@ mod tests {
 
     #[test]
     fn requests_become_rare_while_a_rotation_waits() {
-        let mut state = SyncState {
-            signing_ca: None,
-            next_renewal: Instant::now(),
-            renewal_pause: FIRST_RETRY_PAUSE,
-            rotation_pause: FIRST_PAUSE_DURING_ROTATION,
-        };
+        let mut state = SyncState::new();
         let mut pause = |has_progressed| state.next_pause(true, has_progressed).as_secs();
         assert_eq!([true, false, false, false, false, false].map(&mut pause), [2, 4, 8, 16, 20, 20]);
         assert_eq!(pause(true), 2);

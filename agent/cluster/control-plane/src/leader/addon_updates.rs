@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use api_client::ApiClient;
 use manifests::AddonSettings;
+use sys::Backoff;
 use tokio::time::sleep;
 
 /// Pauses after a failure. They double after each.
@@ -17,15 +18,15 @@ const REPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub async fn keep_addons_updated(client: ApiClient, settings: AddonSettings) {
     // A trial system may be rolled back.
     upgrade::wait_until_trial_ends().await;
-    let mut retry_delay = MIN_RETRY_DELAY;
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     while let Err(error) = update_addons(&client, settings).await {
+        let retry_delay = backoff.next_delay();
         if retry_delay < REPORTED_RETRY_DELAY {
             tracing::debug!(error = format_args!("{error:#}"), "cannot update add-ons yet");
         } else {
             tracing::warn!(error = format_args!("{error:#}"), "cannot update add-ons");
         }
         sleep(retry_delay).await;
-        retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
     }
     std::future::pending().await
 }

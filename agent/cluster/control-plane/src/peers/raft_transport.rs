@@ -12,6 +12,7 @@ use cluster::pki;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use store::{MAX_MESSAGE_BYTES, Store, WeakStore, is_snapshot_message};
+use sys::Backoff;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ use crate::state::member_roster::MemberRoster;
 const MESSAGE_QUEUE_LENGTH: usize = 256;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first and the longest pause between attempts to connect to a peer.
-const RECONNECT_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(1000));
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(1000));
 
 /// Sends Raft messages to all peers.
 pub struct RaftPeers {
@@ -79,7 +80,7 @@ impl RaftPeers {
     }
 
     async fn send_queued_messages(self: Arc<Self>, peer_id: u64, mut queue: mpsc::Receiver<Bytes>) {
-        let mut reconnect_delay = RECONNECT_DELAY_RANGE.0;
+        let mut backoff = RECONNECT_BACKOFF;
         loop {
             let result = tokio::select! {
                 () = self.shutdown.cancelled() => return,
@@ -87,7 +88,7 @@ impl RaftPeers {
             };
             match result {
                 Ok(false) => return,
-                Ok(true) => reconnect_delay = RECONNECT_DELAY_RANGE.0,
+                Ok(true) => backoff.reset(),
                 Err(error) => {
                     let error = format_args!("{error:#}");
                     tracing::debug!(node = self.node_name(peer_id), error, "Raft connection ended");
@@ -99,8 +100,7 @@ impl RaftPeers {
             while let Ok(message) = queue.try_recv() {
                 self.report_if_snapshot(peer_id, &message, false);
             }
-            tokio::time::sleep(reconnect_delay).await;
-            reconnect_delay = (reconnect_delay * 2).min(RECONNECT_DELAY_RANGE.1);
+            backoff.wait().await;
         }
     }
 

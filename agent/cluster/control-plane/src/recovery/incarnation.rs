@@ -20,6 +20,7 @@ use cluster::members::{ClusterMember, new_raft_id};
 use cluster::pki;
 use http::{Response, StatusCode};
 use store::StoreStatus;
+use sys::Backoff;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -35,7 +36,7 @@ use crate::state::node_files::{NodeFiles, NodeMembershipState};
 /// The header of the membership API's responses that contains the leader's incarnation.
 pub const INCARNATION_HEADER: &str = "bramble-incarnation";
 /// The first and the longest pause between attempts to reach the members of a restored cluster.
-const ANNOUNCEMENT_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const ANNOUNCEMENT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Longest duration of a request to the leader of a newer incarnation.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -52,7 +53,7 @@ pub async fn announce_incarnation(
     }
     let mut members = roster.subscribe();
     let mut current_keys = HashSet::new();
-    let mut pause = ANNOUNCEMENT_PAUSE_RANGE.0;
+    let mut backoff = ANNOUNCEMENT_BACKOFF;
     while status.wait_for(|status| status.leading).await.is_ok() {
         let outdated_members: Vec<ClusterMember> = members
             .borrow_and_update()
@@ -73,8 +74,7 @@ pub async fn announce_incarnation(
             }
             continue;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(ANNOUNCEMENT_PAUSE_RANGE.1);
+        backoff.wait().await;
     }
 }
 

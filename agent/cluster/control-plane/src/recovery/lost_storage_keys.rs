@@ -7,6 +7,7 @@ use anyhow::Result;
 use cluster::storage_keys::{StorageKeyError, StorageKeys};
 use machine_monitor::{FaultImpact, NodeFault};
 use store::Store;
+use sys::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::health::fault_registry::FaultRegistry;
@@ -22,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that has just joined may get the state before the keys.
 const FOLLOWER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The first and the longest pause between leadership transfers. It grows, because no voter may have the keys.
-const TRANSFER_PAUSE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const TRANSFER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 pub struct StorageKeyRecovery {
     pub keys: ClusterKeys,
@@ -50,7 +51,7 @@ impl StorageKeyRecovery {
     /// Returns when the keys work again.
     async fn recover(&self) {
         let started_at = Instant::now();
-        let (mut next_transfer, mut transfer_pause) = (started_at, TRANSFER_PAUSE_RANGE.0);
+        let (mut next_transfer, mut transfer_backoff) = (started_at, TRANSFER_BACKOFF);
         let mut has_read_copies = false;
         self.keys.sync_now.notify_one();
         while let Err(error) = self.keys.check_storage_keys() {
@@ -60,8 +61,7 @@ impl StorageKeyRecovery {
                 tracing::warn!(%error, "transferring leadership, because this node cannot decrypt the cluster's state");
                 self.store.transfer_leader(next_leader).await;
                 self.keys.sync_now.notify_one();
-                next_transfer = Instant::now() + transfer_pause;
-                transfer_pause = (transfer_pause * 2).min(TRANSFER_PAUSE_RANGE.1);
+                next_transfer = Instant::now() + transfer_backoff.next_delay();
             }
             if !std::mem::replace(&mut has_read_copies, true) {
                 let directory = self.files.state_copies_directory();

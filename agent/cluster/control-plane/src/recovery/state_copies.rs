@@ -14,6 +14,7 @@ use cluster::members::ClusterMember;
 use cluster::storage_keys::StorageKeys;
 use cluster::{pki, state_file};
 use serde::Deserialize;
+use sys::Backoff;
 use tokio::sync::watch;
 
 use crate::keys::node_tls::NodeCredentials;
@@ -270,7 +271,7 @@ impl StateCopyTask {
         let mut members = self.roster.subscribe();
         // The member list of a node without a replica may lag behind the newest copy. One copy per list is enough.
         let mut last_copied_members = None;
-        let mut retry_delay = RENEWAL_DELAY;
+        let mut backoff = Backoff::new(RENEWAL_DELAY, MAX_RETRY_DELAY);
         loop {
             let trusted_cas = self.credentials.borrow_and_update().trusted_cas.clone();
             let current_members = member_keys(&members.borrow_and_update());
@@ -315,11 +316,10 @@ impl StateCopyTask {
             };
             if let Err(error) = result {
                 tracing::debug!(error = format_args!("{error:#}"), "cannot copy the cluster's state now");
-                tokio::time::sleep(retry_delay).await;
-                retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+                backoff.wait().await;
             } else {
                 (last_check, last_copied_members) = (Some(Instant::now()), Some(current_members));
-                retry_delay = RENEWAL_DELAY;
+                backoff.reset();
             }
         }
     }

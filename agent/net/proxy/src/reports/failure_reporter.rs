@@ -8,6 +8,7 @@ use std::time::Duration;
 use api_client::{ApiEvent, EventRecorder};
 use forwarder::BindFailure;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference};
+use sys::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -29,7 +30,7 @@ pub(crate) struct BindFailureReporter {
     node_name: String,
     /// The frontends that failed in the last report, with the objects they belong to.
     reported_failures: BTreeSet<(Arc<FrontendOwner>, Frontend)>,
-    retry_delay: Duration,
+    backoff: Backoff,
     retry_at: Option<Instant>,
     pending_events: JoinSet<()>,
 }
@@ -40,7 +41,7 @@ impl BindFailureReporter {
             events,
             node_name: node.to_owned(),
             reported_failures: BTreeSet::new(),
-            retry_delay: MIN_RETRY_DELAY,
+            backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
             retry_at: None,
             pending_events: JoinSet::new(),
         }
@@ -78,12 +79,11 @@ impl BindFailureReporter {
             conflicts.clone().map(|conflict| (conflict.rejected_owner.clone(), conflict.frontend));
         let current_failures: BTreeSet<(Arc<FrontendOwner>, Frontend)> =
             failed_frontends.chain(rejected_frontends).collect();
-        self.retry_delay = if current_failures == self.reported_failures {
-            (self.retry_delay * 2).min(MAX_RETRY_DELAY)
-        } else {
-            MIN_RETRY_DELAY
-        };
-        self.retry_at = (!failures.is_empty()).then(|| Instant::now() + self.retry_delay);
+        if current_failures != self.reported_failures {
+            self.backoff.reset();
+        }
+        let retry_delay = self.backoff.next_delay();
+        self.retry_at = (!failures.is_empty()).then(|| Instant::now() + retry_delay);
         let previous_failures = std::mem::replace(&mut self.reported_failures, current_failures);
         let mut ports = Vec::new();
         for (owner, failure) in failures {

@@ -9,6 +9,7 @@ use api_client::{ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, Patch, Preconditions};
+use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -54,7 +55,8 @@ pub struct PodStatusWriter {
     stored_version: u64,
     written_at: Instant,
     /// The earliest time of the next repair, and the pause that precedes it.
-    repair_backoff: Option<(Instant, Duration)>,
+    next_repair: Option<(Instant, Duration)>,
+    repair_backoff: Backoff,
 }
 
 impl PodStatusWriter {
@@ -66,7 +68,8 @@ impl PodStatusWriter {
             stored_status: pod.status.clone().unwrap_or_default(),
             stored_version: resource_version_number(pod),
             written_at: Instant::now(),
-            repair_backoff: None,
+            next_repair: None,
+            repair_backoff: Backoff::new(INITIAL_REPAIR_INTERVAL, MAX_REPAIR_INTERVAL),
         }
     }
 
@@ -90,18 +93,16 @@ impl PodStatusWriter {
         let now = Instant::now();
         let is_watch_behind = resource_version_number(watched_pod) < self.stored_version;
         let earliest_time = if is_watch_behind { self.written_at + WATCH_LAG_TIMEOUT } else { now };
-        let repair_time = self.repair_backoff.map_or(earliest_time, |(time, _)| time.max(earliest_time));
+        let repair_time = self.next_repair.map_or(earliest_time, |(time, _)| time.max(earliest_time));
         if now < repair_time {
             return Ok(StatusSyncOutcome::RepairAt(repair_time));
         }
         let outcome = self.write_status(watched_pod, status).await?;
-        let interval = match self.repair_backoff {
-            Some((time, interval)) if now < time + MAX_RETRY_DELAY.max(interval) => {
-                (interval * 2).min(MAX_REPAIR_INTERVAL)
-            }
-            _ => INITIAL_REPAIR_INTERVAL,
-        };
-        self.repair_backoff = Some((now + interval, interval));
+        if self.next_repair.is_some_and(|(time, interval)| now >= time + MAX_RETRY_DELAY.max(interval)) {
+            self.repair_backoff.reset();
+        }
+        let interval = self.repair_backoff.next_delay();
+        self.next_repair = Some((now + interval, interval));
         Ok(outcome)
     }
 
@@ -170,12 +171,12 @@ pub async fn run_status_writer(
     is_pod_deleted: watch::Sender<bool>,
 ) {
     let mut writer = PodStatusWriter::new(api, &pod);
-    let mut delay = INITIAL_RETRY_DELAY;
+    let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let current = desired_status.borrow_and_update().clone();
         let result = with_timeout(write_status_and_delete(&mut writer, current)).await;
         if result.is_ok() {
-            delay = INITIAL_RETRY_DELAY;
+            backoff.reset();
         }
         let wake_time = match result {
             Ok(StatusSyncOutcome::UpToDate) => None,
@@ -186,9 +187,7 @@ pub async fn run_status_writer(
             }
             Err(error) => {
                 tracing::debug!(pod = pod.name_any(), %error, "cannot write pod status, retrying");
-                let retry_time = Instant::now() + delay;
-                delay = (delay * 2).min(MAX_RETRY_DELAY);
-                Some(retry_time)
+                Some(Instant::now() + backoff.next_delay())
             }
         };
         tokio::select! {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use sys::Backoff;
+
 use crate::error_message::ErrorMessage;
 use crate::state_machine::types::ClockReading;
 
@@ -11,7 +13,7 @@ pub(crate) enum OperationState {
     NotStarted,
     InProgress,
     Done,
-    Failed { message: ErrorMessage, retry_at: Duration, delay: Duration },
+    Failed { message: ErrorMessage, retry_at: Duration },
 }
 
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -26,11 +28,6 @@ impl OperationState {
         }
     }
 
-    fn set_failed(&mut self, now: ClockReading, message: ErrorMessage, last_delay: Option<Duration>) {
-        let delay = last_delay.map_or(INITIAL_RETRY_DELAY, |delay| (delay * 2).min(MAX_RETRY_DELAY));
-        *self = OperationState::Failed { message, retry_at: now.monotonic + delay, delay };
-    }
-
     pub(crate) fn retry_time(&self) -> Option<Duration> {
         match self {
             OperationState::Failed { retry_at, .. } => Some(*retry_at),
@@ -39,28 +36,24 @@ impl OperationState {
     }
 }
 
-/// An operation that is retried with growing delays. The last delay is kept during a retry, so that the next
-/// failure can double it.
+/// An operation that is retried with growing delays.
 #[derive(Clone, Debug)]
 pub(crate) struct RetryableOperation {
     pub(crate) state: OperationState,
-    last_delay: Option<Duration>,
+    backoff: Backoff,
 }
 
 impl RetryableOperation {
     pub(crate) fn new(is_done: bool) -> RetryableOperation {
         RetryableOperation {
             state: if is_done { OperationState::Done } else { OperationState::NotStarted },
-            last_delay: None,
+            backoff: Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY),
         }
     }
 
     pub(crate) fn begin_if_due(&mut self, now: ClockReading) -> bool {
         if !self.state.is_due(now) {
             return false;
-        }
-        if let OperationState::Failed { delay, .. } = self.state {
-            self.last_delay = Some(delay);
         }
         self.state = OperationState::InProgress;
         true
@@ -69,7 +62,10 @@ impl RetryableOperation {
     pub(crate) fn finish(&mut self, now: ClockReading, result: Result<(), ErrorMessage>) {
         match result {
             Ok(()) => *self = RetryableOperation::new(true),
-            Err(message) => self.state.set_failed(now, message, self.last_delay),
+            Err(message) => {
+                let retry_at = now.monotonic + self.backoff.next_delay();
+                self.state = OperationState::Failed { message, retry_at };
+            }
         }
     }
 
