@@ -18,9 +18,8 @@ pub const READYZ_CHECK: &str = "readyz";
 const PRESSURE_CONDITIONS: [&str; 3] = ["MemoryPressure", "DiskPressure", "PIDPressure"];
 
 pub async fn probe_api(client: NodeClient, node_name: String, limit: Duration) -> Vec<NodeFault> {
-    // If a request that opens the connection were cancelled, hyper would fail all requests that wait for it.
-    let probe = sys::spawn_boxed(async move { timeout(limit, send_requests(client, &node_name)).await? });
-    probe.await.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
+    let probe = async { timeout(limit, send_requests(client, &node_name)).await? };
+    probe.await.unwrap_or_else(|error| {
         let message = format!("the API does not answer this node ({error:#})");
         vec![NodeFault::with_log_remedy("api", FaultImpact::Api, message)]
     })

@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use cluster::pki::{self, MASTERS_GROUP, NODE_USER_PREFIX, NODES_GROUP};
 use http::{Request, Response, Uri};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connect, Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -20,6 +21,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Service};
@@ -34,6 +36,8 @@ const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(3);
 /// Timeout of the TLS handshake. All requests share one connection, so a leader that vanishes during the
 /// handshake must not block them.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this time, a request no longer replaces a cancelled attempt to connect with one of its own.
+const CONNECT_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The user as which components of the leader access the API.
 pub fn system_user() -> User {
@@ -66,7 +70,7 @@ impl NodeClient {
         dialer: LeaderDialer,
         tls: watch::Receiver<Arc<ClientConfig>>,
     ) -> Self {
-        let remote_client = RemoteApiClient { dialer, tls, current_connection: Arc::default() };
+        let remote_client = RemoteApiClient::new(dialer, tls);
         Self { api, user: Some(user), is_leading, remote_client }
     }
 
@@ -74,17 +78,13 @@ impl NodeClient {
     /// client certificate.
     pub fn without_identity(&self, tls: watch::Receiver<Arc<ClientConfig>>) -> Self {
         let dialer = self.remote_client.dialer.clone();
-        let remote_client = RemoteApiClient { dialer, tls, current_connection: Arc::default() };
+        let remote_client = RemoteApiClient::new(dialer, tls);
         Self { user: None, remote_client, ..self.clone() }
     }
 
     /// Returns a client with the rights of an administrator, whose certificate is in `tls`.
     pub fn for_administrator(&self, tls: Arc<ClientConfig>) -> Self {
-        let remote_client = RemoteApiClient {
-            dialer: self.remote_client.dialer.clone(),
-            tls: watch::channel(tls).1,
-            current_connection: Arc::default(),
-        };
+        let remote_client = RemoteApiClient::new(self.remote_client.dialer.clone(), watch::channel(tls).1);
         Self { user: Some(system_user()), remote_client, ..self.clone() }
     }
 
@@ -92,6 +92,7 @@ impl NodeClient {
         *self.is_leading.borrow()
     }
 
+    /// Sends a request, whose body must fit into memory. Cancelling the call does not affect other requests.
     pub async fn send_request(&self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
         if *self.is_leading.borrow() {
             if let Some(user) = &self.user {
@@ -128,16 +129,26 @@ struct RemoteApiClient {
     dialer: LeaderDialer,
     tls: watch::Receiver<Arc<ClientConfig>>,
     current_connection: Arc<Mutex<Option<ConnectionToLeader>>>,
+    /// Counts the attempts to connect that ended with an error. Cancelled attempts do not count.
+    failed_connects: Arc<AtomicUsize>,
 }
 
 impl RemoteApiClient {
+    fn new(dialer: LeaderDialer, tls: watch::Receiver<Arc<ClientConfig>>) -> Self {
+        Self { dialer, tls, current_connection: Arc::default(), failed_connects: Arc::default() }
+    }
+
     fn client_for_current_leader(&self) -> Client<LeaderConnector, Body> {
         let (leader, tls) = (self.dialer.raft_status.borrow().leader, self.tls.borrow().clone());
         let mut current = self.current_connection.lock().unwrap_or_else(PoisonError::into_inner);
         match &*current {
             Some((id, used_tls, client)) if *id == leader && Arc::ptr_eq(used_tls, &tls) => client.clone(),
             _ => {
-                let connector = LeaderConnector { dialer: self.dialer.clone(), tls: tls.clone() };
+                let connector = LeaderConnector {
+                    dialer: self.dialer.clone(),
+                    tls: tls.clone(),
+                    failed_connects: self.failed_connects.clone(),
+                };
                 let client = create_http2_client(connector);
                 *current = Some((leader, tls, client.clone()));
                 client
@@ -145,12 +156,27 @@ impl RemoteApiClient {
         }
     }
 
+    /// The first request opens the connection, and the others wait for it. If the first is cancelled, hyper fails the
+    /// others with a connect error. They have not been sent, so they are retried. If the leader is unreachable,
+    /// they fail at once.
     async fn send_request(&self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
         *request.uri_mut() = format!("https://{}{path}", pki::API_SERVER_DNS_NAME).parse()?;
         *request.version_mut() = http::Version::HTTP_2;
         request.headers_mut().remove(http::header::HOST);
-        Ok(self.client_for_current_leader().request(request).await?.map(Body::new))
+        let (head, body) = request.into_parts();
+        let body = body.collect().await?.to_bytes();
+        let deadline = Instant::now() + CONNECT_RETRY_TIMEOUT;
+        let earlier_failures = self.failed_connects.load(Ordering::SeqCst);
+        let may_retry =
+            || self.failed_connects.load(Ordering::SeqCst) == earlier_failures && Instant::now() < deadline;
+        loop {
+            let request = Request::from_parts(head.clone(), Body::from(body.clone()));
+            match self.client_for_current_leader().request(request).await {
+                Err(error) if error.is_connect() && may_retry() => {}
+                result => return Ok(result?.map(Body::new)),
+            }
+        }
     }
 }
 
@@ -172,6 +198,16 @@ pub fn create_http2_client<C: Connect + Clone>(connector: C) -> Client<C, Body> 
 struct LeaderConnector {
     dialer: LeaderDialer,
     tls: Arc<ClientConfig>,
+    failed_connects: Arc<AtomicUsize>,
+}
+
+impl LeaderConnector {
+    async fn open_stream(&self) -> Result<HyperTlsStream, BoxError> {
+        let stream = self.dialer.connect_to_leader(true).await?;
+        let name = ServerName::try_from(pki::API_SERVER_DNS_NAME)?;
+        let handshake = TlsConnector::from(self.tls.clone()).connect(name, stream);
+        Ok(HyperTlsStream(TokioIo::new(tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, handshake).await??)))
+    }
 }
 
 impl Service<Uri> for LeaderConnector {
@@ -186,10 +222,9 @@ impl Service<Uri> for LeaderConnector {
     fn call(&mut self, _: Uri) -> Self::Future {
         let this = self.clone();
         Box::pin(async move {
-            let stream = this.dialer.connect_to_leader(true).await?;
-            let name = ServerName::try_from(pki::API_SERVER_DNS_NAME)?;
-            let handshake = TlsConnector::from(this.tls).connect(name, stream);
-            Ok(HyperTlsStream(TokioIo::new(tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, handshake).await??)))
+            this.open_stream().await.inspect_err(|_| {
+                this.failed_connects.fetch_add(1, Ordering::SeqCst);
+            })
         })
     }
 }
@@ -239,12 +274,12 @@ mod tests {
     use cluster::members::ClusterMember;
     use cluster::pki::{CertificateAndKey, CertificateAuthority};
     use futures::StreamExt;
-    use http_body_util::BodyExt;
     use hyper_util::server::conn::auto;
     use store::StoreStatus;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio::sync::Notify;
+    use tokio::task::JoinHandle;
     use tokio::time::timeout;
     use tokio_rustls::TlsAcceptor;
 
@@ -253,10 +288,29 @@ mod tests {
     use crate::peers::node_stream::STREAM_ACCEPTED;
     use crate::state::member_roster::MemberRoster;
 
-    /// After a network partition, a connection can be open here and closed at the other end. Watches are
-    /// mostly idle, so only the pings detect this.
-    #[tokio::test]
-    async fn watch_fails_when_the_leader_stops_responding() {
+    /// The API port of a leader, on which a test accepts connections.
+    struct FakeLeader {
+        listener: TcpListener,
+        tls: TlsAcceptor,
+        _raft_status: watch::Sender<StoreStatus>,
+    }
+
+    impl FakeLeader {
+        /// Waits until a client has sent its preface, and does not answer it.
+        async fn read_preface(&self) -> TcpStream {
+            let (mut stream, _) = self.listener.accept().await.unwrap();
+            stream.read_exact(&mut [0; 8]).await.unwrap();
+            stream
+        }
+
+        async fn accept(&self) -> tokio_rustls::server::TlsStream<TcpStream> {
+            let mut stream = self.read_preface().await;
+            stream.write_all(&[STREAM_ACCEPTED]).await.unwrap();
+            self.tls.accept(stream).await.unwrap()
+        }
+    }
+
+    async fn new_leader_and_client() -> (FakeLeader, RemoteApiClient) {
         let authority = CertificateAuthority::create("test").unwrap();
         let ca = &authority.certificate_and_key().certificate;
         let api =
@@ -270,25 +324,6 @@ mod tests {
         .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let stop_responding = Arc::new(Notify::new());
-        let stopped_responding = stop_responding.clone();
-        tokio::spawn(async move {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            stream.read_exact(&mut [0; 8]).await.unwrap();
-            stream.write_all(&[STREAM_ACCEPTED]).await.unwrap();
-            let stream = TlsAcceptor::from(server).accept(stream).await.unwrap();
-            let service = hyper::service::service_fn(|_| async {
-                let event = futures::stream::once(async { Ok::<_, Infallible>("event") });
-                Ok::<_, Infallible>(Response::new(Body::from_stream(event.chain(futures::stream::pending()))))
-            });
-            let builder = auto::Builder::new(TokioExecutor::new());
-            let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-            tokio::select! {
-                _ = &mut connection => {}
-                // The connection stays open, but nothing responds.
-                () = stopped_responding.notified() => std::future::pending().await,
-            }
-        });
 
         let key = pki::generate_private_key().unwrap();
         let (certificate, _) =
@@ -303,7 +338,7 @@ mod tests {
             key: String::new(),
             format: 0,
         };
-        let (_status, status) =
+        let (status_sender, status) =
             watch::channel(StoreStatus { id: 1, leader: Some(2), ..StoreStatus::default() });
         let dialer = LeaderDialer {
             own_raft_id: 1,
@@ -311,8 +346,70 @@ mod tests {
             raft_status: status,
             leader_unreachable: Arc::default(),
         };
-        let client =
-            RemoteApiClient { dialer, tls: watch::channel(tls).1, current_connection: Arc::default() };
+        let leader = FakeLeader { listener, tls: TlsAcceptor::from(server), _raft_status: status_sender };
+        (leader, RemoteApiClient::new(dialer, watch::channel(tls).1))
+    }
+
+    /// Starts a request, which runs until it waits for the connection.
+    async fn start_post(client: &RemoteApiClient) -> JoinHandle<Result<Response<Body>, BoxError>> {
+        let (client, request) = (client.clone(), Request::post("/").body(Body::from("content")).unwrap());
+        let task = tokio::spawn(async move { client.send_request(request).await });
+        tokio::task::yield_now().await;
+        task
+    }
+
+    #[tokio::test]
+    async fn request_is_sent_after_the_one_that_connects_is_cancelled() {
+        let (leader, client) = new_leader_and_client().await;
+        let connecting_request = start_post(&client).await;
+        let _unanswered_stream = leader.read_preface().await;
+        let waiting_request = start_post(&client).await;
+        connecting_request.abort();
+        tokio::spawn(async move {
+            let stream = TokioIo::new(leader.accept().await);
+            let echo = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async {
+                Ok::<_, Infallible>(Response::new(request.into_body()))
+            });
+            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(stream, echo).await;
+        });
+        let response = waiting_request.await.unwrap().unwrap();
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "content");
+    }
+
+    #[tokio::test]
+    async fn requests_are_not_retried_if_the_leader_is_unreachable() {
+        let (leader, client) = new_leader_and_client().await;
+        let connecting_request = start_post(&client).await;
+        let stream = leader.read_preface().await;
+        let waiting_request = start_post(&client).await;
+        let FakeLeader { listener, .. } = leader;
+        drop((listener, stream));
+        assert!(connecting_request.await.unwrap().is_err());
+        assert!(waiting_request.await.unwrap().is_err());
+        assert_eq!(client.failed_connects.load(Ordering::SeqCst), 1);
+    }
+
+    /// After a network partition, a connection can be open here and closed at the other end. Watches are
+    /// mostly idle, so only the pings detect this.
+    #[tokio::test]
+    async fn watch_fails_when_the_leader_stops_responding() {
+        let (leader, client) = new_leader_and_client().await;
+        let stop_responding = Arc::new(Notify::new());
+        let stopped_responding = stop_responding.clone();
+        tokio::spawn(async move {
+            let stream = leader.accept().await;
+            let service = hyper::service::service_fn(|_| async {
+                let event = futures::stream::once(async { Ok::<_, Infallible>("event") });
+                Ok::<_, Infallible>(Response::new(Body::from_stream(event.chain(futures::stream::pending()))))
+            });
+            let builder = auto::Builder::new(TokioExecutor::new());
+            let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+            tokio::select! {
+                _ = &mut connection => {}
+                // The connection stays open, but nothing responds.
+                () = stopped_responding.notified() => std::future::pending().await,
+            }
+        });
         let response =
             client.send_request(Request::get("/watch").body(Body::empty()).unwrap()).await.unwrap();
         let mut body = response.into_body();

@@ -142,21 +142,13 @@ impl RaftStatusMonitor {
     /// only this node's own state.
     async fn cluster_status(&self) -> RaftStatus {
         let local = self.local_status();
-        let client = self.client.clone();
-        // This request often opens the connection to a new leader. If it were cancelled at the next change of the
-        // status, hyper would fail all requests that wait for that connection.
-        let fetch =
-            sys::spawn_boxed(
-                async move { timeout(REQUEST_TIMEOUT, fetch_status_from_leader(&client)).await? },
-            );
+        let fetch = async { timeout(REQUEST_TIMEOUT, fetch_status_from_leader(&self.client)).await? };
         match fetch.await {
-            Ok(Ok(leader_status)) => merge_with_leader_status(local, leader_status),
-            Ok(Err(error)) => {
+            Ok(leader_status) => merge_with_leader_status(local, leader_status),
+            Err(error) => {
                 tracing::debug!(error = format_args!("{error:#}"), "cannot fetch Raft status from leader");
                 local
             }
-            // The runtime shuts down.
-            Err(_) => local,
         }
     }
 }
