@@ -1,0 +1,165 @@
+//! Starts the parts of a node that concern its membership in the cluster, and the cluster's state and images.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bramble_control_plane::membership::api::MemberUpdate;
+use bramble_control_plane::membership::member_sync::{self, MemberUpdateReporter};
+use bramble_control_plane::peers::member_discovery::MemberDiscovery;
+use bramble_control_plane::peers::raft_status::{self, RaftStatusMonitor};
+use bramble_control_plane::recovery::damaged_replica;
+use bramble_control_plane::recovery::incarnation::{self, SuccessorFollower};
+use bramble_control_plane::recovery::state_backup::StateFetcher;
+use bramble_control_plane::recovery::state_copies::{StateCopies, StateCopyTask};
+use dashboard::RaftStatus;
+use tokio::sync::{Notify, watch};
+
+use super::NodeStarter;
+use crate::node::cluster_images::ClusterImages;
+use crate::node::manifest_directory::{ManifestDirectory, warn_about_unused_directory};
+
+impl NodeStarter<'_> {
+    /// Saves the members, and whether this node is the only voter, for the next start.
+    pub(super) fn start_member_files(&self) {
+        self.spawner.spawn_until_shutdown(member_sync::save_member_list(
+            self.files.clone(),
+            self.plane.roster.clone(),
+        ));
+        self.spawner.spawn_until_shutdown(damaged_replica::record_only_voter(
+            self.files.clone(),
+            self.plane.store.status(),
+        ));
+    }
+
+    pub(super) fn start_member_discovery(&self) {
+        let member_discovery = MemberDiscovery {
+            own_member: self.state.member.clone(),
+            roster: self.plane.roster.clone(),
+            raft_status: self.plane.store.status(),
+            leader_unreachable: self.plane.leader_dialer.leader_unreachable.clone(),
+            tls: self.plane.tls.raft_client.subscribe(),
+        };
+        if let Some(IpAddr::V4(address)) = self.state.member.addresses.first().copied() {
+            self.spawner.spawn_until_shutdown(dns::mdns::run_mdns_responder(address));
+            self.spawner.spawn_until_shutdown(member_discovery.search_when_leader_is_unreachable(address));
+        }
+    }
+
+    pub(super) fn start_raft_status_monitor(&self) -> watch::Receiver<RaftStatus> {
+        let raft_status_monitor = RaftStatusMonitor {
+            store_status: self.plane.store.status(),
+            roster: self.plane.roster.clone(),
+            own_name: self.state.member.name.clone(),
+            client: self.plane.client.clone(),
+        };
+        let raft_status = raft_status_monitor.spawn(self.spawner.tasks, self.spawner.shutdown);
+        self.spawner.spawn_until_shutdown(raft_status::log_leader_changes(raft_status.clone()));
+        raft_status
+    }
+
+    pub(super) fn start_membership_check(&self) {
+        self.spawner.spawn_until_shutdown(member_sync::check_membership(
+            self.plane.client.clone(),
+            self.plane.store.clone(),
+            self.plane.roster.incarnation(),
+            self.membership.clone(),
+        ));
+    }
+
+    /// Announces that this cluster was restored from a backup, and follows a cluster that replaces this one.
+    pub(super) fn start_incarnation_tasks(&self, restart_request: Arc<Notify>) {
+        self.spawner.spawn_until_shutdown(incarnation::announce_incarnation(
+            self.plane.roster.clone(),
+            self.state.member.id,
+            self.plane.store.status(),
+        ));
+        let successor_follower = SuccessorFollower {
+            files: self.files.clone(),
+            roster: self.plane.roster.clone(),
+            credentials: self.plane.tls.credentials.subscribe(),
+            api_port: self.config.api_port,
+            membership: self.membership.clone(),
+            restart_request,
+        };
+        self.spawner.spawn_until_shutdown(successor_follower.run());
+    }
+
+    pub(super) fn start_state_copies(&self) -> StateFetcher {
+        let state_fetcher = StateFetcher {
+            store: self.plane.store.clone(),
+            exporter: self.plane.state_exporter.clone(),
+            client: self.plane.client.clone(),
+        };
+        let state_copy_task = StateCopyTask {
+            copies: StateCopies::new(self.files.state_copies_directory(), self.state),
+            config: self.config.state_copies.clone(),
+            fetcher: state_fetcher.clone(),
+            roster: self.plane.roster.clone(),
+            credentials: self.plane.tls.credentials.subscribe(),
+            may_store_state: self.state.member.vote,
+        };
+        self.spawner.spawn_until_shutdown(state_copy_task.run());
+        state_fetcher
+    }
+
+    fn member_update_reporter(&self) -> MemberUpdateReporter {
+        MemberUpdateReporter {
+            client: self.plane.client.clone(),
+            store: self.plane.store.clone(),
+            roster: self.plane.roster.clone(),
+            member: self.state.member.clone(),
+        }
+    }
+
+    pub(super) fn start_member_record_updates(&self) {
+        let member = &self.state.member;
+        // The id is new if the node's replica was damaged.
+        for update in [MemberUpdate::Addresses(member.addresses.clone()), MemberUpdate::RaftId(member.id)] {
+            self.spawner.spawn_until_shutdown(self.member_update_reporter().keep_record_updated(update));
+        }
+    }
+
+    pub(super) fn start_recovery_event(&self) {
+        self.spawner.spawn_until_shutdown(damaged_replica::record_recovery_event(
+            self.files.clone(),
+            self.client.clone(),
+            self.state.member.name.clone(),
+        ));
+    }
+
+    pub(super) fn start_manifest_directory(&self) {
+        let default_directory = self.config.data_dir.join("manifests");
+        if self.config.manifests_dir.is_none() && !self.state.first {
+            warn_about_unused_directory(&default_directory);
+        } else {
+            let path = self.config.manifests_dir.clone().unwrap_or(default_directory);
+            let (node_name, access) = (self.state.member.name.clone(), self.plane.administrator_access());
+            self.spawner.spawn_until_shutdown(ManifestDirectory { path, node_name, access }.run());
+        }
+    }
+
+    pub(super) fn start_log_format_report(&self) {
+        let update_reporter = self.member_update_reporter();
+        self.spawner.spawn_until_shutdown(async move {
+            // A trial system may be rolled back, and the earlier agent might not support the new log format.
+            // Therefore the format is reported only after the trial.
+            upgrade::wait_until_trial_ends().await;
+            update_reporter.keep_record_updated(MemberUpdate::LogFormat(store::LOG_FORMAT_VERSION)).await;
+        });
+    }
+
+    pub(super) fn start_cluster_images(&self, image_sharing: Arc<runtime::ImageSharing>) {
+        let cluster_images = ClusterImages {
+            data_dir: self.config.data_dir.clone(),
+            own_name: self.state.member.name.clone(),
+            domain: self.state.settings.domain.clone(),
+            client: self.client.clone(),
+            roster: self.plane.roster.clone(),
+            sharing: image_sharing,
+            node_tls: self.plane.tls.raft_client.subscribe(),
+            server_tls: self.plane.tls.kubelet_server.subscribe(),
+            node_blob_router: self.plane.node_blob_router.clone(),
+        };
+        self.spawner.spawn_until_shutdown(cluster_images.run());
+    }
+}

@@ -1,0 +1,285 @@
+//! Starts the parts of a node that run pods and serve them, and the status pages.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Result;
+use bramble_control_plane::KUBERNETES_VERSION;
+use bramble_control_plane::membership::member_sync;
+use dashboard::RaftStatus;
+use ipnet::IpNet;
+use kubelet::Kubelet;
+use runtime::ContainerRuntime;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use super::NodeStarter;
+use crate::names::cluster_dns::ClusterDns;
+use crate::networking::client_addresses;
+use crate::networking::forwarder_process;
+use crate::networking::ingress_supervisor::IngressSupervisor;
+use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
+use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
+use crate::node::drain;
+use crate::node::health_check::{NodeHealthCheck, OwnFaults};
+use crate::node::upgrader::NodeUpgrader;
+use crate::ports::kubelet_port;
+use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
+use crate::ports::status_pages::{NodeMetrics, StatusPageParts};
+use crate::ports::status_port;
+
+/// The networks whose pods see the addresses of clients.
+type ClientAddressNetworks = watch::Receiver<BTreeSet<IpNet>>;
+
+impl NodeStarter<'_> {
+    pub(super) async fn detect_service_connections(&self) -> ServiceConnections {
+        let config = self.config.clone();
+        sys::run_blocking(move || ServiceConnections::detect(&config)).await
+    }
+
+    pub(super) fn start_metrics(&self) -> NodeMetrics {
+        let metrics = NodeMetrics::new(self.config);
+        self.spawner.spawn_until_shutdown(metrics.machine.clone().run());
+        metrics
+    }
+
+    /// Starts the pod network with its policies, and the tasks that use its watch of Nodes.
+    pub(super) async fn start_pod_network(&self) -> Result<(NodePodNetwork, ClientAddressNetworks)> {
+        let settings = &self.state.settings;
+        let (mut policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
+            &self.state.member.name,
+            settings.cluster_cidrs(),
+            settings.dns_service_ip().into(),
+        );
+        let (pod_network_controller, pod_network) = PodNetworkController::start(
+            self.state.clone(),
+            self.files.clone(),
+            &self.config.run_dir,
+            policy_enforcer_handle,
+        )
+        .await?;
+        if let Some(network) = pod_network.current_network() {
+            policy_enforcer.add_existing_pods(network.addresses_of_pods());
+        }
+        self.spawner.spawn_until_shutdown(policy_enforcer.run(self.client.clone()));
+        let client_address_networks = watch::Sender::default();
+        let client_address_receiver = client_address_networks.subscribe();
+        self.spawner.spawn_until_shutdown(client_addresses::publish_client_address_networks(
+            pod_network.clone(),
+            pod_network_controller.subscribe_to_peer_restoration(),
+            pod_network_controller.subscribe_to_node_changes(),
+            self.config.kubelet_port,
+            client_address_networks,
+        ));
+        self.spawner.spawn_until_shutdown(member_sync::refresh_member_list(
+            self.plane.client.clone(),
+            self.plane.roster.clone(),
+            self.plane.store.clone(),
+            pod_network_controller.subscribe_to_node_changes(),
+        ));
+        self.spawner.spawn_until_shutdown(pod_network_controller.run(
+            self.client.clone(),
+            self.watch_health.clone(),
+            self.spawner.faults.clone(),
+        ));
+        Ok((pod_network, client_address_receiver))
+    }
+
+    pub(super) fn create_health_check(
+        &self,
+        pod_network: &NodePodNetwork,
+        metrics: &NodeMetrics,
+        raft_status: &watch::Receiver<RaftStatus>,
+    ) -> (NodeHealthCheck, OwnMachineReport) {
+        let own_faults = OwnFaults {
+            registry: self.spawner.faults.clone(),
+            membership: self.membership.clone(),
+            pod_network: pod_network.clone(),
+        };
+        let (node_name, reported_faults) = (self.state.member.name.clone(), own_faults.clone());
+        let own_report = OwnMachineReport {
+            monitor: metrics.machine.clone(),
+            list_faults: Arc::new(move || reported_faults.list()),
+        };
+        let machine_reports = Arc::new(MachineReportCollector {
+            own_name: node_name.clone(),
+            own_report: own_report.clone(),
+            roster: self.plane.roster.clone(),
+            credentials: self.plane.tls.credentials.subscribe(),
+            kubelet_port: self.config.kubelet_port,
+        });
+        let (client, raft_status) = (self.plane.client.clone(), raft_status.clone());
+        (NodeHealthCheck { node_name, own_faults, client, raft_status, machine_reports }, own_report)
+    }
+
+    /// Starts the kubelet and its port, which also serves the report about this machine.
+    pub(super) fn start_kubelet(
+        &self,
+        runtime: Arc<dyn ContainerRuntime>,
+        listener: TcpListener,
+        pod_network: &NodePodNetwork,
+        own_report: OwnMachineReport,
+    ) -> Result<Arc<Kubelet>> {
+        let secondary_address = pod_network.secondary_address.clone();
+        let kubelet_server = Kubelet::new(
+            kubelet::KubeletConfig { secondary_address, ..self.kubelet_config()? },
+            self.client.clone(),
+            runtime,
+            Arc::new(pod_network.clone()),
+        );
+        let authorizer = kubelet_port::KubeletAuthorizer {
+            client: self.client.clone(),
+            node_name: self.state.member.name.clone(),
+        };
+        self.spawner.tasks.spawn(kubelet_port::serve_kubelet_port(
+            listener,
+            self.plane.tls.kubelet_server.subscribe(),
+            kubelet_server.router(),
+            own_report.into_router(),
+            authorizer,
+            self.spawner.shutdown.clone(),
+        ));
+        let (starting_kubelet, network) = (kubelet_server.clone(), pod_network.clone());
+        self.spawner.spawn_until_shutdown(async move {
+            starting_kubelet.set_ready(network.wait_until_ready().await);
+        });
+        let kubelet = kubelet_server.clone();
+        self.spawner.spawn_with_restart("kubelet", move |shutdown| kubelet_server.clone().run(shutdown));
+        Ok(kubelet)
+    }
+
+    /// Starts the upgrader, and removes the cordon of a drain that was interrupted.
+    pub(super) fn start_upgrader(&self) {
+        let name = &self.state.member.name;
+        self.spawner.spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone()).run());
+        self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
+    }
+
+    pub(super) fn start_ingress(&self) {
+        let supervisor = IngressSupervisor::new(self.config, &self.state.member.name);
+        self.spawner.spawn_until_shutdown(supervisor.run(self.client.clone()));
+    }
+
+    /// Starts the proxy and cluster DNS. Both listen in the network namespace that receives packets to the
+    /// service range.
+    pub(super) fn start_proxy_and_dns(
+        &self,
+        pod_network: &NodePodNetwork,
+        service_connections: &ServiceConnections,
+        client_address_networks: ClientAddressNetworks,
+        metrics: &NodeMetrics,
+    ) {
+        let name = &self.state.member.name;
+        let settings = &self.state.settings;
+        let dns_address = SocketAddr::new(settings.dns_service_ip().into(), 53);
+        let launcher = forwarder_process::new_launcher(&self.config.run_dir);
+        let proxy_config = proxy::ProxyConfig {
+            reserved_addresses: vec![dns_address],
+            bind_namespace: Some(Arc::new(ServiceNamespace(pod_network.service_namespace.clone()))),
+            cluster_cidrs: settings.cluster_cidrs(),
+            forwarder: launcher.clone(),
+            connect_map: service_connections.connect_map(),
+            dnat_rules: Some(Arc::new(NodeDnatRules {
+                network: pod_network.clone(),
+                is_enabled: self.config.direct_service_connections,
+            })),
+            protected_ports: vec![self.config.api_port, self.config.kubelet_port],
+            client_address_networks,
+            client_address_mark: network::CLIENT_ADDRESS_MARK,
+            watch_health: self.watch_health.clone(),
+            metrics: metrics.proxy.clone(),
+            ..proxy::ProxyConfig::new(
+                name,
+                pod_network.service_cidrs.clone(),
+                self.state.member.addresses.clone(),
+            )
+        };
+        let (network, proxy_client) = (pod_network.clone(), self.client.clone());
+        self.spawner.spawn_with_restart("proxy", move |shutdown| {
+            let (network, mut config, client) = (network.clone(), proxy_config.clone(), proxy_client.clone());
+            async move {
+                // The first value is published when the pod network is up and has its peers from before a restart.
+                tokio::select! {
+                    () = shutdown.cancelled() => return Ok(()),
+                    result = config.client_address_networks.changed() => result?,
+                }
+                let addresses = Some(network::watch_addresses().await?);
+                let route_removals = Some(network::watch_rule_removals()?);
+                let config = proxy::ProxyConfig {
+                    node_ip_updates: addresses,
+                    route_removals,
+                    bridged_networks: network.bridged_network().into_iter().collect(),
+                    ..config
+                };
+                anyhow::Ok(proxy::run_service_proxy(config, client, shutdown).await?)
+            }
+        });
+        let cluster_dns = ClusterDns {
+            forwarder: launcher,
+            config: self.config.clone(),
+            settings: settings.clone(),
+            node_name: name.clone(),
+            network: pod_network.clone(),
+            client: self.client.clone(),
+            roster: self.plane.roster.clone(),
+            watch_health: self.watch_health.clone(),
+            metrics: metrics.dns.clone(),
+        };
+        self.spawner.spawn_with_restart("dns", move |shutdown| cluster_dns.clone().run(shutdown));
+    }
+
+    pub(super) fn start_status_pages(
+        &self,
+        listener: TcpListener,
+        health_check: &NodeHealthCheck,
+        metrics: &NodeMetrics,
+    ) {
+        let parts = StatusPageParts {
+            config: self.config,
+            node_name: self.state.member.name.clone(),
+            client: &self.plane.client,
+            tls: &self.plane.tls,
+            store: &self.plane.store,
+            machine_reports: health_check.machine_reports.clone(),
+            raft_status: health_check.raft_status.clone(),
+            metrics,
+        };
+        let router = parts.into_router();
+        let tls = self.plane.tls.kubelet_server.subscribe();
+        self.spawner.tasks.spawn(status_port::serve_status_port(
+            listener,
+            tls,
+            router,
+            self.spawner.shutdown.clone(),
+        ));
+    }
+
+    fn kubelet_config(&self) -> Result<kubelet::KubeletConfig> {
+        let settings = &self.state.settings;
+        let mut labels = self.config.labels.clone();
+        if self.state.first {
+            labels.insert("node-role.kubernetes.io/control-plane".into(), String::new());
+        }
+        Ok(kubelet::KubeletConfig {
+            node_name: self.state.member.name.clone(),
+            hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            addresses: self.state.member.addresses.clone(),
+            state_dir: self.config.data_dir.clone(),
+            cgroup_root: self.config.cgroup_root.clone(),
+            cluster_dns: settings.dns_service_ip(),
+            cluster_domain: settings.domain.clone(),
+            node_labels: labels,
+            kubernetes_version: KUBERNETES_VERSION.to_owned(),
+            read_node_resolv_conf: crate::names::resolv_conf::read_resolv_conf,
+            watch_health: self.watch_health.clone(),
+            eviction: self.config.eviction_config()?,
+            reserved: self.config.reserved_resources()?,
+            pod_pids_limit: u64::try_from(self.config.pod_pids_limit).ok(),
+            allowed_unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
+            static_pod_path: Some(self.config.static_pod_path.clone())
+                .filter(|path| !path.as_os_str().is_empty()),
+            ..kubelet::KubeletConfig::default()
+        })
+    }
+}
