@@ -1,6 +1,7 @@
 //! Prepares the agent's process: logging, threads and resource limits, and waits for the signals that stop
 //! it.
 
+mod logging;
 pub(crate) mod poll_monitor;
 pub(crate) mod preconditions;
 
@@ -9,11 +10,8 @@ use std::time::Duration;
 use anyhow::Result;
 use sys::heap_trim;
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer};
 
-use crate::process::poll_monitor::PollMonitor;
+use crate::process::logging::start_logging;
 
 /// Maximum number of open files. It is enough for 1024 forwarded connections, and for the proxy's connections
 /// with their pipes.
@@ -52,29 +50,6 @@ pub fn prepare_forwarder_process() {
     raise_open_file_limit();
     protect_from_oom_killer();
     heap_trim::limit_malloc_arenas();
-}
-
-/// Logs to standard error, with the levels that the environment variable `BRAMBLE_LOG` sets.
-fn start_logging(poll_monitor: Option<&PollMonitor>) {
-    let filter = EnvFilter::try_from_env("BRAMBLE_LOG");
-    let is_set = std::env::var_os("BRAMBLE_LOG").is_some();
-    let filter_error = filter.as_ref().err().filter(|_| is_set).map(ToString::to_string);
-    let filter = filter.unwrap_or_else(|_| EnvFilter::new("info"));
-    if let Some(poll_monitor) = poll_monitor {
-        let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-        tracing_subscriber::registry().with(log.with_filter(filter)).with(poll_monitor.layer()).init();
-    } else {
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_writer(std::io::stderr)
-            .with_ansi(false)
-            // The forwarder continues if its standard error is closed.
-            .log_internal_errors(false)
-            .init();
-    }
-    if let Some(error) = filter_error {
-        tracing::warn!(%error, "ignored invalid BRAMBLE_LOG");
-    }
 }
 
 /// Waits for SIGTERM or SIGINT.
