@@ -35,7 +35,7 @@ class Server(NamedTuple):
 
 def on_node(*command: object) -> list[str]:
     """A command that runs with the files of this machine, but in the network and the cgroup of the node, as its agent does."""
-    script = 'source hack/lib/common.sh; source hack/lib/lab.sh; use_cluster "$0"; enter_cgroup "$CGROUP/n1/system"; '
+    script = 'source hack/lib/common.sh; source hack/lib/lab.sh; use_cluster "$0"; enter_cgroup "$(node_cgroup 1)/system"; '
     script += 'exec nsenter --net="/run/netns/$(node_ns 1)" -- "$@"'
     return ["bash", "-c", script, lab.CLUSTER.name, *map(str, command)]
 

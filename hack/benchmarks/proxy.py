@@ -93,11 +93,12 @@ def cgroup_mount(version: str, controller: str = "") -> Path | None:
 
 def used_cpu_seconds() -> float:
     """Processor time of the nodes and the clients."""
-    cgroup = f"bramble-lab/{lab.CLUSTER.name}"
+    cgroups = f"bramble-lab.{lab.CLUSTER.name}.*"
     if mount := cgroup_mount("cgroup", "cpuacct"):
-        return int((mount / cgroup / "cpuacct.usage").read_text()) / 1e9
+        return sum(int(file.read_text()) for file in mount.glob(f"{cgroups}/cpuacct.usage")) / 1e9
     mount = cgroup_mount("cgroup2") or sys.exit("cgroups are not mounted")
-    return int(first_match(r"^usage_usec (\d+)", (mount / cgroup / "cpu.stat").read_text())) / 1e6
+    files = mount.glob(f"{cgroups}/cpu.stat")
+    return sum(int(first_match(r"^usage_usec (\d+)", file.read_text())) for file in files) / 1e6
 
 
 class ServiceBenchmark:
@@ -128,7 +129,7 @@ class ServiceBenchmark:
     def create_pods_cgroup(self) -> Path:
         """A cgroup for clients, to which the same programs apply as to the node's pods."""
         mount = cgroup_mount("cgroup2") or sys.exit("the machine has only cgroups of version 1")
-        cgroup = mount / f"bramble-lab/{lab.CLUSTER.name}/n1/kubepods/client"
+        cgroup = mount / f"bramble-lab.{lab.CLUSTER.name}.n1/kubepods/client"
         cgroup.mkdir(parents=True, exist_ok=True)
         return cgroup
 
@@ -268,7 +269,7 @@ class ServiceBenchmark:
     def process_memory(self, program: str) -> float:
         """Memory in MB of the processes on the node that run this program."""
         mount = cgroup_mount("cgroup", "pids") or cgroup_mount("cgroup2") or sys.exit("cgroups are not mounted")
-        files = (mount / f"bramble-lab/{lab.CLUSTER.name}/n1").rglob("cgroup.procs")
+        files = (mount / f"bramble-lab.{lab.CLUSTER.name}.n1").rglob("cgroup.procs")
         pids = [int(pid) for file in files for pid in file.read_text().split()]
         return sum(proportional_memory(pid) for pid in pids if runs_program(pid, program)) * 1024 / 1e6
 
