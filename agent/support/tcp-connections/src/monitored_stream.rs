@@ -79,6 +79,11 @@ impl MonitoredStream {
         Ok(self.stream.peer_addr()?.ip())
     }
 
+    /// Makes the kernel discard unsent data and reset the connection when the stream is dropped.
+    pub fn reset_on_drop(&self) -> io::Result<()> {
+        Ok(sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO))?)
+    }
+
     fn record_write(
         &mut self,
         cx: &mut Context<'_>,

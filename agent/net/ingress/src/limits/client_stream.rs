@@ -39,6 +39,18 @@ impl ClientStream {
     }
 }
 
+impl Drop for ClientStream {
+    /// After a normal close, the kernel would keep the unsent data of a client that reads nothing for minutes, and that
+    /// client would not learn that the connection has ended.
+    fn drop(&mut self) {
+        if self.stall_timer.is_some()
+            && let Err(error) = self.stream.reset_on_drop()
+        {
+            tracing::debug!(%error, "cannot reset stalled connection");
+        }
+    }
+}
+
 impl AsyncRead for ClientStream {
     fn poll_read(
         mut self: Pin<&mut Self>,

@@ -1,6 +1,7 @@
 //! Clients that send too many requests or stall, and those that only look similar.
 
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -213,7 +214,7 @@ async fn stalled_transfers_end_and_silent_ones_continue() {
         let (grpc_response, mut grpc_stream) = sender.send_request(call, false).unwrap();
 
         let unread_stream = get(&sender, "", "http://web/100000").await;
-        let mut unread = proxy.connect(client, "GET /100000 HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        let unread = proxy.connect(client, "GET /100000 HTTP/1.1\r\nhost: web\r\n\r\n").await;
         let mut upload =
             proxy.connect(client, "POST /0 HTTP/1.1\r\nhost: web\r\ncontent-length: 9\r\n\r\nx").await;
         let mut unread_websocket = proxy.upgrade().await;
@@ -223,7 +224,9 @@ async fn stalled_transfers_end_and_silent_ones_continue() {
             sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(download(unread_stream).await.unwrap_err().reason(), Some(h2::Reason::CANCEL));
-        let _ = unread.read_to_end(&mut Vec::new()).await;
+        // The client learns of the end without reading what the kernel has kept for it.
+        unread.ready(Interest::ERROR).await.unwrap();
+        assert_eq!(unread.take_error().unwrap().unwrap().kind(), ErrorKind::ConnectionReset);
 
         idle_websocket.write_u8(7).await.unwrap();
         assert_eq!(idle_websocket.read_u8().await.unwrap(), 7);
