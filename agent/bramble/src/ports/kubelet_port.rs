@@ -1,9 +1,7 @@
 //! Serves the kubelet's port with TLS. Only clients with an administrator's certificate can use all endpoints. Clients with a
 //! bearer token, such as Prometheus, can read what RBAC allows. Other nodes can read the state of the machine.
 
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api_client::{ApiClient, ResourceApi};
@@ -12,7 +10,7 @@ use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use bramble_control_plane::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
-use cluster::pki::{self, CertificateSubject, MASTERS_GROUP, NODES_GROUP};
+use cluster::pki::{CertificateSubject, MASTERS_GROUP, NODES_GROUP};
 use http::{Method, StatusCode, header};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;

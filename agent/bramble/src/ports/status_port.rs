@@ -44,19 +44,27 @@ pub async fn serve_status_port(
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
+    use bramble_control_plane::keys::serving_certificate::ServingCertificate;
+    use cluster::pki::{self, CertificateAuthority};
     use rustls::pki_types::ServerName;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use bramble_control_plane::peers::http_port::tests::test_tls;
 
     #[tokio::test]
     async fn http_and_https_are_served_on_the_same_port() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (server_tls, client_tls) = test_tls();
+        let authority = CertificateAuthority::create("test").unwrap();
+        let ca = &authority.certificate_and_key().certificate;
+        let key = pki::generate_private_key().unwrap();
+        let pair = authority.sign_api_serving_certificate(&key, &[], &[]).unwrap();
+        let certificate = ServingCertificate::from_certificate_and_key(&pair).unwrap();
+        let server_tls =
+            watch::channel(pki::tls_server_config(ca, certificate, false, &[b"http/1.1"]).unwrap()).1;
+        let client_tls = pki::anonymous_tls_client_config(ca, &[]).unwrap();
         let describe = |Extension(ClientAddress(client)): Extension<ClientAddress>,
                         encrypted: Option<Extension<EncryptedConnection>>| async move {
             format!("{client} {}", if encrypted.is_some() { "encrypted" } else { "plain" })

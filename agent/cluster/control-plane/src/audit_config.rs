@@ -8,8 +8,7 @@ use apiserver::{AuditLogLimits, AuditLogger, AuditPolicy};
 use serde::Deserialize;
 
 /// Which API requests are logged, and where. Without a file there is no audit log.
-#[derive(Clone, Debug, Deserialize, clap::Args)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Clone, Debug, Deserialize, clap::Args, serde::Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditLogConfig {
     /// File for the audit log. Without it, requests are not logged.

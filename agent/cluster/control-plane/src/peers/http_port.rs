@@ -103,7 +103,7 @@ async fn serve_requests(
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use axum::routing::{get, post};
     use cluster::pki::{self, CertificateAuthority};
     use http::StatusCode;
@@ -115,7 +115,7 @@ pub mod tests {
     use crate::keys::serving_certificate::ServingCertificate;
 
     /// Creates TLS configurations for a server and its clients.
-    pub fn test_tls() -> (watch::Receiver<Arc<ServerConfig>>, Arc<rustls::ClientConfig>) {
+    fn test_tls() -> (watch::Receiver<Arc<ServerConfig>>, Arc<rustls::ClientConfig>) {
         let authority = CertificateAuthority::create("test").unwrap();
         let ca = &authority.certificate_and_key().certificate;
         let key = pki::generate_private_key().unwrap();

@@ -34,8 +34,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 const FILE_EXTENSION: &str = ".tar.gz";
 
 /// The table `[state_copies]` of the configuration file.
-#[derive(Clone, Debug, Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Clone, Debug, Deserialize, serde::Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StateCopiesConfig {
     pub interval_hours: u32,
