@@ -36,7 +36,11 @@ pub fn assert_documented(section_title: &str, metrics_text: &str) {
             mistakes.push(format!("`{name}` has the labels {:?}, not {labels:?}", metric.labels));
         }
     }
-    assert!(mistakes.is_empty(), "docs/reference/metrics.md, {section_title}, is wrong:\n  {}", mistakes.join("\n  "));
+    assert!(
+        mistakes.is_empty(),
+        "docs/reference/metrics.md, {section_title}, is wrong:\n  {}",
+        mistakes.join("\n  ")
+    );
 }
 
 fn parse_metrics(text: &str) -> BTreeMap<String, ServedMetric> {

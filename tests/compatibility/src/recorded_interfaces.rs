@@ -60,7 +60,8 @@ pub fn assert_command_lines_are_accepted(program: &Command) {
             "docs/reference/configuration.md: the example lacks {flag}: {}",
             row.example
         );
-        parse(&row.example).unwrap_or_else(|error| panic!("docs/reference/configuration.md: {}: {error}", row.example));
+        parse(&row.example)
+            .unwrap_or_else(|error| panic!("docs/reference/configuration.md: {}: {error}", row.example));
     }
     for line in recorded_examples(&title).lines() {
         if let Err(error) = parse(line) {

@@ -60,7 +60,9 @@ fn write_cards(lines: &[String], directory: &Path, registry: &ImageRegistry) -> 
 fn documented_installation_works() -> Result<()> {
     let blocks = documented_command_blocks()?;
     let [build, write, master, worker, usage] = &blocks[..] else {
-        anyhow::bail!("docs/get-started/install.md has different commands from those that this test expects: {blocks:?}")
+        anyhow::bail!(
+            "docs/get-started/install.md has different commands from those that this test expects: {blocks:?}"
+        )
     };
     assert_eq!(
         build[..],

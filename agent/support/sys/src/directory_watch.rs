@@ -1,4 +1,6 @@
 //! Notices changes in a directory with inotify(7), and which of its files are being written.
+//!
+//! This is a small part of what the crate `notify` does, so it is not used.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;

@@ -4,7 +4,7 @@ mod accepted_names;
 pub mod conversion;
 pub(crate) mod definition;
 mod descriptors;
-mod json_path;
+pub(crate) mod json_path;
 pub(crate) mod openapi;
 mod printer_columns;
 mod prune;

@@ -1,4 +1,6 @@
 //! Validates custom resources against the schema in their CRD. The messages are upstream's.
+//!
+//! The crate `jsonschema` has neither these messages nor Kubernetes' extensions of the schema.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};

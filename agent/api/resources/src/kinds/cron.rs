@@ -1,4 +1,7 @@
 //! Parses cron schedules, such as `*/5 * * * *`, `@hourly` or `@every 5m`, and computes when they are due.
+//!
+//! The syntax and the error messages have to be those of upstream's Go library, which crates such as `croner` do
+//! not match.
 
 use std::num::ParseIntError;
 use std::time::Duration;

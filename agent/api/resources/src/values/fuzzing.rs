@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
+use crate::custom::json_path::JsonPath;
 use crate::kinds::cron::CronSchedule;
 use crate::schema::SchemaPattern;
 use crate::selectors::field_selector::FieldSelector;
@@ -35,6 +36,9 @@ pub fn check_values(input: &[u8]) {
     if let Ok(schedule) = CronSchedule::parse(text) {
         let now = Timestamp::UNIX_EPOCH;
         assert!(schedule.next(now, &TimeZone::UTC).is_none_or(|next| next > now));
+    }
+    if let Some(path) = JsonPath::parse(text) {
+        path.select_values(&object);
     }
     if let Ok(url) = GoUrl::parse(text) {
         let _ = (url.hostname(), url.port(), url.query_parameters().count());

@@ -1,4 +1,6 @@
 //! Runs probes and lifecycle hooks: commands in the container, and HTTP, gRPC and TCP requests to the pod.
+//!
+//! The gRPC probe is a single call, which does not justify the crate `tonic`.
 
 use std::error::Error;
 use std::io;
