@@ -5,14 +5,14 @@
 //! bytes.
 //!
 //! Data flow: `schema` parses the input files and `project` combines them. `lock_builder` creates the `lock`:
-//! it verifies Debian's signature (`release`), then the package indexes by their hashes (`debian_control`),
-//! and selects the packages (`dependencies`, `debian_version`). `cache` downloads them. `bake` runs the
-//! remaining steps: `deb_archive` unpacks the packages into a `file_tree`, and `root_file_system` applies the
+//! it verifies Debian's signature (`release`), then the package indexes by their hashes (`debian::control`),
+//! and selects the packages (`dependencies`, `debian::version`). `cache` downloads them. `bake` runs the
+//! remaining steps: `deb_archive` unpacks the packages into a `file_tree`, and `root_fs` applies the
 //! recipes and replaces the maintainer scripts (`accounts`, `systemd_units`, `kernel_modules`,
 //! `preloaded_images`). `initramfs`, `boot_files`, `squashfs`, `fat` and `ext4` create the file systems,
 //! `card_image` the image, and `sbom` the bill of materials. `inspect` compares two images.
 //!
-//! From a finished image, `update_bundle` makes an update for running nodes, `os_list` the list for Raspberry
+//! From a finished image, `artifacts::bundle` makes an update for running nodes, `os_list` the list for Raspberry
 //! Pi Imager, and `flash` a card. `deb_package` packs the agent for an existing system.
 
 pub mod artifacts;

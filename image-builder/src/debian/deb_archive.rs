@@ -1,5 +1,5 @@
 //! Unpacks the files of a `.deb` package, an ar archive with a `data.tar.*`. Maintainer scripts are not run;
-//! `root_file_system` does their work.
+//! `root_fs` does their work.
 //!
 //! The format is stable and packages are verified before they are read, so the crate `ar` is not needed.
 

@@ -1,7 +1,7 @@
 //! A replicated key-value store with revisions, similar to etcd. It holds the state of a cluster.
 //!
 //! A write takes this path: [`Kv::commit`] sends a transaction to the Raft thread (`raft_thread`), which
-//! proposes it to Raft (`raft_core`). Raft then has it written to disk (`disk_writer`, `disk_storage`) and
+//! proposes it to Raft (`raft_core`). Raft then has it written to disk (`disk::writer`, `disk::storage`) and
 //! sent to the other members ([`RaftTransport`]). When a majority has it on disk, each member applies it to
 //! its state in memory (`keyspace`): it checks the preconditions, increases the revision and sends events to
 //! watchers. Then `commit` returns the revision. If this node is the only voter, the Raft thread does all of this
@@ -11,7 +11,7 @@
 //! at all, and Raft remembers its votes. Nothing is written to disk while nothing changes.
 //!
 //! `raft_core` and `keyspace` use no threads, clocks, disks or sockets, so that tests can simulate whole
-//! clusters. `raft_thread`, `disk_writer` and `disk_storage` connect them to the system.
+//! clusters. `raft_thread`, `disk::writer` and `disk::storage` connect them to the system.
 
 mod disk;
 mod in_memory_kv;

@@ -1,11 +1,11 @@
 //! The kubelet: runs the pods that are bound to this node as containers, and reports their status to the API.
 //!
-//! A watch of this node's pods (`pod_watch`) feeds one `pod_worker` per pod, and so do the files of `static_pods`.
-//! Each worker owns a state machine without I/O (`pod_state_machine`), which turns events into actions; the worker
-//! carries them out with the [`runtime::ContainerRuntime`] and the [`PodNetwork`]. `pod_status` derives the pod's
+//! A watch of this node's pods (`pod::watch`) feeds one `pod::worker` per pod, and so do the files of `static_pods`.
+//! Each worker owns a state machine without I/O (`state_machine`), which turns events into actions; the worker
+//! carries them out with the [`runtime::ContainerRuntime`] and the [`PodNetwork`]. `pod::status` derives the pod's
 //! status from the state machine, and `status_manager` writes it to the API and retries until it succeeds.
-//! `node_status` maintains the Node object and its Lease; `eviction` evicts pods when the node runs out of resources;
-//! `node_shutdown` stops them before a reboot; `server` serves logs, exec, attach and port-forward.
+//! `node::status` maintains the Node object and its Lease; `eviction` evicts pods when the node runs out of resources;
+//! `node::shutdown` stops them before a reboot; `server` serves logs, exec, attach and port-forward.
 //!
 //! To recover from a power loss or a restart, the kubelet relies only on the runtime, the volumes'
 //! directories and the API. It finds running containers by their labels and continues to manage them, and it

@@ -12,7 +12,7 @@
 //! twice. The file of the log before the previous one is used again, because writing into existing space
 //! changes no metadata of the file system.
 //!
-//! On a full disk, the log continues in its reserve (`disk_reserve`), and a new snapshot is written into the file
+//! On a full disk, the log continues in its reserve (`reserve`), and a new snapshot is written into the file
 //! of the previous one.
 
 use std::fs::{self, File};

@@ -1,5 +1,5 @@
 //! Refuses the security settings that nodes cannot enforce. Ignoring them would run a container with less isolation
-//! than its pod requests. `pod_worker/tests/security_fields.rs` lists what happens with each field of a pod.
+//! than its pod requests. `worker/tests/security_fields.rs` lists what happens with each field of a pod.
 
 mod sysctls;
 
