@@ -114,11 +114,11 @@ SUMMARY_ROWS = {
         1,
         "{0:.0f} MiB (upstream's control plane: {1:.0f} MiB)",
     ),
-    "pods created per second, one client": (
-        "API",
-        "create, one connection, 1/s",
+    "its writes to disk while idle": (
+        "Memory and CPU",
+        "leader: disk writes, KiB/min",
         1,
-        "{0:.0f} (kube-apiserver with etcd: {1:.0f})",
+        "{0:.0f} KiB/min (upstream's control plane: {1:.0f} KiB/min)",
     ),
     "pod start, image present": ("Pod start", "API create -> Running, ms", 1, "{1:.0f} ms"),
     "writes accepted again after the leader was killed": (
