@@ -31,9 +31,15 @@ fn create_large_objects(first: usize, last: usize) -> String {
     )
 }
 
+/// Fills the disk until it stays full: a snapshot that began earlier frees the space of an older one when it ends.
 fn fill_disk(cluster: &TestCluster, node: usize) {
-    let free_bytes = "$(($(stat -f -c '%a * %S' /var/lib/bramble) - 2000000))";
-    cluster.run(node, &format!("fallocate -l {free_bytes} {FILLER}; cat /dev/zero >>{FILLER} || true"));
+    let free_bytes = "$(($(stat -f -c '%a * %S' /var/lib/bramble)))";
+    cluster.run(node, &format!("fallocate -l $(({free_bytes} - 2000000)) {FILLER}"));
+    let fill_and_check = format!(
+        "cat /dev/zero >>{FILLER}
+        grep -qs store-snapshot /proc/[0-9]*/task/*/comm || [ {free_bytes} -gt 500000 ] || echo full"
+    );
+    cluster.wait_for_output(node, &fill_and_check, "full", 60);
 }
 
 /// Waits until new objects are refused with `reason`, and until all reports on these nodes contain it.
