@@ -10,12 +10,12 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks import lab, upstream
 from benchmarks.cluster import process_usage
-from benchmarks.lab import run_command
-from benchmarks.programs import load_generator
-from benchmarks.report import BRAMBLE, UPSTREAM, Comparison
-from benchmarks.upstream import ApiServer
+from benchmarks.harness import lab, upstream
+from benchmarks.harness.lab import run_command
+from benchmarks.harness.programs import load_generator
+from benchmarks.harness.report import BRAMBLE, UPSTREAM, Comparison
+from benchmarks.harness.upstream import ApiServer
 
 MAX_ROUNDS = 5
 # The servers count as idle if together they use less than this part of a core for `IDLE_INTERVAL` seconds.

@@ -7,9 +7,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks import failover, lab, report, upstream
-from benchmarks.lab import ApiClient, agent_processes, first_match
-from benchmarks.report import BRAMBLE, UPSTREAM, Comparison
+from benchmarks import failover
+from benchmarks.harness import lab, report, upstream
+from benchmarks.harness.lab import ApiClient, agent_processes, first_match
+from benchmarks.harness.report import BRAMBLE, UPSTREAM, Comparison
 
 IDLE_SECONDS = 20
 MAX_IDLE_ROUNDS = 5

@@ -10,10 +10,10 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import lab
-from benchmarks.debian_programs import unpack_program
-from benchmarks.lab import REPO, run_command
-from benchmarks.programs import load_generator
+from benchmarks.harness import lab
+from benchmarks.harness.debian_programs import unpack_program
+from benchmarks.harness.lab import REPO, run_command
+from benchmarks.harness.programs import load_generator
 from benchmarks.store import stop_at_end
 
 # The names that dns-bench resolves.

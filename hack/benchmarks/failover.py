@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from benchmarks import lab
-from benchmarks.lab import ApiClient, agent_pids, run_command, run_on_node
+from benchmarks.harness import lab
+from benchmarks.harness.lab import ApiClient, agent_pids, run_command, run_on_node
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 # The longest outage that is measured, in seconds.
@@ -121,7 +121,7 @@ class Writer:
 @contextmanager
 def running_writer(api: ApiClient, node: int, prefix: str) -> Generator[Writer]:
     files = [str(api.files[name]) for name in ("ca", "cert", "key")]
-    command = ["nsenter", f"--net=/run/netns/{lab.CLUSTER.name}-lan", sys.executable, "-B", "-m", "benchmarks.writer"]
+    command = ["nsenter", f"--net=/run/netns/{lab.CLUSTER.name}-lan", sys.executable, "-B", "-m", "benchmarks.clients.writer"]
     process = subprocess.Popen(
         [*command, lab.node_address(node), *files, prefix], cwd=lab.REPO / "hack", stdout=subprocess.PIPE, text=True
     )

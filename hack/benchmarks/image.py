@@ -5,7 +5,7 @@ import re
 import sys
 from pathlib import Path
 
-from benchmarks.lab import REPO, run_command
+from benchmarks.harness.lab import REPO, run_command
 
 MIB = 1 << 20
 # The maximum of a result, in the unit of its row.

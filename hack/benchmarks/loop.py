@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import lab
-from benchmarks.lab import REPO, run_command
+from benchmarks.harness import lab
+from benchmarks.harness.lab import REPO, run_command
 
 # Variables that change builds are not passed on. Those for registries and the network are.
 BUILD_VARIABLES = re.compile(r"CARGO_(HOME|TARGET_DIR|INCREMENTAL|PROFILE_.*|BUILD_.*)|RUSTC_.*|RUSTFLAGS|CLIPPY_ARGS|BRAMBLE_.*")

@@ -11,10 +11,10 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from benchmarks import lab
-from benchmarks.lab import ApiClient, run_command
+from benchmarks.harness import lab
+from benchmarks.harness.lab import ApiClient, run_command
+from benchmarks.harness.sampler import Sampler
 from benchmarks.pressure import CONFIG_MAPS, PODS, PressureReport, pod_manifest, wait_for_pods
-from benchmarks.sampler import Sampler
 
 NODES = (1, 2, 3)
 DEFAULT_LOAD = 20
@@ -100,7 +100,18 @@ def pull_image(api: ApiClient, number: int) -> bool:
     registry = f"http://{cluster_registry()}"
     lan = f"--net=/run/netns/{lab.CLUSTER.name}-lan"
     run_command(
-        "env", "-C", "hack", "nsenter", lan, sys.executable, "-B", "-m", "benchmarks.large_image", registry, name, IMAGE_MIB
+        "env",
+        "-C",
+        "hack",
+        "nsenter",
+        lan,
+        sys.executable,
+        "-B",
+        "-m",
+        "benchmarks.clients.large_image",
+        registry,
+        name,
+        IMAGE_MIB,
     )
     pods = [f"pull-{number}-{node}" for node in NODES]
     for node, pod in zip(NODES, pods, strict=True):

@@ -13,8 +13,8 @@ import time
 from collections.abc import Generator
 from typing import Any, BinaryIO, NamedTuple
 
-from benchmarks import lab
-from benchmarks.report import format_limited_table
+from benchmarks.harness import lab
+from benchmarks.harness.report import format_limited_table
 from benchmarks.store import stop_at_end
 
 DEPLOYMENTS = 8

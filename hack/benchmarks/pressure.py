@@ -9,9 +9,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, Self
 
-from benchmarks import lab
-from benchmarks.lab import ApiClient
-from benchmarks.sampler import Sampler
+from benchmarks.harness import lab
+from benchmarks.harness.lab import ApiClient
+from benchmarks.harness.sampler import Sampler
 
 PODS = "/api/v1/namespaces/default/pods"
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"

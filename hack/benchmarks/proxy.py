@@ -14,9 +14,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import lab
-from benchmarks.debian_programs import ProgramDirectory
-from benchmarks.lab import ApiClient, first_match, run_command, run_on_node
+from benchmarks.harness import lab
+from benchmarks.harness.debian_programs import ProgramDirectory
+from benchmarks.harness.lab import ApiClient, first_match, run_command, run_on_node
 from benchmarks.pull import proportional_memory
 
 MAX_ROUNDS = 11
@@ -275,7 +275,7 @@ class ServiceBenchmark:
 
     @contextmanager
     def idle_connections(self, way: Way) -> Generator[None]:
-        module = ["env", f"PYTHONPATH={lab.REPO / 'hack'}", sys.executable, "-B", "-m", "benchmarks.idle_connections"]
+        module = ["env", f"PYTHONPATH={lab.REPO / 'hack'}", sys.executable, "-B", "-m", "benchmarks.clients.idle_connections"]
         command = self.client_command(way, *module, way.host, way.ports[0], IDLE_CONNECTIONS)
         process = subprocess.Popen(command, cwd=lab.REPO, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert process.stdin and process.stdout

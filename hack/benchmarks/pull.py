@@ -16,10 +16,10 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.debian_programs import unpack_program
-from benchmarks.lab import REPO, run_command
-from benchmarks.programs import measured_program
-from benchmarks.sampler import Sampler
+from benchmarks.harness.debian_programs import unpack_program
+from benchmarks.harness.lab import REPO, run_command
+from benchmarks.harness.programs import measured_program
+from benchmarks.harness.sampler import Sampler
 from benchmarks.store import DISK_DIRECTORY, free_port, stop_at_end, wait_until_listening
 
 sys.path.append(str(REPO / "tests/images"))

@@ -8,10 +8,11 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from benchmarks import failover, lab
+from benchmarks import failover
 from benchmarks.cluster import process_usage
-from benchmarks.lab import ApiClient, agent_processes
-from benchmarks.report import format_limited_table
+from benchmarks.harness import lab
+from benchmarks.harness.lab import ApiClient, agent_processes
+from benchmarks.harness.report import format_limited_table
 
 # The default network has only 253 addresses for services.
 SERVICE_CIDR = "10.43.0.0/20"
@@ -73,7 +74,10 @@ def running_probe(namespace: str, *arguments: object) -> Generator[subprocess.Po
     """Runs a command of service_probe.py in the network of a node, or in `lan`."""
     command = ["nsenter", f"--net=/run/netns/{lab.CLUSTER.name}-{namespace}", sys.executable, "-B", "-m"]
     process = subprocess.Popen(
-        [*command, "benchmarks.service_probe", *map(str, arguments)], cwd=lab.REPO / "hack", stdout=subprocess.PIPE, text=True
+        [*command, "benchmarks.clients.service_probe", *map(str, arguments)],
+        cwd=lab.REPO / "hack",
+        stdout=subprocess.PIPE,
+        text=True,
     )
     try:
         yield process

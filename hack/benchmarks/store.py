@@ -13,9 +13,9 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.debian_programs import unpack_program
-from benchmarks.lab import run_command
-from benchmarks.programs import measured_program
+from benchmarks.harness.debian_programs import unpack_program
+from benchmarks.harness.lab import run_command
+from benchmarks.harness.programs import measured_program
 
 CLIENT_COUNTS = (1, 8, 64)
 ROUNDS = 7

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import lab
-from benchmarks.lab import REPO, first_match, run_command
+from benchmarks.harness import lab
+from benchmarks.harness.lab import REPO, first_match, run_command
 
 PREFIX = REPO / "out/tools/upstream"
 PACKAGES = ("kubernetes-server>=1.34", "etcd>=3.4")

@@ -1,7 +1,7 @@
 """Writes ConfigMaps through one node until it is killed, each over a new connection. Prints the name of each acknowledged one,
 and the monotonic times at which its request began and ended.
 
-    python3 -m benchmarks.writer ADDRESS CA CERTIFICATE KEY PREFIX
+    python3 -m benchmarks.clients.writer ADDRESS CA CERTIFICATE KEY PREFIX
 """
 
 import http.client

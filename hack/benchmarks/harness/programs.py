@@ -4,7 +4,7 @@ import json
 import sys
 from pathlib import Path
 
-from benchmarks.lab import run_command
+from benchmarks.harness.lab import run_command
 
 
 def build_program(name: str, directory: str, *options: str) -> Path:

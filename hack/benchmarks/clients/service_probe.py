@@ -1,8 +1,9 @@
 """Shows which endpoint a service has at any time. Two commands, each of which runs until it is killed:
 
-    python3 -m benchmarks.service_probe serve ADDRESS PORT...   answers each connection with the number of the port
-    python3 -m benchmarks.service_probe watch ADDRESS PORT      connects all the time, and prints each new answer with the
-                                                                monotonic time
+    python3 -m benchmarks.clients.service_probe serve ADDRESS PORT...
+        answers each connection with the number of the port
+    python3 -m benchmarks.clients.service_probe watch ADDRESS PORT
+        connects all the time, and prints each new answer with the monotonic time
 
 The second one ends if the answer does not change for a minute.
 """

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-REPO = Path(__file__).resolve().parent.parent.parent
+REPO = Path(__file__).resolve().parents[3]
 LAB_DIRECTORY = Path(os.environ.get("BRAMBLE_LAB", "/var/lib/bramble-lab"))
 
 

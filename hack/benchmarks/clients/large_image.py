@@ -1,6 +1,6 @@
 """Pushes an image that consists of busybox and a layer of random data. The data differ each time.
 
-python3 -m benchmarks.large_image http://HOST:PORT NAME MEBIBYTES
+python3 -m benchmarks.clients.large_image http://HOST:PORT NAME MEBIBYTES
 """
 
 import hashlib
@@ -8,7 +8,7 @@ import json
 import os
 import sys
 
-from benchmarks.lab import REPO
+from benchmarks.harness.lab import REPO
 
 sys.path.append(str(REPO / "tests/images"))
 

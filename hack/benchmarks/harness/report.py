@@ -10,7 +10,7 @@ import time
 import tomllib
 from pathlib import Path
 
-from benchmarks.lab import REPO, first_match, run_command
+from benchmarks.harness.lab import REPO, first_match, run_command
 
 # All measured values of each row of a table.
 Results = dict[str, list[float]]

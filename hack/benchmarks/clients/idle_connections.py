@@ -1,6 +1,6 @@
 """Opens connections and keeps them open until the standard input ends.
 
-python3 -m benchmarks.idle_connections HOST PORT COUNT
+python3 -m benchmarks.clients.idle_connections HOST PORT COUNT
 """
 
 import resource

@@ -5,7 +5,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.lab import REPO, run_command
+from benchmarks.harness.lab import REPO, run_command
 
 sys.path.append(str(REPO / "tests/images"))
 
