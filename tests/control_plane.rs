@@ -504,20 +504,23 @@ fn audit_log_records_requests_and_survives_a_crash() {
     plane.wait_until_ready();
     let read_events = |plane: &ControlPlaneProcess| -> Vec<Value> {
         let text = std::fs::read_to_string(plane.directory.path().join("log/audit.log")).expect("the log");
-        text.lines().map(|line| serde_json::from_str(line).expect("each line is an event")).collect()
+        let complete_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        complete_lines.map(|line| serde_json::from_str(line).expect("each line is an event")).collect()
+    };
+    // The API responds as soon as the event is in the queue. The event may reach the file a little later.
+    let wait_for_event = |plane: &ControlPlaneProcess, what: &str, matches: &dyn Fn(&Value) -> bool| {
+        let start = Instant::now();
+        loop {
+            if let Some(event) = read_events(plane).into_iter().find(matches) {
+                return event;
+            }
+            assert!(start.elapsed() < Duration::from_secs(10), "{what} is not in the log");
+            std::thread::sleep(Duration::from_millis(20));
+        }
     };
     let create_and_find_event = |plane: &ControlPlaneProcess, name: &str| {
         plane.kubectl(&format!("create configmap {name}"));
-        let is_creation = |event: &&Value| event["verb"] == "create" && event["objectRef"]["name"] == name;
-        // The API responds as soon as the event is in the queue. The event may reach the file a little later.
-        let start = Instant::now();
-        loop {
-            if let Some(event) = read_events(plane).iter().find(is_creation) {
-                return event.clone();
-            }
-            assert!(start.elapsed() < Duration::from_secs(10), "{name} is not in the log");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_event(plane, name, &|event| event["verb"] == "create" && event["objectRef"]["name"] == name)
     };
     let event = create_and_find_event(&plane, "first");
     assert_eq!((&event["stage"], &event["level"]), (&"ResponseComplete".into(), &"Metadata".into()));
@@ -525,7 +528,9 @@ fn audit_log_records_requests_and_survives_a_crash() {
     assert_eq!(event["sourceIPs"], serde_json::json!(["127.0.0.1"]));
     assert!(event["userAgent"].as_str().is_some_and(|agent| agent.starts_with("kubectl")), "{event}");
     assert_eq!(plane.http_status(&[], "/api/v1/secrets"), "401");
-    assert_eq!(read_events(&plane).last().expect("an event")["responseStatus"]["code"], 401);
+    wait_for_event(&plane, "the anonymous request", &|event| {
+        event["requestURI"] == "/api/v1/secrets" && event["responseStatus"]["code"] == 401
+    });
     // After a crash, new events are appended to the existing log.
     plane.send_signal_and_wait("-KILL");
     plane.restart();
