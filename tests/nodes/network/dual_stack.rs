@@ -80,8 +80,10 @@ fn check_service(cluster: &TestCluster) {
     let cluster_ips = addresses(&service["spec"]["clusterIPs"]);
     assert!(cluster_ips.len() == 2 && cluster_ips[1].starts_with("fd02:"), "{cluster_ips:?}");
     for address in &cluster_ips {
+        // The kernel selects the endpoint of a direct connection at random, and a busy node has time for few commands.
+        let requests = format!("for i in 1 2 3 4 5 6 7 8; do wget -qO- {}/ || exit 1; done", url(address));
         for client in [1, 2] {
-            let command = format!("kubectl exec web-{client} -- wget -qO- {}/", url(address));
+            let command = format!("kubectl exec web-{client} -- sh -c '{requests}'");
             wait_for_both_pods(cluster, "1", &command);
         }
     }
