@@ -128,6 +128,8 @@ fn existing_cluster_can_become_dual_stack() {
     let hostname = cluster.wait_for_output(1, "kubectl exec web-1 -- hostname", "web-1", 30);
     assert_eq!(hostname, "web-1\n", "containers keep running");
     cluster.run(1, "kubectl delete pod web-1");
+    // The pod network has its own watch of Nodes. A pod that starts before it sees the range has only an IPv4 address.
+    cluster.wait_for_output(1, "ip -6 -o address show bramble0", " fd01::1/64 ", 30);
     apply_manifest(cluster, &web_pod_manifest(1));
     cluster.run(1, "kubectl expose pod web-1 --name web --port 80");
     cluster.run(1, "kubectl patch service web -p '{\"spec\":{\"ipFamilyPolicy\":\"RequireDualStack\"}}'");
