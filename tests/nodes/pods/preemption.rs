@@ -32,12 +32,19 @@ fn pod_preempts_pods_of_lower_priority() {
         );
         cluster.run(1, "kubectl apply -f /root/list.json");
     };
+    // This pod ignores SIGTERM and ends when the test creates a file, so the test cannot miss its termination.
+    let mut spare = pod_with_cpu_share("spare", None, 40);
+    spare["spec"]["terminationGracePeriodSeconds"] = json!(600);
+    spare["spec"]["volumes"] = json!([{"name": "home", "hostPath": {"path": "/root"}}]);
+    let container = &mut spare["spec"]["containers"][0];
+    container["command"] = json!(["sh", "-c", "trap '' TERM; until [ -e /host/end ]; do sleep 0.2; done"]);
+    container["volumeMounts"] = json!([{"name": "home", "mountPath": "/host"}]);
     apply_list(&[
         priority_class("important", 1000, "PreemptLowerPriority"),
         priority_class("patient", 2000, "Never"),
         budget,
         pod_with_cpu_share("kept", None, 40),
-        pod_with_cpu_share("spare", None, 40),
+        spare,
     ]);
     cluster.run(1, "kubectl wait pod kept spare --for=condition=Ready --timeout=90s");
     cluster.wait_for_output(1, "kubectl get pdb kept -o jsonpath={.status.currentHealthy}", "1", 20);
@@ -59,8 +66,13 @@ fn pod_preempts_pods_of_lower_priority() {
     let reason = cluster.wait_for_output(1, &format!("kubectl get pod spare {target}"), "Preemption", 20);
     assert_eq!(reason, "PreemptionByScheduler");
     apply_list(&[pod_with_cpu_share("late", None, 40)]);
+    cluster.write_file("end", "");
     cluster.run(1, "kubectl wait pod urgent --for=condition=Ready --timeout=60s");
-    assert!(cluster.expect_failure(1, "kubectl get pod spare").contains("NotFound"));
+    // The new pod can start when the containers of the old one have ended. The kubelet deletes the old pod only
+    // after it has removed its sandbox.
+    cluster.wait_until("the preempted pod is deleted", 20, |cluster| {
+        cluster.try_run(1, "kubectl get pod spare").stderr.contains("NotFound").then_some(())
+    });
     assert_eq!(cluster.run(1, "kubectl get pod kept -o jsonpath={.status.phase}"), "Running");
     assert_eq!(cluster.run(1, "kubectl get pod late -o jsonpath={.status.phase}"), "Pending");
     cluster.wait_for_output(
