@@ -218,12 +218,14 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 60);
     assert_eq!(cluster.run(1, "kubectl exec deploy/web -- echo works").trim(), "works");
     assert_eq!(cluster.running_pod_names("app=web"), pods);
-    // Node 1 gets a certificate that is almost expired. Its agent reads the file only at its start.
+    // Node 1 gets a certificate that is almost expired. Its agent uses it only after a restart.
     create_signing_request(&cluster, 1, "short");
     approve_signing_request(&cluster, 1, "short");
+    // The file is replaced atomically, because the agent would repair it while it is empty.
     cluster.run(
         1,
-        "kubectl get csr short -o jsonpath={.status.certificate} | base64 -d > /var/lib/bramble/pki/node.crt",
+        "cd /var/lib/bramble/pki && \
+         kubectl get csr short -o jsonpath={.status.certificate} | base64 -d > short.crt && mv short.crt node.crt",
     );
     assert!(is_certificate_valid_after(&cluster, 1, 0) && !is_certificate_valid_after(&cluster, 1, 1));
     // Everything still works after a restart, so all files are consistent.
