@@ -52,14 +52,20 @@ impl ControlPlaneProcess {
             .expect("bramble starts")
     }
 
-    /// Waits until the API server is ready, and returns how long that took.
+    /// Waits until the API server is ready and the kubeconfig exists. Returns how long the API server took.
     fn wait_until_ready(&self) -> Duration {
         let start = Instant::now();
         while self.curl_path("/readyz").stdout != "ok" {
             assert!(start.elapsed() < Duration::from_secs(30), "the API server is not ready after 30 s");
             std::thread::sleep(Duration::from_millis(10));
         }
-        start.elapsed()
+        let startup_duration = start.elapsed();
+        // `/readyz` does not wait for the kubeconfig.
+        while !self.kubeconfig_path().exists() {
+            assert!(start.elapsed() < Duration::from_secs(30), "there is no kubeconfig after 30 s");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        startup_duration
     }
 
     fn kubeconfig_path(&self) -> PathBuf {
