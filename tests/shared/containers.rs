@@ -182,6 +182,8 @@ fn container_logs_are_in_var_log_of_the_node() {
     let cluster = &TestCluster::shared("logs", "");
     apply_manifest(cluster, &pod_manifest("speaker", "echo for the collector; exec sleep 1000000", ""));
     cluster.wait_for_output(1, "kubectl logs speaker", "for the collector", 60);
+    // The kubelet creates the link in `/var/log/containers` after the container's start, and then reports the start.
+    cluster.wait_for_output(1, "kubectl get pod speaker", "Running", 60);
     cluster.write_file(
         "collector.yaml",
         "apiVersion: v1\nkind: Pod\nmetadata: {name: collector}\nspec:\n  restartPolicy: Never\n  nodeSelector: {kubernetes.io/hostname: node1}\n  containers:\n  \
@@ -204,7 +206,9 @@ fn container_logs_are_in_var_log_of_the_node() {
 fn image_pull_errors_are_reported_and_digests_work() {
     let cluster = &TestCluster::shared("pulls", "");
     // The event names the architecture of the image and that of the node.
-    cluster.run(1, "kubectl run arm --image=bramble/arm-only --restart=Never");
+    // The scheduler remembers missing variants by the image's name as written. The tag keeps this pod from affecting
+    // the placement test, which uses the same image and labels a node as ARM.
+    cluster.run(1, "kubectl run arm --image=bramble/arm-only:latest --restart=Never");
     let events = cluster.wait_for_output(1, "kubectl describe pod arm", "amd64", 60);
     assert!(events.contains("arm"), "{events}");
     // `ErrImagePull` is the reason for only 3 s after each attempt. Then it is a part of the message.

@@ -267,9 +267,11 @@ const WORKLOAD_CHECKS: &[KubectlCheck] = &[
         "kubectl create job j --image=luxas/nginx-test -- true && kubectl wait --for=condition=complete job/j --timeout=120s",
         &["job.batch/j created", "condition met"],
     ),
+    // Controllers write their events in the background, so a job can complete before its first event exists.
     KubectlCheck(
         Both,
-        "kubectl get job j && kubectl describe job j",
+        "for _ in $(seq 100); do kubectl describe job j | grep -q SuccessfulCreate && break; sleep 0.2; done; \
+         kubectl get job j && kubectl describe job j",
         &["1/1", "Completions:", "SuccessfulCreate"],
     ),
     // The old kubectl uses batch/v1beta1, which Kubernetes 1.36 has removed.

@@ -105,7 +105,8 @@ fn status_page_explains_problems_and_shows_machines() {
             (status["machines"].as_array()?.len() == 3).then_some(())
         });
     }
-    assert!(cluster.run(1, &format!("{page}/nodes/node2")).contains("Last day"));
+    // If a node is late with one report, its machine is missing until the next one.
+    cluster.wait_for_output(1, &format!("{page}/nodes/node2"), "Last day", 30);
 }
 
 #[test]
