@@ -123,9 +123,11 @@ pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
     let config = Arc::new(config);
     let files = NodeFiles::for_standalone_control_plane(&config.data_dir);
     let plane = open_or_create_cluster(&config, &files, options, listener).await?;
+    // One listener serves both waits, so that no signal is lost between them.
+    let mut stop_signal = std::pin::pin!(process::wait_for_stop_signal());
     let startup = tokio::select! {
         result = finish_startup(&plane, &files, listen_address) => result,
-        signal = process::wait_for_stop_signal() => {
+        signal = &mut stop_signal => {
             plane.stop().await;
             return signal;
         }
@@ -140,7 +142,7 @@ pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
         "serving API"
     );
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-    let signal = process::wait_for_stop_signal().await;
+    let signal = stop_signal.await;
     plane.stop().await;
     signal
 }
