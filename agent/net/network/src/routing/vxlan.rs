@@ -192,8 +192,7 @@ fn is_neighbour_of_endpoint(message: &NeighbourMessage, endpoints: &TunnelEndpoi
     let (mut address, mut mac) = (None, None);
     for attribute in &message.attributes {
         match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(IpAddr::V4(*ip)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => address = Some(IpAddr::V6(*ip)),
+            NeighbourAttribute::Destination(destination) => address = ip_address_of(destination),
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = Some(bytes.as_slice()),
             _ => {}
         }
@@ -206,4 +205,49 @@ fn is_neighbour_of_endpoint(message: &NeighbourMessage, endpoints: &TunnelEndpoi
         };
         address == Some(expected_address) && mac == Some(&mac_address_for(*gateway))
     })
+}
+
+fn ip_address_of(destination: &NeighbourAddress) -> Option<IpAddr> {
+    match destination {
+        NeighbourAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        NeighbourAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        // Forwarding entries have the family `Bridge`, so only the length shows the version of their address.
+        NeighbourAddress::Other(bytes) => {
+            let ipv4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
+            ipv4.or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from)).ok()
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rtnetlink::packet_core::{Emitable, Parseable};
+
+    use super::*;
+
+    const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 1, 1);
+
+    /// A forwarding entry as it is parsed from the kernel's answer.
+    fn listed_forwarding_entry(node_address: IpAddr) -> NeighbourMessage {
+        let mut message = NeighbourMessage::default();
+        message.header.family = AddressFamily::Bridge;
+        message.attributes = vec![
+            NeighbourAttribute::Destination(node_address.into()),
+            NeighbourAttribute::LinkLayerAddress(mac_address_for(GATEWAY).to_vec()),
+        ];
+        let mut bytes = vec![0; message.buffer_len()];
+        message.emit(&mut bytes);
+        NeighbourMessage::parse(bytes.as_slice()).unwrap()
+    }
+
+    #[test]
+    fn forwarding_entry_is_kept_until_its_node_has_another_address() {
+        for addresses in [["172.16.2.2", "172.16.2.99"], ["2001:db8::2", "2001:db8::99"]] {
+            let [current, previous] = addresses.map(|address| address.parse::<IpAddr>().unwrap());
+            let endpoints = TunnelEndpoints::from([(GATEWAY, current)]);
+            assert!(is_neighbour_of_endpoint(&listed_forwarding_entry(current), &endpoints));
+            assert!(!is_neighbour_of_endpoint(&listed_forwarding_entry(previous), &endpoints));
+        }
+    }
 }
