@@ -425,7 +425,12 @@ fn rules_removed_by_another_program_are_restored() {
         // restore theirs independently.
         let mut routing_rules: Vec<String> = node.ns.run_ip("rule").lines().map(str::to_owned).collect();
         routing_rules.sort_unstable();
-        (node.ns.run_command("nft", "list ruleset"), routing_rules.join("\n"))
+        // Tables are also listed in that order. If they are removed during a check, the network restores those
+        // first that it has not checked yet.
+        let ruleset = node.ns.run_command("nft", "list ruleset");
+        let mut tables: Vec<&str> = ruleset.split_inclusive("\n}\n").collect();
+        tables.sort_unstable();
+        (tables.concat(), routing_rules.join("\n"))
     };
     let original_rules = rules();
     assert!(
