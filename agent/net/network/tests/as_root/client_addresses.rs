@@ -135,7 +135,7 @@ fn pods_of_another_node_see_clients() {
     check_client_addresses(&a, &b);
     // The connection to the other node survives a restart of the agent.
     let NodeWithPod { node, config, network, pod, pod_ip } = a;
-    drop(network);
+    node.retire_network(network);
     let network = node.start_network(&config);
     let a = NodeWithPod { node, config, network, pod, pod_ip };
     let _server = Server::start(&b.pod);

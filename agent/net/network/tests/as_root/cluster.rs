@@ -129,7 +129,7 @@ fn unchanged_peers_have_no_effect_and_removed_peers_leave_nothing() {
 fn routes_survive_a_restart_until_peers_are_set() {
     let (_lan, a, b) = start_nodes_on_one_lan();
     let NodeWithPod { node, config, network, pod, pod_ip } = a;
-    drop(network);
+    node.retire_network(network);
     let network = node.start_network(&config);
     assert_eq!(client_ip_seen_by_server(&pod, &b.pod, b.pod_ip.into()), IpAddr::V4(pod_ip));
     node.set_peers(&network, vec![]);
