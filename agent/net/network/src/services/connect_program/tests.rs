@@ -28,7 +28,7 @@ mod as_root {
     use std::fs;
     use std::net::{TcpListener, TcpStream};
     use std::process::{Child, Command, Stdio};
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
 
     const CLIENT: &str = "
 import socket, sys
@@ -84,6 +84,23 @@ except OSError as error:
 
     fn peer_text(address: SocketAddr) -> String {
         format!("{} {}", address.ip(), address.port())
+    }
+
+    /// Waits until a client has repeated its SYN to an IPv4 endpoint. The kernel reports the timeout to the program
+    /// before it counts the retransmission.
+    fn wait_for_repeated_syn(endpoint: SocketAddr) {
+        const SYN_SENT: &str = "02";
+        let port_suffix = format!(":{:04X}", endpoint.port());
+        let has_repeated_syn = |socket: &str| {
+            let fields: Vec<&str> = socket.split_whitespace().collect();
+            matches!(fields[..], [_, _, remote_address, SYN_SENT, _, _, retransmissions, ..]
+                if remote_address.ends_with(&port_suffix) && retransmissions != "00000000")
+        };
+        let start = Instant::now();
+        while !fs::read_to_string("/proc/net/tcp").unwrap().lines().any(has_repeated_syn) {
+            assert!(start.elapsed() < Duration::from_secs(60), "no client repeats its SYN to {endpoint}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
     }
 
     #[test]
@@ -149,7 +166,7 @@ except OSError as error:
         let pending_connection = TcpStream::connect(silent_endpoint).unwrap();
         program.set_endpoints(service, &[silent_endpoint]).unwrap();
         let waiting_client = cgroup.start_client(service, "60");
-        std::thread::sleep(Duration::from_secs(3));
+        wait_for_repeated_syn(silent_endpoint);
         assert_eq!(cgroup.connect(service), peer_text(service));
 
         // The endpoint is used again after a connection to it has succeeded.
