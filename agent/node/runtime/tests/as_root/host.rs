@@ -128,8 +128,9 @@ async fn mounts_propagate_as_requested() {
 
     let other_dir = node.dir.path().join("other");
     std::fs::create_dir_all(other_dir.join("x")).unwrap();
-    let script = "mount -t tmpfs remote /media/remote && echo film > /media/remote/film; \
-         mount -t tmpfs x /other/x && echo hidden > /other/x/file; mount -t tmpfs y /tmp; exec sleep 1000";
+    // The film is written last, because the test waits only for it.
+    let script = "mount -t tmpfs x /other/x && echo hidden > /other/x/file; mount -t tmpfs y /tmp; \
+         mount -t tmpfs remote /media/remote && echo film > /media/remote/film; exec sleep 1000";
     let mut sender = node.container_spec("sender", script);
     sender.privileged = true;
     sender.mounts = volume_mount(MountPropagation::Bidirectional);
@@ -265,8 +266,10 @@ async fn every_user_can_use_low_ports_and_ping_in_a_pod() {
         socket(AddressFamily::INET, SocketType::DGRAM, Some(ipproto::ICMP)).map(drop)
     });
     assert_eq!(ping.join().unwrap(), Ok(()));
+    // The kernel lists ports in hexadecimal, so `0050` is port 80.
     let script = "cat /proc/sys/net/ipv4/ip_unprivileged_port_start /proc/sys/net/ipv4/ping_group_range; \
-         nc -l -p 80 & sleep 0.2; kill $! && echo listened";
+         nc -l -p 80 & until grep -qs ':0050 ' /proc/net/tcp /proc/net/tcp6; do kill -0 $! || exit; sleep 0.05; done; \
+         kill $! && echo listened";
     let mut spec = node.container_spec("a", script);
     spec.sandbox = sandbox.clone();
     spec.user = "1000:1000".into();
