@@ -10,7 +10,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
+    RouteType, RouteVia,
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
 
@@ -370,5 +371,7 @@ pub(crate) async fn list_routes(
         handle.route().get(query).execute().try_collect().await.with_context(|| "list the routes".into())?;
     // A kernel without IPv6 returns the IPv4 routes instead.
     routes.retain(|route| route.header.address_family == family);
+    // The kernel also lists what it has cached for single destinations, such as their path MTU.
+    routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
     Ok(routes)
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -49,14 +49,17 @@ pub(crate) async fn ensure_vxlan_device(
         links::delete_link(handle, outdated_link.header.index).await?;
         link = None;
     }
-    let index = match link {
-        Some(link) => link.header.index,
+    let link = match link {
+        Some(link) => link,
         None => create_vxlan_device(handle, config, device).await?,
     };
-    let change = LinkUnspec::new_with_index(index)
-        .address(mac_address_for(config.pod_gateway()).to_vec())
-        .mtu(mtu)
-        .up();
+    let index = link.header.index;
+    let mut change = LinkUnspec::new_with_index(index).mtu(mtu).up();
+    // The kernel deletes all neighbours when the address is set, even to its current value.
+    let mac = mac_address_for(config.pod_gateway()).to_vec();
+    if !link.attributes.contains(&LinkAttribute::Address(mac.clone())) {
+        change = change.address(mac);
+    }
     handle.link().set(change.build()).execute().await.with_context(|| format!("set up {}", device.name))?;
     if config.ipv6.is_some() {
         ipv6::prepare_own_interface(device.name)?;
@@ -68,14 +71,14 @@ async fn create_vxlan_device(
     handle: &Handle,
     config: &NetworkConfig,
     device: VxlanDevice,
-) -> Result<u32, NetworkError> {
+) -> Result<LinkMessage, NetworkError> {
     let link = LinkVxlan::new(device.name, device.network_id).port(config.vxlan_port).learning(false);
     let link = match config.node_ip {
         IpAddr::V4(address) => link.local(address),
         IpAddr::V6(address) => link.local6(address),
     };
     handle.link().add(link.build()).execute().await.with_context(|| format!("create {}", device.name))?;
-    Ok(links::get_link(handle, device.name).await?.header.index)
+    links::get_link(handle, device.name).await
 }
 
 /// Whether an existing device was created with this configuration, which cannot be changed later.

@@ -105,8 +105,11 @@ fn unchanged_peers_have_no_effect_and_removed_peers_leave_nothing() {
         previous_state.1.contains("dst 172.16.2.2") && previous_state.2.contains("10.1.1.1"),
         "{previous_state:?}"
     );
+    // Nothing adds this entry again, so it shows whether the neighbours were flushed in between.
+    a.node.ns.run_ip("neighbour add 10.1.9.1 lladdr 0a:62:0a:01:09:01 dev bramble.vx nud noarp");
     a.set_peers(&[&b]);
     assert_eq!(peer_state(&a), previous_state);
+    assert!(a.node.ns.run_ip("neighbour show dev bramble.vx nud noarp").contains("10.1.9.1"));
 
     // The other node gets a new address, so the tunnel endpoint must change.
     let moved_peer =
