@@ -26,6 +26,8 @@ use crate::helper::shim::START_ERROR_EXIT_CODE;
 
 /// If a container has not started after this time, its shim is killed.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often `state.json` is read while a container starts whose shim is connected to an earlier agent.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for each signal. The pod's grace period is unknown, and the start of the agent waits.
 const DAMAGED_CONTAINER_STOP_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const MAX_CONTAINER_ID_LENGTH: usize = 128;
@@ -143,7 +145,12 @@ impl ContainerSupervisor {
         let shim =
             state.as_ref().filter(|s| s.boot_id == sys::read_boot_id()).and_then(|s| s.shim.open_pidfd());
         match shim {
-            Some(shim) => self.watch_shim(entry, shim, None),
+            Some(shim) => {
+                if state.is_some_and(|state| state.init.is_none()) {
+                    tokio::spawn(record_unreported_start(entry.clone()));
+                }
+                self.watch_shim(entry, shim, None);
+            }
             None if exit.is_none() => {
                 let hierarchy = self.hierarchy.clone();
                 tokio::task::spawn_blocking(move || record_exit(&entry, &hierarchy, state.as_ref()));
@@ -347,6 +354,23 @@ enum ShimError {
     Timeout,
     #[error(transparent)]
     Task(#[from] JoinError),
+}
+
+/// Records the main process of a container whose start an earlier agent has requested. The shim reports the start only
+/// to that agent.
+async fn record_unreported_start(entry: Arc<ContainerEntry>) {
+    while !entry.has_ended() {
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+        let reading_entry = entry.clone();
+        let state = run_blocking(move || reading_entry.dir.read_state()).await;
+        if let Some(ShimState { init: Some(init), started_at, .. }) = state {
+            entry.run_state.send_modify(|run_state| {
+                run_state.init = Some(init);
+                run_state.started_at = started_at;
+            });
+            return;
+        }
+    }
 }
 
 async fn start_through_shim(control: &ControlSocket, entry: &ContainerEntry) -> Result<(), ShimError> {

@@ -394,6 +394,26 @@ async fn container_starts_even_if_the_caller_stops_waiting() {
 }
 
 #[tokio::test]
+async fn container_that_starts_during_a_restart_of_the_agent_is_found() {
+    let mut node = TestNode::new().await;
+    let container = node.runtime.start_container(node.container_spec("a", "exec sleep 1000")).await.unwrap();
+    // The new agent reads the state from before the start, and the shim replaces it afterwards.
+    let path = node.dir.path().join("lib/containers/a/state.json");
+    let started_state = std::fs::read(&path).unwrap();
+    let mut starting_state: serde_json::Value = serde_json::from_slice(&started_state).unwrap();
+    starting_state["init"] = serde_json::Value::Null;
+    starting_state["started_at"] = serde_json::Value::Null;
+    std::fs::write(&path, starting_state.to_string()).unwrap();
+    node.restart_runtime().await;
+    assert_eq!(node.runtime.get_container("a").await.unwrap().pid, None);
+    std::fs::write(&path, started_state).unwrap();
+    let pid = wait_until("it is found", async || node.runtime.get_container("a").await.ok()?.pid).await;
+    assert_eq!(Some(pid), container.pid);
+    assert_eq!(node.runtime.get_container("a").await.unwrap().started_at, container.started_at);
+    node.clean_up().await;
+}
+
+#[tokio::test]
 async fn unstarted_container_is_not_reported_running() {
     let mut node = TestNode::new().await;
     // Leaves the files of an agent that was killed right after it wrote `job.json`. The directory `half` is
