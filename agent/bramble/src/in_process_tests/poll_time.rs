@@ -1,5 +1,8 @@
-//! Tests that no task occupies a thread of the shared runtime for long while a control plane is busy. Other
+//! Tests that no task computes on a thread of the shared runtime for long while a control plane is busy. Other
 //! requests would wait for it, because a Pi has only two such threads.
+//!
+//! The time for which tasks block is not checked: under load, it cannot be told from waiting for a lock whose owner
+//! has no processor.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,8 +23,7 @@ use crate::standalone_control_plane::tests::start_control_plane;
 /// test lists few pods.
 const MAX_POLL_TIME: PollTime =
     PollTime { computing: Duration::from_millis(20), blocked: Duration::from_millis(1) };
-/// A thread also waits for locks whose owners have no processor. On a busy machine, this takes milliseconds and happens
-/// at random, so a task is at fault only if its polls are long in each round.
+/// Page faults and interrupts count as CPU time, too, so a task is at fault only if its polls are long in each round.
 const MAX_ROUNDS: usize = 10;
 const PODS: usize = 20;
 const TABLE_MEDIA_TYPE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
@@ -122,6 +124,7 @@ fn tasks_of_a_busy_control_plane_yield_quickly() {
             monitored.take_long_polls();
             run_typical_load(&client, &format!("round{round}")).await;
             let polls = monitored.take_long_polls().into_iter();
+            let polls = polls.filter(|(_, time)| time.computing > MAX_POLL_TIME.computing);
             let mut current_polls: BTreeMap<_, _> = polls.map(|(task, time)| (task.kind, time)).collect();
             println!("round {round}: {current_polls:#?}");
             current_polls.retain(|task, _| round == 0 || long_polls.contains_key(task));
