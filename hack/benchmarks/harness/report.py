@@ -120,7 +120,12 @@ SUMMARY_ROWS = {
         1,
         "{0:.0f} KiB/min (upstream's control plane: {1:.0f} KiB/min)",
     ),
-    "pod start, image present": ("Pod start", "API create -> Running, ms", 1, "{1:.0f} ms"),
+    "objects created per second, eight clients": (
+        "API",
+        "create, eight connections, 1/s",
+        1,
+        "{0:.0f} (upstream's control plane: {1:.0f})",
+    ),
     "writes accepted again after the leader was killed": (
         "Failover",
         "leader killed -> write acknowledged, ms",
