@@ -121,10 +121,8 @@ class Writer:
 @contextmanager
 def running_writer(api: ApiClient, node: int, prefix: str) -> Generator[Writer]:
     files = [str(api.files[name]) for name in ("ca", "cert", "key")]
-    command = ["nsenter", f"--net=/run/netns/{lab.CLUSTER.name}-lan", sys.executable, "-B", "-m", "benchmarks.clients.writer"]
-    process = subprocess.Popen(
-        [*command, lab.node_address(node), *files, prefix], cwd=lab.REPO / "hack", stdout=subprocess.PIPE, text=True
-    )
+    command = lab.client_module_command("writer", lab.node_address(node), *files, prefix, network="lan")
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     writer = Writer(process)
     reader = threading.Thread(target=writer.read_writes)
     reader.start()

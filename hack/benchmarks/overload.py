@@ -98,21 +98,7 @@ def pull_image(api: ApiClient, number: int) -> bool:
     """Lets all nodes pull a new image at the same time, and start a pod with it."""
     name = f"bench/large-{number}"
     registry = f"http://{cluster_registry()}"
-    lan = f"--net=/run/netns/{lab.CLUSTER.name}-lan"
-    run_command(
-        "env",
-        "-C",
-        "hack",
-        "nsenter",
-        lan,
-        sys.executable,
-        "-B",
-        "-m",
-        "benchmarks.clients.large_image",
-        registry,
-        name,
-        IMAGE_MIB,
-    )
+    run_command(*lab.client_module_command("large_image", registry, name, IMAGE_MIB, network="lan"))
     pods = [f"pull-{number}-{node}" for node in NODES]
     for node, pod in zip(NODES, pods, strict=True):
         manifest = pod_manifest(pod, "sleep 100000")

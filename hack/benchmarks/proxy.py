@@ -275,8 +275,8 @@ class ServiceBenchmark:
 
     @contextmanager
     def idle_connections(self, way: Way) -> Generator[None]:
-        module = ["env", f"PYTHONPATH={lab.REPO / 'hack'}", sys.executable, "-B", "-m", "benchmarks.clients.idle_connections"]
-        command = self.client_command(way, *module, way.host, way.ports[0], IDLE_CONNECTIONS)
+        module_command = lab.client_module_command("idle_connections", way.host, way.ports[0], IDLE_CONNECTIONS)
+        command = self.client_command(way, *module_command)
         process = subprocess.Popen(command, cwd=lab.REPO, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert process.stdin and process.stdout
         try:

@@ -72,13 +72,8 @@ def agent_memory() -> list[float]:
 @contextmanager
 def running_probe(namespace: str, *arguments: object) -> Generator[subprocess.Popen[str]]:
     """Runs a command of service_probe.py in the network of a node, or in `lan`."""
-    command = ["nsenter", f"--net=/run/netns/{lab.CLUSTER.name}-{namespace}", sys.executable, "-B", "-m"]
-    process = subprocess.Popen(
-        [*command, "benchmarks.clients.service_probe", *map(str, arguments)],
-        cwd=lab.REPO / "hack",
-        stdout=subprocess.PIPE,
-        text=True,
-    )
+    command = lab.client_module_command("service_probe", *arguments, network=namespace)
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         yield process
     finally:

@@ -83,6 +83,13 @@ def run_on_node(number: int, *command: str, check: bool = True) -> str:
     return run_command("hack/node", "--name", CLUSTER.name, number, *command, check=check)
 
 
+def client_module_command(module: str, *arguments: object, network: str | None = None) -> list[str]:
+    """The command that runs a module of benchmarks/clients. `network` is that of a node, such as `n1`, or `lan`."""
+    nsenter = ["nsenter", f"--net=/run/netns/{CLUSTER.name}-{network}"] if network else []
+    python = ["env", f"PYTHONPATH={REPO / 'hack'}", sys.executable, "-B"]
+    return [*nsenter, *python, "-m", f"benchmarks.clients.{module}", *map(str, arguments)]
+
+
 def cluster_setting(name: str) -> str:
     """A setting that hack/up saved: `NODES` or `SUBNET`."""
     return first_match(rf"\b{name}=(\S+)", (CLUSTER.directory / "cluster.env").read_text())
