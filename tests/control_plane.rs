@@ -20,6 +20,20 @@ const DIRECTORY_PLACEHOLDER: &str = "DIRECTORY";
 /// User and group ID `nobody`: the control plane has to work without any privileges.
 const NOBODY_ID: u32 = 65534;
 const PROGRAM_NAME: &str = "bramble";
+/// The delay is short, because it adds to the measured startup time.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Calls `attempt` until it succeeds. The test fails with the last error if that takes longer than `seconds`.
+fn wait_until<T>(seconds: u64, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(seconds);
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(Instant::now() < deadline, "timed out after {seconds} s: {error}"),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
 
 impl ControlPlaneProcess {
     fn start(args: &[&str]) -> Self {
@@ -55,16 +69,15 @@ impl ControlPlaneProcess {
     /// Waits until the API server is ready and the kubeconfig exists. Returns how long the API server took.
     fn wait_until_ready(&self) -> Duration {
         let start = Instant::now();
-        while self.curl_path("/readyz").stdout != "ok" {
-            assert!(start.elapsed() < Duration::from_secs(30), "the API server is not ready after 30 s");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(30, || {
+            let report = self.curl_path("/readyz").stdout;
+            if report == "ok" { Ok(()) } else { Err(format!("the API server is not ready\n{report}")) }
+        });
         let startup_duration = start.elapsed();
         // `/readyz` does not wait for the kubeconfig.
-        while !self.kubeconfig_path().exists() {
-            assert!(start.elapsed() < Duration::from_secs(30), "there is no kubeconfig after 30 s");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(30, || {
+            self.kubeconfig_path().metadata().map_err(|error| format!("no kubeconfig: {error}"))
+        });
         startup_duration
     }
 
@@ -110,16 +123,13 @@ impl ControlPlaneProcess {
 
     /// Runs the newest kubectl again and again until its output is `expected_output`.
     fn wait_for_output(&self, arguments: &str, expected_output: &str) {
-        let start = Instant::now();
-        loop {
+        wait_until(20, || {
             let output = self.run_kubectl("new", arguments);
             if output.stdout.trim() == expected_output {
-                return;
+                return Ok(());
             }
-            let text = format!("{arguments}\n{}{}", output.stdout, output.stderr);
-            assert!(start.elapsed() < Duration::from_secs(20), "{text}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            Err(format!("{arguments}\n{}{}", output.stdout, output.stderr))
+        });
     }
 
     fn send_signal_and_wait(&mut self, signal: &str) -> Option<i32> {
@@ -515,14 +525,9 @@ fn audit_log_records_requests_and_survives_a_crash() {
     };
     // The API responds as soon as the event is in the queue. The event may reach the file a little later.
     let wait_for_event = |plane: &ControlPlaneProcess, what: &str, matches: &dyn Fn(&Value) -> bool| {
-        let start = Instant::now();
-        loop {
-            if let Some(event) = read_events(plane).into_iter().find(matches) {
-                return event;
-            }
-            assert!(start.elapsed() < Duration::from_secs(10), "{what} is not in the log");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_until(10, || {
+            read_events(plane).into_iter().find(matches).ok_or_else(|| format!("{what} is not in the log"))
+        })
     };
     let create_and_find_event = |plane: &ControlPlaneProcess, name: &str| {
         plane.kubectl(&format!("create configmap {name}"));
