@@ -66,19 +66,14 @@ impl ControlPlaneProcess {
             .expect("bramble starts")
     }
 
-    /// Waits until the API server is ready and the kubeconfig exists. Returns how long the API server took.
+    /// Waits until the API server is ready. Returns how long it took.
     fn wait_until_ready(&self) -> Duration {
         let start = Instant::now();
         wait_until(30, || {
             let report = self.curl_path("/readyz").stdout;
             if report == "ok" { Ok(()) } else { Err(format!("the API server is not ready\n{report}")) }
         });
-        let startup_duration = start.elapsed();
-        // `/readyz` does not wait for the kubeconfig.
-        wait_until(30, || {
-            self.kubeconfig_path().metadata().map_err(|error| format!("no kubeconfig: {error}"))
-        });
-        startup_duration
+        start.elapsed()
     }
 
     fn kubeconfig_path(&self) -> PathBuf {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, bail};
 use bramble_control_plane::audit_config::AuditLogConfig;
@@ -93,6 +94,7 @@ impl ControlPlaneArgs {
             api_addresses: vec![advertised_address(self.bind.ip())],
             static_tokens: tokens,
             disabled_admission_plugins: self.disable_admission.iter().cloned().collect::<BTreeSet<_>>(),
+            is_kubeconfig_pending: Arc::new(AtomicBool::new(true)),
         })
     }
 }
@@ -109,6 +111,7 @@ fn advertised_address(bind_address: IpAddr) -> IpAddr {
 /// Serves the API until the process receives a signal to stop.
 pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
     let options = Arc::new(args.control_plane_options()?);
+    let is_kubeconfig_pending = options.is_kubeconfig_pending.clone();
     let listener =
         listeners::listen_on(args.bind).with_context(|| format!("cannot listen on --bind {}", args.bind))?;
     let listen_address = listener.local_addr()?;
@@ -136,6 +139,7 @@ pub async fn run_control_plane(args: ControlPlaneArgs) -> Result<()> {
         plane.stop().await;
         return Err(error);
     }
+    is_kubeconfig_pending.store(false, Ordering::Release);
     tracing::info!(
         url = format_args!("https://{listen_address}"),
         kubeconfig = %files.kubeconfig_path().display(),

@@ -187,7 +187,7 @@ impl ControlPlane {
         let kubelet_dialer = Arc::new(KubeletDialer { kv: kv.clone(), kubelet_port: settings.kubelet_port });
         let (ca_certificates, trusted_cas) = watch::channel(tls.credentials.borrow().trusted_cas.clone());
         let api_config = apiserver::ApiServerConfig {
-            readiness: api_readiness(&faults, roster.clone()),
+            readiness: api_readiness(&faults, roster.clone(), options.is_kubeconfig_pending.clone()),
             ..api_server_config(&settings, state, &options, trusted_cas.clone())?
         };
         let api = apiserver::ApiServer::new(

@@ -1,6 +1,8 @@
 //! The parts of the control plane that can be switched off or replaced when it runs without a node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// Options that only a control plane without a node has. A node uses the defaults.
 #[derive(Clone, Debug)]
@@ -14,6 +16,8 @@ pub struct ControlPlaneOptions {
     /// The users of `--token-file`.
     pub static_tokens: apiserver::StaticTokens,
     pub disabled_admission_plugins: BTreeSet<String>,
+    /// True until this process has written the administrator's kubeconfig. `/readyz` fails while it is true.
+    pub is_kubeconfig_pending: Arc<AtomicBool>,
 }
 
 impl Default for ControlPlaneOptions {
@@ -24,6 +28,7 @@ impl Default for ControlPlaneOptions {
             api_addresses: Vec::new(),
             static_tokens: Default::default(),
             disabled_admission_plugins: BTreeSet::new(),
+            is_kubeconfig_pending: Arc::default(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Translates the faults of the leader into the checks of `/readyz`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use apiserver::{ReadinessCheck, ReadinessSource};
 use machine_monitor::{FaultImpact, NodeFault};
@@ -8,7 +9,11 @@ use machine_monitor::{FaultImpact, NodeFault};
 use crate::health::fault_registry::FaultRegistry;
 use crate::state::member_roster::MemberRoster;
 
-pub fn api_readiness(registry: &FaultRegistry, roster: MemberRoster) -> ReadinessSource {
+pub fn api_readiness(
+    registry: &FaultRegistry,
+    roster: MemberRoster,
+    is_kubeconfig_pending: Arc<AtomicBool>,
+) -> ReadinessSource {
     let faults = registry.subscribe();
     ReadinessSource(Arc::new(move |check| {
         let is_only_node = roster.get().len() <= 1;
@@ -17,6 +22,10 @@ pub fn api_readiness(registry: &FaultRegistry, roster: MemberRoster) -> Readines
             .iter()
             .find(|fault| failed_check(fault, is_only_node) == Some(check))
             .map(ToString::to_string)
+            .or_else(|| {
+                (check == ReadinessCheck::Agent && is_kubeconfig_pending.load(Ordering::Acquire))
+                    .then(|| "the kubeconfig is not written yet".to_owned())
+            })
     }))
 }
 
@@ -38,11 +47,21 @@ mod tests {
     #[test]
     fn checks_fail_while_their_fault_exists() {
         let registry = FaultRegistry::default();
-        let readiness = api_readiness(&registry, MemberRoster::new(Vec::new(), 0)).0;
+        let readiness = api_readiness(&registry, MemberRoster::new(Vec::new(), 0), Arc::default()).0;
         registry.record(NodeFault::new("quota", FaultImpact::Warning, "nearly full", "delete objects"));
         assert_eq!(readiness(ReadinessCheck::Store), None);
         registry.record(NodeFault::new("quota", FaultImpact::Writes, "full", "delete objects"));
         assert_eq!(readiness(ReadinessCheck::Store).unwrap(), "full: delete objects");
+        assert_eq!(readiness(ReadinessCheck::Agent), None);
+    }
+
+    #[test]
+    fn agent_check_fails_until_the_kubeconfig_is_written() {
+        let (registry, is_pending) = (FaultRegistry::default(), Arc::new(AtomicBool::new(true)));
+        let readiness = api_readiness(&registry, MemberRoster::new(Vec::new(), 0), is_pending.clone()).0;
+        assert_eq!(readiness(ReadinessCheck::Agent).unwrap(), "the kubeconfig is not written yet");
+        assert_eq!(readiness(ReadinessCheck::Store), None);
+        is_pending.store(false, Ordering::Release);
         assert_eq!(readiness(ReadinessCheck::Agent), None);
     }
 
