@@ -68,18 +68,13 @@ impl PodBridge {
             return Err(NetworkError::InterfaceConflict { name: name.to_owned(), why: "not a bridge" });
         }
         let index = link.header.index;
-        // Without an explicit MAC address, a bridge uses the lowest one of its ports, which changes with the
-        // ports.
-        let mut change = LinkUnspec::new_with_index(index).address(mac_address_for(gateway).to_vec()).up();
         // If VXLAN reduced the MTU before a restart, the MTU stays reduced until the other nodes are known
         // again.
         let mtu_with_vxlan = mtu.saturating_sub(VXLAN_OVERHEAD);
         let pod_mtu = link_mtu(&link).filter(|mtu| *mtu == mtu_with_vxlan).unwrap_or(mtu);
-        change = change.mtu(pod_mtu);
-        handle
-            .link()
-            .set(change.build())
-            .execute()
+        // Without an explicit MAC address, a bridge uses the lowest one of its ports, which changes with the
+        // ports.
+        bring_link_up(handle, &link, mac_address_for(gateway), pod_mtu)
             .await
             .with_context(|| format!("set up the bridge {name}"))?;
         set_only_address(handle, index, gateway, cidr.prefix_len()).await?;
@@ -185,6 +180,21 @@ pub(crate) fn veth_peer_index(link: &LinkMessage) -> Option<u32> {
         LinkAttribute::Link(index) => Some(*index),
         _ => None,
     })
+}
+
+/// Brings a link up with this MAC address and MTU. An unchanged address is not set, because the kernel would still
+/// delete all neighbours of the link.
+pub(crate) async fn bring_link_up(
+    handle: &Handle,
+    link: &LinkMessage,
+    mac_address: [u8; 6],
+    mtu: u32,
+) -> Result<(), rtnetlink::Error> {
+    let mut change = LinkUnspec::new_with_index(link.header.index).mtu(mtu).up();
+    if !link.attributes.contains(&LinkAttribute::Address(mac_address.to_vec())) {
+        change = change.address(mac_address.to_vec());
+    }
+    handle.link().set(change.build()).execute().await
 }
 
 pub(crate) async fn bring_loopback_up(handle: &Handle) -> Result<(), NetworkError> {

@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
+use rtnetlink::{Handle, LinkVxlan};
 
 use crate::error::{NetlinkContext, ignore_missing};
 use crate::kernel::links::{self, mac_address_for};
@@ -53,18 +53,13 @@ pub(crate) async fn ensure_vxlan_device(
         Some(link) => link,
         None => create_vxlan_device(handle, config, device).await?,
     };
-    let index = link.header.index;
-    let mut change = LinkUnspec::new_with_index(index).mtu(mtu).up();
-    // The kernel deletes all neighbours when the address is set, even to its current value.
-    let mac = mac_address_for(config.pod_gateway()).to_vec();
-    if !link.attributes.contains(&LinkAttribute::Address(mac.clone())) {
-        change = change.address(mac);
-    }
-    handle.link().set(change.build()).execute().await.with_context(|| format!("set up {}", device.name))?;
+    links::bring_link_up(handle, &link, mac_address_for(config.pod_gateway()), mtu)
+        .await
+        .with_context(|| format!("set up {}", device.name))?;
     if config.ipv6.is_some() {
         ipv6::prepare_own_interface(device.name)?;
     }
-    Ok(index)
+    Ok(link.header.index)
 }
 
 async fn create_vxlan_device(
