@@ -158,6 +158,8 @@ IMAGES: dict[str, dict[str, Any]] = {
     # An index and a single manifest, both only for 32-bit ARM, to test errors about the architecture.
     "bramble/arm-only": {"layers": [], "config": {}, "index": ["arm/v7"]},
     "bramble/arm-single": {"layers": [], "config": {}, "single": "arm/v7"},
+    # The scheduler remembers which images lack an architecture, so the test of placement needs an image that no other test uses.
+    "bramble/arm-placement": {"layers": [], "config": {}, "index": ["arm/v7"]},
 }
 
 # Images of add-ons for all architectures, by reference. Each is the same version as the public image with this reference, and

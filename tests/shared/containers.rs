@@ -206,9 +206,7 @@ fn container_logs_are_in_var_log_of_the_node() {
 fn image_pull_errors_are_reported_and_digests_work() {
     let cluster = &TestCluster::shared("pulls", "");
     // The event names the architecture of the image and that of the node.
-    // The scheduler remembers missing variants by the image's name as written. The tag keeps this pod from affecting
-    // the placement test, which uses the same image and labels a node as ARM.
-    cluster.run(1, "kubectl run arm --image=bramble/arm-only:latest --restart=Never");
+    cluster.run(1, "kubectl run arm --image=bramble/arm-only --restart=Never");
     let events = cluster.wait_for_output(1, "kubectl describe pod arm", "amd64", 60);
     assert!(events.contains("arm"), "{events}");
     // `ErrImagePull` is the reason for only 3 s after each attempt. Then it is a part of the message.

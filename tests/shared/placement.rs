@@ -99,7 +99,7 @@ fn job_continues_on_another_node_after_drain() {
 #[test]
 fn pod_moves_to_node_with_architecture_of_its_image() {
     let cluster = TestCluster::shared("architecture", "");
-    cluster.run(1, "kubectl create deployment armed --image=bramble/arm-only");
+    cluster.run(1, "kubectl create deployment armed --image=bramble/arm-placement");
     cluster.wait_for_output(1, "kubectl get pods -l app=armed", "ImagePull", 60);
     let nodes = "kubectl get pods -l app=armed -o jsonpath='{.items[*].spec.nodeName}'";
     let target_node = if cluster.run(1, nodes) == "node2" { "node3" } else { "node2" };
@@ -116,7 +116,7 @@ fn pod_moves_to_node_with_architecture_of_its_image() {
     cluster.wait_for_output(
         1,
         "kubectl get events --field-selector reason=ImagePlatformMismatch",
-        "bramble/arm-only",
+        "bramble/arm-placement",
         20,
     );
 }
