@@ -52,7 +52,7 @@ fn node_can_leave_failed_cluster_with_force() {
     ));
     assert_eq!(output.code, 0, "{}", output.stderr);
     cluster.run_node_actions(1, "--start");
-    cluster.wait_for_output(1, "kube-config info", "problem: ", 30);
+    cluster.wait_for_output(1, "kube-config info", "cannot open the cluster's state on this node", 30);
     cluster.run(1, "kube-config disable-node --force");
     assert!(!cluster.run(1, "ls /var/lib/bramble").contains("node.json"));
     // This address overlaps with the default range of service addresses, so Bramble has to choose a different

@@ -107,7 +107,12 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     assert!(new_revision.parse::<u64>().unwrap() > old_revision.parse::<u64>().unwrap() + 1_000_000);
 
     // Node 3 had a replica and voted. It follows without a command, and its pod keeps running.
-    cluster.wait_for_output(3, "kube-config info", "leader: node1", 60);
+    // Node 1 may also have led the old cluster, but node 2 only voted there.
+    cluster.wait_until("node 3 follows the restored cluster", 60, |cluster| {
+        let info = cluster.try_run(3, "kube-config info").stdout;
+        let voters = info.lines().find_map(|line| line.strip_prefix("voters: "))?;
+        (info.contains("leader: node1") && !voters.contains("node2")).then_some(())
+    });
     wait_for_ready_node(&cluster, 3);
     assert_eq!(pod_identity(&cluster, 1, "survivor"), Some(survivor));
     // Node 2 gets a new card. The cluster has three voters again, so node 3 has its new Raft id.
