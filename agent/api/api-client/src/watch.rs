@@ -340,8 +340,8 @@ fn phase_after_error(error: &ApiError, revision: String) -> ListWatchPhase {
 /// The retry delay after this many consecutive failures, with random jitter so that nodes do not retry
 /// simultaneously.
 fn retry_delay(failures: u32) -> Duration {
-    let delay = MIN_RETRY_DELAY.saturating_mul(1 << failures.saturating_sub(1).min(10));
-    delay.min(MAX_RETRY_DELAY).mul_f64(rand::random_range(0.75..=1.0))
+    let delay = sys::doubled_delay(MIN_RETRY_DELAY, failures.saturating_sub(1), MAX_RETRY_DELAY);
+    delay.mul_f64(rand::random_range(0.75..=1.0))
 }
 
 fn no_response_error() -> ApiError {

@@ -346,10 +346,8 @@ impl SchedulerLoop {
         let (initial_backoff, max_backoff) = PROVISIONING_BACKOFF;
         let entry = self.provision_retries.entry(key.clone()).or_insert((0, now));
         if entry.0 != failure_count {
-            *entry = (
-                failure_count,
-                now + initial_backoff.saturating_mul(1 << (failure_count - 1).min(10)).min(max_backoff),
-            );
+            *entry =
+                (failure_count, now + sys::doubled_delay(initial_backoff, failure_count - 1, max_backoff));
         }
         Some(entry.1).filter(|retry_time| *retry_time > now)
     }
@@ -545,8 +543,7 @@ impl SchedulerLoop {
                     return;
                 }
                 let failures = self.bind_failures.entry(key.clone()).or_default();
-                let backoff =
-                    INITIAL_BIND_BACKOFF.saturating_mul(1 << (*failures).min(10)).min(MAX_BIND_BACKOFF);
+                let backoff = sys::doubled_delay(INITIAL_BIND_BACKOFF, *failures, MAX_BIND_BACKOFF);
                 *failures += 1;
                 self.cache.add_unschedulable(key.clone());
                 self.retry_queue.insert((Instant::now() + backoff, key));

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+/// Doubles `first` this many times, up to `max`. It is for callers that count the failures themselves.
+pub fn doubled_delay(first: Duration, doublings: u32, max: Duration) -> Duration {
+    first.saturating_mul(2_u32.saturating_pow(doublings)).min(max)
+}
+
 /// A delay that doubles with each use, up to a limit.
 #[derive(Clone, Debug)]
 pub struct Backoff {
@@ -19,7 +24,7 @@ impl Backoff {
     /// Returns the current delay, and doubles it for the next call.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.current;
-        self.current = delay.saturating_mul(2).min(self.max);
+        self.current = doubled_delay(delay, 1, self.max);
         delay
     }
 
@@ -37,6 +42,14 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn doubled_delay_stays_at_limit_after_any_number_of_doublings() {
+        let (first, max) = (Duration::from_secs(1), Duration::from_secs(5));
+        let delays =
+            [0, 1, 2, 3, 32, u32::MAX].map(|doublings| doubled_delay(first, doublings, max).as_secs());
+        assert_eq!(delays, [1, 2, 4, 5, 5, 5]);
+    }
 
     #[test]
     fn delay_doubles_up_to_limit_and_starts_again_after_reset() {

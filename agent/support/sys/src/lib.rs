@@ -20,7 +20,7 @@ pub use async_fd::register_async_fd;
 pub use atomic_file::{
     FileReplacement, ReplaceFileError, UncommittedFile, write_atomic, write_atomic_unsynced,
 };
-pub use backoff::Backoff;
+pub use backoff::{Backoff, doubled_delay};
 pub use boxed_task::{spawn_boxed, task_span};
 pub use directory_watch::DirectoryWatch;
 pub use error_chain::{error_chain, format_error_chain, join_error_messages};

@@ -57,9 +57,10 @@ impl RewriteBackoff {
             self.0.remove(key);
             return Some(fingerprint);
         }
-        let delay = previous.count.checked_sub(UNDELAYED_WRITES).map_or(Duration::ZERO, |doublings| {
-            INITIAL_DELAY.saturating_mul(1 << doublings.min(16)).min(MAX_DELAY)
-        });
+        let delay = previous
+            .count
+            .checked_sub(UNDELAYED_WRITES)
+            .map_or(Duration::ZERO, |doublings| sys::doubled_delay(INITIAL_DELAY, doublings, MAX_DELAY));
         let remaining_time = (previous.last_time + delay).saturating_duration_since(now);
         previous.is_delayed = !remaining_time.is_zero();
         if !previous.is_delayed {

@@ -114,10 +114,7 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
         self.processing.remove(key);
         self.changed_while_processing.remove(key);
         let failures = self.failure_counts.entry(key.clone()).or_insert(0);
-        let backoff = INITIAL_RETRY_BACKOFF
-            .saturating_mul(1 << (*failures).min(16))
-            .min(MAX_RETRY_BACKOFF)
-            .max(min_wait);
+        let backoff = sys::doubled_delay(INITIAL_RETRY_BACKOFF, *failures, MAX_RETRY_BACKOFF).max(min_wait);
         *failures += 1;
         if let Some(due_time) = self.due_times.remove(key) {
             self.delayed.remove(&(due_time, key.clone()));

@@ -117,7 +117,8 @@ impl EndpointChecks {
             checked_endpoint.state = CheckState::Responded;
             return true;
         }
-        let delay = MIN_RETRY_DELAY.saturating_mul(1 << checked_endpoint.failed_checks).min(MAX_RETRY_DELAY);
+        let delay =
+            sys::doubled_delay(MIN_RETRY_DELAY, checked_endpoint.failed_checks.into(), MAX_RETRY_DELAY);
         if delay < MAX_RETRY_DELAY {
             checked_endpoint.failed_checks += 1;
         }

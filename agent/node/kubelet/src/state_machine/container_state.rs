@@ -585,7 +585,7 @@ impl ContainerState {
 }
 
 fn next_backoff(delay: Duration) -> Duration {
-    (delay * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF)
+    sys::doubled_delay(delay, 1, MAX_BACKOFF).max(INITIAL_BACKOFF)
 }
 
 /// Formats a duration like upstream's messages, for example `2m40s`.

@@ -55,8 +55,7 @@ pub async fn run_mirror_pod_writer(
                 } else {
                     tracing::debug!(pod = name, %error, "cannot update mirror pod, retrying");
                 }
-                let delay = INITIAL_RETRY_DELAY.saturating_mul(1 << failures.min(10));
-                Some(Instant::now() + delay.min(MAX_RETRY_DELAY))
+                Some(Instant::now() + sys::doubled_delay(INITIAL_RETRY_DELAY, failures, MAX_RETRY_DELAY))
             }
         };
         tokio::select! {

@@ -60,8 +60,7 @@ impl PodFailures {
         max_backoff: Duration,
         now: Instant,
     ) -> Duration {
-        let doublings = self.count.saturating_sub(1).min(16);
-        let backoff = initial_backoff.saturating_mul(1 << doublings).min(max_backoff);
+        let backoff = sys::doubled_delay(initial_backoff, self.count.saturating_sub(1), max_backoff);
         backoff.saturating_sub(now.saturating_duration_since(self.last_failure))
     }
 }

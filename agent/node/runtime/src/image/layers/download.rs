@@ -27,6 +27,8 @@ use crate::image::registry::response::RegistryError;
 /// Maximum size of a compressed layer in bytes. Larger layers are refused.
 const MAX_LAYER_BLOB_BYTES: u64 = 8 << 30;
 const MAX_DOWNLOAD_ATTEMPTS: u32 = 4;
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// Number of received parts that wait to be written. Each can have 400 KiB.
 const MAX_WAITING_PARTS: usize = 4;
 
@@ -198,6 +200,7 @@ impl LayerDownload {
     /// Downloads what is missing in the file. Repeats this after interruptions.
     async fn download_rest(&self, mut file: PartialFile) -> Result<PartialFile, LayerDownloadError> {
         let mut attempt = 1;
+        let mut backoff = sys::Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         while self.declared_size() != Some(file.written_bytes) {
             let result;
             match self.request_from_registry(file.written_bytes).await {
@@ -211,7 +214,7 @@ impl LayerDownload {
             }
             let error = sys::format_error_chain(&error);
             tracing::debug!(digest, error, "retrying interrupted layer download");
-            tokio::time::sleep(Duration::from_secs(1 << attempt)).await;
+            backoff.wait().await;
             attempt += 1;
         }
         Ok(file)

@@ -27,6 +27,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_REDIRECTS: usize = 10;
 /// Maximum number of retries of a request if the registry is busy or fails.
 const MAX_RETRIES: u32 = 3;
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay before a retry. If the registry asks for a longer one, the pull fails, and all further pulls
 /// fail immediately until the registry accepts requests again.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -199,7 +200,8 @@ impl RegistryClient {
             }
             let is_busy = matches!(status.as_u16(), 408 | 429 | 500 | 502 | 503 | 504);
             let requested_delay = parse_retry_after(response.headers());
-            let delay = requested_delay.unwrap_or(Duration::from_secs(1 << retries));
+            let delay =
+                requested_delay.unwrap_or(sys::doubled_delay(MIN_RETRY_DELAY, retries, MAX_RETRY_DELAY));
             // A rate-limited registry that names no delay is not retried here, but by the kubelet after its
             // image pull back-off.
             let should_retry = is_busy
