@@ -1,9 +1,10 @@
 //! Agents of an older and the current version in one cluster, as during a rolling upgrade.
 //!
-//! `BRAMBLE_OLD_BIN` is an agent built from an older commit: the newest release, or 7f0586f. That is the
-//! oldest commit with which the agent has to be compatible. It does not yet report which format of the Raft
-//! log it supports. The tests of the store's `wire` module contain data that such agents have written, and
-//! need no older agent.
+//! `BRAMBLE_OLD_BIN` is an agent that `hack/old-agent` has built, by default from the newest release.
+//!
+//! `hack/old-agent 7f0586f` builds the oldest commit with which the agent has to be compatible. It has no
+//! backups, and does not report which format of the Raft log it supports. The tests of the store's `wire`
+//! module contain data that such agents have written, and need no older agent.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -52,7 +53,7 @@ fn make_leader(cluster: &TestCluster, node: usize) {
             return;
         }
         cluster.run_node_actions(leader, "--restart-agent");
-        // An older agent does not transfer leadership before it ends. If it is back before the others have
+        // The oldest agents do not transfer leadership before they end. If one is back before the others have
         // elected a leader, it leads again.
         let restart_time = Instant::now();
         while restart_time.elapsed() < REJOIN_TIMEOUT
@@ -135,7 +136,7 @@ fn rolling_upgrade_loses_no_writes() {
         make_leader(&cluster, node);
         assert_no_write_is_lost(&cluster, &format!("all are new, node {node} leads"));
     }
-    // The certificates that the older agents had issued are replaced.
+    // The oldest agents issued certificates that strict clients refuse, so these have to be replaced.
     for node in 1..=3 {
         wait_for_strictly_valid_certificates(&cluster, node);
     }
