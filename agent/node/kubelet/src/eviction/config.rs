@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use resources::values::quantity::ResourceQuantity;
+use resources::values::time::parse_go_duration;
 use serde::{Deserialize, Serialize};
 
 use super::signal::EvictionSignal;
@@ -217,7 +218,8 @@ fn parse_signal(key: &'static str, name: &str) -> Result<EvictionSignal, Evictio
 }
 
 fn parse_duration(key: &'static str, value: &str) -> Result<Duration, EvictionSettingsError> {
-    let duration = value.parse::<SignedDuration>().ok();
+    // Besides the syntax of upstream's settings, that of `jiff` is valid, such as `5 minutes`.
+    let duration = parse_go_duration(value).or_else(|| value.parse::<SignedDuration>().ok());
     duration
         .and_then(|duration| Duration::try_from(duration).ok())
         .ok_or_else(|| EvictionSettingsError::InvalidDuration { key, value: value.to_owned() })
@@ -231,6 +233,13 @@ mod tests {
 
     fn to_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn durations_have_the_syntax_of_go_or_of_jiff() {
+        for (text, seconds) in [("0", 0), ("30s1m", 90), ("1.5h10m", 6000), ("5 minutes", 300)] {
+            assert_eq!(parse_duration("key", text).unwrap().as_secs(), seconds, "{text}");
+        }
     }
 
     #[test]
