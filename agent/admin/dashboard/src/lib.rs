@@ -94,7 +94,7 @@ pub struct EncryptedConnection;
 
 /// The address from which a request arrives. The server adds it to the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientAddress(pub IpAddr);
+pub struct VisitorAddress(pub IpAddr);
 
 /// Creates the router of the status pages: `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/login`, `/events`,
 /// `/api/status`, `/metrics` and `/healthz`. It must run inside a Tokio runtime. Open event streams end when the

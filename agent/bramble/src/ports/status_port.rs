@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Extension;
 use bramble_control_plane::peers::http_port::HttpPort;
-use dashboard::{ClientAddress, EncryptedConnection};
+use dashboard::{EncryptedConnection, VisitorAddress};
 use rustls::ServerConfig;
 use serde::Deserialize;
 use tokio::net::TcpListener;
@@ -35,7 +35,7 @@ pub async fn serve_status_port(
 ) {
     let port = HttpPort { listener, purpose: "status-page", tls, shutdown };
     port.serve(move |client| {
-        let router = router.clone().layer(Extension(ClientAddress(client.address)));
+        let router = router.clone().layer(Extension(VisitorAddress(client.address)));
         Ok(if client.tls.is_some() { router.layer(Extension(EncryptedConnection)) } else { router })
     })
     .await;
@@ -65,7 +65,7 @@ mod tests {
         let server_tls =
             watch::channel(pki::tls_server_config(ca, certificate, false, &[b"http/1.1"]).unwrap()).1;
         let client_tls = pki::anonymous_tls_client_config(ca, &[]).unwrap();
-        let describe = |Extension(ClientAddress(client)): Extension<ClientAddress>,
+        let describe = |Extension(VisitorAddress(client)): Extension<VisitorAddress>,
                         encrypted: Option<Extension<EncryptedConnection>>| async move {
             format!("{client} {}", if encrypted.is_some() { "encrypted" } else { "plain" })
         };

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use crate::data::cluster_watcher::ClusterWatcher;
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::TokenClient;
-use crate::{AppendMetrics, ClientAddress, DashboardConfig};
+use crate::{AppendMetrics, DashboardConfig, VisitorAddress};
 
 #[derive(Clone)]
 pub(crate) struct HandlerState {
@@ -32,7 +32,7 @@ impl FromRequestParts<HandlerState> for UserToken {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, state: &HandlerState) -> Result<Self, Infallible> {
-        let client = parts.extensions.get::<ClientAddress>().copied();
+        let client = parts.extensions.get::<VisitorAddress>().copied();
         Ok(Self(state.sessions.request_token(&parts.headers, client)))
     }
 }

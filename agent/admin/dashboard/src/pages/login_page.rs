@@ -13,7 +13,7 @@ use crate::pages::handler::{HandlerState, html_response, redirect};
 use crate::pages::render::LoginTemplate;
 use crate::web::sessions::session_cookie;
 use crate::web::sign_in::{RequiredPermission, TokenError, is_token};
-use crate::{ClientAddress, EncryptedConnection};
+use crate::{EncryptedConnection, VisitorAddress};
 
 /// A token and the path of a page are shorter.
 const MAX_FORM_BYTES: usize = 16 << 10;
@@ -51,7 +51,7 @@ pub(crate) async fn get_login_page(
 /// Checks the token with the API, and starts a session.
 pub(crate) async fn sign_in(State(state): State<HandlerState>, request: Request) -> Response {
     let (is_encrypted, is_confidential) = (is_encrypted(&request), is_confidential(&request));
-    let client = request.extensions().get::<ClientAddress>().copied();
+    let client = request.extensions().get::<VisitorAddress>().copied();
     let Some(form) = read_form(request).await else {
         return (StatusCode::BAD_REQUEST, "the form is incomplete\n").into_response();
     };
@@ -129,7 +129,7 @@ fn requested_host(request: &Request) -> Option<Authority> {
 /// Whether other machines cannot read what the browser sends. A client that falsely claims to be a proxy with TLS
 /// only exposes its own token.
 fn is_confidential(request: &Request) -> bool {
-    let client = request.extensions().get::<ClientAddress>();
+    let client = request.extensions().get::<VisitorAddress>();
     is_encrypted(request)
         || client.is_some_and(|client| client.0.to_canonical().is_loopback())
         || request.headers().get("x-forwarded-proto").is_some_and(|scheme| scheme == "https")

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use http::{HeaderMap, HeaderValue, header};
 use subtle::ConstantTimeEq;
 
-use crate::ClientAddress;
+use crate::VisitorAddress;
 use crate::web::sign_in::is_token;
 
 const SESSION_COOKIE: &str = "bramble-session";
@@ -22,7 +22,7 @@ struct Session {
     id: u128,
     token: String,
     /// Other clients cannot use the ID.
-    client: Option<ClientAddress>,
+    client: Option<VisitorAddress>,
 }
 
 impl Session {
@@ -34,7 +34,7 @@ impl Session {
 
 impl SessionStore {
     /// Starts a session, and returns its ID.
-    pub(crate) fn start(&self, token: &str, client: Option<ClientAddress>) -> u128 {
+    pub(crate) fn start(&self, token: &str, client: Option<VisitorAddress>) -> u128 {
         let id = rand::random();
         let mut sessions = self.lock();
         if sessions.len() >= MAX_SESSIONS {
@@ -51,7 +51,11 @@ impl SessionStore {
     }
 
     /// Returns the token of a request: from the header that programs send, or from the browser's session.
-    pub(crate) fn request_token(&self, headers: &HeaderMap, client: Option<ClientAddress>) -> Option<String> {
+    pub(crate) fn request_token(
+        &self,
+        headers: &HeaderMap,
+        client: Option<VisitorAddress>,
+    ) -> Option<String> {
         let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         if let Some(token) = authorization.and_then(|value| value.strip_prefix("Bearer ")) {
             return Some(token.trim()).filter(|token| is_token(token)).map(str::to_owned);
@@ -94,8 +98,8 @@ mod tests {
         HeaderMap::from_iter([(name, value.parse().unwrap())])
     }
 
-    fn client(number: u8) -> Option<ClientAddress> {
-        Some(ClientAddress(Ipv4Addr::new(192, 168, 1, number).into()))
+    fn client(number: u8) -> Option<VisitorAddress> {
+        Some(VisitorAddress(Ipv4Addr::new(192, 168, 1, number).into()))
     }
 
     #[test]
