@@ -86,7 +86,8 @@ def measure_server(program: Path, server: Server, rate: int) -> dict[str, float]
 def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Queries of pods for 100 services: addresses of both families, and names outside the cluster with a search domain. The
     agent of a node and `dnsmasq` of Debian answer them in turn, on the loopback interface of the node. The rate is
-    5,000 queries per second, except in the last column. The values are medians."""
+    5,000 queries per second, except in the last column. Lost queries are the total of all rounds; the other values are
+    medians."""
     dnsmasq_program = unpack_program("dnsmasq-base", "dnsmasq")
     program = load_generator("dns-bench", args.client)
     results: dict[str, dict[int, list[dict[str, float]]]] = {}

@@ -1,8 +1,5 @@
 //! Writes the store's directory, which contains these files:
 //!
-//! A crate such as `raft-log` is not used, because the log has to continue on a full disk and to write little to
-//! the card.
-//!
 //! * `snapshot`, the newest one, and `log` with the entries after it
 //! * `snapshot.prev`, the one before, and `log.prev` with the entries between them. With these two, one
 //!   corrupt snapshot loses no data. If no snapshot precedes the newest one, `snapshot.prev` is a copy of it
@@ -14,6 +11,9 @@
 //!
 //! On a full disk, the log continues in its reserve (`reserve`), and a new snapshot is written into the file
 //! of the previous one.
+//!
+//! A crate such as `raft-log` is not used, because the log has to continue on a full disk and to write little to
+//! the card.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
