@@ -341,6 +341,12 @@ impl Guest {
         }
     }
 
+    /// Runs a command again and again until its standard output is this number. Digits in error messages do not
+    /// count.
+    pub fn wait_for_count(&mut self, command: &str, count: usize, timeout: Duration) -> Result<()> {
+        self.wait_for_output(&format!("echo \"<$({command})>\""), &format!("<{count}>"), timeout).map(drop)
+    }
+
     /// Waits until the guest is off. Where a board would reboot, QEMU exits.
     pub fn wait_until_off(&mut self) -> Result<()> {
         self.wait_until_off_for(SHUTDOWN_TIMEOUT)

@@ -74,7 +74,7 @@ fn check_kubectl_on_worker(master: &mut Guest, worker: &mut Guest) -> Result<()>
     let kubeconfig = master.run_successfully("cat /var/lib/bramble/kubeconfig", MINUTE)?;
     worker.run_successfully("mkdir -p /root/.kube", MINUTE)?;
     worker.write_file("/root/.kube/config", &kubeconfig)?;
-    worker.wait_for_output("kubectl get nodes --no-headers | grep -cw Ready", "2", MINUTE)?;
+    worker.wait_for_count("kubectl get nodes --no-headers | grep -cw Ready", 2, MINUTE)?;
     Ok(())
 }
 

@@ -106,8 +106,8 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
         worker.wait_for_shell()?;
     }
     let count_ready_nodes = "kubectl get nodes --no-headers | grep -cw Ready";
-    master.wait_for_output(count_ready_nodes, "3", 10 * MINUTE)?;
-    master.wait_for_output("kube-config info | sed -n 's/^voters: //p' | wc -w", "3", 5 * MINUTE)?;
+    master.wait_for_count(count_ready_nodes, 3, 10 * MINUTE)?;
+    master.wait_for_count("kube-config info | sed -n 's/^voters: //p' | wc -w", 3, 5 * MINUTE)?;
     load_hello_image(&mut workers[0])?;
     master.run_successfully(&format!("cat > /root/notes.json <<'E'\n{DEPLOYMENT_ON_NODE2}\nE"), MINUTE)?;
     master.run_successfully("kubectl apply -f /root/notes.json", MINUTE)?;
@@ -154,7 +154,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
         let status = guest.run_successfully("kube-config upgrade --status", MINUTE)?;
         assert!(status.contains("slot b (running): good"), "{status}");
     }
-    master.wait_for_output(count_ready_nodes, "3", 5 * MINUTE)?;
+    master.wait_for_count(count_ready_nodes, 3, 5 * MINUTE)?;
     let output = master.run_command("kubectl get nodes --no-headers | grep SchedulingDisabled", MINUTE)?;
     assert_ne!(output.code, 0, "a node stays cordoned: {}", output.text);
     master.wait_for_output(get_available_replicas, "<1>", 5 * MINUTE)?;

@@ -109,7 +109,7 @@ fn documented_installation_works() -> Result<()> {
         "the documented command differs from the one that the first node prints"
     );
     second_guest.run_successfully(join_command, 4 * MINUTE)?;
-    first_guest.wait_for_output("kubectl get nodes --no-headers | grep -cw Ready", "2", 6 * MINUTE)?;
+    first_guest.wait_for_count("kubectl get nodes --no-headers | grep -cw Ready", 2, 6 * MINUTE)?;
     check_documented_usage(usage, &mut first_guest, &mut second_guest)
 }
 
@@ -119,7 +119,7 @@ fn check_documented_usage(lines: &[String], first_guest: &mut Guest, second_gues
         println!("{line}\n{}", first_guest.run_successfully(line, 2 * MINUTE)?);
     }
     let result =
-        first_guest.wait_for_output("kubectl get pods --no-headers | grep -cw Running", "3", 4 * MINUTE);
+        first_guest.wait_for_count("kubectl get pods --no-headers | grep -cw Running", 3, 4 * MINUTE);
     let diagnostics = "kubectl get pods -o wide; kubectl get events; cat /boot/bramble-errors.txt";
     with_output_on_error(result, first_guest, diagnostics)?;
     let pods = first_guest.run_successfully("kubectl get pods -o wide", MINUTE)?;
