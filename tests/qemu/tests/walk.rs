@@ -118,10 +118,12 @@ fn check_documented_usage(lines: &[String], first_guest: &mut Guest, second_gues
     for line in lines {
         println!("{line}\n{}", first_guest.run_successfully(line, 2 * MINUTE)?);
     }
+    // Images are pulled with the lowest priority, so starting kubectl again and again would leave them no time.
     let result =
-        first_guest.wait_for_count("kubectl get pods --no-headers | grep -cw Running", 3, 4 * MINUTE);
+        first_guest.run_successfully("kubectl rollout status deployment/my-nginx --timeout=4m", 5 * MINUTE);
     let diagnostics = "kubectl get pods -o wide; kubectl get events; cat /boot/bramble-errors.txt";
     with_output_on_error(result, first_guest, diagnostics)?;
+    first_guest.wait_for_count("kubectl get pods --no-headers | grep -cw Running", 3, MINUTE)?;
     let pods = first_guest.run_successfully("kubectl get pods -o wide", MINUTE)?;
     assert!(
         pods.contains(" node1 ") && pods.contains(" node2 "),
