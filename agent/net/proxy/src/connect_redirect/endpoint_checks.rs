@@ -31,7 +31,7 @@ type CheckResult = (SocketAddr, bool);
 #[derive(Debug)]
 struct CheckedEndpoint {
     state: CheckState,
-    failed_checks: u8,
+    failed_checks: u32,
     /// The number of services with this endpoint.
     service_count: u32,
 }
@@ -117,11 +117,8 @@ impl EndpointChecks {
             checked_endpoint.state = CheckState::Responded;
             return true;
         }
-        let delay =
-            sys::doubled_delay(MIN_RETRY_DELAY, checked_endpoint.failed_checks.into(), MAX_RETRY_DELAY);
-        if delay < MAX_RETRY_DELAY {
-            checked_endpoint.failed_checks += 1;
-        }
+        let delay = sys::doubled_delay(MIN_RETRY_DELAY, checked_endpoint.failed_checks, MAX_RETRY_DELAY);
+        checked_endpoint.failed_checks = checked_endpoint.failed_checks.saturating_add(1);
         tracing::debug!(%endpoint, "endpoint does not accept connections, checking it again in {delay:?}");
         let time = Instant::now() + delay;
         checked_endpoint.state = CheckState::Scheduled(time);
