@@ -407,13 +407,16 @@ impl TestCluster {
         }
     }
 
+    /// The names of the voters according to a node. `None` if its agent does not report them.
+    pub fn voter_names(&self, node: usize) -> Option<Vec<String>> {
+        let info = self.try_run(node, "kube-config info").stdout;
+        let names = info.lines().find_map(|line| line.strip_prefix("voters: "))?;
+        Some(names.split_whitespace().map(str::to_owned).collect())
+    }
+
     /// Waits until the Raft group has three voting members.
     pub fn wait_for_three_voters(&self, node: usize) {
-        self.wait_until("three voters", 60, |cluster| {
-            let output = cluster.try_run(node, "kube-config info");
-            let voters = output.stdout.lines().find_map(|l| l.strip_prefix("voters: "))?.split(' ').count();
-            (voters == 3).then_some(())
-        });
+        self.wait_until("three voters", 60, |cluster| (cluster.voter_names(node)?.len() == 3).then_some(()));
     }
 
     fn agent_log_paths(&self) -> impl Iterator<Item = PathBuf> {

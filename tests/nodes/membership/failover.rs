@@ -216,8 +216,7 @@ fn killed_leader_loses_no_writes() {
     cluster.wait_for_output(first_follower, "kubectl get nodes --no-headers | grep -c ' Ready '", "3", 60);
     cluster.wait_for_three_voters(first_follower);
     cluster.wait_until("the wiped node votes again", 60, |cluster| {
-        let info = cluster.run(leader, "kube-config info");
-        info.lines().any(|l| l.starts_with("voters: ") && l.contains(&format!("node{leader}"))).then_some(())
+        cluster.voter_names(leader)?.contains(&format!("node{leader}")).then_some(())
     });
 }
 
@@ -232,12 +231,8 @@ fn deleted_dead_node_is_removed_from_voters() {
     cluster.run_node_actions(dead_node, "--kill");
     cluster.wait_for_output(1, &format!("kubectl get node node{dead_node}"), "NotReady", 60);
     cluster.run(1, &format!("kubectl delete node node{dead_node}"));
-    let count_voters = |cluster: &TestCluster| {
-        let info = cluster.try_run(1, "kube-config info").stdout;
-        info.lines().find_map(|line| line.strip_prefix("voters: ")).map(|all| all.split_whitespace().count())
-    };
     cluster.wait_until("only one of the two remaining nodes votes", 240, |cluster| {
-        (count_voters(cluster) == Some(1)).then_some(())
+        (cluster.voter_names(1)?.len() == 1).then_some(())
     });
     // When the node starts again, it reports that it is no longer a member.
     cluster.run_node_actions(dead_node, "--start");

@@ -109,9 +109,8 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     // Node 3 had a replica and voted. It follows without a command, and its pod keeps running.
     // Node 1 may also have led the old cluster, but node 2 only voted there.
     cluster.wait_until("node 3 follows the restored cluster", 60, |cluster| {
-        let info = cluster.try_run(3, "kube-config info").stdout;
-        let voters = info.lines().find_map(|line| line.strip_prefix("voters: "))?;
-        (info.contains("leader: node1") && !voters.contains("node2")).then_some(())
+        let is_node2_voter = cluster.voter_names(3)?.iter().any(|name| name == "node2");
+        (cluster.leader_name(3)? == "node1" && !is_node2_voter).then_some(())
     });
     wait_for_ready_node(&cluster, 3);
     assert_eq!(pod_identity(&cluster, 1, "survivor"), Some(survivor));
