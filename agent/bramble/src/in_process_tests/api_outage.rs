@@ -309,7 +309,7 @@ async fn recover_from_outage(sends_http_410: bool) {
             .clone()
             .run_until_cancelled_owned(csr_signer::run_csr_signer(store.clone(), remote.new_client())),
     );
-    let upgrader = NodeUpgrader::new(remote.new_client(), "node1".into());
+    let upgrader = NodeUpgrader::new(remote.new_client(), "node1".into(), None);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(upgrader.run()));
     tokio::spawn(server.run(remote.new_client(), shutdown.clone()));
     tokio::spawn(proxy::run_service_proxy(proxy, remote.new_client(), shutdown.clone()));

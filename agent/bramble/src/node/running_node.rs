@@ -193,7 +193,7 @@ impl RunningNode {
         if self.is_only_member() {
             return Ok(());
         }
-        self.control_plane.transfer_leadership().await?;
+        self.control_plane.leadership_transfer.run().await?;
         let started_at = Instant::now();
         let response = loop {
             let request = Request::post(format!("{MEMBERSHIP_API_PREFIX}leave")).body(Body::empty())?;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use api_client::watch::ListWatch;
 use api_client::{ApiClient, ResourceApi};
+use bramble_control_plane::leader::transfer::LeadershipTransfer;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::params::Patch;
@@ -29,6 +30,7 @@ const MAX_ERROR_CHARACTERS: usize = 400;
 pub struct NodeUpgrader {
     nodes: ResourceApi<Node>,
     node_name: String,
+    leadership_transfer: Option<LeadershipTransfer>,
     /// The id of the request that this agent has completed.
     completed_request_id: Option<String>,
     /// A result that could not be reported yet, for example because the network is down.
@@ -36,10 +38,15 @@ pub struct NodeUpgrader {
 }
 
 impl NodeUpgrader {
-    pub fn new(client: ApiClient, node_name: String) -> Self {
+    pub fn new(
+        client: ApiClient,
+        node_name: String,
+        leadership_transfer: Option<LeadershipTransfer>,
+    ) -> Self {
         Self {
             nodes: ResourceApi::all(client),
             node_name,
+            leadership_transfer,
             completed_request_id: None,
             unreported_status: None,
         }
@@ -113,6 +120,7 @@ impl NodeUpgrader {
                 self.report_status(&request, status_with(UpgradeProgress::Running)).await?;
                 self.completed_request_id = Some(request.id.clone());
                 tracing::info!(node = %self.node_name, "installing upgrade");
+                self.give_up_leadership().await;
                 if let Err(error) = install_upgrade(&request).await {
                     tracing::error!(error = format_args!("{error:#}"), "cannot install upgrade");
                     let failed_status = status_with(UpgradeProgress::Failed(format!("{error:#}")));
@@ -120,6 +128,15 @@ impl NodeUpgrader {
                 }
                 Ok(self.unreported_status.is_some())
             }
+        }
+    }
+
+    /// The installation keeps the card busy for minutes. On the leader, it would delay every request.
+    async fn give_up_leadership(&self) {
+        if let Some(transfer) = &self.leadership_transfer
+            && let Err(error) = transfer.run().await
+        {
+            tracing::warn!(%error, "cannot transfer leadership before the upgrade");
         }
     }
 

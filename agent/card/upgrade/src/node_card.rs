@@ -13,6 +13,9 @@ use crate::host::{self, CardDevice, WritableCard};
 use crate::install::{self, RunningSystem, UpgradeError};
 use crate::source;
 
+/// Writing and verifying an update takes minutes, and must not delay the agent.
+const INSTALLATION_NICE_VALUE: i32 = 19;
+
 /// Which update to install, and which updates the node accepts.
 #[derive(Clone, Debug)]
 pub struct UpdateOptions {
@@ -89,6 +92,8 @@ impl NodeCard {
         let (bundle, keys, system) = self.open_update(update).await?;
         let card = self.clone();
         tokio::task::spawn_blocking(move || {
+            // On Linux, this changes only the calling thread. Each process may lower its own priority.
+            let _ = rustix::process::setpriority_process(None, INSTALLATION_NICE_VALUE);
             card.with_writable_card(|card| {
                 install::install_bundle(bundle, &keys, &system, card, &mut progress)
             })

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_socket::KeyCommand;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use axum::body::Body;
 use bytes::Bytes;
 use cluster::join::JoinToken;
@@ -57,13 +57,13 @@ use crate::kubelet_dialer::KubeletDialer;
 use crate::leader::leadership_watch::follow_leadership;
 use crate::leader::runtime_watchdog::transfer_leadership_when_blocked;
 use crate::leader::tasks::LeaderTasks;
+use crate::leader::transfer::{LeadershipTransfer, REQUEST_DRAIN_TIMEOUT};
 use crate::membership::api::MembershipApi;
 use crate::options::ControlPlaneOptions;
 use crate::peers::image_node_stream::NodeBlobRouter;
 use crate::peers::node_client::{self, MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::node_stream::LeaderDialer;
 use crate::peers::raft_runtime::start_raft_runtime;
-use crate::peers::raft_status::choose_next_leader;
 use crate::peers::raft_transport::{PeerTransport, RaftPeers};
 use crate::recovery::damaged_replica;
 use crate::recovery::lost_storage_keys::StorageKeyRecovery;
@@ -80,12 +80,8 @@ use crate::state::node_storage_keys::NodeStorageKeys;
 pub const KUBERNETES_VERSION: &str = concat!("v1.36.0+bramble.", env!("CARGO_PKG_VERSION"));
 /// Longest wait for the first election in a new cluster.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest wait until another member leads after a leadership transfer.
-const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for tasks to end at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
-/// Longest wait for running requests before a leadership transfer or shutdown.
-const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A component that was restarted counts as working when it has run for this time.
 const COMPONENT_RECOVERY_TIME: Duration = Duration::from_secs(10);
 
@@ -128,12 +124,12 @@ pub struct ControlPlane {
     pub tls: Arc<NodeTls>,
     /// Answers other nodes that need image layers, once it is set.
     pub node_blob_router: NodeBlobRouter,
+    pub leadership_transfer: LeadershipTransfer,
     /// Stops all tasks.
     pub shutdown: CancellationToken,
     /// Stops accepting API connections. Existing ones continue.
     stop_accepting: CancellationToken,
     connection_limiter: ConnectionLimiter,
-    accepts_requests: Arc<watch::Sender<bool>>,
     tasks: TaskTracker,
 }
 
@@ -295,6 +291,11 @@ impl ControlPlane {
         tasks.spawn(leader_tasks.run_while_leading(is_leading, shutdown.clone()));
         let watchdog = transfer_leadership_when_blocked(store.clone(), tokio::runtime::Handle::current());
         raft_runtime.spawn(watchdog);
+        let leadership_transfer = LeadershipTransfer {
+            store: store.clone(),
+            connection_limiter: connection_limiter.clone(),
+            accepts_requests,
+        };
         stop_on_error.disarm();
         Ok(Self {
             store,
@@ -308,10 +309,10 @@ impl ControlPlane {
             state_exporter,
             tls,
             node_blob_router,
+            leadership_transfer,
             shutdown,
             stop_accepting,
             connection_limiter,
-            accepts_requests,
             tasks,
         })
     }
@@ -319,30 +320,6 @@ impl ControlPlane {
     /// Spawns further tasks that stop with the control plane.
     pub fn task_spawner(&self) -> TaskSpawner<'_> {
         TaskSpawner { tasks: &self.tasks, shutdown: &self.shutdown, faults: &self.faults }
-    }
-
-    /// Transfers leadership to another member if this one leads. No request fails: running requests finish
-    /// first, and new ones wait for the next leader. Returns an error if no other member takes over.
-    pub async fn transfer_leadership(&self) -> Result<()> {
-        let status = self.store.status().borrow().clone();
-        let Some(next_leader) = choose_next_leader(&status) else { return Ok(()) };
-        if !status.leading {
-            return Ok(());
-        }
-        self.accepts_requests.send_replace(false);
-        self.connection_limiter.wait_for_responses(REQUEST_DRAIN_TIMEOUT).await;
-        self.store.transfer_leader(next_leader).await;
-        let mut status_changes = self.store.status();
-        let leader_change =
-            status_changes.wait_for(|s| !s.leading && s.leader.is_some_and(|leader| leader != s.id));
-        let is_transferred =
-            timeout(LEADERSHIP_TRANSFER_TIMEOUT, leader_change).await.is_ok_and(|status| status.is_ok());
-        if !is_transferred {
-            self.accepts_requests.send_replace(self.store.status().borrow().leading);
-            bail!("no other node took over leadership");
-        }
-        tracing::debug!("transferred leadership");
-        Ok(())
     }
 
     /// Loads the CAs from this node's replica, unless that is outdated because the node no longer votes.
@@ -392,7 +369,7 @@ impl ControlPlane {
 
     /// Finishes the requests that this node serves or forwards, then stops everything.
     pub async fn stop(&self) {
-        if let Err(error) = self.transfer_leadership().await {
+        if let Err(error) = self.leadership_transfer.run().await {
             tracing::warn!(%error, "cannot transfer leadership before this node stops");
         }
         self.stop_accepting.cancel();

@@ -5,3 +5,4 @@ pub mod addon_updates;
 pub mod leadership_watch;
 pub mod runtime_watchdog;
 pub mod tasks;
+pub mod transfer;
