@@ -76,9 +76,23 @@ const DEPLOYMENT_ON_NODE2: &str = r#"{"apiVersion": "apps/v1", "kind": "Deployme
 "volumeMounts": [{"name": "kept", "mountPath": "/kept"}]}],
 "volumes": [{"name": "kept", "hostPath": {"path": "/data/notes", "type": "DirectoryOrCreate"}}]}}}}"#;
 
-/// Writes to the API every second, and records when each write was acknowledged, in seconds since boot.
-const RECORD_API_WRITES: &str = "(while sleep 1; do kubectl annotate node node1 written=$RANDOM --overwrite --request-timeout=5s \
-    && cut -d. -f1 /proc/uptime >> /data/writes; done > /dev/null 2>&1 &)";
+/// Writes to the API every two seconds, and records when each write was acknowledged, in seconds since boot.
+/// All writes use one `kubectl proxy`: an emulated kubectl needs ten seconds to start, and a new one for each
+/// write would take the processor from the agent.
+const RECORD_API_WRITES: &str = r#"
+kubectl proxy --port=8001 &
+write() (
+  body="{\"data\": {\"written\": \"$1\"}}"
+  exec 3<>/dev/tcp/127.0.0.1/8001 || exit
+  printf "%s\r\n" "PATCH /api/v1/namespaces/default/configmaps/before HTTP/1.0" "Host: localhost" \
+    "Content-Type: application/merge-patch+json" "Content-Length: ${#body}" "" >&3
+  printf %s "$body" >&3
+  read -r -t 10 _ status _ <&3 && [ "$status" = 200 ]
+)
+while sleep 2; do
+  write $SECONDS && read -r uptime _ </proc/uptime && echo "${uptime%.*}" >>/data/writes
+done
+"#;
 
 /// Returns the median and the longest time between two acknowledged writes, in seconds.
 fn write_gaps(times: &str) -> Result<(u64, u64)> {
@@ -127,7 +141,9 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
     master.wait_for_output(get_available_replicas, "<1>", 5 * MINUTE)?;
     server.truncate_responses(u64::MAX);
 
-    master.run_successfully(RECORD_API_WRITES, MINUTE)?;
+    master.write_file("/root/record-writes", RECORD_API_WRITES)?;
+    master.run_successfully("(bash /root/record-writes > /dev/null 2>&1 &)", MINUTE)?;
+    master.run_successfully("until [ -s /data/writes ]; do sleep 1; done", 2 * MINUTE)?;
     master.run_successfully(&format!("({command} > /root/upgrade.log 2>&1 &)"), MINUTE)?;
     for worker in &mut workers {
         worker.wait_for_reboot(20 * MINUTE)?;
@@ -144,8 +160,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
         ["node2", "node3", "node1"].map(|node| [format!("{node}: draining"), format!("{node}: upgrading")]);
     let order = order.iter().flatten().map(|text| position(text)).collect::<Result<Vec<_>>>()?;
     assert!(order.is_sorted(), "{log}");
-    // Normal gaps are long because kubectl needs ten seconds to start in this guest. Without a majority, the
-    // gap would be as long as a reboot, which takes minutes.
+    // Without a majority, the gap would be as long as a reboot, which takes minutes.
     let (median, longest) = write_gaps(&master.run_successfully("cat /data/writes", MINUTE)?)?;
     println!("from write to write: {median} s, at most {longest} s");
     assert!(longest < median + 30, "no write succeeded for {longest} s");
