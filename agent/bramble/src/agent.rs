@@ -4,6 +4,7 @@
 mod addon_commands;
 pub(crate) mod admin_socket;
 mod backup_commands;
+mod data_gate;
 mod disable_node;
 mod image_commands;
 mod node_info;
@@ -60,6 +61,8 @@ pub struct NodeAgent {
     /// Notified when the node has to restart, with a new `node.json` or because its replica has lost acknowledged
     /// entries.
     restart_request: Arc<Notify>,
+    /// Notified when `kube-config data-disk` needs the pods and the agent to stop.
+    data_release_request: Notify,
     status: RwLock<AgentStatus>,
 }
 
@@ -80,6 +83,7 @@ impl NodeAgent {
             runtime,
             change_lock: Mutex::new(()),
             restart_request: Arc::default(),
+            data_release_request: Notify::new(),
             status: RwLock::default(),
         }
     }

@@ -10,6 +10,7 @@ fn containers_keep_running_without_the_agent() {
     check_rejected_pods_after_agent_restart(cluster);
     check_overwritten_status_is_repaired(cluster);
     check_pods_wait_for_missing_disk(cluster);
+    check_volume_in_configured_directory(cluster);
 }
 
 /// The agent has restarted, so it has never written this pod's status. The node controller makes the same change if
@@ -64,6 +65,41 @@ fn check_pods_wait_for_missing_disk(cluster: &TestCluster) {
 
     cluster.run(1, MOUNT_DISK);
     cluster.wait_for_output(1, "grep -c started /root/usb/*/log", "3", 90);
+}
+
+/// The claim waits until the ConfigMap allows the path of its class. A later agent deletes its directory.
+fn check_volume_in_configured_directory(cluster: &TestCluster) {
+    let configure_path = |path: &str| {
+        let config = format!(r#"{{"nodePathMap": [{{"node": "node1", "paths": ["{path}"]}}]}}"#);
+        let metadata = "metadata: {name: local-path-config, namespace: kube-system}";
+        apply_manifest(
+            cluster,
+            &format!("apiVersion: v1\nkind: ConfigMap\n{metadata}\ndata: {{config.json: '{config}'}}\n"),
+        );
+    };
+    configure_path("/root/hdd");
+    apply_manifest(
+        cluster,
+        "apiVersion: storage.k8s.io/v1\nkind: StorageClass\nmetadata: {name: ssd}\n\
+         provisioner: rancher.io/local-path\nparameters: {nodePath: /root/ssd}\n---\n\
+         apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: fast}\n\
+         spec: {storageClassName: ssd, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}\n",
+    );
+    let pod = pod_manifest("fast", "echo stored > /data/file", "volumeMounts: [{name: d, mountPath: /data}]");
+    let volumes = "spec:\n  volumes: [{name: d, persistentVolumeClaim: {claimName: fast}}]\n";
+    apply_manifest(cluster, &pod.replace("spec:\n", volumes));
+    cluster.wait_for_output(1, "kubectl describe pvc fast", "has no path /root/ssd for node node1", 30);
+    configure_path("/root/ssd");
+    cluster.wait_for_output(1, "cat /root/ssd/pvc-*_default_fast/file", "stored", 60);
+    cluster.run(1, "mkdir /root/ssd/photos");
+    cluster.run_node_actions(1, "--restart-agent");
+    cluster.wait_for_output(
+        1,
+        "kubectl delete pod/fast pvc/fast --ignore-not-found && echo done",
+        "done",
+        60,
+    );
+    cluster.wait_for_output(1, "echo \"<$(ls /root/ssd)>\"", "<photos>", 60);
 }
 
 /// After a crash, the next agent finds the running containers, and reports those that have exited in the

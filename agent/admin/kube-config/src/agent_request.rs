@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_socket::{AgentInfo, AgentRequestError, call_agent, command_as_root};
+use data_disk::DataLocks;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -18,6 +19,8 @@ pub(crate) enum AgentCommandError {
         #[source]
         source: io::Error,
     },
+    #[error("the agent waits for its data: {0}")]
+    WaitsForData(String),
     #[error(transparent)]
     Request(AgentRequestError),
 }
@@ -25,10 +28,18 @@ pub(crate) enum AgentCommandError {
 impl From<AgentRequestError> for AgentCommandError {
     fn from(error: AgentRequestError) -> Self {
         match error {
-            AgentRequestError::Connect { socket, source } => Self::Unreachable { socket, source },
+            AgentRequestError::Connect { socket, source } => match read_data_wait_reason(&socket) {
+                Some(reason) => Self::WaitsForData(reason),
+                None => Self::Unreachable { socket, source },
+            },
             other => Self::Request(other),
         }
     }
+}
+
+/// Returns why the agent of this socket waits for its data, if it does.
+pub(crate) fn read_data_wait_reason(socket: &Path) -> Option<String> {
+    DataLocks::new(socket.parent()?).read_wait_reason()
 }
 
 /// Executes a command of the agent and prints its progress. Returns the result.

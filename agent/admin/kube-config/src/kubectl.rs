@@ -299,6 +299,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         match Path::new(NODE_KUBECONFIG).try_exists() {
             Ok(true) => drop(command.env("KUBECONFIG", NODE_KUBECONFIG)),
             result if utf8_args.as_deref().is_some_and(needs_kubeconfig) => {
+                if let Some(reason) =
+                    crate::agent_request::read_data_wait_reason(agent_socket::AGENT_SOCKET.as_ref())
+                {
+                    eprintln!("error: the agent waits for its data: {reason}");
+                    return ExitCode::FAILURE;
+                }
                 eprintln!(
                     "error: {}",
                     if result.is_ok() { NO_KUBECONFIG_MESSAGE } else { UNREADABLE_KUBECONFIG_MESSAGE }

@@ -3,7 +3,7 @@
 
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -55,6 +55,7 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .route("/key-command", post(key_command))
         .route("/addons", post(addon_command))
         .route("/services", post(list_services))
+        .route("/release-data", post(release_data))
         .route("/info", get(node_info))
         .with_state(agent);
     Ok(axum::serve(listener, router).await?)
@@ -133,6 +134,10 @@ async fn addon_command(
 
 async fn list_services(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {
     run_command(move |_| async move { agent.list_services().await })
+}
+
+async fn release_data(State(agent): State<Arc<NodeAgent>>, Json(data_dir): Json<PathBuf>) -> Response<Body> {
+    run_command(move |_| async move { agent.request_data_release(&data_dir) })
 }
 
 async fn node_info(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {

@@ -1,6 +1,5 @@
 //! The agent's part of `kube-config backup`, `restore` and `enable-master --from-copy`.
 
-use std::path::Path;
 use std::time::Instant;
 
 use agent_socket::{BackupRequest, ProgressReporter, RestoreRequest, describe_age};
@@ -20,7 +19,7 @@ use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
 use bramble_control_plane::recovery::state_copies::{self, StateCopies, StateCopy};
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
-use resources::rules::storage::LOCAL_VOLUMES_DIR;
+use kubelet::LocalVolumes;
 use serde_json::{Value, json};
 use store::{KeyspaceSnapshot, Kv as _};
 
@@ -42,7 +41,8 @@ impl NodeAgent {
         }
         let mut backup = self.newest_state(state.as_ref(), progress).await?;
         if request.volumes {
-            let names = local_volumes_in_backup(&backup, Path::new(LOCAL_VOLUMES_DIR))?;
+            let names =
+                local_volumes_in_backup(&backup, &LocalVolumes::new(&self.config.data_dir), progress)?;
             let node = state.map_or_else(|| self.config.node_name_or_hostname(), |state| state.member.name);
             backup.manifest.volumes = Some(IncludedVolumes { node, names });
         }
@@ -257,9 +257,21 @@ impl NodeAgent {
     }
 }
 
-/// Returns the names of the volumes in the backup that have a directory on this node.
-fn local_volumes_in_backup(backup: &StateBackup, directory: &Path) -> Result<Vec<String>> {
+/// Returns the names of the volumes in the backup that have a directory in this node's default location.
+fn local_volumes_in_backup(
+    backup: &StateBackup,
+    volumes: &LocalVolumes,
+    progress: &ProgressReporter,
+) -> Result<Vec<String>> {
     let records = KeyspaceSnapshot::decode(&backup.state)?.records;
     let names = records.iter().filter_map(|record| record.key.strip_prefix(VOLUME_KEY_PREFIX));
-    Ok(names.filter(|name| directory.join(name).is_dir()).map(str::to_owned).collect())
+    for name in names.clone() {
+        if let Some(path) = volumes.custom_path(name)? {
+            progress.report(format!(
+                "warning: the backup does not include the volume in {}: copy it yourself",
+                path.display()
+            ));
+        }
+    }
+    Ok(names.filter(|name| volumes.provisioned_path(name).is_dir()).map(str::to_owned).collect())
 }

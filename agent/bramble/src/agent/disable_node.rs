@@ -148,11 +148,7 @@ impl NodeAgent {
             }
         });
         futures::future::join_all(removals).await;
-        for pod in self.runtime.list_sandboxes().await {
-            if let Err(error) = self.runtime.remove_sandbox(&pod).await {
-                tracing::warn!(%pod, %error, "cannot remove pod sandbox");
-            }
-        }
+        self.remove_sandboxes().await;
         if let Err(error) = kubelet::LogDirectories::default().remove_all_logs(&self.config.data_dir) {
             tracing::warn!(%error, "cannot remove container logs");
         }

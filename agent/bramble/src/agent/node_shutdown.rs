@@ -1,10 +1,14 @@
-//! Stops the node's pods when systemd stops the agent because the machine reboots or powers off.
+//! Stops the node's pods when systemd stops the agent because the machine reboots or powers off, and before
+//! the data directory moves.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use runtime::ContainerRuntime;
 use sd_notify::NotifyState;
+use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -38,6 +42,39 @@ impl NodeAgent {
         if let Err(error) = sd_notify::notify(&states) {
             tracing::warn!(%error, "cannot ask systemd for time to stop pods");
         }
+        self.stop_pods(limit).await;
+    }
+
+    /// Executes the request of `kube-config data-disk` to stop the pods and the agent.
+    pub fn request_data_release(&self, data_dir: &Path) -> Result<Value> {
+        let own_dir = &self.config.data_dir;
+        ensure!(
+            own_dir == data_dir,
+            "the agent uses {}, not data_dir of /etc/bramble/config.toml: restart it",
+            own_dir.display()
+        );
+        self.data_release_request.notify_one();
+        Ok(Value::Null)
+    }
+
+    /// Stops the pods and the node's services. The next agent starts the pods as after a reboot.
+    pub async fn release_data(&self) {
+        self.stop_pods(Duration::from_secs(self.config.shutdown_grace_seconds.into())).await;
+        self.stop().await;
+        self.remove_sandboxes().await;
+        tracing::info!("stopped for a move of the data directory");
+    }
+
+    /// A pod without a sandbox runs its init containers again, which may have filled a volume in memory.
+    pub async fn remove_sandboxes(&self) {
+        for pod in self.runtime.list_sandboxes().await {
+            if let Err(error) = self.runtime.remove_sandbox(&pod).await {
+                tracing::warn!(%pod, %error, "cannot remove pod sandbox");
+            }
+        }
+    }
+
+    async fn stop_pods(&self, limit: Duration) {
         let kubelet = self.running_node().map(|node| node.kubelet.clone());
         let shutdown = kubelet::NodeShutdown {
             kubelet: kubelet.as_deref(),

@@ -49,6 +49,7 @@ pub use pod::source::is_static_pod_uid;
 pub use server::ClientUser;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+pub use volumes::{LocalVolumeError, LocalVolumes};
 
 /// Far more than services need, and low enough that a node with 512 MB survives a fork bomb.
 pub const DEFAULT_POD_PIDS_LIMIT: u64 = 1024;
@@ -75,6 +76,8 @@ pub struct KubeletConfig {
     pub max_pods: usize,
     /// The most processes and threads that one pod may have. `None` and 0 mean no limit.
     pub pod_pids_limit: Option<u64>,
+    /// Whether containers without a memory limit can use the node's swap.
+    pub pod_swap: bool,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// What the system and the agent need.
@@ -124,6 +127,7 @@ impl Default for KubeletConfig {
             cluster_domain: "cluster.local".to_owned(),
             max_pods: 110,
             pod_pids_limit: Some(DEFAULT_POD_PIDS_LIMIT),
+            pod_swap: false,
             allowed_unsafe_sysctls: DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             reserved: ReservedConfig::default(),
             node_labels: BTreeMap::new(),

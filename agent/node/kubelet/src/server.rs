@@ -83,8 +83,8 @@ async fn delete_volume_data(State(node): State<Arc<LocalNode>>, Path(name): Path
     if !is_provisioned {
         return error_response(StatusCode::BAD_REQUEST, "not a volume that Bramble provisioned on this node");
     }
-    let (path, volumes) = (node.local_volumes.provisioned_path(&name), node.local_volumes.clone());
-    match sys::run_blocking(move || volumes.delete_directory(&path)).await {
+    let volumes = node.local_volumes.clone();
+    match sys::run_blocking(move || volumes.delete_volume(&name)).await {
         Ok(()) => StatusCode::OK.into_response(),
         // The controller tries again.
         Err(error @ LocalVolumeError::InUse(_)) => {

@@ -196,6 +196,7 @@ impl VolumeMounter<'_> {
             }
         };
         let history = VolumeHistory::new(&volume, self.pod);
+        let provisioned_name = local::provisioned_name(&volume);
         let spec = volume.spec.unwrap_or_default();
         if let Some(node_names) =
             required_node_names(&spec).filter(|nodes| !nodes.iter().any(|node| node == self.node_name))
@@ -211,7 +212,10 @@ impl VolumeMounter<'_> {
         let read_only = read_only || BindMountOptions::parse(&options).read_only;
         let path = match (&spec.local, &spec.host_path) {
             (Some(local), _) => {
-                let path = PathBuf::from(&local.path);
+                let (volumes, path) = (self.local_volumes.clone(), PathBuf::from(&local.path));
+                let path =
+                    sys::run_blocking(move || volumes.resolve_path(&path, provisioned_name.as_deref()))
+                        .await?;
                 let file_error = |source| VolumeError::File { path: path.display().to_string(), source };
                 let (volumes, directory) = (self.local_volumes.clone(), path.clone());
                 // An ephemeral volume needs no record, because the status of its only pod tells whether it was used.

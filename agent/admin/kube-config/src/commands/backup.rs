@@ -21,6 +21,7 @@ use serde::Serialize;
 
 use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
 use crate::commands::install;
+use crate::host::agent_settings::AgentSettings;
 use crate::host::files::write_new_file;
 use crate::output::json::print_json;
 
@@ -117,7 +118,7 @@ pub(crate) async fn run_backup(
     let write = |mut output: &mut dyn Write| {
         output.write_all(&archive)?;
         if let Some(volumes) = &manifest.volumes {
-            append_volumes(Path::new(LOCAL_VOLUMES_DIR), volumes, &mut output)?;
+            append_volumes(&volumes_directory()?, volumes, &mut output)?;
         }
         anyhow::Ok(output.flush()?)
     };
@@ -146,14 +147,25 @@ fn ensure_all_readable(unreadable_records: &[String]) -> Result<()> {
     Ok(())
 }
 
+fn volumes_directory() -> Result<PathBuf> {
+    Ok(AgentSettings::load(Path::new("/"))?.data_dir.join("volumes"))
+}
+
+/// Returns the directory that contains a volume. Earlier versions did not put volumes into `data_dir`.
+fn find_parent_of_volume<'a>(directory: &'a Path, name: &str) -> Option<&'a Path> {
+    [directory, Path::new(LOCAL_VOLUMES_DIR)].into_iter().find(|parent| parent.join(name).exists())
+}
+
 fn append_volumes(directory: &Path, volumes: &IncludedVolumes, output: &mut dyn Write) -> Result<()> {
     if volumes.names.is_empty() {
         return Ok(backup::write_volumes(io::empty(), output)?);
     }
     let mut command = Command::new("tar");
     command.args(["--create", "--sparse", "--one-file-system"]).args(TAR_OPTIONS);
-    command.arg("--directory").arg(directory).args(&volumes.names).stdout(Stdio::piped());
-    let mut tar = command.spawn().context("cannot run tar")?;
+    for name in &volumes.names {
+        command.arg("--directory").arg(find_parent_of_volume(directory, name).unwrap_or(directory)).arg(name);
+    }
+    let mut tar = command.stdout(Stdio::piped()).spawn().context("cannot run tar")?;
     let archive = tar.stdout.take().context("tar has no output")?;
     backup::write_volumes(archive, output)?;
     let status = tar.wait()?;
@@ -204,7 +216,7 @@ pub(crate) async fn run_restore(
         manifest.volumes.as_ref().filter(|volumes| restored_names.contains(&Some(&volumes.node)));
     ensure!(!args.only_volumes || own_volumes.is_some(), "the backup has no volumes of {}", info.node);
     let restored_volumes = match (own_volumes, &manifest.volumes) {
-        (Some(volumes), _) => unpack_volumes(manifest, volumes, source, Path::new(LOCAL_VOLUMES_DIR))?,
+        (Some(volumes), _) => unpack_volumes(manifest, volumes, source, &volumes_directory()?)?,
         (None, other_volumes) => {
             backup::read_volumes(manifest, source, io::sink())?;
             if let Some(IncludedVolumes { node, .. }) = other_volumes {
@@ -282,8 +294,8 @@ fn unpack_volumes(
         let mut restored_volumes = Vec::new();
         for name in &volumes.names {
             let path = directory.join(name);
-            if path.exists() {
-                println!("{} exists and was not changed", path.display());
+            if let Some(parent) = find_parent_of_volume(directory, name) {
+                println!("{} exists and was not changed", parent.join(name).display());
             } else {
                 fs::rename(unpacked_directory.join(name), &path)?;
                 println!("restored {}", path.display());

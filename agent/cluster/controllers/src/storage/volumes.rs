@@ -11,36 +11,37 @@
 //! Each reconcile takes one step, and its writes cause the next reconcile. If the class waits for the first
 //! consumer, the scheduler chooses the volume together with the node.
 
+mod local_path;
 mod protection;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_client::ApiEvent;
 use k8s_openapi::{
     api::core::v1::{
-        LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference,
-        PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeSpec,
-        PersistentVolumeStatus, Pod, VolumeNodeAffinity,
+        Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference, PersistentVolume,
+        PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeSpec, PersistentVolumeStatus,
+        Pod, VolumeNodeAffinity,
     },
     api::storage::v1::StorageClass,
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use resources::rules::storage::{
-    LOCAL_PATH_PROVISIONER, LOCAL_VOLUMES_DIR, SELECTED_NODE_ANNOTATION, bound_volume_name,
-    is_local_provisioner, is_locally_provisioned, is_volume_reserved_for, pod_claim_names,
-    requested_storage_bytes, selected_node, storage_bytes, storage_class_name, volume_satisfies_claim,
-    waits_for_first_consumer,
+    LOCAL_PATH_PROVISIONER, SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_provisioner,
+    is_locally_provisioned, is_volume_reserved_for, pod_claim_names, requested_storage_bytes, selected_node,
+    storage_bytes, storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
 };
 use serde_json::json;
 
 use crate::cache::kind::TypedKind;
-use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
+use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, WatchMetadata, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
 use crate::pod;
+use local_path::{COMPONENT, CONFIG_MAP_NAME, CreateLocalVolume};
 use protection::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER, add_finalizer, remove_finalizer};
 
-const COMPONENT: &str = "persistentvolume-controller";
 const EXPAND_COMPONENT: &str = "volume_expand";
 /// The annotations in which an external provisioner looks for its name before it creates a volume.
 const PROVISIONER_ANNOTATIONS: [&str; 2] =
@@ -61,6 +62,7 @@ pub(crate) static PERSISTENT_VOLUME_CLAIM_CONTROLLER: Controller = Controller {
         &Watch(all_claims::<StorageClass>),
         &Watch(claims_of_ended_pod),
         &Watch(claims_of_deleted_node),
+        &WatchMetadata { group: "", kind: "ConfigMap", map: claims_of_local_path_config },
     ],
 };
 
@@ -75,6 +77,11 @@ pub(crate) static PERSISTENT_VOLUME_CONTROLLER: Controller = Controller {
 /// Returns all claims, as they may have been waiting for a volume or a storage class.
 fn all_claims<K>(change: &ObjectChange<'_, K>) -> Vec<ObjectName> {
     names_of(change.cluster.persistent_volume_claims.all())
+}
+
+/// Returns all claims if the configuration of local volumes has changed.
+fn claims_of_local_path_config(change: &ObjectChange<'_, ObjectMeta>) -> Vec<ObjectName> {
+    if change.object.name.as_deref() == Some(CONFIG_MAP_NAME) { all_claims(change) } else { Vec::new() }
 }
 
 /// Returns the claims that a pod no longer uses.
@@ -368,7 +375,7 @@ fn create_local_volume(
         vec![NodeSelectorTerm { match_expressions: Some(vec![hostname_requirement]), match_fields: None }];
     let volume = PersistentVolume {
         metadata: ObjectMeta {
-            name: Some(name.clone()),
+            name: Some(name),
             annotations: Some(BTreeMap::from([(
                 PROVISIONED_BY_ANNOTATION.to_owned(),
                 LOCAL_PATH_PROVISIONER.to_owned(),
@@ -387,7 +394,6 @@ fn create_local_volume(
                 uid: meta.uid.clone(),
                 ..ObjectReference::default()
             }),
-            local: Some(LocalVolumeSource { path: format!("{LOCAL_VOLUMES_DIR}/{name}"), fs_type: None }),
             node_affinity: Some(VolumeNodeAffinity {
                 required: Some(NodeSelector { node_selector_terms: terms }),
             }),
@@ -399,19 +405,9 @@ fn create_local_volume(
         }),
         status: None,
     };
-    let success_event = ApiEvent::normal(
-        COMPONENT,
-        claim,
-        "ProvisioningSucceeded",
-        format!("Successfully provisioned volume {name}"),
-    );
-    let failure_event =
-        ApiEvent::warning(COMPONENT, claim, "ProvisioningFailed", "Error creating the volume: ".to_owned());
-    Some(ApiWrite::Create {
-        object: volume.wrap(),
-        success_event: Some(success_event),
-        failure_event: Some(failure_event),
-    })
+    let action =
+        CreateLocalVolume { volume, claim: claim.clone(), class: class.clone(), node: node.to_owned() };
+    Some(ApiWrite::Perform(Arc::new(action)))
 }
 
 fn node_hostname(node: &str, cx: &ReconcileContext<'_>) -> String {

@@ -15,13 +15,16 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kube_core::ResourceExt;
-use resources::rules::storage::LOCAL_VOLUMES_DIR;
+use resources::rules::storage::{LOCAL_VOLUMES_DIR, is_local_provisioner};
 use ring::digest::{SHA256, digest};
 use sys::{FileReplacement, is_mount_point};
 
 use crate::pod::files::PodDir;
 
 const RECORDS_DIR: &str = "volume-records";
+/// Has a file with the path of each volume that was provisioned outside of the default location.
+const CUSTOM_PATHS_DIR: &str = "paths";
+const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// Holds the cluster's revision at which this node began to keep records.
 const FIRST_REVISION_FILE: &str = "first-revision";
 
@@ -40,6 +43,10 @@ pub enum LocalVolumeError {
     DiskNotMounted { path: PathBuf, mount_point: PathBuf, record: PathBuf },
     #[error("a pod on this node still uses the volume {0}")]
     InUse(PathBuf),
+    #[error(
+        "the volume {0} is a symbolic link, which is not followed: delete its target and the link on the node"
+    )]
+    SymbolicLink(PathBuf),
     #[error("{path}")]
     File { path: PathBuf, source: io::Error },
 }
@@ -82,18 +89,60 @@ impl VolumeHistory {
 #[derive(Clone, Debug)]
 pub struct LocalVolumes {
     state_dir: PathBuf,
-    /// The parent directory of the volumes that Bramble provisions.
+    /// The parent directory of the volumes that Bramble provisions, unless their class has its own.
     provisioned_dir: PathBuf,
+    /// The name of `provisioned_dir` in the API, which is the same for all nodes. Earlier versions stored the volumes
+    /// there even if the node had another data directory.
+    nominal_dir: PathBuf,
 }
 
 impl LocalVolumes {
     pub fn new(state_dir: &Path) -> LocalVolumes {
-        LocalVolumes { state_dir: state_dir.to_owned(), provisioned_dir: LOCAL_VOLUMES_DIR.into() }
+        LocalVolumes {
+            state_dir: state_dir.to_owned(),
+            provisioned_dir: state_dir.join("volumes"),
+            nominal_dir: LOCAL_VOLUMES_DIR.into(),
+        }
     }
 
-    /// The directory of a volume that Bramble provisioned.
+    /// The directory of a volume that Bramble provisioned in the default location.
     pub fn provisioned_path(&self, name: &str) -> PathBuf {
-        self.provisioned_dir.join(name)
+        let (path, nominal_path) = (self.provisioned_dir.join(name), self.nominal_dir.join(name));
+        let is_at_nominal_path =
+            !path.exists() && (nominal_path.exists() || self.record_path(&nominal_path).exists());
+        if is_at_nominal_path { nominal_path } else { path }
+    }
+
+    /// The directory of a volume that Bramble provisioned on this node in a location of its class.
+    pub fn custom_path(&self, name: &str) -> Result<Option<PathBuf>, LocalVolumeError> {
+        let path = read_path_from_file(&self.custom_path_record(name))?;
+        Ok(path.filter(|path| is_named_after_volume(path, name)))
+    }
+
+    /// Returns the directory on this node for the path in a volume. `provisioned_name` is the name of the volume if
+    /// Bramble provisioned it. A directory in a location of its class is recorded, which allows to create and delete it.
+    pub fn resolve_path(
+        &self,
+        path: &Path,
+        provisioned_name: Option<&str>,
+    ) -> Result<PathBuf, LocalVolumeError> {
+        if let Some(name) = provisioned_name.filter(|name| is_named_after_volume(path, name)) {
+            if self.custom_path(name)?.as_deref() != Some(path) {
+                let record = self.custom_path_record(name);
+                replace_file(&record, path.as_os_str().as_bytes()).map_err(file_error(&record))?;
+            }
+            return Ok(path.to_owned());
+        }
+        Ok(match path.file_name().and_then(|name| name.to_str()) {
+            Some(name) if path.parent() == Some(&self.nominal_dir) => self.provisioned_path(name),
+            _ => path.to_owned(),
+        })
+    }
+
+    fn is_provisioned(&self, path: &Path) -> Result<bool, LocalVolumeError> {
+        let name_parts = path.file_name().and_then(|name| name.to_str()?.split_once('_'));
+        let custom_path = name_parts.map(|(name, _)| self.custom_path(name)).transpose()?.flatten();
+        Ok(path.parent() == Some(&self.provisioned_dir) || custom_path.as_deref() == Some(path))
     }
 
     /// Checks a volume's directory, and creates it if Bramble provisioned the volume and it never had one.
@@ -121,7 +170,7 @@ impl LocalVolumes {
     }
 
     fn is_new_volume(&self, path: &Path, history: VolumeHistory) -> Result<bool, LocalVolumeError> {
-        if path.parent() != Some(&self.provisioned_dir) || self.read_record(path)?.is_some() {
+        if !self.is_provisioned(path)? || self.read_record(path)?.is_some() {
             return Ok(false);
         }
         Ok(match history {
@@ -152,7 +201,8 @@ impl LocalVolumes {
             let file = self.state_dir.join(RECORDS_DIR).join(FIRST_REVISION_FILE);
             replace_file(&file, revision.to_string().as_bytes()).map_err(file_error(&file))?;
         }
-        for path in list_directory(&self.provisioned_dir).filter(|path| path.is_dir()) {
+        let paths = list_directory(&self.provisioned_dir).chain(list_directory(&self.nominal_dir));
+        for path in paths.filter(|path| path.is_dir()) {
             if self.read_record(&path)?.is_none() {
                 self.record_directory(&path)?;
             }
@@ -160,8 +210,24 @@ impl LocalVolumes {
         Ok(())
     }
 
+    /// Deletes the directory of a volume that Bramble provisioned. Only this node's own records select the path.
+    pub fn delete_volume(&self, name: &str) -> Result<(), LocalVolumeError> {
+        let Some(path) = self.custom_path(name)? else {
+            return self.delete_directory(&self.provisioned_path(name));
+        };
+        match self.check_directory(&path) {
+            Ok(()) => self.delete_directory(&path),
+            Err(LocalVolumeError::DirectoryMissing(_)) => Ok(()),
+            // The files would stay on a disk that is not mounted.
+            Err(error) => Err(error),
+        }
+    }
+
     /// Deletes a volume's files. The API can have lost a pod whose containers still run, after a forced deletion.
-    pub fn delete_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
+    fn delete_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
+        if path.is_symlink() {
+            return Err(LocalVolumeError::SymbolicLink(path.to_owned()));
+        }
         if self.pods_using(path).next().is_some() {
             return Err(LocalVolumeError::InUse(path.to_owned()));
         }
@@ -198,16 +264,35 @@ impl LocalVolumes {
 
     /// Returns the mount point in a volume's record. It is empty if the volume is on no separate disk.
     fn read_record(&self, path: &Path) -> Result<Option<PathBuf>, LocalVolumeError> {
-        let record = self.record_path(path);
-        match fs::read(&record) {
-            Ok(bytes) => Ok(Some(OsString::from_vec(bytes).into())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(file_error(&record)(error)),
-        }
+        read_path_from_file(&self.record_path(path))
+    }
+
+    fn custom_path_record(&self, name: &str) -> PathBuf {
+        self.state_dir.join(RECORDS_DIR).join(CUSTOM_PATHS_DIR).join(name)
     }
 
     fn first_revision(&self) -> Option<u64> {
         fs::read_to_string(self.state_dir.join(RECORDS_DIR).join(FIRST_REVISION_FILE)).ok()?.parse().ok()
+    }
+}
+
+/// Returns the name of a volume if Bramble provisioned it.
+pub(super) fn provisioned_name(volume: &PersistentVolume) -> Option<String> {
+    let provisioner = volume.annotations().get(PROVISIONED_BY_ANNOTATION)?;
+    volume.metadata.name.clone().filter(|name| is_local_provisioner(provisioner) && name.starts_with("pvc-"))
+}
+
+/// Whether a directory has the name `VOLUME_NAMESPACE_CLAIM`. No other directory belongs to one volume alone.
+fn is_named_after_volume(path: &Path, volume: &str) -> bool {
+    let name_parts = path.file_name().and_then(|name| name.to_str()?.split_once('_'));
+    path.is_absolute() && name_parts.is_some_and(|(first_part, _)| first_part == volume)
+}
+
+fn read_path_from_file(file: &Path) -> Result<Option<PathBuf>, LocalVolumeError> {
+    match fs::read(file) {
+        Ok(bytes) => Ok(Some(OsString::from_vec(bytes).into())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(file_error(file)(error)),
     }
 }
 
@@ -239,8 +324,8 @@ mod tests {
 
     fn local_volumes() -> (tempfile::TempDir, LocalVolumes) {
         let state = tempfile::tempdir().unwrap();
-        let provisioned_dir = state.path().join("volumes");
-        let volumes = LocalVolumes { state_dir: state.path().to_owned(), provisioned_dir };
+        let volumes =
+            LocalVolumes { nominal_dir: state.path().join("nominal"), ..LocalVolumes::new(state.path()) };
         (state, volumes)
     }
 
@@ -249,6 +334,47 @@ mod tests {
         let result = volumes.prepare_directory(&path, history);
         assert_eq!(result.is_ok(), path.exists(), "{result:?}");
         matches!(result, Err(LocalVolumeError::DirectoryMissing(_)))
+    }
+
+    #[test]
+    fn new_volumes_are_in_the_data_directory_and_old_ones_stay() {
+        let (state, volumes) = local_volumes();
+        let resolve = |name: &str| volumes.resolve_path(&volumes.nominal_dir.join(name), Some(name)).unwrap();
+        let old_path = volumes.nominal_dir.join("pvc-old");
+        fs::create_dir_all(&old_path).unwrap();
+        volumes.record_existing_volumes(1).unwrap();
+        assert_eq!(resolve("pvc-new"), state.path().join("volumes/pvc-new"));
+        assert_eq!(resolve("pvc-old"), old_path);
+        volumes.delete_volume("pvc-old").unwrap();
+        assert!(is_refused(&volumes, "pvc-old", VolumeHistory::New), "its directory is missing");
+        fs::create_dir_all(state.path().join("volumes/pvc-old")).unwrap();
+        assert_eq!(resolve("pvc-old"), state.path().join("volumes/pvc-old"), "it was moved or restored");
+    }
+
+    #[test]
+    fn only_the_own_directory_of_a_volume_is_created_and_deleted() {
+        let (state, volumes) = local_volumes();
+        let prepare = |directory: &str, name: Option<&str>| {
+            let path = volumes.resolve_path(&state.path().join(directory), name).unwrap();
+            volumes.prepare_directory(&path, VolumeHistory::New).map(|()| path)
+        };
+        assert!(prepare("ssd/pvc-1_d_db", None).is_err(), "a user created the volume");
+        let own_path = prepare("ssd/pvc-1_d_db", Some("pvc-1")).unwrap();
+        let parent = prepare("ssd", Some("pvc-2")).unwrap();
+        prepare("ssd/pvc-1_d_db", Some("pvc-3")).unwrap();
+        volumes.delete_volume("pvc-2").unwrap();
+        volumes.delete_volume("pvc-3").unwrap();
+        assert!(own_path.exists());
+
+        let record = volumes.record_path(&own_path);
+        replace_file(&record, parent.as_os_str().as_bytes()).unwrap();
+        assert!(matches!(volumes.delete_volume("pvc-1"), Err(LocalVolumeError::DiskNotMounted { .. })));
+        fs::remove_file(record).unwrap();
+        volumes.delete_volume("pvc-1").unwrap();
+        assert!(!own_path.exists() && parent.exists());
+
+        std::os::unix::fs::symlink(&parent, &own_path).unwrap();
+        assert!(matches!(volumes.delete_volume("pvc-1"), Err(LocalVolumeError::SymbolicLink(_))));
     }
 
     #[test]

@@ -1,0 +1,249 @@
+//! Examines the disk that the user has named, and refuses one that is in use.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use rustix::mount::MountFlags;
+use serde::Deserialize;
+
+use crate::directory::{DiskMarker, INCOMPLETE_MARKER_FILE, OUTDATED_MARKER_FILE};
+use crate::error::{DataDiskError, Result, file_error};
+use crate::mount::{mount_disk, unmount_if_mounted};
+use crate::plan::DiskContent;
+use crate::program::{LSBLK, MKFS, WIPEFS, run_blkid};
+
+const FILE_SYSTEM_LABEL: &str = "bramble-data";
+/// A disk with one of these is the system's own. Its other partitions may be unmounted, like the second slot of a card.
+const SYSTEM_MOUNT_POINTS: [&str; 7] = ["/", "/boot", "/boot/efi", "/boot/firmware", "/data", "/usr", "/var"];
+/// Encrypted disks can lack a signature, so a disk is only blank if it begins with this many zeros.
+const BLANK_BYTES: u64 = 1 << 20;
+
+/// A device in the output of lsblk.
+#[derive(Debug, Deserialize)]
+struct ListedDevice {
+    path: PathBuf,
+    #[serde(rename = "maj:min")]
+    number: String,
+    size: u64,
+    model: Option<String>,
+    #[serde(rename = "ro")]
+    is_read_only: bool,
+    mountpoints: Vec<Option<String>>,
+    #[serde(default)]
+    children: Vec<ListedDevice>,
+}
+
+#[derive(Deserialize)]
+struct DeviceList {
+    blockdevices: Vec<ListedDevice>,
+}
+
+impl ListedDevice {
+    /// Returns this device, its partitions, and what is built on them.
+    fn with_descendants(&self) -> Vec<&ListedDevice> {
+        [self].into_iter().chain(self.children.iter().flat_map(Self::with_descendants)).collect()
+    }
+
+    fn mount_points(&self) -> impl Iterator<Item = &str> {
+        self.with_descendants()
+            .into_iter()
+            .flat_map(|device| device.mountpoints.iter().flatten())
+            .map(String::as_str)
+    }
+}
+
+/// A disk or a partition that nothing uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockDevice {
+    pub path: PathBuf,
+    pub size_bytes: u64,
+    pub model: Option<String>,
+    partitions: Vec<PathBuf>,
+}
+
+impl BlockDevice {
+    pub(crate) fn find_unused(path: &Path) -> Result<Self> {
+        let metadata = fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device());
+        let number = metadata.ok_or_else(|| DataDiskError::NotADisk(path.to_owned()))?.rdev();
+        let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        let columns = "NAME,PATH,MAJ:MIN,SIZE,MODEL,RO,MOUNTPOINTS";
+        let device = Self::select(
+            &LSBLK.run(|lsblk| lsblk.args(["--json", "--bytes", "-o", columns]))?,
+            &number,
+            path,
+        )?;
+        // The kernel also knows RAID, LVM and the mounts of other namespaces.
+        match rustix::fs::open(path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
+            Ok(_) => Ok(device),
+            Err(Errno::BUSY) => {
+                let reason = "RAID, LVM, encryption or a container holds it".to_owned();
+                Err(DataDiskError::InUse { device: path.to_owned(), reason })
+            }
+            Err(error) => Err(file_error("open", path)(error)),
+        }
+    }
+
+    fn select(lsblk_output: &str, number: &str, path: &Path) -> Result<Self> {
+        let list: DeviceList = serde_json::from_str(lsblk_output).map_err(DataDiskError::DeviceList)?;
+        let found = list.blockdevices.iter().find_map(|disk| {
+            Some((disk, disk.with_descendants().into_iter().find(|device| device.number == number)?))
+        });
+        let (disk, device) = found.ok_or_else(|| DataDiskError::NotADisk(path.to_owned()))?;
+        if disk.mount_points().any(|mount_point| SYSTEM_MOUNT_POINTS.contains(&mount_point)) {
+            return Err(DataDiskError::SystemDisk(path.to_owned()));
+        }
+        if let Some(mount_point) = device.mount_points().next() {
+            let reason = format!("it is mounted at {mount_point}");
+            return Err(DataDiskError::InUse { device: path.to_owned(), reason });
+        }
+        if device.is_read_only {
+            return Err(DataDiskError::WriteProtected(path.to_owned()));
+        }
+        Ok(Self {
+            path: device.path.clone(),
+            size_bytes: device.size,
+            model: disk.model.as_deref().map(|model| model.trim().to_owned()),
+            partitions: device.children.iter().map(|partition| partition.path.clone()).collect(),
+        })
+    }
+
+    /// Tells what is on the device. One that Bramble has formatted is mounted at `mount_point` meanwhile.
+    pub(crate) fn read_content(&self, mount_point: &Path) -> Result<DiskContent> {
+        let signature = Signature::probe(&self.path)?;
+        if signature.is_data_disk() {
+            if let Err(error) = mount_disk(&self.path, mount_point, MountFlags::RDONLY) {
+                let reason = sys::format_error_chain(&error);
+                return Ok(DiskContent::Protected(format!("a damaged data disk of Bramble ({reason})")));
+            }
+            let content = read_data_disk(mount_point, signature.value("UUID").unwrap_or_default());
+            unmount_if_mounted(mount_point)?;
+            return Ok(content);
+        }
+        let mut descriptions: Vec<String> = signature.describe().into_iter().collect();
+        for partition in &self.partitions {
+            let signature = Signature::probe(partition)?;
+            if signature.is_data_disk() {
+                return Ok(DiskContent::Protected(format!(
+                    "a data disk of Bramble in {}",
+                    partition.display()
+                )));
+            }
+            let description = signature.describe().unwrap_or_else(|| "unknown data".to_owned());
+            descriptions.push(format!("{} with {description}", partition.display()));
+        }
+        Ok(if !descriptions.is_empty() {
+            DiskContent::Other(descriptions.join(", "))
+        } else if self.begins_with_zeros()? {
+            DiskContent::Nothing
+        } else {
+            DiskContent::Other("data of an unknown format".to_owned())
+        })
+    }
+
+    fn begins_with_zeros(&self) -> Result<bool> {
+        let mut bytes = Vec::new();
+        let result = File::open(&self.path).and_then(|file| file.take(BLANK_BYTES).read_to_end(&mut bytes));
+        result.map_err(file_error("read", &self.path))?;
+        Ok(bytes.iter().all(|byte| *byte == 0))
+    }
+
+    /// Replaces everything on the device with one file system.
+    pub(crate) fn format(&self, uuid: &str) -> Result<()> {
+        // Nothing is erased if mkfs is not installed.
+        MKFS.run(|mkfs| mkfs.arg("-V"))?;
+        for path in self.partitions.iter().chain([&self.path]) {
+            WIPEFS.run(|wipefs| wipefs.args(["--all", "--quiet"]).arg(path))?;
+        }
+        let options = ["-q", "-F", "-m", "1", "-L", FILE_SYSTEM_LABEL, "-U", uuid];
+        MKFS.run(|mkfs| mkfs.args(options).arg(&self.path)).map(drop)
+    }
+}
+
+fn read_data_disk(root: &Path, uuid: &str) -> DiskContent {
+    let unreadable = || DiskContent::Protected("a data disk of Bramble that cannot be read".to_owned());
+    let Ok(mut entries) = fs::read_dir(root) else { return unreadable() };
+    match DiskMarker::read(root) {
+        Ok(Some(marker)) if marker.uuid == uuid => {
+            DiskContent::NodeData { node: read_member_name(root).unwrap_or(marker.node), uuid: marker.uuid }
+        }
+        Ok(None) if root.join(INCOMPLETE_MARKER_FILE).exists() => DiskContent::Nothing,
+        Ok(None) if root.join(OUTDATED_MARKER_FILE).exists() => {
+            DiskContent::Other("an outdated copy of a node's data, which --undo has left".to_owned())
+        }
+        Ok(None) if entries.all(|entry| entry.is_ok_and(|entry| is_formatting_leftover(&entry))) => {
+            DiskContent::Nothing
+        }
+        _ => unreadable(),
+    }
+}
+
+/// The second name is that of the marker's temporary file. e2fsck puts files that it has rescued into lost+found.
+fn is_formatting_leftover(entry: &fs::DirEntry) -> bool {
+    let is_empty = || fs::read_dir(entry.path()).is_ok_and(|mut entries| entries.next().is_none());
+    (entry.file_name() == "lost+found" && is_empty()) || entry.file_name() == "data-disk.tmp"
+}
+
+fn read_member_name(root: &Path) -> Option<String> {
+    let state: serde_json::Value = serde_json::from_slice(&fs::read(root.join("node.json")).ok()?).ok()?;
+    Some(state["member"]["name"].as_str()?.to_owned())
+}
+
+/// What blkid finds on a device, as lines of `KEY=value`.
+struct Signature(String);
+
+impl Signature {
+    fn probe(device: &Path) -> Result<Self> {
+        run_blkid(|blkid| blkid.args(["-p", "-o", "export"]).arg(device)).map(Self)
+    }
+
+    fn value(&self, key: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    fn is_data_disk(&self) -> bool {
+        self.value("TYPE") == Some("ext4") && self.value("LABEL") == Some(FILE_SYSTEM_LABEL)
+    }
+
+    fn describe(&self) -> Option<String> {
+        match (self.value("TYPE"), self.value("LABEL")) {
+            (Some(kind), Some(label)) => Some(format!("{kind} \"{}\"", label.replace("\\ ", " "))),
+            (Some(kind), None) => Some(kind.to_owned()),
+            (None, _) => self.value("PTTYPE").map(|kind| format!("a partition table ({kind})")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn device(name: &str, mount_point: Option<&str>, children: &[Value]) -> Value {
+        json!({"path": name, "maj:min": name, "size": 1, "model": null, "ro": name == "sr0",
+            "mountpoints": [mount_point], "children": children})
+    }
+
+    #[test]
+    fn system_disk_and_used_disks_are_refused() {
+        let list = json!({"blockdevices": [
+            device("sda", None, &[device("sda2", Some("/"), &[]), device("sda3", None, &[])]),
+            device("sdb", None, &[device("sdb1", None, &[device("lv", Some("[SWAP]"), &[])]), device("sdb2", None, &[])]),
+            device("sr0", None, &[]),
+        ]});
+        let select = |name: &str| BlockDevice::select(&list.to_string(), name, Path::new(name));
+        for name in ["sda", "sda2", "sda3"] {
+            assert!(matches!(select(name), Err(DataDiskError::SystemDisk(_))), "{name}");
+        }
+        for name in ["sdb", "sdb1"] {
+            assert!(matches!(select(name), Err(DataDiskError::InUse { .. })), "{name}");
+        }
+        assert!(matches!(select("sr0"), Err(DataDiskError::WriteProtected(_))));
+        assert!(matches!(select("sdc"), Err(DataDiskError::NotADisk(_))));
+        assert_eq!(select("sdb2").unwrap().path, Path::new("sdb2"));
+    }
+}

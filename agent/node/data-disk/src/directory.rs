@@ -1,0 +1,220 @@
+//! The data directory, and the files that tell where its data is.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags};
+use rustix::mount::OpenTreeFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{DataDiskError, Result, file_error};
+
+/// Is in the placeholder, and on a disk that has a node's complete data.
+pub(crate) const MARKER_FILE: &str = "data-disk.json";
+/// The name of the marker on a disk until the copy is complete.
+pub(crate) const INCOMPLETE_MARKER_FILE: &str = "data-disk.incomplete";
+/// The name of the marker on a disk after the data was moved back.
+pub(crate) const OUTDATED_MARKER_FILE: &str = "data-disk.outdated";
+/// Regular files in the placeholder with the names of directories. Versions that do not know data disks fail on
+/// them instead of starting with empty data.
+pub(crate) const BLOCKING_FILES: [&str; 4] = ["containers", "images", "layers", "volumes"];
+const BLOCKING_FILE_TEXT: &str =
+    "This node's data is on a disk that is not mounted. See `kube-config data-disk`.\n";
+/// Entries whose content cannot be downloaded again.
+const IRREPLACEABLE_ENTRIES: [&str; 6] = ["node.json", "raft", "copies", "volumes", "manifests", "registry"];
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DiskMarker {
+    /// The UUID of the disk's file system.
+    pub(crate) uuid: String,
+    /// The name that the node had when its data was moved.
+    pub(crate) node: String,
+}
+
+impl DiskMarker {
+    pub(crate) fn read(directory: &Path) -> Result<Option<Self>> {
+        let path = directory.join(MARKER_FILE);
+        Self::parse(File::open(&path)).map_err(file_error("read", &path))
+    }
+
+    fn parse(file: io::Result<File>) -> io::Result<Option<Self>> {
+        match file {
+            Ok(file) => Ok(Some(serde_json::from_str(&io::read_to_string(file)?)?)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn write(&self, path: &Path) -> Result<()> {
+        let write = || sys::write_atomic(path, &serde_json::to_vec(self)?);
+        write().map_err(file_error("write", path))
+    }
+}
+
+/// Where a node's data is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DataLocation {
+    /// The node has no data disk.
+    Local,
+    Disk {
+        uuid: String,
+        state: DiskState,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskState {
+    Mounted {
+        device: PathBuf,
+    },
+    NotMounted,
+    /// The disk is still mounted, but was disconnected or has errors.
+    Failed {
+        reason: &'static str,
+    },
+}
+
+/// The agent's `data_dir`.
+#[derive(Clone, Debug)]
+pub struct DataDirectory {
+    path: PathBuf,
+}
+
+impl DataDirectory {
+    pub fn new(path: &Path) -> Self {
+        Self { path: path.components().collect() }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The directory that is exchanged with the data directory.
+    pub fn spare_path(&self) -> PathBuf {
+        let mut path = self.path.clone().into_os_string();
+        path.push(".moving");
+        path.into()
+    }
+
+    pub(crate) fn parent(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+
+    /// Whether the data is on a disk that is not mounted. This needs no privileges apart from reading the directory.
+    pub fn is_placeholder(&self) -> bool {
+        self.path.join(MARKER_FILE).exists()
+            && BLOCKING_FILES.iter().any(|name| self.path.join(name).is_file())
+    }
+
+    pub fn location(&self) -> Result<DataLocation> {
+        let table = read_mount_table()?;
+        let Some(mount) = sys::parse_mountinfo(&table).rfind(|mount| mount.mount_point == self.path) else {
+            let marker = DiskMarker::read(&self.path)?;
+            let to_location =
+                |DiskMarker { uuid, .. }| DataLocation::Disk { uuid, state: DiskState::NotMounted };
+            return Ok(marker.map_or(DataLocation::Local, to_location));
+        };
+        let Some(DiskMarker { uuid, .. }) = self.read_marker_below_mount()? else {
+            return Ok(DataLocation::Local);
+        };
+        let has_stopped = |option: &str| matches!(option, "emergency_ro" | "shutdown");
+        let is_connected = Path::new("/sys/dev/block").join(mount.device_number).exists();
+        let state = if mount.file_system_type == "ext4" && !is_connected {
+            DiskState::Failed { reason: "it was disconnected" }
+        } else if mount.is_read_only() || mount.superblock_options.split(',').any(has_stopped) {
+            DiskState::Failed { reason: "it can no longer be written" }
+        } else {
+            match DiskMarker::read(&self.path) {
+                Ok(Some(marker)) if marker.uuid == uuid => DiskState::Mounted { device: mount.source.into() },
+                Ok(_) => return Err(DataDiskError::ForeignMount(self.path.clone())),
+                Err(error) if is_device_error(&error) => DiskState::Failed { reason: "it cannot be read" },
+                Err(error) => return Err(error),
+            }
+        };
+        Ok(DataLocation::Disk { uuid, state })
+    }
+
+    /// Reads the placeholder through a copy of the parent's mount, which has no mounts below it.
+    fn read_marker_below_mount(&self) -> Result<Option<DiskMarker>> {
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let Ok(parent) = rustix::mount::open_tree(CWD, self.parent(), flags) else {
+            // This is not permitted in some containers.
+            return DiskMarker::read(&self.path);
+        };
+        let path = Path::new(self.path.file_name().unwrap_or_default()).join(MARKER_FILE);
+        let file = rustix::fs::openat(&parent, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+        DiskMarker::parse(file.map(File::from).map_err(io::Error::from))
+            .map_err(file_error("read the placeholder below", &self.path))
+    }
+
+    /// Whether the directory has more than container images.
+    pub(crate) fn has_node_data(&self) -> bool {
+        IRREPLACEABLE_ENTRIES.iter().any(|name| match fs::read_dir(self.path.join(name)) {
+            // The agent creates hidden files in empty directories.
+            Ok(mut entries) => entries.any(|entry| {
+                !entry.is_ok_and(|entry| entry.file_name().as_encoded_bytes().starts_with(b"."))
+            }),
+            Err(error) => error.kind() != ErrorKind::NotFound,
+        })
+    }
+
+    pub(crate) fn create_spare(&self) -> Result<()> {
+        let spare = self.spare_path();
+        fs::DirBuilder::new().mode(0o700).create(&spare).map_err(file_error("create", &spare))
+    }
+
+    /// Creates the spare directory with the content of a placeholder.
+    pub(crate) fn create_placeholder(&self, marker: &DiskMarker) -> Result<()> {
+        self.create_spare()?;
+        let spare = self.spare_path();
+        for path in BLOCKING_FILES.map(|name| spare.join(name)) {
+            fs::write(&path, BLOCKING_FILE_TEXT).map_err(file_error("write", &path))?;
+        }
+        marker.write(&spare.join(MARKER_FILE))
+    }
+
+    pub(crate) fn exchange_with_spare(&self) -> Result<()> {
+        sync_file_system(self.parent())?;
+        rustix::fs::renameat_with(CWD, &self.path, CWD, self.spare_path(), RenameFlags::EXCHANGE)
+            .map_err(file_error("replace", &self.path))?;
+        sync_file_system(self.parent())
+    }
+
+    pub(crate) fn remove_spare(&self) -> Result<()> {
+        let spare = self.spare_path();
+        sys::remove_tree(&spare).map_err(file_error("delete", &spare))
+    }
+
+    /// Makes the placeholder an empty data directory. The marker goes last, so that an interrupted call can be repeated.
+    pub(crate) fn remove_placeholder(&self) -> Result<()> {
+        for name in BLOCKING_FILES.into_iter().chain([MARKER_FILE]) {
+            remove_file_if_exists(&self.path.join(name))?;
+            sync_file_system(&self.path)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_device_error(error: &DataDiskError) -> bool {
+    let code = Some(rustix::io::Errno::IO.raw_os_error());
+    matches!(error, DataDiskError::File { source, .. } if source.raw_os_error() == code)
+}
+
+pub(crate) fn read_mount_table() -> Result<String> {
+    let path = Path::new("/proc/thread-self/mountinfo");
+    Ok(String::from_utf8_lossy(&fs::read(path).map_err(file_error("read", path))?).into_owned())
+}
+
+pub(crate) fn sync_file_system(path: &Path) -> Result<()> {
+    let directory = File::open(path).map_err(file_error("open", path))?;
+    rustix::fs::syncfs(directory).map_err(file_error("write the file system of", path))
+}
+
+pub(crate) fn remove_file_if_exists(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error("delete", path)(error)),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,108 @@
+//! Mounts the data disk when the agent starts, and releases a disk that has failed.
+
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags};
+
+use crate::containers::kill_containers;
+use crate::directory::{DataDirectory, DataLocation, DiskMarker, DiskState, read_mount_table};
+use crate::error::{DataDiskError, Result, file_error};
+use crate::program::{E2FSCK, run_blkid, summarize_output};
+
+/// Exit codes of e2fsck below this one mean that the file system has no errors left.
+const E2FSCK_ERRORS_LEFT: i32 = 4;
+
+/// Makes the node's data available in the data directory, and deletes what an interrupted move has left. Kills the
+/// containers if the disk has failed. The caller holds the lock for changes.
+pub fn mount_data_disk(directory: &DataDirectory) -> Result<()> {
+    let DataLocation::Disk { uuid, state } = directory.location()? else { return Ok(()) };
+    if !matches!(state, DiskState::Mounted { .. }) {
+        release_disk(directory)?;
+        check_and_mount(&find_disk(&uuid)?, &uuid, directory.path())?;
+    }
+    // A failure only wastes space, and the next start tries again.
+    let _ = directory.remove_spare();
+    Ok(())
+}
+
+/// Kills the containers, whose files are gone, and detaches all mounts of the disk.
+pub(crate) fn release_disk(directory: &DataDirectory) -> Result<()> {
+    kill_containers(directory.path());
+    let table = read_mount_table()?;
+    let mounts: Vec<_> = sys::parse_mountinfo(&table).collect();
+    let Some(disk) = mounts.iter().rfind(|mount| mount.mount_point == directory.path()) else {
+        return Ok(());
+    };
+    let bind_mounts = mounts.iter().filter(|mount| {
+        mount.device_number == disk.device_number && !mount.mount_point.starts_with(directory.path())
+    });
+    for mount in bind_mounts {
+        // The mount may have gone with an earlier one.
+        let _ = rustix::mount::unmount(&mount.mount_point, UnmountFlags::DETACH);
+    }
+    sys::unmount_below(directory.path()).map_err(file_error("unmount", directory.path()))
+}
+
+pub(crate) fn find_disk(uuid: &str) -> Result<PathBuf> {
+    let token = format!("UUID={uuid}");
+    let devices = run_blkid(|blkid| blkid.args(["-c", "/dev/null", "-o", "device", "-t", &token]))?;
+    match devices.lines().collect::<Vec<_>>()[..] {
+        [] => Err(DataDiskError::DiskMissing(uuid.to_owned())),
+        [device] => Ok(device.into()),
+        ref devices => Err(DataDiskError::DuplicateUuid(devices.join(", "))),
+    }
+}
+
+pub(crate) fn check_and_mount(device: &Path, uuid: &str, mount_point: &Path) -> Result<()> {
+    let output = E2FSCK.output(|e2fsck| e2fsck.arg("-p").arg(device))?;
+    match output.status.code() {
+        Some(code) if code < E2FSCK_ERRORS_LEFT => {}
+        Some(code) if code & E2FSCK_ERRORS_LEFT != 0 => {
+            return Err(DataDiskError::NeedsRepair(device.display().to_string(), summarize_output(&output)));
+        }
+        _ => return Err(E2FSCK.failure(&output)),
+    }
+    mount_disk(device, mount_point, MountFlags::empty())?;
+    let error = match DiskMarker::read(mount_point) {
+        Ok(Some(marker)) if marker.uuid == uuid => return Ok(()),
+        Ok(_) => DataDiskError::DataGone(uuid.to_owned()),
+        Err(error) => error,
+    };
+    unmount_if_mounted(mount_point)?;
+    Err(error)
+}
+
+/// The options are also in the drop-in for earlier versions.
+pub(crate) fn mount_disk(device: &Path, mount_point: &Path, flags: MountFlags) -> Result<()> {
+    let flags = flags | MountFlags::NOATIME | MountFlags::NODEV;
+    rustix::mount::mount(device, mount_point, "ext4", flags, c"errors=remount-ro")
+        .map_err(file_error("mount", device))
+}
+
+/// Fails while a process has files open there.
+pub(crate) fn unmount_if_mounted(mount_point: &Path) -> Result<()> {
+    match rustix::mount::unmount(mount_point, UnmountFlags::NOFOLLOW) {
+        Ok(()) | Err(Errno::INVAL | Errno::NOENT) => Ok(()),
+        Err(Errno::BUSY) => Err(DataDiskError::InUse {
+            device: mount_point.to_owned(),
+            reason: "a program has files open there, or a shell is in that directory".to_owned(),
+        }),
+        Err(error) => Err(file_error("unmount", mount_point)(error)),
+    }
+}
+
+/// Returns a drop-in for `bramble.service`. After a rollback to a version that does not know data disks, it mounts the
+/// disk or keeps the agent from starting. `/etc` is the same for both slots of a card.
+pub(crate) fn drop_in_text(directory: &DataDirectory, uuid: &str) -> String {
+    let path = directory.path().display();
+    format!(
+        "# Written by `kube-config data-disk`, for versions of Bramble that do not mount the data disk themselves.\n\
+         [Service]\n\
+         ExecStartPre=/bin/sh -c '\\\n  \
+           if [ ! -f {path}/containers ] || kube-config data-disk --help >/dev/null 2>&1; then exit 0; fi; \\\n  \
+           e2fsck -p UUID={uuid}; \\\n  \
+           mount -t ext4 -o noatime,nodev,errors=remount-ro UUID={uuid} {path} && exit 0; \\\n  \
+           echo \"the data disk (UUID {uuid}) is missing: connect it\"; sleep 5; exit 1'\n"
+    )
+}

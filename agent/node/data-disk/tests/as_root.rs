@@ -1,0 +1,262 @@
+//! Moves data between two loop devices: a card and a disk.
+
+// A failed test panics.
+#![allow(clippy::unwrap_used)]
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Command;
+
+use data_disk::{
+    DataDirectory, DataDiskError, DataLocation, DataMove, DiskContent, DiskRefusal, DiskState,
+    ErasePermission, MoveEnvironment, MoveKind, mount_data_disk,
+};
+use rustix::fs::XattrFlags;
+use rustix::mount::{MountPropagationFlags, mount_change};
+use rustix::thread::UnshareFlags;
+use tempfile::TempDir;
+
+const CREATE_DATA: &str =
+    "cd card/data && mkdir -p layers/a volumes/pvc-1 ../pod-logs/pod && echo log > ../pod-logs/pod/0.log
+    echo '{\"member\": {\"name\": \"node1\"}}' > node.json
+    cd volumes/pvc-1 && echo rows > db && chown 70:71 db && chmod 4750 db && ln db ../../layers/a/link
+    truncate -s 2G sparse && echo end >> sparse && ln -s /nowhere symlink && mkfifo fifo
+    mknod ../../layers/a/whiteout c 0 0 && sync -f .";
+const DESCRIBE_DATA: &str =
+    "cd card/data && find node.json layers volumes ! -type d -printf '%p %y %m %U:%G %n %s %T@ %l\\n' | sort
+    cat volumes/pvc-1/db; tail -c 4 volumes/pvc-1/sparse; stat -c %t:%T layers/a/whiteout
+    [ $(stat -c %b volumes/pvc-1/sparse) -lt 100 ]";
+
+struct Machine {
+    root: TempDir,
+    card: String,
+    disk: String,
+}
+
+impl Machine {
+    /// Moves the calling thread into a mount namespace of its own.
+    fn new() -> Self {
+        // SAFETY: `NEWNS` does not affect file descriptors, and only this thread changes its namespace.
+        #[allow(unsafe_code)]
+        unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS | UnshareFlags::NEWNS) }.unwrap();
+        mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).unwrap();
+        let root = tempfile::tempdir_in("/dev/shm").unwrap();
+        let mut machine = Self { root, card: String::new(), disk: String::new() };
+        machine.shell("mkdir card run && truncate -s 32M card.img disk.img && mkfs.ext4 -q card.img");
+        machine.connect();
+        machine.shell("mkdir card/data");
+        machine
+    }
+
+    fn with_data() -> Self {
+        let machine = Self::new();
+        machine.shell(CREATE_DATA);
+        let layer = machine.path("card/data/layers/a");
+        rustix::fs::setxattr(&layer, "trusted.overlay.opaque", b"y", XattrFlags::empty()).unwrap();
+        machine.shell("sync -f card");
+        machine
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    fn shell(&self, script: &str) -> String {
+        let output = Command::new("sh").args(["-ec", script]).current_dir(self.root.path()).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    fn connect(&mut self) {
+        self.card = self.shell("losetup --find --show card.img");
+        self.disk = self.shell("losetup --find --show disk.img");
+        self.shell(&format!("mount {} card", self.card));
+    }
+
+    fn disconnect(&mut self) {
+        let _ = sys::unmount_below(self.root.path());
+        let devices = [std::mem::take(&mut self.card), std::mem::take(&mut self.disk)];
+        let _ = Command::new("losetup").arg("--detach").args(devices).status();
+    }
+
+    /// Keeps only what the kernel has written to the devices.
+    fn cut_power(&mut self) {
+        self.shell("cp card.img card.cut && cp disk.img disk.cut");
+        // A device that is still open elsewhere stays attached for a moment, and must not have the disk's UUID.
+        self.disconnect();
+        self.shell("truncate -s 0 disk.img && mv card.cut card.img && mv disk.cut disk.img");
+        self.connect();
+    }
+
+    fn directory(&self) -> DataDirectory {
+        DataDirectory::new(&self.path("card/data"))
+    }
+
+    fn environment(&self, node_name: &str) -> MoveEnvironment {
+        MoveEnvironment {
+            node_name: node_name.to_owned(),
+            directory: self.directory(),
+            run_dir: self.path("run"),
+            drop_in_file: self.path("card/units/data-disk.conf"),
+            pod_logs_dir: self.path("card/pod-logs"),
+        }
+    }
+
+    fn prepare_move(&self, node_name: &str, permission: ErasePermission) -> Result<DataMove, DataDiskError> {
+        DataMove::to_disk(self.environment(node_name), self.disk.as_ref(), permission)
+    }
+
+    fn move_to_disk(&self) {
+        execute(self.prepare_move("node1", ErasePermission::Nothing).unwrap(), usize::MAX);
+    }
+
+    fn describe_data(&self) -> String {
+        let mut value = [0; 1];
+        rustix::fs::getxattr(self.path("card/data/layers/a"), "trusted.overlay.opaque", &mut value).unwrap();
+        format!("{} {value:?}", self.shell(DESCRIBE_DATA))
+    }
+
+    fn is_on_disk(&self) -> bool {
+        matches!(
+            self.directory().location().unwrap(),
+            DataLocation::Disk { state: DiskState::Mounted { .. }, .. }
+        )
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.disconnect();
+    }
+}
+
+fn execute(data_move: DataMove, step_count: usize) {
+    for step in data_move.kind.steps().iter().take(step_count) {
+        data_move.execute(*step, &mut || Ok(())).unwrap_or_else(|error| panic!("{step:?}: {error:?}"));
+    }
+}
+
+fn refusal(result: Result<DataMove, DataDiskError>) -> DiskRefusal {
+    match result {
+        Err(DataDiskError::Refused { source, .. }) => source,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn power_cut_after_any_step_loses_nothing() {
+    for kind in [MoveKind::Format, MoveKind::Undo] {
+        for step_count in 1..=kind.steps().len() {
+            let mut machine = Machine::with_data();
+            let data = machine.describe_data();
+            if kind == MoveKind::Undo {
+                machine.move_to_disk();
+            }
+            let prepare = |machine: &Machine| match kind {
+                MoveKind::Undo => DataMove::undo(machine.environment("node1")).unwrap(),
+                _ => machine.prepare_move("node1", ErasePermission::Everything).unwrap(),
+            };
+            let data_move = prepare(&machine);
+            kind.steps()[..step_count]
+                .iter()
+                .for_each(|step| data_move.execute(*step, &mut || Ok(())).unwrap());
+            machine.cut_power();
+            drop(data_move);
+            mount_data_disk(&machine.directory()).unwrap();
+            assert_eq!(machine.describe_data(), data, "{kind:?} after {step_count} steps");
+            if machine.is_on_disk() == (kind == MoveKind::Undo) {
+                execute(prepare(&machine), usize::MAX);
+                assert_eq!(machine.describe_data(), data, "{kind:?} repeated after {step_count} steps");
+                let logs = if machine.is_on_disk() { "card/data/logs" } else { "card/pod-logs" };
+                assert_eq!(machine.shell(&format!("cat {logs}/pod/0.log")), "log");
+                assert!(!machine.directory().spare_path().exists());
+            }
+            assert_eq!(machine.is_on_disk(), kind == MoveKind::Format);
+        }
+    }
+}
+
+#[test]
+fn disk_is_only_adopted_by_its_own_node_without_data() {
+    let mut machine = Machine::with_data();
+    let data = machine.describe_data();
+    machine.move_to_disk();
+    machine.disconnect();
+    machine.shell("mkfs.ext4 -q -F card.img");
+    machine.connect();
+    machine.shell("mkdir -p card/data/volumes/pvc-2");
+    let prepare = |name| machine.prepare_move(name, ErasePermission::OtherData);
+    assert_eq!(refusal(prepare("node1")), DiskRefusal::BothHaveData);
+    machine.shell("rmdir card/data/volumes/pvc-2");
+    assert_eq!(refusal(prepare("node2")), DiskRefusal::BelongsToOtherNode("node1".to_owned()));
+    execute(prepare("node1").unwrap(), usize::MAX);
+    assert_eq!(machine.describe_data(), data);
+
+    execute(DataMove::undo(machine.environment("node1")).unwrap(), usize::MAX);
+    assert!(
+        matches!(&prepare("node1").unwrap().target, Some((_, DiskContent::Other(text))) if text.contains("outdated"))
+    );
+}
+
+#[test]
+fn unsuitable_disks_are_refused() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::Nothing);
+    let to_card =
+        DataMove::to_disk(machine.environment("node1"), machine.card.as_ref(), ErasePermission::Everything);
+    assert!(matches!(to_card, Err(DataDiskError::InUse { .. })), "{to_card:?}");
+    let to_file = DataMove::to_disk(
+        machine.environment("node1"),
+        &machine.path("disk.img"),
+        ErasePermission::Everything,
+    );
+    assert!(matches!(to_file, Err(DataDiskError::NotADisk(_))));
+
+    let confirmed_move = prepare().unwrap();
+    machine.shell(&format!("echo secret > {}", machine.disk));
+    let result = confirmed_move.execute(MoveKind::Format.steps()[0], &mut || Ok(()));
+    assert!(matches!(result, Err(DataDiskError::DiskChanged(_))));
+    drop(confirmed_move);
+    assert_eq!(refusal(prepare()), DiskRefusal::HasOtherData("data of an unknown format".to_owned()));
+    machine.shell(&format!("mkfs.ext4 -q -F -L photos {}", machine.disk));
+    assert_eq!(refusal(prepare()), DiskRefusal::HasOtherData("ext4 \"photos\"".to_owned()));
+
+    machine.shell("mount -t tmpfs other card/data/volumes");
+    assert!(matches!(prepare(), Err(DataDiskError::ForeignMount(_))));
+}
+
+#[test]
+fn undo_needs_space() {
+    let machine = Machine::with_data();
+    machine.move_to_disk();
+    machine.shell("fallocate -l 15M card/data/large && fallocate -l 15M card/filler");
+    assert!(matches!(DataMove::undo(machine.environment("node1")), Err(DataDiskError::NoSpace { .. })));
+    assert!(machine.is_on_disk());
+}
+
+#[test]
+fn failed_disk_is_mounted_again_and_a_lost_one_can_be_forgotten() {
+    let mut machine = Machine::with_data();
+    let (data, directory) = (machine.describe_data(), machine.directory());
+    machine.move_to_disk();
+    assert!(matches!(DataMove::forget(machine.environment("node1")), Err(DataDiskError::DiskWorks)));
+    machine.shell("mount -o remount,ro card/data");
+    assert!(matches!(
+        directory.location().unwrap(),
+        DataLocation::Disk { state: DiskState::Failed { .. }, .. }
+    ));
+    mount_data_disk(&directory).unwrap();
+    assert!(machine.is_on_disk());
+    assert_eq!(machine.describe_data(), data);
+
+    machine.disconnect();
+    File::create(machine.path("disk.img")).unwrap().set_len(1 << 20).unwrap();
+    machine.connect();
+    assert!(matches!(mount_data_disk(&directory), Err(DataDiskError::DiskMissing(_))));
+    assert!(
+        fs::create_dir_all(directory.path().join("containers")).is_err(),
+        "earlier versions cannot start"
+    );
+    execute(DataMove::forget(machine.environment("node1")).unwrap(), usize::MAX);
+    assert_eq!(machine.shell("ls -A card/data card/units"), "card/data:\n\ncard/units:");
+}
