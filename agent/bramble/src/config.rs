@@ -73,12 +73,16 @@ pub struct AgentConfig {
     pub reserved: kubelet::ReservedSettings,
     /// The most processes and threads of one pod, or -1 for no limit.
     pub pod_pids_limit: i64,
+    /// Whether containers without a memory limit can use the node's swap.
+    pub pod_swap: bool,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Seconds that all pods together get to stop before a reboot or power-off. With 0 they are not stopped first.
     pub shutdown_grace_seconds: u32,
     /// The directory of static pods. If empty, there are none.
     pub static_pod_path: PathBuf,
+    /// The address or path of the update index. `None` turns the check for new releases off.
+    pub update_index: Option<String>,
     /// Settings of image registries by host.
     pub registries: BTreeMap<String, ImageRegistryConfig>,
 }
@@ -130,9 +134,11 @@ impl Default for AgentConfig {
             ingress: IngressSettings::default(),
             reserved: kubelet::ReservedSettings::default(),
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
+            pod_swap: false,
             allowed_unsafe_sysctls: kubelet::DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             shutdown_grace_seconds: 120,
             static_pod_path: "/etc/bramble/static-pods".into(),
+            update_index: None,
             registries: BTreeMap::new(),
         }
     }
@@ -155,6 +161,9 @@ impl AgentConfig {
         config.baked_join_token()?;
         config.eviction_config()?;
         config.reserved_resources()?;
+        if let Some(location) = &config.update_index {
+            update_bundle::validate_index_location(location).context("update_index in /etc/bramble/config.toml")?;
+        }
         config.cluster_settings().context("cluster_cidr and service_cidr in /etc/bramble/config.toml")?;
         Ok(config)
     }
@@ -261,6 +270,7 @@ mod tests {
         assert!(format!("{:#}", AgentConfig::from_file(&path).unwrap_err()).contains("node_nam"));
         for (text, expected) in [
             ("cluster_secret = \"short\"", "at least 26"),
+            ("update_index = \"example.org\"", "update_index in"),
             ("cluster_cidr = \"10.1.0.0/16,10.2.0.0/16\"", "10.1.0.0/16,fd01::/48"),
             ("cluster_cidr = \"10.1.0.0/16,fd01::/56\"", "pods and services need one each"),
         ] {

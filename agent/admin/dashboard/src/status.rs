@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::{Serialize, Serializer};
+use update_bundle::UPDATE_CHECK_FAILED;
 
 use crate::RaftStatus;
 use crate::data::cluster_cache::{ApiOutage, ClusterCache, RowCache};
@@ -43,6 +44,32 @@ pub(crate) struct ClusterSummary {
     pub(crate) leader: Option<String>,
     /// Set while the shown data may be outdated.
     pub(crate) away: Option<ApiOutage>,
+    /// `/api/status` has this information in the rows of the nodes.
+    #[serde(skip)]
+    pub(crate) updates: UpdateNotices,
+}
+
+/// What the nodes found in their update indexes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct UpdateNotices {
+    /// The names of the nodes for which each newer version is available.
+    pub(crate) nodes_by_version: BTreeMap<String, Vec<String>>,
+    pub(crate) nodes_that_cannot_check: Vec<String>,
+}
+
+impl UpdateNotices {
+    fn new(nodes: &[NodeRow]) -> Self {
+        let mut notices = Self::default();
+        for node in nodes {
+            let names = match node.update_available.as_deref() {
+                None => continue,
+                Some(UPDATE_CHECK_FAILED) => &mut notices.nodes_that_cannot_check,
+                Some(version) => notices.nodes_by_version.entry(version.to_owned()).or_default(),
+            };
+            names.push(node.name.clone());
+        }
+        notices
+    }
 }
 
 /// The rows that fit on the page, and the number of all rows.
@@ -110,6 +137,7 @@ impl DashboardStatus {
                 pods: active_pods_per_node.values().sum(),
                 leader: raft.leader.as_deref().map(sanitize_name),
                 away: cache.current_outage(),
+                updates: UpdateNotices::new(&nodes.rows),
             },
             problems: LimitedRows { rows: problems, total: problem_count },
             machines: machines.machines().cloned().collect(),

@@ -6,4 +6,5 @@ pub(crate) mod events;
 pub(crate) mod health_check;
 pub(crate) mod manifest_directory;
 pub(crate) mod running_node;
+pub(crate) mod update_check;
 pub(crate) mod upgrader;

@@ -9,15 +9,27 @@
 //! `image-builder bundle` writes bundles ([`write_bundle()`]), `kube-config upgrade` reads them. Keys are PEM
 //! files, as `openssl genpkey -algorithm ed25519` and `openssl pkey -pubout` write them ([`SigningKey`],
 //! [`TrustedKeys`]).
+//!
+//! An [`UpdateIndex`] lists the bundles of releases, and [`SystemVersion`] orders them.
 
+mod index;
 mod keys;
 mod manifest;
 mod reader;
 #[cfg(test)]
 mod tests;
+mod version;
 mod writer;
 
+pub use index::{
+    INDEX_FILE_NAME, INDEX_FORMAT, MAX_INDEX_SIZE, UPDATE_AVAILABLE_ANNOTATION, UPDATE_CHECK_FAILED,
+    UpdateIndex, UpdateIndexEntry, UpdateIndexError, validate_index_location,
+};
 pub use keys::{SigningKey, TrustedKeys, UpdateKeyError};
 pub use manifest::{BundleFile, BundleManifest, MANIFEST_FORMAT, ManifestError, ROOT_FILE_NAME};
-pub use reader::{BundleReadError, BundleSink, read_bundle};
+pub use reader::{
+    BundleReadError, BundleSink, MAX_BUNDLE_HEAD_SIZE, read_bundle, read_signed_manifest,
+    read_unverified_manifest,
+};
+pub use version::SystemVersion;
 pub use writer::{BundleWriteError, describe_file, write_bundle};

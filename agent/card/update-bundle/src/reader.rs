@@ -3,13 +3,15 @@
 use std::io::{self, Read};
 
 use ring::digest::{Context, SHA256};
-use tar::{Archive, EntryType};
+use tar::{Archive, Entries, Entry, EntryType};
 
 use crate::keys::TrustedKeys;
 use crate::manifest::{BundleFile, BundleManifest, ManifestError};
 
 const MAX_MANIFEST_SIZE: u64 = 256 * 1024;
 const MAX_SIGNATURE_SIZE: u64 = 64;
+/// The manifest and its signature are within this many bytes at the start of a bundle, with their tar headers.
+pub const MAX_BUNDLE_HEAD_SIZE: usize = MAX_MANIFEST_SIZE as usize + 3 * 512;
 /// Bytes per call of [`BundleSink::write_chunk`]. Cards are fastest with large aligned writes, and nodes have
 /// little memory.
 const CHUNK_SIZE: usize = 1 << 20;
@@ -67,29 +69,13 @@ pub fn read_bundle<S: BundleSink>(
     sink: &mut S,
 ) -> Result<BundleManifest, S::Error> {
     let mut archive = Archive::new(input);
-    let to_sink_error = |e: io::Error| S::Error::from(BundleReadError::Io(e));
-    // With raw entries, the tar reader does not collect long names and other extensions in memory. Their size
-    // is not signed, so a bundle could fill the memory with them.
-    let mut entries = archive.entries().map_err(to_sink_error)?.raw(true);
-    let mut next_entry = |name: &str, message| {
-        let entry =
-            entries.next().ok_or(BundleReadError::NotABundle(message))?.map_err(classify_tar_error)?;
-        let matches =
-            entry.header().entry_type() == EntryType::Regular && *entry.path_bytes() == *name.as_bytes();
-        if matches { Ok(entry) } else { Err(BundleReadError::NotABundle(message)) }
-    };
-    let manifest_json =
-        read_entry(next_entry("manifest.json", "it does not begin with a manifest")?, MAX_MANIFEST_SIZE)?;
-    let signature = read_entry(next_entry("manifest.sig", "it has no signature")?, MAX_SIGNATURE_SIZE)?;
-    if !keys.verify(&manifest_json, &signature) {
-        return Err(BundleReadError::UntrustedSignature.into());
-    }
-    let manifest = BundleManifest::parse(&manifest_json).map_err(BundleReadError::from)?;
+    let mut entries = raw_entries(&mut archive)?;
+    let manifest = read_and_verify_manifest(&mut entries, keys)?;
     sink.accept_manifest(&manifest)?;
     let mut buffer = vec![0; CHUNK_SIZE];
     for file in &manifest.files {
         let damaged = |message| BundleReadError::Damaged { name: file.name.clone(), why: message };
-        let mut entry = next_entry(&file.name, "").map_err(|e| match e {
+        let mut entry = next_entry(&mut entries, &file.name, "").map_err(|e| match e {
             BundleReadError::NotABundle(_) => damaged("it is missing"),
             other => other,
         })?;
@@ -102,6 +88,58 @@ pub fn read_bundle<S: BundleSink>(
         sink.finish_file(file)?;
     }
     Ok(manifest)
+}
+
+/// Reads only the manifest of a bundle.
+///
+/// # Errors
+/// If it is not a bundle, or is not signed by one of `keys`.
+pub fn read_signed_manifest(input: impl Read, keys: &TrustedKeys) -> Result<BundleManifest, BundleReadError> {
+    read_and_verify_manifest(&mut raw_entries(&mut Archive::new(input))?, keys)
+}
+
+/// Reads the manifest without checking its signature. Only for bundles that the caller has built.
+///
+/// # Errors
+/// If it is not a bundle.
+pub fn read_unverified_manifest(input: impl Read) -> Result<BundleManifest, BundleReadError> {
+    let manifest_json = read_manifest_json(&mut raw_entries(&mut Archive::new(input))?)?;
+    Ok(BundleManifest::parse(&manifest_json)?)
+}
+
+/// With raw entries, the tar reader does not collect long names and other extensions in memory. Their size is
+/// not signed, so a bundle could fill the memory with them.
+fn raw_entries<R: Read>(archive: &mut Archive<R>) -> Result<Entries<'_, R>, BundleReadError> {
+    Ok(archive.entries()?.raw(true))
+}
+
+/// Returns the next entry, or an error with `message` if it is not the file `name`.
+fn next_entry<'a, R: Read>(
+    entries: &mut Entries<'a, R>,
+    name: &str,
+    message: &'static str,
+) -> Result<Entry<'a, R>, BundleReadError> {
+    let entry = entries.next().ok_or(BundleReadError::NotABundle(message))?.map_err(classify_tar_error)?;
+    let matches =
+        entry.header().entry_type() == EntryType::Regular && *entry.path_bytes() == *name.as_bytes();
+    if matches { Ok(entry) } else { Err(BundleReadError::NotABundle(message)) }
+}
+
+fn read_manifest_json<R: Read>(entries: &mut Entries<'_, R>) -> Result<Vec<u8>, BundleReadError> {
+    read_entry(next_entry(entries, "manifest.json", "it does not begin with a manifest")?, MAX_MANIFEST_SIZE)
+}
+
+fn read_and_verify_manifest<R: Read>(
+    entries: &mut Entries<'_, R>,
+    keys: &TrustedKeys,
+) -> Result<BundleManifest, BundleReadError> {
+    let manifest_json = read_manifest_json(entries)?;
+    let signature =
+        read_entry(next_entry(entries, "manifest.sig", "it has no signature")?, MAX_SIGNATURE_SIZE)?;
+    if !keys.verify(&manifest_json, &signature) {
+        return Err(BundleReadError::UntrustedSignature);
+    }
+    Ok(BundleManifest::parse(&manifest_json)?)
 }
 
 /// Passes a file to the sink and returns its SHA-256.
@@ -123,7 +161,7 @@ fn copy_to_sink<S: BundleSink>(
     Ok(hex::encode(hasher.finish()))
 }
 
-fn read_entry<R: Read>(entry: tar::Entry<'_, R>, limit: u64) -> Result<Vec<u8>, BundleReadError> {
+fn read_entry<R: Read>(entry: Entry<'_, R>, limit: u64) -> Result<Vec<u8>, BundleReadError> {
     if entry.size() > limit {
         return Err(BundleReadError::NotABundle("its manifest is too large"));
     }

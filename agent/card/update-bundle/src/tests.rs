@@ -100,6 +100,14 @@ fn written_bundle_can_be_read() {
 }
 
 #[test]
+fn bundle_with_an_empty_file_is_not_written() {
+    let mut manifest = test_manifest();
+    manifest.files.push(describe_file("boot/overlays/README", io::empty()).unwrap());
+    let error = write_test_bundle(&generate_key_pair().0, &manifest).unwrap_err().to_string();
+    assert!(error.contains("README") && error.contains("empty"), "{error}");
+}
+
+#[test]
 fn bundles_of_earlier_versions_are_read() {
     for entry in std::fs::read_dir(recorded_interfaces::fixture_path("update")).unwrap() {
         let directory = entry.unwrap().path();

@@ -53,6 +53,11 @@ pub fn write_bundle<R: Read>(
 ) -> Result<(), BundleWriteError> {
     let manifest_json = serde_json::to_vec_pretty(manifest)?;
     BundleManifest::parse(&manifest_json)?;
+    // Nodes create a file when its first byte arrives, and would fail when they read it back.
+    if let Some(file) = manifest.files.iter().find(|file| file.size == 0) {
+        let why = "it is empty, and nodes cannot install empty files";
+        return Err(ManifestError::InvalidFile { name: file.name.clone(), why }.into());
+    }
     let mut tar = tar::Builder::new(output);
     let io_error = |name: &str| {
         let name = name.to_owned();

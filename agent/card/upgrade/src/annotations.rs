@@ -29,7 +29,7 @@ pub fn cordon_patch(is_cordoned: bool) -> Value {
 pub struct UpgradeRequest {
     /// Identifies this upgrade. The status has the same ID.
     pub id: String,
-    /// The address of the bundle.
+    /// The address of the bundle, or its absolute path on the node.
     pub from: String,
     /// Uncordon the node after the upgrade. False if a user had cordoned it.
     pub uncordon: bool,

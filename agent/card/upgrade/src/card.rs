@@ -52,6 +52,8 @@ pub(crate) trait CardStorage {
     fn select_slot(&mut self, slot: Slot) -> io::Result<()>;
     /// Returns how much fits into a slot after its current content is deleted.
     fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity>;
+    /// Reads the kernel command line of a slot. It is empty if the slot has no `cmdline.txt`.
+    fn read_cmdline(&mut self, slot: Slot) -> io::Result<String>;
     /// Deletes the boot files of a slot.
     fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()>;
     /// Writes a part of a boot file at `offset`. Offset 0 creates the file.
@@ -133,6 +135,13 @@ impl CardStorage for MountedCard {
         let directory = self.boot_directory(slot);
         let boot = free + if directory.exists() { directory_size(&directory, 0)? } else { 0 };
         Ok(SlotCapacity { root: self.table.root_partition(slot).len, boot })
+    }
+
+    fn read_cmdline(&mut self, slot: Slot) -> io::Result<String> {
+        match fs::read(self.boot_directory(slot).join("cmdline.txt")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+            result => Ok(String::from_utf8_lossy(&result?).into_owned()),
+        }
     }
 
     fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()> {

@@ -1,30 +1,44 @@
 //! Upgrades all nodes of a cluster, one after the other.
 //!
-//! [`crate::plan`] decides which node is next. This module cordons and drains it like `kubectl drain`,
-//! requests its upgrade with an annotation, and waits. The node uncordons itself afterwards.
+//! [`targets`] selects the bundle for each node, and [`plan`] decides which node is next. This module cordons
+//! and drains it like `kubectl drain`, requests its upgrade with an annotation, and waits. The node uncordons
+//! itself afterwards. If the bundle is a file of the local node, [`bundle_server`] serves it meanwhile.
 //!
 //! All state is in the annotations of the nodes. If the command is interrupted, it can be repeated and
 //! continues where it was. After a failure, the repeated command begins a new attempt, with a higher number
 //! at the end of the attempt's ID: upgraded nodes are skipped, and failed ones try again.
 
+mod bundle_server;
+mod plan;
+mod targets;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
-use api_client::node::is_node_ready;
+use api_client::node::{is_node_ready, ready_node_addresses};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::Node;
+use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
-use update_bundle::BundleManifest;
+use update_bundle::TrustedKeys;
 
+use self::bundle_server::BundleServer;
+use self::plan::UpgradeStep;
+pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id};
+use self::targets::{NodeTarget, select_targets};
 use crate::annotations::{
     UPGRADE_CORDON_ANNOTATION, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeProgress,
     UpgradeRequest, UpgradeStatus, cordon_patch,
 };
 use crate::drain::{DrainError, drain_node};
 use crate::host::print_warning;
-use crate::plan::{self, UpgradeStep};
+use crate::source::is_web_address;
 
 /// The pause between two checks of the nodes. Their reboots take minutes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -32,17 +46,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const NODE_UPGRADE_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// An upgrade of all nodes of a cluster to one bundle.
+/// An upgrade of all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterUpgrade {
     /// The node on which this command runs. It is upgraded last.
     pub local_node: String,
     /// The names of the Raft voters.
     pub voters: Vec<String>,
-    /// The address of the bundle. Every node downloads it.
-    pub from: String,
-    /// The result of [`bundle_id`]. It is the same for all attempts to install the bundle.
-    pub bundle_id: String,
+    pub source: ClusterUpdateSource,
+    /// The keys of the local node. They verify local files and the bundles of an index.
+    pub keys: TrustedKeys,
     /// Accept a bundle that is older than the running systems.
     pub allow_older: bool,
 }
@@ -50,8 +63,15 @@ pub struct ClusterUpgrade {
 /// Why the upgrade of a cluster stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterUpgradeError {
-    #[error("{0}: every node fetches the bundle itself, so give an http or https address")]
-    LocalBundle(String),
+    #[error("no node was changed")]
+    SelectBundles(#[from] BundleSelectionError),
+    #[error("cannot offer {location} to {node}")]
+    ServeBundle {
+        node: String,
+        location: String,
+        #[source]
+        source: io::Error,
+    },
     #[error("cannot list the nodes")]
     ListNodes(#[source] ApiError),
     #[error("{node}: {action} failed")]
@@ -77,13 +97,6 @@ pub enum ClusterUpgradeError {
     TimedOut { node: String },
 }
 
-/// Identifies a bundle by its version and the checksum of its root file system.
-#[must_use]
-pub fn bundle_id(update: &BundleManifest) -> String {
-    let checksum = update.root_file().map_or("", |file| &file.sha256[..12]);
-    format!("{}-{checksum}", update.version)
-}
-
 impl ClusterUpgrade {
     /// Upgrades every node. Calls `report` with messages about the progress.
     ///
@@ -94,25 +107,28 @@ impl ClusterUpgrade {
         client: ApiClient,
         report: &(dyn Fn(String) + Sync),
     ) -> Result<(), ClusterUpgradeError> {
-        if !self.from.starts_with("http://") && !self.from.starts_with("https://") {
-            return Err(ClusterUpgradeError::LocalBundle(self.from));
-        }
-        let mut attempt = UpgradeAttempt { client, id: String::new(), upgrade: self, report };
-        let statuses: Vec<UpgradeStatus> = attempt
-            .list_nodes()
-            .await?
-            .iter()
-            .filter_map(|node| parse_annotation(node, UPGRADE_STATUS_ANNOTATION))
-            .collect();
-        attempt.id = current_attempt_id(&attempt.upgrade.bundle_id, &statuses);
-        attempt.run().await
+        let nodes = list_nodes(&client).await?;
+        let targets = select_targets(&nodes, &self.source, &self.keys, self.allow_older, report).await?;
+        let statuses: Vec<UpgradeStatus> =
+            nodes.iter().filter_map(|node| parse_annotation(node, UPGRADE_STATUS_ANNOTATION)).collect();
+        let request_id = |node: &Node| match targets.get(&node.name_any())? {
+            NodeTarget::Install { bundle_id, .. } => Some(current_attempt_id(bundle_id, &statuses)),
+            // A system on trial already reports the new version, but may still fail.
+            NodeTarget::UpToDate => unfinished_request_id(node),
+            NodeTarget::NoCard => None,
+        };
+        let request_ids =
+            nodes.iter().filter_map(|node| Some((node.name_any(), request_id(node)?))).collect();
+        UpgradeAttempt { client, targets, request_ids, upgrade: self, report }.run().await
     }
 }
 
 /// One attempt of a [`ClusterUpgrade`].
 struct UpgradeAttempt<'a> {
     client: ApiClient,
-    id: String,
+    targets: BTreeMap<String, NodeTarget>,
+    /// The ID of the request that each node has to complete. Nodes with nothing to do have none.
+    request_ids: BTreeMap<String, String>,
     upgrade: ClusterUpgrade,
     report: &'a (dyn Fn(String) + Sync),
 }
@@ -120,8 +136,10 @@ struct UpgradeAttempt<'a> {
 impl UpgradeAttempt<'_> {
     async fn run(&self) -> Result<(), ClusterUpgradeError> {
         let mut in_progress: Option<(String, Instant)> = None;
+        // Serves the bundle of the node in progress.
+        let mut server = None;
         loop {
-            let nodes = match self.list_nodes().await {
+            let nodes = match list_nodes(&self.client).await {
                 Ok(nodes) => nodes,
                 // The leader itself may be rebooting.
                 Err(_)
@@ -138,12 +156,26 @@ impl UpgradeAttempt<'_> {
                 nodes.iter().map(|node| self.upgrade_state_of(node)).collect();
             match plan::next_step(&plan) {
                 UpgradeStep::Done => {
-                    (self.report)(describe_result(&nodes));
+                    (self.report)(describe_result(&nodes, &self.targets));
                     return Ok(());
                 }
                 UpgradeStep::Stop(message) => return Err(ClusterUpgradeError::Stopped(message)),
                 UpgradeStep::Upgrade(name) => {
-                    self.upgrade_node(&name).await?;
+                    drop(server.take());
+                    let (Some(NodeTarget::Install { location, .. }), Some(id)) =
+                        (self.targets.get(&name), self.request_ids.get(&name))
+                    else {
+                        return Err(ClusterUpgradeError::Stopped(format!("{name}: its request was removed")));
+                    };
+                    let from =
+                        self.offer_bundle(location, &name, &nodes, &mut server).await.map_err(|source| {
+                            ClusterUpgradeError::ServeBundle {
+                                node: name.clone(),
+                                location: location.clone(),
+                                source,
+                            }
+                        })?;
+                    self.upgrade_node(&name, id, from).await?;
                     if name == self.upgrade.local_node {
                         (self.report)(format!("{name}: this node is the last; it reboots automatically."));
                     }
@@ -164,34 +196,54 @@ impl UpgradeAttempt<'_> {
         }
     }
 
-    async fn list_nodes(&self) -> Result<Vec<Node>, ClusterUpgradeError> {
-        let nodes = ResourceApi::<Node>::all(self.client.clone());
-        let list = nodes.list(&ListParams::default()).await.map_err(ClusterUpgradeError::ListNodes)?;
-        Ok(list.items)
-    }
-
     fn upgrade_state_of(&self, node: &Node) -> plan::NodeUpgradeState {
-        let name = node.metadata.name.clone().unwrap_or_default();
+        let name = node.name_any();
         let request: Option<UpgradeRequest> = parse_annotation(node, UPGRADE_REQUEST_ANNOTATION);
         let status: Option<UpgradeStatus> = parse_annotation(node, UPGRADE_STATUS_ANNOTATION);
+        let id = self.request_ids.get(&name);
+        let progress = match id {
+            None => Some(UpgradeProgress::Done),
+            Some(id) => status
+                .filter(|status| {
+                    status.id == *id
+                        || bundle_id_of_attempt(&status.id) == bundle_id_of_attempt(id)
+                            && status.progress == UpgradeProgress::Done
+                })
+                .map(|status| status.progress),
+        };
         plan::NodeUpgradeState {
             is_ready: is_node_ready(node),
             is_voter: self.upgrade.voters.contains(&name),
             is_local: name == self.upgrade.local_node,
-            is_requested: request.is_some_and(|request| request.id == self.id),
-            progress: status
-                .filter(|status| {
-                    status.id == self.id
-                        || bundle_id_of_attempt(&status.id) == self.upgrade.bundle_id
-                            && status.progress == UpgradeProgress::Done
-                })
-                .map(|status| status.progress),
+            is_requested: request.is_some_and(|request| Some(&request.id) == id),
+            progress,
             name,
         }
     }
 
+    /// Returns where the node `name` finds a bundle. Starts a server if it is a file of another node.
+    async fn offer_bundle(
+        &self,
+        location: &str,
+        name: &str,
+        nodes: &[Node],
+        server: &mut Option<BundleServer>,
+    ) -> io::Result<String> {
+        if is_web_address(location) {
+            return Ok(location.to_owned());
+        }
+        if name == self.upgrade.local_node {
+            // The agent has another working directory.
+            return Ok(std::path::absolute(location)?.display().to_string());
+        }
+        let local_node = nodes.iter().find(|node| node.name_any() == self.upgrade.local_node);
+        let address = local_node.and_then(|node| ready_node_addresses(node).next()?.parse().ok());
+        let address = address.ok_or_else(|| io::Error::other("this node reports no address"))?;
+        Ok(server.insert(BundleServer::start(Path::new(location), address).await?).url().to_owned())
+    }
+
     /// Cordons and drains a node, then requests its upgrade.
-    async fn upgrade_node(&self, name: &str) -> Result<(), ClusterUpgradeError> {
+    async fn upgrade_node(&self, name: &str, id: &str, from: String) -> Result<(), ClusterUpgradeError> {
         let change_error =
             |action| move |source| ClusterUpgradeError::ChangeNode { node: name.to_owned(), action, source };
         let node = ResourceApi::<Node>::all(self.client.clone()).get(name).await;
@@ -211,8 +263,8 @@ impl UpgradeAttempt<'_> {
         }
         (self.report)(format!("{name}: upgrading"));
         let request = UpgradeRequest {
-            id: self.id.clone(),
-            from: self.upgrade.from.clone(),
+            id: id.to_owned(),
+            from,
             uncordon: !cordoned_by_user,
             allow_older: self.upgrade.allow_older,
         };
@@ -228,23 +280,41 @@ impl UpgradeAttempt<'_> {
     }
 }
 
+async fn list_nodes(client: &ApiClient) -> Result<Vec<Node>, ClusterUpgradeError> {
+    let nodes = ResourceApi::<Node>::all(client.clone());
+    Ok(nodes.list(&ListParams::default()).await.map_err(ClusterUpgradeError::ListNodes)?.items)
+}
+
+/// Returns the ID of a node's request if its agent has not reported a result.
+fn unfinished_request_id(node: &Node) -> Option<String> {
+    let request: UpgradeRequest = parse_annotation(node, UPGRADE_REQUEST_ANNOTATION)?;
+    let is_finished = parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
+        .is_some_and(|status| status.id == request.id && status.progress != UpgradeProgress::Running);
+    (!is_finished).then_some(request.id)
+}
+
 /// Describes the result. On nodes that reported no slot, the agent is from a Debian package, which the user
 /// has to upgrade.
-fn describe_result(nodes: &[Node]) -> String {
+fn describe_result(nodes: &[Node], targets: &BTreeMap<String, NodeTarget>) -> String {
     let is_packaged = |node: &&Node| {
-        parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
-            .is_some_and(|status| status.progress == UpgradeProgress::Done && status.slot.is_empty())
+        targets.get(&node.name_any()) == Some(&NodeTarget::NoCard)
+            || parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
+                .is_some_and(|status| status.progress == UpgradeProgress::Done && status.slot.is_empty())
     };
-    let names: Vec<&str> =
-        nodes.iter().filter(is_packaged).filter_map(|node| node.metadata.name.as_deref()).collect();
-    match names.len() {
-        0 => format!("All {} nodes are done.", nodes.len()),
-        packaged_count => format!(
+    let packaged: Vec<String> = nodes.iter().filter(is_packaged).map(Node::name_any).collect();
+    let joined: Vec<String> =
+        nodes.iter().map(Node::name_any).filter(|name| !targets.contains_key(name)).collect();
+    if !joined.is_empty() {
+        format!("For the nodes that joined during the upgrade, run the command again: {}", joined.join(", "))
+    } else if packaged.is_empty() {
+        format!("All {} nodes are done.", nodes.len())
+    } else {
+        format!(
             "{} of {} nodes are done. The others have no Bramble card; install the next version's package on them: {}",
-            nodes.len() - packaged_count,
+            nodes.len() - packaged.len(),
             nodes.len(),
-            names.join(", ")
-        ),
+            packaged.join(", ")
+        )
     }
 }
 
@@ -276,63 +346,4 @@ fn bundle_id_of_attempt(id: &str) -> &str {
 
 fn parse_annotation<T: serde::de::DeserializeOwned>(node: &Node, name: &str) -> Option<T> {
     serde_json::from_str(node.metadata.annotations.as_ref()?.get(name)?).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_upgrade_gets_a_new_attempt() {
-        let status = |id: &str, progress| UpgradeStatus {
-            id: id.to_owned(),
-            boot: "x".to_owned(),
-            slot: "a".to_owned(),
-            progress,
-        };
-        let failure = || UpgradeProgress::Failed("no space".to_owned());
-        assert_eq!(current_attempt_id("2-ab", &[]), "2-ab#1");
-        assert_eq!(current_attempt_id("2-ab", &[status("2-ab#1", UpgradeProgress::Running)]), "2-ab#1");
-        assert_eq!(current_attempt_id("2-ab", &[status("1-cd#1", failure())]), "2-ab#1");
-        let statuses = [status("2-ab#1", UpgradeProgress::Done), status("2-ab#1", failure())];
-        assert_eq!(current_attempt_id("2-ab", &statuses), "2-ab#2");
-        // The second attempt is already in progress.
-        let statuses = [status("2-ab#1", failure()), status("2-ab#2", UpgradeProgress::Done)];
-        assert_eq!(current_attempt_id("2-ab", &statuses), "2-ab#2");
-    }
-
-    #[test]
-    fn repeated_upgrade_recognizes_its_own_cordon() {
-        let node = |value| serde_json::from_value::<Node>(value).unwrap();
-        assert!(!is_cordoned_by_user(&node(json!({}))));
-        assert!(is_cordoned_by_user(&node(json!({"spec": {"unschedulable": true}}))));
-        assert!(
-            !is_cordoned_by_user(&node(cordon_patch(true))),
-            "the upgrade was interrupted while it drained"
-        );
-    }
-
-    #[test]
-    fn result_names_nodes_without_a_card() {
-        let node = |name: &str, slot: &str| -> Node {
-            let status =
-                json!({"id": "x", "boot": "", "slot": slot, "progress": UpgradeProgress::Done}).to_string();
-            serde_json::from_value(
-                json!({"metadata": {"name": name, "annotations": {UPGRADE_STATUS_ANNOTATION: status}}}),
-            )
-            .unwrap()
-        };
-        assert_eq!(describe_result(&[node("n1", "a"), node("n2", "b")]), "All 2 nodes are done.");
-        let result = describe_result(&[node("n1", "a"), node("pc", "")]);
-        assert!(result.starts_with("1 of 2 nodes are done") && result.ends_with("on them: pc"), "{result}");
-    }
-
-    #[test]
-    fn invalid_annotations_are_ignored() {
-        let node: Node = serde_json::from_value(
-            json!({"metadata": {"annotations": {UPGRADE_REQUEST_ANNOTATION: "not json"}}}),
-        )
-        .unwrap();
-        assert_eq!(parse_annotation::<UpgradeRequest>(&node, UPGRADE_REQUEST_ANNOTATION), None);
-    }
 }

@@ -4,9 +4,12 @@
 use std::io::Read;
 
 use boot_slots::{BootState, Slot, SlotChangeError};
-use update_bundle::{BundleFile, BundleManifest, BundleReadError, BundleSink, TrustedKeys, UpdateKeyError};
+use update_bundle::{
+    BundleFile, BundleManifest, BundleReadError, BundleSink, SystemVersion, TrustedKeys, UpdateKeyError,
+};
 
 use crate::card::{CardError, CardStorage, card_io_error, require_boot_state};
+use crate::releases::ReleaseLookupError;
 use crate::source::BundleSourceError;
 
 /// The running system. An update has to be for the same board and architecture.
@@ -33,6 +36,8 @@ pub enum UpgradeError {
     Source(#[from] BundleSourceError),
     #[error(transparent)]
     Bundle(#[from] BundleReadError),
+    #[error(transparent)]
+    Lookup(#[from] ReleaseLookupError),
     #[error(transparent)]
     Mismatch(#[from] UpdateMismatch),
     #[error("the update's kernel command line {0}")]
@@ -71,7 +76,9 @@ impl RunningSystem {
         if update.arch != self.arch {
             return Err(UpdateMismatch::WrongTarget { theirs: update.arch.clone(), ours: self.arch.clone() });
         }
-        if version_numbers(&update.version) < version_numbers(&self.version) && !self.allow_older {
+        let is_older =
+            SystemVersion::parse(&update.version).is_older_than(&SystemVersion::parse(&self.version));
+        if is_older && !self.allow_older {
             return Err(UpdateMismatch::OlderVersion {
                 theirs: update.version.clone(),
                 ours: self.version.clone(),
@@ -79,12 +86,6 @@ impl RunningSystem {
         }
         Ok(())
     }
-}
-
-/// Returns the numbers at the start of a version: `1.10.0-rc1` is 1, 10, 0.
-fn version_numbers(version: &str) -> Vec<u64> {
-    let numeric_part = version.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
-    numeric_part.split('.').map_while(|number| number.parse().ok()).collect()
 }
 
 /// Writes an update to the slot that is not running, verifies it on the card, and selects it for the next
@@ -119,43 +120,9 @@ pub(crate) fn read_manifest(
     keys: &TrustedKeys,
     system: &RunningSystem,
 ) -> Result<BundleManifest, UpgradeError> {
-    match update_bundle::read_bundle(input, keys, &mut ManifestReader { system }) {
-        Ok(manifest) | Err(EndOfReading::HasManifest(manifest)) => Ok(manifest),
-        Err(EndOfReading::Failed(error)) => Err(error),
-    }
-}
-
-/// Validates the manifest of a bundle, and then ends the reading.
-struct ManifestReader<'a> {
-    system: &'a RunningSystem,
-}
-
-enum EndOfReading {
-    HasManifest(BundleManifest),
-    Failed(UpgradeError),
-}
-
-impl From<BundleReadError> for EndOfReading {
-    fn from(error: BundleReadError) -> Self {
-        Self::Failed(error.into())
-    }
-}
-
-impl BundleSink for ManifestReader<'_> {
-    type Error = EndOfReading;
-
-    fn accept_manifest(&mut self, update: &BundleManifest) -> Result<(), EndOfReading> {
-        self.system.validate_update(update).map_err(|error| EndOfReading::Failed(error.into()))?;
-        Err(EndOfReading::HasManifest(update.clone()))
-    }
-
-    fn write_chunk(&mut self, _: &BundleFile, _: u64, _: &[u8]) -> Result<(), EndOfReading> {
-        Ok(())
-    }
-
-    fn finish_file(&mut self, _: &BundleFile) -> Result<(), EndOfReading> {
-        Ok(())
-    }
+    let manifest = update_bundle::read_signed_manifest(input, keys)?;
+    system.validate_update(&manifest)?;
+    Ok(manifest)
 }
 
 struct SlotInstaller<'a, C> {
@@ -274,6 +241,12 @@ impl<C: CardStorage> BundleSink for SlotInstaller<'_, C> {
         }
         let cmdline = set_cmdline_slot(&self.cmdline, self.target_slot())
             .ok_or(UpgradeError::InvalidCmdline("has no bramble.slot="))?;
+        let running_cmdline = self
+            .card
+            .read_cmdline(self.system.slot)
+            .map_err(card_io_error("read cmdline.txt of the running system"))?;
+        let added_arguments = boot_slots::added_kernel_arguments(&running_cmdline);
+        let cmdline = boot_slots::with_kernel_arguments(&cmdline, &added_arguments);
         self.card
             .write_boot_file(self.target_slot(), "cmdline.txt", 0, cmdline.as_bytes())
             .map_err(card_io_error("write cmdline.txt to the card"))?;
@@ -326,14 +299,6 @@ fn read_boot_state(card: &mut impl CardStorage) -> Result<BootState, CardError> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn versions_compare_by_their_numbers() {
-        assert!(version_numbers("0.9.1") < version_numbers("0.10"));
-        assert!(version_numbers("1.0") < version_numbers("1.0.1-rc2"));
-        assert_eq!(version_numbers("1.2-3-gabc"), [1, 2]);
-        assert_eq!(version_numbers("v1"), [] as [u64; 0]);
-    }
 
     #[test]
     fn slot_is_set_in_the_kernel_command_line() {

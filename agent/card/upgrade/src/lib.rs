@@ -12,6 +12,8 @@
 //! ([`decide_upgrade_action`]). Warnings that do not end an upgrade go to the standard error output of the
 //! command.
 //!
+//! [`NodeCard::find_update`] looks for the newest release in an update index.
+//!
 //! [`drain`] moves the pods of a node to others, before its upgrade or before it leaves its cluster.
 
 mod admin_client;
@@ -22,8 +24,10 @@ pub mod drain;
 mod host;
 mod install;
 mod node_card;
-mod plan;
+mod releases;
 mod source;
+#[cfg(test)]
+mod test_releases;
 #[cfg(test)]
 mod tests;
 
@@ -33,8 +37,13 @@ pub use annotations::{
     UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action,
 };
 pub use card::CardError;
-pub use cluster_upgrade::{ClusterUpgrade, ClusterUpgradeError, bundle_id};
+pub use cluster_upgrade::{
+    BundleSelectionError, ClusterUpdateSource, ClusterUpgrade, ClusterUpgradeError, bundle_id,
+};
 pub use host::{RebootError, reboot_machine};
 pub use install::{UpdateMismatch, UpgradeError};
-pub use node_card::{NodeCard, UpdateOptions, read_boot_status, runs_from_card, wait_until_trial_ends};
+pub use node_card::{
+    NodeCard, UPDATE_KEYS_DIRECTORY, UpdateOptions, read_boot_status, runs_from_card, wait_until_trial_ends,
+};
+pub use releases::{AvailableUpdate, ReleaseLookupError};
 pub use source::BundleSourceError;

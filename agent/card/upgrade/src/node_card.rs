@@ -11,10 +11,11 @@ use crate::annotations::BootStatus;
 use crate::card::{CardError, MountedCard, card_io_error, require_boot_state};
 use crate::host::{self, CardDevice, WritableCard};
 use crate::install::{self, RunningSystem, UpgradeError};
+use crate::releases::{AvailableUpdate, ReleaseCatalog};
 use crate::source;
 
-/// Writing and verifying an update takes minutes, and must not delay the agent.
-const INSTALLATION_NICE_VALUE: i32 = 19;
+/// The directory of the public keys that verify update bundles.
+pub const UPDATE_KEYS_DIRECTORY: &str = "/etc/bramble/update-keys";
 
 /// Which update to install, and which updates the node accepts.
 #[derive(Clone, Debug)]
@@ -110,13 +111,31 @@ impl NodeCard {
         tokio::task::spawn_blocking(move || install::read_manifest(bundle, &keys, &system)).await?
     }
 
+    /// Returns the newest release for this card in the update index at `index`, or `None` if the running
+    /// system is up to date.
+    ///
+    /// # Errors
+    /// If the index or the start of a bundle cannot be read, or no newer bundle has a trusted signature.
+    pub async fn find_update(
+        &self,
+        index: &str,
+        keys_directory: &Path,
+    ) -> Result<Option<AvailableUpdate>, UpgradeError> {
+        let (slot, keys_directory) = (self.running_slot, keys_directory.to_owned());
+        let system = sys::run_blocking(move || host::running_system(slot, false)).await?;
+        let keys = sys::run_blocking(move || TrustedKeys::load_directory(&keys_directory)).await?;
+        let catalog = ReleaseCatalog::load(index).await?;
+        Ok(catalog.find_update(&system.board, &system.version, &keys).await?)
+    }
+
     async fn open_update(
         &self,
         update: &UpdateOptions,
     ) -> Result<(Box<dyn Read + Send>, TrustedKeys, RunningSystem), UpgradeError> {
         let system = host::running_system(self.running_slot, update.allow_older)?;
         let keys = TrustedKeys::load_directory(&update.keys_directory)?;
-        let bundle = source::open_bundle(&update.location.replace("{board}", &system.board)).await?;
+        let bundle =
+            source::open_bundle(&source::location_for_board(&update.location, &system.board)).await?;
         Ok((bundle, keys, system))
     }
 

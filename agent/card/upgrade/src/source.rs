@@ -1,4 +1,4 @@
-//! Opens a bundle for reading: a file, or a download that resumes after interruptions.
+//! Reads bundles and update indexes from files and servers. The download of a bundle resumes after interruptions.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,8 +16,10 @@ const MAX_QUEUED_CHUNKS: usize = 16;
 const MAX_RETRIES: u32 = 5;
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum duration of the request in [`read_head`].
+const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Why a bundle cannot be read from a file or a server.
+/// Why a bundle or an index cannot be read from a file or a server.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleSourceError {
     #[error("{0}: only http and https addresses, and files, can be read")]
@@ -48,18 +50,58 @@ pub enum BundleSourceError {
     },
 }
 
+pub(crate) fn is_web_address(location: &str) -> bool {
+    location.starts_with("http://") || location.starts_with("https://")
+}
+
+pub(crate) fn location_for_board(location: &str, board: &str) -> String {
+    location.replace("{board}", board)
+}
+
 pub(crate) async fn open_bundle(location: &str) -> Result<Box<dyn Read + Send>, BundleSourceError> {
-    if location.starts_with("http://") || location.starts_with("https://") {
+    if is_web_address(location) {
         return Ok(Box::new(start_download(location, RETRY_INTERVAL).await?));
     }
+    Ok(Box::new(open_file(location)?))
+}
+
+/// Returns the first `limit` bytes of a file or a download, or all if there are fewer.
+pub(crate) async fn read_head(location: &str, limit: usize) -> Result<Vec<u8>, BundleSourceError> {
+    let (location, mut head) = (location.to_owned(), Vec::new());
+    if !is_web_address(&location) {
+        return sys::run_blocking(move || {
+            let result = open_file(&location)?.take(limit as u64).read_to_end(&mut head);
+            result.map(|_| head).map_err(|source| BundleSourceError::Open { path: location.into(), source })
+        })
+        .await;
+    }
+    let client = http_client_builder().await?.timeout(HEAD_TIMEOUT).build();
+    let mut response =
+        request_from_offset(&client.map_err(BundleSourceError::HttpClient)?, &location, 0).await?;
+    while head.len() < limit {
+        match response.chunk().await {
+            Ok(Some(chunk)) => head.extend_from_slice(&chunk),
+            Ok(None) => break,
+            Err(source) => return Err(BundleSourceError::Interrupted { url: location, source }),
+        }
+    }
+    head.truncate(limit);
+    Ok(head)
+}
+
+fn open_file(location: &str) -> Result<File, BundleSourceError> {
     if location.contains("://") {
         return Err(BundleSourceError::UnsupportedScheme(location.to_owned()));
     }
-    let path = PathBuf::from(location);
-    match File::open(&path) {
-        Ok(file) => Ok(Box::new(file)),
-        Err(source) => Err(BundleSourceError::Open { path, source }),
-    }
+    File::open(location).map_err(|source| BundleSourceError::Open { path: location.into(), source })
+}
+
+async fn http_client_builder() -> Result<reqwest::ClientBuilder, BundleSourceError> {
+    let certificates = sys::run_blocking(TrustedCertificates::from_system).await?;
+    Ok(reqwest::Client::builder()
+        .tls_backend_preconfigured(client_config_builder(certificates).with_no_client_auth())
+        .connect_timeout(NETWORK_TIMEOUT)
+        .read_timeout(NETWORK_TIMEOUT))
 }
 
 /// Reads the body of an HTTP response while it arrives.
@@ -84,13 +126,7 @@ impl Read for DownloadReader {
 }
 
 async fn start_download(url: &str, pause: Duration) -> Result<DownloadReader, BundleSourceError> {
-    let tls = client_config_builder(TrustedCertificates::from_system()?).with_no_client_auth();
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .connect_timeout(NETWORK_TIMEOUT)
-        .read_timeout(NETWORK_TIMEOUT)
-        .build()
-        .map_err(BundleSourceError::HttpClient)?;
+    let client = http_client_builder().await?.build().map_err(BundleSourceError::HttpClient)?;
     let response = request_from_offset(&client, url, 0).await?;
     let (sender, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let url = url.to_owned();

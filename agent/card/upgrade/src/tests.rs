@@ -240,6 +240,10 @@ impl CardStorage for CardWithPowerCut<'_> {
         self.card.slot_capacity(slot)
     }
 
+    fn read_cmdline(&mut self, slot: Slot) -> io::Result<String> {
+        self.card.read_cmdline(slot)
+    }
+
     fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()> {
         self.count_write()?;
         self.card.clear_boot_files(slot)
@@ -386,6 +390,20 @@ proptest! {
 }
 
 #[test]
+fn added_kernel_arguments_survive_an_update() {
+    let test_card = UpgradeTestCard::new();
+    let cmdline_path = |slot: Slot| test_card.boot_path().join(slot.boot_directory()).join("cmdline.txt");
+    fs::write(cmdline_path(Slot::A), "old bramble.slot=a bramble.hardware usbcore.autosuspend=-1\n").unwrap();
+    let (bundle, system) = (test_card.create_bundle(2), running_system(Slot::A));
+    install_bundle(bundle.as_slice(), &test_card.keys, &system, &mut test_card.open_card(), &mut |_, _| {})
+        .unwrap();
+    assert_eq!(
+        fs::read_to_string(cmdline_path(Slot::B)).unwrap(),
+        "quiet bramble.slot=b bramble.hardware usbcore.autosuspend=-1\n"
+    );
+}
+
+#[test]
 fn unsuitable_update_is_refused_before_any_write() {
     let test_card = UpgradeTestCard::new();
     let original_image = fs::read(test_card.image_path()).unwrap();
@@ -481,6 +499,9 @@ impl CardStorage for CounterfeitCard {
     }
     fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity> {
         self.0.slot_capacity(slot)
+    }
+    fn read_cmdline(&mut self, slot: Slot) -> io::Result<String> {
+        self.0.read_cmdline(slot)
     }
     fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()> {
         self.0.clear_boot_files(slot)

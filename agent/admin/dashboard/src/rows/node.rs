@@ -6,6 +6,7 @@ use api_client::node::{is_node_ready, node_condition};
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Serialize;
+use update_bundle::UPDATE_AVAILABLE_ANNOTATION;
 
 use super::{StatusStyle, TableRow};
 use crate::diagnosis::{Diagnosis, diagnose_node};
@@ -31,6 +32,9 @@ pub(crate) struct NodeRow {
     /// Why the node does not work normally.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<Diagnosis>,
+    /// The version of a newer release, or `unknown` if the node cannot check its update index.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) update_available: Option<String>,
 }
 
 /// The CPU count and memory size of a node, as text for the page.
@@ -58,6 +62,7 @@ impl TableRow for NodeRow {
         let status = node.status.clone().unwrap_or_default();
         let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or_default();
         let info = status.node_info.as_ref();
+        let update = node.metadata.annotations.as_ref().and_then(|all| all.get(UPDATE_AVAILABLE_ANNOTATION));
         Self {
             name: sanitize_optional_name(node.metadata.name.as_deref()),
             status: node_status_text(node, unschedulable),
@@ -70,6 +75,7 @@ impl TableRow for NodeRow {
             pods: 0,
             capacity: displayed_capacity(status.capacity.as_ref()),
             problem: diagnose_node(node),
+            update_available: update.map(|version| sanitize_name(version)),
         }
     }
 }

@@ -6,6 +6,7 @@
 #[allow(missing_docs)]
 mod fake;
 mod machines;
+mod updates;
 
 use axum::Router;
 use axum::body::{Body, BodyDataStream};

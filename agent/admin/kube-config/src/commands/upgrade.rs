@@ -7,29 +7,35 @@ use anyhow::{Context, Result, bail};
 use boot_slots::{BootState, Slot, SpareSlot};
 use clap::{Args, ValueHint};
 use serde::Serialize;
-use upgrade::{ClusterUpgrade, NodeCard, UpdateOptions};
+use update_bundle::TrustedKeys;
+use upgrade::{ClusterUpdateSource, ClusterUpgrade, NodeCard, UPDATE_KEYS_DIRECTORY, UpdateOptions};
 
 use crate::agent_request::request_agent_info;
+use crate::host::agent_settings::{AGENT_CONFIG_FILE, AgentSettings};
 use crate::kubectl::NODE_KUBECONFIG;
 use crate::output::json::print_json;
 use crate::output::progress_printer::ProgressPrinter;
 
-/// The directory of the public keys that verify update bundles.
-const UPDATE_KEYS_DIRECTORY: &str = "/etc/bramble/update-keys";
-
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeArgs {
-    /// The update bundle: a file, or an http(s) address. `{board}` in it stands for this node's board.
-    #[arg(required_unless_present_any = ["status", "commit", "fall_back"], value_hint = ValueHint::FilePath)]
+    /// The update bundle: a file, or an http(s) address. `{board}` in it stands for the node's board. Without
+    /// it, the newest release in the update index.
+    #[arg(value_hint = ValueHint::FilePath)]
     bundle: Option<String>,
+    /// The update index: a file, or an http(s) address. The default is `update_index` in config.toml.
+    #[arg(long, value_hint = ValueHint::FilePath, conflicts_with_all = ["bundle", "allow_older", "status", "commit", "fall_back"])]
+    index: Option<String>,
+    /// Only show whether the update index has a newer release for this node.
+    #[arg(long, conflicts_with_all = ["bundle", "cluster", "no_reboot", "allow_older", "status", "commit", "fall_back"])]
+    check: bool,
     /// Upgrade all nodes of the cluster, one after the other, this one last; stop at the first that fails.
-    #[arg(long, requires = "bundle", conflicts_with = "no_reboot")]
+    #[arg(long, conflicts_with_all = ["no_reboot", "fall_back"])]
     cluster: bool,
     /// Install the new system, but do not reboot.
     #[arg(long)]
     no_reboot: bool,
     /// Accept an update that is older than the running system.
-    #[arg(long)]
+    #[arg(long, requires = "bundle")]
     allow_older: bool,
     /// End when the parent process ends. The agent uses this, so that no upgrade continues without it.
     #[arg(long, hide = true)]
@@ -46,6 +52,25 @@ pub(crate) struct UpgradeArgs {
     /// The directory of the public keys that verify updates.
     #[arg(long, default_value = UPDATE_KEYS_DIRECTORY, hide = true)]
     keys: PathBuf,
+}
+
+impl UpgradeArgs {
+    fn update_options(&self, location: String) -> UpdateOptions {
+        UpdateOptions { location, keys_directory: self.keys.clone(), allow_older: self.allow_older }
+    }
+
+    /// Returns `--index`, or else the setting in the agent's configuration below `root`.
+    fn index_location(&self, root: &Path) -> Result<String> {
+        if let Some(location) = &self.index {
+            return Ok(location.clone());
+        }
+        AgentSettings::load(root)?.update_index.with_context(|| {
+            format!(
+                "no update index is configured: name a bundle, add --index ADDRESS, or set update_index in \
+                 /{AGENT_CONFIG_FILE}"
+            )
+        })
+    }
 }
 
 pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result<()> {
@@ -70,15 +95,17 @@ pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result
     }
     if args.fall_back {
         println!("Slot {} boots next.", card.select_other_slot()?);
+    } else if args.cluster {
+        return upgrade_cluster(&card, args, socket).await;
     } else {
-        let update = UpdateOptions {
-            location: args.bundle.clone().context("no bundle was given")?,
-            keys_directory: args.keys.clone(),
-            allow_older: args.allow_older,
+        let location = match &args.bundle {
+            Some(location) => location.clone(),
+            None => match find_newer_bundle(&card, args).await? {
+                Some(location) if !args.check => location,
+                _ => return Ok(()),
+            },
         };
-        if args.cluster {
-            return upgrade_cluster(&card, update, socket).await;
-        }
+        let update = args.update_options(location);
         let mut progress = ProgressPrinter::start();
         let manifest = card.install_update(&update, move |done, total| progress.print(done, total)).await?;
         println!("Version {} is in slot {}, checked, and boots next.", manifest.version, running.other());
@@ -91,9 +118,28 @@ pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result
     Ok(upgrade::reboot_machine()?)
 }
 
-/// Checks that this node accepts the update, and then upgrades all nodes of its cluster.
-async fn upgrade_cluster(card: &NodeCard, update: UpdateOptions, socket: &Path) -> Result<()> {
-    let manifest = card.read_manifest(&update).await?;
+/// Looks for a newer release in the update index, prints the result, and returns the location of its bundle.
+async fn find_newer_bundle(card: &NodeCard, args: &UpgradeArgs) -> Result<Option<String>> {
+    let Some(update) = card.find_update(&args.index_location(Path::new("/"))?, &args.keys).await? else {
+        println!("This node is up to date.");
+        return Ok(None);
+    };
+    println!("Version {} is available: {}", update.manifest.version, update.location);
+    if let Some(note) = update.describe_skipped_version() {
+        println!("{note}");
+    }
+    Ok(Some(update.location))
+}
+
+/// Upgrades all nodes of the cluster. This node has to accept a bundle that the user names.
+async fn upgrade_cluster(card: &NodeCard, args: &UpgradeArgs, socket: &Path) -> Result<()> {
+    let source = match &args.bundle {
+        Some(location) => {
+            let manifest = card.read_manifest(&args.update_options(location.clone())).await?;
+            ClusterUpdateSource::Bundle { location: location.clone(), id: upgrade::bundle_id(&manifest) }
+        }
+        None => ClusterUpdateSource::Index(args.index_location(Path::new("/"))?),
+    };
     let info = request_agent_info(socket).await?;
     if info.role == "none" {
         bail!("this node is in no cluster");
@@ -101,9 +147,9 @@ async fn upgrade_cluster(card: &NodeCard, update: UpdateOptions, socket: &Path) 
     let cluster_upgrade = ClusterUpgrade {
         local_node: info.node,
         voters: info.voters,
-        from: update.location,
-        bundle_id: upgrade::bundle_id(&manifest),
-        allow_older: update.allow_older,
+        source,
+        keys: TrustedKeys::load_directory(&args.keys)?,
+        allow_older: args.allow_older,
     };
     let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
     Ok(cluster_upgrade.run(client, &|line| println!("{line}")).await?)
@@ -179,6 +225,31 @@ fn describe_slots(boot_state: &BootState, running: Slot) -> Vec<SlotDescription>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse_args(line: &str) -> Result<UpgradeArgs, clap::Error> {
+        let command = UpgradeArgs::augment_args(clap::Command::new("upgrade"));
+        clap::FromArgMatches::from_arg_matches(&command.try_get_matches_from(line.split(' '))?)
+    }
+
+    #[test]
+    fn flags_that_would_have_no_effect_are_refused() {
+        for flags in
+            ["--cluster --fall-back", "--allow-older", "--index a b", "--check a", "--check --cluster"]
+        {
+            assert!(parse_args(&format!("upgrade {flags}")).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn index_comes_from_the_flag_or_the_configuration() {
+        let root = tempfile::tempdir().unwrap();
+        let location = |line| parse_args(line).unwrap().index_location(root.path());
+        assert!(location("upgrade --cluster").unwrap_err().to_string().contains("set update_index"));
+        std::fs::create_dir_all(root.path().join("etc/bramble")).unwrap();
+        std::fs::write(root.path().join(AGENT_CONFIG_FILE), "update_index = \"/srv/a.json\"").unwrap();
+        assert_eq!(location("upgrade").unwrap(), "/srv/a.json");
+        assert_eq!(location("upgrade --check --index b.json").unwrap(), "b.json");
+    }
 
     #[test]
     fn slots_are_described_for_users() {

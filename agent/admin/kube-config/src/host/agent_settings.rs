@@ -30,6 +30,7 @@ pub(crate) struct AgentSettings {
     pub(crate) status_port: u16,
     pub(crate) cluster_cidr: DualStackCidr,
     pub(crate) service_cidr: DualStackCidr,
+    pub(crate) update_index: Option<String>,
 }
 
 impl Default for AgentSettings {
@@ -43,6 +44,7 @@ impl Default for AgentSettings {
             status_port: 8080,
             cluster_cidr: cluster.cluster_cidr.into(),
             service_cidr: cluster.service_cidr.into(),
+            update_index: None,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Plans the upgrade of a cluster: one node at a time, the local node last, and only while the other voters
 //! have a majority.
 
-use super::annotations::UpgradeProgress;
+use crate::annotations::UpgradeProgress;
 
 /// The state of a node in the current upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,0 +1,70 @@
+//! Looks for a newer release in the update index, and publishes the result in an annotation of the Node for
+//! the status pages. It never installs anything.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use api_client::{ApiClient, ApiError, ResourceApi};
+use k8s_openapi::api::core::v1::Node;
+use kube_core::ResourceExt;
+use kube_core::params::Patch;
+use serde_json::json;
+use sys::Backoff;
+use update_bundle::{UPDATE_AVAILABLE_ANNOTATION, UPDATE_CHECK_FAILED};
+use upgrade::{NodeCard, UPDATE_KEYS_DIRECTORY};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// The first check after a boot can fail because the network or the clock is not ready.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(4 * 60 * 60);
+
+/// Checks the index at the start and once a day. Without an index, it only removes an earlier result.
+pub async fn run_update_checks(client: ApiClient, node_name: String, index: Option<String>) {
+    let nodes = ResourceApi::all(client);
+    let Some(index) = index else { return publish_result(&nodes, &node_name, None).await };
+    let mut retry = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
+    loop {
+        let (result, delay) = match find_newer_version(&index).await {
+            Ok(version) => {
+                retry.reset();
+                (version, CHECK_INTERVAL)
+            }
+            Err(error) => {
+                tracing::warn!(error = format_args!("{error:#}"), "cannot check for updates");
+                (Some(UPDATE_CHECK_FAILED.to_owned()), retry.next_delay())
+            }
+        };
+        publish_result(&nodes, &node_name, result.as_deref()).await;
+        tokio::time::sleep(delay).await;
+    }
+}
+
+async fn find_newer_version(index: &str) -> Result<Option<String>> {
+    let card = sys::run_blocking(NodeCard::find).await.context("update_index is set")?;
+    let update = card.find_update(index, Path::new(UPDATE_KEYS_DIRECTORY)).await?;
+    Ok(update.map(|update| update.manifest.version))
+}
+
+/// Retries until the API is available and the kubelet has registered the Node.
+async fn publish_result(nodes: &ResourceApi<Node>, node_name: &str, result: Option<&str>) {
+    let mut retry = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+    while let Err(error) = set_annotation(nodes, node_name, result).await {
+        tracing::debug!(%error, "cannot publish result of update check yet");
+        retry.wait().await;
+    }
+}
+
+/// Writes only a change, so that an idle cluster writes nothing to its cards.
+async fn set_annotation(
+    nodes: &ResourceApi<Node>,
+    node_name: &str,
+    value: Option<&str>,
+) -> Result<(), ApiError> {
+    let node = nodes.get(node_name).await?;
+    if node.annotations().get(UPDATE_AVAILABLE_ANNOTATION).map(String::as_str) != value {
+        let patch = json!({"metadata": {"annotations": {UPDATE_AVAILABLE_ANNOTATION: value}}});
+        nodes.patch(node_name, &Patch::Merge(patch)).await?;
+    }
+    Ok(())
+}
