@@ -158,7 +158,7 @@ mod tests {
             kubelet_port,
         };
         let report = reports.request_report("node1").await.unwrap();
-        assert!(report.amounts.disk_bytes > 0);
+        assert!(report.amounts.disk_bytes > Some(0));
         assert_eq!(report.faults, [fault()]);
         assert_eq!(reports.node_names(), ["node1"]);
         assert_eq!(reports.fetch_report("node3").await, None);

@@ -10,20 +10,26 @@ pub const HOUR_SAMPLES: usize = 60;
 pub const DAY_SAMPLES: usize = 96;
 const MINUTES_PER_DAY_SAMPLE: usize = 15;
 
-/// The average load during a period.
+/// The average load during a period. Values that could not be measured are `None`. They are left out of the JSON,
+/// because older agents refuse `null`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UsageSample {
     /// Percent of all CPUs.
-    pub cpu: u8,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<u8>,
     /// Percent of the memory that programs use.
-    pub memory: u8,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory: Option<u8>,
     /// Percent of the file system with the agent's state.
-    pub disk: u8,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<u8>,
     /// Bytes per second that the machine received from its network.
-    pub received: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub received: Option<u32>,
     /// Bytes per second that the machine sent to its network.
-    pub sent: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sent: Option<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -62,17 +68,19 @@ fn push_limited(samples: &mut VecDeque<UsageSample>, sample: UsageSample, limit:
 }
 
 fn average(samples: impl Iterator<Item = UsageSample> + Clone) -> UsageSample {
-    let count = samples.clone().count().max(1) as u64;
-    let mean = |value: fn(UsageSample) -> u64| samples.clone().map(value).sum::<u64>() / count;
-    let percent = |value: fn(UsageSample) -> u64| u8::try_from(mean(value)).unwrap_or(u8::MAX);
-    let bytes = |value: fn(UsageSample) -> u64| u32::try_from(mean(value)).unwrap_or(u32::MAX);
     UsageSample {
-        cpu: percent(|sample| sample.cpu.into()),
-        memory: percent(|sample| sample.memory.into()),
-        disk: percent(|sample| sample.disk.into()),
-        received: bytes(|sample| sample.received.into()),
-        sent: bytes(|sample| sample.sent.into()),
+        cpu: mean(samples.clone().filter_map(|sample| sample.cpu)),
+        memory: mean(samples.clone().filter_map(|sample| sample.memory)),
+        disk: mean(samples.clone().filter_map(|sample| sample.disk)),
+        received: mean(samples.clone().filter_map(|sample| sample.received)),
+        sent: mean(samples.filter_map(|sample| sample.sent)),
     }
+}
+
+/// Returns `None` if there are no values.
+fn mean<T: Into<u64> + TryFrom<u64>>(values: impl Iterator<Item = T>) -> Option<T> {
+    let (sum, count) = values.fold((0_u64, 0_u64), |(sum, count), value| (sum + value.into(), count + 1));
+    T::try_from(sum.checked_div(count)?).ok()
 }
 
 #[cfg(test)]
@@ -83,13 +91,15 @@ mod tests {
     fn history_is_limited_and_a_quarter_of_an_hour_is_averaged() {
         let mut history = UsageHistory::default();
         for minute in 0..3000_u32 {
-            let cpu = u8::try_from(minute % 15).unwrap();
-            history.add_sample(UsageSample { cpu, received: minute, ..UsageSample::default() });
+            let cpu = u8::try_from(minute % 15).ok();
+            let disk = (minute % 2 == 0).then_some(40);
+            history.add_sample(UsageSample { cpu, disk, received: Some(minute), ..UsageSample::default() });
         }
         let (hour, day) = (history.last_hour(), history.last_day());
         assert_eq!((hour.len(), day.len()), (HOUR_SAMPLES, DAY_SAMPLES));
-        assert_eq!((hour[0].received, hour[59].received), (2940, 2999));
+        assert_eq!((hour[0].received, hour[59].received), (Some(2940), Some(2999)));
         // The average of 2985 to 2999.
-        assert_eq!((day[95].cpu, day[95].received), (7, 2992));
+        assert_eq!((day[95].cpu, day[95].received), (Some(7), Some(2992)));
+        assert_eq!((day[95].disk, day[95].memory), (Some(40), None), "unknown values are not counted as 0");
     }
 }

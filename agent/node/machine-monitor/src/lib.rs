@@ -188,10 +188,11 @@ mod tests {
     async fn report_of_a_machine_without_sensors_has_only_amounts_and_history() {
         let root = tempfile::tempdir().unwrap();
         let monitor = MachineMonitor::with_system_root(root.path(), root.path());
-        lock(&monitor.0.history).add_sample(UsageSample { cpu: 7, ..UsageSample::default() });
+        lock(&monitor.0.history).add_sample(UsageSample { cpu: Some(7), ..UsageSample::default() });
         let report = monitor.report().await;
-        assert_eq!(report.last_hour, [UsageSample { cpu: 7, ..UsageSample::default() }]);
-        assert!(report.amounts.disk_bytes > 0);
+        assert_eq!(report.last_hour, [UsageSample { cpu: Some(7), ..UsageSample::default() }]);
+        assert!(report.amounts.disk_bytes > Some(0));
+        assert_eq!(report.amounts.memory_bytes, None);
         assert_eq!((report.board, report.temperature_celsius), (None, None));
         assert_eq!((report.under_voltage, report.throttling), (None, None));
     }
@@ -202,7 +203,7 @@ mod tests {
             r#"{"board":"Pi","later":{"a":1},"lastHour":[{"cpu":3,"later":1}],"throttling":{"isActive":true}}"#,
         )
         .unwrap();
-        assert_eq!((report.board.as_deref(), report.last_hour[0].cpu), (Some("Pi"), 3));
+        assert_eq!((report.board.as_deref(), report.last_hour[0].cpu), (Some("Pi"), Some(3)));
         assert_eq!(report.throttling, Some(PowerAlarm { is_active: true, has_occurred: false }));
     }
 }

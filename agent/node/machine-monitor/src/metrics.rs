@@ -1,4 +1,5 @@
-//! The metrics of the machine. Those that Prometheus' node exporter also has are named as there.
+//! The metrics of the machine. Those that Prometheus' node exporter also has are named as there. A value that
+//! cannot be measured has no sample.
 
 use prometheus_text::{MetricDescriptor, MetricsText};
 
@@ -38,7 +39,7 @@ impl MachineReport {
                     "node_filesystem_readonly",
                     "1 if this file system cannot be written.",
                 ),
-                self.storage.is_read_only.into(),
+                self.storage.is_read_only.map(u64::from),
             ),
             (
                 MetricDescriptor::counter(
@@ -62,7 +63,9 @@ impl MachineReport {
                 self.storage.file_system_errors,
             ),
         ] {
-            text.append_value(metric, value as f64);
+            if let Some(value) = value {
+                text.append_value(metric, value as f64);
+            }
         }
         let flag = |value: Option<bool>| value.map(|value| f64::from(u8::from(value)));
         let is_active = |alarm: Option<crate::PowerAlarm>| flag(alarm.map(|alarm| alarm.is_active));
@@ -94,6 +97,8 @@ impl MachineReport {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use compatibility::metrics_docs;
 
     use super::*;
@@ -106,7 +111,13 @@ mod tests {
             under_voltage: Some(PowerAlarm { is_active: true, has_occurred: true }),
             throttling: Some(PowerAlarm::default()),
             is_clock_synchronized: Some(true),
-            storage: StorageHealth { used_life_percent: Some(30), ..StorageHealth::default() },
+            storage: StorageHealth {
+                used_life_percent: Some(30),
+                are_spare_blocks_low: None,
+                file_system_errors: Some(0),
+                is_read_only: Some(false),
+            },
+            amounts: MachineReport::read(Path::new("/"), Path::new("/")).amounts,
             ..MachineReport::default()
         };
         let mut text = MetricsText::default();
@@ -120,6 +131,6 @@ mod tests {
         }
         let mut text = MetricsText::default();
         MachineReport::default().append_metrics(&mut text);
-        assert!(!text.into_string().contains("node_thermal_zone_temp"), "the machine has no sensor");
+        assert_eq!(text.into_string(), "", "nothing was measured");
     }
 }

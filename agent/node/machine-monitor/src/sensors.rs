@@ -23,7 +23,8 @@ pub struct PowerAlarm {
     pub has_occurred: bool,
 }
 
-/// The health of the disk with the agent's state: an SD card, an eMMC chip or another disk.
+/// The health of the disk with the agent's state: an SD card, an eMMC chip or another disk. Unknown values are
+/// `None`. Those that older agents refuse as `null` are left out of the JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StorageHealth {
@@ -32,9 +33,11 @@ pub struct StorageHealth {
     /// Whether an eMMC chip has used up most of the spare blocks that replace worn ones.
     pub are_spare_blocks_low: Option<bool>,
     /// Number of errors that ext4 has found since the last check of the file systems.
-    pub file_system_errors: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_system_errors: Option<u64>,
     /// Whether the agent cannot write its state. The kernel protects a file system in this way after an error.
-    pub is_read_only: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_read_only: Option<bool>,
 }
 
 impl StorageHealth {
@@ -65,11 +68,14 @@ impl PowerAlarms {
     }
 }
 
-/// Reads the alarms from the driver of the Raspberry Pi's firmware. The kernels of Debian do not have it, but
-/// report a low voltage as a hardware monitor.
+/// Reads the alarms of a Raspberry Pi. `get_throttled` has all of them: Raspberry Pi's kernel has this file in the
+/// driver of the firmware, and a card in its hardware monitor. Mainline's hardware monitor only reports a low voltage.
 pub(crate) fn read_power_alarms(system_root: &Path) -> PowerAlarms {
     let drivers = list_directory(&system_root.join("sys/bus/platform/drivers/raspberrypi-firmware"));
-    let firmware_state = drivers.iter().find_map(|device| {
+    let monitors = list_directory(&system_root.join("sys/class/hwmon"));
+    let voltage_monitor =
+        monitors.iter().find(|monitor| read_text(&monitor.join("name")).as_deref() == Some("rpi_volt"));
+    let firmware_state = drivers.iter().chain(voltage_monitor).find_map(|device| {
         let text = read_text(&device.join("get_throttled"))?;
         u32::from_str_radix(text.trim_start_matches("0x"), 16).ok()
     });
@@ -83,9 +89,6 @@ pub(crate) fn read_power_alarms(system_root: &Path) -> PowerAlarms {
             throttling: Some(alarm(THROTTLING_BITS)),
         };
     }
-    let monitors = list_directory(&system_root.join("sys/class/hwmon"));
-    let voltage_monitor =
-        monitors.iter().find(|monitor| read_text(&monitor.join("name")).as_deref() == Some("rpi_volt"));
     let is_active = voltage_monitor
         .and_then(|monitor| read_text(&monitor.join("in0_lcrit_alarm")))
         .map(|alarm| alarm != "0");
@@ -146,9 +149,10 @@ pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> Storag
         are_spare_blocks_low: read_disk_values("pre_eol_info")
             .filter(|level| *level > 0)
             .map(|level| level > 1),
-        file_system_errors: error_counts.sum(),
+        file_system_errors: error_counts.reduce(u64::saturating_add),
         is_read_only: rustix::fs::statvfs(data_dir)
-            .is_ok_and(|file_system| file_system.f_flag.contains(StatVfsMountFlags::RDONLY)),
+            .ok()
+            .map(|file_system| file_system.f_flag.contains(StatVfsMountFlags::RDONLY)),
     }
 }
 
@@ -203,6 +207,11 @@ mod tests {
         ] {
             let alarms = read_power_alarms(system_with_files(&[(file, state)]).path());
             assert_eq!(alarms, PowerAlarms { under_voltage, throttling }, "{state}");
+            let monitor = system_with_files(&[
+                ("sys/class/hwmon/hwmon1/name", "rpi_volt\n"),
+                ("sys/class/hwmon/hwmon1/get_throttled", state),
+            ]);
+            assert_eq!(read_power_alarms(monitor.path()), alarms, "{state}");
         }
     }
 
@@ -234,11 +243,11 @@ mod tests {
         let expected = StorageHealth {
             used_life_percent: Some(110),
             are_spare_blocks_low: Some(true),
-            file_system_errors: 3,
-            is_read_only: false,
+            file_system_errors: Some(3),
+            is_read_only: Some(false),
         };
         assert_eq!(read_storage_health(root.path(), root.path()), expected);
-        let empty_root = system_with_files(&[]);
-        assert_eq!(read_storage_health(empty_root.path(), empty_root.path()), StorageHealth::default());
+        let missing = root.path().join("missing");
+        assert_eq!(read_storage_health(&missing, &missing), StorageHealth::default());
     }
 }

@@ -10,45 +10,53 @@ use sys::{CpuTicks, MachineMemory};
 
 use crate::history::UsageSample;
 
-/// Sizes of the machine's memory and disk, and what its network has transferred since the boot. All are bytes.
+/// Sizes of the machine's memory and disk, and what its network has transferred since the boot. All are bytes. Values
+/// that could not be read are `None`. They are left out of the JSON, because older agents refuse `null`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ResourceAmounts {
-    pub memory_bytes: u64,
-    pub available_memory_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub available_memory_bytes: Option<u64>,
     /// The size of the file system with the agent's state.
-    pub disk_bytes: u64,
-    pub available_disk_bytes: u64,
-    pub received_bytes: u64,
-    pub sent_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub available_disk_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub received_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sent_bytes: Option<u64>,
 }
 
 /// The kernel's counters at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UsageCounters {
     taken_at: Instant,
-    cpu: CpuTicks,
+    cpu: Option<CpuTicks>,
     pub(crate) amounts: ResourceAmounts,
 }
 
 impl UsageCounters {
     pub(crate) fn read(system_root: &Path, data_dir: &Path) -> Self {
-        let read = |path: &str| fs::read_to_string(system_root.join(path)).unwrap_or_default();
         let proc_dir = system_root.join("proc");
-        let memory = MachineMemory::read(&proc_dir).unwrap_or_default();
-        let [received_bytes, sent_bytes] =
-            parse_transferred_bytes(&read("proc/net/dev"), &read("proc/net/route"));
+        let read = |path: &str| fs::read_to_string(proc_dir.join(path)).ok();
+        let memory = MachineMemory::read(&proc_dir);
+        let transferred = read("net/dev")
+            .zip(read("net/route"))
+            .map(|(devices, routes)| parse_transferred_bytes(&devices, &routes));
         let disk = rustix::fs::statvfs(data_dir).ok();
         Self {
             taken_at: Instant::now(),
-            cpu: CpuTicks::read(&proc_dir).unwrap_or_default(),
+            cpu: CpuTicks::read(&proc_dir),
             amounts: ResourceAmounts {
-                memory_bytes: memory.total_bytes,
-                available_memory_bytes: memory.available_bytes.unwrap_or(0),
-                disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks * disk.f_frsize),
-                available_disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail * disk.f_frsize),
-                received_bytes,
-                sent_bytes,
+                memory_bytes: memory.map(|memory| memory.total_bytes),
+                available_memory_bytes: memory.and_then(|memory| memory.available_bytes),
+                disk_bytes: disk.as_ref().map(|disk| disk.f_blocks * disk.f_frsize),
+                available_disk_bytes: disk.as_ref().map(|disk| disk.f_bavail * disk.f_frsize),
+                received_bytes: transferred.map(|[received, _]| received),
+                sent_bytes: transferred.map(|[_, sent]| sent),
             },
         }
     }
@@ -57,16 +65,14 @@ impl UsageCounters {
     pub(crate) fn usage_since(&self, earlier: &UsageCounters) -> UsageSample {
         let (amounts, earlier_amounts) = (&self.amounts, &earlier.amounts);
         let milliseconds = self.taken_at.duration_since(earlier.taken_at).as_millis().max(1);
-        let bytes_per_second = |now: u64, before: u64| {
-            let rate = u128::from(now.saturating_sub(before)) * 1000 / milliseconds;
-            u32::try_from(rate).unwrap_or(u32::MAX)
+        let bytes_per_second = |now: Option<u64>, before: Option<u64>| {
+            let rate = u128::from(now?.saturating_sub(before?)) * 1000 / milliseconds;
+            Some(u32::try_from(rate).unwrap_or(u32::MAX))
         };
-        let cpu = (
-            self.cpu.busy.saturating_sub(earlier.cpu.busy),
-            self.cpu.total.saturating_sub(earlier.cpu.total),
-        );
         UsageSample {
-            cpu: percent(cpu.0, cpu.1),
+            cpu: self.cpu.zip(earlier.cpu).map(|(now, before)| {
+                percent(now.busy.saturating_sub(before.busy), now.total.saturating_sub(before.total))
+            }),
             memory: percent_used(amounts.available_memory_bytes, amounts.memory_bytes),
             disk: percent_used(amounts.available_disk_bytes, amounts.disk_bytes),
             received: bytes_per_second(amounts.received_bytes, earlier_amounts.received_bytes),
@@ -75,8 +81,8 @@ impl UsageCounters {
     }
 }
 
-fn percent_used(available: u64, total: u64) -> u8 {
-    percent(total.saturating_sub(available), total)
+fn percent_used(available: Option<u64>, total: Option<u64>) -> Option<u8> {
+    Some(percent(total?.saturating_sub(available?), total?))
 }
 
 fn percent(part: u64, total: u64) -> u8 {
@@ -133,23 +139,41 @@ mod tests {
     fn usage_is_the_average_since_the_earlier_counters() {
         let earlier = UsageCounters {
             taken_at: Instant::now(),
-            cpu: CpuTicks { busy: 100, total: 1000 },
-            amounts: ResourceAmounts { received_bytes: 1000, sent_bytes: 5000, ..ResourceAmounts::default() },
+            cpu: Some(CpuTicks { busy: 100, total: 1000 }),
+            amounts: ResourceAmounts {
+                received_bytes: Some(1000),
+                sent_bytes: Some(5000),
+                ..ResourceAmounts::default()
+            },
         };
         let later = UsageCounters {
             taken_at: earlier.taken_at + Duration::from_secs(60),
-            cpu: CpuTicks { busy: 150, total: 1200 },
+            cpu: Some(CpuTicks { busy: 150, total: 1200 }),
             amounts: ResourceAmounts {
-                memory_bytes: 1000,
-                available_memory_bytes: 600,
-                disk_bytes: 100,
-                available_disk_bytes: 0,
-                received_bytes: 61_000,
+                memory_bytes: Some(1000),
+                available_memory_bytes: Some(600),
+                disk_bytes: Some(100),
+                available_disk_bytes: Some(0),
+                received_bytes: Some(61_000),
                 // The interface was replaced, so its counter began again.
-                sent_bytes: 10,
+                sent_bytes: Some(10),
             },
         };
-        let expected = UsageSample { cpu: 25, memory: 40, disk: 100, received: 1000, sent: 0 };
+        let expected = UsageSample {
+            cpu: Some(25),
+            memory: Some(40),
+            disk: Some(100),
+            received: Some(1000),
+            sent: Some(0),
+        };
         assert_eq!(later.usage_since(&earlier), expected);
+    }
+
+    #[test]
+    fn unreadable_counters_are_unknown() {
+        let missing = Path::new("/does/not/exist");
+        let counters = UsageCounters::read(missing, missing);
+        assert_eq!(serde_json::to_string(&counters.amounts).unwrap(), "{}");
+        assert_eq!(serde_json::to_string(&counters.usage_since(&counters)).unwrap(), "{}");
     }
 }

@@ -121,7 +121,7 @@ pub struct LinuxContainerResources {
     pub cpu_quota: Option<i64>,
     /// Memory limit in bytes.
     pub memory_limit: Option<i64>,
-    /// Whether a cgroup with a memory limit can use swap. This applies only to cgroup v2, and not to containers.
+    /// Whether a cgroup with a memory limit can use swap. This does not apply to containers.
     #[serde(default)]
     pub allow_swap: bool,
     /// Maximum number of processes and threads.

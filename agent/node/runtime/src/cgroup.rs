@@ -23,6 +23,8 @@ const LIMITING_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 pub(crate) const CPU_PERIOD_MICROSECONDS: i64 = 100_000;
 /// Written together with the memory limit of a container or pod: disables swap.
 pub(crate) const V2_SWAP_SETTING: (&str, &str) = ("memory.swap.max", "0");
+/// The same for cgroup v1, where new cgroups inherit it. The kernel ignores it when the whole machine is out of memory.
+const V1_SWAP_SETTING: (&str, &str) = ("memory.swappiness", "0");
 /// Written together with the memory limit of a container: makes the OOM killer end the whole container, because
 /// it is of no use without some of its processes.
 pub(crate) const V2_OOM_GROUP_SETTING: (&str, &str) = ("memory.oom.group", "1");
@@ -196,7 +198,7 @@ impl CgroupHierarchy {
         for (controller, file, value) in settings {
             let dir = self.controller_dir(controller, path);
             let file = dir.ok_or_else(|| RuntimeError::NotFound(format!("cgroup {path}")))?.join(file);
-            if file.ends_with(V2_SWAP_SETTING.0) && !file.exists() {
+            if (file.ends_with(V2_SWAP_SETTING.0) || file.ends_with(V1_SWAP_SETTING.0)) && !file.exists() {
                 // The kernel does not account for swap.
                 continue;
             }
@@ -217,15 +219,21 @@ impl CgroupHierarchy {
             let memory = format_limit(resources.memory_limit, "max");
             let weight = shares.map(|shares| ("cpu", "cpu.weight", cpu_shares_to_weight(shares).to_string()));
             let mut settings = vec![("cpu", "cpu.max", quota), ("memory", "memory.max", memory)];
-            if resources.memory_limit.is_some() && !resources.allow_swap {
-                settings.push(("memory", V2_SWAP_SETTING.0, V2_SWAP_SETTING.1.to_owned()));
+            if resources.memory_limit.is_some() {
+                let swap = if resources.allow_swap { "max" } else { V2_SWAP_SETTING.1 };
+                settings.push(("memory", V2_SWAP_SETTING.0, swap.to_owned()));
             }
             (weight, settings)
         } else {
             let memory = format_limit(resources.memory_limit, "-1");
             let quota = format_limit(resources.cpu_quota, "-1");
             let shares = shares.map(|shares| ("cpu", "cpu.shares", shares.to_string()));
-            (shares, vec![("cpu", "cpu.cfs_quota_us", quota), ("memory", "memory.limit_in_bytes", memory)])
+            let mut settings =
+                vec![("cpu", "cpu.cfs_quota_us", quota), ("memory", "memory.limit_in_bytes", memory)];
+            if resources.memory_limit.is_some() && !resources.allow_swap {
+                settings.push(("memory", V1_SWAP_SETTING.0, V1_SWAP_SETTING.1.to_owned()));
+            }
+            (shares, settings)
         };
         settings.extend(weight);
         settings.extend(resources.pids_limit.map(|limit| ("pids", "pids.max", limit.to_string())));
@@ -454,10 +462,22 @@ mod tests {
         );
         let common_limit =
             LinuxContainerResources { memory_limit: Some(4096), allow_swap: true, ..Default::default() };
-        assert_eq!(format_settings(&v2, &common_limit), ["cpu.max=max 100000", "memory.max=4096"]);
+        assert_eq!(
+            format_settings(&v2, &common_limit),
+            ["cpu.max=max 100000", "memory.max=4096", "memory.swap.max=max"]
+        );
         let v1 = CgroupHierarchy::V1(Vec::new());
-        let expected =
-            ["cpu.cfs_quota_us=50000", "memory.limit_in_bytes=1048576", "cpu.shares=512", "pids.max=100"];
+        assert_eq!(
+            format_settings(&v1, &common_limit),
+            ["cpu.cfs_quota_us=-1", "memory.limit_in_bytes=4096"]
+        );
+        let expected = [
+            "cpu.cfs_quota_us=50000",
+            "memory.limit_in_bytes=1048576",
+            "memory.swappiness=0",
+            "cpu.shares=512",
+            "pids.max=100",
+        ];
         assert_eq!(format_settings(&v1, &limited_resources), expected);
     }
 

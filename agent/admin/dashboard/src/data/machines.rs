@@ -80,7 +80,11 @@ impl MachineSummary {
     /// Names and values of the machine's sizes, such as `Memory` and `1.2 of 3.7 GiB`.
     pub(crate) fn amounts(&self) -> [(&'static str, String); 2] {
         let amounts = &self.report.amounts;
-        let used = |available: u64, total: u64| {
+        let used = |available: Option<u64>, total: Option<u64>| {
+            // Older agents send a total of 0 if they cannot read it.
+            let (Some(available), Some(total @ 1..)) = (available, total) else {
+                return "unknown".to_owned();
+            };
             let gibibytes = |bytes: u64| bytes as f64 / f64::from(1 << 30);
             format!("{:.1} of {:.1} GiB", gibibytes(total.saturating_sub(available)), gibibytes(total))
         };

@@ -23,13 +23,17 @@ impl MachineCondition {
         Self { text: text.into(), style: StatusStyle::Healthy, problem: None }
     }
 
+    fn unknown(sensor: &str) -> Self {
+        Self { text: format!("{sensor} unknown"), style: StatusStyle::Inactive, problem: None }
+    }
+
     fn problem(text: impl Into<String>, explanation: &str, next_step: &str) -> Self {
         let problem = Some(Diagnosis::new(explanation, next_step));
         Self { text: text.into(), style: StatusStyle::Problem, problem }
     }
 }
 
-/// Returns what the machine's sensors say. A machine without a sensor has no condition for it.
+/// Returns what the machine's sensors say. Temperature, power and clock are always listed, also if unknown.
 pub(crate) fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition> {
     let temperature =
         report.temperature_celsius.map(|degrees| temperature_condition(degrees, report.is_too_hot()));
@@ -41,8 +45,13 @@ pub(crate) fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition
         problem: None,
     });
     let clock = report.is_clock_synchronized.map(clock_condition);
-    let conditions = [temperature, voltage, throttling, clock].into_iter().flatten();
-    let conditions = conditions.chain(storage_conditions(&report.storage));
+    let conditions = [
+        temperature.or_else(|| Some(MachineCondition::unknown("temperature"))),
+        voltage.or_else(|| Some(MachineCondition::unknown("power"))),
+        throttling,
+        clock.or_else(|| Some(MachineCondition::unknown("clock"))),
+    ];
+    let conditions = conditions.into_iter().flatten().chain(storage_conditions(&report.storage));
     report.faults.iter().map(fault_condition).chain(conditions).collect()
 }
 
@@ -103,15 +112,14 @@ fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
     const REPLACE_STORAGE: &str =
         "Save the volumes of this node, and replace its card: see \"Backup and recovery\" in the manual.";
     let mut conditions = Vec::new();
-    if storage.is_read_only {
+    if storage.is_read_only == Some(true) {
         conditions.push(MachineCondition::problem(
             "disk is read-only",
             "The kernel has made the disk read-only after an error. The node can neither store data nor start pods.",
             REPLACE_STORAGE,
         ));
     }
-    if storage.file_system_errors > 0 {
-        let count = storage.file_system_errors;
+    if let Some(count @ 1..) = storage.file_system_errors {
         conditions.push(MachineCondition::problem(
             format!("{count} disk error{}", if count == 1 { "" } else { "s" }),
             "The file system on the disk has errors. They are often the first sign that a card fails.",
@@ -134,14 +142,17 @@ fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
 mod tests {
     use super::*;
 
+    /// Returns the known conditions, and whether each is a problem.
     fn texts(report: &MachineReport) -> Vec<(String, bool)> {
         let conditions = machine_conditions(report).into_iter();
+        let conditions = conditions.filter(|condition| condition.style != StatusStyle::Inactive);
         conditions.map(|condition| (condition.text, condition.problem.is_some())).collect()
     }
 
     #[test]
-    fn machine_without_sensors_has_no_conditions() {
-        assert!(machine_conditions(&MachineReport::default()).is_empty());
+    fn machine_without_sensors_is_unknown() {
+        let expected = ["temperature", "power", "clock"].map(MachineCondition::unknown);
+        assert_eq!(machine_conditions(&MachineReport::default()), expected);
     }
 
     #[test]
@@ -190,12 +201,12 @@ mod tests {
                 true,
             ),
             (
-                storage(StorageHealth { file_system_errors: 1, ..StorageHealth::default() }),
+                storage(StorageHealth { file_system_errors: Some(1), ..StorageHealth::default() }),
                 "1 disk error",
                 true,
             ),
             (
-                storage(StorageHealth { is_read_only: true, ..StorageHealth::default() }),
+                storage(StorageHealth { is_read_only: Some(true), ..StorageHealth::default() }),
                 "disk is read-only",
                 true,
             ),
@@ -203,6 +214,6 @@ mod tests {
             assert_eq!(texts(&report), [(text.to_owned(), is_problem)]);
         }
         let report = MachineReport { throttling: alarm(false, true), ..MachineReport::default() };
-        assert!(machine_conditions(&report).is_empty(), "the CPU has its normal speed again");
+        assert!(texts(&report).is_empty(), "the CPU has its normal speed again");
     }
 }

@@ -8,6 +8,9 @@ const CHART_HEIGHT: u64 = 40;
 /// The network charts show at least this many bytes per second, so that an idle network looks idle.
 const MIN_NETWORK_SCALE: u64 = 10_000;
 
+/// Selects one value of a sample. `None` if it was not measured.
+type SampleValue = fn(&UsageSample) -> Option<u64>;
+
 /// A chart with a filled area.
 #[derive(Debug, PartialEq)]
 pub(crate) struct UsageChart {
@@ -28,23 +31,27 @@ pub(crate) fn draw_charts(samples: &[UsageSample], max_samples: usize) -> Vec<Us
     if samples.is_empty() {
         return Vec::new();
     }
-    let draw = |title, value: fn(&UsageSample) -> u64, format: fn(u64) -> String, scale: Option<u64>| {
-        let values: Vec<u64> = samples.iter().map(value).collect();
-        let peak = values.iter().copied().max().unwrap_or_default();
+    let draw = |title, value: SampleValue, format: fn(u64) -> String, scale: Option<u64>| {
+        let peak = samples.iter().filter_map(value).max();
+        let describe = |value: Option<u64>| value.map_or_else(|| "unknown".to_owned(), format);
+        // Unknown values are gaps in the area.
+        let heights: Vec<u64> = samples.iter().map(|sample| value(sample).unwrap_or(0)).collect();
+        let scale = scale.unwrap_or(peak.unwrap_or(0).max(MIN_NETWORK_SCALE));
         UsageChart {
             title,
-            current: format(values.last().copied().unwrap_or_default()),
-            peak: format(peak),
-            path: area_path(&values, max_samples, scale.unwrap_or(peak.max(MIN_NETWORK_SCALE))),
+            current: describe(samples.last().and_then(value)),
+            peak: describe(peak),
+            path: area_path(&heights, max_samples, scale),
             width: max_samples.saturating_sub(1),
         }
     };
     let percent = |value: u64| format!("{value} %");
+    let transferred: SampleValue = |sample| Some(u64::from(sample.received?) + u64::from(sample.sent?));
     vec![
-        draw("CPU", |sample| sample.cpu.into(), percent, Some(100)),
-        draw("Memory", |sample| sample.memory.into(), percent, Some(100)),
-        draw("Disk", |sample| sample.disk.into(), percent, Some(100)),
-        draw("Network", |sample| u64::from(sample.received) + u64::from(sample.sent), format_rate, None),
+        draw("CPU", |sample| sample.cpu.map(u64::from), percent, Some(100)),
+        draw("Memory", |sample| sample.memory.map(u64::from), percent, Some(100)),
+        draw("Disk", |sample| sample.disk.map(u64::from), percent, Some(100)),
+        draw("Network", transferred, format_rate, None),
     ]
 }
 
@@ -93,7 +100,13 @@ mod tests {
 
     #[test]
     fn charts_show_the_current_and_the_highest_value() {
-        let sample = |cpu, received| UsageSample { cpu, received, sent: 500, ..UsageSample::default() };
+        let sample = |cpu, received| UsageSample {
+            cpu: Some(cpu),
+            memory: None,
+            disk: Some(0),
+            received: Some(received),
+            sent: Some(500),
+        };
         let charts = draw_charts(&[sample(80, 2_000_000), sample(12, 100)], 60);
         let texts: Vec<_> =
             charts.iter().map(|chart| (chart.title, chart.current.as_str(), chart.peak.as_str())).collect();
@@ -101,7 +114,7 @@ mod tests {
             texts,
             [
                 ("CPU", "12 %", "80 %"),
-                ("Memory", "0 %", "0 %"),
+                ("Memory", "unknown", "unknown"),
                 ("Disk", "0 %", "0 %"),
                 ("Network", "600 B/s", "2.0 MB/s")
             ]

@@ -160,11 +160,11 @@ impl MachineReportSource for FakeMachines {
         }
         let is_weak = node_name == "pi-100";
         let sample = |index: u32| UsageSample {
-            cpu: (20 + index * 7 % 30) as u8,
-            memory: (40 + index / 12) as u8,
-            disk: 22,
-            received: index * 7919 % 400_000,
-            sent: index * 104_729 % 90_000,
+            cpu: Some((20 + index * 7 % 30) as u8),
+            memory: Some((40 + index / 12) as u8),
+            disk: Some(22),
+            received: Some(index * 7919 % 400_000),
+            sent: Some(index * 104_729 % 90_000),
         };
         // The other node is off.
         (node_name != "pi-101").then(|| MachineReport {
@@ -173,10 +173,10 @@ impl MachineReportSource for FakeMachines {
             under_voltage: Some(PowerAlarm { is_active: is_weak, has_occurred: is_weak }),
             is_clock_synchronized: Some(true),
             amounts: ResourceAmounts {
-                memory_bytes: 3_977_269_248,
-                available_memory_bytes: 2_300_000_000,
-                disk_bytes: 31_000_000_000,
-                available_disk_bytes: 24_000_000_000,
+                memory_bytes: Some(3_977_269_248),
+                available_memory_bytes: Some(2_300_000_000),
+                disk_bytes: Some(31_000_000_000),
+                available_disk_bytes: Some(24_000_000_000),
                 ..ResourceAmounts::default()
             },
             last_hour: (0..60).map(sample).collect(),

@@ -1,11 +1,12 @@
 //! `kube-config check`: looks for common problems of a machine and its network, and says how to solve them.
 //!
-//! It only reads, and needs neither an agent nor root, although root can check more. The modules below have one
+//! Without `--hardware` it only reads, and needs neither an agent nor root, although root can check more. The modules below have one
 //! function for each group of problems. What they find is separate from how they describe it, so that tests can
 //! describe machines that do not exist here.
 
 mod card;
 mod clock;
+mod hardware;
 mod kernel;
 mod machine;
 mod network;
@@ -37,6 +38,18 @@ const AGENT_CHECK: &str = "agent";
 pub(crate) struct CheckArgs {
     /// Also check the connection to the node at this address, before this one joins its cluster.
     address: Option<IpAddr>,
+    /// Also exercise the hardware, a pod and a service, and print a report to share.
+    #[arg(long)]
+    hardware: bool,
+    /// Run as the program of a pod of --hardware.
+    #[arg(long, hide = true, value_name = "ROLE", conflicts_with_all = ["address", "hardware"])]
+    pod_role: Option<hardware::TestPodRole>,
+}
+
+impl CheckArgs {
+    pub(crate) fn needs_root(&self) -> bool {
+        self.hardware
+    }
 }
 
 /// The result of one check.
@@ -56,6 +69,8 @@ pub(crate) struct CheckResult {
 #[serde(rename_all = "camelCase")]
 pub(crate) enum CheckStatus {
     Ok,
+    /// It could not be measured.
+    Unknown,
     /// The node works, but not as well as it could, or not for long.
     Warning,
     /// The node cannot work.
@@ -65,6 +80,11 @@ pub(crate) enum CheckStatus {
 impl CheckResult {
     fn ok(name: &'static str, message: impl Into<String>) -> Self {
         Self { name, status: CheckStatus::Ok, message: message.into(), remedy: None }
+    }
+
+    /// `reason` says why nothing was measured.
+    fn unknown(name: &'static str, reason: impl Into<String>) -> Self {
+        Self { name, status: CheckStatus::Unknown, message: reason.into(), remedy: None }
     }
 
     fn warning(name: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
@@ -80,6 +100,7 @@ impl fmt::Display for CheckResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let status = match self.status {
             CheckStatus::Ok => "ok",
+            CheckStatus::Unknown => "unknown",
             CheckStatus::Warning => "warning",
             CheckStatus::Problem => "problem",
         };
@@ -92,6 +113,7 @@ impl fmt::Display for CheckResult {
 #[derive(Debug, Serialize)]
 pub(crate) struct CheckReport {
     checks: Vec<CheckResult>,
+    unknown: usize,
     warnings: usize,
     problems: usize,
 }
@@ -100,19 +122,29 @@ impl CheckReport {
     fn new(checks: Vec<CheckResult>) -> Self {
         let count = |status| checks.iter().filter(|check| check.status == status).count();
         let (warnings, problems) = (count(CheckStatus::Warning), count(CheckStatus::Problem));
-        Self { checks, warnings, problems }
+        Self { unknown: count(CheckStatus::Unknown), checks, warnings, problems }
+    }
+
+    fn exit_code(&self) -> ExitCode {
+        if self.problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 }
 
 /// Executes `kube-config check`. Fails if there is a problem.
 pub(crate) async fn run(args: &CheckArgs, socket: &Path, json: bool) -> Result<ExitCode> {
+    if let Some(role) = args.pod_role {
+        return role.run().map(|()| ExitCode::SUCCESS);
+    }
     let report = check_node(args.address, socket).await;
+    if args.hardware {
+        return hardware::run(report.checks, socket, json).await;
+    }
     if json {
         print_json(&report)?;
     } else {
         report.checks.iter().for_each(|check| println!("{check}"));
     }
-    Ok(if report.problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(report.exit_code())
 }
 
 /// Runs all checks, and those of the connection to another node if its address is given.
@@ -137,8 +169,8 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
         kernel::check_modules(root),
         machine::check_memory(),
         machine::check_disk(state_directory),
-        card::check_card(root, state_directory, &sensors.storage, &kernel_log),
-        power::check_power(&sensors, &kernel_log),
+        card::check_card(root, state_directory, &sensors.storage, kernel_log.as_deref()),
+        power::check_power(&sensors, kernel_log.as_deref().unwrap_or_default()),
         clock::check_clock(sensors.is_clock_synchronized),
     ];
     if let Some(error) = settings_error {
@@ -183,6 +215,9 @@ fn check_agent_without_faults(
             let remedy = format!("type {} check", command_as_root("kube-config"));
             return CheckResult::warning(AGENT_CHECK, "only root can check the agent", remedy);
         }
+        Err(AgentCommandError::WaitsForData(reason)) => {
+            return CheckResult::problem(AGENT_CHECK, "it waits for its data", reason.clone());
+        }
         Err(_) if !is_installed => {
             return CheckResult::ok(
                 AGENT_CHECK,
@@ -224,12 +259,17 @@ mod tests {
 
     #[test]
     fn report_counts_problems() {
-        let checks = vec![CheckResult::ok("a", "b"), CheckResult::warning("c", "d", "e")];
+        let checks = vec![
+            CheckResult::ok("a", "b"),
+            CheckResult::warning("c", "d", "e"),
+            CheckResult::unknown("f", "g"),
+        ];
         assert_eq!(
             serde_json::to_value(CheckReport::new(checks)).unwrap(),
-            json!({"warnings": 1, "problems": 0, "checks": [
+            json!({"unknown": 1, "warnings": 1, "problems": 0, "checks": [
                 {"name": "a", "status": "ok", "message": "b"},
                 {"name": "c", "status": "warning", "message": "d", "remedy": "e"},
+                {"name": "f", "status": "unknown", "message": "g"},
             ]})
         );
     }

@@ -1,7 +1,7 @@
 //! `kube-config support-bundle`: saves what others need to find the cause of a problem.
 //!
 //! The bundle is a compressed tar archive of limited size. Secrets are removed in two ways: only selected fields of
-//! settings and of objects in the API are copied ([`redaction`], [`cluster_objects`]), and texts such as logs are
+//! settings and of objects in the API are copied ([`crate::host::redaction`], [`cluster_objects`]), and texts such as logs are
 //! searched for known secrets and for what looks like one.
 //!
 //! Every part is optional, because the agent, the API or the disk may be what does not work. The bundle lists the
@@ -9,9 +9,7 @@
 
 mod archive;
 mod cluster_objects;
-mod redaction;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,22 +22,18 @@ use serde::Serialize;
 
 use crate::commands::check;
 use crate::commands::info::InfoDocument;
-use crate::host::agent_settings::{AGENT_CONFIG_FILE, AgentSettings};
+use crate::host::agent_settings::AgentSettings;
 use crate::host::files::write_new_file;
 use crate::host::programs::run_program;
+use crate::host::redaction::{SecretFilter, read_settings};
 use crate::output::json::print_json;
 use crate::status_page::fetch_status_page;
 use archive::BundleArchive;
-use redaction::{SecretFilter, redact_toml};
-
-/// The settings for the first boot of a card, which may have new passwords.
-const CARD_SETTINGS_FILE: &str = "boot/bramble.toml";
-/// Passwords that were removed from the card's settings.
-const CARD_SECRETS_FILE: &str = "var/lib/bramble-first-boot/secrets.json";
 
 /// Files that are copied if they exist. A card saves the log of earlier boots.
-const COPIED_FILES: [&str; 16] = [
+const COPIED_FILES: [&str; 18] = [
     "boot/bramble-errors.txt",
+    "boot/bramble-problem.txt",
     "etc/os-release",
     "etc/resolv.conf",
     "proc/cmdline",
@@ -53,6 +47,7 @@ const COPIED_FILES: [&str; 16] = [
     "proc/pressure/io",
     "proc/pressure/memory",
     "proc/self/mountinfo",
+    "var/log/bramble/last-boot-problem.txt",
     "var/log/bramble/system.log",
     "var/log/bramble/system.log.1",
 ];
@@ -152,51 +147,4 @@ async fn collect_files(root: &Path, settings: &AgentSettings, socket: &Path) -> 
         archive.add_json(&format!("cluster/{name}.json"), result);
     }
     Ok(archive)
-}
-
-type SettingFile = (&'static str, Result<String, String>);
-
-/// Reads the settings without their secrets. Also returns these secrets, to find them in other files.
-fn read_settings(root: &Path) -> (Vec<SettingFile>, Vec<String>) {
-    let stored_secrets = fs::read(root.join(CARD_SECRETS_FILE)).unwrap_or_default();
-    let stored_secrets: BTreeMap<String, String> =
-        serde_json::from_slice(&stored_secrets).unwrap_or_default();
-    let mut secrets: Vec<String> = stored_secrets.into_values().collect();
-    let mut files = Vec::new();
-    for name in [AGENT_CONFIG_FILE, CARD_SETTINGS_FILE] {
-        let text = match fs::read(root.join(name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => Err(error.to_string()),
-            Ok(bytes) => card_settings::decode_settings_file(bytes).map_err(|error| error.to_string()),
-        };
-        files.push((name, text.and_then(|text| redact_toml(&text, &mut secrets))));
-    }
-    (files, secrets)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn settings_are_saved_without_secrets() {
-        let root = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| {
-            let path = root.path().join(name);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        };
-        write(
-            AGENT_CONFIG_FILE,
-            "node_name = \"node1\"\ncluster_secret = \"correct-horse-battery-staple\"\n",
-        );
-        write(CARD_SETTINGS_FILE, "[wifi]\npassword = \"open sesame\n");
-        write(CARD_SECRETS_FILE, "{\"wifi.password\": \"open sesame\"}");
-        let (files, secrets) = read_settings(root.path());
-        let text = files[0].1.as_ref().unwrap();
-        assert!(text.contains("node1") && !text.contains("horse"), "{text}");
-        // The second file is invalid, so nothing of it can be kept.
-        assert!(files[1].1.as_ref().is_err_and(|error| !error.contains("sesame")), "{files:?}");
-        assert_eq!(secrets, ["open sesame", "correct-horse-battery-staple"]);
-    }
 }

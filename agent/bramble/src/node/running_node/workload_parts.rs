@@ -23,6 +23,7 @@ use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, Servi
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
+use crate::node::update_check::run_update_checks;
 use crate::node::upgrader::NodeUpgrader;
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
@@ -149,12 +150,12 @@ impl NodeStarter<'_> {
         Ok(kubelet)
     }
 
-    /// Starts the upgrader, and removes the cordon of a drain that was interrupted.
+    /// Starts the upgrader and the check for updates, and removes the cordon of a drain that was interrupted.
     pub(super) fn start_upgrader(&self) {
         let name = &self.state.member.name;
-        let transfer = Some(self.plane.leadership_transfer.clone());
-        self.spawner
-            .spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
+        self.spawner.spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone()).run());
+        let index = self.config.update_index.clone();
+        self.spawner.spawn_until_shutdown(run_update_checks(self.client.clone(), name.clone(), index));
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
     }
 
@@ -278,6 +279,7 @@ impl NodeStarter<'_> {
             eviction: self.config.eviction_config()?,
             reserved: self.config.reserved_resources()?,
             pod_pids_limit: u64::try_from(self.config.pod_pids_limit).ok(),
+            pod_swap: self.config.pod_swap,
             allowed_unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
             static_pod_path: Some(self.config.static_pod_path.clone())
                 .filter(|path| !path.as_os_str().is_empty()),

@@ -164,14 +164,13 @@ impl NodeAllocatable {
         NodeAllocatable { limit, allocatable: limit.without(eviction_threshold), ignores_reserved_memory }
     }
 
-    /// Returns the settings of the cgroup that contains all pods.
-    pub fn pods_cgroup_settings(&self) -> LinuxContainerResources {
+    /// Returns the settings of the cgroup that contains all pods. Without `allow_swap`, no pod below it can swap.
+    pub fn pods_cgroup_settings(&self, allow_swap: bool) -> LinuxContainerResources {
         let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         LinuxContainerResources {
             cpu_shares: Some(self.limit.cpu_milli * 1024 / 1000),
             memory_limit: Some(to_i64(self.limit.memory_bytes)),
-            // The swap of pods without a limit of their own stays available.
-            allow_swap: true,
+            allow_swap,
             pids_limit: Some(to_i64(self.limit.pids)),
             ..LinuxContainerResources::default()
         }
@@ -295,7 +294,8 @@ mod tests {
             to_text(allocatable.to_resource_list(&machine, 110)),
             "cpu=3500m ephemeral-storage=29360128Ki hugepages-1Gi=0 hugepages-2Mi=64Mi memory=675840Ki pods=110"
         );
-        let limits = allocatable.pods_cgroup_settings();
+        let limits = allocatable.pods_cgroup_settings(false);
+        assert!(!limits.allow_swap && allocatable.pods_cgroup_settings(true).allow_swap);
         assert_eq!(limits.memory_limit, Some((1024 - 200 - 64) << 20));
         assert_eq!((limits.cpu_shares, limits.pids_limit), (Some(3584), Some(8000)));
     }

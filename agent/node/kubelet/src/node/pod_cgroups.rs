@@ -28,7 +28,7 @@ pub async fn limit_all_pods(node: &LocalNode, shutdown: CancellationToken) {
         let memory = format_mebibytes(machine.memory_bytes);
         tracing::warn!(memory, "ignored reserved.memory, because it leaves no memory for pods");
     }
-    let limits = allocatable.pods_cgroup_settings();
+    let limits = allocatable.pods_cgroup_settings(node.config.pod_swap);
     let mut has_failed = false;
     while let Err(error) = set_node_limits(node, &limits).await {
         if !has_failed {

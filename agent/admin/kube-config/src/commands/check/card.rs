@@ -12,13 +12,17 @@ pub(super) fn check_card(
     root: &Path,
     state_directory: &Path,
     health: &StorageHealth,
-    kernel_log: &str,
+    kernel_log: Option<&str>,
 ) -> CheckResult {
-    let device = fs::metadata(state_directory).map(|metadata| metadata.dev()).unwrap_or_default();
-    let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    let disk = find_disk(root, &device);
-    let io_errors = disk.as_ref().map_or(0, |disk| count_io_errors(kernel_log, disk));
-    describe_card(state_directory, disk.as_deref().unwrap_or("the disk"), health, io_errors)
+    let disk = disk_of_directory(root, state_directory);
+    let io_errors = disk.as_ref().zip(kernel_log).map(|(disk, log)| count_io_errors(log, disk));
+    describe_card(state_directory, disk.as_deref(), health, io_errors)
+}
+
+/// Returns the name of the disk with this directory. `None` if its file system is not on one disk.
+pub(super) fn disk_of_directory(root: &Path, directory: &Path) -> Option<String> {
+    let device = fs::metadata(directory).ok()?.dev();
+    find_disk(root, &format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
 }
 
 /// Returns the name of a disk, such as `mmcblk0`. `device` is `major:minor` of the disk or a partition.
@@ -35,17 +39,23 @@ fn count_io_errors(kernel_log: &str, disk: &str) -> usize {
     kernel_log.lines().filter(|line| line.contains(&io_error)).count()
 }
 
-fn describe_card(directory: &Path, disk: &str, health: &StorageHealth, io_errors: usize) -> CheckResult {
+/// `io_errors` is `None` if they could not be counted.
+fn describe_card(
+    directory: &Path,
+    disk: Option<&str>,
+    health: &StorageHealth,
+    io_errors: Option<usize>,
+) -> CheckResult {
     const NAME: &str = "card";
     let replace = "save what you need with `kube-config backup --volumes FILE`, and replace the card";
-    if health.is_read_only {
+    if health.is_read_only == Some(true) {
         return CheckResult::problem(
             NAME,
             format!("the file system of {} is read-only", directory.display()),
             "reboot; if it happens again, the card is worn out: replace it",
         );
     }
-    if io_errors > 0 {
+    if let (Some(disk), Some(io_errors @ 1..)) = (disk, io_errors) {
         let found = format!("{disk} could not be read or written {io_errors} times since the last boot");
         return CheckResult::problem(NAME, found, replace);
     }
@@ -53,11 +63,18 @@ fn describe_card(directory: &Path, disk: &str, health: &StorageHealth, io_errors
         let found = "the eMMC chip has nearly reached the end of its life time";
         return CheckResult::warning(NAME, found, replace);
     }
-    if health.file_system_errors > 0 {
-        let found = format!("the kernel has found {} errors in file systems", health.file_system_errors);
+    if let Some(errors @ 1..) = health.file_system_errors {
+        let found = format!("the kernel has found {errors} errors in file systems");
         return CheckResult::warning(NAME, found, "save what you need, and repair them with `fsck`");
     }
-    CheckResult::ok(NAME, format!("{disk} has no errors"))
+    match (disk, io_errors) {
+        (None, _) => CheckResult::unknown(NAME, format!("the disk of {} was not found", directory.display())),
+        (Some(disk), None) => CheckResult::unknown(
+            NAME,
+            format!("the kernel's log, which has the errors of {disk}, cannot be read"),
+        ),
+        (Some(disk), Some(_)) => CheckResult::ok(NAME, format!("{disk} has no errors")),
+    }
 }
 
 #[cfg(test)]
@@ -88,7 +105,7 @@ mod tests {
     #[test]
     fn failing_cards_are_found() {
         let check = |health: StorageHealth, io_errors| {
-            describe_card(Path::new("/var/lib/bramble"), "mmcblk0", &health, io_errors).status
+            describe_card(Path::new("/var/lib/bramble"), Some("mmcblk0"), &health, Some(io_errors)).status
         };
         let healthy = StorageHealth::default();
         assert_eq!(check(healthy.clone(), 0), CheckStatus::Ok);
@@ -97,9 +114,17 @@ mod tests {
         assert_eq!(check(emmc(10), 0), CheckStatus::Ok);
         assert_eq!(check(emmc(110), 0), CheckStatus::Warning);
         assert_eq!(
-            check(StorageHealth { file_system_errors: 1, ..healthy.clone() }, 0),
+            check(StorageHealth { file_system_errors: Some(1), ..healthy.clone() }, 0),
             CheckStatus::Warning
         );
-        assert_eq!(check(StorageHealth { is_read_only: true, ..healthy }, 0), CheckStatus::Problem);
+        assert_eq!(check(StorageHealth { is_read_only: Some(true), ..healthy }, 0), CheckStatus::Problem);
+    }
+
+    #[test]
+    fn errors_are_unknown_without_the_disk_or_the_log() {
+        for disk in [None, Some("mmcblk0")] {
+            let check = describe_card(Path::new("/var"), disk, &StorageHealth::default(), None);
+            assert_eq!(check.status, CheckStatus::Unknown);
+        }
     }
 }

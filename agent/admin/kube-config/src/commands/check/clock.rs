@@ -33,7 +33,10 @@ fn describe_clock(
             format!("{time}, but no time server has confirmed it"),
             "check that the network allows NTP (UDP port 123); `timedatectl` shows the server",
         ),
-        None => CheckResult::ok(NAME, time.to_string()),
+        None => CheckResult::unknown(
+            NAME,
+            format!("{time}; the kernel does not say whether a time server sets it"),
+        ),
     }
 }
 
@@ -50,7 +53,7 @@ mod tests {
         let correct = check("2026-12-24T18:00:00Z", Some(true));
         assert_eq!(correct, CheckResult::ok("clock", "2026-12-24 18:00 UTC, from a time server"));
         assert_eq!(check("2026-12-24T18:00:00Z", Some(false)).status, CheckStatus::Warning);
-        assert_eq!(check("2026-12-24T18:00:00Z", None).status, CheckStatus::Ok);
+        assert_eq!(check("2026-12-24T18:00:00Z", None).status, CheckStatus::Unknown);
         assert_eq!(check("1970-01-01T00:01:00Z", None).status, CheckStatus::Problem);
     }
 }

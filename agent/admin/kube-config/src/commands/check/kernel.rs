@@ -11,9 +11,9 @@ const REQUIRED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// The bridge and the `veth` devices are the network of pods.
 const REQUIRED_MODULES: [&str; 3] = ["overlay", "bridge", "veth"];
 
-/// Returns the kernel's messages since the boot, or nothing if only root can read them.
-pub(super) async fn read_log() -> String {
-    run_program("dmesg").await.unwrap_or_default()
+/// Returns the kernel's messages since the boot, or `None` if only root can read them.
+pub(super) async fn read_log() -> Option<String> {
+    run_program("dmesg").await.ok()
 }
 
 pub(super) fn check_cgroups(root: &Path) -> CheckResult {
@@ -61,7 +61,10 @@ fn check_modules_of(root: &Path, release: &str) -> CheckResult {
     let directory = root.join("lib/modules").join(release);
     if !directory.is_dir() {
         if has_overlay {
-            return CheckResult::ok(NAME, "the kernel needs none");
+            return CheckResult::unknown(
+                NAME,
+                format!("the kernel has overlay, but /lib/modules/{release} is missing"),
+            );
         }
         let found = format!("those of the running kernel {release} are missing");
         return CheckResult::problem(NAME, found, "reboot, since an update has replaced the kernel");
@@ -131,6 +134,6 @@ mod tests {
         let updated = check(&[("lib/modules/6.13/modules.dep", ""), ("proc/filesystems", "\text4\n")]);
         assert_eq!(updated.status, CheckStatus::Problem);
         assert!(updated.remedy.as_ref().unwrap().starts_with("reboot"), "{updated}");
-        assert_eq!(check(&[("proc/filesystems", "nodev\toverlay\n")]).status, CheckStatus::Ok);
+        assert_eq!(check(&[("proc/filesystems", "nodev\toverlay\n")]).status, CheckStatus::Unknown);
     }
 }

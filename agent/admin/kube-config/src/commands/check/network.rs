@@ -47,8 +47,8 @@ struct ConnectedNetworks {
 }
 
 impl ConnectedNetworks {
-    fn read() -> Self {
-        let routes = procfs::net::route().unwrap_or_default();
+    fn read() -> procfs::ProcResult<Self> {
+        let routes = procfs::net::route()?;
         let has_default_route = routes.iter().any(|route| route.mask.is_unspecified());
         let is_connected = |route: &&procfs::net::RouteEntry| {
             route.gateway.is_unspecified()
@@ -61,19 +61,22 @@ impl ConnectedNetworks {
         // The file is missing if the kernel was started with `ipv6.disable=1`.
         let is_disabled = std::fs::read_to_string("/proc/sys/net/ipv6/conf/all/disable_ipv6");
         let has_ipv6 = is_disabled.is_ok_and(|text| text.trim() == "0");
-        Self { networks: networks.collect(), has_default_route, has_ipv6 }
+        Ok(Self { networks: networks.collect(), has_default_route, has_ipv6 })
     }
 }
 
 /// Returns the network in which other nodes probably are, or a placeholder for it.
 pub(super) fn local_network() -> String {
-    let networks = ConnectedNetworks::read().networks;
+    let networks = ConnectedNetworks::read().unwrap_or_default().networks;
     networks.first().map_or_else(|| "NETWORK".to_owned(), |network| network.trunc().to_string())
 }
 
 pub(super) fn check_networks(settings: &AgentSettings) -> CheckResult {
     let cluster = read_cluster_settings(&settings.data_dir);
-    describe_networks(&ConnectedNetworks::read(), cluster.as_ref(), settings)
+    match ConnectedNetworks::read() {
+        Ok(connected) => describe_networks(&connected, cluster.as_ref(), settings),
+        Err(error) => CheckResult::unknown("network", format!("the routes cannot be read: {error}")),
+    }
 }
 
 /// Returns the settings of the cluster that this node is in.

@@ -35,6 +35,8 @@ pub(super) async fn check_other_node(
     if let Ok(page) = fetch_status_page(SocketAddr::new(address, settings.status_port)).await {
         checks.push(describe_clock_difference(&page, Timestamp::now()));
         checks.extend(own_name.map(|own_name| describe_name_conflict(&page, own_name)));
+    } else {
+        checks.push(CheckResult::unknown(NAME, "its time and its nodes cannot be read from its status page"));
     }
     checks
 }
@@ -59,7 +61,8 @@ fn describe_connection(address: SocketAddr, result: &io::Result<()>) -> CheckRes
 }
 
 fn describe_clock_difference(page: &StatusPage, now: Timestamp) -> CheckResult {
-    let difference = page.date.map_or(0, |date| now.as_second() - date.as_second());
+    let Some(date) = page.date else { return CheckResult::unknown(NAME, "it does not report its time") };
+    let difference = now.as_second() - date.as_second();
     if difference.abs() <= MAX_CLOCK_DIFFERENCE {
         return CheckResult::ok(NAME, "it has the same time");
     }
@@ -115,5 +118,7 @@ mod tests {
         assert_eq!(describe_clock_difference(&page, now).status, CheckStatus::Ok);
         let slow = describe_clock_difference(&page, "2026-12-24T17:00:00Z".parse().unwrap());
         assert!(slow.message.contains("3600 seconds behind"), "{slow}");
+        let without_date = StatusPage { date: None, ..page };
+        assert_eq!(describe_clock_difference(&without_date, now).status, CheckStatus::Unknown);
     }
 }

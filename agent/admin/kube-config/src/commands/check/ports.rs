@@ -25,6 +25,8 @@ enum PortUse {
     Other(Option<String>),
     /// The agent or another program. Only root can see which one.
     Hidden,
+    /// The port cannot be opened for another reason.
+    Unknown(ErrorKind),
 }
 
 /// A port of the agent, and the key in `config.toml` that changes it.
@@ -55,7 +57,8 @@ fn find_port_use(port: u16) -> PortUse {
             None if !rustix::process::geteuid().is_root() => PortUse::Hidden,
             name => PortUse::Other(name),
         },
-        _ => PortUse::Free,
+        Err(error) => PortUse::Unknown(error.kind()),
+        Ok(_) => PortUse::Free,
     }
 }
 
@@ -79,6 +82,9 @@ fn describe_ports(ports: &[(PortUse, AgentPort)]) -> Vec<CheckResult> {
     let mut results: Vec<CheckResult> = ports
         .iter()
         .filter_map(|(port_use, AgentPort { port, key })| {
+            if let PortUse::Unknown(reason) = port_use {
+                return Some(CheckResult::unknown(NAME, format!("port {port} cannot be tried: {reason}")));
+            }
             let PortUse::Other(program) = port_use else { return None };
             let found = match program {
                 Some(program) => format!("{program} uses port {port}"),

@@ -17,8 +17,9 @@ pub(super) fn check_power(sensors: &MachineReport, kernel_log: &str) -> CheckRes
     if has_occurred(sensors.under_voltage) || has_voltage_alarm(kernel_log) {
         return CheckResult::warning(NAME, "the voltage was too low since the last boot", POWER_REMEDY);
     }
-    let temperature =
-        sensors.temperature_celsius.map(|degrees| format!(", {degrees:.0} °C")).unwrap_or_default();
+    let temperature = sensors
+        .temperature_celsius
+        .map_or_else(|| ", temperature unknown".to_owned(), |degrees| format!(", {degrees:.0} °C"));
     if sensors.is_too_hot() {
         return CheckResult::warning(NAME, format!("the machine is too hot{temperature}"), HEAT_REMEDY);
     }
@@ -27,7 +28,7 @@ pub(super) fn check_power(sensors: &MachineReport, kernel_log: &str) -> CheckRes
         return CheckResult::warning(NAME, found, HEAT_REMEDY);
     }
     if sensors.under_voltage.is_none() {
-        return CheckResult::ok(NAME, "this machine does not report its voltage");
+        return CheckResult::unknown(NAME, format!("this machine does not report its voltage{temperature}"));
     }
     CheckResult::ok(NAME, format!("the voltage is sufficient{temperature}"))
 }
@@ -52,7 +53,7 @@ mod tests {
         };
         let check = |sensors: MachineReport| check_power(&sensors, "").status;
         assert_eq!(check_power(&healthy, "").message, "the voltage is sufficient, 49 °C");
-        assert_eq!(check(MachineReport::default()), CheckStatus::Ok);
+        assert_eq!(check(MachineReport::default()), CheckStatus::Unknown);
         assert_eq!(
             check(MachineReport { under_voltage: alarm(true, true), ..healthy.clone() }),
             CheckStatus::Problem

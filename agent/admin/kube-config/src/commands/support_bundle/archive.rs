@@ -7,7 +7,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
 
-use super::redaction::SecretFilter;
+use crate::host::redaction::SecretFilter;
 
 /// Only the end of a longer text is kept: the newest lines of a log.
 const MAX_FILE_BYTES: usize = 4 << 20;

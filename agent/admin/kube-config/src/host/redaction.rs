@@ -1,9 +1,19 @@
 //! Removes secrets from settings and other texts.
 
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
 use regex::Regex;
 use serde_json::Value;
 
-use crate::host::agent_settings::describe_toml_error;
+use crate::host::agent_settings::{AGENT_CONFIG_FILE, describe_toml_error};
+
+/// The settings for the first boot of a card, which may have new passwords.
+const CARD_SETTINGS_FILE: &str = "boot/bramble.toml";
+/// Passwords that were removed from the card's settings.
+const CARD_SECRETS_FILE: &str = "var/lib/bramble-first-boot/secrets.json";
 
 const REMOVED: &str = "(removed)";
 
@@ -35,9 +45,30 @@ const PUBLIC_TABLES: [&str; 3] = ["eviction", "labels", "reserved"];
 /// Shorter secrets are not searched in other texts, where they would often be a part of another word.
 const MIN_SECRET_LENGTH: usize = 6;
 
+/// The path of a file, and its text or the reason why it is missing.
+pub(crate) type SettingFile = (&'static str, Result<String, String>);
+
+/// Reads the settings without their secrets. Also returns these secrets, to find them in other files.
+pub(crate) fn read_settings(root: &Path) -> (Vec<SettingFile>, Vec<String>) {
+    let stored_secrets = fs::read(root.join(CARD_SECRETS_FILE)).unwrap_or_default();
+    let stored_secrets: BTreeMap<String, String> =
+        serde_json::from_slice(&stored_secrets).unwrap_or_default();
+    let mut secrets: Vec<String> = stored_secrets.into_values().collect();
+    let mut files = Vec::new();
+    for name in [AGENT_CONFIG_FILE, CARD_SETTINGS_FILE] {
+        let text = match fs::read(root.join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            Err(error) => Err(error.to_string()),
+            Ok(bytes) => card_settings::decode_settings_file(bytes).map_err(|error| error.to_string()),
+        };
+        files.push((name, text.and_then(|text| redact_toml(&text, &mut secrets))));
+    }
+    (files, secrets)
+}
+
 /// Returns the settings in a TOML file without its secrets, and appends the removed texts to `secrets`. Fails if the file
 /// is invalid, because its structure is then unknown.
-pub(super) fn redact_toml(text: &str, secrets: &mut Vec<String>) -> Result<String, String> {
+fn redact_toml(text: &str, secrets: &mut Vec<String>) -> Result<String, String> {
     let mut table: toml::Table = toml::from_str(text).map_err(|error| describe_toml_error(text, &error))?;
     redact_table(&mut table, secrets);
     toml::to_string(&table).map_err(|error| error.to_string())
@@ -62,13 +93,13 @@ fn redact_value(key: &str, value: &mut toml::Value, secrets: &mut Vec<String>) {
 
 /// Removes known secrets from texts, and what looks like a secret.
 #[derive(Debug)]
-pub(super) struct SecretFilter {
+pub(crate) struct SecretFilter {
     known_secrets: Vec<String>,
     patterns: Vec<(Regex, &'static str)>,
 }
 
 impl SecretFilter {
-    pub(super) fn new(mut known_secrets: Vec<String>) -> Result<Self, regex::Error> {
+    pub(crate) fn new(mut known_secrets: Vec<String>) -> Result<Self, regex::Error> {
         known_secrets.retain(|secret| secret.len() >= MIN_SECRET_LENGTH);
         // A secret may contain a shorter one.
         known_secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
@@ -97,7 +128,7 @@ impl SecretFilter {
         Ok(Self { known_secrets, patterns })
     }
 
-    pub(super) fn redact_text(&self, text: &str) -> String {
+    pub(crate) fn redact_text(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for secret in &self.known_secrets {
             text = text.replace(secret.as_str(), REMOVED);
@@ -109,7 +140,7 @@ impl SecretFilter {
     }
 
     /// Redacts all texts in a document, which stays valid.
-    pub(super) fn redact_json(&self, document: &mut Value) {
+    pub(crate) fn redact_json(&self, document: &mut Value) {
         match document {
             Value::String(text) => *text = self.redact_text(text),
             Value::Array(items) => items.iter_mut().for_each(|item| self.redact_json(item)),
@@ -188,5 +219,27 @@ mod tests {
         ] {
             assert_eq!(filter.redact_text(text), text);
         }
+    }
+
+    #[test]
+    fn settings_are_saved_without_secrets() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write(
+            AGENT_CONFIG_FILE,
+            "node_name = \"node1\"\ncluster_secret = \"correct-horse-battery-staple\"\n",
+        );
+        write(CARD_SETTINGS_FILE, "[wifi]\npassword = \"open sesame\n");
+        write(CARD_SECRETS_FILE, "{\"wifi.password\": \"open sesame\"}");
+        let (files, secrets) = read_settings(root.path());
+        let text = files[0].1.as_ref().unwrap();
+        assert!(text.contains("node1") && !text.contains("horse"), "{text}");
+        // The second file is invalid, so nothing of it can be kept.
+        assert!(files[1].1.as_ref().is_err_and(|error| !error.contains("sesame")), "{files:?}");
+        assert_eq!(secrets, ["open sesame", "correct-horse-battery-staple"]);
     }
 }

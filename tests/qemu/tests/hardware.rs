@@ -1,0 +1,140 @@
+//! Uses the hardware of a card: devices in pods, kernel modules, `check --hardware`, and the report of a failed boot.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
+use anyhow::Result;
+use qemu::guest_checks::{
+    MINUTE, check_system_is_healthy, enable_master, load_hello_image, wait_for_network, with_output_on_error,
+};
+use qemu::{Guest, GuestNetwork, MachineType, X86_BOARD};
+use serde_json::json;
+
+const REPORT_FILE: &str = "bramble-problem.txt";
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
+    let mut guest = Guest::new("x86-hardware", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
+    let serial_line = guest.add_usb_serial_adapter()?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    // QEMU only plugs the adapter in while the other end of its line is connected.
+    let line = TcpStream::connect(serial_line)?;
+    wait_for_network(&mut guest)?;
+    enable_master(&mut guest)?;
+    check_pod_uses_serial_adapter(&mut guest, &line)?;
+    check_hardware_report(&mut guest)?;
+    check_file_systems_load_on_demand(&mut guest)?;
+    guest.run_successfully("touch /mnt/a /media/a /opt/a && $EDITOR --version", MINUTE)?;
+    let swap = guest.run_successfully("cat /sys/fs/cgroup/bramble/kubepods/memory.swap.max", MINUTE)?;
+    assert_eq!(swap.trim(), "0");
+    let allow_swap =
+        "cd /etc/bramble && { echo 'pod_swap = true'; cat config.toml; } >new; mv new config.toml";
+    guest.run_successfully(allow_swap, MINUTE)?;
+    guest.run_successfully("systemctl restart bramble", 2 * MINUTE)?;
+    guest.wait_for_output(
+        "echo swap=$(</sys/fs/cgroup/bramble/kubepods/memory.swap.max)",
+        "swap=max",
+        2 * MINUTE,
+    )?;
+    Ok(())
+}
+
+/// The pod answers a line from the adapter, and saves it in a volume below `/mnt`.
+fn check_pod_uses_serial_adapter(guest: &mut Guest, mut line: &TcpStream) -> Result<()> {
+    guest.wait_for_output("ls /dev/serial/by-id", "-if00-port0", 2 * MINUTE)?;
+    guest.run_successfully("stty -F /dev/ttyUSB0 raw -echo", MINUTE)?;
+    load_hello_image(guest)?;
+    let script =
+        "exec 3<>/dev/ttyUSB0; echo ready >&3; read -r text <&3; echo $text >/data/text; echo got $text >&3";
+    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+        "command": ["/bin/bash", "-c", script],
+        "volumeMounts": [{"name": "stick", "mountPath": "/dev/ttyUSB0"}, {"name": "data", "mountPath": "/data"}]});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "zigbee"},
+        "spec": {"restartPolicy": "Never", "containers": [container], "volumes": [
+            {"name": "stick", "hostPath": {"path": "/dev/ttyUSB0", "type": "CharDevice"}},
+            {"name": "data", "hostPath": {"path": "/mnt/zigbee", "type": "DirectoryOrCreate"}}]}});
+    guest.write_file("/root/pod.json", &pod.to_string())?;
+    guest.run_successfully("kubectl create -f /root/pod.json", MINUTE)?;
+    line.set_read_timeout(Some(3 * MINUTE))?;
+    let mut answers = BufReader::new(line).lines();
+    let first_answer = answers.next().transpose().map_err(anyhow::Error::from);
+    let first_answer = with_output_on_error(first_answer, guest, "kubectl describe pod zigbee")?;
+    assert_eq!(first_answer.as_deref(), Some("ready"));
+    line.write_all(b"hello\n")?;
+    assert_eq!(answers.next().transpose()?.as_deref(), Some("got hello"));
+    assert_eq!(guest.run_successfully("cat /mnt/zigbee/text", MINUTE)?.trim(), "hello");
+    Ok(())
+}
+
+fn check_hardware_report(guest: &mut Guest) -> Result<()> {
+    let report = guest.run_successfully("kube-config check --hardware", 6 * MINUTE)?;
+    println!("{report}");
+    for start in
+        ["ok       link ", "ok       pod ", "ok       service ", "unknown  power ", "USB device    0403:6001"]
+    {
+        assert!(report.lines().any(|line| line.starts_with(start)), "no line begins with {start:?}");
+    }
+    let leftovers = guest.run_successfully("kubectl get namespaces; kube-config image ls", MINUTE)?;
+    assert!(!leftovers.contains("bramble-check"), "{leftovers}");
+    Ok(())
+}
+
+/// The kernel has to find each module by the name of its file system or device.
+fn check_file_systems_load_on_demand(guest: &mut Guest) -> Result<()> {
+    let script = "truncate -s 8M /root/disk && mkfs.ext4 -q /root/disk && mount -o loop /root/disk /media && \
+                  umount /media && ip link add link eth0 name vlan7 type vlan id 7 && ip link delete vlan7 && \
+                  modprobe --all fs-xfs fs-btrfs fs-exfat fs-cifs fs-nfsd iscsi_tcp dm-crypt";
+    guest.run_successfully(script, 3 * MINUTE).map(drop)
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_node_without_an_address_reports_it_on_the_card() -> Result<()> {
+    let mut guest = Guest::new("x86-boot-report", X86_BOARD, MachineType::Virt, GuestNetwork::Isolated)?;
+    guest.card.write_boot_file(REPORT_FILE, b"Bramble could not boot: an earlier reason\r\n")?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    let hurry =
+        "systemctl set-environment BOOT_REPORT_GRACE_SECONDS=0 && systemctl restart bramble-boot-report";
+    guest.run_successfully(hurry, MINUTE)?;
+    guest.wait_for_output(
+        "journalctl -u bramble-boot-report",
+        "wrote /boot/bramble-problem.txt: Bramble has no",
+        3 * MINUTE,
+    )?;
+    guest.run_successfully(
+        "grep -q 'earlier reason' /var/log/bramble/last-boot-problem.txt && [ ! -w /boot ]",
+        MINUTE,
+    )?;
+    let report = String::from_utf8(guest.card.read_boot_file(REPORT_FILE)?)?;
+    println!("{report}");
+    assert!(
+        report
+            .starts_with("Bramble has no address: the network is connected, but no DHCP server answers.\r\n")
+    );
+    assert!(report.len() <= 16 * 1024 && report.contains("eth0"));
+    guest.run_successfully("ip address add 192.0.2.2/24 dev eth0", MINUTE)?;
+    guest.wait_for_output("systemctl show -P ActiveState bramble-boot-report", "inactive", 3 * MINUTE)?;
+    check_system_is_healthy(&mut guest)?;
+    guest.power_off();
+    assert!(!guest.card.has_boot_file(REPORT_FILE));
+    Ok(())
+}
+
+/// QEMU's firmware does not know the request for the alarms, so this shows that the module loads, binds and asks.
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn power_module_of_a_pi_asks_the_firmware() -> Result<()> {
+    for board in ["rpi-2", "rpi-3"] {
+        let mut guest =
+            Guest::new(&format!("power-{board}"), board, MachineType::RaspberryPi, GuestNetwork::UserMode)?;
+        guest.power_on()?;
+        guest.wait_for_shell()?;
+        guest.wait_for_output("cat /sys/class/hwmon/*/name", "rpi_volt", 4 * MINUTE)?;
+        let alarms = guest.run_command("cat /sys/class/hwmon/*/get_throttled", MINUTE)?;
+        assert!(alarms.text.contains("No data available"), "{}", alarms.text);
+    }
+    Ok(())
+}
