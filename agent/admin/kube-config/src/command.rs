@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};
 use crate::commands::{
-    addons, backup, check, completion, first_boot, healthy, image, info, install, services, support_bundle,
+    addons, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info, install, services, support_bundle,
     uninstall, upgrade,
 };
 use crate::output::json::{self, CollectedOutput, print_json};
@@ -146,8 +146,12 @@ enum KubeConfigCommand {
     },
     /// Install the next version on this node's card and reboot.
     Upgrade(upgrade::UpgradeArgs),
+    /// Move this node's images, volumes and state to a USB disk, or back.
+    DataDisk(data_disk::DataDiskArgs),
     /// Set this node up from bramble.toml on the boot partition.
     FirstBoot(first_boot::FirstBootArgs),
+    /// Show or change the devices on the pin header, and the arguments of the kernel.
+    Hardware(hardware::HardwareArgs),
     /// Fail if the agent is not healthy.
     #[command(hide = true)]
     Healthy {
@@ -180,7 +184,11 @@ enum KubeConfigCommand {
 
 impl KubeConfigCommand {
     fn needs_root(&self) -> bool {
-        !matches!(self, Self::Info | Self::Check(_) | Self::Completion { .. } | Self::Complete { .. })
+        match self {
+            Self::Check(args) => args.needs_root(),
+            Self::Info | Self::Completion { .. } | Self::Complete { .. } => false,
+            _ => true,
+        }
     }
 }
 
@@ -301,7 +309,9 @@ async fn run_command(cli: &Cli, verify_backup: backup::BackupVerifier) -> Result
             run_key_command(socket, KeyCommand::RotateCa { finish: *finish }).await?;
         }
         KubeConfigCommand::Upgrade(args) => upgrade::run(args, socket, json).await?,
+        KubeConfigCommand::DataDisk(args) => data_disk::run(args, socket, json).await?,
         KubeConfigCommand::FirstBoot(args) => first_boot::run(args, socket).await?,
+        KubeConfigCommand::Hardware(args) => hardware::run(args, json)?,
         KubeConfigCommand::Healthy { wait, exclude } => {
             healthy::wait_until_healthy(socket, *wait, exclude).await?
         }

@@ -27,6 +27,7 @@
 mod boot_decision;
 mod boot_state;
 pub mod card;
+mod kernel_arguments;
 mod os_prefix;
 mod partition_table;
 #[cfg(test)]
@@ -36,5 +37,6 @@ pub use boot_decision::{BootAction, BootDecision, SlotChangeError, decide_boot};
 pub use boot_state::{
     BOOT_STATE_OFFSETS, BOOT_STATE_SIZE, BootState, MAX_BOOT_TRIES, Slot, SpareSlot, newest_state,
 };
+pub use kernel_arguments::{ADDED_ARGUMENTS_MARKER, added_kernel_arguments, with_kernel_arguments};
 pub use os_prefix::{ConfigTxtChange, configured_slot, plan_slot_change};
 pub use partition_table::{ByteRange, DATA_DIRECTORIES, DATA_PARTITION_LABEL, PartitionTable};

@@ -3,40 +3,23 @@
 //! Imager 1.x writes `firstrun.sh`, a shell script for Raspberry Pi OS. The script is never run: only the
 //! values of the commands that Imager is known to write are read. `custom.toml` has the same settings in a
 //! file that Raspberry Pi OS reads directly. Users create `wpa_supplicant.conf` themselves. `user-data` and
-//! `network-config` are for cloud-init, which Bramble does not have; they are only reported.
+//! `network-config` are for cloud-init; Imager 2 writes them.
 
-use serde::{Deserialize, Serialize};
+#[cfg(test)]
+mod cloud_init_tests;
+mod network_config;
+mod user_data;
+mod values;
+mod yaml;
+
 use toml::{Table, Value};
 
-use crate::parse_settings;
+pub use values::ImagerSettings;
+use values::ImagerValues;
 
 /// Files whose settings can be imported. If several have the same setting, the first file in this order wins.
 pub const IMAGER_FILES: [&str; 5] =
     ["custom.toml", "firstrun.sh", "wpa_supplicant.conf", "user-data", "network-config"];
-
-/// The settings found in the files of [`IMAGER_FILES`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImagerSettings {
-    /// Valid text of a `bramble.toml`.
-    pub settings: String,
-    /// Settings that cannot be used, each with the reason.
-    pub skipped: Vec<String>,
-}
-
-/// The values as the files have them, before validation.
-#[derive(Debug, Default)]
-struct ImagerValues {
-    hostname: Option<String>,
-    user: Option<String>,
-    ssh_keys: Vec<String>,
-    ssh_password_login: bool,
-    country: Option<String>,
-    ssid: Option<String>,
-    password: Option<String>,
-    timezone: Option<String>,
-    keymap: Option<String>,
-    errors: Vec<String>,
-}
 
 /// Translates files, each a name of [`IMAGER_FILES`] with its text. `is_time_zone` tells whether a time zone
 /// exists.
@@ -50,9 +33,8 @@ pub fn import_imager_settings(
         match *name {
             "custom.toml" => values.read_custom_toml(text),
             "firstrun.sh" => values.read_firstrun_script(text),
-            "user-data" | "network-config" => {
-                values.errors.push(format!("{name}: Bramble has no cloud-init; use bramble.toml"));
-            }
+            "user-data" => user_data::read_user_data(text, &mut values),
+            "network-config" => network_config::read_network_config(text, &mut values),
             _ => text.lines().for_each(|line| values.read_wpa_line(line.trim())),
         }
     }
@@ -160,76 +142,6 @@ impl ImagerValues {
             _ => {}
         }
     }
-
-    fn add_ssh_keys<'a>(&mut self, keys: impl Iterator<Item = &'a str>) {
-        for key in keys.map(str::trim).filter(|key| !key.is_empty()) {
-            if !self.ssh_keys.iter().any(|existing_key| existing_key == key) {
-                self.ssh_keys.push(key.to_owned());
-            }
-        }
-    }
-
-    fn into_imager_settings(self, is_time_zone: &dyn Fn(&str) -> bool) -> ImagerSettings {
-        let mut imager_settings = ImagerSettings { settings: String::new(), skipped: self.errors };
-        let quote = |text: &str| Value::String(text.to_owned()).to_string();
-        if let Some(name) = &self.hostname {
-            // Hostnames are case-insensitive, and `bramble.toml` accepts only lower case.
-            imager_settings.add_if_valid(
-                "hostname",
-                &format!("hostname = {}\n", quote(&name.to_ascii_lowercase())),
-                is_time_zone,
-            );
-        }
-        if let Some(name) = &self.timezone {
-            imager_settings.add_if_valid("time zone", &format!("timezone = {}\n", quote(name)), is_time_zone);
-        }
-        let keys = self.ssh_keys.iter().map(|key| quote(key)).filter(|key| {
-            let mut key_settings = ImagerSettings::default();
-            key_settings.add_if_valid("SSH key", &format!("[ssh]\nkeys = [{key}]\n"), is_time_zone);
-            imager_settings.skipped.append(&mut key_settings.skipped);
-            !key_settings.settings.is_empty()
-        });
-        let keys: Vec<String> = keys.collect();
-        if !keys.is_empty() {
-            imager_settings.settings += &format!("[ssh]\nkeys = [{}]\n", keys.join(", "));
-        }
-        if let Some(ssid) = &self.ssid {
-            let mut section = format!("[wifi]\nssid = {}\n", quote(ssid));
-            for (key, value) in [("country", &self.country), ("password", &self.password)] {
-                if let Some(value) = value {
-                    section += &format!("{key} = {}\n", quote(value));
-                }
-            }
-            imager_settings.add_if_valid(&format!("Wi-Fi {ssid:?}"), &section, is_time_zone);
-        }
-        if let Some(user) = &self.user {
-            imager_settings
-                .skipped
-                .push(format!("user {user:?} and the password: the only login is root, over SSH with a key"));
-        }
-        if self.ssh_password_login && keys.is_empty() {
-            imager_settings.skipped.push(
-                "SSH with a password: add your SSH key to bramble.toml, or use the node's own keyboard"
-                    .to_owned(),
-            );
-        }
-        if let Some(keymap) = &self.keymap {
-            imager_settings
-                .skipped
-                .push(format!("keyboard layout {keymap:?}: the console has the US layout"));
-        }
-        imager_settings
-    }
-}
-
-impl ImagerSettings {
-    /// Adds a part of a `bramble.toml` if it is valid. Otherwise adds the reason to `skipped`.
-    fn add_if_valid(&mut self, name: &str, part: &str, is_time_zone: &dyn Fn(&str) -> bool) {
-        match parse_settings(part, is_time_zone).problems.first() {
-            None => self.settings += part,
-            Some(problem) => self.skipped.push(format!("{name}: {} {}", problem.field, problem.what)),
-        }
-    }
 }
 
 /// Sets a value that is not set yet.
@@ -262,6 +174,7 @@ fn split_shell_words(line: &str) -> Option<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parse_settings;
 
     const SSH_KEY: &str =
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me@laptop";
@@ -363,11 +276,5 @@ mod tests {
                 import_file("wpa_supplicant.conf", &text.replace("\"Home\"", ssid_value)).0.wifi.unwrap();
             assert_eq!(wifi.ssid, expected);
         }
-    }
-
-    #[test]
-    fn cloud_init_files_are_reported_as_skipped() {
-        let (settings, skipped) = import_file("user-data", "#cloud-config\nhostname: pi\n");
-        assert!(settings.hostname.is_none() && skipped[0].starts_with("user-data: "), "{skipped:?}");
     }
 }

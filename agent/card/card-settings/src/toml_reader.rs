@@ -215,6 +215,22 @@ impl<'a, 't> TableReader<'a, 't> {
             .collect()
     }
 
+    /// Reads a list of whole numbers. A single number counts as a list.
+    pub fn read_integers(
+        &mut self,
+        diagnostics: &mut Diagnostics<'_>,
+        key: &'static str,
+    ) -> Option<SettingValue<Vec<i64>>> {
+        let to_integer = |value: &DeValue<'_>| {
+            let integer = value.as_integer()?;
+            i64::from_str_radix(integer.as_str(), integer.radix()).ok()
+        };
+        self.read_known_key(diagnostics, key, "a list of numbers", |value| match value {
+            DeValue::Array(array) => array.iter().map(|item| to_integer(item.get_ref())).collect(),
+            _ => to_integer(value).map(|number| vec![number]),
+        })
+    }
+
     pub fn read_table(&mut self, diagnostics: &mut Diagnostics<'_>, key: &'static str) -> Option<Self> {
         self.known_keys.push(key);
         self.read_table_of_user_key(diagnostics, key)
@@ -230,6 +246,10 @@ impl<'a, 't> TableReader<'a, 't> {
             table: table_value.value,
             known_keys: Vec::new(),
         })
+    }
+
+    pub fn has_key(&self, key: &str) -> bool {
+        self.table.get(key).is_some()
     }
 
     pub fn keys(&self) -> impl Iterator<Item = SettingValue<String>> {
@@ -267,4 +287,14 @@ pub fn blank_secrets(text: &str, secret_spans: &[Range<usize>]) -> String {
     }
     // Spans cover whole values, so the result is valid UTF-8.
     String::from_utf8(bytes).unwrap_or_default()
+}
+
+/// Reports a problem with a value and returns `None`.
+pub(crate) fn reject_value<T, U>(
+    diagnostics: &mut Diagnostics<'_>,
+    value: &SettingValue<T>,
+    message: impl Into<String>,
+) -> Option<U> {
+    diagnostics.report(value, message);
+    None
 }

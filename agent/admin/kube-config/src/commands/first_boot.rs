@@ -1,6 +1,6 @@
 //! `kube-config first-boot`: configures a node from a file on its card, so that it needs no keyboard.
 //!
-//! `bramble.toml` on the FAT partition is parsed ([`bramble_toml`]), translated to configuration files
+//! `bramble.toml` on the FAT partition is parsed ([`card_settings`]), translated to configuration files
 //! ([`plan`]) and applied ([`apply`]). This happens once: the applied text is stored in a marker file without
 //! its secrets, and then the secrets are removed from the card's file as well. Until the node is in a
 //! cluster, a changed file is applied again.
@@ -14,7 +14,7 @@
 //! images, so the checksums of the loaded images are stored and compared at each boot. An image that cannot
 //! be loaded is reported, and the node gets its role anyway.
 //!
-//! Settings that Raspberry Pi Imager left on the card ([`imager`]) apply where `bramble.toml` has none.
+//! Settings of Raspberry Pi Imager and cloud-init on the card ([`imager`]) apply where `bramble.toml` has none.
 
 mod apply;
 mod imager;
@@ -27,14 +27,18 @@ use std::path::{Path, PathBuf};
 
 use agent_socket::{AgentRequestError, EnableMasterRequest, EnableWorkerRequest, LoadImagesRequest};
 use anyhow::{Context, Result, bail};
-use card_settings::{NodeRole, NodeSettings, ParsedSettings, SettingsProblem, blank_secrets};
+use card_settings::{
+    HardwareSettings, NodeRole, NodeSettings, ParsedSettings, SettingsProblem, blank_secrets,
+};
 use clap::Args;
 
 use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
+use crate::commands::data_disk;
 use crate::host::files::{remove_file, replace_file};
+pub(crate) use apply::{SETTINGS_FILE, read_settings_file};
 use plan::PendingSetup;
 
-const STATE_DIRECTORY: &str = "var/lib/bramble-first-boot";
+pub(crate) const STATE_DIRECTORY: &str = "var/lib/bramble-first-boot";
 const APPLIED_SETTINGS_FILE: &str = "applied.toml";
 const PENDING_SETUP_FILE: &str = "setup.json";
 const LOADED_IMAGES_FILE: &str = "loaded-images";
@@ -151,8 +155,10 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
         Err(error) => return Err(error).with_context(|| marker.display().to_string()),
     };
     let is_due = applied_text.is_none() || reapply;
-    let is_member = root.join(NODE_STATE_FILE).exists();
-    let text = match apply::read_settings_file(boot) {
+    // A data disk is mounted later. Its node counts as a member unless it still waits for its role.
+    let is_member = root.join(NODE_STATE_FILE).exists()
+        || (data_disk::is_unmounted(root) && !root.join(STATE_DIRECTORY).join(PENDING_SETUP_FILE).exists());
+    let text = match read_settings_file(boot) {
         // A missing file changes nothing. Perhaps the boot partition could not be mounted.
         Ok(None) if !is_due => return Ok(None),
         Ok(text) => text.unwrap_or_default(),
@@ -172,7 +178,7 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
     let state_directory = root.join(STATE_DIRECTORY);
     // Imager writes its files to a new card, before the node can be in a cluster.
-    let mut imager_settings =
+    let imager_settings =
         imager::import_from_card(boot, &|zone| is_time_zone(root, zone)).filter(|_| !is_member);
     if let Some(applied_text) = applied_text.filter(|_| !reapply && imager_settings.is_none()) {
         // A new password may have the same length as the old one. The text without secrets does not show that
@@ -181,7 +187,7 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
             .secret_values
             .iter()
             .any(|(field, secret)| known_secrets.get(field) != Some(secret));
-        let is_changed = has_new_secrets || blank_text != applied_text;
+        let is_changed = has_new_secrets || differs_outside_of_hardware(&blank_text, &applied_text);
         // A node without a cluster may have wrong settings, such as the Wi-Fi password. Then this file is the
         // only way to correct them.
         if !is_changed || is_member {
@@ -194,22 +200,20 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
         }
     }
     if !parsed_settings.problems.is_empty() {
-        return Err(report_problem(boot, &format_problems(apply::SETTINGS_FILE, &parsed_settings)));
+        return Err(report_problem(boot, &format_problems(SETTINGS_FILE, &parsed_settings)));
     }
     let defaults =
         read_default_settings(root).map_err(|error| report_problem(boot, &format!("{error:#}")))?;
-    if let Some(new_settings) = &mut imager_settings {
-        if parse_settings(&new_settings.settings, root).settings.wifi.is_some() && !has_wifi(root) {
-            new_settings.skipped.push("Wi-Fi: this card's system is for a board without Wi-Fi".to_owned());
-        }
-        imager::save_imported_settings(&state_directory, new_settings)?;
+    let mut imported_settings = imager::load_imported_settings(&state_directory)?.unwrap_or_default();
+    if let Some(mut new_settings) = imager_settings {
+        new_settings.complete_from(&imported_settings);
+        imported_settings = new_settings;
     }
-    let imported_settings = imager::load_imported_settings(&state_directory)?.unwrap_or_default();
-    let mut settings = parsed_settings
-        .settings
-        .with_defaults(parse_settings(&imported_settings.settings, root).settings)
-        .with_defaults(defaults);
-    // Imager and the defaults of an image do not know the board.
+    let has_other_wifi = parsed_settings.settings.wifi.is_some() || defaults.wifi.is_some();
+    let usable_settings = imager::usable_settings(&mut imported_settings, has_wifi(root), has_other_wifi);
+    imager::save_imported_settings(&state_directory, &imported_settings)?;
+    let mut settings = parsed_settings.settings.with_defaults(usable_settings).with_defaults(defaults);
+    // The defaults of an image do not know the board.
     settings.wifi = settings.wifi.filter(|_| has_wifi(root));
     let plan = plan::plan_first_boot(&settings, &unique_suffix(root)).context("the agent's settings")?;
     apply::apply_plan(root, &plan)?;
@@ -227,12 +231,44 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     Ok(Some(plan.hostname))
 }
 
+/// `kube-config hardware` applies `[hardware]` at every boot, so a change of that table does not count.
+fn differs_outside_of_hardware(text: &str, other_text: &str) -> bool {
+    let other_settings = |text: &str| {
+        let mut table: toml::Table = text.parse().ok()?;
+        table.remove("hardware");
+        Some(table)
+    };
+    text != other_text && other_settings(text).is_none_or(|table| Some(table) != other_settings(other_text))
+}
+
+/// Returns `[hardware]` of the text of a `bramble.toml`, completed from the imported settings and the defaults
+/// of the image. Mistakes in other tables do not matter.
+pub(crate) fn read_hardware_settings(text: &str, root: &Path) -> Result<HardwareSettings> {
+    let mut parsed_settings = parse_settings(text, root);
+    // A problem without a field is a syntax error, which can hide any line.
+    let is_relevant = |field: &str| ["", "hardware"].contains(&field.split('.').next().unwrap_or_default());
+    parsed_settings.problems.retain(|problem| is_relevant(&problem.field));
+    if !parsed_settings.problems.is_empty() {
+        bail!("{}", format_problems(SETTINGS_FILE, &parsed_settings));
+    }
+    let imported_settings = imager::load_imported_settings(&root.join(STATE_DIRECTORY))?.unwrap_or_default();
+    let settings = parsed_settings
+        .settings
+        .hardware
+        .with_defaults(parse_settings(&imported_settings.settings, root).settings.hardware)
+        .with_defaults(read_default_settings(root)?.hardware);
+    match settings.find_pin_conflict() {
+        Some(conflict) => bail!("{conflict}; nothing was changed"),
+        None => Ok(settings),
+    }
+}
+
 /// Removes secrets from the card's file, and reports changes that are not applied.
 fn report_ignored_changes(boot: &Path, text: &str, blank_text: &str, is_changed: bool) -> Result<()> {
     let message = format!(
         "{} was changed after this node had joined its cluster, and was not applied again.\nTo apply it: type \
          kube-config first-boot --again, and reboot\n",
-        apply::SETTINGS_FILE
+        SETTINGS_FILE
     );
     if text == blank_text && !is_changed {
         return Ok(());
@@ -284,6 +320,12 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
     };
+    if let Some(disk) = setup.as_ref().and_then(|setup| setup.data_disk.as_ref())
+        && let Err(error) = data_disk::set_up_at_first_boot(Path::new(&disk.device), disk.erase, socket).await
+    {
+        let problem = format!("data_disk: {error:#}\n(This is tried again until it works.)");
+        return Err(report_problem(&args.boot, &problem));
+    }
     let is_refusal = |error: &anyhow::Error| {
         matches!(error.downcast_ref(), Some(AgentCommandError::Request(AgentRequestError::Failed(_))))
     };

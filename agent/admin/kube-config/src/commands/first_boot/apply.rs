@@ -1,16 +1,15 @@
 //! Writes the planned configuration files, and reads and changes the files on the boot partition.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use card_settings::{MAX_SETTINGS_FILE_SIZE, decode_settings_file};
-use rustix::fs::StatVfsMountFlags;
-use rustix::mount::{MountFlags, mount_remount};
 
 use super::plan::FirstBootPlan;
+use crate::host::boot_partition::{with_writable_boot, write_report};
 use crate::host::files::{remove_file, replace_file};
 
 /// The settings file on the boot partition, which users edit.
@@ -107,40 +106,7 @@ pub fn overwrite_settings_file(boot: &Path, old_text: &str, new_text: &str) -> R
     .with_context(|| format!("removing the secrets from {}", path.display()))
 }
 
-/// Writes `text` to the errors file on the card, or removes that file if there is no text. An identical file
-/// is left alone: a worker that cannot reach its master has the same error every few seconds, and each
-/// remount of the partition writes to its first sector.
+/// Writes `text` to the errors file on the card, or removes that file if there is no text.
 pub fn write_errors_file(boot: &Path, text: Option<&str>) -> Result<()> {
-    let path = boot.join(ERRORS_FILE);
-    // Some editors only recognize CRLF line endings.
-    let text = text.map(|text| text.replace('\n', "\r\n"));
-    if fs::read_to_string(&path).ok() == text {
-        return Ok(());
-    }
-    with_writable_boot(boot, || match &text {
-        Some(text) => {
-            let mut file = File::create(&path)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()
-        }
-        None => fs::remove_file(&path),
-    })
-    .with_context(|| format!("changing {}", path.display()))
-}
-
-/// Runs `work` with a writable boot partition. If the partition was read-only, it is read-only again
-/// afterwards.
-pub fn with_writable_boot(boot: &Path, work: impl FnOnce() -> io::Result<()>) -> Result<()> {
-    let state = rustix::fs::statvfs(boot).with_context(|| boot.display().to_string())?;
-    if !state.f_flag.contains(StatVfsMountFlags::RDONLY) {
-        return Ok(work()?);
-    }
-    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    mount_remount(boot, flags, c"").context("making the boot partition writable")?;
-    let result = work();
-    // If this fails, the partition stays writable until the next boot.
-    if let Err(error) = mount_remount(boot, flags | MountFlags::RDONLY, c"") {
-        eprintln!("warning: {} stays writable: {error}", boot.display());
-    }
-    Ok(result?)
+    write_report(boot, ERRORS_FILE, text)
 }

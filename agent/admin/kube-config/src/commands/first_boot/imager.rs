@@ -6,9 +6,10 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use card_settings::{IMAGER_FILES, ImagerSettings, MAX_SETTINGS_FILE_SIZE, import_imager_settings};
+use card_settings::{IMAGER_FILES, ImagerSettings, NodeSettings, import_imager_settings};
 
 use super::apply;
+use crate::host::boot_partition::with_writable_boot;
 use crate::host::files::replace_file;
 
 const IMPORTED_SETTINGS_FILE: &str = "imager.json";
@@ -51,10 +52,10 @@ pub fn save_imported_settings(state: &Path, imager_settings: &ImagerSettings) ->
 pub fn remove_imager_files(boot: &Path) -> Result<()> {
     for path in IMAGER_FILES.map(|name| boot.join(name)) {
         let length = match fs::metadata(&path) {
-            Ok(metadata) => metadata.len().min(MAX_SETTINGS_FILE_SIZE),
+            Ok(metadata) => metadata.len(),
             Err(_) => continue,
         };
-        apply::with_writable_boot(boot, || {
+        with_writable_boot(boot, || {
             let mut file = OpenOptions::new().write(true).open(&path)?;
             io::copy(&mut io::repeat(b' ').take(length), &mut file)?;
             file.flush()?;
@@ -66,8 +67,33 @@ pub fn remove_imager_files(boot: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns the imported settings without those that do not fit the board or `bramble.toml`, and adds these to
+/// the skipped ones. `has_other_wifi` is true if another source sets Wi-Fi.
+pub fn usable_settings(
+    imported: &mut ImagerSettings,
+    has_wifi_chip: bool,
+    has_other_wifi: bool,
+) -> NodeSettings {
+    let mut settings = card_settings::parse_settings(&imported.settings, &|_| true).settings;
+    let mut skip = |reason: &str| {
+        if !imported.skipped.iter().any(|line| line == reason) {
+            imported.skipped.push(reason.to_owned());
+        }
+    };
+    let is_for_wifi = settings.wifi.is_some();
+    if settings.wifi.take_if(|_| !has_wifi_chip).is_some() {
+        skip("Wi-Fi: this card's system is for a board without Wi-Fi");
+    }
+    let uses_wifi = has_wifi_chip && (is_for_wifi || has_other_wifi);
+    if settings.network.take_if(|_| uses_wifi != is_for_wifi).is_some() {
+        skip("static address: it would move between the wired network and Wi-Fi; set it in bramble.toml");
+    }
+    settings
+}
+
 /// Returns the report about settings that could not be used, or `None` if all were used.
 pub fn format_skipped_settings(imager_settings: &ImagerSettings) -> Option<String> {
     let lines: String = imager_settings.skipped.iter().map(|line| format!("  {line}\n")).collect();
-    (!lines.is_empty()).then(|| format!("Raspberry Pi Imager's settings were used, except:\n{lines}"))
+    (!lines.is_empty())
+        .then(|| format!("The settings of Raspberry Pi Imager or cloud-init were used, except:\n{lines}"))
 }

@@ -2,7 +2,9 @@
 
 use std::fmt::Write;
 
-use card_settings::{ImageRegistrySettings, NetworkSettings, NodeRole, NodeSettings, WifiSettings};
+use card_settings::{
+    DataDiskSettings, ImageRegistrySettings, NetworkSettings, NodeRole, NodeSettings, WifiSettings,
+};
 use serde::{Deserialize, Serialize};
 
 pub const AGENT_CONFIG_FILE: &str = "etc/bramble/config.toml";
@@ -27,6 +29,8 @@ pub struct PendingSetup {
     pub role: Option<NodeRole>,
     /// The join token of a worker.
     pub token: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_disk: Option<DataDiskSettings>,
 }
 
 /// What first boot has to do.
@@ -66,7 +70,11 @@ pub fn plan_first_boot(
         hostname,
         files,
         localtime: format!("../usr/share/zoneinfo/{zone}"),
-        setup: PendingSetup { role: settings.role, token: settings.token.clone() },
+        setup: PendingSetup {
+            role: settings.role,
+            token: settings.token.clone(),
+            data_disk: settings.data_disk.clone(),
+        },
     })
 }
 
@@ -78,6 +86,8 @@ struct AgentSettings<'a> {
     address: Option<std::net::IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_secret: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update_index: Option<&'a str>,
     labels: &'a std::collections::BTreeMap<String, String>,
     registries: &'a std::collections::BTreeMap<String, ImageRegistrySettings>,
 }
@@ -87,6 +97,7 @@ fn agent_config(settings: &NodeSettings) -> Result<String, toml::ser::Error> {
     let agent = AgentSettings {
         address: network.and_then(|network| network.addresses.first()).map(|net| net.addr()),
         cluster_secret: settings.cluster_secret.as_deref(),
+        update_index: settings.update_index.as_deref(),
         labels: &settings.labels,
         registries: &settings.registries,
     };

@@ -39,6 +39,8 @@ fn plan_has_all_settings_of_the_file() {
     let agent: toml::Table = planned_content(&plan, plan::AGENT_CONFIG_FILE).unwrap().parse().unwrap();
     assert_eq!(agent["address"].as_str(), Some("192.168.1.103"));
     assert_eq!(agent["registries"]["docker.io"]["password"].as_str(), Some("secret"));
+    assert_eq!(agent["update_index"].as_str(), Some("https://updates.example/update-index.json"));
+    assert_eq!(plan.setup.data_disk.as_ref().unwrap().device, "/dev/sda");
     assert!(plan.files.iter().all(|file| !file.path.starts_with('/')));
 }
 
@@ -402,4 +404,44 @@ fn imager_settings_apply_where_bramble_toml_has_none() {
     write_script();
     assert_eq!(card.run_first_boot().unwrap().as_deref(), Some("kitchen"));
     assert!(!card.exists("boot/firstrun.sh"));
+}
+
+#[test]
+fn change_of_hardware_does_not_repeat_the_first_boot() {
+    let card = FirstBootTestCard::new(Some("hostname = \"node1\"\n"));
+    card.run_first_boot().unwrap();
+    fs::write(card.boot_path().join("bramble.toml"), "hostname = \"node1\"\n[hardware]\nspi = true\n")
+        .unwrap();
+    assert_eq!(card.run_first_boot().unwrap(), None);
+    replace_file(&card.root_path().join(NODE_STATE_FILE), b"{}", 0o600).unwrap();
+    assert_eq!(card.run_first_boot().unwrap(), None);
+    assert!(!card.exists("boot/bramble-errors.txt"));
+}
+
+#[test]
+fn cloud_init_files_are_imported_and_removed() {
+    let card = FirstBootTestCard::new(Some(""));
+    let user_data = "#cloud-config\nhostname: pi\npassword: hunter22\nrpi: {interfaces: {spi: true}}\n";
+    let network_config = "version: 2\nethernets: {eth0: {addresses: [10.0.1.2/24]}}\n";
+    fs::write(card.boot_path().join("user-data"), user_data).unwrap();
+    fs::write(card.boot_path().join("network-config"), network_config).unwrap();
+    // A second link shows what stays in the blocks of the deleted file.
+    fs::hard_link(card.boot_path().join("user-data"), card.0.path().join("blocks")).unwrap();
+    assert_eq!(card.run_first_boot().unwrap().as_deref(), Some("pi"));
+    assert!(card.read_text("root/etc/systemd/network/10-bramble.network").contains("10.0.1.2/24"));
+    assert_eq!(read_hardware_settings("", &card.root_path()).unwrap().spi, Some(true));
+    assert!(!card.exists("boot/user-data") && !card.exists("boot/network-config"));
+    assert_eq!(card.read_text("blocks"), " ".repeat(user_data.len()));
+    let report = card.read_text("boot/bramble-errors.txt");
+    assert!(report.contains("password") && !report.contains("hunter22"), "{report}");
+
+    // A power cut can leave the second file without the first.
+    fs::write(card.boot_path().join("network-config"), network_config).unwrap();
+    assert_eq!(card.run_first_boot().unwrap().as_deref(), Some("pi"));
+
+    let wifi = "[wifi]\ncountry = 'FI'\nssid = 'a'\npassword = 'a long phrase'\n";
+    fs::write(card.boot_path().join("bramble.toml"), wifi).unwrap();
+    card.run_first_boot().unwrap();
+    assert!(!card.exists("root/etc/systemd/network/10-bramble.network"), "the address was for the cable");
+    assert!(card.read_text("boot/bramble-errors.txt").contains("static address"));
 }

@@ -1,0 +1,219 @@
+//! Reads cloud-init's `user-data`.
+//!
+//! A node has only the login `root`. Therefore an SSH key is imported only if the file gives its owner full
+//! control, and has no restriction of access that would be lost.
+
+use super::values::ImagerValues;
+use super::yaml::{YamlMapping, YamlNode, parse_mapping};
+
+const FILE: &str = "user-data";
+/// Keys of a user that do not limit what the user may do.
+const HARMLESS_USER_KEYS: [&str; 13] = [
+    "gecos",
+    "homedir",
+    "uid",
+    "primary_group",
+    "create_groups",
+    "no_user_group",
+    "no_create_home",
+    "no_log_init",
+    "lock_passwd",
+    "passwd",
+    "hashed_passwd",
+    "plain_text_passwd",
+    "system",
+];
+const ADMINISTRATOR_GROUPS: [&str; 3] = ["sudo", "admin", "wheel"];
+const INTERACTIVE_SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "zsh", "fish"];
+/// Commands and files with one of these words probably restrict who can log in.
+const ACCESS_CONTROL_WORDS: [&str; 12] = [
+    "ssh",
+    "sshd",
+    "pam",
+    "deny",
+    "ufw",
+    "iptables",
+    "ip6tables",
+    "nft",
+    "nftables",
+    "firewall",
+    "firewalld",
+    "fail2ban",
+];
+
+pub fn read_user_data(text: &str, values: &mut ImagerValues) {
+    if text.trim().is_empty() {
+        return;
+    }
+    if text.trim_start().lines().next().map(str::trim_end) != Some("#cloud-config") {
+        values.errors.push(format!("{FILE}: its first line is not #cloud-config; scripts are not run"));
+        return;
+    }
+    let mut config = match parse_mapping(text) {
+        Ok(config) => config,
+        Err(error) => return values.errors.push(format!("{FILE}: {error}")),
+    };
+    let mut unused_keys = Vec::new();
+    read_hostname(&mut config, values);
+    values.timezone = values.timezone.take().or(config.take_text("timezone"));
+    let layout = config.take_if("keyboard", |keyboard| keyboard.clone().into_mapping()?.take_text("layout"));
+    values.keymap = values.keymap.take().or(layout);
+    read_interfaces(config.take_mapping("rpi"), values, &mut unused_keys);
+    remove_defaults(&mut config);
+    read_logins(&mut config, values, &mut unused_keys);
+    unused_keys.extend(config.remaining_keys(""));
+    values.report_unused_keys(FILE, &unused_keys);
+}
+
+fn read_hostname(config: &mut YamlMapping, values: &mut ImagerValues) {
+    // With this setting, cloud-init does not use the names either.
+    if config.take_bool("preserve_hostname") == Some(true) {
+        return;
+    }
+    // A node has no domain, so `fqdn` stays among the reported keys.
+    let name = config.take_text("hostname").or_else(|| config.get("fqdn")?.as_text().map(str::to_owned));
+    let Some(name) = name.filter(|_| values.hostname.is_none()) else { return };
+    let (label, domain) = name.split_once('.').unwrap_or((&name, ""));
+    if !domain.is_empty() {
+        values.errors.push(format!("{FILE}: the domain {domain:?}: the name of a node has no domain"));
+    }
+    values.hostname = Some(label.to_owned());
+}
+
+/// Removes the settings that ask for what a node does anyway.
+fn remove_defaults(config: &mut YamlMapping) {
+    config.accept_bool("manage_etc_hosts", true);
+    config.accept_bool("manage_resolv_conf", false);
+    config.accept_bool("disable_root", false);
+    // A node answers mDNS without Avahi.
+    config.take_if("packages", |packages| (packages.all_texts() == ["avahi-daemon"]).then_some(()));
+    // SSH runs if there is a key.
+    let enables_ssh = |command: &YamlNode| {
+        let line = command.all_texts().join(" ");
+        ["systemctl enable --now ssh", "systemctl enable ssh", "systemctl start ssh"].contains(&line.as_str())
+    };
+    let mut commands = config.take("runcmd").into_list();
+    commands.retain(|command| !enables_ssh(command));
+    if !commands.is_empty() {
+        config.0.push(("runcmd".to_owned(), YamlNode::List(commands)));
+    }
+}
+
+/// Reads the settings of cloud-init's module for the Raspberry Pi.
+fn read_interfaces(mut rpi: YamlMapping, values: &mut ImagerValues, unused_keys: &mut Vec<String>) {
+    let mut interfaces = rpi.take_mapping("interfaces");
+    values.spi = interfaces.take_bool("spi") == Some(true);
+    values.one_wire = interfaces.take_bool("onewire") == Some(true);
+    interfaces.accept_bool("i2c", true);
+    let has_serial_console = interfaces.take_if("serial", |serial| match serial {
+        YamlNode::Mapping(serial) => Some(serial.get("console").and_then(YamlNode::as_bool) == Some(true)),
+        _ => serial.as_bool(),
+    });
+    if has_serial_console == Some(false) {
+        values.disables_console = true;
+        values.errors.push(format!(
+            "{FILE}: rpi.interfaces.serial: the shell is off on the screen too, and the kernel still prints to \
+             the serial line"
+        ));
+    }
+    rpi.accept_bool("enable_usb_gadget", false);
+    unused_keys.extend(interfaces.remaining_keys("rpi.interfaces."));
+    unused_keys.extend(rpi.remaining_keys("rpi."));
+}
+
+fn read_logins(config: &mut YamlMapping, values: &mut ImagerValues, unused_keys: &mut Vec<String>) {
+    values.ssh_password_login |= config.take_bool("ssh_pwauth") == Some(true);
+    let mut default_user = CloudUser::read(config.take("user"), true, unused_keys);
+    default_user.keys.extend(config.take_texts("ssh_authorized_keys"));
+    let mut users = vec![default_user];
+    for entry in config.take("users").into_list() {
+        if entry.as_text() != Some("default") {
+            users.push(CloudUser::read(entry, false, unused_keys));
+        }
+    }
+    let file_restriction = find_access_restriction(config);
+    for user in users {
+        let restriction = user.restriction.as_ref().or(file_restriction.as_ref());
+        match restriction.filter(|_| !user.keys.is_empty()) {
+            Some(reason) => values.errors.push(format!(
+                "{FILE}: the SSH keys of {} are refused, because they would log in as root, and {reason}; to \
+                 allow this, add them to bramble.toml",
+                user.name.as_ref().map_or_else(|| "the default user".to_owned(), |name| format!("{name:?}")),
+            )),
+            None => values.add_ssh_keys(user.keys.iter().map(String::as_str)),
+        }
+        match (&values.user, user.name) {
+            (None, name) => values.user = name,
+            (Some(_), Some(name)) => unused_keys.push(format!("user {name:?}")),
+            (Some(_), None) => {}
+        }
+    }
+}
+
+/// Describes a setting that limits access to the whole machine, and that a node cannot follow.
+fn find_access_restriction(config: &YamlMapping) -> Option<String> {
+    if let Some(key) = ["disable_root", "system_info"].into_iter().find(|key| config.get(key).is_some()) {
+        return Some(format!("the file has {key}"));
+    }
+    ["bootcmd", "runcmd", "write_files"].into_iter().find_map(|key| {
+        let texts = config.get(key)?.all_texts();
+        let mut words = texts.into_iter().flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric()));
+        let word = words.find(|word| ACCESS_CONTROL_WORDS.contains(word))?;
+        Some(format!("{key}, which is not applied, may restrict access ({word})"))
+    })
+}
+
+/// The value of `user`, or an entry of `users`.
+struct CloudUser {
+    name: Option<String>,
+    keys: Vec<String>,
+    /// Why the user must not become root.
+    restriction: Option<String>,
+}
+
+impl CloudUser {
+    /// The default user is an administrator unless the file says otherwise.
+    fn read(entry: YamlNode, is_default: bool, unused_keys: &mut Vec<String>) -> Self {
+        let mut user = match entry {
+            YamlNode::Mapping(user) => user,
+            other => YamlMapping(vec![("name".to_owned(), other)]),
+        };
+        // Older versions of cloud-init spell the keys with hyphens.
+        user.0.iter_mut().for_each(|(key, _)| *key = key.replace('-', "_"));
+        let name = user.take("name").as_text().map(str::to_owned);
+        let keys = user.take_texts("ssh_authorized_keys");
+        if user.take("ssh_import_id") != YamlNode::Null {
+            unused_keys.push("ssh_import_id".to_owned());
+        }
+        let has_administrator_group = user.take_if("groups", |groups| {
+            let mut names = groups.all_texts().into_iter().flat_map(|names| names.split(','));
+            Some(names.any(|name| ADMINISTRATOR_GROUPS.contains(&name.trim())))
+        });
+        // `sudo: null` adds no rule, so the groups decide. Other values stay and count as a restriction.
+        let has_full_sudo = user.take_if("sudo", |rules| {
+            let rules = rules.all_texts();
+            rules.iter().all(|rule| allows_all_commands(rule)).then_some(!rules.is_empty())
+        });
+        user.take_if("shell", |shell| {
+            INTERACTIVE_SHELLS.contains(&shell.as_text()?.rsplit('/').next()?).then_some(())
+        });
+        user.accept_bool("inactive", false);
+        user.accept_bool("ssh_redirect_user", false);
+        user.0.retain(|(key, _)| !HARMLESS_USER_KEYS.contains(&key.as_str()));
+        // The default user inherits a rule for sudo and the group `sudo`. The file can replace each.
+        let is_administrator = name.as_deref() == Some("root")
+            || has_full_sudo.unwrap_or(is_default)
+            || has_administrator_group.unwrap_or(is_default);
+        let restriction = match user.remaining_keys("").first() {
+            Some(key) => Some(format!("the user has the setting {key}")),
+            None => (!is_administrator).then(|| "the user is not an administrator".to_owned()),
+        };
+        Self { name, keys, restriction }
+    }
+}
+
+/// Whether a rule of sudo allows every command as every user.
+fn allows_all_commands(rule: &str) -> bool {
+    let rule = rule.replace(' ', "").replace("NOPASSWD:", "");
+    ["ALL=(ALL)ALL", "ALL=(ALL:ALL)ALL"].contains(&rule.as_str())
+}

@@ -1,0 +1,177 @@
+//! Collects the values of the imported files, and writes the valid ones as the text of a `bramble.toml`.
+
+use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
+
+use crate::parse_settings;
+
+/// The settings found in the files of [`IMAGER_FILES`](super::IMAGER_FILES).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImagerSettings {
+    /// Valid text of a `bramble.toml`.
+    pub settings: String,
+    /// Settings that cannot be used, each with the reason.
+    pub skipped: Vec<String>,
+}
+
+/// The values as the files have them, before validation.
+#[derive(Debug, Default)]
+pub struct ImagerValues {
+    pub hostname: Option<String>,
+    pub user: Option<String>,
+    pub ssh_keys: Vec<String>,
+    pub ssh_password_login: bool,
+    pub country: Option<String>,
+    pub ssid: Option<String>,
+    pub password: Option<String>,
+    pub timezone: Option<String>,
+    pub keymap: Option<String>,
+    pub disables_console: bool,
+    pub spi: bool,
+    pub one_wire: bool,
+    pub wired_addresses: StaticAddresses,
+    pub wifi_addresses: StaticAddresses,
+    pub errors: Vec<String>,
+}
+
+/// The static configuration of one network interface.
+#[derive(Debug, Default)]
+pub struct StaticAddresses {
+    pub addresses: Vec<String>,
+    pub gateways: Vec<String>,
+    pub dns: Vec<String>,
+}
+
+fn quote(text: &str) -> String {
+    Value::String(text.to_owned()).to_string()
+}
+
+fn quote_list(texts: &[String]) -> String {
+    Value::from(texts.to_vec()).to_string()
+}
+
+impl ImagerValues {
+    pub fn add_ssh_keys<'a>(&mut self, keys: impl Iterator<Item = &'a str>) {
+        for key in keys.map(str::trim).filter(|key| !key.is_empty()) {
+            if !self.ssh_keys.iter().any(|existing_key| existing_key == key) {
+                self.ssh_keys.push(key.to_owned());
+            }
+        }
+    }
+
+    /// Reports the keys of a file that have no equivalent.
+    pub fn report_unused_keys(&mut self, file: &str, keys: &[String]) {
+        if !keys.is_empty() {
+            self.errors.push(format!("{file}: {}: Bramble does not support this", keys.join(", ")));
+        }
+    }
+
+    pub fn into_imager_settings(mut self, is_time_zone: &dyn Fn(&str) -> bool) -> ImagerSettings {
+        let mut result =
+            ImagerSettings { settings: String::new(), skipped: std::mem::take(&mut self.errors) };
+        if let Some(name) = &self.hostname {
+            // Hostnames are case-insensitive, and `bramble.toml` accepts only lower case.
+            let line = format!("hostname = {}\n", quote(&name.to_ascii_lowercase()));
+            result.add_if_valid("hostname", &line, is_time_zone);
+        }
+        if let Some(name) = &self.timezone {
+            result.add_if_valid("time zone", &format!("timezone = {}\n", quote(name)), is_time_zone);
+        }
+        if self.disables_console {
+            result.settings += "console = false\n";
+        }
+        let has_keys = self.add_ssh_section(&mut result, is_time_zone);
+        self.add_network_sections(&mut result, is_time_zone);
+        let devices = [("spi = true\n", self.spi), ("one_wire = true\n", self.one_wire)];
+        let devices: String = devices.into_iter().filter_map(|(line, is_on)| is_on.then_some(line)).collect();
+        if !devices.is_empty() {
+            result.settings += &format!("[hardware]\n{devices}");
+        }
+        if let Some(user) = &self.user {
+            result.skipped.push(format!(
+                "user {user:?} and the password: the only login is root, over SSH with a key, and on the node's \
+                 screen without a password unless bramble.toml has console = false"
+            ));
+        }
+        if self.ssh_password_login && !has_keys {
+            result.skipped.push(
+                "SSH with a password: add your SSH key to bramble.toml, or use the node's own keyboard"
+                    .to_owned(),
+            );
+        }
+        if let Some(keymap) = &self.keymap {
+            result.skipped.push(format!("keyboard layout {keymap:?}: the console has the US layout"));
+        }
+        result
+    }
+
+    /// Returns whether there is a valid key.
+    fn add_ssh_section(&self, result: &mut ImagerSettings, is_time_zone: &dyn Fn(&str) -> bool) -> bool {
+        let section = |keys: &[String]| format!("[ssh]\nkeys = {}\n", quote_list(keys));
+        let mut keys = self.ssh_keys.clone();
+        keys.retain(|key| result.validate("SSH key", &section(std::slice::from_ref(key)), is_time_zone));
+        if !keys.is_empty() {
+            result.settings += &section(&keys);
+        }
+        !keys.is_empty()
+    }
+
+    fn add_network_sections(&self, result: &mut ImagerSettings, is_time_zone: &dyn Fn(&str) -> bool) {
+        let has_wifi = self.ssid.as_ref().is_some_and(|ssid| {
+            let mut section = format!("[wifi]\nssid = {}\n", quote(ssid));
+            for (key, value) in [("country", &self.country), ("password", &self.password)] {
+                if let Some(value) = value {
+                    section += &format!("{key} = {}\n", quote(value));
+                }
+            }
+            result.add_if_valid(&format!("Wi-Fi {ssid:?}"), &section, is_time_zone)
+        });
+        // `[network]` is for Wi-Fi if there is a `[wifi]`, and otherwise for the cable.
+        let (used, unused, reason) = if has_wifi {
+            (&self.wifi_addresses, &self.wired_addresses, "with Wi-Fi, the wired network uses DHCP")
+        } else {
+            (&self.wired_addresses, &self.wifi_addresses, "its Wi-Fi network is not used")
+        };
+        if !unused.addresses.is_empty() {
+            result.skipped.push(format!("static address {}: {reason}", quote_list(&unused.addresses)));
+        }
+        if !used.addresses.is_empty() {
+            let [addresses, gateways, dns] =
+                [&used.addresses, &used.gateways, &used.dns].map(|list| quote_list(list));
+            let section = format!("[network]\naddress = {addresses}\ngateway = {gateways}\ndns = {dns}\n");
+            result.add_if_valid("static address", &section, is_time_zone);
+        }
+    }
+}
+
+impl ImagerSettings {
+    /// Keeps the network of an earlier import if this one has none, and likewise the other settings. They come
+    /// from different files, of which a user may write only one again, or a power cut may leave only one.
+    pub fn complete_from(&mut self, earlier: &Self) {
+        let parse = |text: &str| text.parse::<Table>().unwrap_or_default();
+        let is_network = |key: &str| ["wifi", "network"].contains(&key);
+        let mut table = parse(&self.settings);
+        let mut kept = parse(&earlier.settings);
+        kept.retain(|key, _| !table.keys().any(|new_key| is_network(new_key) == is_network(key)));
+        if !kept.is_empty() {
+            table.extend(kept);
+            self.settings = table.to_string();
+        }
+    }
+
+    /// Returns whether a part of a `bramble.toml` is valid. If it is not, adds the reason to `skipped`.
+    fn validate(&mut self, name: &str, part: &str, is_time_zone: &dyn Fn(&str) -> bool) -> bool {
+        let problems = parse_settings(part, is_time_zone).problems;
+        self.skipped
+            .extend(problems.first().map(|problem| format!("{name}: {} {}", problem.field, problem.what)));
+        problems.is_empty()
+    }
+
+    fn add_if_valid(&mut self, name: &str, part: &str, is_time_zone: &dyn Fn(&str) -> bool) -> bool {
+        let is_valid = self.validate(name, part, is_time_zone);
+        if is_valid {
+            self.settings += part;
+        }
+        is_valid
+    }
+}
