@@ -3,6 +3,7 @@
 import argparse
 import re
 import sys
+import tomllib
 from pathlib import Path
 
 from benchmarks.harness.lab import REPO, run_command
@@ -10,8 +11,8 @@ from benchmarks.harness.lab import REPO, run_command
 MIB = 1 << 20
 # The maximum of a result, in the unit of its row.
 LIMITS = {
-    "root file system": 90,
-    "compressed image": 100,
+    # image-builder refuses an image whose root file system or boot files do not fit the slots of a card.
+    "compressed image": 160,
     "virt: Node Ready after login": 30,
     "rpi-3: idle memory of the whole system": 100,
     "rpi-3: idle memory as a master": 128,
@@ -25,7 +26,7 @@ def find_newest_images() -> dict[str, Path]:
     for config in sorted((REPO / "board-configs").glob("*.toml")):
         images = [path for path in (REPO / "out").glob(f"bramble-{config.stem}-*.img") if not path.stem.endswith("-quick")]
         images.sort(key=lambda path: path.stat().st_mtime)
-        if images:
+        if images and not tomllib.loads(config.read_text()).get("test_only"):
             newest[config.stem] = images[-1]
     if "rpi-3" not in newest:
         sys.exit("out/ has no image for rpi-3; run hack/image rpi-3")

@@ -3,12 +3,17 @@
 use crate::artifacts::sbom::{self, CrateInfo};
 use crate::debian::cache::{PackageCache, progress_style};
 use crate::debian::lock::{LockedDeb, PackageLock};
-use crate::disk::{boot_files, card_image, ext4, fat, initramfs, squashfs};
+use crate::device_tree::drivers::ImageDrivers;
+use crate::device_tree::overlays::{self, CompiledOverlay};
+use crate::disk::{boot_files, card_image, ext4, fat, initramfs, slot_size, squashfs};
 use crate::host::hash;
 use crate::project::{LoadedBoard, LoadedRecipe, Project};
-use crate::root_fs::builder::{self, BuildInputs, UnpackedPackages};
+use crate::root_fs::builder::{self, BuildInputs};
+use crate::root_fs::built_modules;
 use crate::root_fs::file_tree::FileTree;
 use crate::root_fs::kernel_modules::KernelModules;
+use crate::root_fs::module_selection::ModuleSelection;
+use crate::root_fs::packages::UnpackedPackages;
 use crate::schema::{CardLayout, PartitionRole};
 use anyhow::{Context, Result};
 use boot_slots::Slot;
@@ -20,6 +25,8 @@ use std::time::Duration;
 /// Level of the `.img.zst` file. The image's content is already compressed: higher levels take minutes and
 /// save one percent.
 const IMAGE_COMPRESSION_LEVEL: i32 = 9;
+/// The zstd level of everything in the images of a `test_only` board.
+const TEST_COMPRESSION_LEVEL: u8 = 1;
 
 /// The inputs of an image build.
 #[derive(Debug)]
@@ -59,32 +66,29 @@ impl ImageBuild<'_> {
         let scratch = tempfile::Builder::new().prefix(".bake-").tempdir_in(self.output_directory)?;
         let recipes: Vec<&LoadedRecipe> = self.project.recipes_for(self.board).collect();
         let mut packages = self.unpack_packages()?;
-        let spinner = self.add_spinner("kernel modules and initramfs");
+        let spinner = self.add_spinner("kernel modules, device trees and initramfs");
+        let kernel_recipes: Vec<&LoadedRecipe> =
+            recipes.iter().copied().filter(|recipe| self.board.has_kernel_of_recipe(recipe)).collect();
+        built_modules::build_modules(self.board, &kernel_recipes, &mut packages)?;
         let modules = KernelModules::from_tree(&packages.root)?;
-        let init = fs::read(self.init).with_context(|| self.init.display().to_string())?;
-        let epoch = self.build_inputs.epoch;
-        let archive = initramfs::build_initramfs(&packages.root, modules.as_ref(), &recipes, &init, epoch)?;
-        let slot = boot_files::build_slot_files(self.board, &recipes, &packages, archive, Slot::A)?;
+        let selection = modules.as_ref().map(|m| ModuleSelection::new(m, self.board, &recipes)).transpose()?;
+        self.warn_about_skipped_modules(selection.as_ref());
+        let overlays = overlays::compile_overlays(&kernel_recipes)?;
+        self.check_device_trees(&packages, selection.as_ref(), &overlays)?;
+        let boot = self.build_boot_files(&recipes, &packages, selection.as_ref(), &overlays)?;
         spinner.finish_and_clear();
-        builder::apply_recipes(
-            self.project,
-            self.board,
-            self.build_inputs,
-            modules.as_ref(),
-            &mut packages.root,
-        )?;
+        builder::apply_recipes(self.project, self.board, self.build_inputs, &mut packages.root)?;
+        if let Some(selection) = &selection {
+            selection.modules.keep_only(&mut packages.root, &selection.root)?;
+        }
         let bar = self.add_progress_bar("packing the root file system", packages.root.total_file_size());
-        squashfs::write_squashfs(&packages.root, epoch, &scratch.path().join("root.squashfs"), &bar)?;
+        let root = scratch.path().join("root.squashfs");
+        let level = self.compression_level(squashfs::COMPRESSION_LEVEL);
+        squashfs::write_squashfs(&packages.root, self.build_inputs.epoch, level, &root, &bar)?;
         bar.finish_and_clear();
+        slot_size::check_slot_size(&layout, &boot, fs::metadata(&root)?.len())?;
         let spinner = self.add_spinner("boot and data partitions");
-        let firmware = boot_files::build_boot_partition(
-            self.board,
-            &recipes,
-            self.build_inputs,
-            &packages.firmware,
-            &slot,
-        )?;
-        self.write_file_systems(&layout, &recipes, &firmware, scratch.path())?;
+        self.write_file_systems(&layout, &recipes, &boot, scratch.path())?;
         spinner.finish_and_clear();
         self.assemble_card_image(&layout, scratch.path())?;
         self.move_results(scratch.path())
@@ -102,6 +106,48 @@ impl ImageBuild<'_> {
         }
         bar.finish_and_clear();
         Ok(packages)
+    }
+
+    fn warn_about_skipped_modules(&self, selection: Option<&ModuleSelection<'_>>) {
+        let names: Vec<&str> = selection.iter().flat_map(|s| &s.skipped_names).copied().collect();
+        if !names.is_empty() {
+            let kernel = self.board.board.kernel.get_ref();
+            self.progress.suspend(|| eprintln!("warning: {kernel} lacks these modules: {}", names.join(", ")));
+        }
+    }
+
+    fn check_device_trees(
+        &self,
+        packages: &UnpackedPackages,
+        selection: Option<&ModuleSelection<'_>>,
+        overlays: &[CompiledOverlay<'_>],
+    ) -> Result<()> {
+        let drivers = match self.board.board.driver_check {
+            Some(_) => Some(ImageDrivers::new(boot_files::find_kernel(&packages.kernel)?, &packages.root, selection)?),
+            None => None,
+        };
+        overlays::check_device_trees(self.board, &packages.kernel, overlays, drivers.as_ref())
+    }
+
+    /// Returns the files of the boot partition.
+    fn build_boot_files(
+        &self,
+        recipes: &[&LoadedRecipe],
+        packages: &UnpackedPackages,
+        selection: Option<&ModuleSelection<'_>>,
+        overlays: &[CompiledOverlay<'_>],
+    ) -> Result<FileTree> {
+        let Self { board, build_inputs, .. } = *self;
+        let init = fs::read(self.init).with_context(|| self.init.display().to_string())?;
+        let level = self.compression_level(initramfs::COMPRESSION_LEVEL);
+        let archive = initramfs::build_initramfs(&packages.root, selection, &init, build_inputs.epoch, level)?;
+        let mut slot = boot_files::build_slot_files(board, recipes, packages, archive, Slot::A)?;
+        boot_files::add_slot_overlays(&mut slot, board, recipes, build_inputs, &packages.kernel, overlays)?;
+        boot_files::build_boot_partition(board, recipes, build_inputs, &packages.firmware, &slot, overlays)
+    }
+
+    fn compression_level<T: From<u8>>(&self, usual_level: T) -> T {
+        if self.board.board.test_only { TEST_COMPRESSION_LEVEL.into() } else { usual_level }
     }
 
     fn add_progress_bar(&self, message: &'static str, size: u64) -> ProgressBar {
@@ -161,7 +207,8 @@ impl ImageBuild<'_> {
         fs::write(scratch.join("bmap"), card_image::build_block_map(&image, &ranges)?)?;
         spinner.finish_and_clear();
         let bar = self.add_progress_bar("compressing the card image", fs::metadata(&image)?.len());
-        card_image::compress_file(&image, &scratch.join("img.zst"), IMAGE_COMPRESSION_LEVEL, &bar)?;
+        let level = self.compression_level(IMAGE_COMPRESSION_LEVEL);
+        card_image::compress_file(&image, &scratch.join("img.zst"), level, &bar)?;
         bar.finish_and_clear();
         let bom = sbom::build_sbom(self.board, self.lock, self.build_inputs, self.crates)?;
         fs::write(scratch.join("sbom.json"), bom)?;

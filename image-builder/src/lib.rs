@@ -7,9 +7,10 @@
 //! Data flow: `schema` parses the input files and `project` combines them. `lock_builder` creates the `lock`:
 //! it verifies Debian's signature (`release`), then the package indexes by their hashes (`debian::control`),
 //! and selects the packages (`dependencies`, `debian::version`). `cache` downloads them. `bake` runs the
-//! remaining steps: `deb_archive` unpacks the packages into a `file_tree`, and `root_fs` applies the
+//! remaining steps: `packages` unpacks the packages into a `file_tree`, and `root_fs` applies the
 //! recipes and replaces the maintainer scripts (`accounts`, `systemd_units`, `kernel_modules`,
-//! `preloaded_images`). `initramfs`, `boot_files`, `squashfs`, `fat` and `ext4` create the file systems,
+//! `preloaded_images`). `device_tree` compiles overlays and checks drivers.
+//! `initramfs`, `boot_files`, `squashfs`, `fat` and `ext4` create the file systems,
 //! `card_image` the image, and `sbom` the bill of materials. `inspect` compares two images.
 //!
 //! From a finished image, `artifacts::bundle` makes an update for running nodes, `os_list` the list for Raspberry
@@ -19,6 +20,7 @@ pub mod artifacts;
 pub mod bake;
 pub mod cli;
 pub mod debian;
+pub mod device_tree;
 pub mod disk;
 pub mod flash;
 pub mod host;

@@ -1,17 +1,24 @@
 //! Loads and validates the inputs of a build: a board, its suite and layout, and the recipes of all layers
 //! that apply to it.
 
+mod validation;
+
+pub use validation::compile_glob;
+
 use crate::debian::dependencies::PackageRequest;
 use crate::root_fs::preloaded_images;
 use crate::schema::{
     Arch, BoardConfig, CardLayout, DebianSuite, DirectoryEntry, FileEntry, InvalidValueError, LayerConfig,
-    PartitionRole, PreloadedImage, Recipe, RecipeCondition, SchemaError, TomlDocument, parse_image_path,
-    parse_octal_mode, validate_relative_path,
+    PackageSource, PreloadedImage, Recipe, RecipeCondition, SchemaError, TomlDocument, parse_octal_mode, validate_relative_path,
 };
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use toml::Spanned;
+use validation::{
+    parse_visible_image_path, validate_board, validate_boot_partition_path, validate_config_txt_line,
+    require_known_names, validate_layer, validate_layout, validate_overlay_name, validate_single_line,
+};
 
 /// The repository's inputs and the layers of the user.
 #[derive(Debug)]
@@ -24,6 +31,8 @@ pub struct Project {
 #[derive(Debug)]
 pub struct RecipeLayer {
     pub directory: PathBuf,
+    /// The text of `layer.toml`, to report errors with their line.
+    document: TomlDocument,
     pub config: LayerConfig,
     /// The recipes, sorted by the paths of their files.
     pub recipes: Vec<LoadedRecipe>,
@@ -40,6 +49,8 @@ pub struct LoadedRecipe {
     /// The directory of the files that the recipe refers to.
     pub files_directory: PathBuf,
     layer_directory: PathBuf,
+    /// Position of the layer. Bramble's own is 0.
+    layer_index: usize,
 }
 
 /// A board config and its name.
@@ -49,7 +60,26 @@ pub struct LoadedBoard {
     pub name: String,
     /// The file's text, to report errors with their line.
     pub document: TomlDocument,
+    /// The config, with the kernel of a layer if one replaces it.
     pub board: BoardConfig,
+    /// The position and the `layer.toml` of the layer that replaces the kernel.
+    kernel_layer: Option<(usize, TomlDocument)>,
+}
+
+impl LoadedBoard {
+    /// Returns the file that names the board's kernel and device trees.
+    pub fn kernel_document(&self) -> &TomlDocument {
+        self.kernel_layer.as_ref().map_or(&self.document, |(_, document)| document)
+    }
+
+    pub fn has_kernel_of_layer(&self) -> bool {
+        self.kernel_layer.is_some()
+    }
+
+    /// Returns false if a later layer has replaced the kernel that the recipe was written for.
+    pub fn has_kernel_of_recipe(&self, recipe: &LoadedRecipe) -> bool {
+        self.kernel_layer.as_ref().is_none_or(|(index, _)| *index <= recipe.layer_index)
+    }
 }
 
 impl Project {
@@ -58,7 +88,8 @@ impl Project {
         let own_layer = root.join("image-builder/layers/bramble");
         let layers = std::iter::once(&own_layer)
             .chain(more_layers)
-            .map(|dir| RecipeLayer::open(dir))
+            .enumerate()
+            .map(|(index, dir)| RecipeLayer::open(dir, index))
             .collect::<Result<_>>()?;
         Ok(Self { repository: root.to_owned(), layers })
     }
@@ -81,23 +112,12 @@ impl Project {
             boards.insert(board.name.as_str());
             features.extend(board.board.features.iter().map(String::as_str));
         }
-        for LoadedRecipe { document, recipe, .. } in self.layers.iter().flat_map(|layer| &layer.recipes) {
-            let RecipeCondition {
-                boards: board_names,
-                features: required_features,
-                without: excluded_features,
-                ..
-            } = &recipe.when;
-            let conditions = board_names.iter().map(|name| (name, &boards, "board"));
-            let conditions = conditions.chain(
-                required_features.iter().chain(excluded_features).map(|name| (name, &features, "feature")),
-            );
-            let mut unknown_names =
-                conditions.filter(|(name, valid_names, _)| !valid_names.contains(name.get_ref().as_str()));
-            if let Some((name, valid_names, kind)) = unknown_names.next() {
-                let valid_names = valid_names.iter().copied().collect::<Vec<_>>().join(", ");
-                let message = format!("{:?} is not a known {kind}: use one of {valid_names}", name.get_ref());
-                return Err(document.error(name.span(), message).into());
+        for layer in &self.layers {
+            let kernel_boards = layer.config.kernels.iter().flat_map(|kernel| &kernel.boards);
+            require_known_names(&layer.document, kernel_boards, &boards, "board")?;
+            for LoadedRecipe { document, recipe: Recipe { when, .. }, .. } in &layer.recipes {
+                require_known_names(document, &when.boards, &boards, "board")?;
+                require_known_names(document, when.features.iter().chain(&when.without), &features, "feature")?;
             }
         }
         Ok(())
@@ -122,10 +142,21 @@ impl Project {
             );
         }
         let document = TomlDocument::read(&path)?;
-        let board: BoardConfig = document.parse()?;
+        let mut board: BoardConfig = document.parse()?;
         validate_board(&document, &board)?;
         let name = path.file_stem().and_then(|s| s.to_str()).context("board without a name")?.to_owned();
-        Ok(LoadedBoard { name, document, board })
+        let mut kernel_layer = None;
+        for (index, layer) in self.layers.iter().enumerate() {
+            for kernel in &layer.config.kernels {
+                if kernel.boards.iter().any(|board_name| *board_name.get_ref() == name) {
+                    board.kernel = kernel.package.clone();
+                    board.dtbs = kernel.dtbs.clone();
+                    board.driver_check = kernel.driver_check.clone();
+                    kernel_layer = Some((index, layer.document.clone()));
+                }
+            }
+        }
+        Ok(LoadedBoard { name, document, board, kernel_layer })
     }
 
     pub fn board_names(&self) -> Result<Vec<String>> {
@@ -133,11 +164,21 @@ impl Project {
         Ok(names.iter().filter_map(|p| Some(p.file_stem()?.to_str()?.to_owned())).collect())
     }
 
-    /// Loads a suite. Also returns the path of its keyring.
+    /// Loads a suite, and adds the sources of the layers. Also returns the path of the suite's keyring.
     pub fn load_suite(&self, name: &str) -> Result<(DebianSuite, PathBuf)> {
         let path = self.repository.join("image-builder/suites").join(format!("{name}.toml"));
-        let suite: DebianSuite = TomlDocument::read(&path)?.parse()?;
-        let keyring = path.parent().unwrap_or(Path::new("")).join(suite.keyring.get_ref());
+        let mut suite: DebianSuite = TomlDocument::read(&path)?.parse()?;
+        let directory = path.parent().unwrap_or(Path::new(""));
+        let keyring = directory.join(suite.keyring.get_ref());
+        let layer_sources = self.layers.iter().map(|layer| (&*layer.directory, &layer.config.sources));
+        let sources = std::iter::once((directory, &suite.sources)).chain(layer_sources);
+        let sources = sources.flat_map(|(directory, sources)| {
+            sources.iter().map(move |source| PackageSource {
+                keyring: source.keyring.as_ref().map(|file| directory.join(file)),
+                ..source.clone()
+            })
+        });
+        suite.sources = sources.collect();
         Ok((suite, keyring))
     }
 
@@ -166,9 +207,18 @@ impl Project {
     pub fn package_request(&self, board: &LoadedBoard) -> PackageRequest {
         let mut request = PackageRequest::default();
         let mut excluded_packages = BTreeMap::new();
-        request.packages.insert(board.board.kernel.get_ref().clone());
-        request.packages.insert(board.board.firmware.package.get_ref().clone());
+        let kernel = board.board.kernel.get_ref();
+        request.packages.insert(kernel.clone());
+        request.packages.extend(board.board.firmware.iter().map(|f| f.package.get_ref().clone()));
+        let layer_sources = self.layers.iter().flat_map(|layer| &layer.config.sources);
+        request.layer_sources.extend(layer_sources.map(|source| {
+            let (components, packages) = (source.components.join(" "), source.packages.join(" "));
+            format!("{} {} {components}: {packages}", source.uri.get_ref(), source.codename)
+        }));
         for recipe in self.recipes_for(board) {
+            if !recipe.recipe.kernel.sources.is_empty() && board.has_kernel_of_recipe(recipe) {
+                request.packages.insert(kernel.replacen("linux-image-", "linux-headers-", 1));
+            }
             // A layer can request a package that another layer excludes.
             for package in recipe.recipe.packages.iter().map(|p| p.get_ref()) {
                 excluded_packages.retain(|name, layer| name != package || *layer == &recipe.layer_directory);
@@ -211,37 +261,39 @@ impl Project {
 }
 
 impl RecipeLayer {
-    pub fn open(dir: &Path) -> Result<Self> {
-        let config: LayerConfig = TomlDocument::read(&dir.join("layer.toml"))?.parse()?;
+    fn open(dir: &Path, index: usize) -> Result<Self> {
+        let document = TomlDocument::read(&dir.join("layer.toml"))?;
+        let config: LayerConfig = document.parse()?;
+        validate_layer(&document, &config)?;
         let mut recipes = Vec::new();
         let directory = dir.join("recipes");
         let entries = if directory.exists() { list_sorted(&directory)? } else { Vec::new() };
         for entry in entries {
             if entry.is_dir() {
                 for path in list_toml_files_sorted(&entry)? {
-                    recipes.push(LoadedRecipe::load(dir, &directory, &path)?);
+                    recipes.push(LoadedRecipe::load(dir, index, &directory, &path)?);
                 }
             } else if entry.extension().is_some_and(|e| e == "toml") {
                 let name = entry.file_stem().unwrap_or_default().display();
                 bail!("{}: a recipe needs its own directory: recipes/{name}/{name}.toml", entry.display());
             }
         }
-        if recipes.is_empty() {
+        if recipes.is_empty() && config.sources.is_empty() && config.kernels.is_empty() {
             bail!("{}: has no recipe: add recipes/NAME/NAME.toml", dir.display());
         }
-        Ok(Self { directory: dir.to_owned(), config, recipes })
+        Ok(Self { directory: dir.to_owned(), document, config, recipes })
     }
 }
 
 impl LoadedRecipe {
-    fn load(layer: &Path, recipes_directory: &Path, path: &Path) -> Result<Self> {
+    fn load(layer: &Path, layer_index: usize, recipes_directory: &Path, path: &Path) -> Result<Self> {
         let document = TomlDocument::read(path)?;
         let recipe: Recipe = document.parse()?;
         let name =
             path.strip_prefix(recipes_directory).unwrap_or(path).with_extension("").display().to_string();
         let files = path.parent().unwrap_or(recipes_directory).join("files");
         let loaded_recipe =
-            Self { name, document, recipe, files_directory: files, layer_directory: layer.to_owned() };
+            Self { name, document, recipe, files_directory: files, layer_directory: layer.to_owned(), layer_index };
         loaded_recipe.validate()?;
         Ok(loaded_recipe)
     }
@@ -317,8 +369,12 @@ impl LoadedRecipe {
                 return Err(self.document.error(tree.span(), InvalidValueError::HiddenByDataPartition(name)));
             }
         }
-        for patch in &recipe.patches {
-            self.source_path(&patch.source)?;
+        for source in recipe.patches.iter().map(|patch| &patch.source).chain(&recipe.kernel.sources) {
+            self.source_path(source)?;
+        }
+        for overlay in &recipe.overlays {
+            self.validate_value(&overlay.name, validate_overlay_name)?;
+            self.source_path(&overlay.source)?;
         }
         for image in recipe.images.iter().filter(|i| !Path::new(i.archive.get_ref()).is_absolute()) {
             self.source_path(&image.archive)?;
@@ -383,113 +439,12 @@ impl LoadedRecipe {
     }
 }
 
-/// Validates a path in the image. Fails if files there are hidden on a node, because `/init` mounts a
-/// directory of the data partition over them.
-fn parse_visible_image_path(path: &str) -> Result<&str, InvalidValueError> {
-    let relative_path = parse_image_path(path)?;
-    if card_settings::FIRST_BOOT_FILES.contains(&relative_path) {
-        return Err(InvalidValueError::OverwrittenAtFirstBoot(relative_path.to_owned()));
-    }
-    let top_directory = relative_path.split_once('/').map(|(top, _)| top);
-    match boot_slots::DATA_DIRECTORIES.iter().find(|(name, _)| Some(*name) == top_directory) {
-        Some((name, _)) => Err(InvalidValueError::HiddenByDataPartition(name)),
-        None => Ok(relative_path),
-    }
-}
-
-/// Compiles a glob for the paths of a `FileTree`, which have no leading `/`.
-pub fn compile_glob(glob: &str) -> Result<globset::GlobMatcher, InvalidValueError> {
-    let relative = glob.strip_prefix('/').ok_or_else(|| InvalidValueError::NotAbsolute(glob.to_owned()))?;
-    Ok(globset::GlobBuilder::new(relative).literal_separator(true).build()?.compile_matcher())
-}
-
-fn validate_single_line(text: &str) -> Result<&str, InvalidValueError> {
-    if text.chars().any(char::is_control) || text.trim().is_empty() {
-        return Err(InvalidValueError::NotSingleLine(text.to_owned()));
-    }
-    Ok(text)
-}
-
-/// Refuses lines of config.txt that select the slot. Only the builder and updates do that.
-fn validate_config_txt_line(line: &str) -> Result<&str, InvalidValueError> {
-    let name = validate_single_line(line)?.trim_start().split(['=', ' ']).next().unwrap_or_default();
-    if ["os_prefix", "kernel", "initramfs"].contains(&name) {
-        return Err(InvalidValueError::SelectsSlot(name.to_owned()));
-    }
-    if name == "dtparam" {
-        return Err(InvalidValueError::IgnoredByFirmware);
-    }
-    Ok(line)
-}
-
-/// Validates a path on the boot partition. FAT is not case-sensitive, and the builder creates some files
-/// itself.
-fn validate_boot_partition_path(path: &str) -> Result<&str, InvalidValueError> {
-    let top = validate_relative_path(path)?.split('/').next().unwrap_or_default().to_ascii_lowercase();
-    if ["config.txt", "slot-a", "slot-b"].contains(&top.as_str()) {
-        return Err(InvalidValueError::ReservedBootFile(top));
-    }
-    if path.contains(['"', '*', ':', '<', '>', '?', '\\', '|']) {
-        return Err(InvalidValueError::InvalidFatName(path.to_owned()));
-    }
-    Ok(path)
-}
-
 fn condition_matches_board(when: &RecipeCondition, board: &LoadedBoard) -> bool {
     let has_feature = |feature: &Spanned<String>| board.board.features.contains(feature.get_ref());
     (when.arch.is_empty() || when.arch.contains(&board.board.arch))
         && (when.boards.is_empty() || when.boards.iter().any(|name| *name.get_ref() == board.name))
         && when.features.iter().all(has_feature)
         && !when.without.iter().any(has_feature)
-}
-
-fn validate_board(document: &TomlDocument, board: &BoardConfig) -> Result<(), SchemaError> {
-    let validate_file_name = |name: &Spanned<String>| {
-        validate_relative_path(name.get_ref())
-            .and_then(|path| {
-                if path.contains('/') { Err(InvalidValueError::NotFileName(path.to_owned())) } else { Ok(()) }
-            })
-            .map_err(|m| document.error(name.span(), m))
-    };
-    board.dtbs.iter().try_for_each(|dtb| validate_file_name(&dtb.file))?;
-    board.firmware.files.iter().try_for_each(validate_file_name)?;
-    let lines = board.cmdline.iter().chain(&board.config_txt);
-    lines
-        .map(|l| validate_single_line(l.get_ref()).map_err(|m| document.error(l.span(), m)))
-        .collect::<Result<Vec<_>, _>>()?;
-    Ok(())
-}
-
-fn validate_layout(document: &TomlDocument, layout: &CardLayout) -> Result<(), SchemaError> {
-    let sectors = boot_slots::BOOT_STATE_OFFSETS.map(|offset| offset / 512);
-    if layout.boot_state_sectors.get_ref().map(u64::from) != sectors {
-        let message = format!("must be [{}, {}], where /init expects the boot state", sectors[0], sectors[1]);
-        return Err(document.error(layout.boot_state_sectors.span(), message));
-    }
-    let mut end = 1;
-    let mut roles = Vec::new();
-    for partition in &layout.partitions {
-        let (start, size) = (*partition.start_mib.get_ref(), *partition.size_mib.get_ref());
-        if start < end {
-            let message =
-                format!("the partition starts at {start} MiB, but the space before {end} MiB is in use");
-            return Err(document.error(partition.start_mib.span(), message));
-        }
-        if size == 0 || start.checked_add(size).is_none_or(|end| end > 1 << 20) {
-            return Err(document.error(
-                partition.size_mib.span(),
-                "must be greater than 0, and the end of the partition at most 1 TiB",
-            ));
-        }
-        end = start + size;
-        roles.push(*partition.role.get_ref());
-    }
-    if roles != [PartitionRole::Boot, PartitionRole::RootA, PartitionRole::RootB, PartitionRole::Data] {
-        return Err(
-            document.error(0..0, "the partitions must be boot, root-a, root-b and data, in this order")
-        );
-    }
-    Ok(())
 }
 
 fn list_sorted(dir: &Path) -> Result<Vec<PathBuf>> {
@@ -523,6 +478,15 @@ mod tests {
             let is_current = lock.matches_request(&name, &project.package_request(&board));
             assert!(is_current, "the recipes' packages changed: run `image-builder lock {name}`");
         }
+    }
+
+    /// Builds check an update against the layout, but it is installed on cards that were written earlier.
+    #[test]
+    fn slots_of_the_sd_layout_are_those_of_existing_cards() {
+        let project = Project::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &[]).unwrap();
+        let partitions = project.load_layout("sd").unwrap().partitions;
+        let sizes: Vec<u32> = partitions[..3].iter().map(|partition| *partition.size_mib.get_ref()).collect();
+        assert_eq!(sizes, [256, 256, 256]);
     }
 
     #[test]

@@ -2,15 +2,17 @@
 //! file, the line and the field.
 
 mod board;
+mod layer;
 mod layout;
 mod recipe;
 mod suite;
 
-pub use board::{Arch, BoardConfig, BoardFirmware, DeviceTree, QemuConfig};
+pub use board::{Arch, BoardConfig, BoardFirmware, DeviceTree, DriverCheck, QemuConfig};
+pub use layer::{LayerConfig, LayerKernel};
 pub use layout::{CardLayout, PartitionConfig, PartitionRole};
 pub use recipe::{
-    CratePatch, DirectoryEntry, FileEntry, LayerConfig, PreloadedImage, Recipe, RecipeCondition,
-    RecipeInitramfs, RecipeKernel, RecipeUnits, SymlinkEntry,
+    CratePatch, DirectoryEntry, FileEntry, PreloadedImage, Recipe, RecipeCondition, RecipeInitramfs,
+    RecipeKernel, RecipeOverlay, RecipeUnits, SymlinkEntry,
 };
 pub use suite::{DebianSuite, PackageSource};
 
@@ -50,6 +52,8 @@ pub enum InvalidValueError {
     NotPlainPath(String),
     #[error("{0:?} is not a plain file name")]
     NotFileName(String),
+    #[error("{0:?} is not a valid name of an overlay: use at most 60 letters, digits, `-` and `_`")]
+    InvalidOverlayName(String),
     #[error("{0:?} is not a mode: write it in octal, as in \"0644\"")]
     InvalidMode(String),
     #[error("{0:?} must be one line and not empty")]

@@ -1,5 +1,8 @@
 //! Builds whole images from a Debian mirror that the test creates and signs.
 
+mod device_trees;
+mod layer_kernel;
+
 use super::*;
 use crate::debian::archive_client::ArchiveClient;
 use crate::debian::cache::DownloadFallback;
@@ -58,6 +61,16 @@ settings = { labels = { disk = "card" } }
 
 const TEST_UNIT: &[u8] = b"[Service]\nExecStart=/bin/true\n[Install]\nWantedBy=multi-user.target\n";
 
+/// Where and how a test writes an archive.
+struct TestArchive<'a> {
+    directory: &'a str,
+    key: &'a TestArchiveKey,
+    /// The version of the release and of all packages.
+    version: &'a str,
+    /// The ending of the package index: `xz` or `gz`.
+    compression: &'a str,
+}
+
 /// A repository and a signed Debian mirror in a temporary directory.
 struct TestProject {
     dir: TempDir,
@@ -113,34 +126,43 @@ impl TestProject {
         let firmware = [
             TestDebFile::File("usr/lib/raspi-firmware/start.elf", b"elf"),
             TestDebFile::File("usr/lib/firmware/brcm/wifi.bin", b"chip"),
+            TestDebFile::File("usr/share/doc/raspi-firmware/copyright", b"binary"),
         ];
-        let mut index = String::new();
-        for (name, depends, files) in [
+        let packages = [
             ("base", "libtest | base-lib", &base[..]),
             ("base-lib", "", &[TestDebFile::File("usr/lib/libtest.so", b"so")]),
             ("linux-image-test", "", &kernel),
             ("raspi-firmware", "", &firmware),
-        ] {
+        ];
+        self.write_archive(&TestArchive { directory: "mirror", key: &self.key, version, compression: "xz" }, &packages);
+    }
+
+    /// Writes a signed archive with the release `test`. Each package is its name, dependencies and files.
+    fn write_archive(&self, archive: &TestArchive<'_>, packages: &[(&str, &str, &[TestDebFile<'_>])]) {
+        let TestArchive { directory, key, version, compression } = *archive;
+        let mut index = String::new();
+        for (name, depends, files) in packages {
             let deb = build_test_deb(files, "xz");
             let (path, sum) = (format!("pool/{name}.deb"), hash::sha256_hex(&deb));
-            self.write_file(&format!("mirror/{path}"), &deb);
+            self.write_file(&format!("{directory}/{path}"), &deb);
             index += &format!(
                 "Package: {name}\nVersion: {version}\nArchitecture: arm64\nDepends: {depends}\nFilename: {path}\nSize: {}\nSHA256: {sum}\n\n",
                 deb.len()
             );
         }
+        let mut encoder: Box<dyn std::io::Read + '_> = match compression {
+            "xz" => Box::new(liblzma::read::XzEncoder::new(index.as_bytes(), 1)),
+            _ => Box::new(flate2::read::GzEncoder::new(index.as_bytes(), flate2::Compression::fast())),
+        };
         let mut compressed_index = Vec::new();
-        std::io::Read::read_to_end(
-            &mut liblzma::read::XzEncoder::new(index.as_bytes(), 1),
-            &mut compressed_index,
-        )
-        .unwrap();
-        self.write_file("mirror/dists/test/main/binary-arm64/Packages.xz", &compressed_index);
+        std::io::copy(&mut encoder, &mut compressed_index).unwrap();
+        let index_path = format!("main/binary-arm64/Packages.{compression}");
+        self.write_file(&format!("{directory}/dists/test/{index_path}"), &compressed_index);
         let (sum, size) = (hash::sha256_hex(&compressed_index), compressed_index.len());
         let release = format!(
-            "Codename: test\nVersion: {version}\nDate: Sat, 12 Sep 2026 07:55:41 UTC\nSHA256:\n {sum} {size} main/binary-arm64/Packages.xz\n"
+            "Codename: test\nVersion: {version}\nDate: Sat, 12 Sep 2026 07:55:41 UTC\nSHA256:\n {sum} {size} {index_path}\n"
         );
-        self.write_file("mirror/dists/test/InRelease", self.key.sign(&release).as_bytes());
+        self.write_file(&format!("{directory}/dists/test/InRelease"), key.sign(&release).as_bytes());
     }
 
     fn mirror_suite(&self) -> DebianSuite {
@@ -237,6 +259,7 @@ fn image_has_the_content_of_packages_and_recipes() {
     assert_eq!(card.root.read_file("usr/lib/bramble/bramble"), Some(&b"\x7fELF agent"[..]));
     assert!(root("usr/share/doc/base/README").is_none() && root("usr/share/doc/base/copyright").is_some());
     assert!(root("usr/lib/firmware/brcm/wifi.bin").is_some() && root("usr/lib/raspi-firmware").is_none());
+    assert!(root("usr/share/doc/raspi-firmware/copyright").is_some());
     let page = root("opt/web/index.html").unwrap();
     assert!(page.uid >= 300 && page.uid == page.gid);
     assert!(as_text(card.root.read_file("etc/passwd")).contains(&format!("web:x:{}:", page.uid)));

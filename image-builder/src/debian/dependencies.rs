@@ -13,7 +13,12 @@ pub struct PackageRequest {
     pub packages: BTreeSet<String>,
     /// Packages that are never selected. Others are selected even if they depend on these.
     pub exclude: BTreeSet<String>,
+    /// One line for each source that a layer adds, so that a lock is outdated when they change.
+    pub layer_sources: Vec<String>,
 }
+
+/// Start of the names of the packages with a kernel's headers.
+pub const KERNEL_HEADERS_PREFIX: &str = "linux-headers-";
 
 /// Why no set of packages satisfies a request.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -63,6 +68,14 @@ impl PackagePool {
         }
     }
 
+    /// Like `add`, but the packages replace those in the pool, also if their versions are lower.
+    pub fn replace(&mut self, packages: Vec<DebianPackage>) {
+        for package in &packages {
+            self.packages.remove(&package.name);
+        }
+        self.add(packages);
+    }
+
     /// Returns the requested packages and their dependencies, by name.
     pub fn resolve(&self, request: &PackageRequest) -> Result<BTreeMap<&str, &DebianPackage>, ResolveError> {
         if let Some(name) = request.packages.intersection(&request.exclude).next() {
@@ -76,7 +89,12 @@ impl PackagePool {
         }
         let mut unvisited: Vec<&DebianPackage> = selection.values().rev().copied().collect();
         while let Some(package) = unvisited.pop() {
+            // Headers depend on a compiler, but modules are compiled with that of the build machine.
+            let is_headers = |name: &str| name.starts_with(KERNEL_HEADERS_PREFIX);
             for group in &package.depends {
+                if is_headers(&package.name) && !group.iter().any(|relation| is_headers(&relation.name)) {
+                    continue;
+                }
                 if let Some(dependency) =
                     self.select_dependency(package, group, &selection, &request.exclude)?
                 {
@@ -188,7 +206,7 @@ mod tests {
 
     fn test_request(packages: &[&str], exclude: &[&str]) -> PackageRequest {
         let set = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect();
-        PackageRequest { packages: set(packages), exclude: set(exclude) }
+        PackageRequest { packages: set(packages), exclude: set(exclude), ..Default::default() }
     }
 
     fn resolve_names(
@@ -249,6 +267,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn kernel_headers_are_selected_without_a_compiler() {
+        let pool = test_pool(&[
+            test_package("linux-headers-arm64", "1", "linux-headers-common, gcc", ""),
+            test_package("linux-headers-common", "1", "", ""),
+            test_package("gcc", "1", "", ""),
+        ]);
+        let names = resolve_names(&pool, &["linux-headers-arm64"], &[]).unwrap();
+        assert_eq!(names, "linux-headers-arm64 linux-headers-common");
+    }
+
     proptest! {
         /// The result contains the requested packages, their dependencies, and no excluded package.
         #[test]
@@ -267,6 +296,7 @@ mod tests {
             let request = PackageRequest {
                 packages: requested_numbers.iter().map(name).collect(),
                 exclude: excluded_numbers.iter().map(name).collect(),
+                ..Default::default()
             };
             match pool.resolve(&request) {
                 Err(error) => prop_assert!(matches!(error, ResolveError::RequestedAndExcluded(_)), "{}", error),

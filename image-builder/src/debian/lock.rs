@@ -58,6 +58,9 @@ pub struct LockedBoard {
     pub name: String,
     pub packages: BTreeSet<String>,
     pub exclude: BTreeSet<String>,
+    /// The sources that layers add, one line for each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layer_sources: Vec<String>,
 }
 
 /// A Debian package of the lock.
@@ -123,6 +126,7 @@ impl PackageLock {
             name: resolved_board.board.to_owned(),
             packages: resolved_board.request.packages.clone(),
             exclude: resolved_board.request.exclude.clone(),
+            layer_sources: resolved_board.request.layer_sources.clone(),
         });
         Self {
             suite: suite.to_owned(),
@@ -137,7 +141,7 @@ impl PackageLock {
     pub fn matches_request(&self, board: &str, request: &PackageRequest) -> bool {
         self.board
             .iter()
-            .any(|b| b.name == board && b.packages == request.packages && b.exclude == request.exclude)
+            .any(|b| b.name == board && b.packages == request.packages && b.exclude == request.exclude && b.layer_sources == request.layer_sources)
     }
 
     pub fn packages_of_board<'a>(&'a self, board: &'a str) -> impl Iterator<Item = &'a LockedDeb> {
@@ -190,17 +194,28 @@ impl PackageLock {
             .collect()
     }
 
+    /// Returns the locked release of a source. One archive can have several, such as a release and its
+    /// backports.
+    pub fn release_of(&self, source: &PackageSource) -> Option<&LockedRelease> {
+        self.release.iter().find(|r| r.uri == *source.uri.get_ref() && source.suites.contains(&r.suite))
+    }
+
     /// Returns the package sources of the suite that the lock does not have, because their index was invalid
     /// when it was created.
     pub fn missing_sources<'a>(&self, suite: &'a DebianSuite) -> Vec<&'a PackageSource> {
-        let has = |source: &&PackageSource| self.release.iter().any(|r| r.uri == *source.uri.get_ref());
+        let has = |source: &&PackageSource| self.release_of(source).is_some();
         suite.sources.iter().filter(|source| !has(source)).collect()
     }
 
     /// Returns the address of a package in the suite's archive of old versions, if the suite has one.
     pub fn fallback_url(&self, suite: &DebianSuite, deb: &LockedDeb) -> Option<String> {
         let pattern = suite.fallback.as_ref()?.get_ref();
-        let date = &self.release.iter().find(|release| release.uri == deb.uri)?.date;
+        // That archive has only Debian's packages, not those of a source with its own key.
+        if suite.sources.iter().any(|source| *source.uri.get_ref() == deb.uri && source.keyring.is_some()) {
+            return None;
+        }
+        // All releases of an archive were current when the newest of them was locked.
+        let date = self.release.iter().filter(|release| release.uri == deb.uri).map(|r| &r.date).max()?;
         // The archive of old versions records Debian's archives a few times a day. A record from one day
         // after the release has all its packages, since the archives keep replaced versions for longer than
         // that.
@@ -287,6 +302,7 @@ mod tests {
             name: "rpi-3".into(),
             packages: BTreeSet::from(["bash".to_owned()]),
             exclude: BTreeSet::new(),
+            layer_sources: Vec::new(),
         };
         PackageLock {
             suite: "trixie".into(),
@@ -331,7 +347,7 @@ mod tests {
         assert_eq!(lock.fallback_url(&suite, &lock.deb[0]), None, "without a release the time is unknown");
         lock.release.push(LockedRelease {
             uri: "http://deb.debian.org/debian".into(),
-            suite: "trixie".into(),
+            suite: "t".into(),
             version: "13.8".into(),
             date: "2026-11-30T19:15:44Z".into(),
             inrelease_sha256: String::new(),
@@ -344,6 +360,9 @@ mod tests {
         let missing_sources: Vec<&str> =
             lock.missing_sources(&suite).iter().map(|s| s.uri.get_ref().as_str()).collect();
         assert_eq!(missing_sources, ["http://s/debian-security"]);
+        let (suite_name, date) = ("t-backports".into(), "2026-12-24T08:00:00Z".into());
+        lock.release.push(LockedRelease { suite: suite_name, date, ..lock.release[0].clone() });
+        assert!(lock.fallback_url(&suite, &lock.deb[0]).unwrap().contains("/20261225T080000Z/"));
     }
 
     #[test]

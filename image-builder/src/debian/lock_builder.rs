@@ -3,6 +3,7 @@
 
 use crate::debian::archive_client::ArchiveClient;
 use crate::debian::control::{DebianPackage, parse_package_index};
+use crate::debian::deb_archive::decompress_by_file_extension;
 use crate::debian::dependencies::{PackagePool, PackageRequest};
 use crate::debian::lock::{LockedRelease, PackageLock, ResolvedBoard};
 use crate::debian::release::{Keyring, SignedRelease};
@@ -22,7 +23,7 @@ const MAX_UNCOMPRESSED_INDEX_SIZE: u64 = 512 * 1024 * 1024;
 pub struct LockInputs<'a> {
     pub suite_name: &'a str,
     pub suite: &'a DebianSuite,
-    /// The certificates that can sign the suite's releases.
+    /// The certificates that can sign the releases of sources without their own keyring.
     pub keyring: &'a Keyring,
     pub arch: Arch,
     /// The requested packages of each board, by the board's name.
@@ -47,9 +48,7 @@ pub(crate) struct IndexMismatch {
 impl LockInputs<'_> {
     /// Returns the release of this source in the previous lock.
     fn previous_release(&self, source: &PackageSource) -> Option<&LockedRelease> {
-        let is_same_source =
-            |r: &&LockedRelease| r.uri == *source.uri.get_ref() && source.suites.contains(&r.suite);
-        self.previous?.release.iter().find(is_same_source)
+        self.previous?.release_of(source)
     }
 }
 
@@ -62,6 +61,7 @@ pub fn create_lock(
     let mut pool = PackagePool::default();
     let mut releases = Vec::new();
     let mut archive_by_hash: HashMap<String, String> = HashMap::new();
+    let mut listed_packages = Vec::new();
     for source in &inputs.suite.sources {
         match read_package_source(client, inputs, source, note) {
             Ok((release, packages)) => {
@@ -72,7 +72,11 @@ pub fn create_lock(
                         .entry(package.sha256.clone())
                         .or_insert_with(|| source.uri.get_ref().clone());
                 }
-                pool.add(packages);
+                if source.packages.is_empty() {
+                    pool.add(packages);
+                } else {
+                    listed_packages.push(select_listed_packages(source, packages)?);
+                }
                 releases.push(release);
             }
             // An optional source can be missing if its index is invalid, but not if the previous lock had it:
@@ -87,6 +91,7 @@ pub fn create_lock(
             Err(error) => return Err(error),
         }
     }
+    listed_packages.into_iter().for_each(|packages| pool.replace(packages));
     let mut resolved_boards = Vec::new();
     for (board, request) in inputs.requests {
         let selection = pool.resolve(request).with_context(|| format!("board {board}, {}", inputs.arch))?;
@@ -96,6 +101,22 @@ pub fn create_lock(
         resolved_boards.push(ResolvedBoard { board, request, packages });
     }
     Ok(PackageLock::from_resolved_boards(inputs.suite_name, inputs.arch, releases, &resolved_boards))
+}
+
+/// Returns the packages that the list `packages` of their source allows.
+fn select_listed_packages(source: &PackageSource, mut packages: Vec<DebianPackage>) -> Result<Vec<DebianPackage>> {
+    let source_name = format!("source {} {}", source.uri.get_ref(), source.codename);
+    let mut globs = Vec::new();
+    for entry in &source.packages {
+        let glob = globset::Glob::new(entry).with_context(|| source_name.clone())?.compile_matcher();
+        // With a misspelt entry, the package would silently come from another source.
+        if !packages.iter().any(|package| glob.is_match(&package.name)) {
+            bail!("{source_name}: has no package that matches {entry:?} of its list `packages`");
+        }
+        globs.push(glob);
+    }
+    packages.retain(|package| globs.iter().any(|glob| glob.is_match(&package.name)));
+    Ok(packages)
 }
 
 /// Reads the release and packages of a source. Tries its suite names in order until one is valid.
@@ -132,7 +153,9 @@ fn read_release_and_packages(
     let url = format!("{dists}/InRelease");
     let bytes = client.read_limited(&url, MAX_INRELEASE_SIZE)?;
     let text = std::str::from_utf8(&bytes).with_context(|| url.clone())?;
-    let release = SignedRelease::verify(inputs.keyring, text, inputs.now).with_context(|| url.clone())?;
+    let own_keyring = source.keyring.as_deref().map(Keyring::read).transpose()?;
+    let keyring = own_keyring.as_ref().unwrap_or(inputs.keyring);
+    let release = SignedRelease::verify(keyring, text, inputs.now).with_context(|| url.clone())?;
     if release.codename != source.codename {
         bail!("{url}: is signed for {:?}, but the suite requires {:?}", release.codename, source.codename);
     }
@@ -172,10 +195,12 @@ fn read_package_index(
     component: &str,
     arch: Arch,
 ) -> Result<Vec<DebianPackage>> {
-    let path = format!("{component}/binary-{arch}/Packages.xz");
+    let index = format!("{component}/binary-{arch}/Packages");
+    // Many archives of third parties have only gzip.
+    let listed_index = ["xz", "gz"].iter().find_map(|end| release.indexes.get_key_value(&format!("{index}.{end}")));
+    let (path, (sha256, size)) =
+        listed_index.with_context(|| format!("InRelease lists neither {index}.xz nor {index}.gz"))?;
     let url = format!("{dists}/{path}");
-    let (sha256, size) =
-        release.indexes.get(&path).with_context(|| format!("InRelease does not list {path}"))?;
     if *size > MAX_INDEX_SIZE {
         bail!("{url}: {size} bytes, more than {MAX_INDEX_SIZE}");
     }
@@ -190,7 +215,7 @@ fn read_package_index(
         return Err(IndexMismatch { url, found: actual_sha256, signed: sha256.clone() }.into());
     }
     let mut text = String::new();
-    liblzma::read::XzDecoder::new(&*bytes)
+    decompress_by_file_extension(path, &bytes)?
         .take(MAX_UNCOMPRESSED_INDEX_SIZE)
         .read_to_string(&mut text)
         .with_context(|| url.clone())?;

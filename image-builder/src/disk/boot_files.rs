@@ -1,9 +1,11 @@
 //! The files of the boot partition: firmware, `config.txt`, files of recipes, and one directory per slot with
-//! the kernel, the initramfs, the command line and the device trees.
+//! the kernel, the initramfs, the command line, the device trees and their overlays.
 
+use crate::device_tree::overlays::{CompiledOverlay, read_device_tree};
 use crate::project::{LoadedBoard, LoadedRecipe};
-use crate::root_fs::builder::{BuildInputs, UnpackedPackages, find_unique_file, read_file_entry};
+use crate::root_fs::builder::{BuildInputs, find_unique_file, read_file_entry};
 use crate::root_fs::file_tree::{FileKind, FileNode, FileTree};
+use crate::root_fs::packages::UnpackedPackages;
 use crate::schema::validate_relative_path;
 use anyhow::{Context, Result, bail};
 use boot_slots::Slot;
@@ -16,6 +18,8 @@ use std::sync::Arc;
 pub const KERNEL_FILE: &str = "kernel";
 /// Name of the initramfs in the slot's directory.
 pub const INITRAMFS_FILE: &str = "initramfs";
+/// The firmware reads the overlays of a slot only if this file exists.
+const SLOT_OVERLAYS_MARKER: &str = "overlays/README";
 
 /// Returns the files of a slot's directory. They are the same for both slots, except for `bramble.slot=` in
 /// `cmdline.txt`.
@@ -39,13 +43,64 @@ pub fn build_slot_files(
     let cmdline = build_kernel_cmdline(board, recipes, slot);
     tree.insert("cmdline.txt", FileNode::file(cmdline.into_bytes(), 0o644))?;
     for dtb in &board.board.dtbs {
-        let result = find_unique_file(&packages.kernel, dtb.file.get_ref());
-        let bytes = result.map_err(|e| board.document.error(dtb.file.span(), e.to_string()))?;
+        let bytes = read_device_tree(board, dtb, &packages.kernel)?;
         for name in std::iter::once(dtb.file.get_ref()).chain(&dtb.aliases) {
             tree.insert(name, FileNode::file(bytes, 0o644))?;
         }
     }
     Ok(tree)
+}
+
+/// Adds the directory `overlays` to a slot, unless the image has no overlays that belong to its kernel.
+pub fn add_slot_overlays(
+    slot: &mut FileTree,
+    board: &LoadedBoard,
+    recipes: &[&LoadedRecipe],
+    build_inputs: &BuildInputs,
+    kernel_files: &FileTree,
+    overlays: &[CompiledOverlay<'_>],
+) -> Result<()> {
+    let mut is_needed_at_boot = false;
+    if board.has_kernel_of_layer() {
+        for (path, node) in kernel_files.iter().filter(|(_, node)| matches!(node.kind, FileKind::File(_))) {
+            if let Some((_, name)) = path.rsplit_once("/overlays/") {
+                slot.insert(&format!("overlays/{name}"), node.clone())?;
+                is_needed_at_boot = true;
+            }
+        }
+    }
+    for CompiledOverlay { config, bytes, .. } in overlays {
+        let name = config.name.get_ref();
+        slot.insert(&format!("overlays/{name}.dtbo"), FileNode::file(&bytes[..], 0o644))?;
+        let mut lines = recipes.iter().flat_map(|r| &r.recipe.config_txt).chain(&board.board.config_txt);
+        is_needed_at_boot |= config.enabled
+            || config.produces.is_some()
+            || lines.any(|line| overlay_of_line(line.get_ref()) == Some(name.as_str()));
+    }
+    if slot.get("overlays").is_none() {
+        return Ok(());
+    }
+    // The firmware reads either the overlays of the slot or those in `/overlays`.
+    for recipe in recipes {
+        for file in recipe.recipe.boot_files.iter().filter(|f| f.path.get_ref().starts_with("overlays/")) {
+            let bytes = read_file_entry(recipe, file, board, build_inputs)?;
+            // Older nodes cannot install an update with an empty file.
+            if !bytes.is_empty() {
+                slot.insert(file.path.get_ref(), FileNode::file(bytes, 0o644))?;
+            }
+        }
+    }
+    // An update with this file turns off the overlays that users have copied to `/overlays` of their cards.
+    if is_needed_at_boot {
+        let text = "While this file exists, the firmware reads overlays from this directory instead of /overlays.\n";
+        slot.insert(SLOT_OVERLAYS_MARKER, FileNode::file(text.as_bytes(), 0o644))?;
+    }
+    Ok(())
+}
+
+/// Returns the name of the overlay that a line of config.txt enables.
+fn overlay_of_line(line: &str) -> Option<&str> {
+    line.trim().strip_prefix("dtoverlay=")?.split(',').next().filter(|name| !name.is_empty())
 }
 
 /// Returns the files of the boot partition of a new image, which has a system in slot A.
@@ -55,14 +110,15 @@ pub fn build_boot_partition(
     build_inputs: &BuildInputs,
     firmware: &FileTree,
     slot_a: &FileTree,
+    overlays: &[CompiledOverlay<'_>],
 ) -> Result<FileTree> {
     let mut tree = FileTree::default();
-    for name in &board.board.firmware.files {
+    for name in board.board.firmware.iter().flat_map(|firmware| &firmware.files) {
         let result = find_unique_file(firmware, name.get_ref());
         let bytes = result.map_err(|e| board.document.error(name.span(), e.to_string()))?;
         tree.insert(name.get_ref(), FileNode::file(bytes, 0o644))?;
     }
-    tree.insert("config.txt", FileNode::file(build_config_txt(board, recipes).into_bytes(), 0o644))?;
+    tree.insert("config.txt", FileNode::file(build_config_txt(board, recipes, overlays).into_bytes(), 0o644))?;
     for recipe in recipes {
         for file in &recipe.recipe.boot_files {
             let path = validate_relative_path(file.path.get_ref())
@@ -72,12 +128,10 @@ pub fn build_boot_partition(
     }
     for recipe in recipes {
         for line in &recipe.recipe.config_txt {
-            let name =
-                line.get_ref().trim().strip_prefix("dtoverlay=").and_then(|text| text.split(',').next());
-            let path = name.filter(|name| !name.is_empty()).map(|name| format!("overlays/{name}.dtbo"));
-            if let Some(path) = path.filter(|path| tree.read_file(path).is_none()) {
+            let path = overlay_of_line(line.get_ref()).map(|name| format!("overlays/{name}.dtbo"));
+            if let Some(path) = path.filter(|path| tree.read_file(path).or(slot_a.read_file(path)).is_none()) {
                 let message =
-                    format!("the firmware would ignore it, because {path} is missing: add it to boot_files");
+                    format!("the firmware would ignore it, because {path} is missing: add it to `overlays` or `boot_files`");
                 return Err(recipe.document.error(line.span(), message).into());
             }
         }
@@ -91,17 +145,23 @@ pub fn build_boot_partition(
     Ok(tree)
 }
 
-/// Returns the kernel of the kernel package. Fails if the Pi's firmware cannot boot it.
-fn find_kernel(tree: &FileTree) -> Result<&[u8]> {
-    let is_kernel = |(path, _): &(&str, &FileNode)| path.starts_with("boot/vmlinuz-");
-    let (path, node) = tree.iter().find(is_kernel).context("the kernel package has no boot/vmlinuz-*")?;
+/// Returns the kernel of the kernel package. Fails if the board cannot boot it.
+pub fn find_kernel(tree: &FileTree) -> Result<&[u8]> {
+    let is_kernel = |(path, node): &(&str, &FileNode)| {
+        let is_beside_modules = path.starts_with("usr/lib/modules/") && path.ends_with("/vmlinuz");
+        (path.starts_with("boot/vmlinuz-") || is_beside_modules) && matches!(node.kind, FileKind::File(_))
+    };
+    let message = "the kernel's packages have neither boot/vmlinuz-* nor usr/lib/modules/*/vmlinuz";
+    let (path, node) = tree.iter().find(is_kernel).context(message)?;
     match &node.kind {
         // A file with only the "MZ" signature, and without that of an Image (64-bit) or zImage (32-bit),
         // needs EFI.
         FileKind::File(bytes) if bytes.get(56..60) == Some(b"ARMd") => Ok(bytes),
         FileKind::File(bytes) if bytes.get(36..40) == Some(&[0x18, 0x28, 0x6f, 0x01]) => Ok(bytes),
         FileKind::File(bytes) if bytes.starts_with(&[0x1f, 0x8b]) => Ok(bytes),
-        _ => bail!("{path}: neither an ARM Image nor a zImage"),
+        // A bzImage of x86.
+        FileKind::File(bytes) if bytes.get(0x202..0x206) == Some(b"HdrS") => Ok(bytes),
+        _ => bail!("{path}: neither an ARM Image, a zImage nor a bzImage"),
     }
 }
 
@@ -123,7 +183,7 @@ fn build_kernel_cmdline(board: &LoadedBoard, recipes: &[&LoadedRecipe], slot: Sl
     consoles.chain(words).collect::<Vec<_>>().join(" ") + "\n"
 }
 
-fn build_config_txt(board: &LoadedBoard, recipes: &[&LoadedRecipe]) -> String {
+fn build_config_txt(board: &LoadedBoard, recipes: &[&LoadedRecipe], overlays: &[CompiledOverlay<'_>]) -> String {
     let lines = board.board.config_txt.iter().chain(recipes.iter().flat_map(|r| &r.recipe.config_txt));
     let mut text = String::from(
         "# Read by the Pi's firmware. The next line selects the slot to boot; updates change it.\n",
@@ -132,6 +192,10 @@ fn build_config_txt(board: &LoadedBoard, recipes: &[&LoadedRecipe]) -> String {
         "os_prefix={}/\nkernel={KERNEL_FILE}\ninitramfs {INITRAMFS_FILE}\n",
         Slot::A.boot_directory()
     );
+    // These come first, because a later line can be a filter such as `[pi4]`.
+    for overlay in overlays.iter().filter(|overlay| overlay.config.enabled) {
+        text += &format!("dtoverlay={}\n", overlay.config.name.get_ref());
+    }
     for line in lines {
         text += line.get_ref();
         text.push('\n');

@@ -1,22 +1,22 @@
 //! Creates the initramfs, a cpio archive ("newc") compressed with zstd: `/init`, kernel modules, and their
 //! list.
 
-use crate::project::LoadedRecipe;
 use crate::root_fs::file_tree::{FileKind, FileNode, FileTree};
-use crate::root_fs::kernel_modules::{KernelModules, read_module_file};
+use crate::root_fs::kernel_modules::read_module_file;
+use crate::root_fs::module_selection::ModuleSelection;
 use anyhow::{Context, Result};
 
 /// zstd level. Debian's kernels support zstd on all boards.
-const COMPRESSION_LEVEL: i32 = 19;
+pub const COMPRESSION_LEVEL: i32 = 19;
 
 /// Creates the archive. `root` must have all modules of the kernel package, not only those that the image
 /// keeps.
 pub fn build_initramfs(
     root: &FileTree,
-    modules: Option<&KernelModules>,
-    recipes: &[&LoadedRecipe],
+    selection: Option<&ModuleSelection<'_>>,
     init: &[u8],
     epoch: u32,
+    level: i32,
 ) -> Result<Vec<u8>> {
     let mut tree = FileTree::default();
     for (path, mode) in [("dev", 0o755), ("etc", 0o755), ("proc", 0o555), ("run", 0o755), ("sys", 0o555)] {
@@ -24,15 +24,8 @@ pub fn build_initramfs(
     }
     tree.insert("init", FileNode::file(init, 0o755))?;
     let mut list = String::new();
-    if let Some(modules) = modules {
-        let mut files = Vec::new();
-        for recipe in recipes {
-            for module in &recipe.recipe.initramfs.modules {
-                let result = modules.find_module_files(module.get_ref());
-                files.extend(result.map_err(|e| recipe.document.error(module.span(), e.to_string()))?);
-            }
-        }
-        for file in modules.load_order(files) {
+    if let Some(ModuleSelection { modules, initramfs, .. }) = selection {
+        for file in initramfs {
             let bytes = read_module_file(root, &modules.module_path(file))?;
             let uncompressed_name = file.split(".ko").next().unwrap_or(file);
             let path = format!("lib/modules/{}/{uncompressed_name}.ko", modules.version);
@@ -41,7 +34,7 @@ pub fn build_initramfs(
         }
     }
     tree.insert("etc/modules", FileNode::file(list.into_bytes(), 0o644))?;
-    zstd::encode_all(&*build_cpio(&tree, epoch)?, COMPRESSION_LEVEL).context("compressing the initramfs")
+    zstd::encode_all(&*build_cpio(&tree, epoch)?, level).context("compressing the initramfs")
 }
 
 fn build_cpio(tree: &FileTree, epoch: u32) -> Result<Vec<u8>> {

@@ -1,15 +1,12 @@
-//! Creates the root file system: unpacks the packages, applies the recipes, and does the work of the
-//! maintainer scripts, such as creating users, enabling units and indexing kernel modules.
+//! Creates the root file system: applies the recipes to the unpacked packages, and does the work of the
+//! maintainer scripts, such as creating users and enabling units.
 
-use crate::debian::deb_archive;
 use crate::project::{LoadedBoard, LoadedRecipe, Project, compile_glob};
 use crate::root_fs::accounts::Accounts;
 use crate::root_fs::file_tree::{FileKind, FileNode, FileTree};
-use crate::root_fs::kernel_modules::KernelModules;
 use crate::root_fs::systemd_units::{self, UnitError};
 use crate::schema::{DirectoryEntry, FileEntry, parse_image_path, parse_octal_mode};
 use anyhow::{Context, Result, anyhow, bail};
-use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
@@ -27,85 +24,11 @@ pub struct BuildInputs {
     pub update_keys: Vec<PathBuf>,
 }
 
-/// The unpacked packages. Those of the kernel and the firmware are separate, because the root file system
-/// only contains parts of them.
-#[derive(Debug, Default)]
-pub struct UnpackedPackages {
-    /// Content of the root file system, including the kernel's modules.
-    pub root: FileTree,
-    /// The other files of the kernel package.
-    pub kernel: FileTree,
-    /// The files of the firmware package.
-    pub firmware: FileTree,
-}
-
-/// Directories that exist before the first package is unpacked.
-const BASE_DIRECTORIES: [(&str, u16); 8] = [
-    ("usr/bin", 0o755),
-    ("dev", 0o755),
-    ("proc", 0o555),
-    ("sys", 0o555),
-    ("run", 0o755),
-    ("tmp", 0o1777),
-    ("boot", 0o755),
-    ("data", 0o755),
-];
-
-/// Symbolic links that exist before the first package is unpacked: Debian's merged /usr, and those that the
-/// maintainer script of base-files creates.
-const BASE_SYMLINKS: [(&str, &str); 5] = [
-    ("bin", "usr/bin"),
-    ("sbin", "usr/sbin"),
-    ("lib", "usr/lib"),
-    ("var/run", "/run"),
-    ("var/lock", "/run/lock"),
-];
-
-impl UnpackedPackages {
-    /// Creates the trees with the base directories and links only.
-    pub fn new() -> Result<Self> {
-        let mut packages = Self::default();
-        for tree in [&mut packages.root, &mut packages.kernel] {
-            for directory in ["usr/bin", "usr/sbin", "usr/lib"] {
-                tree.insert(directory, FileNode::directory(0o755))?;
-            }
-            for (path, target) in BASE_SYMLINKS {
-                tree.insert(path, FileNode::symlink(target))?;
-            }
-        }
-        for (path, mode) in BASE_DIRECTORIES {
-            packages.root.insert(path, FileNode::directory(mode))?;
-        }
-        Ok(packages)
-    }
-
-    pub fn unpack_package(&mut self, board: &LoadedBoard, name: &str, bytes: &[u8]) -> Result<()> {
-        if name == board.board.firmware.package.get_ref() {
-            deb_archive::unpack_deb(bytes, &mut self.firmware)?;
-            // Debian's firmware package also contains files that the kernel loads for the Wi-Fi chip.
-            return move_directory("usr/lib/firmware", &mut self.firmware, &mut self.root);
-        }
-        if !name.starts_with("linux-image-") {
-            return deb_archive::unpack_deb(bytes, &mut self.root);
-        }
-        deb_archive::unpack_deb(bytes, &mut self.kernel)?;
-        move_directory("usr/lib/modules", &mut self.kernel, &mut self.root)
-    }
-}
-
-/// Moves the content of a directory to another tree.
-fn move_directory(directory: &str, source: &mut FileTree, target: &mut FileTree) -> Result<()> {
-    source.descendants(directory).try_for_each(|(path, node)| target.insert(path, node.clone()))?;
-    source.remove(directory);
-    Ok(())
-}
-
 /// Applies the recipes to the root file system with the unpacked packages.
 pub fn apply_recipes(
     project: &Project,
     board: &LoadedBoard,
     build_inputs: &BuildInputs,
-    modules: Option<&KernelModules>,
     tree: &mut FileTree,
 ) -> Result<()> {
     let recipes: Vec<&LoadedRecipe> = project.recipes_for(board).collect();
@@ -124,8 +47,7 @@ pub fn apply_recipes(
     for recipe in &recipes {
         apply_ownership(recipe, &accounts, tree)?;
     }
-    enable_and_mask_units(tree, &recipes)?;
-    modules.map_or(Ok(()), |modules| keep_requested_modules(modules, tree, &recipes))
+    enable_and_mask_units(tree, &recipes)
 }
 
 fn remove_unwanted_files(tree: &mut FileTree, recipes: &[&LoadedRecipe]) -> Result<()> {
@@ -425,22 +347,6 @@ fn enable_and_mask_units(tree: &mut FileTree, recipes: &[&LoadedRecipe]) -> Resu
         )?;
     }
     Ok(())
-}
-
-fn keep_requested_modules(
-    modules: &KernelModules,
-    tree: &mut FileTree,
-    recipes: &[&LoadedRecipe],
-) -> Result<()> {
-    let mut files = Vec::new();
-    for recipe in recipes {
-        for module in &recipe.recipe.kernel.modules {
-            let result = modules.find_module_files(module.get_ref());
-            files.extend(result.map_err(|e| recipe.document.error(module.span(), e.to_string()))?);
-        }
-    }
-    let kept_files: BTreeSet<&str> = modules.load_order(files).into_iter().collect();
-    modules.keep_only(tree, &kept_files)
 }
 
 /// Returns the content of the only file with this name, in any directory of the tree.

@@ -26,6 +26,8 @@ pub struct KernelModules {
     /// (`softdep`). For example, ext4 requests its checksum algorithm by name when it is mounted.
     soft_dependencies: BTreeMap<String, Vec<String>>,
     builtin_modules: BTreeSet<String>,
+    /// The text of `modules.alias`.
+    aliases: String,
 }
 
 /// The content of the index files that depmod(8) creates.
@@ -78,7 +80,16 @@ impl KernelModules {
         }
         let soft_dependencies = parse_soft_dependencies(indexes, &files);
         let builtin = indexes.builtin.lines().map(module_name_of_file).collect();
-        Ok(Self { version, files, dependencies, soft_dependencies, builtin_modules: builtin })
+        let aliases = indexes.alias.to_owned();
+        Ok(Self { version, files, dependencies, soft_dependencies, builtin_modules: builtin, aliases })
+    }
+
+    /// Returns each alias, such as `of:N*T*Cbrcm,bcm2835-sdhost`, with the file of its module.
+    pub fn aliases(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.aliases.lines().filter_map(|line| {
+            let (alias, module) = line.strip_prefix("alias ")?.rsplit_once(' ')?;
+            Some((alias, self.files.get(&module.replace('-', "_"))?.as_str()))
+        })
     }
 
     /// Returns the files of the module with this name, or of all modules that match the glob, without their
@@ -185,7 +196,7 @@ fn has_kept_module_below(path: &str, modules_directory: &str, kept_files: &BTree
 }
 
 /// Returns the module name of a file: `ip_tunnel` for `kernel/net/ipv4/ip-tunnel.ko.xz`.
-fn module_name_of_file(file: &str) -> String {
+pub fn module_name_of_file(file: &str) -> String {
     let name = file.rsplit('/').next().unwrap_or(file);
     name.split(".ko").next().unwrap_or(name).replace('-', "_")
 }

@@ -7,9 +7,9 @@ use toml::Spanned;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Arch {
-    /// Only for the Debian package of the agent, since no board has it.
+    /// 64-bit x86: the board for tests in QEMU, and the Debian package of the agent.
     Amd64,
-    /// 64-bit ARM: Pi 3, 4 and Zero 2.
+    /// 64-bit ARM: Pi 3, 4, 5 and Zero 2.
     Arm64,
     /// 32-bit ARM with hardware floating point: Pi 2.
     Armhf,
@@ -49,6 +49,10 @@ pub struct BoardConfig {
     /// Kernel package, usually the meta package such as `linux-image-arm64`. The lock has the version that it
     /// depends on.
     pub kernel: Spanned<String>,
+    /// Modules that recipes name, but this kernel does not have. They are skipped. All other unknown modules
+    /// are an error.
+    #[serde(default)]
+    pub missing_modules: Vec<String>,
     /// File names under which the firmware looks for a kernel if `config.txt` has no `kernel=`, such as
     /// `kernel8.img`. The firmware ignores `os_prefix=` unless it finds a kernel and a device tree with the
     /// names that it expects, and these are not documented. The image has a compressed copy of the kernel
@@ -59,9 +63,12 @@ pub struct BoardConfig {
     #[serde(default)]
     pub features: Vec<String>,
     /// Device trees of the kernel package that are copied to the slot's directory on the boot partition.
+    #[serde(default)]
     pub dtbs: Vec<DeviceTree>,
-    /// Boot firmware of the Pi.
-    pub firmware: BoardFirmware,
+    /// If set, a build fails unless the image has the drivers of `dtbs` and of the overlays.
+    pub driver_check: Option<DriverCheck>,
+    /// Boot firmware of the Pi. A Pi 5 has all of it on the board, and virtual machines have none.
+    pub firmware: Option<BoardFirmware>,
     /// Values of the kernel's `console=`, in this order. The last one is `/dev/console`.
     pub consoles: Vec<String>,
     /// More parameters of the kernel's command line. The builder adds `console=` and `bramble.slot=`.
@@ -73,6 +80,10 @@ pub struct BoardConfig {
     /// Raspberry Pi Imager's names of the boards that this image is for.
     #[serde(default)]
     pub imager_devices: Vec<String>,
+    /// True for a board that only tests use. Its images are compressed quickly instead of well, and releases
+    /// leave them out.
+    #[serde(default)]
+    pub test_only: bool,
     /// How QEMU emulates this board, if it can.
     pub qemu: Option<QemuConfig>,
 }
@@ -87,6 +98,17 @@ pub struct DeviceTree {
     /// copy for each.
     #[serde(default)]
     pub aliases: Vec<String>,
+}
+
+/// Requires a driver for each enabled node of the device trees. Drivers of SD, USB and PCIe controllers, and
+/// of all devices that these depend on, have to be built in or in the initramfs.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DriverCheck {
+    /// Nodes that need no driver for their `compatible`, or whose function the image does not support. Each
+    /// entry is the first string of a node's `compatible`.
+    #[serde(default)]
+    pub without_driver: Vec<String>,
 }
 
 /// The boot firmware and its Debian package.

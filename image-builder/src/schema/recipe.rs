@@ -10,16 +10,6 @@ use super::Arch;
 use serde::Deserialize;
 use toml::Spanned;
 
-/// The content of `layer.toml`.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct LayerConfig {
-    pub name: String,
-    /// What the layer is for.
-    #[serde(default)]
-    pub description: String,
-}
-
 /// Selects the boards that a recipe applies to. All lists that are set must match. Without any, the recipe
 /// always applies.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -93,6 +83,9 @@ pub struct Recipe {
     /// Kernel modules of the initramfs.
     #[serde(default)]
     pub initramfs: RecipeInitramfs,
+    /// Device tree overlays to compile. They are in the slot's directory, so updates contain them.
+    #[serde(default)]
+    pub overlays: Vec<RecipeOverlay>,
     /// More parameters of the kernel's command line.
     #[serde(default)]
     pub cmdline: Vec<Spanned<String>>,
@@ -195,6 +188,33 @@ pub struct RecipeKernel {
     /// names are an error.
     #[serde(default)]
     pub modules: Vec<Spanned<String>>,
+    /// C files in the recipe's `files/`. Each is compiled to one module with the headers of the board's
+    /// kernel.
+    #[serde(default)]
+    pub sources: Vec<Spanned<String>>,
+}
+
+/// A device tree overlay. A build fails unless it can be applied to each device tree of the board.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecipeOverlay {
+    /// The name for `dtoverlay=`. It replaces an overlay of an earlier recipe with the same name.
+    pub name: Spanned<String>,
+    /// A `.dts` file in the recipe's `files/`. dtc compiles it without the C preprocessor.
+    pub source: Spanned<String>,
+    /// Adds `dtoverlay=NAME` to config.txt.
+    #[serde(default)]
+    pub enabled: bool,
+    /// The device trees that the overlay is for. The default is all of the board.
+    #[serde(default)]
+    pub dtbs: Vec<Spanned<String>>,
+    /// For an overlay that the firmware applies on another revision of the chip: the device tree of that
+    /// revision. A build fails unless the overlay produces this tree, except for the names of the board and of
+    /// GPIO lines.
+    pub produces: Option<Spanned<String>>,
+    /// Nodes of the overlay that need no driver, as in the board's `driver_check`.
+    #[serde(default)]
+    pub without_driver: Vec<String>,
 }
 
 /// The recipe's part of the initramfs, which consists of `/init` (`bake --init`), kernel modules, and their

@@ -1,6 +1,7 @@
 //! The suite: the Debian release and archives that packages come from, `image-builder/suites/NAME.toml`.
 
 use serde::Deserialize;
+use std::path::PathBuf;
 use toml::Spanned;
 
 /// A Debian release as a source of packages.
@@ -10,7 +11,7 @@ pub struct DebianSuite {
     /// File with the OpenPGP certificates that can sign the release. Absolute, or relative to the directory
     /// of this file.
     pub keyring: Spanned<String>,
-    /// The archives. If several have a package, the highest version is selected.
+    /// The archives. If several without `packages` have a package, the highest version is selected.
     pub sources: Vec<PackageSource>,
     /// URL of an archive of old package versions, since Debian's mirrors delete them after an update.
     /// `@ARCHIVE@` is replaced with the last part of the source's URI, and `@TIME@` with a time at which the
@@ -18,7 +19,7 @@ pub struct DebianSuite {
     pub fallback: Option<Spanned<String>>,
 }
 
-/// One Debian archive of a suite.
+/// One Debian archive of a suite or a layer.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PackageSource {
@@ -32,6 +33,14 @@ pub struct PackageSource {
     pub codename: String,
     /// Components to use, such as `main` and `non-free-firmware`.
     pub components: Vec<String>,
+    /// Names or globs of packages, such as `linux-image-*`. If set, only these packages come from this
+    /// source, and they replace those of earlier sources and of sources without a list, whatever their
+    /// versions. Each entry has to match a package.
+    #[serde(default)]
+    pub packages: Vec<String>,
+    /// File with the OpenPGP certificates that can sign this source, and no other one. Absolute, or relative
+    /// to the directory of this file. The default is the suite's `keyring`.
+    pub keyring: Option<PathBuf>,
     /// If true, a first lock can be created without this source while none of its `suites` has a valid index.
     /// The lock then lists no release of it, and builds print a warning.
     #[serde(default)]
