@@ -78,9 +78,26 @@ patch_crates() {
   done < <(run_image_builder patches "$@")
 }
 
+# native_build TARGET BOARD: the programs of the board for tests. The agent is the development build that the tests use, so it
+# is not compiled again. Only /init is, because it has to be static.
+native_build() {
+  local target=$1 board=$2
+  [ "$(uname -m)" = x86_64 ] || die "$board can only be built on x86_64"
+  step "$board: building the agent and /init for this machine"
+  run_cargo build -q --locked --workspace --bin bramble
+  run_cargo rustc -q --locked --target-dir "$CROSS/native" -p bramble-init --bin bramble-init -- -C target-feature=+crt-static
+  mkdir -p "$CROSS/$target/$PROFILE"
+  strip -o "$(cross_program_path "$target" bramble)" "$(host_target_dir)/debug/bramble"
+  strip -o "$(cross_program_path "$target" bramble-init)" "$CROSS/native/debug/bramble-init"
+}
+
 # cross_build TARGET BOARD [--layer DIRECTORY]...: builds the agent and /init.
 cross_build() {
   local target=$1 board=$2 gnu upper_target lower_target paths flags
+  if [ "$target" = x86_64-unknown-linux-gnu ]; then
+    native_build "$target" "$board"
+    return
+  fi
   gnu=$(gnu_triplet "$target")
   command -v "$gnu-gcc" >/dev/null || die "$gnu-gcc is missing" "sudo hack/setup --image (Debian's package gcc-$gnu)"
   select_rustc "$target"

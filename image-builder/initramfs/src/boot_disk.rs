@@ -1,6 +1,6 @@
 //! Finds the disk of the booted system and grows its data partition to the size of the disk.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+use crate::boot_source::{BootSource, list_disks};
 use crate::disk_layout::{
     BOOT_PARTITION, DATA_PARTITION, Ext4Superblock, MasterBootRecord, SECTOR_SIZE, SUPERBLOCK_OFFSET,
-    is_bramble_card, partition_device_name, sort_by_boot_priority,
+    has_boot_label, is_bramble_card, partition_device_name,
 };
-use crate::{ioctl, kernel_log};
+use crate::{ioctl, kernel_log, problem_report};
 
 /// A USB disk can take several seconds to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SYSFS: &str = "/sys";
 
 /// The card or other disk with the booted system.
 #[derive(Debug)]
@@ -28,22 +30,41 @@ pub struct BootDisk {
 }
 
 impl BootDisk {
-    /// Waits for the disk `disk_name`, or for any disk that is a Bramble card if no name is given.
+    /// Waits for the disk that was booted, or for `disk_name`. Its boot partition gets the problem report.
     pub fn find(disk_name: Option<&str>) -> Result<Self> {
-        let deadline = Instant::now() + DISK_TIMEOUT;
+        let start = Instant::now();
         loop {
-            let disks = match disk_name {
-                Some(name) => vec![name.to_owned()],
-                None => sort_by_boot_priority(list_disks(Path::new("/sys/class/block"))),
-            };
-            if let Some(card) = disks.iter().find_map(|name| Self::open(name)) {
+            // The driver of the card slot can finish its probe during the search.
+            let source = BootSource::detect(Path::new(SYSFS), disk_name);
+            let (disks, elapsed) = (list_disks(Path::new(SYSFS)), start.elapsed());
+            let candidates = disks.iter().filter(|disk| source.accepts(disk, elapsed));
+            let mut cards = candidates.clone().filter_map(|disk| Self::open(&disk.name));
+            if let Some(card) = cards.next() {
+                if let Some(other) = cards.next() {
+                    kernel_log::log_error(&format!(
+                        "{} and {} are both Bramble cards, and the firmware does not report which one it \
+                         booted: remove one, or set bramble.card= in cmdline.txt",
+                        card.name, other.name
+                    ));
+                }
+                problem_report::set_partition(card.partition_device(BOOT_PARTITION));
                 return Ok(card);
             }
-            if Instant::now() > deadline {
-                bail!("found no Bramble card; available disks: {}", disks.join(" "));
+            if elapsed > DISK_TIMEOUT {
+                // A card whose other partitions were changed still has its boot partition.
+                let mut partitions = candidates.map(|disk| partition_device(&disk.name, BOOT_PARTITION));
+                if let Some(device) = partitions.find(|device| is_boot_partition(device)) {
+                    problem_report::set_partition(device);
+                }
+                bail!(source.describe_missing_disk(&disks));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// The disk's name in `/dev`.
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     fn open(name: &str) -> Option<Self> {
@@ -55,7 +76,7 @@ impl BootDisk {
     }
 
     pub fn partition_device(&self, number: u8) -> PathBuf {
-        Path::new("/dev").join(partition_device_name(&self.name, number))
+        partition_device(&self.name, number)
     }
 
     /// Extends the data partition to the end of the disk. No partition of the disk may be mounted.
@@ -89,15 +110,13 @@ impl BootDisk {
     }
 }
 
-/// Lists the disks in `/sys/class/block`, without partitions and virtual devices.
-fn list_disks(class_directory: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(class_directory) else { return Vec::new() };
-    entries
-        .flatten()
-        .filter(|entry| !entry.path().join("partition").exists())
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| !["loop", "ram", "zram", "dm-"].iter().any(|prefix| name.starts_with(prefix)))
-        .collect()
+fn partition_device(disk: &str, number: u8) -> PathBuf {
+    Path::new("/dev").join(partition_device_name(disk, number))
+}
+
+fn is_boot_partition(device: &Path) -> bool {
+    let mut sector = [0; 512];
+    File::open(device).and_then(|file| file.read_exact_at(&mut sector, 0)).is_ok() && has_boot_label(&sector)
 }
 
 fn read_bramble_mbr(disk: &File) -> Option<MasterBootRecord> {
@@ -118,19 +137,6 @@ fn read_ext4_superblock(disk: &File, partition_start: u64) -> Option<Ext4Superbl
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn partitions_and_virtual_devices_are_not_listed_as_disks() {
-        let class = tempfile::tempdir().unwrap();
-        for name in ["mmcblk0", "mmcblk0p1", "loop0", "ram1", "vda"] {
-            fs::create_dir(class.path().join(name)).unwrap();
-        }
-        fs::write(class.path().join("mmcblk0p1/partition"), "1\n").unwrap();
-        let mut disks = list_disks(class.path());
-        disks.sort();
-        assert_eq!(disks, ["mmcblk0", "vda"]);
-        assert_eq!(list_disks(Path::new("/nowhere")), Vec::<String>::new());
-    }
 
     #[test]
     fn disk_of_zeros_is_not_a_bramble_card() {

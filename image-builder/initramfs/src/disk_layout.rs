@@ -96,7 +96,12 @@ fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
 /// partition is damaged, the label of the boot partition counts, so that the card is still found and
 /// repaired. Users can change that label.
 pub fn is_bramble_card(boot_sector: &[u8; 512], data: Option<&Ext4Superblock>) -> bool {
-    data.map_or(boot_sector[71..82] == *BOOT_PARTITION_LABEL, |data| data.label == *DATA_PARTITION_LABEL)
+    data.map_or(has_boot_label(boot_sector), |data| data.label == *DATA_PARTITION_LABEL)
+}
+
+/// Checks whether the first sector of a FAT32 file system has the label of Bramble's boot partition.
+pub fn has_boot_label(boot_sector: &[u8; 512]) -> bool {
+    boot_sector[71..82] == *BOOT_PARTITION_LABEL
 }
 
 /// The fields of an ext4 superblock that are needed to identify and grow a data partition.
@@ -136,13 +141,6 @@ impl Ext4Superblock {
 pub fn partition_device_name(disk: &str, number: u8) -> String {
     let separator = if disk.ends_with(|c: char| c.is_ascii_digit()) { "p" } else { "" };
     format!("{disk}{separator}{number}")
-}
-
-/// Sorts disks in the order in which they are searched for a Bramble card. The card slot is first, so that a
-/// second card in a USB reader is not mistaken for the booted one.
-pub fn sort_by_boot_priority(mut disks: Vec<String>) -> Vec<String> {
-    disks.sort_by_key(|name| (!name.starts_with("mmcblk"), name.clone()));
-    disks
 }
 
 #[cfg(test)]
@@ -244,7 +242,5 @@ mod tests {
     fn partitions_have_the_device_names_of_the_kernel() {
         assert_eq!(partition_device_name("mmcblk0", 2), "mmcblk0p2");
         assert_eq!(partition_device_name("vda", 4), "vda4");
-        let disks = ["sda", "mmcblk1", "vda", "mmcblk0"].map(str::to_owned).to_vec();
-        assert_eq!(sort_by_boot_priority(disks), ["mmcblk0", "mmcblk1", "sda", "vda"]);
     }
 }

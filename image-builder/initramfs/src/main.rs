@@ -2,21 +2,23 @@
 //!
 //! The boot state (crate `slots`) determines whether the slot that the firmware booted continues. Systemd
 //! then finds the slot's squashfs at `/`, the data partition at `/data` (checked, and grown to the size of
-//! the card), an overlay at `/etc`, the data partition's directories at `/var`, `/root`, `/home` and `/srv`,
-//! and the boot partition read-only at `/boot`.
+//! the card), an overlay at `/etc`, the data partition's directories at `/var`, `/root`, `/home`, `/srv`,
+//! `/mnt`, `/media` and `/opt`, and the boot partition read-only at `/boot`.
 //!
-//! After an error, `/init` writes a message to all consoles, waits, and reboots. During a trial, the error
-//! counts as a failed attempt, and after three of them the previous system boots. `/init` only writes the
-//! boot state, one letter of `config.txt`, the size of the last partition, and file system repairs. A power
-//! cut during any of these writes does no harm.
+//! After an error, `/init` writes a message to all consoles and to the boot partition, waits, and reboots.
+//! During a trial, the error counts as a failed attempt, and after three of them the previous system boots.
+//! Otherwise `/init` only writes the boot state, one letter of `config.txt`, the size of the last partition,
+//! and file system repairs. A power cut during any of these writes does no harm.
 
 mod boot_disk;
+mod boot_source;
 mod cmdline;
 mod disk_layout;
 mod ioctl;
 mod kernel_log;
 mod kernel_modules;
 mod mounts;
+mod problem_report;
 mod watchdog;
 
 use std::convert::Infallible;
@@ -33,6 +35,7 @@ use rustix::system::{RebootCommand, reboot};
 
 use boot_disk::BootDisk;
 use cmdline::KernelCmdline;
+use problem_report::ExistingReport;
 use watchdog::Watchdog;
 
 const SYSTEMD_PATH: &str = "/usr/lib/systemd/systemd";
@@ -76,7 +79,7 @@ fn boot_system() -> Result<Infallible> {
     let cmdline = KernelCmdline::parse(&fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?);
     let mut disk = BootDisk::find(cmdline.card.as_deref())?;
     let (slot, watchdog) = apply_boot_decision(&disk, cmdline.slot)?;
-    kernel_log::log_notice(&format!("booting slot {slot}"));
+    kernel_log::log_notice(&format!("booting slot {slot} of {}", disk.name()));
     mounts::mount_root(&disk.partition_device(slot.root_partition_number()))?;
     watchdog.feed();
     prepare_data_partition(&mut disk, &watchdog)?;
@@ -112,7 +115,13 @@ fn apply_boot_decision(disk: &BootDisk, booted_slot: Option<Slot>) -> Result<(Sl
         BootAction::RebootInto(good) => {
             kernel_log::log_error(&format!("slot {running_slot} must not boot: returning to slot {good}"));
             match select_slot_in_config(disk, good) {
-                Ok(()) => reboot_now(),
+                Ok(()) => {
+                    // A report from the trial has the more exact reason.
+                    let reason =
+                        format!("the update in slot {running_slot} failed; returning to slot {good}");
+                    problem_report::write_report(&reason, ExistingReport::Keep);
+                    reboot_now()
+                }
                 Err(error) => {
                     kernel_log::log_error(&format!(
                         "cannot change config.txt: {error:#}; booting slot {running_slot}"
@@ -157,6 +166,7 @@ fn prepare_data_partition(disk: &mut BootDisk, watchdog: &Watchdog) -> Result<()
 /// Ends a failed boot: reports the error, waits and reboots.
 fn reboot_after_error(message: &str) -> ! {
     kernel_log::log_error(&format!("cannot boot: {message}"));
+    problem_report::write_report(message, ExistingReport::ReplaceIfDifferent);
     kernel_log::log_error(&format!("rebooting in {} seconds", REBOOT_DELAY.as_secs()));
     std::thread::sleep(REBOOT_DELAY);
     reboot_now()

@@ -24,6 +24,8 @@ pub const NEW_ROOT: &str = "/sysroot";
 const CLOCK_FILE: &str = "clock";
 /// A file system check that takes longer is considered hung.
 const FSCK_TIMEOUT: Duration = Duration::from_secs(900);
+/// Directories for users' files and mount points. Unlike in `DATA_DIRECTORIES`, an image can have files in them.
+const USER_DIRECTORIES: [&str; 3] = ["mnt", "media", "opt"];
 
 const NOSUID_NODEV_NOEXEC: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
@@ -130,7 +132,7 @@ pub fn mount_data_partition(device: &Path, blocks: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-/// Mounts `/etc`, `/var` and the home directories from the data partition, which is mounted in `root`.
+/// Mounts `/etc`, `/var` and the other writable directories from the data partition, which is mounted in `root`.
 pub fn mount_writable_directories(root: &Path) -> Result<()> {
     let data = root.join("data");
     for (name, mode) in boot_slots::DATA_DIRECTORIES {
@@ -138,21 +140,46 @@ pub fn mount_writable_directories(root: &Path) -> Result<()> {
         create_directory(&source, mode)?;
         mount_bind(&source, root.join(name)).with_context(|| format!("/{name} on the data partition"))?;
     }
+    for name in USER_DIRECTORIES {
+        // The node also works without these directories.
+        if let Err(error) = mount_user_directory(root, name) {
+            kernel_log::log_error(&format!("cannot make /{name} writable: {error:#}"));
+        }
+    }
     let (upper, work) = (data.join("etc/upper"), data.join("etc/work"));
     for directory in [&upper, &work] {
         create_directory(directory, 0o755)?;
     }
-    let etc = root.join("etc");
+    mount_overlay(&root.join("etc"), &upper, &work).context("/etc")
+}
+
+/// Uses a bind mount if the image's directory is empty, because it can contain the upper layers of overlays.
+fn mount_user_directory(root: &Path, name: &str) -> Result<()> {
+    let (target, source) = (root.join(name), root.join("data").join(name));
+    // An existing directory keeps the permissions that the user has set.
+    if !source.exists() {
+        create_directory(&source, 0o755)?;
+    }
+    if fs::read_dir(&target)?.next().is_none() {
+        return Ok(mount_bind(&source, &target)?);
+    }
+    let work = root.join("data/overlay-work").join(name);
+    create_directory(&work, 0o755)?;
+    mount_overlay(&target, &source, &work)
+}
+
+/// Mounts an overlay on `directory`, whose content becomes the lower layer.
+fn mount_overlay(directory: &Path, upper: &Path, work: &Path) -> Result<()> {
     // An update replaces the lower layer, so the upper one must not contain references to it (index,
     // redirects).
     let options = format!(
         "lowerdir={},upperdir={},workdir={},index=off,redirect_dir=off,metacopy=off",
-        etc.display(),
+        directory.display(),
         upper.display(),
         work.display()
     );
     let options = std::ffi::CString::new(options).context("a path with a zero byte")?;
-    mount("overlay", &etc, "overlay", MountFlags::empty(), options.as_c_str()).context("/etc")
+    Ok(mount("overlay", directory, "overlay", MountFlags::empty(), options.as_c_str())?)
 }
 
 /// Mounts the boot partition read-only at `/boot` of the new root. The system also runs without it, so an

@@ -169,7 +169,7 @@ fn newest_cached_package(prefix: &str) -> Result<PathBuf> {
         .with_context(|| format!("no {prefix}*_arm64.deb in {}", debs.display()))
 }
 
-fn run_command(command: &mut Command) -> Result<()> {
+pub(crate) fn run_command(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     ensure!(
         output.status.success(),

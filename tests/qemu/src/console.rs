@@ -85,6 +85,21 @@ impl Console {
         }
     }
 
+    /// Waits for `text`, which follows a message that makes `wait_for` fail.
+    pub fn wait_for_despite_failure(&self, text: &str, timeout: Duration) -> Result<()> {
+        let state = self.buffer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_waiting = |state: &mut ConsoleBuffer| !state.closed && !state.text.contains(text);
+        let (state, _) = self
+            .buffer
+            .1
+            .wait_timeout_while(state, timeout, is_waiting)
+            .unwrap_or_else(PoisonError::into_inner);
+        if !state.text.contains(text) {
+            bail!("the console has not shown {text:?}. Its last lines:\n{}", last_lines(&state.text));
+        }
+        Ok(())
+    }
+
     /// Waits until the guest has closed the console, which means that it is off.
     pub fn wait_closed(&self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;

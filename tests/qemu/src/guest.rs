@@ -1,54 +1,29 @@
 //! An emulated machine that boots a card image.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
 use crate::console::{Console, GuestOutput, parse_marked_output};
-use crate::{SdCard, firmware};
+use crate::machine::{GuestNetwork, Machine, MachineType, UsbDevice, find_free_port};
+use crate::sd_card::SdCard;
 
 /// Maximum time from power-on to a shell. It is long because emulating a Raspberry Pi on a busy host is slow.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum time from the command `reboot` until the guest is off.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The machine that QEMU emulates.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MachineType {
-    /// QEMU's generic `virt` machine. It is fast, but has none of a Raspberry Pi's hardware.
-    Virt,
-    /// QEMU's model of the Raspberry Pi that the board config names.
-    RaspberryPi,
-}
-
-/// The network to which a guest is connected.
-#[derive(Clone, Debug)]
-pub enum GuestNetwork {
-    /// QEMU's user-mode network: DHCP, access to the host's network, and host ports for the guest's API and
-    /// SSH.
-    UserMode,
-    /// The socket of a `VirtualSwitch`, and the last byte of the guest's MAC address.
-    Switch(PathBuf, u8),
-}
-
 /// An emulated machine and its card.
 #[derive(Debug)]
 pub struct Guest {
     name: String,
     pub card: SdCard,
-    machine: MachineType,
-    board: toml::Table,
-    network: GuestNetwork,
-    /// File to which writes to the card are recorded from the next power-on.
-    write_log: Option<PathBuf>,
-    api_port: u16,
-    ssh_port: u16,
-    initial_time: Option<&'static str>,
+    machine: Machine,
     process: Option<GuestProcess>,
     command_count: u64,
 }
@@ -75,39 +50,24 @@ impl Guest {
         network: GuestNetwork,
         card: SdCard,
     ) -> Result<Self> {
-        let config_path =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../board-configs/{board}.toml"));
-        let board_config =
-            fs::read_to_string(&config_path).with_context(|| config_path.display().to_string())?;
-        Ok(Self {
-            name: name.to_owned(),
-            card,
-            machine,
-            board: board_config.parse()?,
-            network,
-            api_port: find_free_port()?,
-            ssh_port: find_free_port()?,
-            initial_time: None,
-            write_log: None,
-            process: None,
-            command_count: 0,
-        })
+        let machine = Machine::new(board, machine, network)?;
+        Ok(Self { name: name.to_owned(), card, machine, process: None, command_count: 0 })
     }
 
     /// Port of the host that forwards to the guest's API server.
     pub fn host_api_port(&self) -> u16 {
-        self.api_port
+        self.machine.api_port
     }
 
     /// Port of the host that forwards to the guest's SSH server.
     pub fn host_ssh_port(&self) -> u16 {
-        self.ssh_port
+        self.machine.ssh_port
     }
 
     /// Sets the time that the clock has at every power-on, such as `2020-01-01T00:00:00`. A Raspberry Pi has
     /// no clock that runs while it is off.
     pub fn set_initial_time(&mut self, time: &'static str) {
-        self.initial_time = Some(time);
+        self.machine.initial_time = Some(time);
     }
 
     /// Sets the file to which writes to the card are recorded from the next power-on. Only for
@@ -115,30 +75,51 @@ impl Guest {
     pub fn record_writes(&mut self, log: Option<PathBuf>) -> Result<()> {
         // QEMU requires that the file exists.
         log.as_ref().map(File::create).transpose().context("cannot create the log of writes")?;
-        self.write_log = log;
+        self.machine.write_log = log;
         Ok(())
     }
 
+    /// Creates an empty disk of this size, and connects it by USB from the next power-on. Returns its file,
+    /// which is deleted with the card.
+    pub fn add_usb_disk(&mut self, bytes: u64) -> Result<PathBuf> {
+        let file = tempfile::Builder::new().prefix("usb-disk-").tempfile_in(self.card.directory())?;
+        file.as_file().set_len(bytes)?;
+        let path = file.into_temp_path().keep()?;
+        self.connect_usb_disk(&path);
+        Ok(path)
+    }
+
+    /// Connects an existing file as a USB disk from the next power-on.
+    pub fn connect_usb_disk(&mut self, path: &Path) {
+        self.machine.usb_devices.push(UsbDevice::Disk(path.to_owned()));
+    }
+
+    /// Disconnects all USB disks from the next power-on. Their files stay.
+    pub fn disconnect_usb_disks(&mut self) {
+        self.machine.usb_devices.retain(|device| !matches!(device, UsbDevice::Disk(_)));
+    }
+
+    /// Connects an FTDI FT232 from the next power-on; the first one is `/dev/ttyUSB0`. While the guest is on, a
+    /// TCP connection to the returned address is the other end of the serial line.
+    pub fn add_usb_serial_adapter(&mut self) -> Result<SocketAddr> {
+        let address = SocketAddr::from(([127, 0, 0, 1], find_free_port()?));
+        self.machine.usb_devices.push(UsbDevice::SerialAdapter(address));
+        Ok(address)
+    }
+
+    /// Sets the boot mode that the bootloader of a Pi 4 or 5 reports, such as 4 for USB. Only for
+    /// `MachineType::RaspberryPi`.
+    pub fn set_boot_mode(&mut self, mode: u32) {
+        self.machine.boot_mode = Some(mode);
+    }
+
+    /// Adds arguments of QEMU from the next power-on.
+    pub fn add_qemu_arguments(&mut self, arguments: &[&str]) {
+        self.machine.extra_arguments.extend(arguments.iter().map(|argument| (*argument).to_owned()));
+    }
+
     pub fn power_on(&mut self) -> Result<()> {
-        let qemu: toml::Table =
-            self.board.get("qemu").and_then(|qemu| qemu.as_table()).cloned().unwrap_or_default();
-        let device_tree_name =
-            (self.machine == MachineType::RaspberryPi).then(|| qemu["dtb"].as_str().unwrap_or_default());
-        let boot_files = firmware::load_boot_files(&self.card, device_tree_name)?;
-        let mut command = Command::new("nice");
-        command.args(["-n", "5", self.qemu_program()]);
-        match self.machine {
-            MachineType::Virt => self.add_virt_options(&mut command, &boot_files),
-            MachineType::RaspberryPi => self.add_raspberry_pi_options(&mut command, &qemu, &boot_files),
-        }
-        command.arg("-kernel").arg(&boot_files.kernel);
-        if let Some(initramfs) = &boot_files.initramfs {
-            command.arg("-initrd").arg(initramfs);
-        }
-        command.args(["-display", "none", "-monitor", "none", "-no-reboot"]);
-        if let Some(time) = self.initial_time {
-            command.args(["-rtc", &format!("base={time}")]);
-        }
+        let mut command = self.machine.qemu_command(&self.card)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let log = crate::output_directory().join("qemu").join(format!("{}.log", self.name));
         let log = File::options()
@@ -153,104 +134,6 @@ impl Guest {
         let stdin = child.stdin.take().context("QEMU has no standard input")?;
         self.process = Some(GuestProcess { child, stdin, console, started: Instant::now() });
         Ok(())
-    }
-
-    fn is_32_bit(&self) -> bool {
-        self.board.get("arch").and_then(|arch| arch.as_str()) == Some("armhf")
-    }
-
-    fn qemu_program(&self) -> &'static str {
-        // `qemu-system-aarch64` can also emulate 32-bit machines.
-        "qemu-system-aarch64"
-    }
-
-    /// QEMU's option for the network backend `n0`.
-    fn netdev_option(&self) -> String {
-        match &self.network {
-            GuestNetwork::UserMode => format!(
-                "user,id=n0,hostfwd=tcp:127.0.0.1:{}-:6443,hostfwd=tcp:127.0.0.1:{}-:22",
-                self.api_port, self.ssh_port
-            ),
-            GuestNetwork::Switch(path, _) => {
-                format!("stream,id=n0,server=off,addr.type=unix,addr.path={}", path.display())
-            }
-        }
-    }
-
-    fn mac_address(&self) -> String {
-        let last = match self.network {
-            GuestNetwork::UserMode => 0x10,
-            GuestNetwork::Switch(_, number) => number,
-        };
-        // QEMU's `usb-net` replaces the first byte with 40, so all guests use 40.
-        format!("40:54:00:12:34:{last:02x}")
-    }
-
-    fn add_virt_options(&self, command: &mut Command, boot_files: &firmware::BootFiles) {
-        let (machine, cpu) =
-            if self.is_32_bit() { ("virt,highmem=off", "cortex-a15") } else { ("virt", "cortex-a53") };
-        // When a processor changes its page tables, all processors of the guest have to stop. With several
-        // guests, most of them would first have to wait for a core of the host.
-        let processors = if matches!(self.network, GuestNetwork::Switch(..)) { "1" } else { "2" };
-        command.args(["-M", machine, "-cpu", cpu, "-smp", processors, "-m", "1024"]);
-        let card = self.card.card_path();
-        match &self.write_log {
-            None => {
-                command.args(["-drive", &format!("if=none,id=card,format=raw,file={}", card.display())]);
-            }
-            Some(log) => {
-                for (name, driver, options) in [
-                    ("file", "file", format!("filename={}", card.display())),
-                    ("log", "file", format!("filename={}", log.display())),
-                    ("raw", "raw", "file=file".to_owned()),
-                    ("card", "blklogwrites", "file=raw,log=log".to_owned()),
-                ] {
-                    command.args(["-blockdev", &format!("driver={driver},node-name={name},{options}")]);
-                }
-            }
-        }
-        command.args(["-device", "virtio-blk-device,drive=card"]);
-        command.args(["-netdev", &self.netdev_option()]);
-        command.args(["-device", &format!("virtio-net-device,netdev=n0,mac={}", self.mac_address())]);
-        command.args(["-device", "virtio-rng-device", "-serial", "stdio"]);
-        if !self.is_32_bit() {
-            command.args(["-device", "i6300esb", "-action", "watchdog=reset"]);
-        }
-        // On a busy host, a guest may be paused for longer than the watchdog timeout of a Raspberry Pi.
-        let parameters = "systemd.watchdog_sec=120 console=ttyAMA0,115200";
-        command.args(["-append", &firmware::replace_console(&boot_files.cmdline, parameters)]);
-    }
-
-    fn add_raspberry_pi_options(
-        &self,
-        command: &mut Command,
-        qemu: &toml::Table,
-        boot_files: &firmware::BootFiles,
-    ) {
-        command.args(["-M", qemu["machine"].as_str().unwrap_or_default()]);
-        if let Some(dtb) = &boot_files.device_tree {
-            command.arg("-dtb").arg(dtb);
-        }
-        command.args(["-drive", &format!("if=sd,format=raw,file={}", self.card.card_path().display())]);
-        command.arg("-usb");
-        command.args(["-netdev", &self.netdev_option()]);
-        command.args(["-device", &format!("usb-net,netdev=n0,mac={}", self.mac_address())]);
-        let serial_port = qemu.get("serial").and_then(|serial| serial.as_integer()).unwrap_or(0);
-        for _ in 0..serial_port {
-            command.args(["-serial", "null"]);
-        }
-        // When the watchdog of QEMU's Raspberry Pi is started, it resets the machine immediately.
-        let mut cmdline = format!("{} systemd.watchdog_sec=0", boot_files.cmdline);
-        if self.is_32_bit() {
-            // When Linux frees the memory of a loaded module's init code, it flushes up to 200,000 pages from
-            // the TLBs, one by one, on every processor. If QEMU has one thread per processor, that takes half
-            // a minute, in which the guest does nothing else. With the host's clock, the driver of the SD
-            // card would time out in that half minute, and crash when the response arrives. The guest
-            // therefore has a single processor, whose clock counts instructions.
-            command.args(["-accel", "tcg,thread=single", "-icount", "shift=2"]);
-            cmdline.push_str(" maxcpus=1");
-        }
-        command.args(["-serial", "stdio", "-append", &cmdline]);
     }
 
     fn running_process(&mut self) -> Result<&mut GuestProcess> {
@@ -275,6 +158,11 @@ impl Guest {
         self.running_process()?
             .console
             .wait_for(0, timeout, text, |console_text| console_text.find(text).map(drop))
+    }
+
+    /// Waits until `/init` has failed and has written its report.
+    pub fn wait_for_failed_boot(&mut self) -> Result<()> {
+        self.running_process()?.console.wait_for_despite_failure("bramble-init: rebooting in", BOOT_TIMEOUT)
     }
 
     /// Runs a command in the shell. Any exit code is accepted.
@@ -382,11 +270,6 @@ impl Guest {
             let _ = process.child.wait();
         }
     }
-}
-
-/// Returns a port of the host that is free. Nothing else is likely to take it before the caller does.
-pub(crate) fn find_free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
 
 impl Drop for Guest {

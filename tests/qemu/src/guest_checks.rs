@@ -90,7 +90,7 @@ fn create_hello_archive_script() -> String {
     [
         "rm -rf /root/img && mkdir -p /root/img/root/bin /root/img/out && cd /root/img",
         "cp /bin/bash root/bin/",
-        "case $(uname -m) in aarch64) arch=arm64 ;; *) arch=arm ;; esac",
+        "case $(uname -m) in aarch64) arch=arm64 ;; x86_64) arch=amd64 ;; *) arch=arm ;; esac",
         "for l in $(ldd /bin/bash | grep -o '/[^ ]*'); do mkdir -p root$(dirname $l); cp -L $l root$l; done",
         "tar -C root -cf out/layer.tar .",
         "digest=$(sha256sum out/layer.tar | cut -d' ' -f1)",

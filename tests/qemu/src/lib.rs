@@ -8,10 +8,13 @@
 
 mod bake;
 mod console;
+mod device_tree;
 mod file_server;
 pub mod firmware;
 mod guest;
 pub mod guest_checks;
+mod host_tests;
+mod machine;
 mod registry;
 mod sd_card;
 mod virtual_switch;
@@ -20,13 +23,18 @@ mod write_log;
 pub use bake::{GREETING, bake_for_board, bake_with_layer};
 pub use console::GuestOutput;
 pub use file_server::FileServer;
-pub use guest::{Guest, GuestNetwork, MachineType};
+pub use guest::Guest;
+pub use host_tests::HostTestGuest;
+pub use machine::{GuestNetwork, MachineType};
 pub use registry::ImageRegistry;
 pub use sd_card::SdCard;
 pub use virtual_switch::{HOST_ADDRESS, LinkConditions, VirtualSwitch};
 pub use write_log::{SimulatedPowerCut, WriteLog};
 
 use std::path::PathBuf;
+
+/// The board that has the development build of the agent. `hack/image qemu-x86_64` builds its image.
+pub const X86_BOARD: &str = "qemu-x86_64";
 
 /// The directory `out/` of the repository.
 pub fn output_directory() -> PathBuf {

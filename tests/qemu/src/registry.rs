@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 use crate::bake::write_web_server_image;
-use crate::guest::find_free_port;
+use crate::machine::find_free_port;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
