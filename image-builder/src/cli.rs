@@ -1,6 +1,7 @@
 //! The commands of `image-builder` and their flags.
 
-use crate::artifacts::{bundle, deb_package, os_list};
+use crate::artifacts::licenses::LicenseNotices;
+use crate::artifacts::{bundle, deb_package, os_list, sbom, update_index};
 use crate::bake::ImageBuild;
 use crate::debian::archive_client::ArchiveClient;
 use crate::debian::cache::{DownloadFallback, DownloadSummary, PackageCache};
@@ -37,6 +38,8 @@ enum BuilderCommand {
     Fetch(FetchArgs),
     /// Makes the card image from the downloaded packages.
     Bake(BakeArgs),
+    /// Writes the licence texts and the list of source packages of an image.
+    Licenses(LicensesArgs),
     /// Explains how two images differ. Fails if they do.
     Diff { first: PathBuf, second: PathBuf },
     /// Downloads a pinned list of packages and unpacks them into a directory: tools that need no
@@ -54,6 +57,8 @@ enum BuilderCommand {
     UpdateKey(bundle::UpdateKeyArgs),
     /// Writes the list from which Raspberry Pi Imager offers the images.
     OsList(os_list::OsListArgs),
+    /// Writes the list in which nodes find the newest update.
+    UpdateIndex(update_index::UpdateIndexArgs),
 }
 
 /// The arguments of every command that reads a board.
@@ -110,6 +115,18 @@ struct BakeArgs {
     /// Public key whose updates the card accepts (`image-builder update-key` creates it). Can be repeated.
     #[arg(long = "update-key", value_name = "FILE")]
     update_keys: Vec<PathBuf>,
+    /// Directory of the results.
+    #[arg(long, value_name = "DIRECTORY", default_value = "out")]
+    out: PathBuf,
+}
+
+#[derive(Debug, Args)]
+struct LicensesArgs {
+    #[command(flatten)]
+    inputs: BoardArgs,
+    /// The image's version.
+    #[arg(long, value_name = "VERSION", default_value = env!("CARGO_PKG_VERSION"), value_parser = parse_image_version)]
+    image_version: String,
     /// Directory of the results.
     #[arg(long, value_name = "DIRECTORY", default_value = "out")]
     out: PathBuf,
@@ -194,6 +211,7 @@ impl Cli {
             BuilderCommand::Lock(args) => create_or_update_lock(&args),
             BuilderCommand::Fetch(args) => fetch_packages(&args),
             BuilderCommand::Bake(args) => bake_image(&args),
+            BuilderCommand::Licenses(args) => write_licenses(&args),
             BuilderCommand::Diff { first, second } => diff_images(&first, &second),
             BuilderCommand::Unpack(args) => unpack_tools(&args),
             BuilderCommand::Patches(inputs) => print_crate_patches(&inputs),
@@ -202,6 +220,7 @@ impl Cli {
             BuilderCommand::Deb(args) => deb_package::create_deb_package(&args),
             BuilderCommand::UpdateKey(args) => bundle::create_update_key(&args),
             BuilderCommand::OsList(args) => os_list::write_os_list(&args),
+            BuilderCommand::UpdateIndex(args) => update_index::write_update_index(&args),
         }
     }
 }
@@ -375,7 +394,7 @@ fn bake_image(args: &BakeArgs) -> Result<()> {
         update_keys: args.update_keys.clone(),
     };
     let crates = match args.inputs.root.join("Cargo.lock").exists() {
-        true => crate::artifacts::sbom::list_crates(&args.inputs.root, &board.board.target)?,
+        true => sbom::list_crates(&args.inputs.root, sbom::CARD_PROGRAMS, &board.board.target)?,
         false => Vec::new(),
     };
     let build = ImageBuild {
@@ -391,6 +410,26 @@ fn bake_image(args: &BakeArgs) -> Result<()> {
     };
     for (path, size) in build.run()?.files {
         println!("{:>12}  {}", HumanBytes(size).to_string(), path.display());
+    }
+    Ok(())
+}
+
+fn write_licenses(args: &LicensesArgs) -> Result<()> {
+    let (project, board) = args.inputs.open_project()?;
+    let lock = args.inputs.read_matching_lock(&project, &board)?;
+    let cache = args.inputs.open_cache()?;
+    download_missing_packages(&args.inputs, &project, &board, &lock, &cache, &MultiProgress::new())?;
+    let crates = sbom::list_crates(&args.inputs.root, sbom::CARD_PROGRAMS, &board.board.target)?;
+    let mut notices = LicenseNotices::of_programs(&args.inputs.root, &crates)?;
+    for deb in lock.packages_of_board(&board.name) {
+        notices.add_debian_package(&cache.read(deb)?).with_context(|| deb.file_name())?;
+    }
+    std::fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
+    for (ending, text) in [("licenses.txt", notices.licenses_text()), ("sources.txt", notices.sources_text())]
+    {
+        let path = args.out.join(format!("bramble-{}-{}.{ending}", board.name, args.image_version));
+        std::fs::write(&path, &text).with_context(|| path.display().to_string())?;
+        println!("{:>12}  {}", HumanBytes(text.len() as u64).to_string(), path.display());
     }
     Ok(())
 }

@@ -6,13 +6,15 @@
 
 use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use md5::{Digest, Md5};
 use tar::{EntryType, Header};
 
+use crate::artifacts::licenses::LicenseNotices;
+use crate::artifacts::sbom::{self, SbomSubject};
 use crate::host::atomic_file::create_temporary_file;
 use crate::schema::Arch;
 
@@ -62,6 +64,9 @@ pub struct DebArgs {
     /// Directory of the package.
     #[arg(long, value_name = "DIRECTORY", default_value = "out")]
     out: PathBuf,
+    /// Also write the bill of materials and the licence texts beside the package. This runs `cargo metadata`.
+    #[arg(long)]
+    notices: bool,
 }
 
 fn parse_arch(text: &str) -> Result<Arch, &'static str> {
@@ -96,6 +101,34 @@ pub fn create_deb_package(args: &DebArgs) -> Result<()> {
     output.write_all(&bytes)?;
     output.persist(&path).with_context(|| path.display().to_string())?;
     println!("{}: {}", path.display(), indicatif::HumanBytes(bytes.len() as u64));
+    if args.notices {
+        write_notices(args, &path)?;
+    }
+    Ok(())
+}
+
+/// Writes the files `.sbom.json` and `.licenses.txt` of a package.
+fn write_notices(args: &DebArgs, package: &Path) -> Result<()> {
+    let target = match args.arch {
+        Arch::Armhf => "armv7-unknown-linux-gnueabihf",
+        Arch::Arm64 => "aarch64-unknown-linux-gnu",
+        Arch::Amd64 => "x86_64-unknown-linux-gnu",
+    };
+    let crates = sbom::list_crates(&args.root, &["bramble"], target)?;
+    let subject = SbomSubject {
+        kind: "application",
+        name: &format!("bramble-{}", args.arch),
+        version: &args.package_version,
+        epoch: args.epoch,
+        agent: Some(&args.agent),
+    };
+    for (ending, text) in [
+        ("sbom.json", sbom::build_document(subject, std::iter::empty(), &crates)?),
+        ("licenses.txt", LicenseNotices::of_programs(&args.root, &crates)?.licenses_text()),
+    ] {
+        let path = package.with_extension(ending);
+        fs::write(&path, text).with_context(|| path.display().to_string())?;
+    }
     Ok(())
 }
 
@@ -194,7 +227,7 @@ fn build_control_file(args: &DebArgs, libc: &str, kib: u64) -> String {
          Maintainer: {MAINTAINER}\n\
          Installed-Size: {kib}\n\
          Depends: {libc}, libgcc-s1, systemd, ca-certificates\n\
-         Recommends: kubectl | kubernetes-client\n\
+         Recommends: kubectl | kubernetes-client, e2fsprogs\n\
          Section: admin\n\
          Priority: optional\n\
          Description: Raspberry Pis as one Kubernetes cluster\n \

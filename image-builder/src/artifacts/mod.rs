@@ -2,5 +2,7 @@
 
 pub mod bundle;
 pub mod deb_package;
+pub mod licenses;
 pub mod os_list;
 pub mod sbom;
+pub mod update_index;

@@ -6,7 +6,7 @@ use crate::root_fs::builder::BuildInputs;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A crate that is compiled into a program on the card.
@@ -18,19 +18,21 @@ pub struct CrateInfo {
     pub license: Option<String>,
     /// Hash of the crate's archive. Crates of the workspace have none.
     pub sha256: Option<String>,
+    /// Where cargo has unpacked the source.
+    pub directory: PathBuf,
 }
 
 /// The Rust programs on the card, by the names of their crates.
-const CARD_PROGRAMS: [&str; 2] = ["bramble", "bramble-init"];
+pub const CARD_PROGRAMS: &[&str] = &["bramble", "bramble-init"];
 
-/// Lists the crates of the card's programs for one target, with `cargo metadata` and Cargo.lock.
-pub fn list_crates(root: &Path, target: &str) -> Result<Vec<CrateInfo>> {
+/// Lists the crates of programs for one target, with `cargo metadata` and Cargo.lock.
+pub fn list_crates(root: &Path, programs: &[&str], target: &str) -> Result<Vec<CrateInfo>> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform", target]);
     cargo.current_dir(root);
     let metadata: Value = serde_json::from_slice(&crate::host::programs::run_program(&mut cargo, "cargo")?)?;
     let lock = std::fs::read_to_string(root.join("Cargo.lock")).context("Cargo.lock")?;
-    Ok(find_linked_crates(&metadata, &parse_checksums(&lock)?))
+    Ok(find_linked_crates(&metadata, programs, &parse_checksums(&lock)?))
 }
 
 /// Returns the checksums in Cargo.lock by name and version.
@@ -44,7 +46,11 @@ fn parse_checksums(lock: &str) -> Result<BTreeMap<(String, String), String>> {
 }
 
 /// Returns the crates that the programs are linked with, without build and test dependencies.
-fn find_linked_crates(metadata: &Value, checksums: &BTreeMap<(String, String), String>) -> Vec<CrateInfo> {
+fn find_linked_crates(
+    metadata: &Value,
+    programs: &[&str],
+    checksums: &BTreeMap<(String, String), String>,
+) -> Vec<CrateInfo> {
     let list = |value: &'_ Value| value.as_array().cloned().unwrap_or_default();
     let packages: BTreeMap<String, Value> = list(&metadata["packages"])
         .into_iter()
@@ -54,8 +60,7 @@ fn find_linked_crates(metadata: &Value, checksums: &BTreeMap<(String, String), S
         .into_iter()
         .filter_map(|n| Some((n["id"].as_str()?.to_owned(), n)))
         .collect();
-    let is_program =
-        |p: &&Value| CARD_PROGRAMS.iter().any(|name| p["name"] == *name) && p["source"].is_null();
+    let is_program = |p: &&Value| programs.iter().any(|name| p["name"] == *name) && p["source"].is_null();
     let mut pending_ids: Vec<String> =
         packages.values().filter(is_program).filter_map(|p| Some(p["id"].as_str()?.to_owned())).collect();
     let mut visited: BTreeSet<String> = BTreeSet::new();
@@ -74,21 +79,39 @@ fn find_linked_crates(metadata: &Value, checksums: &BTreeMap<(String, String), S
         let (name, version) = (package["name"].as_str()?.to_owned(), package["version"].as_str()?.to_owned());
         let license = package["license"].as_str().map(str::to_owned);
         let sha256 = checksums.get(&(name.clone(), version.clone())).cloned();
-        Some(CrateInfo { name, version, license, sha256 })
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
+        let directory = manifest.parent().unwrap_or(manifest).to_owned();
+        Some(CrateInfo { name, version, license, sha256, directory })
     };
     let mut crates: Vec<CrateInfo> = visited.iter().filter_map(to_crate).collect();
     crates.sort();
     crates
 }
 
-/// Creates the content of the `.sbom.json` file.
+/// What a bill of materials is about.
+#[derive(Clone, Copy, Debug)]
+pub struct SbomSubject<'a> {
+    /// CycloneDX's type of the component, such as `application`.
+    pub kind: &'a str,
+    pub name: &'a str,
+    pub version: &'a str,
+    /// Time stamp in seconds since 1970.
+    pub epoch: u32,
+    /// Path of the agent's binary, which names its compiler.
+    pub agent: Option<&'a Path>,
+}
+
+fn hashes(sha256: &str) -> Value {
+    json!([{ "alg": "SHA-256", "content": sha256 }])
+}
+
+/// Creates the content of an image's `.sbom.json` file.
 pub fn build_sbom(
     board: &LoadedBoard,
     lock: &PackageLock,
     build_inputs: &BuildInputs,
     crates: &[CrateInfo],
 ) -> Result<String> {
-    let hashes = |sum: &str| json!([{ "alg": "SHA-256", "content": sum }]);
     let debs = lock.packages_of_board(&board.name).map(|deb| {
         let purl = format!(
             "pkg:deb/debian/{}@{}?arch={}&distro={}",
@@ -102,6 +125,23 @@ pub fn build_sbom(
             "hashes": hashes(&deb.sha256)
         })
     });
+    let subject = SbomSubject {
+        kind: "operating-system",
+        name: &format!("bramble-{}", board.name),
+        version: &build_inputs.version,
+        epoch: build_inputs.epoch,
+        agent: build_inputs.agent.as_deref(),
+    };
+    build_document(subject, debs, crates)
+}
+
+/// Creates a CycloneDX document with these components and crates.
+pub fn build_document(
+    subject: SbomSubject<'_>,
+    debs: impl Iterator<Item = Value>,
+    crates: &[CrateInfo],
+) -> Result<String> {
+    let SbomSubject { kind, name, version, epoch, agent } = subject;
     let crates = crates.iter().map(|c| {
         let purl = format!("pkg:cargo/{}@{}", c.name, c.version.replace('+', "%2B"));
         let mut component =
@@ -115,20 +155,18 @@ pub fn build_sbom(
         component
     });
     // The compiler is listed because a different version creates different binaries from the same sources.
-    let compiler =
-        build_inputs.agent.as_deref().and_then(|agent| find_rustc_version(&std::fs::read(agent).ok()?));
+    let compiler = agent.and_then(|agent| find_rustc_version(&std::fs::read(agent).ok()?));
     let compiler = compiler.map(|version| json!({ "name": "bramble:rustc", "value": version }));
-    let name = format!("bramble-{}", board.name);
-    let time = jiff::Timestamp::from_second(build_inputs.epoch.into())?.to_string();
+    let time = jiff::Timestamp::from_second(epoch.into())?.to_string();
     let document = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
-        "serialNumber": format!("urn:uuid:{}", crate::host::hash::uuid_from_text(&format!("sbom {name} {} {time}", build_inputs.version))),
+        "serialNumber": format!("urn:uuid:{}", crate::host::hash::uuid_from_text(&format!("sbom {name} {version} {time}"))),
         "version": 1,
         "metadata": {
             "timestamp": time,
             "component": {
-                "type": "operating-system", "name": name, "version": build_inputs.version,
+                "type": kind, "name": name, "version": version,
                 "properties": compiler.into_iter().collect::<Vec<_>>()
             }
         },
@@ -178,7 +216,7 @@ mod tests {
         });
         let sums = parse_checksums("[[package]]\nname = \"tokio\"\nversion = \"1.0.0\"\nchecksum = \"aa\"\n")
             .unwrap();
-        let crates = find_linked_crates(&metadata, &sums);
+        let crates = find_linked_crates(&metadata, CARD_PROGRAMS, &sums);
         let names: Vec<(&str, Option<&str>)> =
             crates.iter().map(|c| (c.name.as_str(), c.sha256.as_deref())).collect();
         assert_eq!(names, [("bramble", None), ("tokio", Some("aa"))]);

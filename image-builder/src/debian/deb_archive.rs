@@ -16,7 +16,7 @@ const MAX_FILES: usize = 200_000;
 
 /// Adds the files of a package to `tree`.
 pub fn unpack_deb(deb: &[u8], tree: &mut FileTree) -> Result<()> {
-    let (name, data) = find_data_member(deb)?;
+    let (name, data) = find_member(deb, "data.tar")?;
     let mut archive = tar::Archive::new(SizeLimitedReader {
         reader: decompress_by_file_extension(name, data)?,
         remaining: MAX_UNPACKED_SIZE,
@@ -31,6 +31,20 @@ pub fn unpack_deb(deb: &[u8], tree: &mut FileTree) -> Result<()> {
         insert_tar_entry(entry, tree, &mut paths).with_context(|| format!("file {name:?}"))?;
     }
     Ok(())
+}
+
+/// Returns the file `control` of a package, which has the fields of its entry in a package index.
+pub fn read_control_file(deb: &[u8]) -> Result<String> {
+    let (name, data) = find_member(deb, "control.tar")?;
+    let reader = decompress_by_file_extension(name, data)?;
+    let mut archive = tar::Archive::new(SizeLimitedReader { reader, remaining: MAX_UNPACKED_SIZE });
+    for entry in archive.entries()? {
+        let entry = entry?;
+        if matches!(&*entry.path_bytes(), b"./control" | b"control") {
+            return Ok(std::io::read_to_string(entry)?);
+        }
+    }
+    bail!("is not a .deb package: it has no control file")
 }
 
 fn insert_tar_entry<R: Read>(
@@ -96,8 +110,8 @@ impl<R: Read> Read for SizeLimitedReader<R> {
     }
 }
 
-/// Returns the name and content of the member `data.tar.*`.
-fn find_data_member(deb: &[u8]) -> Result<(&str, &[u8])> {
+/// Returns the name and content of the member whose name begins with `prefix`.
+fn find_member<'a>(deb: &'a [u8], prefix: &str) -> Result<(&'a str, &'a [u8])> {
     let mut rest =
         deb.strip_prefix(b"!<arch>\n").context("is not a .deb package: it is not an ar archive")?;
     while rest.len() >= 60 {
@@ -106,12 +120,12 @@ fn find_data_member(deb: &[u8]) -> Result<(&str, &[u8])> {
         let size: usize =
             std::str::from_utf8(&header[48..58])?.trim_end().parse().context("size of an ar member")?;
         let member = body.get(..size).context("the archive is cut off")?;
-        if name.starts_with("data.tar") {
+        if name.starts_with(prefix) {
             return Ok((name, member));
         }
         rest = body.get(size.next_multiple_of(2)..).unwrap_or_default();
     }
-    bail!("is not a .deb package: it has no data.tar")
+    bail!("is not a .deb package: it has no {prefix}")
 }
 
 /// Returns a reader that decompresses the bytes. The ending of `name` determines the format.

@@ -1,6 +1,5 @@
 //! Tests the Debian package with dpkg.
 
-use std::path::Path;
 use std::process::Command;
 
 use super::*;
@@ -23,6 +22,7 @@ fn create_package(directory: &Path, version: &str) -> PathBuf {
         preset: 1,
         root: Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned(),
         out: directory.join("out"),
+        notices: false,
     };
     create_deb_package(&args).unwrap();
     directory.join("out").join(format!("bramble_{version}_amd64.deb"))

@@ -1,0 +1,40 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      # hack/setup installs Debian's packages.
+      image: rust:1.95-bookworm
+      # The tests create namespaces, mounts and cgroups.
+      options: --privileged --cgroupns=host --init
+      # Their overlays cannot keep changes on the container's own overlay.
+      volumes: [/tmp, /var/tmp, /var/lib/bramble-lab]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add clippy rustfmt
+      - run: .ci/run
+
+  # hack/check runs actionlint only where micromamba can install it.
+  workflows:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: docker://rhysd/actionlint:1.7.12

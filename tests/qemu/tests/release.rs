@@ -1,0 +1,145 @@
+//! Uses the files of a release from the first boot to an upgrade. `tests/qemu/build-releases` makes them.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use qemu::guest_checks::{MINUTE, load_hello_image, with_output_on_error};
+use qemu::{Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch};
+use serde_json::{Value, json};
+
+const COUNT_READY_NODES: &str = "kubectl get nodes --no-headers | grep -cw Ready";
+const LIST_KEYS: &str = "echo /etc/bramble/update-keys/* | sed 's|/etc/bramble/update-keys/||g'";
+
+fn releases_directory() -> PathBuf {
+    qemu::output_directory().join("release-test")
+}
+
+/// Serves the releases on the host's loopback address, until it is dropped.
+struct ReleaseServer(Child);
+
+impl ReleaseServer {
+    /// Returns the server and its port.
+    fn start() -> Result<(Self, u16)> {
+        let mut python = Command::new("python3");
+        python.args(["-u", "-m", "http.server", "0", "--bind", "127.0.0.1", "--directory"]);
+        let mut server = Self(python.arg(releases_directory()).stdout(Stdio::piped()).spawn()?);
+        let mut line = String::new();
+        BufReader::new(server.0.stdout.as_mut().context("python has no output")?).read_line(&mut line)?;
+        let port = line.split_whitespace().skip_while(|word| *word != "port").nth(1);
+        Ok((server, port.with_context(|| format!("the web server names no port: {line}"))?.parse()?))
+    }
+}
+
+impl Drop for ReleaseServer {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Writes a card as Raspberry Pi Imager does: finds the image for a device in the list, and checks its hash.
+fn write_card(device: &str, scratch: &Path) -> Result<SdCard> {
+    let release = releases_directory().join("1.0.0");
+    let list = File::open(release.join("bramble.rpi-imager-manifest"));
+    let list: Value = serde_json::from_reader(list.context("run tests/qemu/build-releases")?)?;
+    let mut entries = list["os_list"].as_array().into_iter().flatten();
+    let entry =
+        entries.find(|entry| entry["devices"] == json!([device])).context("the list lacks the device")?;
+    let name =
+        entry["url"].as_str().and_then(|url| url.rsplit('/').next()).context("the entry has no url")?;
+    let image = scratch.join(device);
+    let status =
+        Command::new("zstd").args(["-q", "-d"]).arg(release.join(name)).arg("-o").arg(&image).status()?;
+    ensure!(status.success(), "{name} cannot be decompressed");
+    let checksum = String::from_utf8(Command::new("sha256sum").arg(&image).output()?.stdout)?;
+    assert_eq!(checksum.split(' ').next(), entry["extract_sha256"].as_str());
+    SdCard::from_image(image)
+}
+
+fn start_node(
+    switch: &VirtualSwitch,
+    number: u8,
+    board: &str,
+    card: SdCard,
+    settings: &str,
+) -> Result<Guest> {
+    let settings = format!(
+        "hostname = \"node{number}\"\ncluster_secret = \"all cards of this batch know it\"\n{settings}\n\
+         [network]\naddress = \"10.9.0.{number}/24\"\n"
+    );
+    card.write_boot_file("bramble.toml", settings.as_bytes())?;
+    let network = GuestNetwork::Switch(switch.socket_path(), number);
+    let mut guest =
+        Guest::with_card(&format!("release-node{number}"), board, MachineType::Virt, network, card)?;
+    guest.add_usb_disk(1 << 30)?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    Ok(guest)
+}
+
+/// Creates a pod on a node that appends a line to a file in its volume whenever it starts.
+fn create_pod(master: &mut Guest, node: &str) -> Result<()> {
+    let script = "echo started >>/data/starts; trap exit TERM; read -t 100000 <> <(:)";
+    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+        "command": ["/bin/bash", "-c", script], "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": node},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}},
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": node}, "spec": {"containers": [container],
+            "nodeSelector": {"kubernetes.io/hostname": node}, "terminationGracePeriodSeconds": 2,
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": node}}]}},
+    ]});
+    master.write_file("/root/objects.json", &objects.to_string())?;
+    master.run_successfully("kubectl create --validate=false -f /root/objects.json", 3 * MINUTE).map(drop)
+}
+
+/// Waits until the node's pod has started this many times with the same volume.
+fn wait_for_starts(guest: &mut Guest, count: usize) -> Result<()> {
+    let result = guest.wait_for_count("cat /var/lib/bramble/volumes/*/starts | wc -l", count, 8 * MINUTE);
+    with_output_on_error(result, guest, "kube-config info; journalctl -b -u bramble --no-pager | tail -n 40")
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn released_cards_form_a_cluster_move_their_data_and_upgrade() -> Result<()> {
+    let scratch = tempfile::tempdir_in(releases_directory()).context("run tests/qemu/build-releases")?;
+    let (_server, port) = ReleaseServer::start()?;
+    let switch = VirtualSwitch::with_host()?;
+    let settings =
+        format!("role = \"master\"\nupdate_index = \"http://{HOST_ADDRESS}:{port}/1.1.0/update-index.json\"");
+    let mut master = start_node(&switch, 1, "rpi-3", write_card("pi3-64bit", scratch.path())?, &settings)?;
+    let card = write_card("pi2-32bit", scratch.path())?;
+    let mut worker = start_node(&switch, 2, "rpi-2", card, "role = \"worker 10.9.0.1\"")?;
+    master.wait_for_count(COUNT_READY_NODES, 2, 10 * MINUTE)?;
+
+    for guest in [&mut master, &mut worker] {
+        assert_eq!(guest.run_successfully(LIST_KEYS, MINUTE)?.trim(), "first.pem second.pem");
+        guest.run_successfully("test -s /usr/share/doc/raspi-firmware/copyright", MINUTE)?;
+        load_hello_image(guest)?;
+    }
+    create_pod(&mut master, "node1")?;
+    create_pod(&mut master, "node2")?;
+    for guest in [&mut worker, &mut master] {
+        wait_for_starts(guest, 1)?;
+        guest.run_successfully("kube-config data-disk /dev/sda --yes", 8 * MINUTE)?;
+        wait_for_starts(guest, 2)?;
+    }
+
+    master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)?;
+    master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
+    let result = worker.wait_for_reboot(20 * MINUTE);
+    with_output_on_error(result, &mut master, "cat /root/upgrade.log")?;
+    master.wait_for_reboot(20 * MINUTE)?;
+    for guest in [&mut master, &mut worker] {
+        guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 15 * MINUTE)?;
+        guest.run_successfully("grep -x 'VERSION_ID=.1.1.0.' /etc/os-release", MINUTE)?;
+        // The reserve key has signed this release, and the first key is no longer trusted.
+        assert_eq!(guest.run_successfully(LIST_KEYS, MINUTE)?.trim(), "second.pem third.pem");
+        guest.run_successfully("findmnt /dev/sda /var/lib/bramble", MINUTE)?;
+        wait_for_starts(guest, 3)?;
+    }
+    master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)
+}
