@@ -1,5 +1,5 @@
 //! Installs a bundle in the slot that is not running. The order of the writes makes a power cut harmless; the
-//! crate `slots` explains it.
+//! crate `boot-slots` explains it.
 
 use std::io::Read;
 

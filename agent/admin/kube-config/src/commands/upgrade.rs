@@ -77,6 +77,9 @@ pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result
     if args.die_with_parent {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
     }
+    if args.cluster {
+        return upgrade_cluster(args, socket).await;
+    }
     let card = NodeCard::find()?;
     let running = card.running_slot();
     if args.status {
@@ -95,8 +98,6 @@ pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result
     }
     if args.fall_back {
         println!("Slot {} boots next.", card.select_other_slot()?);
-    } else if args.cluster {
-        return upgrade_cluster(&card, args, socket).await;
     } else {
         let location = match &args.bundle {
             Some(location) => location.clone(),
@@ -131,15 +132,18 @@ async fn find_newer_bundle(card: &NodeCard, args: &UpgradeArgs) -> Result<Option
     Ok(Some(update.location))
 }
 
-/// Upgrades all nodes of the cluster. This node has to accept a bundle that the user names.
-async fn upgrade_cluster(card: &NodeCard, args: &UpgradeArgs, socket: &Path) -> Result<()> {
+/// Upgrades all nodes of the cluster. This node has to accept a bundle that the user names. With an index it
+/// needs no card, because the master of cards may run the Debian package.
+async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path) -> Result<()> {
     let source = match &args.bundle {
         Some(location) => {
-            let manifest = card.read_manifest(&args.update_options(location.clone())).await?;
+            let manifest = NodeCard::find()?.read_manifest(&args.update_options(location.clone())).await?;
             ClusterUpdateSource::Bundle { location: location.clone(), id: upgrade::bundle_id(&manifest) }
         }
         None => ClusterUpdateSource::Index(args.index_location(Path::new("/"))?),
     };
+    let keys = TrustedKeys::load_directory(&args.keys)
+        .context("to upgrade cards, this node needs the public key of their updates")?;
     let info = request_agent_info(socket).await?;
     if info.role == "none" {
         bail!("this node is in no cluster");
@@ -148,7 +152,7 @@ async fn upgrade_cluster(card: &NodeCard, args: &UpgradeArgs, socket: &Path) -> 
         local_node: info.node,
         voters: info.voters,
         source,
-        keys: TrustedKeys::load_directory(&args.keys)?,
+        keys,
         allow_older: args.allow_older,
     };
     let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;

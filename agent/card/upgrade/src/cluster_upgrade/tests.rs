@@ -153,6 +153,17 @@ async fn other_nodes_fetch_local_files_from_this_node() {
 }
 
 #[tokio::test]
+async fn master_without_a_card_upgrades_the_cards() {
+    let releases = releases_for_mixed_boards().await;
+    let cluster =
+        SimulatedCluster::new(&releases, &[("n1", "Debian GNU/Linux 13 (trixie)"), MIXED_BOARDS[1]]);
+    let source = ClusterUpdateSource::Index(releases.path("update-index.json"));
+    let result = cluster.upgrade(source).await.unwrap();
+    assert!(result.starts_with("1 of 2 nodes are done") && result.ends_with("on them: n1"), "{result}");
+    assert_eq!(cluster.os_image("n2"), "Bramble 0.2.0 (rpi-2)");
+}
+
+#[tokio::test]
 async fn address_with_a_placeholder_is_passed_to_the_nodes() {
     let releases = releases_for_mixed_boards().await;
     let cluster = SimulatedCluster::new(&releases, &MIXED_BOARDS);
