@@ -363,7 +363,9 @@ fn find_libc_dependency(program: &[u8], arch: Arch) -> Result<String> {
     if program[4] != class || u16::from_le_bytes([program[18], program[19]]) != machine {
         bail!("not a program for {arch}");
     }
-    let mut newest_version = (2, 17);
+    // The dynamic linker reads packed relocations since glibc 2.36.
+    let has_packed_relocations = memchr::memmem::find(program, b"GLIBC_ABI_DT_RELR\0").is_some();
+    let mut newest_version = if has_packed_relocations { (2, 36) } else { (2, 17) };
     for offset in memchr::memmem::find_iter(program, b"GLIBC_2.") {
         let digits: String = program[offset + 8..]
             .iter()

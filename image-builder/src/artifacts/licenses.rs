@@ -14,7 +14,8 @@ use crate::root_fs::file_tree::FileTree;
 const LICENSES_INTRODUCTION: &str = "\
 Bramble is under the Apache License 2.0. Its programs also contain the crates below and Rust's standard library
 (MIT or Apache-2.0). Those for ARM are statically linked with libseccomp (LGPL-2.1), and /init of a card with the GNU
-C Library (LGPL-2.1 or later). Each text follows the names of the files that have it.
+C Library (LGPL-2.1 or later); Debian has that licence in /usr/share/common-licenses/LGPL-2.1. The kernel module
+bramble-rpi-power of a card is under GPL-2.0-only or MIT. Each text follows the names of the files that have it.
 ";
 
 const SOURCES_INTRODUCTION: &str = "\

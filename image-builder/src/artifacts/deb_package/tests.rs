@@ -150,6 +150,12 @@ fn removal_keeps_static_pods_but_no_empty_directory() {
 }
 
 #[test]
+fn packed_relocations_need_a_newer_c_library() {
+    let program = [elf_program(183), b"GLIBC_ABI_DT_RELR\0".to_vec()].concat();
+    assert_eq!(find_libc_dependency(&program, Arch::Arm64).unwrap(), "libc6 (>= 2.36)");
+}
+
+#[test]
 fn agent_for_another_architecture_is_refused() {
     assert_eq!(find_libc_dependency(&elf_program(183), Arch::Arm64).unwrap(), "libc6 (>= 2.34)");
     assert!(find_libc_dependency(&elf_program(62), Arch::Arm64).unwrap_err().to_string().contains("arm64"));
