@@ -22,7 +22,7 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The permission to use the data directory.
 pub struct DataAccess {
     _use_lock: File,
-    /// The agent has mounted the disk or has waited for a move, so no container runs.
+    /// The disk was not mounted or had failed when the agent started, so no container runs.
     pub has_lost_containers: bool,
 }
 
@@ -107,6 +107,8 @@ pub async fn watch_data_disk(config: &AgentConfig) -> Result<Infallible> {
     if read_location(&directory).await.context("cannot examine the data directory")? == DataLocation::Local {
         return std::future::pending().await;
     }
+    // systemd tries to unmount a disk that was disconnected. The agent would then write into the placeholder.
+    let _busy_mount = tokio::fs::File::open(&config.data_dir).await.context("cannot open the data disk")?;
     loop {
         sleep(DISK_CHECK_INTERVAL).await;
         let reason = match read_location(&directory).await.context("cannot examine the data disk")? {

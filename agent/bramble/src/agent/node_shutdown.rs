@@ -17,6 +17,8 @@ use super::NodeAgent;
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long systemd waits for the agent after the time of the pods has ended.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
+/// Pods get this time before a move of their data even if `shutdown_grace_seconds` is lower.
+const MIN_DATA_RELEASE_GRACE: Duration = Duration::from_secs(30);
 
 impl NodeAgent {
     /// Stops all pods if the machine shuts down. systemd keeps the network and the file systems until the agent has
@@ -59,7 +61,8 @@ impl NodeAgent {
 
     /// Stops the pods and the node's services. The next agent starts the pods as after a reboot.
     pub async fn release_data(&self) {
-        self.stop_pods(Duration::from_secs(self.config.shutdown_grace_seconds.into())).await;
+        let limit = Duration::from_secs(self.config.shutdown_grace_seconds.into());
+        self.stop_pods(limit.max(MIN_DATA_RELEASE_GRACE)).await;
         self.stop().await;
         self.remove_sandboxes().await;
         tracing::info!("stopped for a move of the data directory");

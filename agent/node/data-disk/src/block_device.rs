@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -12,7 +11,7 @@ use serde::Deserialize;
 
 use crate::directory::{DiskMarker, INCOMPLETE_MARKER_FILE, OUTDATED_MARKER_FILE};
 use crate::error::{DataDiskError, Result, file_error};
-use crate::mount::{mount_disk, unmount_if_mounted};
+use crate::mount::{mount_disk, read_device_number, unmount_if_mounted};
 use crate::plan::DiskContent;
 use crate::program::{LSBLK, MKFS, WIPEFS, run_blkid};
 
@@ -67,9 +66,7 @@ pub struct BlockDevice {
 
 impl BlockDevice {
     pub(crate) fn find_unused(path: &Path) -> Result<Self> {
-        let metadata = fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device());
-        let number = metadata.ok_or_else(|| DataDiskError::NotADisk(path.to_owned()))?.rdev();
-        let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        let number = read_device_number(path)?;
         let columns = "NAME,PATH,MAJ:MIN,SIZE,MODEL,RO,MOUNTPOINTS";
         let device = Self::select(
             &LSBLK.run(|lsblk| lsblk.args(["--json", "--bytes", "-o", columns]))?,

@@ -160,6 +160,13 @@ impl DataDirectory {
         })
     }
 
+    /// Whether the spare directory has more than a placeholder. Without a data disk, this is data that `--forget` has
+    /// left after an interrupted move.
+    pub(crate) fn spare_has_data(&self) -> bool {
+        let spare = self.spare_path();
+        spare.join("node.json").exists() || IRREPLACEABLE_ENTRIES.iter().any(|name| spare.join(name).is_dir())
+    }
+
     pub(crate) fn create_spare(&self) -> Result<()> {
         let spare = self.spare_path();
         fs::DirBuilder::new().mode(0o700).create(&spare).map_err(file_error("create", &spare))

@@ -35,6 +35,8 @@ pub enum DataDiskError {
     UnsuitableDirectory { path: PathBuf, reason: &'static str },
     #[error("a file system is mounted at {}: unmount it first", .0.display())]
     ForeignMount(PathBuf),
+    #[error("{} has data from an interrupted move: copy what you need, and delete it", .0.display())]
+    LeftoverData(PathBuf),
     #[error("containers still run (process {0}): start the agent, which has to stop them")]
     ContainersRun(i32),
     #[error("the copy {} differs from its original in {property}, so the original stays in use", path.display())]

@@ -1,6 +1,9 @@
 //! Mounts the data disk when the agent starts, and releases a disk that has failed.
 
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -12,6 +15,9 @@ use crate::program::{E2FSCK, run_blkid, summarize_output};
 
 /// Exit codes of e2fsck below this one mean that the file system has no errors left.
 const E2FSCK_ERRORS_LEFT: i32 = 4;
+/// The shim of a container has files open for a moment after the container has ended.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Makes the node's data available in the data directory, and deletes what an interrupted move has left. Kills the
 /// containers if the disk has failed. The caller holds the lock for changes.
@@ -54,14 +60,29 @@ pub(crate) fn find_disk(uuid: &str) -> Result<PathBuf> {
     }
 }
 
-pub(crate) fn check_and_mount(device: &Path, uuid: &str, mount_point: &Path) -> Result<()> {
+/// Returns `MAJOR:MINOR` of a block device, as the mount table and lsblk print it.
+pub(crate) fn read_device_number(device: &Path) -> Result<String> {
+    let metadata = fs::metadata(device).ok().filter(|metadata| metadata.file_type().is_block_device());
+    let number = metadata.ok_or_else(|| DataDiskError::NotADisk(device.to_owned()))?.rdev();
+    Ok(format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)))
+}
+
+fn check_file_system(device: &Path) -> Result<()> {
     let output = E2FSCK.output(|e2fsck| e2fsck.arg("-p").arg(device))?;
     match output.status.code() {
-        Some(code) if code < E2FSCK_ERRORS_LEFT => {}
+        Some(code) if code < E2FSCK_ERRORS_LEFT => Ok(()),
         Some(code) if code & E2FSCK_ERRORS_LEFT != 0 => {
-            return Err(DataDiskError::NeedsRepair(device.display().to_string(), summarize_output(&output)));
+            Err(DataDiskError::NeedsRepair(device.display().to_string(), summarize_output(&output)))
         }
-        _ => return Err(E2FSCK.failure(&output)),
+        _ => Err(E2FSCK.failure(&output)),
+    }
+}
+
+pub(crate) fn check_and_mount(device: &Path, uuid: &str, mount_point: &Path) -> Result<()> {
+    // e2fsck refuses a disk that a desktop has mounted, or that a killed move has left mounted.
+    let number = read_device_number(device)?;
+    if !sys::parse_mountinfo(&read_mount_table()?).any(|mount| mount.device_number == number) {
+        check_file_system(device)?;
     }
     mount_disk(device, mount_point, MountFlags::empty())?;
     let error = match DiskMarker::read(mount_point) {
@@ -82,13 +103,17 @@ pub(crate) fn mount_disk(device: &Path, mount_point: &Path, flags: MountFlags) -
 
 /// Fails while a process has files open there.
 pub(crate) fn unmount_if_mounted(mount_point: &Path) -> Result<()> {
-    match rustix::mount::unmount(mount_point, UnmountFlags::NOFOLLOW) {
-        Ok(()) | Err(Errno::INVAL | Errno::NOENT) => Ok(()),
-        Err(Errno::BUSY) => Err(DataDiskError::InUse {
-            device: mount_point.to_owned(),
-            reason: "a program has files open there, or a shell is in that directory".to_owned(),
-        }),
-        Err(error) => Err(file_error("unmount", mount_point)(error)),
+    let deadline = Instant::now() + UNMOUNT_TIMEOUT;
+    loop {
+        match rustix::mount::unmount(mount_point, UnmountFlags::NOFOLLOW) {
+            Ok(()) | Err(Errno::INVAL | Errno::NOENT) => return Ok(()),
+            Err(Errno::BUSY) if Instant::now() < deadline => std::thread::sleep(UNMOUNT_RETRY_DELAY),
+            Err(Errno::BUSY) => {
+                let reason = "a program has files open there, or a shell is in that directory".to_owned();
+                return Err(DataDiskError::InUse { device: mount_point.to_owned(), reason });
+            }
+            Err(error) => return Err(file_error("unmount", mount_point)(error)),
+        }
     }
 }
 

@@ -116,6 +116,9 @@ impl DataMove {
             return Err(DataDiskError::HasDataDisk);
         }
         environment.require_movable_directory()?;
+        if environment.directory.spare_has_data() {
+            return Err(DataDiskError::LeftoverData(environment.directory.spare_path()));
+        }
         let disk = BlockDevice::find_unused(device)?;
         let content = disk.read_content(&environment.aside_path())?;
         let node =

@@ -94,15 +94,16 @@ impl MoveKind {
     pub fn steps(self) -> &'static [MoveStep] {
         use MoveStep::*;
         match self {
+            // If the card is full or read-only, the first steps fail before the disk is erased and the pods stop.
             Self::Format => &[
+                RemoveSpare,
+                CreatePlaceholder,
+                WriteDropIn,
                 FormatDisk,
                 MountAside,
                 MarkIncomplete,
                 StopNode,
                 CopyToDisk,
-                RemoveSpare,
-                CreatePlaceholder,
-                WriteDropIn,
                 MarkComplete,
                 Exchange,
                 UnmountAside,

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use data_disk::{
     DataDirectory, DataDiskError, DataLocation, DataMove, DiskContent, DiskRefusal, DiskState,
-    ErasePermission, MoveEnvironment, MoveKind, mount_data_disk,
+    ErasePermission, MoveEnvironment, MoveKind, MoveStep, mount_data_disk,
 };
 use rustix::fs::XattrFlags;
 use rustix::mount::{MountPropagationFlags, mount_change};
@@ -176,6 +176,35 @@ fn power_cut_after_any_step_loses_nothing() {
     }
 }
 
+fn steps_through(last_step: MoveStep) -> usize {
+    MoveKind::Format.steps().iter().position(|step| *step == last_step).unwrap() + 1
+}
+
+#[test]
+fn disk_is_used_if_a_killed_move_has_left_it_mounted() {
+    let machine = Machine::with_data();
+    let data = machine.describe_data();
+    let data_move = machine.prepare_move("node1", ErasePermission::Nothing).unwrap();
+    execute(data_move, steps_through(MoveStep::Exchange));
+    machine.shell(&format!("mount {} run/data-disk", machine.disk));
+    mount_data_disk(&machine.directory()).unwrap();
+    assert_eq!(machine.describe_data(), data);
+    execute(DataMove::undo(machine.environment("node1")).unwrap(), usize::MAX);
+    assert_eq!(machine.describe_data(), data);
+}
+
+#[test]
+fn original_is_kept_if_the_disk_is_lost_during_a_move() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::Everything);
+    execute(prepare().unwrap(), steps_through(MoveStep::Exchange));
+    machine.shell(&format!("wipefs --all {}", machine.disk));
+    execute(DataMove::forget(machine.environment("node1")).unwrap(), usize::MAX);
+    mount_data_disk(&machine.directory()).unwrap();
+    assert!(matches!(prepare(), Err(DataDiskError::LeftoverData(_))));
+    assert_eq!(machine.shell("cat card/data.moving/volumes/pvc-1/db"), "rows");
+}
+
 #[test]
 fn disk_is_only_adopted_by_its_own_node_without_data() {
     let mut machine = Machine::with_data();
@@ -214,7 +243,7 @@ fn unsuitable_disks_are_refused() {
 
     let confirmed_move = prepare().unwrap();
     machine.shell(&format!("echo secret > {}", machine.disk));
-    let result = confirmed_move.execute(MoveKind::Format.steps()[0], &mut || Ok(()));
+    let result = confirmed_move.execute(MoveStep::FormatDisk, &mut || Ok(()));
     assert!(matches!(result, Err(DataDiskError::DiskChanged(_))));
     drop(confirmed_move);
     assert_eq!(refusal(prepare()), DiskRefusal::HasOtherData("data of an unknown format".to_owned()));
@@ -223,6 +252,15 @@ fn unsuitable_disks_are_refused() {
 
     machine.shell("mount -t tmpfs other card/data/volumes");
     assert!(matches!(prepare(), Err(DataDiskError::ForeignMount(_))));
+}
+
+#[test]
+fn move_to_a_disk_needs_space() {
+    let machine = Machine::with_data();
+    machine.shell(&format!("truncate -s 8M disk.img && losetup --set-capacity {}", machine.disk));
+    machine.shell("fallocate -l 10M card/data/large");
+    let result = machine.prepare_move("node1", ErasePermission::Nothing);
+    assert!(matches!(result, Err(DataDiskError::NoSpace { .. })), "{result:?}");
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::output::json::print_json;
 
 const DROP_IN_FILE: &str = "/etc/systemd/system/bramble.service.d/data-disk.conf";
 const POD_LOGS_DIRECTORY: &str = "/var/log/pods";
-const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]

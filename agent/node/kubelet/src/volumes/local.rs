@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
@@ -301,8 +301,10 @@ fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 fn create_volume_directory(path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path)?;
-    // Like in k3s, any user in any container may write.
+    // Like in k3s, any user in any container may write, and a new parent directory keeps out the node's other users.
+    let parent = path.parent().unwrap_or(path);
+    fs::create_dir_all(parent.parent().unwrap_or(parent))?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
     // After a power cut, a record without its directory would keep the pod waiting.
     path.ancestors().take(3).try_for_each(|directory| File::open(directory)?.sync_all())
@@ -361,6 +363,8 @@ mod tests {
         assert!(prepare("ssd/pvc-1_d_db", None).is_err(), "a user created the volume");
         let own_path = prepare("ssd/pvc-1_d_db", Some("pvc-1")).unwrap();
         let parent = prepare("ssd", Some("pvc-2")).unwrap();
+        let modes = [&parent, &own_path].map(|path| path.metadata().unwrap().permissions().mode() & 0o777);
+        assert_eq!(modes, [0o700, 0o777]);
         prepare("ssd/pvc-1_d_db", Some("pvc-3")).unwrap();
         volumes.delete_volume("pvc-2").unwrap();
         volumes.delete_volume("pvc-3").unwrap();
