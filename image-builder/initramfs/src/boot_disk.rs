@@ -38,7 +38,7 @@ impl BootDisk {
             let source = BootSource::detect(Path::new(SYSFS), disk_name);
             let (disks, elapsed) = (list_disks(Path::new(SYSFS)), start.elapsed());
             let candidates = disks.iter().filter(|disk| source.accepts(disk, elapsed));
-            let mut cards = candidates.clone().filter_map(|disk| Self::open(&disk.name));
+            let mut cards = candidates.filter_map(|disk| Self::open(&disk.name));
             if let Some(card) = cards.next() {
                 if let Some(other) = cards.next() {
                     kernel_log::log_error(&format!(
@@ -51,8 +51,11 @@ impl BootDisk {
                 return Ok(card);
             }
             if elapsed > DISK_TIMEOUT {
-                // A card whose other partitions were changed still has its boot partition.
-                let mut partitions = candidates.map(|disk| partition_device(&disk.name, BOOT_PARTITION));
+                // A card whose other partitions were changed still has its boot partition. If `disk_name` is
+                // wrong, the user looks for the report on the disk that the firmware booted.
+                let firmware_source = BootSource::detect(Path::new(SYSFS), None);
+                let booted_disks = disks.iter().filter(|disk| firmware_source.accepts(disk, elapsed));
+                let mut partitions = booted_disks.map(|disk| partition_device(&disk.name, BOOT_PARTITION));
                 if let Some(device) = partitions.find(|device| is_boot_partition(device)) {
                     problem_report::set_partition(device);
                 }

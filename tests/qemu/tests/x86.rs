@@ -127,5 +127,10 @@ fn x86_failed_boot_leaves_its_reason_on_the_boot_partition() -> Result<()> {
     assert!(report.contains("booting slot a of vda\r\n"), "{report}");
     // The times of the kernel's messages differ in each boot.
     assert_eq!(read_report_of_failed_boot(&mut guest)?, report, "the same reason is not written again");
+
+    let wrong_disk = format!("{} bramble.card=sdz\n", cmdline.trim());
+    guest.card.write_boot_file("slot-a/cmdline.txt", wrong_disk.as_bytes())?;
+    let report = read_report_of_failed_boot(&mut guest)?;
+    assert!(report.starts_with("Bramble could not boot: bramble.card= names sdz"), "{report}");
     Ok(())
 }
