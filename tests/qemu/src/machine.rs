@@ -119,7 +119,7 @@ impl Machine {
     }
 
     /// QEMU's option for the network backend `n0`.
-    fn netdev_option(&self) -> String {
+    fn netdev_option(&self, card: &SdCard) -> String {
         match &self.network {
             GuestNetwork::UserMode => format!(
                 "user,id=n0,hostfwd=tcp:127.0.0.1:{}-:6443,hostfwd=tcp:127.0.0.1:{}-:22",
@@ -128,7 +128,11 @@ impl Machine {
             GuestNetwork::Switch(path, _) => {
                 format!("stream,id=n0,server=off,addr.type=unix,addr.path={}", path.display())
             }
-            GuestNetwork::Isolated => "hubport,id=n0,hubid=0".to_owned(),
+            // QEMU drops the frames, because the remote socket does not exist.
+            GuestNetwork::Isolated => format!(
+                "dgram,id=n0,local.type=unix,local.path={0}/net,remote.type=unix,remote.path={0}/missing",
+                card.directory().display()
+            ),
         }
     }
 
@@ -144,8 +148,9 @@ impl Machine {
     /// Returns the kernel's command line.
     fn add_virt_options(&self, command: &mut Command, card: &SdCard, boot_files: &BootFiles) -> String {
         // When a processor changes its page tables, all processors of the guest have to stop. With several
-        // guests, most of them would first have to wait for a core of the host.
-        let processors = if matches!(self.network, GuestNetwork::Switch(..)) { "1" } else { "2" };
+        // guests, most of them would first have to wait for a core of the host. On x86, they wait in spin locks.
+        let has_one_processor = matches!(self.network, GuestNetwork::Switch(..)) || self.has_arch("amd64");
+        let processors = if has_one_processor { "1" } else { "2" };
         command.args(["-smp", processors, "-m", "1024"]);
         let (bus, console) = if self.has_arch("amd64") {
             // This model has instructions for AES, and none of the newer features that are slow to emulate.
@@ -158,14 +163,14 @@ impl Machine {
             command.args(["-M", "virt", "-cpu", "cortex-a53"]);
             ("device", "ttyAMA0")
         };
-        let card = card.card_path();
+        let path = card.card_path();
         match &self.write_log {
             None => {
-                command.args(["-drive", &format!("if=none,id=card,format=raw,file={}", card.display())]);
+                command.args(["-drive", &format!("if=none,id=card,format=raw,file={}", path.display())]);
             }
             Some(log) => {
                 for (name, driver, options) in [
-                    ("file", "file", format!("filename={}", card.display())),
+                    ("file", "file", format!("filename={}", path.display())),
                     ("log", "file", format!("filename={}", log.display())),
                     ("raw", "raw", "file=file".to_owned()),
                     ("card", "blklogwrites", "file=raw,log=log".to_owned()),
@@ -175,7 +180,7 @@ impl Machine {
             }
         }
         command.args(["-device", &format!("virtio-blk-{bus},drive=card")]);
-        command.args(["-netdev", &self.netdev_option()]);
+        command.args(["-netdev", &self.netdev_option(card)]);
         // Without `romfile=`, a PCI card needs the files of a network boot loader.
         let rom = if bus == "pci" { ",romfile=" } else { "" };
         command.args(["-device", &format!("virtio-net-{bus},netdev=n0,mac={}{rom}", self.mac_address())]);
@@ -207,7 +212,7 @@ impl Machine {
         command.args(["-M", model, "-dtb"]).arg(tree);
         command.args(["-drive", &format!("if=sd,format=raw,file={}", card.card_path().display())]);
         command.arg("-usb");
-        command.args(["-netdev", &self.netdev_option()]);
+        command.args(["-netdev", &self.netdev_option(card)]);
         command.args(["-device", &format!("usb-net,netdev=n0,mac={}", self.mac_address())]);
         let serial_port = self.board.get("qemu").and_then(|qemu| qemu.get("serial")?.as_integer());
         for _ in 0..serial_port.unwrap_or(0) {

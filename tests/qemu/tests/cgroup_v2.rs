@@ -19,21 +19,17 @@ fn x86_runtime_limits_resources_and_devices() -> Result<()> {
     ];
     let mut guest = HostTestGuest::start("cgroup-v2-runtime")?;
     guest.run_tests("runtime::as_root", &tests)?;
+    guest.run_tests("runtime", &["device_filter::tests::as_root"])?;
     guest.run_tests("network", &["connect_program::tests::as_root"])
 }
 
 #[test]
 #[ignore = "slow: hack/test --full"]
-fn x86_pod_limits_are_applied_and_resized() -> Result<()> {
-    HostTestGuest::start("cgroup-v2-limits")?
-        .run_tests("tests::shared", &["cgroup_limits_match_and_can_be_resized"])
-}
-
-#[test]
-#[ignore = "slow: hack/test --full"]
-fn x86_pods_use_devices() -> Result<()> {
-    HostTestGuest::start("cgroup-v2-devices")?
-        .run_tests("tests::shared", &["pods_use_devices_mounts_and_network_of_the_node"])
+fn x86_pods_have_their_limits_and_devices() -> Result<()> {
+    let tests = ["cgroup_limits_match_and_can_be_resized", "pods_use_devices_mounts_and_network_of_the_node"];
+    let mut guest = HostTestGuest::start("cgroup-v2-pods")?;
+    guest.start_shared_cluster()?;
+    guest.run_tests("tests::shared", &tests)
 }
 
 #[test]
