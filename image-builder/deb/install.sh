@@ -33,10 +33,11 @@
       armhf | arm64 | amd64) ;;
       *) fail "there is no package for $(dpkg --print-architecture), only for armhf, arm64 and amd64" ;;
     esac
+    [ "$(uname -m)" != armv6l ] || fail "the Pi 1 and the first Pi Zero are not supported: the package needs ARMv7"
     has curl || has wget || fail "needs curl or wget: apt-get install curl"
     has openssl || fail "needs openssl to verify the download: apt-get install openssl"
     case $(openssl version) in
-      "OpenSSL "[01].*) fail "needs OpenSSL 3 to verify the download, as in Debian 12 and Ubuntu 22.04: upgrade this system" ;;
+      "OpenSSL "[01].*) fail "needs OpenSSL 3 to verify the download, as in Debian 12 and Ubuntu 24.04: upgrade this system" ;;
     esac
   }
 
@@ -122,7 +123,9 @@ UNIT
     esac
     check_system
     install_package
-    has kubectl || echo "This system has no kubectl. On Ubuntu, install it with: sudo snap install kubectl --classic"
+    # The package's own /usr/local/bin/kubectl only runs the stock one.
+    [ -e /usr/bin/kubectl ] || [ -e /snap/bin/kubectl ] || [ ! -L /usr/local/bin/kubectl ] ||
+      echo "This system has no kubectl. On Ubuntu, install it with: sudo snap install kubectl --classic"
     [ $# -gt 0 ] || return 0
     status=0
     kube-config "$@" || status=$?
