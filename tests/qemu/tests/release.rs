@@ -11,7 +11,11 @@ use qemu::{Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch
 use serde_json::{Value, json};
 
 const COUNT_READY_NODES: &str = "kubectl get nodes --no-headers | grep -cw Ready";
-const LIST_KEYS: &str = "echo /etc/bramble/update-keys/* | sed 's|/etc/bramble/update-keys/||g'";
+const LIST_KEYS: &str = r#"echo "<$(cd /etc/bramble/update-keys && echo *)>""#;
+const SEARCH_STATUS_PAGE: &str =
+    r"(exec 3<>/dev/tcp/127.0.0.1/8080 && printf 'GET / HTTP/1.0\r\n\r\n' >&3 && grep -A1 banner <&3)";
+const DESCRIBE_NODE: &str = "cat /boot/bramble-errors.txt /root/upgrade.log; kube-config info; \
+    journalctl -b -u bramble -u bramble-setup --no-pager | tail -n 40";
 
 fn releases_directory() -> PathBuf {
     qemu::output_directory().join("release-test")
@@ -76,7 +80,6 @@ fn start_node(
         Guest::with_card(&format!("release-node{number}"), board, MachineType::Virt, network, card)?;
     guest.add_usb_disk(1 << 30)?;
     guest.power_on()?;
-    guest.wait_for_shell()?;
     Ok(guest)
 }
 
@@ -96,10 +99,54 @@ fn create_pod(master: &mut Guest, node: &str) -> Result<()> {
     master.run_successfully("kubectl create --validate=false -f /root/objects.json", 3 * MINUTE).map(drop)
 }
 
-/// Waits until the node's pod has started this many times with the same volume.
-fn wait_for_starts(guest: &mut Guest, count: usize) -> Result<()> {
-    let result = guest.wait_for_count("cat /var/lib/bramble/volumes/*/starts | wc -l", count, 8 * MINUTE);
-    with_output_on_error(result, guest, "kube-config info; journalctl -b -u bramble --no-pager | tail -n 40")
+/// Waits until the node's pod has started more often than before with the same volume. Returns the new count.
+fn wait_for_next_start(guest: &mut Guest, previous_count: usize) -> Result<usize> {
+    let command = format!(
+        "n=$(cat /var/lib/bramble/volumes/*/starts | wc -l); [ $n -gt {previous_count} ] && echo starts=$n"
+    );
+    let output = guest.wait_for_output(&command, "starts=", 8 * MINUTE)?;
+    let count = output.split_whitespace().find_map(|word| word.strip_prefix("starts="));
+    Ok(count.with_context(|| output.clone())?.parse()?)
+}
+
+/// Checks the files of the first release, and loads the image of the pods.
+fn prepare_node(guest: &mut Guest) -> Result<()> {
+    let keys = guest.run_successfully(LIST_KEYS, MINUTE)?;
+    ensure!(keys.contains("<first.pem second.pem>"), "{keys}");
+    guest.run_successfully("test -s /usr/share/doc/raspi-firmware/copyright && test -b /dev/sda", MINUTE)?;
+    load_hello_image(guest)
+}
+
+/// Moves the data while the pod runs. Returns how often the pod has started.
+fn move_data(guest: &mut Guest) -> Result<usize> {
+    let count = wait_for_next_start(guest, 0)?;
+    println!("{}", guest.run_successfully("kube-config data-disk /dev/sda --yes", 8 * MINUTE)?);
+    wait_for_next_start(guest, count)
+}
+
+/// Starts the upgrade without an address, and waits until it has reached the worker.
+fn start_upgrade(master: &mut Guest) -> Result<()> {
+    master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)?;
+    master.wait_for_output(SEARCH_STATUS_PAGE, "Bramble 1.1.0 is available", 5 * MINUTE)?;
+    master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
+    master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 5 * MINUTE).map(drop)
+}
+
+fn check_upgraded_node(guest: &mut Guest, start_count: usize) -> Result<()> {
+    guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 15 * MINUTE)?;
+    guest.run_successfully("grep -x 'VERSION_ID=.1.1.0.' /etc/os-release", MINUTE)?;
+    // The reserve key has signed this release, and the first key is no longer trusted.
+    let keys = guest.run_successfully(LIST_KEYS, MINUTE)?;
+    ensure!(keys.contains("<second.pem third.pem>"), "{keys}");
+    guest.run_successfully("findmnt /dev/sda /var/lib/bramble", MINUTE)?;
+    wait_for_next_start(guest, start_count).map(drop)
+}
+
+/// Runs a step, and adds the state of the node to its error.
+fn run_step<T>(name: &str, guest: &mut Guest, step: impl FnOnce(&mut Guest) -> Result<T>) -> Result<T> {
+    println!("{name}");
+    let result = step(guest).with_context(|| name.to_owned());
+    with_output_on_error(result, guest, DESCRIBE_NODE)
 }
 
 #[test]
@@ -113,33 +160,25 @@ fn released_cards_form_a_cluster_move_their_data_and_upgrade() -> Result<()> {
     let mut master = start_node(&switch, 1, "rpi-3", write_card("pi3-64bit", scratch.path())?, &settings)?;
     let card = write_card("pi2-32bit", scratch.path())?;
     let mut worker = start_node(&switch, 2, "rpi-2", card, "role = \"worker 10.9.0.1\"")?;
-    master.wait_for_count(COUNT_READY_NODES, 2, 10 * MINUTE)?;
+    master.wait_for_shell()?;
+    worker.wait_for_shell()?;
+    let result = master.wait_for_count(COUNT_READY_NODES, 2, 10 * MINUTE);
+    let result = with_output_on_error(result, &mut master, DESCRIBE_NODE);
+    with_output_on_error(result, &mut worker, DESCRIBE_NODE)?;
 
-    for guest in [&mut master, &mut worker] {
-        assert_eq!(guest.run_successfully(LIST_KEYS, MINUTE)?.trim(), "first.pem second.pem");
-        guest.run_successfully("test -s /usr/share/doc/raspi-firmware/copyright", MINUTE)?;
-        load_hello_image(guest)?;
-    }
+    run_step("preparing the master", &mut master, prepare_node)?;
+    run_step("preparing the worker", &mut worker, prepare_node)?;
     create_pod(&mut master, "node1")?;
     create_pod(&mut master, "node2")?;
-    for guest in [&mut worker, &mut master] {
-        wait_for_starts(guest, 1)?;
-        guest.run_successfully("kube-config data-disk /dev/sda --yes", 8 * MINUTE)?;
-        wait_for_starts(guest, 2)?;
-    }
+    let worker_starts = run_step("moving the data of the worker", &mut worker, move_data)?;
+    let master_starts = run_step("moving the data of the master", &mut master, move_data)?;
 
-    master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)?;
-    master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
-    let result = worker.wait_for_reboot(20 * MINUTE);
-    with_output_on_error(result, &mut master, "cat /root/upgrade.log")?;
-    master.wait_for_reboot(20 * MINUTE)?;
-    for guest in [&mut master, &mut worker] {
-        guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 15 * MINUTE)?;
-        guest.run_successfully("grep -x 'VERSION_ID=.1.1.0.' /etc/os-release", MINUTE)?;
-        // The reserve key has signed this release, and the first key is no longer trusted.
-        assert_eq!(guest.run_successfully(LIST_KEYS, MINUTE)?.trim(), "second.pem third.pem");
-        guest.run_successfully("findmnt /dev/sda /var/lib/bramble", MINUTE)?;
-        wait_for_starts(guest, 3)?;
-    }
-    master.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)
+    run_step("starting the upgrade", &mut master, start_upgrade)?;
+    run_step("upgrading the worker", &mut master, |_| worker.wait_for_reboot(15 * MINUTE))?;
+    run_step("upgrading the master", &mut master, |guest| guest.wait_for_reboot(20 * MINUTE))?;
+    run_step("checking the worker", &mut worker, |guest| check_upgraded_node(guest, worker_starts))?;
+    run_step("checking the master", &mut master, |guest| {
+        check_upgraded_node(guest, master_starts)?;
+        guest.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)
+    })
 }
