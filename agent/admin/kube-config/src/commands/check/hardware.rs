@@ -64,7 +64,9 @@ pub(super) async fn run(mut checks: Vec<CheckResult>, socket: &Path, json: bool)
 impl HardwareReport {
     /// Removes secrets, and the MAC addresses by which the machine could be recognized.
     fn redact(&mut self, filter: &SecretFilter) -> Result<(), regex::Error> {
-        let mac_address = Regex::new(r"\b[[:xdigit:]]{2}(?::[[:xdigit:]]{2}){5}\b")?;
+        // udev names USB adapters after their address.
+        let mac_address =
+            Regex::new(r"\b(?:[[:xdigit:]]{2}(?::[[:xdigit:]]{2}){5}|(?:enx|wlx)[[:xdigit:]]{12})\b")?;
         let checks = self.results.checks.iter_mut();
         let check_texts = checks.flat_map(|check| [&mut check.message].into_iter().chain(&mut check.remedy));
         for text in self.machine.iter_mut().flat_map(|item| &mut item.values).chain(check_texts) {
@@ -102,7 +104,7 @@ mod tests {
 
     #[test]
     fn report_is_one_block_without_secrets() {
-        let messages = ["eth0: b8:27:eb:01:02:03 is down", "key open sesame\n```", "token=abcdef"];
+        let messages = ["enxb827eb010203: b8:27:eb:01:02:03 is down", "key open sesame\n```", "token=abcdef"];
         let mut report = HardwareReport {
             machine: vec![InventoryItem { name: "kernel error", values: messages.map(String::from).into() }],
             results: CheckReport::new(vec![CheckResult::problem("agent", "open sesame", "try open sesame")]),
@@ -110,7 +112,7 @@ mod tests {
         report.redact(&SecretFilter::new(vec!["open sesame".to_owned()]).unwrap()).unwrap();
         let expected = [
             "```text",
-            "kernel error  eth0: (removed) is down",
+            "kernel error  (removed): (removed) is down",
             "kernel error  key (removed) ```",
             "kernel error  token=(removed)",
             "",

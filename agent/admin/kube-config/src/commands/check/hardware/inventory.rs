@@ -6,6 +6,7 @@ use std::path::Path;
 use machine_monitor::MachineReport;
 use serde::Serialize;
 
+use super::link::describe_interface;
 use super::read_attribute;
 use crate::commands::check::card::disk_of_directory;
 use crate::host::programs::run_program;
@@ -52,6 +53,7 @@ pub(super) async fn read_inventory(root: &Path, state_directory: &Path) -> Vec<I
         InventoryItem::new("agent", Some(env!("CARGO_PKG_VERSION").to_owned())),
         InventoryItem::new("kernel", Some(kernel)),
         InventoryItem::new("disk", describe_disk(root, state_directory)),
+        InventoryItem::new("interface", list_network_interfaces(root)),
         InventoryItem::new("USB device", list_usb_devices(root)),
         // These devices wait for the driver of a clock, regulator or pin.
         InventoryItem::new(
@@ -82,6 +84,20 @@ fn describe_disk(root: &Path, directory: &Path) -> Option<String> {
     // SD cards have a name, other disks a model.
     let product = read("device/name").or_else(|| read("device/model")).unwrap_or_default();
     Some(format!("{disk} {} GB {product}", sectors * 512 / 1_000_000_000))
+}
+
+/// Returns one line for each interface that has hardware, so that a missing Wi-Fi chip shows.
+fn list_network_interfaces(root: &Path) -> Option<String> {
+    let entries = fs::read_dir(root.join("sys/class/net")).ok()?.flatten();
+    let mut lines: Vec<String> = entries
+        .filter(|entry| entry.path().join("device").exists())
+        .map(|entry| {
+            let state = read_attribute(&entry.path().join("operstate")).unwrap_or_default();
+            format!("{} {state}", describe_interface(root, &entry.file_name().to_string_lossy()))
+        })
+        .collect();
+    lines.sort();
+    Some(lines.join("\n"))
 }
 
 /// Returns one line for each device, without the root hubs.
@@ -117,9 +133,12 @@ mod tests {
     }
 
     #[test]
-    fn revision_and_usb_devices_are_read() {
+    fn revision_and_devices_are_read() {
         let root = tempfile::tempdir().unwrap();
-        let files: [(&str, &[u8]); 7] = [
+        let files: [(&str, &[u8]); 10] = [
+            ("sys/class/net/wlan0/device/vendor", b"0x02d0\n"),
+            ("sys/class/net/wlan0/operstate", b"down\n"),
+            ("sys/class/net/bramble0/operstate", b"up\n"),
             ("proc/device-tree/system/linux,revision", &[0, 0xc0, 0x31, 0x14]),
             ("sys/bus/usb/devices/usb1/idVendor", b"1d6b\n"),
             ("sys/bus/usb/devices/usb1/idProduct", b"0002\n"),
@@ -134,6 +153,7 @@ mod tests {
             fs::write(path, bytes).unwrap();
         }
         assert_eq!(read_board_revision(root.path()).as_deref(), Some("c03114"));
+        assert_eq!(list_network_interfaces(root.path()).as_deref(), Some("wlan0 down"));
         assert_eq!(list_usb_devices(root.path()).as_deref(), Some("0403:6001 FT232R"));
     }
 }

@@ -26,7 +26,7 @@ pub(super) async fn test_link(root: &Path) -> CheckResult {
 }
 
 /// Returns, for example, `eth0 (bcmgenet, 1000 Mbit/s)`.
-fn describe_interface(root: &Path, name: &str) -> String {
+pub(super) fn describe_interface(root: &Path, name: &str) -> String {
     let directory = root.join("sys/class/net").join(name);
     let driver = fs::read_link(directory.join("device/driver")).ok();
     let driver = driver.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned()));
