@@ -22,8 +22,8 @@ const COMMON_FLAGS: &str = "-std=gnu11 -O2 -Wall -Wno-pointer-sign -Werror=impli
     -fno-common -fno-PIE -fno-strict-aliasing -fno-strict-overflow -fno-delete-null-pointer-checks \
     -fno-allow-store-data-races -fno-stack-protector -fno-asynchronous-unwind-tables -mlittle-endian";
 /// Kernels with these options call or lay out a module differently.
-const UNSUPPORTED_OPTIONS: [&str; 7] =
-    ["CFI", "CFI_CLANG", "KASAN", "MODULE_SIG_FORCE", "RANDSTRUCT", "SHADOW_CALL_STACK", "THUMB2_KERNEL"];
+const UNSUPPORTED_OPTIONS: [&str; 6] =
+    ["CFI", "CFI_CLANG", "KASAN", "MODULE_SIG_FORCE", "RANDSTRUCT", "THUMB2_KERNEL"];
 /// With `CONFIG_MODVERSIONS`, the kernel also checks the version of this symbol, which represents `struct module`.
 const MODULE_LAYOUT_SYMBOL: &str = "module_layout";
 
@@ -58,8 +58,9 @@ impl KernelArch {
             Arch::Arm64 => Self {
                 directory: "arm64",
                 triplet: "aarch64-linux-gnu",
+                // A kernel with a shadow call stack keeps its address in x18.
                 flags: "-mgeneral-regs-only -mno-outline-atomics -mbranch-protection=pac-ret+bti -fno-unwind-tables \
-                        -fno-omit-frame-pointer -Wa,-march=armv8.5-a -DARM64_ASM_ARCH=\"armv8.5-a\"",
+                        -fno-omit-frame-pointer -ffixed-x18 -Wa,-march=armv8.5-a -DARM64_ASM_ARCH=\"armv8.5-a\"",
             },
             Arch::Armhf => Self {
                 directory: "arm",
@@ -224,6 +225,6 @@ mod tests {
     #[test]
     fn kernels_with_another_calling_convention_are_refused() {
         assert!(refuse_unsupported_options("#define CONFIG_RANDSTRUCT_NONE 1\n").is_ok());
-        assert!(refuse_unsupported_options("#define CONFIG_SHADOW_CALL_STACK 1\n").is_err());
+        assert!(refuse_unsupported_options("#define CONFIG_CFI 1\n").is_err());
     }
 }
