@@ -177,10 +177,7 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
     let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
     let state_directory = root.join(STATE_DIRECTORY);
-    // Imager writes its files to a new card, before the node can be in a cluster.
-    let imager_settings =
-        imager::import_from_card(boot, &|zone| is_time_zone(root, zone)).filter(|_| !is_member);
-    if let Some(applied_text) = applied_text.filter(|_| !reapply && imager_settings.is_none()) {
+    if let Some(applied_text) = applied_text.filter(|_| !reapply) {
         // A new password may have the same length as the old one. The text without secrets does not show that
         // change.
         let has_new_secrets = parsed_settings
@@ -188,15 +185,16 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
             .iter()
             .any(|(field, secret)| known_secrets.get(field) != Some(secret));
         let is_changed = has_new_secrets || differs_outside_of_hardware(&blank_text, &applied_text);
+        let changed_file = if is_changed { Some(SETTINGS_FILE) } else { imager::find_imager_file(boot) };
         // A node without a cluster may have wrong settings, such as the Wi-Fi password. Then this file is the
         // only way to correct them.
-        if !is_changed || is_member {
+        if changed_file.is_none() || is_member {
             if has_new_secrets {
                 // The card loses its secrets now, and `--again` needs them later.
                 known_secrets.extend(parsed_settings.secret_values);
                 replace_file(&secrets_path, &serde_json::to_vec(&known_secrets)?, 0o600)?;
             }
-            return report_ignored_changes(boot, &text, &blank_text, is_changed).map(|()| None);
+            return report_ignored_changes(boot, &text, &blank_text, changed_file).map(|()| None);
         }
     }
     if !parsed_settings.problems.is_empty() {
@@ -205,7 +203,7 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     let defaults =
         read_default_settings(root).map_err(|error| report_problem(boot, &format!("{error:#}")))?;
     let mut imported_settings = imager::load_imported_settings(&state_directory)?.unwrap_or_default();
-    if let Some(mut new_settings) = imager_settings {
+    if let Some(mut new_settings) = imager::import_from_card(boot, &|zone| is_time_zone(root, zone)) {
         new_settings.complete_from(&imported_settings);
         imported_settings = new_settings;
     }
@@ -264,16 +262,22 @@ pub(crate) fn read_hardware_settings(text: &str, root: &Path) -> Result<Hardware
 }
 
 /// Removes secrets from the card's file, and reports changes that are not applied.
-fn report_ignored_changes(boot: &Path, text: &str, blank_text: &str, is_changed: bool) -> Result<()> {
-    let message = format!(
-        "{} was changed after this node had joined its cluster, and was not applied again.\nTo apply it: type \
-         kube-config first-boot --again, and reboot\n",
-        SETTINGS_FILE
-    );
-    if text == blank_text && !is_changed {
+fn report_ignored_changes(
+    boot: &Path,
+    text: &str,
+    blank_text: &str,
+    changed_file: Option<&str>,
+) -> Result<()> {
+    let message = changed_file.map(|name| {
+        format!(
+            "{name} was changed after this node had joined its cluster, and was not applied again.\nTo apply \
+             it: type kube-config first-boot --again, and reboot\n"
+        )
+    });
+    if text == blank_text && message.is_none() {
         return Ok(());
     }
-    blank_secrets_and_report(boot, text, blank_text, is_changed.then_some(message.as_str()))
+    blank_secrets_and_report(boot, text, blank_text, message.as_deref())
 }
 
 /// Removes the secrets from the card's file, and writes `message` to the card or deletes the earlier message.

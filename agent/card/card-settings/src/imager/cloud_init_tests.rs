@@ -96,15 +96,76 @@ fn files_of_imager_are_imported() {
     let wifi = settings.wifi.unwrap();
     assert_eq!((wifi.country.as_str(), wifi.ssid.as_str()), ("NO", "Blåbær \"5\""));
     assert_eq!(wifi.password, "ab".repeat(32));
-    let expected = ["user-data: apt: ", "user \"kari\"", "keyboard layout \"no\""];
+    let expected = ["user \"kari\"", "keyboard layout \"no\""];
     assert_eq!(report.lines().count(), expected.len(), "{report}");
     assert!(report.lines().zip(expected).all(|(line, start)| line.starts_with(start)), "{report}");
 }
 
 #[test]
-fn file_saved_on_windows_gives_the_same_settings() {
+fn settings_of_other_versions_of_imager_are_imported() {
+    let (settings, report) = import_user_data(
+        r#"hostname: pi
+preserve_hostname: true
+users:
+- name: pam
+  groups: users,adm,sudo
+  passwd: $y$jB5$SECRET
+  ssh_authorized_keys:
+    - KEY
+  sudo: ALL=(ALL) NOPASSWD:ALL
+enable_ssh: true
+runcmd:
+  - [ sh, -c, "echo 'pam ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/010_pam-nopasswd" ]
+  - [ chmod, '0440', '/etc/sudoers.d/010_pam-nopasswd' ]
+  - [ rfkill, unblock, wifi ]
+  - [ sh, -c, "for f in /var/lib/systemd/rfkill/*:wlan; do echo 0 > \"$f\"; done" ]"#,
+    );
+    assert_eq!(settings.hostname.as_deref(), Some("pi"));
+    assert_eq!(settings.ssh_keys, [SSH_KEY]);
+    assert!(report.starts_with("user \"pam\"") && report.lines().count() == 1, "{report}");
+}
+
+#[test]
+fn comments_of_keys_are_read_as_imager_writes_them() {
+    for comment in [r" corp\jane@pc", r" corp\nina@pc", r#" Al's "old" key"#] {
+        let (settings, report) = import_user_data(&format!("ssh_authorized_keys:\n  - \"KEY{comment}\""));
+        assert_eq!(settings.ssh_keys, [format!("{SSH_KEY}{comment}")], "{report}");
+    }
+}
+
+#[test]
+fn key_that_yaml_reads_as_a_mapping_is_reported() {
+    let (settings, report) = import_user_data("user:\n  ssh_authorized_keys:\n    - KEY: work");
+    assert!(settings.ssh_keys.is_empty() && report.contains("user.ssh_authorized_keys"), "{report}");
+}
+
+#[test]
+fn wifi_without_a_country_follows_the_rules_of_all_countries() {
+    let (settings, report) = import_network("wifis: {wlan0: {access-points: {a: {password: SECRET123}}}}");
+    assert_eq!(settings.wifi.unwrap().country, "00");
+    assert!(report.contains("without a country"), "{report}");
+}
+
+#[test]
+fn further_address_does_not_turn_off_dhcp() {
+    for text in [
+        "version: 2\nethernets: {eth0: {dhcp4: true, addresses: ['fd00::2/64']}}",
+        "version: 1\nconfig: [{type: physical, subnets: [{type: dhcp}, {type: static, address: 10.0.1.2/24}]}]",
+    ] {
+        let (settings, report) = import(&[("network-config", text)]);
+        assert!(settings.network.is_none() && report.contains("addresses"), "{text}: {report}");
+    }
+}
+
+#[test]
+fn file_saved_by_other_editors_gives_the_same_settings() {
     let text = format!("\u{feff}{}", IMAGER_USER_DATA.replace('\n', "\r\n"));
-    for bytes in [text.encode_utf16().flat_map(u16::to_le_bytes).collect(), text.into_bytes()] {
+    for bytes in [
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        text.into_bytes(),
+        IMAGER_USER_DATA.replace('\n', "\r").into_bytes(),
+        format!("---\n{IMAGER_USER_DATA}").into_bytes(),
+    ] {
         let decoded = decode_settings_file(bytes).unwrap();
         assert_eq!(import(&[("user-data", &decoded)]), import(&[("user-data", IMAGER_USER_DATA)]));
     }
@@ -129,7 +190,7 @@ fn restricted_keys_do_not_become_keys_of_root() {
     let file = |settings: &str| format!("ssh_authorized_keys: [KEY]\n{settings}");
     for (lines, reason) in [
         ("users: [{name: guest, ssh_authorized_keys: [KEY]}]".to_owned(), "not an administrator"),
-        ("ssh_authorized_keys: ['from=\"10.0.0.1\" KEY']".to_owned(), "SSH key: ssh.keys must be"),
+        ("ssh_authorized_keys: ['from=\"10.0.0.1\" KEY']".to_owned(), "SSH key: ssh.keys: must be"),
         (user("sudo: null, groups: users"), "not an administrator"),
         (user("sudo: false"), "the setting sudo"),
         (user("sudo: 'ALL=(ALL) /bin/ls'"), "the setting sudo"),
@@ -137,6 +198,7 @@ fn restricted_keys_do_not_become_keys_of_root() {
         (user("expiredate: 2030-01-01"), "the setting expiredate"),
         (user("inactive: true"), "the setting inactive"),
         (file("disable_root: true"), "disable_root"),
+        (file("enable_ssh: false"), "enable_ssh"),
         (file("runcmd: [ufw enable]"), "(ufw)"),
         (file("runcmd: [[systemctl, disable, ssh]]"), "(ssh)"),
         (file("write_files: [{path: /etc/ssh/sshd_config.d/a.conf, content: SECRET}]"), "write_files"),

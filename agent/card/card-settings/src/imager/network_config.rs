@@ -112,9 +112,12 @@ impl NetworkConfigReader<'_> {
         interface.take("renderer");
         // A node never waits for a certain interface.
         interface.take("optional");
-        let mut result =
-            StaticAddresses { addresses: interface.take_texts("addresses"), ..Default::default() };
-        // Static addresses replace DHCP. Settings that ask for both, or for neither, stay and are reported.
+        // A node has either DHCP or static addresses. If the file asks for both, its default route may come
+        // from DHCP, so the addresses stay among the reported keys.
+        let mut result = StaticAddresses::default();
+        if interface.get("dhcp4").and_then(YamlNode::as_bool) != Some(true) {
+            result.addresses = interface.take_texts("addresses");
+        }
         let uses_dhcp = result.addresses.is_empty();
         interface.accept_bool("dhcp4", uses_dhcp);
         interface.accept_bool("dhcp6", uses_dhcp);
@@ -145,6 +148,7 @@ impl NetworkConfigReader<'_> {
             |entry: &&YamlMapping| entry.get("type").and_then(YamlNode::as_text) == Some("physical");
         let is_only = entries.iter().filter(is_physical).count() == 1;
         let mut result = StaticAddresses::default();
+        let mut uses_dhcp = false;
         for (index, mut entry) in entries.into_iter().enumerate() {
             let path = format!("config[{index}]");
             let name = entry.take_text("name").unwrap_or_default();
@@ -154,6 +158,8 @@ impl NetworkConfigReader<'_> {
                 Some("physical") if is_wired => {
                     for subnet in entry.take("subnets").into_list() {
                         let mut subnet = subnet.into_mapping().unwrap_or_default();
+                        let kind = subnet.get("type").and_then(YamlNode::as_text);
+                        uses_dhcp |= matches!(kind, Some("dhcp" | "dhcp4"));
                         read_subnet(&mut subnet, &mut result);
                         self.unused_keys.extend(subnet.remaining_keys(&format!("{path}.subnets.")));
                     }
@@ -165,6 +171,9 @@ impl NetworkConfigReader<'_> {
                 }
             }
             self.unused_keys.extend(entry.remaining_keys(&format!("{path}.")));
+        }
+        if uses_dhcp && !std::mem::take(&mut result.addresses).is_empty() {
+            self.unused_keys.push("static addresses beside DHCP".to_owned());
         }
         if result.addresses.is_empty() && !result.dns.is_empty() {
             self.unused_keys.push("name servers without a static address".to_owned());

@@ -25,6 +25,14 @@ const HARMLESS_USER_KEYS: [&str; 13] = [
 ];
 const ADMINISTRATOR_GROUPS: [&str; 3] = ["sudo", "admin", "wheel"];
 const INTERACTIVE_SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "zsh", "fish"];
+/// A node starts SSH if it has a key, and does not block Wi-Fi.
+const NEEDLESS_COMMANDS: [&str; 5] = [
+    "systemctl enable --now ssh",
+    "systemctl enable ssh",
+    "systemctl start ssh",
+    "rfkill unblock wifi",
+    r#"sh -c for f in /var/lib/systemd/rfkill/*:wlan; do echo 0 > "$f"; done"#,
+];
 /// Commands and files with one of these words probably restrict who can log in.
 const ACCESS_CONTROL_WORDS: [&str; 12] = [
     "ssh",
@@ -45,11 +53,12 @@ pub fn read_user_data(text: &str, values: &mut ImagerValues) {
     if text.trim().is_empty() {
         return;
     }
-    if text.trim_start().lines().next().map(str::trim_end) != Some("#cloud-config") {
+    let first_line = text.split(['\r', '\n']).map(str::trim).find(|line| !["", "---"].contains(line));
+    if first_line != Some("#cloud-config") {
         values.errors.push(format!("{FILE}: its first line is not #cloud-config; scripts are not run"));
         return;
     }
-    let mut config = match parse_mapping(text) {
+    let mut config = match parse_mapping(&requote_ssh_keys(text)) {
         Ok(config) => config,
         Err(error) => return values.errors.push(format!("{FILE}: {error}")),
     };
@@ -65,11 +74,21 @@ pub fn read_user_data(text: &str, values: &mut ImagerValues) {
     values.report_unused_keys(FILE, &unused_keys);
 }
 
+/// Imager puts SSH keys in double quotes without escaping them, and a key from Windows can end in
+/// `domain\user@host`. In single quotes, YAML has no escapes.
+fn requote_ssh_keys(text: &str) -> String {
+    let requote = |line: &str| {
+        let (start, key) = line.trim_end().strip_suffix('"')?.split_once('"')?;
+        let is_key =
+            start.trim() == "-" && ["ssh-", "ecdsa-", "sk-"].iter().any(|kind| key.starts_with(kind));
+        is_key.then(|| format!("{start}'{}'\n", key.replace('\'', "''")))
+    };
+    text.split_inclusive('\n').map(|line| requote(line).unwrap_or_else(|| line.to_owned())).collect()
+}
+
 fn read_hostname(config: &mut YamlMapping, values: &mut ImagerValues) {
-    // With this setting, cloud-init does not use the names either.
-    if config.take_bool("preserve_hostname") == Some(true) {
-        return;
-    }
+    // A new node has no name to preserve. Imager 2.0.2 writes this setting beside the name that the user chose.
+    config.take_bool("preserve_hostname");
     // A node has no domain, so `fqdn` stays among the reported keys.
     let name = config.take_text("hostname").or_else(|| config.get("fqdn")?.as_text().map(str::to_owned));
     let Some(name) = name.filter(|_| values.hostname.is_none()) else { return };
@@ -87,16 +106,32 @@ fn remove_defaults(config: &mut YamlMapping) {
     config.accept_bool("disable_root", false);
     // A node answers mDNS without Avahi.
     config.take_if("packages", |packages| (packages.all_texts() == ["avahi-daemon"]).then_some(()));
+    // Imager configures APT only to install Avahi.
+    config.take_if("apt", |apt| {
+        let mut apt = apt.clone().into_mapping()?;
+        apt.accept_bool("preserve_sources_list", true);
+        let options: String = apt.take_text("conf")?.split_whitespace().collect();
+        (apt.0.is_empty() && options == r#"Acquire{Check-Date"false";};"#).then_some(())
+    });
     // SSH runs if there is a key.
-    let enables_ssh = |command: &YamlNode| {
-        let line = command.all_texts().join(" ");
-        ["systemctl enable --now ssh", "systemctl enable ssh", "systemctl start ssh"].contains(&line.as_str())
-    };
+    config.accept_bool("enable_ssh", true);
     let mut commands = config.take("runcmd").into_list();
-    commands.retain(|command| !enables_ssh(command));
+    commands.retain(|command| !is_needless_command(&command.all_texts().join(" ")));
     if !commands.is_empty() {
         config.0.push(("runcmd".to_owned(), YamlNode::List(commands)));
     }
+}
+
+/// Whether a command is one with which Imager turns on SSH, Wi-Fi or `sudo` without a password.
+fn is_needless_command(line: &str) -> bool {
+    let sudoers_path = line.rsplit([' ', '>']).next().unwrap_or_default();
+    let user =
+        sudoers_path.strip_prefix("/etc/sudoers.d/010_").and_then(|name| name.strip_suffix("-nopasswd"));
+    NEEDLESS_COMMANDS.contains(&line)
+        || user.is_some_and(|user| {
+            line == format!("chmod 0440 {sudoers_path}")
+                || line == format!("sh -c echo '{user} ALL=(ALL) NOPASSWD:ALL' >{sudoers_path}")
+        })
 }
 
 /// Reads the settings of cloud-init's module for the Raspberry Pi.
@@ -152,7 +187,9 @@ fn read_logins(config: &mut YamlMapping, values: &mut ImagerValues, unused_keys:
 
 /// Describes a setting that limits access to the whole machine, and that a node cannot follow.
 fn find_access_restriction(config: &YamlMapping) -> Option<String> {
-    if let Some(key) = ["disable_root", "system_info"].into_iter().find(|key| config.get(key).is_some()) {
+    // The harmless values of these keys were removed before.
+    let keys = ["disable_root", "enable_ssh", "system_info"];
+    if let Some(key) = keys.into_iter().find(|key| config.get(key).is_some()) {
         return Some(format!("the file has {key}"));
     }
     ["bootcmd", "runcmd", "write_files"].into_iter().find_map(|key| {
@@ -204,6 +241,10 @@ impl CloudUser {
         let is_administrator = name.as_deref() == Some("root")
             || has_full_sudo.unwrap_or(is_default)
             || has_administrator_group.unwrap_or(is_default);
+        if keys.is_empty() {
+            // Without keys, no refusal names these settings.
+            unused_keys.extend(user.remaining_keys(if is_default { "user." } else { "users." }));
+        }
         let restriction = match user.remaining_keys("").first() {
             Some(key) => Some(format!("the user has the setting {key}")),
             None => (!is_administrator).then(|| "the user is not an administrator".to_owned()),

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use crate::parse_settings;
+use crate::sections::network::WORLD_REGULATORY_DOMAIN;
 
 /// The settings found in the files of [`IMAGER_FILES`](super::IMAGER_FILES).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +63,7 @@ impl ImagerValues {
     /// Reports the keys of a file that have no equivalent.
     pub fn report_unused_keys(&mut self, file: &str, keys: &[String]) {
         if !keys.is_empty() {
-            self.errors.push(format!("{file}: {}: Bramble does not support this", keys.join(", ")));
+            self.errors.push(format!("{file}: {}: unsupported setting or value", keys.join(", ")));
         }
     }
 
@@ -118,14 +119,17 @@ impl ImagerValues {
 
     fn add_network_sections(&self, result: &mut ImagerSettings, is_time_zone: &dyn Fn(&str) -> bool) {
         let has_wifi = self.ssid.as_ref().is_some_and(|ssid| {
-            let mut section = format!("[wifi]\nssid = {}\n", quote(ssid));
-            for (key, value) in [("country", &self.country), ("password", &self.password)] {
-                if let Some(value) = value {
-                    section += &format!("{key} = {}\n", quote(value));
-                }
+            let country = self.country.as_deref().unwrap_or(WORLD_REGULATORY_DOMAIN);
+            let mut section = format!("[wifi]\nssid = {}\ncountry = {}\n", quote(ssid), quote(country));
+            if let Some(password) = &self.password {
+                section += &format!("password = {}\n", quote(password));
             }
             result.add_if_valid(&format!("Wi-Fi {ssid:?}"), &section, is_time_zone)
         });
+        if has_wifi && self.country.is_none() {
+            let note = "some Wi-Fi channels: without a country, the node follows the rules of all countries";
+            result.skipped.push(note.to_owned());
+        }
         // `[network]` is for Wi-Fi if there is a `[wifi]`, and otherwise for the cable.
         let (used, unused, reason) = if has_wifi {
             (&self.wifi_addresses, &self.wired_addresses, "with Wi-Fi, the wired network uses DHCP")
@@ -163,7 +167,7 @@ impl ImagerSettings {
     fn validate(&mut self, name: &str, part: &str, is_time_zone: &dyn Fn(&str) -> bool) -> bool {
         let problems = parse_settings(part, is_time_zone).problems;
         self.skipped
-            .extend(problems.first().map(|problem| format!("{name}: {} {}", problem.field, problem.what)));
+            .extend(problems.first().map(|problem| format!("{name}: {}: {}", problem.field, problem.what)));
         problems.is_empty()
     }
 

@@ -6,9 +6,12 @@ use ipnet::IpNet;
 
 use crate::toml_reader::{Diagnostics, SettingValue, TableReader, reject_value};
 
+/// The code of Linux for the Wi-Fi rules that are valid in every country.
+pub const WORLD_REGULATORY_DOMAIN: &str = "00";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WifiSettings {
-    /// The country whose channel rules apply, as two capital letters.
+    /// The country whose channel rules apply, as two capital letters, or `00` for any country.
     pub country: String,
     pub ssid: String,
     /// The passphrase, or the key as 64 hexadecimal digits.
@@ -37,7 +40,7 @@ pub fn read_wifi(diagnostics: &mut Diagnostics<'_>, mut table: TableReader<'_, '
     let country = country.and_then(|country| {
         let is_valid =
             country.value.len() == 2 && country.value.bytes().all(|byte| byte.is_ascii_uppercase());
-        if is_valid {
+        if is_valid || country.value == WORLD_REGULATORY_DOMAIN {
             Some(country.value)
         } else {
             reject_value(diagnostics, &country, "must be two capital letters, as in \"FI\"")

@@ -14,6 +14,11 @@ use crate::host::files::replace_file;
 
 const IMPORTED_SETTINGS_FILE: &str = "imager.json";
 
+/// Returns the name of a file on the card that waits to be imported.
+pub fn find_imager_file(boot: &Path) -> Option<&'static str> {
+    IMAGER_FILES.into_iter().find(|name| boot.join(name).exists())
+}
+
 /// Reads the files that Imager left on the card. Returns `None` if there are none.
 pub fn import_from_card(boot: &Path, is_time_zone: &dyn Fn(&str) -> bool) -> Option<ImagerSettings> {
     let mut errors = Vec::new();

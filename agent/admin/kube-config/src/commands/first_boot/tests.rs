@@ -445,3 +445,16 @@ fn cloud_init_files_are_imported_and_removed() {
     assert!(!card.exists("root/etc/systemd/network/10-bramble.network"), "the address was for the cable");
     assert!(card.read_text("boot/bramble-errors.txt").contains("static address"));
 }
+
+#[test]
+fn member_reports_new_cloud_init_files_and_imports_them_on_request() {
+    let card = FirstBootTestCard::new(Some(""));
+    card.run_first_boot().unwrap();
+    replace_file(&card.root_path().join(NODE_STATE_FILE), b"{}", 0o600).unwrap();
+    fs::write(card.boot_path().join("user-data"), "#cloud-config\nhostname: pi\n").unwrap();
+    assert_eq!(card.run_first_boot().unwrap(), None);
+    assert!(card.read_text("boot/bramble-errors.txt").starts_with("user-data was changed"));
+    let hostname = apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap();
+    assert_eq!(hostname.as_deref(), Some("pi"));
+    assert!(!card.exists("boot/user-data") && !card.exists("boot/bramble-errors.txt"));
+}
