@@ -30,8 +30,12 @@ pub(crate) fn write_report(boot: &Path, name: &str, text: Option<&str>) -> Resul
 }
 
 /// Runs `work` with a writable boot partition. If the partition was read-only, it is read-only again
-/// afterwards.
+/// afterwards. Calls must not be nested.
 pub(crate) fn with_writable_boot(boot: &Path, work: impl FnOnce() -> io::Result<()>) -> Result<()> {
+    // `bramble-boot-report.service` also remounts the partition, and takes the same lock.
+    let _lock = File::open(boot)
+        .and_then(|directory| directory.lock().map(|()| directory))
+        .with_context(|| format!("locking {}", boot.display()))?;
     let state = rustix::fs::statvfs(boot).with_context(|| boot.display().to_string())?;
     if !state.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return Ok(work()?);
