@@ -71,7 +71,8 @@ impl ImageBuild<'_> {
             recipes.iter().copied().filter(|recipe| self.board.has_kernel_of_recipe(recipe)).collect();
         built_modules::build_modules(self.board, &kernel_recipes, &mut packages)?;
         let modules = KernelModules::from_tree(&packages.root)?;
-        let selection = modules.as_ref().map(|m| ModuleSelection::new(m, self.board, &recipes)).transpose()?;
+        let selection =
+            modules.as_ref().map(|m| ModuleSelection::new(m, self.board, &recipes)).transpose()?;
         self.warn_about_skipped_modules(selection.as_ref());
         let overlays = overlays::compile_overlays(&kernel_recipes)?;
         self.check_device_trees(&packages, selection.as_ref(), &overlays)?;
@@ -112,7 +113,8 @@ impl ImageBuild<'_> {
         let names: Vec<&str> = selection.iter().flat_map(|s| &s.skipped_names).copied().collect();
         if !names.is_empty() {
             let kernel = self.board.board.kernel.get_ref();
-            self.progress.suspend(|| eprintln!("warning: {kernel} lacks these modules: {}", names.join(", ")));
+            self.progress
+                .suspend(|| eprintln!("warning: {kernel} lacks these modules: {}", names.join(", ")));
         }
     }
 
@@ -123,7 +125,11 @@ impl ImageBuild<'_> {
         overlays: &[CompiledOverlay<'_>],
     ) -> Result<()> {
         let drivers = match self.board.board.driver_check {
-            Some(_) => Some(ImageDrivers::new(boot_files::find_kernel(&packages.kernel)?, &packages.root, selection)?),
+            Some(_) => Some(ImageDrivers::new(
+                boot_files::find_kernel(&packages.kernel)?,
+                &packages.root,
+                selection,
+            )?),
             None => None,
         };
         overlays::check_device_trees(self.board, &packages.kernel, overlays, drivers.as_ref())
@@ -140,7 +146,8 @@ impl ImageBuild<'_> {
         let Self { board, build_inputs, .. } = *self;
         let init = fs::read(self.init).with_context(|| self.init.display().to_string())?;
         let level = self.compression_level(initramfs::COMPRESSION_LEVEL);
-        let archive = initramfs::build_initramfs(&packages.root, selection, &init, build_inputs.epoch, level)?;
+        let archive =
+            initramfs::build_initramfs(&packages.root, selection, &init, build_inputs.epoch, level)?;
         let mut slot = boot_files::build_slot_files(board, recipes, packages, archive, Slot::A)?;
         boot_files::add_slot_overlays(&mut slot, board, recipes, build_inputs, &packages.kernel, overlays)?;
         boot_files::build_boot_partition(board, recipes, build_inputs, &packages.firmware, &slot, overlays)

@@ -9,15 +9,16 @@ use crate::debian::dependencies::PackageRequest;
 use crate::root_fs::preloaded_images;
 use crate::schema::{
     Arch, BoardConfig, CardLayout, DebianSuite, DirectoryEntry, FileEntry, InvalidValueError, LayerConfig,
-    PackageSource, PreloadedImage, Recipe, RecipeCondition, SchemaError, TomlDocument, parse_octal_mode, validate_relative_path,
+    PackageSource, PreloadedImage, Recipe, RecipeCondition, SchemaError, TomlDocument, parse_octal_mode,
+    validate_relative_path,
 };
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 use validation::{
-    parse_visible_image_path, validate_board, validate_boot_partition_path, validate_config_txt_line,
-    require_known_names, validate_layer, validate_layout, validate_overlay_name, validate_single_line,
+    parse_visible_image_path, require_known_names, validate_board, validate_boot_partition_path,
+    validate_config_txt_line, validate_layer, validate_layout, validate_overlay_name, validate_single_line,
 };
 
 /// The repository's inputs and the layers of the user.
@@ -117,7 +118,12 @@ impl Project {
             require_known_names(&layer.document, kernel_boards, &boards, "board")?;
             for LoadedRecipe { document, recipe: Recipe { when, .. }, .. } in &layer.recipes {
                 require_known_names(document, &when.boards, &boards, "board")?;
-                require_known_names(document, when.features.iter().chain(&when.without), &features, "feature")?;
+                require_known_names(
+                    document,
+                    when.features.iter().chain(&when.without),
+                    &features,
+                    "feature",
+                )?;
             }
         }
         Ok(())
@@ -292,8 +298,14 @@ impl LoadedRecipe {
         let name =
             path.strip_prefix(recipes_directory).unwrap_or(path).with_extension("").display().to_string();
         let files = path.parent().unwrap_or(recipes_directory).join("files");
-        let loaded_recipe =
-            Self { name, document, recipe, files_directory: files, layer_directory: layer.to_owned(), layer_index };
+        let loaded_recipe = Self {
+            name,
+            document,
+            recipe,
+            files_directory: files,
+            layer_directory: layer.to_owned(),
+            layer_index,
+        };
         loaded_recipe.validate()?;
         Ok(loaded_recipe)
     }

@@ -134,7 +134,10 @@ impl TestProject {
             ("linux-image-test", "", &kernel),
             ("raspi-firmware", "", &firmware),
         ];
-        self.write_archive(&TestArchive { directory: "mirror", key: &self.key, version, compression: "xz" }, &packages);
+        self.write_archive(
+            &TestArchive { directory: "mirror", key: &self.key, version, compression: "xz" },
+            &packages,
+        );
     }
 
     /// Writes a signed archive with the release `test`. Each package is its name, dependencies and files.

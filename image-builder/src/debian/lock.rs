@@ -139,9 +139,12 @@ impl PackageLock {
 
     /// Checks whether the lock was created for exactly this request of the board.
     pub fn matches_request(&self, board: &str, request: &PackageRequest) -> bool {
-        self.board
-            .iter()
-            .any(|b| b.name == board && b.packages == request.packages && b.exclude == request.exclude && b.layer_sources == request.layer_sources)
+        self.board.iter().any(|b| {
+            b.name == board
+                && b.packages == request.packages
+                && b.exclude == request.exclude
+                && b.layer_sources == request.layer_sources
+        })
     }
 
     pub fn packages_of_board<'a>(&'a self, board: &'a str) -> impl Iterator<Item = &'a LockedDeb> {

@@ -104,7 +104,10 @@ pub fn create_lock(
 }
 
 /// Returns the packages that the list `packages` of their source allows.
-fn select_listed_packages(source: &PackageSource, mut packages: Vec<DebianPackage>) -> Result<Vec<DebianPackage>> {
+fn select_listed_packages(
+    source: &PackageSource,
+    mut packages: Vec<DebianPackage>,
+) -> Result<Vec<DebianPackage>> {
     let source_name = format!("source {} {}", source.uri.get_ref(), source.codename);
     let mut globs = Vec::new();
     for entry in &source.packages {
@@ -197,7 +200,8 @@ fn read_package_index(
 ) -> Result<Vec<DebianPackage>> {
     let index = format!("{component}/binary-{arch}/Packages");
     // Many archives of third parties have only gzip.
-    let listed_index = ["xz", "gz"].iter().find_map(|end| release.indexes.get_key_value(&format!("{index}.{end}")));
+    let listed_index =
+        ["xz", "gz"].iter().find_map(|end| release.indexes.get_key_value(&format!("{index}.{end}")));
     let (path, (sha256, size)) =
         listed_index.with_context(|| format!("InRelease lists neither {index}.xz nor {index}.gz"))?;
     let url = format!("{dists}/{path}");

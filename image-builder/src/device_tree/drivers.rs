@@ -96,7 +96,9 @@ impl<'a> ImageDrivers<'a> {
 fn leads_to_disk(nodes: &DeviceNodes, node: &DeviceNode) -> bool {
     let is_usb_hub = matches!(node.name(), "hub" | "usb-port" | "usb1");
     let has_wifi_chip = || {
-        nodes.enabled().any(|child| child.name() == "wifi" && nodes.parent(child).is_some_and(|p| p.path == node.path))
+        nodes
+            .enabled()
+            .any(|child| child.name() == "wifi" && nodes.parent(child).is_some_and(|p| p.path == node.path))
     };
     is_usb_hub || DISK_CONTROLLERS.contains(&node.name()) && !has_wifi_chip()
 }
@@ -123,7 +125,8 @@ fn find_table_entries(binary: &[u8]) -> BTreeSet<String> {
     let mut compatibles = BTreeSet::new();
     // The tables are aligned to at least four bytes.
     for start in (EMPTY_FIELDS_SIZE..binary.len().saturating_sub(COMPATIBLE_SIZE)).step_by(4) {
-        if binary[start - 1] != 0 || binary[start] == 0 || !is_zero(&binary[start - EMPTY_FIELDS_SIZE..start]) {
+        if binary[start - 1] != 0 || binary[start] == 0 || !is_zero(&binary[start - EMPTY_FIELDS_SIZE..start])
+        {
             continue;
         }
         let field = &binary[start..start + COMPATIBLE_SIZE];

@@ -46,7 +46,9 @@ fn compile_overlay(source: &Path) -> Result<Vec<u8>> {
     let mut dtc = Command::new("dtc");
     dtc.args(["-q", "-@", "-I", "dts", "-O", "dtb", "-i"]).arg(directory).arg(copy.path());
     run_program(&mut dtc, DTC_PACKAGE).map_err(|error| {
-        anyhow::anyhow!(format!("{error:#}").replace(&*copy.path().to_string_lossy(), &source.to_string_lossy()))
+        anyhow::anyhow!(
+            format!("{error:#}").replace(&*copy.path().to_string_lossy(), &source.to_string_lossy())
+        )
     })
 }
 
@@ -72,12 +74,15 @@ pub fn check_device_trees(
     for dtb in &board.board.dtbs {
         trees.insert(dtb.file.get_ref().as_str(), read_device_tree(board, dtb, kernel_files)?);
     }
-    let without_driver: Vec<&String> = board.board.driver_check.iter().flat_map(|c| &c.without_driver).collect();
+    let without_driver: Vec<&String> =
+        board.board.driver_check.iter().flat_map(|c| &c.without_driver).collect();
     let mut problems = Vec::new();
     if let Some(drivers) = drivers {
         for (name, tree) in &trees {
             let nodes = DeviceNodes::parse(tree).with_context(|| name.to_string())?;
-            problems.extend(drivers.find_problems(&nodes, &without_driver).iter().map(|p| format!("{name}: {p}")));
+            problems.extend(
+                drivers.find_problems(&nodes, &without_driver).iter().map(|p| format!("{name}: {p}")),
+            );
         }
     }
     if !problems.is_empty() {
@@ -108,7 +113,8 @@ impl CompiledOverlay<'_> {
     fn select_trees<'t>(&self, trees: &TreesByName<'t>) -> Result<TreesByName<'t>, SchemaError> {
         let mut selected_trees = trees.clone();
         if let Some(first_name) = self.config.dtbs.first() {
-            let is_named = |name: &str| self.config.dtbs.iter().map(Spanned::get_ref).any(|entry| entry == name);
+            let is_named =
+                |name: &str| self.config.dtbs.iter().map(Spanned::get_ref).any(|entry| entry == name);
             selected_trees.retain(|name, _| is_named(name));
             if selected_trees.is_empty() {
                 let message = "the board has none of these device trees: correct the names, or `when.boards`";
@@ -127,12 +133,15 @@ impl CompiledOverlay<'_> {
     ) -> Result<()> {
         let nodes = DeviceNodes::parse(&self.apply(tree).context("the overlay cannot be applied")?)?;
         if let Some(name) = self.config.produces.as_ref().map(Spanned::get_ref) {
-            let expected_tree = trees.get(name.as_str()).with_context(|| format!("the board has no {name}"))?;
+            let expected_tree =
+                trees.get(name.as_str()).with_context(|| format!("the board has no {name}"))?;
             let differences = nodes.differences(&DeviceNodes::parse(expected_tree)?);
             ensure!(differences.is_empty(), "the result differs from {name} in {}", differences.join(", "));
         }
-        let without_driver: Vec<&String> = without_driver.iter().copied().chain(&self.config.without_driver).collect();
-        let problems = drivers.map(|drivers| drivers.find_problems(&nodes, &without_driver)).unwrap_or_default();
+        let without_driver: Vec<&String> =
+            without_driver.iter().copied().chain(&self.config.without_driver).collect();
+        let problems =
+            drivers.map(|drivers| drivers.find_problems(&nodes, &without_driver)).unwrap_or_default();
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         Ok(())
     }

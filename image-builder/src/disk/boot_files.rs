@@ -92,7 +92,8 @@ pub fn add_slot_overlays(
     }
     // An update with this file turns off the overlays that users have copied to `/overlays` of their cards.
     if is_needed_at_boot {
-        let text = "While this file exists, the firmware reads overlays from this directory instead of /overlays.\n";
+        let text =
+            "While this file exists, the firmware reads overlays from this directory instead of /overlays.\n";
         slot.insert(SLOT_OVERLAYS_MARKER, FileNode::file(text.as_bytes(), 0o644))?;
     }
     Ok(())
@@ -118,7 +119,10 @@ pub fn build_boot_partition(
         let bytes = result.map_err(|e| board.document.error(name.span(), e.to_string()))?;
         tree.insert(name.get_ref(), FileNode::file(bytes, 0o644))?;
     }
-    tree.insert("config.txt", FileNode::file(build_config_txt(board, recipes, overlays).into_bytes(), 0o644))?;
+    tree.insert(
+        "config.txt",
+        FileNode::file(build_config_txt(board, recipes, overlays).into_bytes(), 0o644),
+    )?;
     for recipe in recipes {
         for file in &recipe.recipe.boot_files {
             let path = validate_relative_path(file.path.get_ref())
@@ -129,9 +133,11 @@ pub fn build_boot_partition(
     for recipe in recipes {
         for line in &recipe.recipe.config_txt {
             let path = overlay_of_line(line.get_ref()).map(|name| format!("overlays/{name}.dtbo"));
-            if let Some(path) = path.filter(|path| tree.read_file(path).or(slot_a.read_file(path)).is_none()) {
-                let message =
-                    format!("the firmware would ignore it, because {path} is missing: add it to `overlays` or `boot_files`");
+            if let Some(path) = path.filter(|path| tree.read_file(path).or(slot_a.read_file(path)).is_none())
+            {
+                let message = format!(
+                    "the firmware would ignore it, because {path} is missing: add it to `overlays` or `boot_files`"
+                );
                 return Err(recipe.document.error(line.span(), message).into());
             }
         }
@@ -183,7 +189,11 @@ fn build_kernel_cmdline(board: &LoadedBoard, recipes: &[&LoadedRecipe], slot: Sl
     consoles.chain(words).collect::<Vec<_>>().join(" ") + "\n"
 }
 
-fn build_config_txt(board: &LoadedBoard, recipes: &[&LoadedRecipe], overlays: &[CompiledOverlay<'_>]) -> String {
+fn build_config_txt(
+    board: &LoadedBoard,
+    recipes: &[&LoadedRecipe],
+    overlays: &[CompiledOverlay<'_>],
+) -> String {
     let lines = board.board.config_txt.iter().chain(recipes.iter().flat_map(|r| &r.recipe.config_txt));
     let mut text = String::from(
         "# Read by the Pi's firmware. The next line selects the slot to boot; updates change it.\n",

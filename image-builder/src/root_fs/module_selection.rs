@@ -21,7 +21,11 @@ pub struct ModuleSelection<'a> {
 
 impl<'a> ModuleSelection<'a> {
     /// Fails with one line for each module that the kernel does not have.
-    pub fn new(modules: &'a KernelModules, board: &LoadedBoard, recipes: &[&'a LoadedRecipe]) -> Result<Self> {
+    pub fn new(
+        modules: &'a KernelModules,
+        board: &LoadedBoard,
+        recipes: &[&'a LoadedRecipe],
+    ) -> Result<Self> {
         let (mut errors, mut skipped_names) = (Vec::new(), BTreeSet::new());
         let mut select = |names_of: fn(&Recipe) -> &Vec<Spanned<String>>| {
             let mut files = Vec::new();

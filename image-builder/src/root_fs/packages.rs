@@ -76,7 +76,9 @@ impl UnpackedPackages {
             })
         } else if is_kernel {
             deb_archive::unpack_deb(bytes, &mut self.kernel)?;
-            move_files(&mut self.kernel, &mut self.root, |path| is_module_file(path) || is_documentation(path))
+            move_files(&mut self.kernel, &mut self.root, |path| {
+                is_module_file(path) || is_documentation(path)
+            })
         } else if name.starts_with(KERNEL_HEADERS_PREFIX) {
             deb_archive::unpack_deb(bytes, &mut self.kernel_headers)
         } else {

@@ -1,5 +1,5 @@
-//! Checks card images of boards that QEMU cannot emulate: they have to contain the files that the board's
-//! firmware needs, under the right names.
+//! Checks that card images contain the files that the board's firmware needs, under the right names. QEMU
+//! does not run the firmware.
 
 use std::fs;
 use std::io::Read;
@@ -95,7 +95,7 @@ fn check_boot_partition(card: &SdCard, requirements: &BoardRequirements) -> Resu
 }
 
 fn check_slot_a(card: &SdCard, requirements: &BoardRequirements) -> Result<()> {
-    let mut expected_files = vec!["cmdline.txt", "initramfs", "kernel", "kernel8.img"];
+    let mut expected_files = vec!["cmdline.txt", "initramfs", "kernel", "kernel8.img", "overlays/"];
     expected_files.extend(requirements.device_trees);
     expected_files.sort_unstable();
     assert_eq!(card.list_boot_directory("slot-a")?, expected_files);

@@ -22,15 +22,16 @@ fn pi5_system_runs_a_pod_from_nvme_and_boots_from_usb() -> Result<()> {
     let drive = format!("if=none,id=nvme,format=raw,file={}", disk.card_path().display());
     guest.add_qemu_arguments(&["-drive", &drive, "-device", "nvme,serial=1,drive=nvme"]);
     boot_from(&mut guest, "/dev/nvme0n1p2")?;
-    wait_for_network(&mut guest)?;
-    check_system_is_healthy(&mut guest)?;
     // Only udev loads these drivers on a Pi 5. The others are in the initramfs.
-    guest.run_successfully("modprobe -a macb broadcom bcm2711_thermal gpio_keys brcmfmac", 2 * MINUTE)?;
+    let drivers = "macb broadcom bcm2711_thermal gpio_keys brcmfmac bramble-rpi-power";
+    guest.run_successfully(&format!("modprobe -a {drivers}"), 2 * MINUTE)?;
     let firmware = "/usr/lib/firmware/brcm/brcmfmac43455-sdio.raspberrypi,5-model-b";
     guest.run_successfully(&format!("test -s {firmware}.bin && test -s {firmware}.txt"), MINUTE)?;
     for module in ["sdhci_brcmstb", "pinctrl_brcmstb_bcm2712", "irq_bcm2712_mip", "rp1_pci", "dwc3"] {
         guest.run_successfully(&format!("grep -q '^{module} ' /proc/modules"), MINUTE)?;
     }
+    wait_for_network(&mut guest)?;
+    check_system_is_healthy(&mut guest)?;
     enable_master(&mut guest)?;
     check_pod_with_loaded_image(&mut guest)?;
     guest.shut_down()?;
@@ -70,7 +71,10 @@ fn pi5_overlays_produce_the_d0_tree_and_a_temperature_sensor() -> Result<()> {
     assert_eq!(decompile(&card, C1_TREE, &["bcm2712d0"])?, d0_source);
     for overlays in [&["bcm2712-thermal"][..], &["bcm2712d0", "bcm2712-thermal"]] {
         let source = decompile(&card, C1_TREE, overlays)?.concat();
-        ensure!(source.contains("brcm,bcm2711-thermal") && source.contains("thermal-sensors"), "{overlays:?}");
+        ensure!(
+            source.contains("brcm,bcm2711-thermal") && source.contains("thermal-sensors"),
+            "{overlays:?}"
+        );
     }
     Ok(())
 }
@@ -90,7 +94,9 @@ fn decompile(card: &SdCard, tree: &str, overlays: &[&str]) -> Result<Vec<String>
     }
     let source = run(Command::new("dtc").args(["-q", "-s", "-I", "dtb", "-O", "dts", "tree.dtb"]))?;
     let is_name = |line: &str| {
-        line.starts_with("\tmodel =") || line.starts_with("\tcompatible =") || line.contains("gpio-line-names")
+        line.starts_with("\tmodel =")
+            || line.starts_with("\tcompatible =")
+            || line.contains("gpio-line-names")
     };
     Ok(source.lines().filter(|line| !is_name(line)).map(str::to_owned).collect())
 }

@@ -22,7 +22,8 @@ impl TestProject {
     fn with_device_trees() -> Self {
         let project = Self::new();
         let board = TEST_BOARD.replace("\"other.dtb\"] }", "\"other.dtb\"] }, { file = \"revised.dtb\" }");
-        project.write_file("repo/board-configs/test.toml", format!("{board}driver_check = {{}}\n").as_bytes());
+        project
+            .write_file("repo/board-configs/test.toml", format!("{board}driver_check = {{}}\n").as_bytes());
         let compile = |program: &str, options: &str, source: &str| {
             project.write_file("source", source.as_bytes());
             let mut command = Command::new(program);
@@ -33,8 +34,9 @@ impl TestProject {
         let trees = [BASE_TREE.to_owned(), format!("{BASE_TREE} &led {{ dimmed; }};")];
         let trees = trees.map(|source| compile("dtc", "-q -@ -I dts -O dtb", &source));
         let modules = ["gpio", "mmc", "led", "spi"].map(|name| {
-            let alias = format!("__attribute__((section(\".modinfo\"))) char a[] = \"alias=of:N*T*Cacme,{name}\";");
-            (format!("usr/lib/modules/1/kernel/{name}.ko"), compile("cc", "-c -x c", &alias))
+            let alias =
+                format!("__attribute__((section(\".modinfo\"))) char a[] = \"alias=of:N*T*Cacme,{name}\";");
+            (format!("usr/lib/modules/1.0/kernel/{name}.ko"), compile("cc", "-c -x c", &alias))
         });
         let mut kernel = vec![0; 4096];
         kernel[56..60].copy_from_slice(b"ARMd");
@@ -46,8 +48,12 @@ impl TestProject {
         ];
         files.extend(modules.iter().map(|(path, bytes)| TestDebFile::File(path, bytes)));
         let firmware = [TestDebFile::File("usr/lib/raspi-firmware/start.elf", b"elf")];
-        let archive = TestArchive { directory: "mirror", key: &project.key, version: "1.0", compression: "xz" };
-        project.write_archive(&archive, &[("linux-image-test", "", &files[..]), ("raspi-firmware", "", &firmware[..])]);
+        let archive =
+            TestArchive { directory: "mirror", key: &project.key, version: "1.0", compression: "xz" };
+        project.write_archive(
+            &archive,
+            &[("linux-image-test", "", &files[..]), ("raspi-firmware", "", &firmware[..])],
+        );
         project
     }
 
@@ -120,11 +126,19 @@ fn overlays_are_checked_against_each_device_tree() {
     let enable_spi = "&spi { status = \"okay\"; };";
     for (source, more, message) in [
         ("&led { dimmed };", "", "hat.dts:3"),
-        ("&gone { dimmed; };", "", "web.toml:1: overlays[0].name: with test.dtb: the overlay cannot be applied"),
+        (
+            "&gone { dimmed; };",
+            "",
+            "web.toml:1: overlays[0].name: with test.dtb: the overlay cannot be applied",
+        ),
         (enable_spi, "", "with revised.dtb: /spi (acme,spi): add spi to `kernel.modules`"),
         (enable_spi, ", without_driver = [\"acme,spi\"]", "/spi/chip (acme,chip): the kernel has no driver"),
         (enable_spi, ", dtbs = [\"tset.dtb\"]", "overlays[0].dtbs[0]: the board has none of these"),
-        ("&led { dim; };", ", produces = \"revised.dtb\"", "differs from revised.dtb in /led/dim, /led/dimmed"),
+        (
+            "&led { dim; };",
+            ", produces = \"revised.dtb\"",
+            "differs from revised.dtb in /led/dim, /led/dimmed",
+        ),
     ] {
         assert_fails_with(project.build_overlay(source, more), message);
     }
@@ -145,7 +159,11 @@ fn image_whose_update_would_not_fit_is_refused() {
     project.write_file("init", &random_bytes);
     // Both layouts have room for the first system.
     for (old_text, new_text, message) in [
-        ("52, size_mib = 8", "52, size_mib = 1", "a slot has 1 MiB for its root file system, but needs 3 MiB"),
+        (
+            "52, size_mib = 8",
+            "52, size_mib = 1",
+            "a slot has 1 MiB for its root file system, but needs 3 MiB",
+        ),
         ("4, size_mib = 40", "4, size_mib = 8", "a slot has 1 MiB for its boot files, but needs 3 MiB"),
     ] {
         let layout = TEST_LAYOUT.replace(old_text, new_text);

@@ -17,7 +17,8 @@ fn serve_directory(directory: PathBuf) -> String {
                 Ok(body) => ("200 OK", body),
                 Err(_) => ("404 Not Found", Vec::new()),
             };
-            let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
+            let head =
+                format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
             let _ = stream.write_all(&[head.as_bytes(), &body].concat());
         }
     });
@@ -39,20 +40,21 @@ impl VendorProject {
         // The kernel is split as in Debian's packages from Linux 6.19 on.
         let packages: [(&str, &str, &[TestDebFile<'_>]); 5] = [
             ("linux-image-vendor", "linux-binary-9, linux-base-9", &[]),
-            ("linux-binary-9", "", &[TestDebFile::File("usr/lib/modules/9/vmlinuz", &kernel)]),
+            ("linux-binary-9", "", &[TestDebFile::File("usr/lib/modules/9.0/vmlinuz", &kernel)]),
             (
                 "linux-base-9",
                 "",
                 &[
-                    TestDebFile::File("usr/lib/modules/9/modules.builtin", b"kernel/fs/ext4.ko\n"),
-                    TestDebFile::File("usr/lib/modules/9/dtb/acme/vendor.dtb", b"vendor's tree"),
-                    TestDebFile::File("usr/lib/modules/9/dtb/overlays/fan.dtbo", b"vendor's overlay"),
+                    TestDebFile::File("usr/lib/modules/9.0/modules.builtin", b"kernel/fs/ext4.ko\n"),
+                    TestDebFile::File("usr/lib/modules/9.0/dtb/acme/vendor.dtb", b"vendor's tree"),
+                    TestDebFile::File("usr/lib/modules/9.0/dtb/overlays/fan.dtbo", b"vendor's overlay"),
                 ],
             ),
             ("base", "", &[TestDebFile::File("etc/version", b"vendor")]),
             ("base-lib", "", &[TestDebFile::File("usr/lib/libtest.so", b"vendor")]),
         ];
-        let archive = TestArchive { directory: "vendor", key: &vendor_key, version: vendor_version, compression: "gz" };
+        let archive =
+            TestArchive { directory: "vendor", key: &vendor_key, version: vendor_version, compression: "gz" };
         project.write_archive(&archive, &packages);
         let source = r#"suites = ["test"], codename = "test", components = ["main"]"#;
         let mirror = project.path("mirror").display().to_string();
@@ -100,8 +102,10 @@ fn layer_takes_the_kernel_from_its_own_source() {
     assert!(card.boot.get("slot-a/overlays/README").is_some() && card.boot.get("slot-a/test.dtb").is_none());
     assert!(!as_text(card.boot.read_file("config.txt")).contains("dtoverlay"));
     assert_eq!(as_text(card.root.read_file("etc/version")), "1.0");
-    assert!(card.root.get("usr/lib/modules/9/modules.builtin").is_some());
-    assert!(["vmlinuz", "dtb"].iter().all(|name| card.root.get(&format!("usr/lib/modules/9/{name}")).is_none()));
+    assert!(card.root.get("usr/lib/modules/9.0/modules.builtin").is_some());
+    assert!(
+        ["vmlinuz", "dtb"].iter().all(|name| card.root.get(&format!("usr/lib/modules/9.0/{name}")).is_none())
+    );
     // The layer's own recipes are written for its kernel.
     project.write_file("mine/recipes/fan/fan.toml", b"kernel = { modules = [\"pwm-fna\"] }\n");
     let error = format!("{:#}", project.build_image(&lock, "cache", "out").unwrap_err());
@@ -129,7 +133,8 @@ fn invalid_sources_and_kernels_of_a_layer_are_refused() {
         ("vendor.gpg", "missing.gpg", "mine/missing.gpg"),
         ("boards = [\"test\"]", "boards = [\"tset\"]", "kernels[0].boards[0]: \"tset\" is not a known board"),
     ] {
-        let error = format!("{:#}", vendor.create_lock(&vendor.layer.replace(old_text, new_text)).unwrap_err());
+        let error =
+            format!("{:#}", vendor.create_lock(&vendor.layer.replace(old_text, new_text)).unwrap_err());
         assert!(error.contains(message), "{error}");
     }
 }
@@ -137,7 +142,8 @@ fn invalid_sources_and_kernels_of_a_layer_are_refused() {
 #[test]
 fn key_of_a_layer_is_not_valid_for_other_sources() {
     let vendor = VendorProject::new("2.0");
-    let archive = TestArchive { directory: "mirror", key: &vendor.vendor_key, version: "1.0", compression: "xz" };
+    let archive =
+        TestArchive { directory: "mirror", key: &vendor.vendor_key, version: "1.0", compression: "xz" };
     vendor.project.write_archive(&archive, &[]);
     let error = format!("{:#}", vendor.create_lock(&vendor.layer).unwrap_err());
     assert!(error.contains("mirror/dists/test/InRelease: no signature is valid"), "{error}");
