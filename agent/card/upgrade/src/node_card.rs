@@ -16,6 +16,8 @@ use crate::source;
 
 /// The directory of the public keys that verify update bundles.
 pub const UPDATE_KEYS_DIRECTORY: &str = "/etc/bramble/update-keys";
+/// Writing and verifying an update takes minutes, and must not delay the agent.
+const INSTALLATION_NICE_VALUE: i32 = 19;
 
 /// Which update to install, and which updates the node accepts.
 #[derive(Clone, Debug)]

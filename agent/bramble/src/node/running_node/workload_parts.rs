@@ -153,7 +153,8 @@ impl NodeStarter<'_> {
     /// Starts the upgrader and the check for updates, and removes the cordon of a drain that was interrupted.
     pub(super) fn start_upgrader(&self) {
         let name = &self.state.member.name;
-        self.spawner.spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone()).run());
+        let transfer = Some(self.plane.leadership_transfer.clone());
+        self.spawner.spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
         let index = self.config.update_index.clone();
         self.spawner.spawn_until_shutdown(run_update_checks(self.client.clone(), name.clone(), index));
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
