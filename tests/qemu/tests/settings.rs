@@ -1,4 +1,4 @@
-//! Checks all settings of `bramble.toml`, and a user's layer, with one card that boots twice.
+//! Checks the settings of `bramble.toml` and of cloud-init's files, and a user's layer.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use anyhow::{Context, Result, ensure};
 use qemu::guest_checks::{MINUTE, check_system_is_healthy, wait_for_network, with_output_on_error};
-use qemu::{GREETING, Guest, GuestNetwork, MachineType, SdCard};
+use qemu::{FileServer, GREETING, Guest, GuestNetwork, MachineType, SdCard, X86_BOARD};
 
 /// Configuration of a Wi-Fi access point. The node can only connect with the right SSID, password and
 /// country.
@@ -98,6 +98,53 @@ fn settings_and_layer_take_effect() -> Result<()> {
     check_agent_settings(&mut guest, &registry_requests)?;
     check_clock_never_goes_back(&mut guest)?;
     check_system_is_healthy(&mut guest)
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_cloud_init_files_and_kernel_arguments_survive_an_update() -> Result<()> {
+    let mut guest = Guest::new("x86-settings", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
+    let server = FileServer::start(guest.card.update_bundle()?)?;
+    let (key, public_key) = create_ssh_key(guest.card.directory())?;
+    let user_data = format!(
+        "#cloud-config\nhostname: node7\ntimezone: Europe/Helsinki\n\
+         user: {{name: pi, sudo: null, ssh_authorized_keys: ['{public_key}']}}\nrpi: {{interfaces: {{spi: true}}}}\n"
+    );
+    let network_config = "version: 2\nethernets: {eth0: {addresses: [10.0.2.15/24], gateway4: 10.0.2.2}}\n";
+    guest.card.write_boot_file("user-data", user_data.as_bytes())?;
+    guest.card.write_boot_file("network-config", network_config.as_bytes())?;
+    guest.card.write_boot_file("bramble.toml", b"[hardware]\nkernel_arguments = ['consoleblank=77']\n")?;
+    guest.power_on()?;
+    guest.wait_for_console_text("Rebooting to apply the hardware settings", 5 * MINUTE)?;
+    guest.wait_for_reboot(3 * MINUTE)?;
+    check_system_is_healthy(&mut guest)?;
+    wait_for_network(&mut guest)?;
+    check_ssh_logins(&guest, &key)?;
+    assert!(!guest.card.has_boot_file("user-data") && !guest.card.has_boot_file("network-config"));
+    guest.run_successfully("networkctl status eth0 | grep 10-bramble.network", MINUTE)?;
+    check_kernel_argument(&mut guest, 77)?;
+
+    guest.run_successfully("kube-config hardware spi=false kernel_arguments=consoleblank=88", MINUTE)?;
+    let upgrade = format!("kube-config upgrade {} --no-reboot", server.url("10.0.2.2"));
+    guest.run_successfully(&upgrade, 10 * MINUTE)?;
+    guest.reboot()?;
+    check_system_is_healthy(&mut guest)?;
+    let check_slot = "grep bramble.slot=b /proc/cmdline && findmnt -no OPTIONS /boot | grep -w ro";
+    guest.run_successfully(check_slot, MINUTE)?;
+    check_kernel_argument(&mut guest, 88)?;
+    assert!(!guest.card.has_boot_file("bramble-hardware.txt"), "there is no problem or trial to report");
+    assert_eq!(guest.run_successfully("uname -n; date -d 2026-01-01 +%Z", MINUTE)?.trim(), "node7\nEET");
+    Ok(())
+}
+
+/// The kernel must use this value of `consoleblank`, and the trial of the settings must be over.
+fn check_kernel_argument(guest: &mut Guest, seconds: u32) -> Result<()> {
+    let value = guest.run_successfully("cat /sys/module/kernel/parameters/consoleblank", MINUTE)?;
+    assert_eq!(value.trim(), seconds.to_string());
+    let status = guest.run_successfully("kube-config hardware", MINUTE)?;
+    println!("{status}");
+    assert!(status.trim().ends_with(&format!("consoleblank={seconds}: active")), "{status}");
+    Ok(())
 }
 
 fn check_hostname_and_timezone(guest: &mut Guest) -> Result<()> {
