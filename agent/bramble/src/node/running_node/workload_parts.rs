@@ -154,7 +154,8 @@ impl NodeStarter<'_> {
     pub(super) fn start_upgrader(&self) {
         let name = &self.state.member.name;
         let transfer = Some(self.plane.leadership_transfer.clone());
-        self.spawner.spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
+        self.spawner
+            .spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
         let index = self.config.update_index.clone();
         self.spawner.spawn_until_shutdown(run_update_checks(self.client.clone(), name.clone(), index));
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
