@@ -55,6 +55,8 @@ pub enum ReleaseLookupError {
         #[source]
         source: BundleReadError,
     },
+    #[error("{0} is incomplete; copy it again")]
+    IncompleteBundle(String),
     #[error("the update index lists {location} as {listed}, but it is {actual}")]
     WrongBundle { location: String, listed: String, actual: String },
 }
@@ -129,14 +131,21 @@ fn has_unknown_key_or_format(error: &ReleaseLookupError) -> bool {
     )
 }
 
-/// Reads the start of a bundle, and returns its manifest if one of the keys signed it.
+/// Reads the start of a bundle, and returns its manifest if one of the keys signed it. A file that is too
+/// short, as after an interrupted copy, is refused here, before a node is drained for it.
 pub(crate) async fn fetch_manifest(
     location: &str,
     keys: &TrustedKeys,
 ) -> Result<BundleManifest, ReleaseLookupError> {
     let head = read_head(location, MAX_BUNDLE_HEAD_SIZE).await.map_err(ReleaseLookupError::ReadBundle)?;
-    update_bundle::read_signed_manifest(head.as_slice(), keys)
-        .map_err(|source| ReleaseLookupError::InvalidBundle { location: location.to_owned(), source })
+    let manifest = update_bundle::read_signed_manifest(head.as_slice(), keys)
+        .map_err(|source| ReleaseLookupError::InvalidBundle { location: location.to_owned(), source })?;
+    if !is_web_address(location)
+        && tokio::fs::metadata(location).await.is_ok_and(|file| file.len() < manifest.total_size())
+    {
+        return Err(ReleaseLookupError::IncompleteBundle(location.to_owned()));
+    }
+    Ok(manifest)
 }
 
 /// Resolves the address of an index entry. An index on a server cannot name a file of this node, because

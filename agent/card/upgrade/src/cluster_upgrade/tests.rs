@@ -178,12 +178,15 @@ async fn no_node_is_changed_unless_all_have_a_bundle() {
     releases.publish("rpi-3", "0.2.0");
     releases.publish("rpi-3", "0.0.9");
     std::fs::write(releases.path("notes.txt"), "private").unwrap();
+    let bundle = std::fs::read(releases.path("bramble-rpi-3-0.2.0.update")).unwrap();
+    std::fs::write(releases.path("half.update"), &bundle[..bundle.len() / 2]).unwrap();
     let cluster = SimulatedCluster::new(&releases, &MIXED_BOARDS);
     for (source, expected) in [
         (bundle_source(releases.path("bramble-rpi-3-0.2.0.update")), "n2 has the board rpi-2"),
         (bundle_source(releases.path("bramble-{board}-0.2.0.update")), "bramble-rpi-2-0.2.0.update"),
         (bundle_source(releases.path("bramble-{board}-0.0.9.update")), "--allow-older"),
         (bundle_source(releases.path("notes.txt")), "not an update bundle"),
+        (bundle_source(releases.path("half.update")), "half.update is incomplete"),
         (ClusterUpdateSource::Index(releases.url("update-index.json")), "no bundle for the board rpi-2"),
     ] {
         let error = cluster.upgrade(source).await.unwrap_err();
