@@ -1,9 +1,18 @@
-//! Runs `kube-config upgrade` on a booted image, with the update bundle that was created with it.
+//! Runs `kube-config upgrade` on booted images, with the update bundle of the newest image.
+
+use std::fs;
 
 use anyhow::{Context, Result};
 use boot_slots::{Slot, SpareSlot};
-use qemu::guest_checks::{MINUTE, check_system_is_healthy, load_hello_image, wait_for_network};
-use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, VirtualSwitch};
+use qemu::guest_checks::{
+    MINUTE, check_system_is_healthy, load_hello_image, wait_for_network, with_output_on_error,
+};
+use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch, X86_BOARD};
+use serde_json::json;
+
+const COUNT_READY_NODES: &str = "kubectl get nodes --no-headers | grep -cw Ready";
+const MASTER_ROLE: &str = "role = \"master\"";
+const WORKER_ROLE: &str = "role = \"worker 10.9.0.1\"";
 
 fn running_slot(guest: &mut Guest) -> Result<String> {
     guest
@@ -55,12 +64,13 @@ fn upgrade_is_kept_when_the_agent_is_healthy() -> Result<()> {
     Ok(())
 }
 
-fn create_node(switch: &VirtualSwitch, number: u8, role: &str) -> Result<Guest> {
+/// Creates a card whose `bramble.toml` has these top-level `settings`, too.
+fn create_node(switch: &VirtualSwitch, board: &str, number: u8, settings: &str) -> Result<Guest> {
     let name = format!("node{number}");
     let network = GuestNetwork::Switch(switch.socket_path(), number);
-    let guest = Guest::new(&format!("upgrade-{name}"), "rpi-3", MachineType::Virt, network)?;
+    let guest = Guest::new(&format!("upgrade-{board}-{name}"), board, MachineType::Virt, network)?;
     let settings = format!(
-        "hostname = \"{name}\"\nrole = \"{role}\"\ncluster_secret = \"all cards of this batch know it\"\n\
+        "hostname = \"{name}\"\n{settings}\ncluster_secret = \"all cards of this batch know it\"\n\
          [network]\naddress = \"10.9.0.{number}/24\"\n"
     );
     guest.card.write_boot_file("bramble.toml", settings.as_bytes())?;
@@ -109,9 +119,9 @@ fn write_gaps(times: &str) -> Result<(u64, u64)> {
 #[ignore = "slow: hack/test --full"]
 fn cluster_is_upgraded_node_by_node() -> Result<()> {
     let switch = VirtualSwitch::with_host()?;
-    let mut master = create_node(&switch, 1, "master")?;
+    let mut master = create_node(&switch, "rpi-3", 1, MASTER_ROLE)?;
     let mut workers =
-        [create_node(&switch, 2, "worker 10.9.0.1")?, create_node(&switch, 3, "worker 10.9.0.1")?];
+        [create_node(&switch, "rpi-3", 2, WORKER_ROLE)?, create_node(&switch, "rpi-3", 3, WORKER_ROLE)?];
     let server = FileServer::start(master.card.update_bundle()?)?;
     master.power_on()?;
     master.wait_for_shell()?;
@@ -119,8 +129,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
         worker.power_on()?;
         worker.wait_for_shell()?;
     }
-    let count_ready_nodes = "kubectl get nodes --no-headers | grep -cw Ready";
-    master.wait_for_count(count_ready_nodes, 3, 10 * MINUTE)?;
+    master.wait_for_count(COUNT_READY_NODES, 3, 10 * MINUTE)?;
     master.wait_for_count("kube-config info | sed -n 's/^voters: //p' | wc -w", 3, 5 * MINUTE)?;
     load_hello_image(&mut workers[0])?;
     master.run_successfully(&format!("cat > /root/notes.json <<'E'\n{DEPLOYMENT_ON_NODE2}\nE"), MINUTE)?;
@@ -169,7 +178,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
         let status = guest.run_successfully("kube-config upgrade --status", MINUTE)?;
         assert!(status.contains("slot b (running): good"), "{status}");
     }
-    master.wait_for_count(count_ready_nodes, 3, 5 * MINUTE)?;
+    master.wait_for_count(COUNT_READY_NODES, 3, 5 * MINUTE)?;
     let output = master.run_command("kubectl get nodes --no-headers | grep SchedulingDisabled", MINUTE)?;
     assert_ne!(output.code, 0, "a node stays cordoned: {}", output.text);
     master.wait_for_output(get_available_replicas, "<1>", 5 * MINUTE)?;
@@ -178,4 +187,151 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
     let notes = workers[0].run_successfully("grep -c started /data/notes/notes", MINUTE)?;
     assert!(notes.trim().parse::<u32>()? >= 3, "{notes}");
     Ok(())
+}
+
+/// Prints the notices of the status page about updates, and then `end`.
+const READ_NOTICES: &str = concat!(
+    r"(exec 3<>/dev/tcp/127.0.0.1/8080 && printf 'GET / HTTP/1.0\r\n\r\n' >&3 && cat <&3)",
+    r" | sed -n '/Bramble .* is available\|check for updates/s/<[^>]*>//gp; s|.*</html>.*|end|p'",
+);
+
+/// Makes a guest report the version 0.0.1 until its next boot, so that no second image is needed.
+fn simulate_older_version(guest: &mut Guest, version: &str) -> Result<()> {
+    let command = format!(
+        "sed 's/{version}/0.0.1/' /usr/lib/os-release >/run/os-release \
+         && mount --bind /run/os-release /usr/lib/os-release && systemctl restart bramble"
+    );
+    guest.run_successfully(&command, 3 * MINUTE).map(drop)
+}
+
+fn index_with_bundle(version: &str, url: &str) -> String {
+    let bundle = json!({"version": version, "board": X86_BOARD, "url": url});
+    json!({"format": "bramble-update-index/1", "bundles": [bundle]}).to_string()
+}
+
+/// The index and the bundle are files of the master, from which the worker has to fetch its update.
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
+    let switch = VirtualSwitch::with_host()?;
+    let settings = format!("{MASTER_ROLE}\nupdate_index = \"/root/update-index.json\"");
+    let mut master = create_node(&switch, X86_BOARD, 1, &settings)?;
+    let mut worker = create_node(&switch, X86_BOARD, 2, WORKER_ROLE)?;
+    let bundle = master.card.update_bundle()?;
+    let drive = format!("if=none,id=bundle,format=raw,readonly=on,file={}", bundle.display());
+    master.add_qemu_arguments(&["-drive", &drive, "-device", "virtio-blk-pci,drive=bundle"]);
+    master.power_on()?;
+    worker.power_on()?;
+    master.wait_for_shell()?;
+    worker.wait_for_shell()?;
+    master.wait_for_count(COUNT_READY_NODES, 2, 10 * MINUTE)?;
+    master.wait_for_output(READ_NOTICES, "The check for updates fails on node1.", 3 * MINUTE)?;
+    let output = master.run_command("kube-config upgrade --check", MINUTE)?;
+    assert!(output.code != 0 && output.text.contains("/root/update-index.json"), "{}", output.text);
+
+    let version = master.run_successfully("(. /etc/os-release && echo $IMAGE_VERSION)", MINUTE)?;
+    let version = version.trim();
+    master.run_successfully("cat /dev/vdb >/root/new.update", 3 * MINUTE)?;
+    master.write_file("/root/update-index.json", &index_with_bundle(version, "new.update"))?;
+    assert!(master.run_successfully("kube-config upgrade --check", MINUTE)?.contains("up to date"));
+    simulate_older_version(&mut worker, version)?;
+    simulate_older_version(&mut master, version)?;
+    master.wait_for_output(
+        READ_NOTICES,
+        &format!("Bramble {version} is available for node1."),
+        3 * MINUTE,
+    )?;
+
+    let web_index = master.card.directory().join("update-index.json");
+    let bundle_url = FileServer::start(bundle)?.url(HOST_ADDRESS);
+    fs::write(&web_index, index_with_bundle(version, &bundle_url))?;
+    let command =
+        format!("kube-config upgrade --check --index {}", FileServer::start(web_index)?.url(HOST_ADDRESS));
+    let output = master.run_successfully(&command, MINUTE)?;
+    assert!(output.contains(&format!("Version {version} is available: {bundle_url}")), "{output}");
+
+    let count_older_nodes = "kubectl get nodes -o wide | grep -w Ready | grep -c 'Bramble 0.0.1 '";
+    master.wait_for_count(count_older_nodes, 2, 3 * MINUTE)?;
+    master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
+    master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 3 * MINUTE)?;
+    with_output_on_error(worker.wait_for_reboot(10 * MINUTE), &mut master, "cat /root/upgrade.log")?;
+    master.wait_for_reboot(20 * MINUTE)?;
+    for guest in [&mut worker, &mut master] {
+        guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 10 * MINUTE)?;
+    }
+    println!("{}", master.run_successfully("cat /root/upgrade.log", MINUTE)?);
+    let output =
+        master.wait_for_output("kube-config upgrade --cluster", "All 2 nodes are done", 5 * MINUTE)?;
+    assert!(output.contains("is up to date") && !output.contains("draining"), "{output}");
+    master.wait_for_count(COUNT_READY_NODES, 2, 3 * MINUTE)?;
+    master.wait_for_output(&format!("echo \"<$({READ_NOTICES})>\""), "<end>", 3 * MINUTE).map(drop)
+}
+
+/// Creates a pod that appends a line to a file in its volume whenever it starts.
+fn create_pod_with_volume(guest: &mut Guest) -> Result<()> {
+    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+        "command": ["/bin/bash", "-c", "echo started >>/data/starts; coproc read; wait"],
+        "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "notes"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}},
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "notes"}, "spec": {"containers": [container],
+            "terminationGracePeriodSeconds": 1,
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "notes"}}]}},
+    ]});
+    guest.write_file("/root/objects.json", &objects.to_string())?;
+    guest.run_successfully("kubectl create --validate=false -f /root/objects.json", 3 * MINUTE).map(drop)
+}
+
+fn wait_for_pod_starts(guest: &mut Guest, count: usize) -> Result<()> {
+    let result = guest.wait_for_count("cat /var/lib/bramble/volumes/*/starts | wc -l", count, 8 * MINUTE);
+    with_output_on_error(result, guest, "journalctl -b -u bramble --no-pager | tail -n 40")
+}
+
+/// `BRAMBLE_OLD_IMAGE` is an image of `rpi-3` from an earlier release. Its agent installs the update, and its
+/// `config.txt` and partitions stay. `BRAMBLE_UPDATE_KEY` can name a public key that the image lacks.
+#[test]
+#[ignore = "needs an earlier release: docs/internals/cards.md"]
+fn old_card_takes_the_update_and_can_fall_back() -> Result<()> {
+    let image = std::env::var_os("BRAMBLE_OLD_IMAGE").context("BRAMBLE_OLD_IMAGE is not set")?;
+    let bundle = match std::env::var_os("BRAMBLE_UPDATE") {
+        Some(path) => path.into(),
+        None => SdCard::for_board("rpi-3")?.update_bundle()?,
+    };
+    let server = FileServer::start(bundle)?;
+    let card = SdCard::from_image(image.into())?;
+    card.write_boot_file("bramble.toml", MASTER_ROLE.as_bytes())?;
+    let config_txt = String::from_utf8(card.read_boot_file("config.txt")?)?;
+    let mut guest =
+        Guest::with_card("upgrade-old-card", "rpi-3", MachineType::Virt, GuestNetwork::UserMode, card)?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    if let Some(key) = std::env::var_os("BRAMBLE_UPDATE_KEY") {
+        guest.write_file("/etc/bramble/update-keys/added.pem", &fs::read_to_string(key)?)?;
+    }
+    guest.wait_for_count(COUNT_READY_NODES, 1, 10 * MINUTE)?;
+    load_hello_image(&mut guest)?;
+    create_pod_with_volume(&mut guest)?;
+    wait_for_pod_starts(&mut guest, 1)?;
+    let print_system = "grep PRETTY_NAME /etc/os-release";
+    let old_system = guest.run_successfully(print_system, MINUTE)?;
+
+    let command = format!("kube-config upgrade {} --no-reboot", server.url("10.0.2.2"));
+    println!("{}", guest.run_successfully(&command, 15 * MINUTE)?);
+    guest.reboot()?;
+    guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 15 * MINUTE)?;
+    let new_system = guest.run_successfully(print_system, MINUTE)?;
+    println!("from {} to {}", old_system.trim(), new_system.trim());
+    assert_ne!(old_system, new_system);
+    wait_for_pod_starts(&mut guest, 2)?;
+    check_system_is_healthy(&mut guest)?;
+    guest.run_successfully("touch /mnt/file /media/file /opt/file", MINUTE)?;
+    let new_config_txt = String::from_utf8(guest.card.read_boot_file("config.txt")?)?;
+    assert_eq!(new_config_txt, config_txt.replace("os_prefix=slot-a/", "os_prefix=slot-b/"));
+
+    // After a failed trial, too, the old /init and agent have to read what the new ones wrote.
+    guest.run_successfully("kube-config upgrade --fall-back --no-reboot", MINUTE)?;
+    guest.reboot()?;
+    guest.wait_for_output("kube-config upgrade --status", "slot a (running): good", 15 * MINUTE)?;
+    wait_for_pod_starts(&mut guest, 3)
 }
