@@ -15,7 +15,9 @@ use crate::mount::{mount_disk, read_device_number, unmount_if_mounted};
 use crate::plan::DiskContent;
 use crate::program::{LSBLK, MKFS, WIPEFS, run_blkid};
 
-const FILE_SYSTEM_LABEL: &str = "bramble-data";
+const FILE_SYSTEM_LABEL: &str = "bramble-disk";
+/// `/init` boots a disk whose fourth partition has this label, so a data disk needs another one.
+const CARD_DATA_LABEL: &str = "bramble-data";
 /// A disk with one of these is the system's own. Its other partitions may be unmounted, like the second slot of a card.
 const SYSTEM_MOUNT_POINTS: [&str; 7] = ["/", "/boot", "/boot/efi", "/boot/firmware", "/data", "/usr", "/var"];
 /// Encrypted disks can lack a signature, so a disk is only blank if it begins with this many zeros.
@@ -111,7 +113,7 @@ impl BlockDevice {
     /// Tells what is on the device. One that Bramble has formatted is mounted at `mount_point` meanwhile.
     pub(crate) fn read_content(&self, mount_point: &Path) -> Result<DiskContent> {
         let signature = Signature::probe(&self.path)?;
-        if signature.is_data_disk() {
+        if signature.has_label(FILE_SYSTEM_LABEL) {
             if let Err(error) = mount_disk(&self.path, mount_point, MountFlags::RDONLY) {
                 let reason = sys::format_error_chain(&error);
                 return Ok(DiskContent::Protected(format!("a damaged data disk of Bramble ({reason})")));
@@ -120,12 +122,15 @@ impl BlockDevice {
             unmount_if_mounted(mount_point)?;
             return Ok(content);
         }
+        if signature.has_label(CARD_DATA_LABEL) {
+            return Ok(DiskContent::Protected("the data of a Bramble card".to_owned()));
+        }
         let mut descriptions: Vec<String> = signature.describe().into_iter().collect();
         for partition in &self.partitions {
             let signature = Signature::probe(partition)?;
-            if signature.is_data_disk() {
+            if signature.has_label(FILE_SYSTEM_LABEL) || signature.has_label(CARD_DATA_LABEL) {
                 return Ok(DiskContent::Protected(format!(
-                    "a data disk of Bramble in {}",
+                    "the data of a Bramble node in {}",
                     partition.display()
                 )));
             }
@@ -201,8 +206,8 @@ impl Signature {
         self.0.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
     }
 
-    fn is_data_disk(&self) -> bool {
-        self.value("TYPE") == Some("ext4") && self.value("LABEL") == Some(FILE_SYSTEM_LABEL)
+    fn has_label(&self, label: &str) -> bool {
+        self.value("TYPE") == Some("ext4") && self.value("LABEL") == Some(label)
     }
 
     fn describe(&self) -> Option<String> {

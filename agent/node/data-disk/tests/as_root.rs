@@ -249,6 +249,9 @@ fn unsuitable_disks_are_refused() {
     assert_eq!(refusal(prepare()), DiskRefusal::HasOtherData("data of an unknown format".to_owned()));
     machine.shell(&format!("mkfs.ext4 -q -F -L photos {}", machine.disk));
     assert_eq!(refusal(prepare()), DiskRefusal::HasOtherData("ext4 \"photos\"".to_owned()));
+    machine.shell(&format!("mkfs.ext4 -q -F -L bramble-data {}", machine.disk));
+    let to_other_card = machine.prepare_move("node1", ErasePermission::OtherData);
+    assert!(matches!(refusal(to_other_card), DiskRefusal::HasProtectedData(_)));
 
     machine.shell("mount -t tmpfs other card/data/volumes");
     assert!(matches!(prepare(), Err(DataDiskError::ForeignMount(_))));
