@@ -11,7 +11,7 @@ use super::read_attribute;
 use crate::commands::check::card::disk_of_directory;
 use crate::host::programs::run_program;
 
-/// Longer lists are shortened, so that the report fits into a message.
+/// Longer lists lose their middle, so that the report fits into a message and has the errors of the boot and the tests.
 const MAX_VALUES: usize = 20;
 const MAX_VALUE_CHARS: usize = 200;
 
@@ -35,8 +35,10 @@ impl InventoryItem {
         if values.is_empty() {
             values.push("none".to_owned());
         } else if values.len() > MAX_VALUES {
-            let omitted = values.split_off(MAX_VALUES).len();
-            values.push(format!("and {omitted} more"));
+            let middle = MAX_VALUES / 2..values.len() - MAX_VALUES / 2;
+            let note = format!("({} more)", middle.len());
+            values.drain(middle);
+            values.insert(MAX_VALUES / 2, note);
         }
         Self { name, values }
     }
@@ -129,7 +131,8 @@ mod tests {
         assert_eq!(values(None), ["unknown"]);
         assert_eq!(values(Some("\n".to_owned())), ["none"]);
         assert_eq!(values(Some(format!("a \t b\n{}", "x".repeat(201)))), ["a b", "(too long)"]);
-        assert_eq!(values(Some("error\n".repeat(25)))[19..], ["error", "and 5 more"]);
+        let shortened = values(Some(format!("first\n{}last", "error\n".repeat(23))));
+        assert_eq!([&shortened[0], &shortened[10], &shortened[20]], ["first", "(5 more)", "last"]);
     }
 
     #[test]
