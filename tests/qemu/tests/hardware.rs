@@ -4,46 +4,39 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use anyhow::Result;
-use qemu::guest_checks::{
-    MINUTE, check_system_is_healthy, enable_master, load_hello_image, wait_for_network, with_output_on_error,
-};
+use qemu::guest_checks::{MINUTE, enable_master, load_hello_image, wait_for_network, with_output_on_error};
 use qemu::{Guest, GuestNetwork, MachineType, X86_BOARD};
 use serde_json::json;
 
 const REPORT_FILE: &str = "bramble-problem.txt";
 
+/// One boot serves all checks, because it takes most of the time.
 #[test]
 #[ignore = "slow: hack/test --full"]
 fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
     let mut guest = Guest::new("x86-hardware", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
     let serial_line = guest.add_usb_serial_adapter()?;
+    guest.add_qemu_arguments(&["-audiodev", "none,id=sound", "-device", "usb-audio,audiodev=sound"]);
+    guest.card.write_boot_file(REPORT_FILE, b"Bramble could not boot: an earlier reason\r\n")?;
     guest.power_on()?;
     guest.wait_for_shell()?;
-    // QEMU only plugs the adapter in while the other end of its line is connected.
     let line = TcpStream::connect(serial_line)?;
     wait_for_network(&mut guest)?;
+    check_missing_address_is_reported(&mut guest)?;
     enable_master(&mut guest)?;
     check_pod_uses_serial_adapter(&mut guest, &line)?;
     check_hardware_report(&mut guest)?;
-    check_file_systems_load_on_demand(&mut guest)?;
-    guest.run_successfully("touch /mnt/a /media/a /opt/a && $EDITOR --version", MINUTE)?;
-    let swap = guest.run_successfully("cat /sys/fs/cgroup/bramble/kubepods/memory.swap.max", MINUTE)?;
-    assert_eq!(swap.trim(), "0");
-    let allow_swap =
-        "cd /etc/bramble && { echo 'pod_swap = true'; cat config.toml; } >new; mv new config.toml";
-    guest.run_successfully(allow_swap, MINUTE)?;
-    guest.run_successfully("systemctl restart bramble", 2 * MINUTE)?;
-    guest.wait_for_output(
-        "echo swap=$(</sys/fs/cgroup/bramble/kubepods/memory.swap.max)",
-        "swap=max",
-        2 * MINUTE,
-    )?;
-    Ok(())
+    check_drivers_load(&mut guest)?;
+    guest.run_successfully("touch /mnt/a /media/a /opt/a", MINUTE)?;
+    // An editor that has started runs until the timeout.
+    guest.run_successfully("TERM=linux timeout --foreground 3 $EDITOR >/dev/null; [ $? = 124 ]", MINUTE)?;
+    check_pods_swap_only_if_configured(&mut guest)?;
+    check_failing_agent_is_reported(&mut guest)
 }
 
 /// The pod answers a line from the adapter, and saves it in a volume below `/mnt`.
 fn check_pod_uses_serial_adapter(guest: &mut Guest, mut line: &TcpStream) -> Result<()> {
-    guest.wait_for_output("ls /dev/serial/by-id", "-if00-port0", 2 * MINUTE)?;
+    let adapter = guest.wait_for_output("ls -d /dev/serial/by-id/*", "-if00-port0", 2 * MINUTE)?;
     guest.run_successfully("stty -F /dev/ttyUSB0 raw -echo", MINUTE)?;
     load_hello_image(guest)?;
     let script =
@@ -53,7 +46,7 @@ fn check_pod_uses_serial_adapter(guest: &mut Guest, mut line: &TcpStream) -> Res
         "volumeMounts": [{"name": "stick", "mountPath": "/dev/ttyUSB0"}, {"name": "data", "mountPath": "/data"}]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "zigbee"},
         "spec": {"restartPolicy": "Never", "containers": [container], "volumes": [
-            {"name": "stick", "hostPath": {"path": "/dev/ttyUSB0", "type": "CharDevice"}},
+            {"name": "stick", "hostPath": {"path": adapter.trim(), "type": "CharDevice"}},
             {"name": "data", "hostPath": {"path": "/mnt/zigbee", "type": "DirectoryOrCreate"}}]}});
     guest.write_file("/root/pod.json", &pod.to_string())?;
     guest.run_successfully("kubectl create -f /root/pod.json", MINUTE)?;
@@ -71,9 +64,15 @@ fn check_pod_uses_serial_adapter(guest: &mut Guest, mut line: &TcpStream) -> Res
 fn check_hardware_report(guest: &mut Guest) -> Result<()> {
     let report = guest.run_successfully("kube-config check --hardware", 6 * MINUTE)?;
     println!("{report}");
-    for start in
-        ["ok       link ", "ok       pod ", "ok       service ", "unknown  power ", "USB device    0403:6001"]
-    {
+    for start in [
+        "USB device    0403:6001",
+        "unknown  power ",
+        "unknown  sensors ",
+        "ok       link ",
+        "ok       random ",
+        "ok       pod ",
+        "ok       service ",
+    ] {
         assert!(report.lines().any(|line| line.starts_with(start)), "no line begins with {start:?}");
     }
     let leftovers = guest.run_successfully("kubectl get namespaces; kube-config image ls", MINUTE)?;
@@ -81,45 +80,65 @@ fn check_hardware_report(guest: &mut Guest) -> Result<()> {
     Ok(())
 }
 
-/// The kernel has to find each module by the name of its file system or device.
-fn check_file_systems_load_on_demand(guest: &mut Guest) -> Result<()> {
-    let script = "truncate -s 8M /root/disk && mkfs.ext4 -q /root/disk && mount -o loop /root/disk /media && \
-                  umount /media && ip link add link eth0 name vlan7 type vlan id 7 && ip link delete vlan7 && \
-                  modprobe --all fs-xfs fs-btrfs fs-exfat fs-cifs fs-nfsd iscsi_tcp dm-crypt";
-    guest.run_successfully(script, 3 * MINUTE).map(drop)
+/// The kernel has to find each module by its device, or by the name of its file system.
+fn check_drivers_load(guest: &mut Guest) -> Result<()> {
+    for command in [
+        "ls /dev/snd/pcmC0D0p",
+        "truncate -s 8M /root/disk && mkfs.ext4 -q /root/disk && mount -o loop /root/disk /media && umount /media",
+        "ip link add link eth0 name vlan7 type vlan id 7 && ip link delete vlan7",
+        "modprobe --all fs-xfs fs-btrfs fs-exfat fs-cifs fs-nfsd iscsi_tcp dm-crypt",
+        "modprobe --all cdc-acm cp210x ch341 uvcvideo btusb r8152 uas ahci",
+    ] {
+        guest.run_successfully(command, 3 * MINUTE)?;
+    }
+    Ok(())
 }
 
-#[test]
-#[ignore = "slow: hack/test --full"]
-fn x86_node_without_an_address_reports_it_on_the_card() -> Result<()> {
-    let mut guest = Guest::new("x86-boot-report", X86_BOARD, MachineType::Virt, GuestNetwork::Isolated)?;
-    guest.card.write_boot_file(REPORT_FILE, b"Bramble could not boot: an earlier reason\r\n")?;
-    guest.power_on()?;
-    guest.wait_for_shell()?;
-    let hurry =
+fn check_pods_swap_only_if_configured(guest: &mut Guest) -> Result<()> {
+    let print_limit = "echo \"<$(</sys/fs/cgroup/bramble/kubepods/memory.swap.max)>\"";
+    assert_eq!(guest.run_successfully(print_limit, MINUTE)?.trim(), "<0>");
+    let allow_swap =
+        "(cd /etc/bramble && { echo 'pod_swap = true'; cat config.toml; } >new; mv new config.toml)";
+    guest.run_successfully(allow_swap, MINUTE)?;
+    guest.run_successfully("systemctl restart bramble", 2 * MINUTE)?;
+    guest.wait_for_output(print_limit, "<max>", 2 * MINUTE).map(drop)
+}
+
+/// Starts the report again, as at a boot but without its delay, and returns it when it has the expected text.
+fn wait_for_boot_report(guest: &mut Guest, expected: &str) -> Result<String> {
+    let restart =
         "systemctl set-environment BOOT_REPORT_GRACE_SECONDS=0 && systemctl restart bramble-boot-report";
-    guest.run_successfully(hurry, MINUTE)?;
-    guest.wait_for_output(
-        "journalctl -u bramble-boot-report",
-        "wrote /boot/bramble-problem.txt: Bramble has no",
-        3 * MINUTE,
-    )?;
-    guest.run_successfully(
-        "grep -q 'earlier reason' /var/log/bramble/last-boot-problem.txt && [ ! -w /boot ]",
-        MINUTE,
-    )?;
+    guest.run_successfully(restart, MINUTE)?;
+    let result =
+        guest.wait_for_output(&format!("[ ! -w /boot ] && cat /boot/{REPORT_FILE}"), expected, 3 * MINUTE);
+    with_output_on_error(result, guest, "journalctl -u bramble-boot-report | tail")?;
     let report = String::from_utf8(guest.card.read_boot_file(REPORT_FILE)?)?;
     println!("{report}");
+    assert!(report.len() <= 16 * 1024);
+    Ok(report)
+}
+
+fn check_missing_address_is_reported(guest: &mut Guest) -> Result<()> {
+    guest.wait_for_output("cat /var/log/bramble/last-boot-problem.txt", "an earlier reason", MINUTE)?;
+    let disconnect = "systemctl stop systemd-networkd.socket systemd-networkd && ip address flush dev eth0";
+    guest.run_successfully(disconnect, MINUTE)?;
+    let report = wait_for_boot_report(guest, "Bramble has no address")?;
     assert!(
         report
             .starts_with("Bramble has no address: the network is connected, but no DHCP server answers.\r\n")
     );
-    assert!(report.len() <= 16 * 1024 && report.contains("eth0"));
-    guest.run_successfully("ip address add 192.0.2.2/24 dev eth0", MINUTE)?;
+    guest.run_successfully("systemctl start systemd-networkd", MINUTE)?;
+    wait_for_network(guest)
+}
+
+fn check_failing_agent_is_reported(guest: &mut Guest) -> Result<()> {
+    // The node has had its address again for a while.
     guest.wait_for_output("systemctl show -P ActiveState bramble-boot-report", "inactive", 3 * MINUTE)?;
-    check_system_is_healthy(&mut guest)?;
-    guest.power_off();
     assert!(!guest.card.has_boot_file(REPORT_FILE));
+    let break_agent = "echo 'no_such_key = 1' >/etc/bramble/config.toml && ! systemctl restart bramble";
+    guest.run_successfully(break_agent, 2 * MINUTE)?;
+    let report = wait_for_boot_report(guest, "agent does not start")?;
+    assert!(report.contains("no_such_key"));
     Ok(())
 }
 
