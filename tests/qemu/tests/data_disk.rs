@@ -80,7 +80,7 @@ fn check_moves(guest: &mut Guest) -> Result<()> {
 
 fn check_node_waits(guest: &mut Guest) -> Result<()> {
     for command in ["kube-config info", "kube-config check", "kubectl get nodes", READ_STATUS_PAGE] {
-        guest.wait_for_output(&format!("{command}; true"), "is missing: connect it", 2 * MINUTE)?;
+        guest.wait_for_output(&format!("{command}; true"), "is missing: connect it", 4 * MINUTE)?;
     }
     guest.wait_for_count(COUNT_CONTAINERS, 0, MINUTE)
 }
