@@ -28,8 +28,8 @@ fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
     check_hardware_report(&mut guest)?;
     check_drivers_load(&mut guest)?;
     guest.run_successfully("touch /mnt/a /media/a /opt/a", MINUTE)?;
-    // An editor that has started runs until the timeout.
-    guest.run_successfully("TERM=linux timeout --foreground 3 $EDITOR >/dev/null; [ $? = 124 ]", MINUTE)?;
+    // An editor that has started runs until the timeout. On the console, it would read the next command.
+    guest.run_successfully("TERM=linux timeout 3 $EDITOR </dev/ptmx >/dev/null; [ $? = 124 ]", MINUTE)?;
     check_pods_swap_only_if_configured(&mut guest)?;
     check_failing_agent_is_reported(&mut guest)
 }
