@@ -162,7 +162,8 @@ impl AgentConfig {
         config.eviction_config()?;
         config.reserved_resources()?;
         if let Some(location) = &config.update_index {
-            update_bundle::validate_index_location(location).context("update_index in /etc/bramble/config.toml")?;
+            update_bundle::validate_index_location(location)
+                .context("update_index in /etc/bramble/config.toml")?;
         }
         config.cluster_settings().context("cluster_cidr and service_cidr in /etc/bramble/config.toml")?;
         Ok(config)

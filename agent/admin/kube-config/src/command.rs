@@ -16,8 +16,8 @@ use serde_json::json;
 
 use crate::agent_request::{AgentCommandError, post_to_agent};
 use crate::commands::{
-    addons, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info, install, services, support_bundle,
-    uninstall, upgrade,
+    addons, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info, install,
+    services, support_bundle, uninstall, upgrade,
 };
 use crate::output::json::{self, CollectedOutput, print_json};
 
