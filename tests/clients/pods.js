@@ -24,11 +24,17 @@ function newPod(name, image, command) {
 
 async function waitUntilReady(name) {
   const { promise, resolve, reject } = Promise.withResolvers();
-  const query = { fieldSelector: `metadata.name=${name}`, timeoutSeconds: 60 };
+  const query = { fieldSelector: `metadata.name=${name}`, timeoutSeconds: 120 };
+  let status;
   const onEvent = (_, object) => {
-    if (object.status.conditions?.some(({ type, status }) => type === 'Ready' && status === 'True')) resolve();
+    status = object.status;
+    if (status.conditions?.some((condition) => condition.type === 'Ready' && condition.status === 'True')) resolve();
   };
-  const request = await new k8s.Watch(kubeconfig).watch(`/api/v1/namespaces/${namespace}/pods`, query, onEvent, reject);
+  const onEnd = (error) => reject(error ?? new Error(`pod ${name} is not ready: ${JSON.stringify(status)}`));
+  const watch = new k8s.Watch(kubeconfig);
+  // The library aborts a watch after 30 s, regardless of `timeoutSeconds`.
+  watch.requestTimeoutMs = 2 * 1000 * query.timeoutSeconds;
+  const request = await watch.watch(`/api/v1/namespaces/${namespace}/pods`, query, onEvent, onEnd);
   await promise;
   request.abort();
 }

@@ -22,12 +22,12 @@ def new_pod(name: str, image: str, *command: str, **spec_fields: Any) -> dict[st
 
 def wait_until_ready(core: Any, name: str) -> Any:
     watcher = watch.Watch()
-    filters = {"namespace": NAMESPACE, "field_selector": f"metadata.name={name}", "timeout_seconds": 60}
+    filters = {"namespace": NAMESPACE, "field_selector": f"metadata.name={name}", "timeout_seconds": 120}
     for event in watcher.stream(core.list_namespaced_pod, **filters):
         if any(c.type == "Ready" and c.status == "True" for c in event["object"].status.conditions or []):
             watcher.stop()
             return event["object"]
-    raise AssertionError(f"pod {name} is not ready after 60 s")
+    raise AssertionError(f"pod {name} is not ready after 120 s")
 
 
 def setUpModule() -> None:
