@@ -152,7 +152,7 @@ fn cluster_is_upgraded_node_by_node() -> Result<()> {
 
     master.write_file("/root/record-writes", RECORD_API_WRITES)?;
     master.run_successfully("(bash /root/record-writes > /dev/null 2>&1 &)", MINUTE)?;
-    master.run_successfully("until [ -s /data/writes ]; do sleep 1; done", 2 * MINUTE)?;
+    master.wait_for_output("test -s /data/writes && echo written", "written", 2 * MINUTE)?;
     master.run_successfully(&format!("({command} > /root/upgrade.log 2>&1 &)"), MINUTE)?;
     for worker in &mut workers {
         worker.wait_for_reboot(20 * MINUTE)?;
