@@ -49,6 +49,8 @@ pub enum UpgradeError {
     DefectiveCard { file: String },
     #[error("the update was stopped")]
     Stopped(#[from] tokio::task::JoinError),
+    #[error("the thread that installs the update failed")]
+    InstallationThread(#[source] std::io::Error),
 }
 
 /// Why an update cannot be installed on this system.

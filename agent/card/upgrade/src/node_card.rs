@@ -16,8 +16,6 @@ use crate::source;
 
 /// The directory of the public keys that verify update bundles.
 pub const UPDATE_KEYS_DIRECTORY: &str = "/etc/bramble/update-keys";
-/// Writing and verifying an update takes minutes, and must not delay the agent.
-const INSTALLATION_NICE_VALUE: i32 = 19;
 
 /// Which update to install, and which updates the node accepts.
 #[derive(Clone, Debug)]
@@ -94,14 +92,14 @@ impl NodeCard {
     ) -> Result<BundleManifest, UpgradeError> {
         let (bundle, keys, system) = self.open_update(update).await?;
         let card = self.clone();
-        tokio::task::spawn_blocking(move || {
-            // On Linux, this changes only the calling thread. Each process may lower its own priority.
-            let _ = rustix::process::setpriority_process(None, INSTALLATION_NICE_VALUE);
+        // Writing and verifying an update takes minutes, and must not delay the agent.
+        sys::run_at_low_priority("update", move || {
             card.with_writable_card(|card| {
                 install::install_bundle(bundle, &keys, &system, card, &mut progress)
             })
         })
-        .await?
+        .await
+        .map_err(UpgradeError::InstallationThread)?
     }
 
     /// Reads only the manifest of an update.

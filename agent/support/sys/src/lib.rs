@@ -1,37 +1,36 @@
 //! Helpers for files, mounts, processes, time and error messages that several crates share.
 
 mod async_fd;
-mod atomic_file;
 mod backoff;
 mod boxed_task;
-mod directory_watch;
 mod error_chain;
 mod fd_passing;
 mod file_operation;
+mod files;
 pub mod heap_trim;
+mod low_priority;
 mod machine_usage;
 mod mounts;
 mod process;
-mod remove_tree;
 mod time;
-mod write_back;
 
 pub use async_fd::register_async_fd;
-pub use atomic_file::{
-    FileReplacement, ReplaceFileError, UncommittedFile, write_atomic, write_atomic_unsynced,
-};
 pub use backoff::{Backoff, doubled_delay};
 pub use boxed_task::{spawn_boxed, task_span};
-pub use directory_watch::DirectoryWatch;
 pub use error_chain::{error_chain, format_error_chain, join_error_messages};
 pub use fd_passing::{receive_with_fds, send_with_fds};
 pub use file_operation::{run_blocking, run_file_operation};
+pub use files::atomic_file::{
+    FileReplacement, ReplaceFileError, UncommittedFile, write_atomic, write_atomic_unsynced,
+};
+pub use files::directory_watch::DirectoryWatch;
+pub use files::remove_tree::remove_tree;
+pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack};
+pub use low_priority::{run_at_low_priority, spawn_at_low_priority};
 pub use machine_usage::{CpuTicks, MachineMemory};
 pub use mounts::table::{MountEntry, parse_mountinfo};
 pub use mounts::{
     is_mount_point, is_mount_shared, isolate_from_host_mounts, make_mount_shared, unmount_below,
 };
 pub use process::{open_pidfd, process_start_time, read_boot_id, wait_for_process_exit};
-pub use remove_tree::remove_tree;
 pub use time::now_rfc3339;
-pub use write_back::{BATCH_BYTES, FileWriteBack, WriteBack};

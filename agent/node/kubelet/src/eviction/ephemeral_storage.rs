@@ -159,20 +159,7 @@ async fn measure_pod(node: &LocalNode, pod: &Arc<Pod>) -> Vec<StorageLimit> {
         let usage = PodStorageUsage { containers: containers.collect(), empty_dirs: empty_dirs.collect() };
         storage_limits(spec, &usage)
     };
-    run_at_low_priority(measure).await.unwrap_or_default()
-}
-
-/// Runs a function on a thread with the lowest priority. The kernel's I/O schedulers also respect it.
-async fn run_at_low_priority<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (sender, receiver) = tokio::sync::oneshot::channel();
-    let run = move || {
-        // If this fails, the function runs with normal priority.
-        let _ = rustix::process::nice(19);
-        // The receiver is gone if the kubelet was shut down.
-        let _ = sender.send(function());
-    };
-    std::thread::Builder::new().name("disk-usage".to_owned()).spawn(run).ok()?;
-    receiver.await.ok()
+    sys::run_at_low_priority("disk-usage", measure).await.unwrap_or_default()
 }
 
 fn has_storage_limits(pod: &Pod) -> bool {

@@ -9,11 +9,6 @@ use tracing::Instrument;
 
 use crate::api::RuntimeError;
 
-/// The lowest weight. It applies within the agent's cgroup, so a pull continues while pods use all processors. The
-/// kernel derives the lowest I/O weight from it. The idle I/O class would harm Raft: a commit of ext4's journal waits for
-/// the data of all files, which the disk's scheduler could then delay for ten seconds.
-const BACKGROUND_NICE_VALUE: i32 = 19;
-
 /// Runs a future on a thread of its own. The threads and processes that it starts inherit the priority. The work
 /// stops if the returned future is dropped.
 pub(crate) async fn run_in_background<T: Send + 'static>(
@@ -24,8 +19,6 @@ pub(crate) async fn run_in_background<T: Send + 'static>(
     let (mut sender, receiver) = oneshot::channel();
     let work = work.in_current_span();
     let run_work = move || {
-        // On Linux, this changes only the calling thread. Each process may lower its own priority.
-        let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE_VALUE);
         runtime.block_on(async {
             tokio::select! {
                 result = work => drop(sender.send(result)),
@@ -33,7 +26,7 @@ pub(crate) async fn run_in_background<T: Send + 'static>(
             }
         });
     };
-    std::thread::Builder::new().name("image-work".to_owned()).spawn(run_work).map_err(thread_error)?;
+    sys::spawn_at_low_priority("image-work", run_work).map_err(thread_error)?;
     receiver.await.map_err(|_| RuntimeError::NodeFailure("the thread for images has ended".to_owned()))
 }
 
