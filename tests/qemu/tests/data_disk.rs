@@ -35,7 +35,23 @@ fn x86_data_moves_to_a_usb_disk_and_back() -> Result<()> {
     guest.power_on()?;
     guest.wait_for_shell()?;
     let result = wait_for_start(&mut guest, 4).and_then(|()| check_disconnection(&mut guest));
+    with_output_on_error(result, &mut guest, DESCRIBE_NODE)?;
+
+    let result = check_settings_can_be_corrected(&mut guest);
     with_output_on_error(result, &mut guest, DESCRIBE_NODE)
+}
+
+/// Only the disk tells that the node has left its cluster, and therefore reads a changed `bramble.toml`.
+fn check_settings_can_be_corrected(guest: &mut Guest) -> Result<()> {
+    guest.run_successfully("kube-config disable-node", 3 * MINUTE)?;
+    guest.shut_down()?;
+    guest.card.write_boot_file("bramble.toml", b"hostname = \"corrected\"\n")?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    guest.wait_for_output("cat /etc/hostname", "corrected", MINUTE)?;
+    guest
+        .wait_for_output("kube-config info && kube-config data-disk", "is on the data disk", 2 * MINUTE)
+        .map(drop)
 }
 
 /// Waits until the pod has started this many times with the same volume, and has its token.

@@ -165,6 +165,13 @@ impl BlockDevice {
     }
 }
 
+/// Returns the devices that Bramble has formatted as data disks.
+pub(crate) fn list_data_disks() -> Result<Vec<PathBuf>> {
+    let token = format!("LABEL={FILE_SYSTEM_LABEL}");
+    let devices = run_blkid(|blkid| blkid.args(["-c", "/dev/null", "-o", "device", "-t", &token]))?;
+    Ok(devices.lines().map(PathBuf::from).collect())
+}
+
 fn read_data_disk(root: &Path, uuid: &str) -> DiskContent {
     let unreadable = || DiskContent::Protected("a data disk of Bramble that cannot be read".to_owned());
     let Ok(mut entries) = fs::read_dir(root) else { return unreadable() };

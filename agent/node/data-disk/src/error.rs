@@ -29,6 +29,11 @@ pub enum DataDiskError {
     DiskChanged(PathBuf),
     #[error("{} cannot be used", device.display())]
     Refused { device: PathBuf, source: DiskRefusal },
+    #[error(
+        "{} is not formatted, because {} is a data disk of Bramble: name that disk, or disconnect it",
+        device.display(), other.display()
+    )]
+    OtherDataDisk { device: PathBuf, other: PathBuf },
     #[error("{} has room for {available_mib} MiB, but the data needs {needed_mib} MiB", target.display())]
     NoSpace { target: PathBuf, available_mib: u64, needed_mib: u64 },
     #[error("data_dir {} cannot be moved: {reason}", path.display())]

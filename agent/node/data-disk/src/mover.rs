@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::mount::MountFlags;
 
-use crate::block_device::BlockDevice;
+use crate::block_device::{BlockDevice, list_data_disks};
 use crate::containers::find_container_processes;
 use crate::directory::{
     DataDirectory, DataLocation, DiskMarker, DiskState, INCOMPLETE_MARKER_FILE, MARKER_FILE,
@@ -168,6 +168,18 @@ impl DataMove {
         }
         let device = PathBuf::new();
         Ok(Self { kind: MoveKind::Forget, bytes: 0, target: None, environment, device, uuid, change_lock })
+    }
+
+    /// Refuses to format a disk while another one may have the node's data. This is for moves that nobody confirms: two
+    /// disks can exchange their names at every boot.
+    pub fn require_no_other_data_disk(&self) -> Result<()> {
+        if self.kind != MoveKind::Format {
+            return Ok(());
+        }
+        match list_data_disks()?.into_iter().find(|device| *device != self.device) {
+            Some(other) => Err(DataDiskError::OtherDataDisk { device: self.device.clone(), other }),
+            None => Ok(()),
+        }
     }
 
     /// Executes a step of `kind.steps()`. `stop_agent` asks the agent to stop its pods and to end. It is called until

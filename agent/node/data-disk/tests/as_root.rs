@@ -258,6 +258,15 @@ fn unsuitable_disks_are_refused() {
 }
 
 #[test]
+fn another_data_disk_prevents_formatting_without_confirmation() {
+    let other_machine = Machine::new();
+    other_machine.move_to_disk();
+    let machine = Machine::new();
+    let data_move = machine.prepare_move("node1", ErasePermission::OtherData).unwrap();
+    assert!(matches!(data_move.require_no_other_data_disk(), Err(DataDiskError::OtherDataDisk { .. })));
+}
+
+#[test]
 fn move_to_a_disk_needs_space() {
     let machine = Machine::with_data();
     machine.shell(&format!("truncate -s 8M disk.img && losetup --set-capacity {}", machine.disk));

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::agent_request::{read_data_wait_reason, request_agent_info};
 use crate::host::agent_settings::AgentSettings;
+use crate::host::loaded_images;
 use crate::host::systemd_service::{has_systemd, is_service_installed, run_systemctl};
 use crate::output::json::print_json;
 
@@ -70,23 +71,22 @@ pub(crate) async fn run(args: &DataDiskArgs, socket: &Path, json: bool) -> Resul
     execute_move(data_move, &directory, socket).await
 }
 
-/// Applies `[data_disk]` of `bramble.toml`. Does nothing if the node has a data disk.
-pub(crate) async fn set_up_at_first_boot(device: &Path, erase: bool, socket: &Path) -> Result<()> {
+/// Checks the move that `[data_disk]` of `bramble.toml` asks for. Returns `None` if the node has a data disk.
+pub(crate) fn prepare_first_boot_move(
+    device: &Path,
+    erase: bool,
+    socket: &Path,
+) -> Result<Option<(DataMove, DataDirectory)>> {
     let environment = read_environment(socket)?;
     let directory = environment.directory.clone();
     if directory.location()? != DataLocation::Local {
-        return Ok(());
+        return Ok(None);
     }
     let permission = if erase { ErasePermission::OtherData } else { ErasePermission::Nothing };
     let data_move = DataMove::to_disk(environment, device, permission)?;
+    data_move.require_no_other_data_disk()?;
     println!("{}", describe_move(&data_move, &directory));
-    execute_move(data_move, &directory, socket).await
-}
-
-/// Whether the data of the system below `root` is on a disk that is not mounted.
-pub(crate) fn is_unmounted(root: &Path) -> bool {
-    let data_dir = AgentSettings::load(root).unwrap_or_default().data_dir;
-    DataDirectory::new(&root.join(data_dir.strip_prefix("/").unwrap_or(&data_dir))).is_placeholder()
+    Ok(Some((data_move, directory)))
 }
 
 fn read_environment(socket: &Path) -> Result<MoveEnvironment> {
@@ -179,7 +179,14 @@ fn confirm(data_move: &DataMove) -> Result<()> {
     Ok(())
 }
 
-async fn execute_move(data_move: DataMove, directory: &DataDirectory, socket: &Path) -> Result<()> {
+pub(crate) async fn execute_move(
+    data_move: DataMove,
+    directory: &DataDirectory,
+    socket: &Path,
+) -> Result<()> {
+    if matches!(data_move.kind, MoveKind::Adopt | MoveKind::Forget) {
+        loaded_images::forget(Path::new("/"))?;
+    }
     let (runtime, agent_socket, data_dir) =
         (Handle::current(), socket.to_owned(), directory.path().to_owned());
     let had_agent = UnixStream::connect(socket).is_ok() || data_move.kind == MoveKind::Forget;

@@ -18,6 +18,7 @@
 
 mod apply;
 mod imager;
+mod node_data;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -33,19 +34,16 @@ use card_settings::{
 use clap::Args;
 
 use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
-use crate::commands::data_disk;
 use crate::host::files::{remove_file, replace_file};
+use crate::host::loaded_images;
 pub(crate) use apply::{SETTINGS_FILE, read_settings_file};
 use plan::PendingSetup;
 
 pub(crate) const STATE_DIRECTORY: &str = "var/lib/bramble-first-boot";
 const APPLIED_SETTINGS_FILE: &str = "applied.toml";
 const PENDING_SETUP_FILE: &str = "setup.json";
-const LOADED_IMAGES_FILE: &str = "loaded-images";
 /// The secrets that were removed from the card's file, for `--again`.
 const SECRETS_FILE: &str = "secrets.json";
-/// The agent writes this file. It exists while the node is in a cluster.
-const NODE_STATE_FILE: &str = "var/lib/bramble/node.json";
 const DEFAULT_SETTINGS_FILE: &str = "usr/share/bramble/defaults.toml";
 const IMAGES_DIRECTORY: &str = "usr/share/bramble/images";
 /// The checksums of the image archives, in the format of `sha256sum`. `image-builder` writes the file.
@@ -155,14 +153,11 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
         Err(error) => return Err(error).with_context(|| marker.display().to_string()),
     };
     let is_due = applied_text.is_none() || reapply;
-    // A data disk is mounted later. Its node counts as a member unless it still waits for its role.
-    let is_member = root.join(NODE_STATE_FILE).exists()
-        || (data_disk::is_unmounted(root) && !root.join(STATE_DIRECTORY).join(PENDING_SETUP_FILE).exists());
     let text = match read_settings_file(boot) {
         // A missing file changes nothing. Perhaps the boot partition could not be mounted.
         Ok(None) if !is_due => return Ok(None),
         Ok(text) => text.unwrap_or_default(),
-        Err(error) if is_due || !is_member => {
+        Err(error) if is_due || !node_data::is_cluster_member(root) => {
             return Err(report_problem(boot, &format!("{:#}", anyhow::Error::from(error))));
         }
         // The node is in a cluster and does not apply changes, so problems of the file do not matter.
@@ -177,18 +172,18 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
     let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
     let state_directory = root.join(STATE_DIRECTORY);
-    if let Some(applied_text) = applied_text.filter(|_| !reapply) {
+    if let Some(applied_text) = applied_text.as_ref().filter(|_| !reapply) {
         // A new password may have the same length as the old one. The text without secrets does not show that
         // change.
         let has_new_secrets = parsed_settings
             .secret_values
             .iter()
             .any(|(field, secret)| known_secrets.get(field) != Some(secret));
-        let is_changed = has_new_secrets || differs_outside_of_hardware(&blank_text, &applied_text);
+        let is_changed = has_new_secrets || differs_outside_of_hardware(&blank_text, applied_text);
         let changed_file = if is_changed { Some(SETTINGS_FILE) } else { imager::find_imager_file(boot) };
         // A node without a cluster may have wrong settings, such as the Wi-Fi password. Then this file is the
         // only way to correct them.
-        if changed_file.is_none() || is_member {
+        if changed_file.is_none() || node_data::is_cluster_member(root) {
             if has_new_secrets {
                 // The card loses its secrets now, and `--again` needs them later.
                 known_secrets.extend(parsed_settings.secret_values);
@@ -213,7 +208,11 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     let mut settings = parsed_settings.settings.with_defaults(usable_settings).with_defaults(defaults);
     // The defaults of an image do not know the board.
     settings.wifi = settings.wifi.filter(|_| has_wifi(root));
-    let plan = plan::plan_first_boot(&settings, &unique_suffix(root)).context("the agent's settings")?;
+    // A file that cannot be read is replaced: without a keyboard, this is the only way to repair it.
+    let agent_config = text_file::read_text(&root.join(plan::AGENT_CONFIG_FILE)).unwrap_or_default();
+    let kept_settings = plan::find_added_agent_settings(&agent_config, &applied_text.unwrap_or_default());
+    let plan = plan::plan_first_boot(&settings, &unique_suffix(root), kept_settings)
+        .context("the agent's settings")?;
     apply::apply_plan(root, &plan)?;
     let setup = serde_json::to_vec(&plan.setup)?;
     replace_file(&state_directory.join(PENDING_SETUP_FILE), &setup, 0o600)?;
@@ -325,10 +324,9 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
     };
     if let Some(disk) = setup.as_ref().and_then(|setup| setup.data_disk.as_ref())
-        && let Err(error) = data_disk::set_up_at_first_boot(Path::new(&disk.device), disk.erase, socket).await
+        && let Err(error) = node_data::set_up_data_disk(disk, &args.root, socket).await
     {
-        let problem = format!("data_disk: {error:#}\n(This is tried again until it works.)");
-        return Err(report_problem(&args.boot, &problem));
+        return Err(report_problem(&args.boot, &format!("data_disk: {error:#}")));
     }
     let is_refusal = |error: &anyhow::Error| {
         matches!(error.downcast_ref(), Some(AgentCommandError::Request(AgentRequestError::Failed(_))))
@@ -367,8 +365,7 @@ async fn load_images(root: &Path, socket: &Path) -> Result<()> {
         result => result,
     }
     .with_context(|| checksums_path.display().to_string())?;
-    let record_path = root.join(STATE_DIRECTORY).join(LOADED_IMAGES_FILE);
-    if std::fs::read_to_string(&record_path).unwrap_or_default() == checksums {
+    if loaded_images::read_checksums(root) == checksums {
         return Ok(());
     }
     for (_, name) in checksums.lines().filter_map(|line| line.split_once("  ")) {
@@ -377,7 +374,7 @@ async fn load_images(root: &Path, socket: &Path) -> Result<()> {
             .await
             .with_context(|| format!("loading {name}"))?;
     }
-    replace_file(&record_path, checksums.as_bytes(), 0o600)
+    loaded_images::write_checksums(root, &checksums)
 }
 
 async fn enable_role(setup: &PendingSetup, socket: &Path) -> Result<()> {

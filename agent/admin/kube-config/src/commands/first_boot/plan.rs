@@ -44,11 +44,12 @@ pub struct FirstBootPlan {
     pub setup: PendingSetup,
 }
 
-/// Derives the plan from the settings. `unique_suffix` is for the default hostname. Fails if the agent's
-/// configuration cannot be written as TOML.
+/// Derives the plan from the settings. `unique_suffix` is for the default hostname. The agent keeps
+/// `kept_agent_settings` where `settings` have no value. Fails if its configuration cannot be written as TOML.
 pub fn plan_first_boot(
     settings: &NodeSettings,
     unique_suffix: &str,
+    kept_agent_settings: toml::Table,
 ) -> Result<FirstBootPlan, toml::ser::Error> {
     let hostname = settings.hostname.clone().unwrap_or_else(|| format!("bramble-{unique_suffix}"));
     let hosts =
@@ -59,7 +60,7 @@ pub fn plan_first_boot(
     let files = vec![
         file("etc/hostname", Some(format!("{hostname}\n")), 0o644),
         file("etc/hosts", Some(hosts), 0o644),
-        file(AGENT_CONFIG_FILE, Some(agent_config(settings)?), 0o600),
+        file(AGENT_CONFIG_FILE, Some(agent_config(settings, kept_agent_settings)?), 0o600),
         file(AUTHORIZED_KEYS_FILE, keys, 0o644),
         file(WIFI_CONFIG_FILE, settings.wifi.as_ref().map(wpa_supplicant_config), 0o600),
         file(NETWORK_CONFIG_FILE, network, 0o644),
@@ -92,7 +93,20 @@ struct AgentSettings<'a> {
     registries: &'a std::collections::BTreeMap<String, ImageRegistrySettings>,
 }
 
-fn agent_config(settings: &NodeSettings) -> Result<String, toml::ser::Error> {
+/// Returns the settings that the user has added to the agent's `config.toml`, such as `data_dir`. `applied_text` is the
+/// `bramble.toml` from which that file was written.
+pub fn find_added_agent_settings(agent_config: &str, applied_text: &str) -> toml::Table {
+    let mut settings: toml::Table = agent_config.parse().unwrap_or_default();
+    for key in ["address", "cluster_secret", "labels", "registries"] {
+        settings.remove(key);
+    }
+    if applied_text.parse::<toml::Table>().is_ok_and(|applied| applied.contains_key("update_index")) {
+        settings.remove("update_index");
+    }
+    settings
+}
+
+fn agent_config(settings: &NodeSettings, mut table: toml::Table) -> Result<String, toml::ser::Error> {
     let network = settings.network.as_ref();
     let agent = AgentSettings {
         address: network.and_then(|network| network.addresses.first()).map(|net| net.addr()),
@@ -101,7 +115,8 @@ fn agent_config(settings: &NodeSettings) -> Result<String, toml::ser::Error> {
         labels: &settings.labels,
         registries: &settings.registries,
     };
-    Ok(format!("# Written at first boot from bramble.toml; yours to edit.\n{}", toml::to_string(&agent)?))
+    table.extend(toml::Table::try_from(agent)?);
+    Ok(format!("# Written at first boot from bramble.toml; yours to edit.\n{}", toml::to_string(&table)?))
 }
 
 /// Returns the configuration of wpa_supplicant. The SSID is in hexadecimal digits, because it may contain any
@@ -144,7 +159,7 @@ mod tests {
 
     #[test]
     fn image_builder_knows_all_planned_files() {
-        let plan = plan_first_boot(&NodeSettings::default(), "x").unwrap();
+        let plan = plan_first_boot(&NodeSettings::default(), "x", toml::Table::new()).unwrap();
         assert!(plan.files.iter().all(|file| card_settings::FIRST_BOOT_FILES.contains(&file.path)));
     }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use super::plan::{FirstBootPlan, plan_first_boot};
 use super::*;
 
+const NODE_STATE_FILE: &str = "var/lib/bramble/node.json";
 const FILE_WITH_ALL_SETTINGS: &str = include_str!("../../../../../card/card-settings/src/good.toml");
 
 fn parse_text(text: &str) -> ParsedSettings {
@@ -11,7 +12,7 @@ fn parse_text(text: &str) -> ParsedSettings {
 }
 
 fn plan_from_text(text: &str) -> FirstBootPlan {
-    plan_first_boot(&parse_text(text).settings, "0a1b2c").unwrap()
+    plan_first_boot(&parse_text(text).settings, "0a1b2c", toml::Table::new()).unwrap()
 }
 
 fn planned_content<'a>(plan: &'a FirstBootPlan, path: &str) -> Option<&'a str> {
@@ -106,6 +107,43 @@ fn settings_are_applied_once() {
     assert!(!card.exists("boot/bramble-errors.txt"));
 }
 
+#[test]
+fn added_agent_settings_survive_a_second_application() {
+    let index = |name: &str| format!("update_index = \"https://{name}.example/index.json\"\n");
+    let card = FirstBootTestCard::new(Some("[labels]\nroom = \"cellar\"\n"));
+    let apply_again = |text: &str| -> toml::Table {
+        fs::write(card.boot_path().join("bramble.toml"), text).unwrap();
+        apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap();
+        card.read_text("root/etc/bramble/config.toml").parse().unwrap()
+    };
+    card.run_first_boot().unwrap();
+    let added_text = format!("data_dir = \"/mnt/data\"\n{}", index("added"));
+    let agent_config = added_text.clone() + &card.read_text("root/etc/bramble/config.toml");
+    fs::write(card.root_path().join(plan::AGENT_CONFIG_FILE), agent_config).unwrap();
+    assert_eq!(apply_again(""), format!("{added_text}[labels]\n[registries]").parse().unwrap());
+    assert_eq!(apply_again(&index("card"))["update_index"].as_str(), Some("https://card.example/index.json"));
+    let settings = apply_again("");
+    assert!(settings.contains_key("data_dir") && !settings.contains_key("update_index"), "{settings}");
+
+    fs::create_dir_all(card.root_path().join("mnt/data")).unwrap();
+    assert!(!node_data::is_cluster_member(&card.root_path()));
+    fs::write(card.root_path().join("mnt/data/node.json"), "{}").unwrap();
+    assert!(node_data::is_cluster_member(&card.root_path()));
+}
+
+#[tokio::test]
+async fn data_disk_is_not_erased_again() {
+    let card = FirstBootTestCard::new(None);
+    let (root, socket) = (card.root_path(), card.0.path().join("agent.sock"));
+    let settings = card_settings::DataDiskSettings { device: "/dev/missing".to_owned(), erase: true };
+    replace_file(&root.join(node_data::FAILED_MOVE_FILE), b"the copy differs", 0o600).unwrap();
+    let error = node_data::set_up_data_disk(&settings, &root, &socket).await.unwrap_err();
+    assert_eq!(error.to_string(), "the copy differs");
+    let record = root.join(STATE_DIRECTORY).join(node_data::APPLIED_DISK_FILE);
+    replace_file(&record, br#"{"device":"/dev/missing","erase":true}"#, 0o600).unwrap();
+    node_data::set_up_data_disk(&settings, &root, &socket).await.unwrap();
+}
+
 #[tokio::test]
 async fn images_are_loaded_once_per_system_version() {
     let card = FirstBootTestCard::new(None);
@@ -126,6 +164,9 @@ async fn images_are_loaded_once_per_system_version() {
     load_images(&card.root_path(), &socket).await.unwrap();
     assert!(receiver.try_recv().is_err(), "they are loaded already");
     fs::write(card.root_path().join(IMAGE_CHECKSUMS_FILE), "02  web.tar\n").unwrap();
+    load_images(&card.root_path(), &socket).await.unwrap();
+    assert!(receiver.try_recv().is_ok());
+    loaded_images::forget(&card.root_path()).unwrap();
     load_images(&card.root_path(), &socket).await.unwrap();
     assert!(receiver.try_recv().is_ok());
 }
