@@ -88,7 +88,7 @@
     grep -qsw cgroup_enable=memory /boot/firmware/cmdline.txt /boot/cmdline.txt && ! grep -qw cgroup_enable=memory /proc/cmdline
   }
 
-  # run_after_reboot ARGUMENTS...: a unit runs kube-config until it has succeeded once, and then deletes itself.
+  # run_after_reboot ARGUMENTS...: a unit runs kube-config until the node is in a cluster, and then deletes itself.
   run_after_reboot() {
     mkdir -p "${PENDING_COMMAND%/*}"
     (umask 077 && printf '%s\0' "$@" >"$PENDING_COMMAND")
@@ -104,7 +104,7 @@ StartLimitBurst=20
 
 [Service]
 Type=exec
-ExecStart=/bin/sh -c 'xargs -0 -a $PENDING_COMMAND /usr/bin/kube-config && systemctl --no-reload disable %n && rm $PENDING_COMMAND $PENDING_UNIT'
+ExecStart=/bin/sh -c '{ [ -e /var/lib/bramble/node.json ] || xargs -0 -a $PENDING_COMMAND /usr/bin/kube-config; } && systemctl --no-reload disable %n && rm $PENDING_COMMAND $PENDING_UNIT'
 Restart=on-failure
 RestartSec=15
 
@@ -127,6 +127,10 @@ UNIT
     [ -e /usr/bin/kubectl ] || [ -e /snap/bin/kubectl ] || [ ! -L /usr/local/bin/kubectl ] ||
       echo "This system has no kubectl. On Ubuntu, install it with: sudo snap install kubectl --classic"
     [ $# -gt 0 ] || return 0
+    if [ -e "$PENDING_UNIT" ]; then
+      systemctl --quiet disable --now "${PENDING_UNIT##*/}"
+      rm -f "$PENDING_COMMAND" "$PENDING_UNIT"
+    fi
     status=0
     kube-config "$@" || status=$?
     # 2 is the status of a wrong command line, which a reboot does not correct.
