@@ -200,12 +200,10 @@ impl Guest {
         let minute = Duration::from_secs(60);
         self.run_successfully(&format!("rm -f {path} && touch {path} && chmod 600 {path}"), minute)?;
         for line in text.lines() {
-            // A terminal accepts no lines of more than 4095 bytes.
-            for chunk in line.as_bytes().chunks(2000) {
-                self.run_successfully(
-                    &format!("printf %s '{}' >> {path}", String::from_utf8_lossy(chunk)),
-                    minute,
-                )?;
+            // A terminal accepts no lines of more than 4095 bytes. A quoted character has at most four.
+            for chunk in line.chars().collect::<Vec<_>>().chunks(900) {
+                let text = String::from_iter(chunk).replace('\'', r"'\''");
+                self.run_successfully(&format!("printf %s '{text}' >> {path}"), minute)?;
             }
             self.run_successfully(&format!("echo >> {path}"), minute)?;
         }
