@@ -43,7 +43,7 @@ impl BootDisk {
                 if let Some(other) = cards.next() {
                     kernel_log::log_error(&format!(
                         "{} and {} are both Bramble cards, and the firmware does not report which one it \
-                         booted: remove one, or set bramble.card= in cmdline.txt",
+                         booted: remove one",
                         card.name, other.name
                     ));
                 }
