@@ -118,13 +118,14 @@ pub(crate) fn unmount_if_mounted(mount_point: &Path) -> Result<()> {
 }
 
 /// Returns a drop-in for `bramble.service`. After a rollback to a version that does not know data disks, it mounts the
-/// disk or keeps the agent from starting. `/etc` is the same for both slots of a card.
+/// disk or keeps the agent from starting. `/etc` is the same for both slots of a card. Such cards have no
+/// `/bin/sh`.
 pub(crate) fn drop_in_text(directory: &DataDirectory, uuid: &str) -> String {
     let path = directory.path().display();
     format!(
         "# Written by `kube-config data-disk`, for versions of Bramble that do not mount the data disk themselves.\n\
          [Service]\n\
-         ExecStartPre=/bin/sh -c '\\\n  \
+         ExecStartPre=/bin/bash -c '\\\n  \
            if [ ! -f {path}/containers ] || kube-config data-disk --help >/dev/null 2>&1; then exit 0; fi; \\\n  \
            e2fsck -p UUID={uuid}; \\\n  \
            mount -t ext4 -o noatime,nodev,errors=remount-ro UUID={uuid} {path} && exit 0; \\\n  \
