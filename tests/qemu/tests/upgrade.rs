@@ -304,6 +304,7 @@ fn old_card_takes_the_update_and_can_fall_back() -> Result<()> {
     let config_txt = String::from_utf8(card.read_boot_file("config.txt")?)?;
     let mut guest =
         Guest::with_card("upgrade-old-card", "rpi-3", MachineType::Virt, GuestNetwork::UserMode, card)?;
+    guest.add_usb_disk(512 << 20)?;
     guest.power_on()?;
     guest.wait_for_shell()?;
     if let Some(key) = std::env::var_os("BRAMBLE_UPDATE_KEY") {
@@ -328,10 +329,12 @@ fn old_card_takes_the_update_and_can_fall_back() -> Result<()> {
     guest.run_successfully("touch /mnt/file /media/file /opt/file", MINUTE)?;
     let new_config_txt = String::from_utf8(guest.card.read_boot_file("config.txt")?)?;
     assert_eq!(new_config_txt, config_txt.replace("os_prefix=slot-a/", "os_prefix=slot-b/"));
+    guest.run_successfully("kube-config data-disk /dev/sda --yes", 8 * MINUTE)?;
+    wait_for_pod_starts(&mut guest, 3)?;
 
-    // After a failed trial, too, the old /init and agent have to read what the new ones wrote.
+    // After a failed trial, too, the old /init and agent have to read what the new ones wrote. They know no data disk.
     guest.run_successfully("kube-config upgrade --fall-back --no-reboot", MINUTE)?;
     guest.reboot()?;
     guest.wait_for_output("kube-config upgrade --status", "slot a (running): good", 15 * MINUTE)?;
-    wait_for_pod_starts(&mut guest, 3)
+    wait_for_pod_starts(&mut guest, 4)
 }
