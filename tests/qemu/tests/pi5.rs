@@ -25,8 +25,13 @@ fn pi5_system_runs_a_pod_from_nvme_and_boots_from_usb() -> Result<()> {
     // Only udev loads these drivers on a Pi 5. The others are in the initramfs.
     let drivers = "macb broadcom bcm2711_thermal gpio_keys brcmfmac bramble-rpi-power";
     guest.run_successfully(&format!("modprobe -a {drivers}"), 2 * MINUTE)?;
-    let firmware = "/usr/lib/firmware/brcm/brcmfmac43455-sdio.raspberrypi,5-model-b";
-    guest.run_successfully(&format!("test -s {firmware}.bin && test -s {firmware}.txt"), MINUTE)?;
+    // The driver uses the chip's file if the board has none of its own.
+    for ending in ["bin", "clm_blob", "raspberrypi,5-model-b.txt"] {
+        guest.run_successfully(
+            &format!("test -s /usr/lib/firmware/brcm/brcmfmac43455-sdio.{ending}"),
+            MINUTE,
+        )?;
+    }
     for module in ["sdhci_brcmstb", "pinctrl_brcmstb_bcm2712", "irq_bcm2712_mip", "rp1_pci", "dwc3"] {
         guest.run_successfully(&format!("grep -q '^{module} ' /proc/modules"), MINUTE)?;
     }
