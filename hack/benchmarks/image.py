@@ -51,7 +51,8 @@ def measure_sizes() -> dict[str, float]:
     for board, path in find_newest_images().items():
         sizes[f"root file system, {board}"] = squashfs_size(path) / MIB
         sizes[f"compressed image, {board}"] = path.with_name(path.name + ".zst").stat().st_size / MIB
-    for program in sorted((REPO / "out/cross").glob("*/release/bramble")):
+    # The board for tests has the development build, so only the agents for ARM count.
+    for program in sorted((REPO / "out/cross").glob("a*/release/bramble")):
         sizes[f"agent, {program.parent.parent.name.split('-')[0]}"] = program.stat().st_size / MIB
     return sizes
 
