@@ -88,11 +88,14 @@ fn create_pod(master: &mut Guest, node: &str) -> Result<()> {
     let script = "echo started >>/data/starts; trap exit TERM; read -t 100000 <> <(:)";
     let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
         "command": ["/bin/bash", "-c", script], "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    // An emulated reboot can take longer than the five minutes after which a node's pods are deleted by default.
+    let tolerations = json!([{"operator": "Exists", "effect": "NoExecute"}]);
     let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": node},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}},
         {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": node}, "spec": {"containers": [container],
             "nodeSelector": {"kubernetes.io/hostname": node}, "terminationGracePeriodSeconds": 2,
+            "tolerations": tolerations,
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": node}}]}},
     ]});
     master.write_file("/root/objects.json", &objects.to_string())?;
@@ -176,9 +179,12 @@ fn released_cards_form_a_cluster_move_their_data_and_upgrade() -> Result<()> {
     run_step("starting the upgrade", &mut master, start_upgrade)?;
     run_step("upgrading the worker", &mut master, |_| worker.wait_for_reboot(15 * MINUTE))?;
     run_step("upgrading the master", &mut master, |guest| guest.wait_for_reboot(20 * MINUTE))?;
-    run_step("checking the worker", &mut worker, |guest| check_upgraded_node(guest, worker_starts))?;
-    run_step("checking the master", &mut master, |guest| {
-        check_upgraded_node(guest, master_starts)?;
-        guest.wait_for_count(COUNT_READY_NODES, 2, 5 * MINUTE)
-    })
+    // The worker cannot start its pod while the only voter boots.
+    run_step("waiting for both nodes", &mut master, |guest| {
+        guest.wait_for_count(COUNT_READY_NODES, 2, 15 * MINUTE)
+    })?;
+    let result =
+        run_step("checking the worker", &mut worker, |guest| check_upgraded_node(guest, worker_starts));
+    with_output_on_error(result, &mut master, "kubectl describe pods; kubectl get events")?;
+    run_step("checking the master", &mut master, |guest| check_upgraded_node(guest, master_starts))
 }
