@@ -170,7 +170,7 @@ impl DataMove {
         Ok(Self { kind: MoveKind::Forget, bytes: 0, target: None, environment, device, uuid, change_lock })
     }
 
-    /// Refuses to format a disk while another one may have the node's data. This is for moves that nobody confirms: two
+    /// Refuses to format a disk while another one may have the node's data. This is for unattended moves: two
     /// disks can exchange their names at every boot.
     pub fn require_no_other_data_disk(&self) -> Result<()> {
         if self.kind != MoveKind::Format {
