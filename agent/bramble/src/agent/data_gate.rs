@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use axum::Router;
-use data_disk::{DataDirectory, DataDiskError, DataLocation, DataLocks, DiskState, mount_data_disk};
+use data_disk::{DataDirectory, DataDiskError, DataLocation, DataLocks, DiskState, lock_and_mount_data_disk};
 use http::StatusCode;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -72,8 +72,7 @@ pub async fn wait_for_data(config: &AgentConfig) -> DataAccess {
 }
 
 fn try_access(directory: &DataDirectory, locks: &DataLocks) -> Result<File, DataDiskError> {
-    let _change_lock = locks.try_lock_for_change()?.ok_or(DataDiskError::Busy)?;
-    mount_data_disk(directory)?;
+    let _change_lock = lock_and_mount_data_disk(directory, locks)?;
     locks.try_lock_for_use()?.ok_or(DataDiskError::Busy)
 }
 

@@ -13,7 +13,7 @@ use crate::directory::{DiskMarker, INCOMPLETE_MARKER_FILE, OUTDATED_MARKER_FILE}
 use crate::error::{DataDiskError, Result, file_error};
 use crate::mount::{mount_disk, read_device_number, unmount_if_mounted};
 use crate::plan::DiskContent;
-use crate::program::{LSBLK, MKFS, WIPEFS, run_blkid};
+use crate::program::{LSBLK, MKFS, WIPEFS, find_devices, run_blkid};
 
 const FILE_SYSTEM_LABEL: &str = "bramble-disk";
 /// `/init` boots a disk whose fourth partition has this label, so a data disk needs another one.
@@ -167,9 +167,7 @@ impl BlockDevice {
 
 /// Returns the devices that Bramble has formatted as data disks.
 pub(crate) fn list_data_disks() -> Result<Vec<PathBuf>> {
-    let token = format!("LABEL={FILE_SYSTEM_LABEL}");
-    let devices = run_blkid(|blkid| blkid.args(["-c", "/dev/null", "-o", "device", "-t", &token]))?;
-    Ok(devices.lines().map(PathBuf::from).collect())
+    Ok(find_devices(&format!("LABEL={FILE_SYSTEM_LABEL}"))?.into_iter().map(PathBuf::from).collect())
 }
 
 fn read_data_disk(root: &Path, uuid: &str) -> DiskContent {

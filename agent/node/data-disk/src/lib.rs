@@ -21,6 +21,6 @@ pub use block_device::BlockDevice;
 pub use directory::{DataDirectory, DataLocation, DiskState};
 pub use error::DataDiskError;
 pub use locks::DataLocks;
-pub use mount::mount_data_disk;
+pub use mount::{lock_and_mount_data_disk, mount_data_disk};
 pub use mover::{DataMove, MoveEnvironment};
 pub use plan::{DiskContent, DiskRefusal, ErasePermission, MoveKind, MoveStep};

@@ -11,7 +11,8 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use crate::containers::kill_containers;
 use crate::directory::{DataDirectory, DataLocation, DiskMarker, DiskState, read_mount_table};
 use crate::error::{DataDiskError, Result, file_error};
-use crate::program::{E2FSCK, run_blkid, summarize_output};
+use crate::locks::DataLocks;
+use crate::program::{E2FSCK, find_devices, summarize_output};
 
 /// Exit codes of e2fsck below this one mean that the file system has no errors left.
 const E2FSCK_ERRORS_LEFT: i32 = 4;
@@ -30,6 +31,13 @@ pub fn mount_data_disk(directory: &DataDirectory) -> Result<()> {
     // A failure only wastes space, and the next start tries again.
     let _ = directory.remove_spare();
     Ok(())
+}
+
+/// Like [`mount_data_disk`], but takes the lock for changes first, and returns it.
+pub fn lock_and_mount_data_disk(directory: &DataDirectory, locks: &DataLocks) -> Result<fs::File> {
+    let change_lock = locks.try_lock_for_change()?.ok_or(DataDiskError::Busy)?;
+    mount_data_disk(directory)?;
+    Ok(change_lock)
 }
 
 /// Kills the containers, whose files are gone, and detaches all mounts of the disk.
@@ -51,12 +59,10 @@ pub(crate) fn release_disk(directory: &DataDirectory) -> Result<()> {
 }
 
 pub(crate) fn find_disk(uuid: &str) -> Result<PathBuf> {
-    let token = format!("UUID={uuid}");
-    let devices = run_blkid(|blkid| blkid.args(["-c", "/dev/null", "-o", "device", "-t", &token]))?;
-    match devices.lines().collect::<Vec<_>>()[..] {
+    match &find_devices(&format!("UUID={uuid}"))?[..] {
         [] => Err(DataDiskError::DiskMissing(uuid.to_owned())),
         [device] => Ok(device.into()),
-        ref devices => Err(DataDiskError::DuplicateUuid(devices.join(", "))),
+        devices => Err(DataDiskError::DuplicateUuid(devices.join(", "))),
     }
 }
 
@@ -118,8 +124,8 @@ pub(crate) fn unmount_if_mounted(mount_point: &Path) -> Result<()> {
 }
 
 /// Returns a drop-in for `bramble.service`. After a rollback to a version that does not know data disks, it mounts the
-/// disk or keeps the agent from starting. `/etc` is the same for both slots of a card. Such cards have no
-/// `/bin/sh`.
+/// disk or keeps the agent from starting. `/etc` is the same for both slots of a card. Cards of those versions
+/// have no `/bin/sh`.
 pub(crate) fn drop_in_text(directory: &DataDirectory, uuid: &str) -> String {
     let path = directory.path().display();
     format!(

@@ -110,6 +110,10 @@ pub struct DataMove {
 }
 
 impl DataMove {
+    pub fn directory(&self) -> &DataDirectory {
+        &self.environment.directory
+    }
+
     pub fn to_disk(environment: MoveEnvironment, device: &Path, permission: ErasePermission) -> Result<Self> {
         let change_lock = environment.begin()?;
         if environment.directory.location()? != DataLocation::Local {

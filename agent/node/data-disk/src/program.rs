@@ -63,3 +63,9 @@ pub(crate) fn run_blkid(configure: impl FnOnce(&mut Command) -> &mut Command) ->
         _ => Err(BLKID.failure(&output)),
     }
 }
+
+/// Returns the paths of the devices that have a tag such as `UUID=...`. Does not use blkid's cache, which can be outdated.
+pub(crate) fn find_devices(tag: &str) -> Result<Vec<String>> {
+    let devices = run_blkid(|blkid| blkid.args(["-c", "/dev/null", "-o", "device", "-t", tag]))?;
+    Ok(devices.lines().map(str::to_owned).collect())
+}

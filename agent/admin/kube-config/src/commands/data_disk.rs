@@ -48,9 +48,8 @@ pub(crate) struct DataDiskArgs {
 
 pub(crate) async fn run(args: &DataDiskArgs, socket: &Path, json: bool) -> Result<()> {
     let environment = read_environment(socket)?;
-    let directory = environment.directory.clone();
     if args.device.is_none() && !args.undo && !args.forget {
-        return print_location(&directory, socket, json);
+        return print_location(&environment.directory, socket, json);
     }
     let can_ask = !args.yes && !json && io::stdin().is_terminal();
     let permission = match (args.erase, can_ask) {
@@ -63,30 +62,25 @@ pub(crate) async fn run(args: &DataDiskArgs, socket: &Path, json: bool) -> Resul
         None if args.undo => DataMove::undo(environment)?,
         None => DataMove::forget(environment)?,
     };
-    println!("{}", describe_move(&data_move, &directory));
+    println!("{}", describe_move(&data_move));
     if !args.yes {
         ensure!(can_ask, "nothing was changed: add --yes to continue without a terminal");
         confirm(&data_move)?;
     }
-    execute_move(data_move, &directory, socket).await
+    execute_move(data_move, socket).await
 }
 
 /// Checks the move that `[data_disk]` of `bramble.toml` asks for. Returns `None` if the node has a data disk.
-pub(crate) fn prepare_first_boot_move(
-    device: &Path,
-    erase: bool,
-    socket: &Path,
-) -> Result<Option<(DataMove, DataDirectory)>> {
+pub(crate) fn prepare_first_boot_move(device: &Path, erase: bool, socket: &Path) -> Result<Option<DataMove>> {
     let environment = read_environment(socket)?;
-    let directory = environment.directory.clone();
-    if directory.location()? != DataLocation::Local {
+    if environment.directory.location()? != DataLocation::Local {
         return Ok(None);
     }
     let permission = if erase { ErasePermission::OtherData } else { ErasePermission::Nothing };
     let data_move = DataMove::to_disk(environment, device, permission)?;
     data_move.require_no_other_data_disk()?;
-    println!("{}", describe_move(&data_move, &directory));
-    Ok(Some((data_move, directory)))
+    println!("{}", describe_move(&data_move));
+    Ok(Some(data_move))
 }
 
 fn read_environment(socket: &Path) -> Result<MoveEnvironment> {
@@ -132,7 +126,8 @@ fn print_location(directory: &DataDirectory, socket: &Path, json: bool) -> Resul
     Ok(())
 }
 
-fn describe_move(data_move: &DataMove, directory: &DataDirectory) -> String {
+fn describe_move(data_move: &DataMove) -> String {
+    let directory = data_move.directory();
     let mut lines = Vec::new();
     if let Some((disk, content)) = &data_move.target {
         let content = match content {
@@ -179,11 +174,8 @@ fn confirm(data_move: &DataMove) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn execute_move(
-    data_move: DataMove,
-    directory: &DataDirectory,
-    socket: &Path,
-) -> Result<()> {
+pub(crate) async fn execute_move(data_move: DataMove, socket: &Path) -> Result<()> {
+    let directory = &data_move.directory().clone();
     if matches!(data_move.kind, MoveKind::Adopt | MoveKind::Forget) {
         loaded_images::forget(Path::new("/"))?;
     }

@@ -34,12 +34,11 @@ use card_settings::{
 use clap::Args;
 
 use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
-use crate::host::files::{remove_file, replace_file};
+use crate::host::files::{STATE_DIRECTORY, read_if_exists, remove_file, replace_file};
 use crate::host::loaded_images;
 pub(crate) use apply::{SETTINGS_FILE, read_settings_file};
 use plan::PendingSetup;
 
-pub(crate) const STATE_DIRECTORY: &str = "var/lib/bramble-first-boot";
 const APPLIED_SETTINGS_FILE: &str = "applied.toml";
 const PENDING_SETUP_FILE: &str = "setup.json";
 /// The secrets that were removed from the card's file, for `--again`.
@@ -147,11 +146,7 @@ fn format_problems(name: &str, parsed_settings: &ParsedSettings) -> String {
 /// applied.
 fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option<String>> {
     let marker = root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE);
-    let applied_text = match std::fs::read_to_string(&marker) {
-        Ok(text) => Some(text),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error).with_context(|| marker.display().to_string()),
-    };
+    let applied_text = read_if_exists(&marker)?;
     let is_due = applied_text.is_none() || reapply;
     let text = match read_settings_file(boot) {
         // A missing file changes nothing. Perhaps the boot partition could not be mounted.
@@ -297,11 +292,7 @@ fn report_problem(boot: &Path, problem: &str) -> anyhow::Error {
 /// Reads the settings that the layers of this image have as defaults.
 fn read_default_settings(root: &Path) -> Result<NodeSettings> {
     let path = root.join(DEFAULT_SETTINGS_FILE);
-    let text = match std::fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(NodeSettings::default()),
-        Err(error) => return Err(error).with_context(|| path.display().to_string()),
-    };
+    let Some(text) = read_if_exists(&path)? else { return Ok(NodeSettings::default()) };
     let parsed_settings = parse_settings(&text, root);
     if !parsed_settings.problems.is_empty() {
         bail!("{}", format_problems(&path.display().to_string(), &parsed_settings));
@@ -318,11 +309,8 @@ fn unique_suffix(root: &Path) -> String {
 
 async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
     let path = args.root.join(STATE_DIRECTORY).join(PENDING_SETUP_FILE);
-    let setup: Option<PendingSetup> = match std::fs::read(&path) {
-        Ok(text) => Some(serde_json::from_slice(&text).with_context(|| path.display().to_string())?),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error).with_context(|| path.display().to_string()),
-    };
+    let setup = read_if_exists(&path)?.map(|text| serde_json::from_str::<PendingSetup>(&text));
+    let setup = setup.transpose().with_context(|| path.display().to_string())?;
     if let Some(disk) = setup.as_ref().and_then(|setup| setup.data_disk.as_ref())
         && let Err(error) = node_data::set_up_data_disk(disk, &args.root, socket).await
     {
@@ -358,13 +346,8 @@ async fn finish_setup(args: &FirstBootArgs, socket: &Path) -> Result<()> {
 
 /// Loads the image archives of this system, unless they were loaded before.
 async fn load_images(root: &Path, socket: &Path) -> Result<()> {
-    let checksums_path = root.join(IMAGE_CHECKSUMS_FILE);
-    let checksums = match std::fs::read_to_string(&checksums_path) {
-        // A system without container images has no checksums.
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
-        result => result,
-    }
-    .with_context(|| checksums_path.display().to_string())?;
+    // A system without container images has no checksums.
+    let checksums = read_if_exists(&root.join(IMAGE_CHECKSUMS_FILE))?.unwrap_or_default();
     if loaded_images::read_checksums(root) == checksums {
         return Ok(());
     }

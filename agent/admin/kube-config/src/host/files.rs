@@ -7,6 +7,16 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use sys::FileReplacement;
 
+/// What `kube-config` remembers about the card, relative to the root directory.
+pub(crate) const STATE_DIRECTORY: &str = "var/lib/bramble-first-boot";
+
+pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).with_context(|| path.display().to_string()),
+    }
+}
+
 /// Replaces a file atomically and syncs it to the disk. Creates its directory. The old file may be a running
 /// program. This also works on FAT, where Linux ignores permissions.
 pub(crate) fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<()> {

@@ -14,11 +14,9 @@ use super::boot_files::{OVERLAY_LIST_FILE, SlotBootFiles};
 use super::edit::assign_keys;
 use super::status::{HardwareStatus, SettingState, SettingStatus};
 use super::trial::{BootOptions, HardwareState};
-use crate::commands::first_boot::{
-    SETTINGS_FILE, STATE_DIRECTORY, read_hardware_settings, read_settings_file,
-};
+use crate::commands::first_boot::{SETTINGS_FILE, read_hardware_settings, read_settings_file};
 use crate::host::boot_partition::{with_writable_boot, write_report};
-use crate::host::files::replace_file;
+use crate::host::files::{STATE_DIRECTORY, replace_file};
 
 /// The file on the boot partition that describes problems and trials.
 const REPORT_FILE: &str = "bramble-hardware.txt";
