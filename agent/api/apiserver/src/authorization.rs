@@ -7,10 +7,11 @@ pub(crate) mod rbac;
 
 pub(crate) use rbac::RBAC_GROUP;
 
-use crate::object::{object_name, str_at};
+use crate::object::{array_at, object_name, str_at};
 use crate::status::{Result, Status};
 use rbac::EscalationError;
 use resources::KindDescriptor;
+use resources::rules::storage::ephemeral_volume_claim;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -124,7 +125,8 @@ pub(crate) enum AuthorizationDecision {
 /// The stored objects that [`authorize`] needs.
 pub(crate) trait AuthorizationData: Sync {
     fn get_pod(&self, namespace: &str, name: &str) -> Option<Value>;
-    /// Reports whether a pod on this node refers to a Secret, ConfigMap, claim or service account.
+    /// Reports whether a pod on this node or one of its volumes refers to a Secret, ConfigMap, claim or service
+    /// account, or whether a VolumeAttachment is for this node.
     fn node_references_object(&self, node: &str, namespace: &str, plural: &str, name: &str) -> bool;
     /// Reports whether an Ingress or Gateway that the nodes serve refers to a Secret.
     fn ingress_references_secret(&self, namespace: &str, name: &str) -> bool;
@@ -259,6 +261,16 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
             authorize_referenced_object(node, a, facts)
         }
         ("", "persistentvolumes", "") | ("node.k8s.io", "runtimeclasses", "") => allow_if(a.verb == "get"),
+        // The NodeRestriction plugin checks the fields.
+        ("", "persistentvolumeclaims", "status") if is_change => authorize_referenced_object(node, a, facts),
+        ("storage.k8s.io", "volumeattachments", "") if a.verb == "get" => {
+            authorize_referenced_object(node, a, facts)
+        }
+        ("storage.k8s.io", "csidrivers", "") => allow_if(is_read),
+        ("storage.k8s.io", "csinodes", "") if a.verb == "create" => NodeDecision::Allow, // The NodeRestriction plugin checks the name
+        ("storage.k8s.io", "csinodes", "") if is_change || a.verb == "get" => {
+            allow_own(a.name == node, "can only access CSINode with the same name as the requesting node")
+        }
         ("", "serviceaccounts", "token") if a.verb == "create" => authorize_referenced_object(node, a, facts),
         ("", "pods" | "services" | "endpoints" | "namespaces", "") => allow_if(is_read),
         ("discovery.k8s.io", "endpointslices", "") | ("networking.k8s.io", "networkpolicies", "") => {
@@ -302,6 +314,20 @@ fn authorize_referenced_object(
     } else {
         NodeDecision::NoRelationship(format!("no relationship found between node '{node}' and this object"))
     }
+}
+
+/// Reports whether a claim is that of one of the pod's generic ephemeral volumes.
+pub(crate) fn is_ephemeral_claim_of_pod(pod: &Value, claim: &str) -> bool {
+    let mut volumes = array_at(pod, "/spec/volumes").iter().filter(|volume| volume["ephemeral"].is_object());
+    volumes
+        .any(|volume| ephemeral_volume_claim(object_name(pod), str_at(volume, "/name")).claim_name == claim)
+}
+
+/// Reports whether nodes pass a Secret to the CSI driver of a PersistentVolume.
+pub(crate) fn volume_references_secret(volume: &Value, namespace: &str, name: &str) -> bool {
+    let fields = ["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
+    let mut references = fields.into_iter().map(|field| &volume["spec"]["csi"][field]);
+    references.any(|reference| reference["namespace"] == namespace && reference["name"] == name)
 }
 
 /// Reports whether any field of a pod spec refers to this Secret, ConfigMap, claim or service account.
@@ -402,6 +428,10 @@ mod tests {
             "watch secrets default/certificate",
             "watch networking.k8s.io/ingresses",
             "list gateway.networking.k8s.io/httproutes",
+            "get storage.k8s.io/csidrivers /x",
+            "update storage.k8s.io/csinodes /n1",
+            "get storage.k8s.io/volumeattachments /for-n1",
+            "patch persistentvolumeclaims+status default/for-n1",
         ] {
             assert!(is_allowed(&node_user(), line), "{line}");
         }
@@ -412,6 +442,11 @@ mod tests {
             "update configmaps kube-system/bramble-registry",
             "deletecollection registry.bramble.io/imagerepositories",
             "get secrets default/for-n2",
+            "update storage.k8s.io/csinodes /n2",
+            "get storage.k8s.io/volumeattachments /for-n2",
+            "delete storage.k8s.io/volumeattachments /for-n1",
+            "patch persistentvolumeclaims default/for-n1",
+            "patch persistentvolumeclaims+status default/for-n2",
             "list secrets default/",
             "update secrets default/certificate",
             "get configmaps default/certificate",

@@ -55,6 +55,7 @@ pub use object_warnings::object_warnings;
 pub use pod::{validate_ephemeral_containers_update, validate_pod_resize};
 pub use pod_spec::find_pod_spec;
 pub use pod_spec::resize::apply_resize;
+pub use resource_names::is_extended_resource;
 pub use service_addresses::{ip_family, validate_service_addresses};
 pub use service_exposure::{is_externally_accessible, needs_health_check};
 

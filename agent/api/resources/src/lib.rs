@@ -30,8 +30,8 @@ pub use describe::subresource::{CowStr, ScalePaths, Subresource};
 pub use encoding::json::value_at;
 pub use kinds::{
     CERTIFICATE_SIGNING_REQUEST, apply_resize, builtin_kinds, computed_kinds, cron, find_pod_spec, ip_family,
-    is_externally_accessible, needs_health_check, object_warnings, validate_ephemeral_containers_update,
-    validate_pod_resize, validate_service_addresses,
+    is_extended_resource, is_externally_accessible, needs_health_check, object_warnings,
+    validate_ephemeral_containers_update, validate_pod_resize, validate_service_addresses,
 };
 pub use rules::disruption::{DISRUPTION_TARGET, Disruption};
 pub use rules::image::is_image_platform_missing;

@@ -31,6 +31,7 @@ impl AdmissionPlugin for NodeRestriction {
             }
             (AdmissionOperation::Update, Some(new), Some(old)) => {
                 validate_node_update(user, plural, old, new)
+                    .and_then(|()| validate_claim_update(user, plural, old, new))
             }
             _ => Ok(()),
         };
@@ -38,7 +39,7 @@ impl AdmissionPlugin for NodeRestriction {
     }
 }
 
-/// Rejects the new objects of a node, except for its own Node and Lease, and the mirror pods of its static
+/// Rejects the new objects of a node, except for its own Node, Lease and CSINode, and the mirror pods of its static
 /// pods.
 fn validate_node_create(
     user: &User,
@@ -48,7 +49,7 @@ fn validate_node_create(
     let Some(node) = user.node_name() else { return Ok(()) };
     let deny = |message: String| Err(AdmissionDenial(message));
     match plural {
-        "nodes" | "leases" if object_name(object) != node => {
+        "nodes" | "leases" | "csinodes" if object_name(object) != node => {
             deny(format!("node {node:?} is not allowed to create {plural} {:?}", object_name(object)))
         }
         // A node may set its role label when it joins, because it authenticated with a join token.
@@ -146,6 +147,28 @@ fn validate_node_update(
     } else {
         Err(AdmissionDenial(format!("is not allowed to modify labels: {labels}")))
     }
+}
+
+/// Rejects changes that a node makes to a claim, except for those that report the expansion of its volume.
+fn validate_claim_update(
+    user: &User,
+    plural: &str,
+    old: &Value,
+    new: &Value,
+) -> std::result::Result<(), AdmissionDenial> {
+    const EXPANSION_FIELDS: [&str; 3] = ["capacity", "conditions", "allocatedResourceStatuses"];
+    let Some(node) = user.node_name().filter(|_| plural == "persistentvolumeclaims") else { return Ok(()) };
+    let protected_fields = |claim: &Value| {
+        let mut status = claim["status"].as_object().cloned().unwrap_or_default();
+        status.retain(|field, _| !EXPANSION_FIELDS.contains(&field.as_str()));
+        let metadata = ["labels", "annotations", "finalizers", "ownerReferences"];
+        (status, metadata.map(|field| claim["metadata"][field].clone()))
+    };
+    if protected_fields(old) == protected_fields(new) {
+        return Ok(());
+    }
+    let fields = EXPANSION_FIELDS.join(", ");
+    Err(AdmissionDenial(format!("node {node:?} may only update these fields of a claim's status: {fields}")))
 }
 
 /// Labels in this domain are for administrators only, who use them to keep pods away from nodes they do not
@@ -248,6 +271,19 @@ mod tests {
         let mirror = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}}, "spec": {"nodeName": "n1"}});
         assert!(validate_node_create(&node_user(), "pods", &mirror).is_ok());
         assert!(validate_node_create(&node_user(), "pods", &json!({"spec": {"nodeName": "n1"}})).is_err());
+    }
+
+    #[test]
+    fn nodes_only_report_the_expansion_of_claims() {
+        let old = json!({"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}, "conditions": [{}]}});
+        let is_allowed =
+            |new: Value| validate_claim_update(&node_user(), "persistentvolumeclaims", &old, &new).is_ok();
+        assert!(is_allowed(json!({"status": {"phase": "Bound", "capacity": {"storage": "2Gi"}}})));
+        assert!(!is_allowed(json!({"status": {"phase": "Lost"}})));
+        assert!(!is_allowed(json!({"metadata": {"ownerReferences": [{}]}, "status": {"phase": "Bound"}})));
+        assert!(
+            validate_node_create(&node_user(), "csinodes", &json!({"metadata": {"name": "n2"}})).is_err()
+        );
     }
 
     #[test]

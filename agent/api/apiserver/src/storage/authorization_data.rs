@@ -3,7 +3,9 @@
 use serde_json::Value;
 
 use super::{ObjectStorage, storage_prefix};
-use crate::authorization::{AuthorizationData, RBAC_GROUP, pod_references_object};
+use crate::authorization::{
+    AuthorizationData, RBAC_GROUP, is_ephemeral_claim_of_pod, pod_references_object, volume_references_secret,
+};
 use crate::object::{array_at, str_at};
 
 impl AuthorizationData for ObjectStorage {
@@ -22,18 +24,12 @@ impl AuthorizationData for ObjectStorage {
     }
 
     fn node_references_object(&self, node: &str, namespace: &str, plural: &str, name: &str) -> bool {
-        let Some(kind) = resources::find_builtin_by_resource("", "v1", "pods") else { return false };
-        let pods = self.store_for_kind(kind).list(&storage_prefix(kind, Some(namespace)), None, 0);
-        pods.records.iter().any(|record| {
-            // Parse only pods that contain both names as text, which few do.
-            let may_match =
-                std::str::from_utf8(&record.value).is_ok_and(|t| t.contains(node) && t.contains(name));
-            may_match
-                && serde_json::from_slice::<Value>(&record.value).is_ok_and(|pod| {
-                    str_at(&pod, "/spec/nodeName") == node
-                        && pod_references_object(&pod["spec"], plural, name)
-                })
-        })
+        if plural == "volumeattachments" {
+            let attachment = self.get_object("storage.k8s.io", plural, "", name);
+            return attachment.is_some_and(|attachment| str_at(&attachment, "/spec/nodeName") == node);
+        }
+        self.is_referenced_by_pod_on_node(node, namespace, plural, name)
+            || (plural == "secrets" && self.is_secret_of_volume_on_node(node, namespace, name))
     }
 
     fn ingress_references_secret(&self, namespace: &str, name: &str) -> bool {
@@ -65,6 +61,34 @@ const INGRESS_CONTROLLER: &str = "bramble.io/ingress";
 const GATEWAY_CONTROLLER: &str = "bramble.io/gateway";
 
 impl ObjectStorage {
+    fn is_referenced_by_pod_on_node(&self, node: &str, namespace: &str, plural: &str, name: &str) -> bool {
+        let Some(kind) = resources::find_builtin_by_resource("", "v1", "pods") else { return false };
+        let pods = self.store_for_kind(kind).list(&storage_prefix(kind, Some(namespace)), None, 0);
+        let is_claim = plural == "persistentvolumeclaims";
+        pods.records.iter().any(|record| {
+            // Parse only pods that contain both names as text, which few do.
+            let may_match = std::str::from_utf8(&record.value).is_ok_and(|text| {
+                text.contains(node) && (text.contains(name) || (is_claim && text.contains("\"ephemeral\"")))
+            });
+            may_match
+                && serde_json::from_slice::<Value>(&record.value).is_ok_and(|pod| {
+                    str_at(&pod, "/spec/nodeName") == node
+                        && (pod_references_object(&pod["spec"], plural, name)
+                            || (is_claim && is_ephemeral_claim_of_pod(&pod, name)))
+                })
+        })
+    }
+
+    fn is_secret_of_volume_on_node(&self, node: &str, namespace: &str, name: &str) -> bool {
+        let volumes = self.list_objects("", "persistentvolumes", "");
+        volumes.iter().filter(|volume| volume_references_secret(volume, namespace, name)).any(|volume| {
+            let (namespace, claim) =
+                (str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
+            !claim.is_empty()
+                && self.is_referenced_by_pod_on_node(node, namespace, "persistentvolumeclaims", claim)
+        })
+    }
+
     /// Whether the class of an Ingress belongs to the nodes. One without a class can belong to them.
     fn is_served_by_nodes(&self, ingress: &Value) -> bool {
         let annotation = &ingress["metadata"]["annotations"][INGRESS_CLASS_ANNOTATION];

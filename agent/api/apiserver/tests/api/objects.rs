@@ -395,15 +395,15 @@ async fn events_are_available_in_both_api_groups() {
 #[tokio::test]
 async fn creating_a_kind_without_a_controller_causes_a_warning() {
     let server = TestApiServer::new().await;
-    let drivers = "/apis/storage.k8s.io/v1/csidrivers";
-    let response = server.post(drivers, json!({"metadata": {"name": "example.com"}, "spec": {}})).await;
+    let classes = "/apis/resource.k8s.io/v1/deviceclasses";
+    let response = server.post(classes, json!({"metadata": {"name": "example.com"}, "spec": {}})).await;
     let warning = response.headers.get(header::WARNING).unwrap().to_str().unwrap().to_owned();
     let expected_warning =
-        "csidrivers.storage.k8s.io are stored, but no controller in this cluster handles them";
+        "deviceclasses.resource.k8s.io are stored, but no controller in this cluster handles them";
     assert_eq!(warning, format!("299 - \"{expected_warning}\""));
     response.expect_code(201);
     let patch = json!({"metadata": {"labels": {"a": "b"}}});
-    let patch_response = server.patch(&format!("{drivers}/example.com"), "strategic-merge", patch).await;
+    let patch_response = server.patch(&format!("{classes}/example.com"), "strategic-merge", patch).await;
     assert!(!patch_response.headers.contains_key(header::WARNING));
 }
 

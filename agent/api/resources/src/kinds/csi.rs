@@ -20,13 +20,8 @@ use crate::validation::status_causes::{
 use crate::validation::{metadata, names};
 use crate::{BuiltinKind, Subresource};
 
-const BASE_STORAGE_KIND: BuiltinKind = BuiltinKind {
-    group: "storage.k8s.io",
-    namespaced: false,
-    no_controller: true,
-    returns_deleted_object: true,
-    ..BASE_KIND
-};
+const BASE_STORAGE_KIND: BuiltinKind =
+    BuiltinKind { group: "storage.k8s.io", namespaced: false, returns_deleted_object: true, ..BASE_KIND };
 
 pub const CSI_DRIVER: BuiltinKind = BuiltinKind {
     kind: "CSIDriver",
@@ -158,6 +153,7 @@ pub const VOLUME_ATTRIBUTES_CLASS: BuiltinKind = BuiltinKind {
     plural: "volumeattributesclasses",
     singular: "volumeattributesclass",
     short_names: &["vac"],
+    no_controller: true,
     columns: &[
         NAME_COLUMN,
         string_column("DriverName", |class, _| text_cell(class, "/driverName")),

@@ -43,6 +43,10 @@ pub fn object_warnings(kind: &KindDescriptor, new: &Value, old: Option<&Value>) 
             warnings.extend(ingress::ingress_warnings(new))
         }
         ("storage.k8s.io", "storageclasses") => warn_storage_class(new, &mut warnings),
+        ("storage.k8s.io", "csidrivers") if !new["spec"]["nodeAllocatableUpdatePeriodSeconds"].is_null() => {
+            let message = "has no effect; nodes read the limit of volumes when the driver registers";
+            warnings.push(format!("spec.nodeAllocatableUpdatePeriodSeconds: {message}"));
+        }
         ("node.k8s.io", "runtimeclasses") => {
             for deprecation in object_at(new, "/scheduling/nodeSelector")
                 .into_iter()
@@ -301,7 +305,7 @@ mod tests {
     #[test]
     fn warns_about_other_kinds() {
         let expression = json!({"key": "beta.kubernetes.io/arch"});
-        let volume = json!({"metadata": {"annotations": {(STORAGE_CLASS_ANNOTATION): "x"}}, "spec": {"csi": {"driver": "x"},
+        let volume = json!({"metadata": {"annotations": {(STORAGE_CLASS_ANNOTATION): "x"}}, "spec": {"fc": {"lun": 1},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}}}});
         assert_eq!(
             warnings_about("", "persistentvolumes", volume),
@@ -310,7 +314,7 @@ mod tests {
                 "spec.nodeAffinity.required.nodeSelectorTerms[0].matchExpressions[0].key: beta.kubernetes.io/arch is \
                  deprecated since v1.14; use \"kubernetes.io/arch\" instead"
                     .to_owned(),
-                "spec.csi: Bramble's nodes cannot mount volumes of this type; pods that use it will not start".to_owned(),
+                "spec.fc: Bramble's nodes cannot mount volumes of this type; pods that use it will not start".to_owned(),
             ]
         );
         let set = json!({"spec": {"revisionHistoryLimit": -1,

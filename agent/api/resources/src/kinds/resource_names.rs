@@ -29,7 +29,7 @@ pub fn is_standard_quota_resource(name: &str) -> bool {
 }
 
 /// Whether the resource is defined by a third party, such as a device plugin, and not by Kubernetes.
-fn is_extended_resource(name: &str) -> bool {
+pub fn is_extended_resource(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/") && !name.starts_with("requests.")
 }
 

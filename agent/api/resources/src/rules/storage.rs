@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod,
 };
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
@@ -118,6 +118,53 @@ pub fn storage_bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> i64 {
     amount
         .and_then(|amount| crate::values::quantity::ResourceQuantity::parse(&amount.0).ok())
         .map_or(0, |q| q.value())
+}
+
+/// Identifies a volume of a CSI driver. Several PersistentVolumes can refer to the same one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CsiVolumeId {
+    pub driver: String,
+    pub handle: String,
+}
+
+const CSI_VOLUME_NAME_PREFIX: &str = "kubernetes.io/csi/";
+
+impl CsiVolumeId {
+    pub fn of_volume(volume: &PersistentVolume) -> Option<Self> {
+        let source = volume.spec.as_ref()?.csi.as_ref()?;
+        Some(Self { driver: source.driver.clone(), handle: source.volume_handle.clone() })
+    }
+
+    /// The name in `volumesInUse` and `volumesAttached` of a Node.
+    pub fn unique_name(&self) -> String {
+        format!("{CSI_VOLUME_NAME_PREFIX}{}^{}", self.driver, self.handle)
+    }
+
+    pub fn from_unique_name(name: &str) -> Option<Self> {
+        let (driver, handle) = name.strip_prefix(CSI_VOLUME_NAME_PREFIX)?.split_once('^')?;
+        Some(Self { driver: driver.to_owned(), handle: handle.to_owned() })
+    }
+
+    /// The name of the volume's VolumeAttachment for a node.
+    pub fn attachment_name(&self, node: &str) -> String {
+        format!("csi-{}", sha256_hex(&format!("{}{}{node}", self.handle, self.driver)))
+    }
+}
+
+/// The hash in upstream's names for CSI volumes.
+pub fn sha256_hex(text: &str) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+}
+
+/// Whether the volumes of a driver need a VolumeAttachment. They do if the driver has no CSIDriver object.
+pub fn is_attachment_required(driver: Option<&CSIDriver>) -> bool {
+    driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
+}
+
+/// Whether several nodes may use a volume at the same time.
+pub fn is_multi_node_volume(volume: &PersistentVolume) -> bool {
+    let mut modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
 }
 
 /// Returns the node that the scheduler chose for a claim.

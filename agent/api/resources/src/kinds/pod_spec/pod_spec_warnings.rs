@@ -40,12 +40,11 @@ pub(crate) const DEPRECATED_VOLUME_SOURCES: [(&str, &str); 9] = [
 ];
 
 /// Volume sources that upstream's kubelet can mount, but Bramble's cannot.
-const UNSUPPORTED_VOLUME_SOURCES: [&str; 11] = [
+const UNSUPPORTED_VOLUME_SOURCES: [&str; 10] = [
     "awsElasticBlockStore",
     "azureDisk",
     "azureFile",
     "cinder",
-    "csi",
     "fc",
     "flexVolume",
     "gcePersistentDisk",
