@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service},
     policy::v1::PodDisruptionBudget,
-    storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass},
+    storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
 };
 use kube_core::{Resource, ResourceExt};
 use rand::{SeedableRng, rngs::StdRng};
@@ -170,6 +170,11 @@ impl SchedulerLoop {
         tasks.spawn(forward_watch_events(
             ResourceApi::<CSIDriver>::all(client()),
             ClusterEvent::CsiDriver,
+            sender.clone(),
+        ));
+        tasks.spawn(forward_watch_events(
+            ResourceApi::<CSINode>::all(client()),
+            ClusterEvent::CsiNode,
             sender.clone(),
         ));
         tasks.spawn(forward_watch_events(

@@ -39,6 +39,7 @@ impl SimulatedScheduler {
             ClusterEvent::PersistentVolume(ObjectEvent::InitDone),
             ClusterEvent::StorageClass(ObjectEvent::InitDone),
             ClusterEvent::CsiDriver(ObjectEvent::InitDone),
+            ClusterEvent::CsiNode(ObjectEvent::InitDone),
             ClusterEvent::CsiStorageCapacity(ObjectEvent::InitDone),
             ClusterEvent::Namespace(ObjectEvent::InitDone),
         ] {

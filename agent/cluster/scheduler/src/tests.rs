@@ -160,6 +160,7 @@ pub(crate) fn synced_cache(nodes: Vec<Node>) -> SchedulerCache {
         ClusterEvent::PersistentVolume(ObjectEvent::InitDone),
         ClusterEvent::StorageClass(ObjectEvent::InitDone),
         ClusterEvent::CsiDriver(ObjectEvent::InitDone),
+        ClusterEvent::CsiNode(ObjectEvent::InitDone),
         ClusterEvent::CsiStorageCapacity(ObjectEvent::InitDone),
         ClusterEvent::Namespace(ObjectEvent::InitDone),
     ] {

@@ -146,6 +146,8 @@ macro_rules! define_cluster_state {
             /// grace period has passed since then.
             pub(crate) monitoring_resumed: Option<Instant>,
             node_monitor_grace: Duration,
+            /// The latest time at which a Node can have been deleted: that of the last deletion, or of the last list.
+            pub(crate) last_node_deletion: Option<Instant>,
             /// When each event was last seen to change, by uid.
             pub(crate) events_last_seen: HashMap<String, Instant>,
             /// For each Secret that still needs a service account token, the name of the service account, by
@@ -209,6 +211,10 @@ impl ClusterState {
 
     /// Applies a change and returns the objects that it changed.
     pub(crate) fn apply(&mut self, change: Change, now: Instant) -> Vec<Diff> {
+        if matches!(change, Change::Listed { kind: typed::Node::KIND, .. } | Change::Deleted(Object::Node(_)))
+        {
+            self.last_node_deletion = Some(now);
+        }
         match change {
             Change::Listed { kind, version, objects } => self.apply_list(kind, version, objects, now),
             Change::Applied(object) => self.apply_object(object, now).into_iter().collect(),

@@ -186,6 +186,8 @@ typed_kinds! {
     resource_quotas: ResourceQuota in api::core::v1,
     persistent_volumes: PersistentVolume in api::core::v1,
     storage_classes: StorageClass in api::storage::v1,
+    csi_drivers: CSIDriver in api::storage::v1,
+    volume_attachments: VolumeAttachment in api::storage::v1,
     cluster_roles: ClusterRole in api::rbac::v1,
     api_services: APIService in kube_aggregator::pkg::apis::apiregistration::v1,
 }

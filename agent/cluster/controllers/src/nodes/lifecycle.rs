@@ -28,7 +28,7 @@ use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
-use crate::nodes::conditions::{LEASE_NAMESPACE, ready_condition};
+use crate::nodes::conditions::{LEASE_NAMESPACE, is_out_of_service, ready_condition};
 use crate::nodes::taints::update_managed_taints;
 use crate::pod;
 use replacement::ReplacementFinder;
@@ -36,8 +36,6 @@ use replacement::ReplacementFinder;
 const COMPONENT: &str = "node-controller";
 const NODE_STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
 const NODE_STATUS_UNKNOWN_MESSAGE: &str = "Kubelet stopped posting node status.";
-/// The taint with which a user declares that a node is off and will stay off.
-const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
 /// How long a new node may take to report its first condition. Upstream waits for the same time.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// How long a pod that no other node can take stays on a failed node. This is upstream's default toleration.
@@ -192,7 +190,7 @@ fn evict_pods(
         return;
     }
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
-    let is_out_of_service = taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT);
+    let is_out_of_service = is_out_of_service(node);
     let replacements = ReplacementFinder::new(node_name(node), cx);
     for taint in taints.iter().filter(|t| t.effect == NO_EXECUTE) {
         let Some((taint_start, default_period)) =

@@ -11,7 +11,7 @@ use api_client::watch::ObjectEvent;
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service},
     policy::v1::PodDisruptionBudget,
-    storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass},
+    storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
 };
 use resources::rules::storage::pod_claim_names;
 use tokio::time::Instant;
@@ -38,6 +38,7 @@ pub(crate) enum ClusterEvent {
     PersistentVolume(ObjectEvent<PersistentVolume>),
     StorageClass(ObjectEvent<StorageClass>),
     CsiDriver(ObjectEvent<CSIDriver>),
+    CsiNode(ObjectEvent<CSINode>),
     CsiStorageCapacity(ObjectEvent<CSIStorageCapacity>),
     Namespace(ObjectEvent<Namespace>),
 }
@@ -110,6 +111,10 @@ impl SchedulerCache {
             }
             ClusterEvent::CsiDriver(event) => {
                 self.volume_cache.drivers.apply_event(event);
+                self.move_all_to_active();
+            }
+            ClusterEvent::CsiNode(event) => {
+                self.volume_cache.csi_nodes.apply_event(event);
                 self.move_all_to_active();
             }
             ClusterEvent::CsiStorageCapacity(event) => {
@@ -362,7 +367,12 @@ impl SchedulerCache {
                 .next()
                 .map(str::to_owned)
         };
-        self.volume_cache.pod_volumes(pod, &node_using_claim)
+        let mut volumes = self.volume_cache.pod_volumes(pod, &node_using_claim)?;
+        let other_pods = self.placed_pods().filter(|(_, other)| other.metadata.uid != pod.metadata.uid);
+        let other_pods = other_pods.map(|(node, other)| (node, &**other));
+        volumes.driver_conflicts =
+            self.volume_cache.find_driver_conflicts(pod, self.nodes.keys(), other_pods);
+        Ok(volumes)
     }
 
     pub(crate) fn volume_cache_mut(&mut self) -> &mut VolumeCache {
@@ -392,14 +402,16 @@ impl SchedulerCache {
         }
     }
 
+    /// Returns the unfinished pods that are bound to a node or assumed on it, with that node.
+    fn placed_pods(&self) -> impl Iterator<Item = (&str, &Arc<Pod>)> {
+        self.pods.iter().filter(|(_, pod)| !is_pod_finished(pod)).filter_map(|(key, pod)| {
+            Some((assigned_node(pod).or_else(|| self.assumed_pods.get(key).map(|a| a.node.as_str()))?, pod))
+        })
+    }
+
     /// Returns the nodes with the pods that are bound to them or assumed on them.
     pub(crate) fn snapshot(&self) -> ClusterSnapshot {
-        let placed_pods =
-            self.pods.iter().filter(|(_, pod)| !is_pod_finished(pod)).filter_map(|(key, pod)| {
-                let node =
-                    assigned_node(pod).or_else(|| self.assumed_pods.get(key).map(|a| a.node.as_str()))?;
-                Some((node, pod.clone()))
-            });
+        let placed_pods = self.placed_pods().map(|(node, pod)| (node, pod.clone()));
         let live_nodes = self.nodes.values().filter(|n| n.metadata.deletion_timestamp.is_none());
         let labels = |namespace: Arc<Namespace>| {
             let meta = &namespace.metadata;

@@ -1,6 +1,8 @@
 //! The claims, volumes and storage classes that the scheduler watches, and the nodes that are selected for
 //! new volumes.
 
+mod driver_limits;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -9,7 +11,7 @@ use std::{
 use api_client::watch::ObjectEvent;
 use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
-    storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass},
+    storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
 };
 use resources::rules::storage::{
     ClaimNotOwnedByPod, bound_volume_name, check_claim_belongs_to_pod, is_volume_reserved_for,
@@ -45,6 +47,7 @@ pub(crate) struct VolumeCache {
     pub(crate) volumes: ObjectCache<PersistentVolume>,
     pub(crate) classes: ObjectCache<StorageClass>,
     pub(crate) drivers: ObjectCache<CSIDriver>,
+    pub(crate) csi_nodes: ObjectCache<CSINode>,
     pub(crate) capacities: ObjectCache<CSIStorageCapacity>,
     /// The nodes that the scheduler is writing to claims, until the watch confirms it.
     assumed_selected_nodes: BTreeMap<NamespacedName, String>,
@@ -65,6 +68,7 @@ impl VolumeCache {
             && self.volumes.has_synced
             && self.classes.has_synced
             && self.drivers.has_synced
+            && self.csi_nodes.has_synced
             && self.capacities.has_synced
     }
 

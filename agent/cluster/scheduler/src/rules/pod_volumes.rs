@@ -31,6 +31,8 @@ pub(crate) struct PodVolumes {
     pub(crate) unbound_claims: Vec<UnboundClaim>,
     /// The names of all claims whose phase is not `Bound` yet. A kubelet cannot mount them.
     pub(crate) pending_claims: Vec<String>,
+    /// The nodes on which a CSI driver cannot mount the pod's volumes, with the reason.
+    pub(crate) driver_conflicts: BTreeMap<String, &'static str>,
 }
 
 /// A claim that gets its volume when the first pod that uses it is scheduled.
@@ -80,7 +82,11 @@ impl PodVolumes {
         let reason = |node: &NodeInfo| {
             let has_failed_here = |claim: &UnboundClaim| claim.failed_nodes.contains(&node.name);
             let is_failed_node = !retry && self.unbound_claims.iter().any(has_failed_here);
-            self.plan_for_node(node).err().or(is_failed_node.then_some(REASON_PROVISIONING_FAILED))
+            let driver_conflict = self.driver_conflicts.get(&node.name).copied();
+            self.plan_for_node(node)
+                .err()
+                .or(driver_conflict)
+                .or(is_failed_node.then_some(REASON_PROVISIONING_FAILED))
         };
         nodes.iter().filter_map(|node| Some((node.name.clone(), reason(node)?.to_owned()))).collect()
     }

@@ -6,7 +6,9 @@ use k8s_openapi::api::{
     batch::v1::Job,
     core::v1::{Node, PersistentVolume, Pod, PodTemplateSpec},
 };
-use resources::rules::storage::{bound_volume_name, selected_node};
+use resources::rules::storage::{
+    bound_volume_name, is_attachment_required, is_multi_node_volume, selected_node,
+};
 use scheduler::SpareCapacity;
 
 use super::{node_name, silent_since};
@@ -105,12 +107,20 @@ fn can_reach_volumes(p: &Pod, node: &Node, cluster: &ClusterState) -> bool {
             return false;
         };
         match bound_volume_name(claim) {
-            Some(name) => {
-                cluster.persistent_volumes.get("", name).is_some_and(|v| is_volume_on_node(v, node))
-            }
+            Some(name) => cluster
+                .persistent_volumes
+                .get("", name)
+                .is_some_and(|volume| is_volume_on_node(volume, node) && !stays_attached(volume, cluster)),
             None => selected_node(claim).is_none_or(|selected| selected == node_name(node)),
         }
     })
+}
+
+/// Whether a volume stays attached to a failed node, so that no other node can use it.
+fn stays_attached(volume: &PersistentVolume, cluster: &ClusterState) -> bool {
+    let source = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
+    source.is_some_and(|source| is_attachment_required(cluster.csi_drivers.get("", &source.driver)))
+        && !is_multi_node_volume(volume)
 }
 
 fn is_volume_on_node(volume: &PersistentVolume, node: &Node) -> bool {

@@ -271,3 +271,34 @@ fn claims_go_to_nodes_with_enough_reported_capacity() {
     }
     assert_eq!(allowed_nodes(&cache, &["late"], None).unwrap(), ["b"]);
 }
+
+#[test]
+fn drivers_limit_the_volumes_of_a_node() {
+    let mut cache = volume_cache();
+    for claim in ["first", "second"] {
+        cache.apply_claim_event(apply_event_of(claim_json(claim, &with_storage_class("openebs"))));
+    }
+    let driver = json!({"name": "openebs.io/local", "nodeID": "n", "allocatable": {"count": 1}});
+    for node in ["a", "b"] {
+        cache
+            .csi_nodes
+            .apply_event(apply_event_of(json!({"metadata": {"name": node}, "spec": {"drivers": [driver]}})));
+    }
+    let pod_with_claim = |claim: &str| {
+        build_pod(
+            claim,
+            &json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}}),
+        )
+    };
+    let (nodes, placed_pod) = (["a", "b", "c"].map(String::from), pod_with_claim("first"));
+    let excluded_nodes = |cache: &VolumeCache, claim: &str| -> Vec<String> {
+        let placed_pods = [("a", &placed_pod)].into_iter();
+        cache.find_driver_conflicts(&pod_with_claim(claim), nodes.iter(), placed_pods).into_keys().collect()
+    };
+    assert_eq!(excluded_nodes(&cache, "first"), [""; 0], "pods share a volume");
+    assert_eq!(excluded_nodes(&cache, "second"), ["a"]);
+    let driver =
+        json!({"metadata": {"name": "openebs.io/local"}, "spec": {"preventPodSchedulingIfMissing": true}});
+    cache.drivers.apply_event(apply_event_of(driver));
+    assert_eq!(excluded_nodes(&cache, "second"), ["a", "c"]);
+}
