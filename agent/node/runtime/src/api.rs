@@ -38,7 +38,7 @@ pub struct Image {
 }
 
 /// Files of the namespaces that a pod's containers share, below the runtime's `run_dir`.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PodSandbox {
     /// The network namespace, or `None` for a pod on the host's network.
     pub net: Option<PathBuf>,
@@ -48,6 +48,16 @@ pub struct PodSandbox {
     pub uts: Option<PathBuf>,
     /// The directory that is mounted at `/dev/shm` in all containers of the pod.
     pub shm: Option<PathBuf>,
+    /// The user namespace that owns the others, or `None` for a pod with the host's users.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<UserNamespace>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct UserNamespace {
+    pub path: PathBuf,
+    /// The ID on the host of the pod's user and group 0.
+    pub first_id: u32,
 }
 
 /// Describes the namespaces that [`ContainerRuntime::create_sandbox`] creates for a pod.
@@ -58,6 +68,8 @@ pub struct PodSandboxSpec {
     /// Whether the pod uses the host's network namespace and hostname.
     pub host_network: bool,
     pub host_ipc: bool,
+    /// False gives the pod a user namespace.
+    pub host_users: bool,
 }
 
 /// Whether mounts that are made while a container runs are visible on both sides of a volume mount. Same as
@@ -112,6 +124,22 @@ pub struct Mount {
     pub image: Option<String>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+pub enum DeviceAccess {
+    ReadWrite,
+    ReadOnly,
+    WriteOnly,
+}
+
+/// A device of the node that a container can open. The device file in the container belongs to the container's user.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ContainerDevice {
+    /// A device file, or a directory of them.
+    pub host_path: PathBuf,
+    pub container_path: PathBuf,
+    pub access: DeviceAccess,
+}
+
 /// Resource limits of a container or a pod. `None` means unlimited, or the kernel's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LinuxContainerResources {
@@ -134,7 +162,7 @@ pub struct LinuxContainerResources {
 }
 
 /// Describes a container to create.
-#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ContainerSpec {
     /// Never used twice on a node. Up to 128 letters, digits, `-`, `_` and `.`.
     pub id: String,
@@ -160,6 +188,8 @@ pub struct ContainerSpec {
     pub ignores_image_groups: bool,
     /// The mounts can be in any order. A mount point inside another mount is always mounted after it.
     pub mounts: Vec<Mount>,
+    #[serde(default)]
+    pub devices: Vec<ContainerDevice>,
     /// Cgroup path below `RuntimeConfig::cgroup_root`, such as `/kubepods/burstable/pod<uid>/<id>`.
     pub cgroup: String,
     pub resources: LinuxContainerResources,
@@ -175,6 +205,18 @@ pub struct ContainerSpec {
     pub drop_capabilities: Vec<String>,
     /// Disables the default seccomp profile.
     pub seccomp_unconfined: bool,
+    /// Replaces the default seccomp profile. The format is that of `linux.seccomp` in the OCI runtime specification.
+    #[serde(default)]
+    pub seccomp_profile: Option<serde_json::Value>,
+    /// The name of an AppArmor profile that the kernel has loaded.
+    #[serde(default)]
+    pub apparmor_profile: Option<String>,
+    /// Whether all of `/proc` and `/sys` is visible.
+    #[serde(default)]
+    pub has_unmasked_proc: bool,
+    /// The soft limit of open files. `None` means 1024, the default of systemd.
+    #[serde(default)]
+    pub open_files_limit: Option<u64>,
     /// Whether a connection to a service keeps the service's address until it leaves the container. Otherwise, the
     /// kernel can replace the address by that of an endpoint.
     #[serde(default)]

@@ -2,11 +2,13 @@
 //! and protect the agent's binary from changes.
 
 pub(crate) mod bind_mounts;
+pub(crate) mod bundle_setup;
 pub(crate) mod container_executor;
 pub(crate) mod control_socket;
 pub(crate) mod dev_mounts;
 pub(crate) mod error_recorder;
 pub(crate) mod exec;
+pub(crate) mod id_mapped_mounts;
 pub(crate) mod process_isolation;
 pub(crate) mod process_stdio;
 pub(crate) mod shim;
@@ -19,6 +21,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
 use crate::container::bundle::ContainerBundle;
+use crate::container::user_namespace;
 use crate::helper::bind_mounts::BidirectionalVolumes;
 use crate::helper::error_recorder::RecordedErrors;
 use crate::image::layers::unpacker;
@@ -31,12 +34,10 @@ pub fn run_helper_subcommand(args: &[OsString]) -> Option<i32> {
         name @ "shim" => Some(run_container_helper(name, args, shim::run_shim)),
         name @ "exec" => Some(run_container_helper(name, args, exec::run_exec_helper)),
         "unpack" => Some(unpacker::run_unpack_helper()),
+        user_namespace::HELPER_SUBCOMMAND => Some(user_namespace::run_namespaces_helper()),
         _ => None,
     }
 }
-
-/// The soft limit of open files in containers. It is also systemd's default.
-const CONTAINER_OPEN_FILES_LIMIT: u64 = 1024;
 
 /// Runs a helper that works on one container. `args` is the whole command line: program, subcommand,
 /// container directory.
@@ -57,21 +58,8 @@ fn run_container_helper(
     }
 }
 
-/// Sets the soft limit of open files that containers inherit. Programs that use select(2), or that close
-/// every possible file descriptor, have problems with a higher limit. Containers can raise it up to the hard
-/// limit.
-fn lower_open_files_limit() -> io::Result<()> {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    let current = Some(
-        limit.maximum.map_or(CONTAINER_OPEN_FILES_LIMIT, |maximum| maximum.min(CONTAINER_OPEN_FILES_LIMIT)),
-    );
-    Ok(setrlimit(Resource::Nofile, Rlimit { current, ..limit })?)
-}
-
 fn prepare_process(dir: &ContainerBundle, args: &[OsString]) -> io::Result<(RecordedErrors, OwnedFd)> {
     process_isolation::close_inherited_fds()?;
-    lower_open_files_limit()?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     // Fails if `enter_mount_namespace` has run this program again. The process has its own session then.
     let _ = rustix::process::setsid();

@@ -45,6 +45,7 @@ pub use cgroup::run_preflight_checks;
 pub use cgroup::service_connections::unified_cgroup_dir;
 pub use config::{RegistryConfig, RegistryConfigs, RuntimeConfig};
 pub use container::log::{LOG_FILE_MODE, rotated_logs};
+pub use container::spec::seccomp::check_seccomp_profile;
 pub use helper::run_helper_subcommand;
 pub use image::layers::image_sharing::{ClusterRegistry, ImageSharing, ImageSharingGuard};
 pub use image::layers::shared_layers::{SHARED_LAYER_LIFETIME, SharedLayers};
@@ -78,7 +79,7 @@ impl LibcontainerRuntime {
             .map_err(|e| RuntimeError::NodeFailure(format!("find the cgroup hierarchies: {e}")))?;
         let hierarchy = Arc::new(hierarchy);
         let images = Arc::new(ImageManager::open(&config)?);
-        let sandboxes = PodSandboxStore::open(config.sandboxes_dir())?;
+        let sandboxes = PodSandboxStore::open(config.sandboxes_dir(), config.helper_program.clone())?;
         let containers = Arc::new(ContainerSupervisor::open(&config, hierarchy.clone())?);
         Ok(Arc::new(Self {
             config,

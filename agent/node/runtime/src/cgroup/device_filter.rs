@@ -8,8 +8,12 @@ use std::path::Path;
 
 use bpf::{AttachMode, Hook, Instruction, Program, Register};
 
+use crate::api::DeviceAccess;
+
 // From linux/bpf.h.
 const BPF_DEVCG_ACC_MKNOD: i32 = 1;
+const BPF_DEVCG_ACC_READ: i32 = 2;
+const BPF_DEVCG_ACC_WRITE: i32 = 4;
 const BPF_DEVCG_DEV_BLOCK: i32 = 1;
 const BPF_DEVCG_DEV_CHAR: i32 = 2;
 
@@ -21,11 +25,12 @@ pub(crate) struct AllowedDevice {
     pub(crate) major: i64,
     /// `None` allows all devices with the major number.
     pub(crate) minor: Option<i64>,
+    pub(crate) access: DeviceAccess,
 }
 
 impl AllowedDevice {
     pub(crate) const fn character_device(major: i64, minor: Option<i64>) -> Self {
-        Self { is_block: false, major, minor }
+        Self { is_block: false, major, minor, access: DeviceAccess::ReadWrite }
     }
 }
 
@@ -34,6 +39,8 @@ const DEVICE_TYPE_REGISTER: Register = Register::R2;
 const ACCESS_REGISTER: Register = Register::R3;
 const MAJOR_REGISTER: Register = Register::R4;
 const MINOR_REGISTER: Register = Register::R5;
+const READ_REGISTER: Register = Register::R6;
+const WRITE_REGISTER: Register = Register::R7;
 
 /// Instructions that end the BPF program and allow or refuse the access.
 const fn return_verdict(allow: bool) -> [Instruction; 2] {
@@ -54,13 +61,14 @@ fn allow_if_registers_match(conditions: &[(Register, i32)]) -> Vec<Instruction> 
     code
 }
 
-/// Builds the BPF program. It allows creating any device node, and all access to the given devices.
+/// Builds the BPF program. It allows creating any device node, and opening the given devices.
 ///
 /// ```text
 /// if request.access == MKNOD: allow
 /// for device in devices:                     # unrolled: the program contains one test per device
 ///     if request.type == device.type and request.major == device.major
-///             and (device.minor is None or request.minor == device.minor): allow
+///             and (device.minor is None or request.minor == device.minor)
+///             and device.access includes request.access: allow
 /// refuse
 /// ```
 fn build_filter_program(devices: &[AllowedDevice]) -> Vec<Instruction> {
@@ -72,6 +80,10 @@ fn build_filter_program(devices: &[AllowedDevice]) -> Vec<Instruction> {
         Instruction::copy(ACCESS_REGISTER, DEVICE_TYPE_REGISTER),
         Instruction::shift_right(ACCESS_REGISTER, 16),
         Instruction::and(DEVICE_TYPE_REGISTER, 0xffff),
+        Instruction::copy(READ_REGISTER, ACCESS_REGISTER),
+        Instruction::and(READ_REGISTER, BPF_DEVCG_ACC_READ),
+        Instruction::copy(WRITE_REGISTER, ACCESS_REGISTER),
+        Instruction::and(WRITE_REGISTER, BPF_DEVCG_ACC_WRITE),
     ];
     code.extend(allow_if_registers_match(&[(ACCESS_REGISTER, BPF_DEVCG_ACC_MKNOD)]));
     for device in devices {
@@ -79,6 +91,11 @@ fn build_filter_program(devices: &[AllowedDevice]) -> Vec<Instruction> {
         let kind = if device.is_block { BPF_DEVCG_DEV_BLOCK } else { BPF_DEVCG_DEV_CHAR };
         let mut conditions = vec![(DEVICE_TYPE_REGISTER, kind), (MAJOR_REGISTER, number(device.major))];
         conditions.extend(device.minor.map(|minor| (MINOR_REGISTER, number(minor))));
+        match device.access {
+            DeviceAccess::ReadWrite => {}
+            DeviceAccess::ReadOnly => conditions.push((WRITE_REGISTER, 0)),
+            DeviceAccess::WriteOnly => conditions.push((READ_REGISTER, 0)),
+        }
         code.extend(allow_if_registers_match(&conditions));
     }
     code.extend(return_verdict(false));
@@ -132,19 +149,25 @@ mod tests {
             let Some(cgroup) = cgroup else { panic!("no cgroup2 mount to test on") };
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir(&cgroup).unwrap();
-            DeviceFilter::load(DEFAULT_ALLOWED_DEVICES).unwrap().attach_to_cgroup(&cgroup).unwrap();
+            let read_only_disk =
+                AllowedDevice { is_block: true, major: 7, minor: Some(1), access: DeviceAccess::ReadOnly };
+            DeviceFilter::load(&[DEFAULT_ALLOWED_DEVICES, &[read_only_disk]].concat())
+                .unwrap()
+                .attach_to_cgroup(&cgroup)
+                .unwrap();
             // `disk` is a loop device, and `null` is /dev/null. The shell can open both until it enters the
             // cgroup.
             let script = "set -e; cd \"$1\"; mknod disk b 7 0; mknod null c 1 3; : < null; : < disk; rm disk null; \
                  echo $$ > \"$2/cgroup.procs\"; \
                  mknod disk b 7 0; mknod tun c 10 200; mknod null c 1 3; \
-                 echo x > null; : < null; echo usable; (: < disk) || echo refused";
+                 echo x > null; : < null; echo usable; (: < disk) || echo refused; \
+                 mknod other b 7 1; : < other; (: >> other) || echo read-only";
             let output =
                 Command::new("sh").args(["-c", script, "sh"]).arg(dir.path()).arg(&cgroup).output().unwrap();
             fs::remove_dir(&cgroup).unwrap();
             let (stdout, stderr) =
                 (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-            assert_eq!(stdout, "usable\nrefused\n", "{stderr}");
+            assert_eq!(stdout, "usable\nrefused\nread-only\n", "{stderr}");
             assert!(stderr.contains("not permitted"), "{stderr}");
         }
     }

@@ -9,3 +9,4 @@ pub(crate) mod process_streams;
 pub(crate) mod sandbox;
 pub(crate) mod spec;
 pub(crate) mod supervisor;
+pub(crate) mod user_namespace;

@@ -13,7 +13,8 @@ use std::time::Duration;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 
-use crate::api::{PodSandbox, PodSandboxSpec, RuntimeError};
+use crate::api::{PodSandbox, PodSandboxSpec, RuntimeError, UserNamespace};
+use crate::container::user_namespace::{self, NamespaceHolder};
 
 const SHM_MOUNT_OPTIONS: &std::ffi::CStr = c"mode=1777,size=67108864";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,13 +29,14 @@ const DEFAULT_NETWORK_SYSCTLS: [(&str, &str); 2] = [
 #[derive(Clone, Debug)]
 pub(crate) struct PodSandboxStore {
     dir: PathBuf,
+    helper_program: PathBuf,
 }
 
 impl PodSandboxStore {
-    pub(crate) fn open(dir: PathBuf) -> Result<Self, RuntimeError> {
+    pub(crate) fn open(dir: PathBuf, helper_program: PathBuf) -> Result<Self, RuntimeError> {
         fs::create_dir_all(&dir)
             .map_err(|e| RuntimeError::NodeFailure(format!("create directory {}: {e}", dir.display())))?;
-        Ok(Self { dir })
+        Ok(Self { dir, helper_program })
     }
 
     pub(crate) async fn create_sandbox(&self, spec: PodSandboxSpec) -> Result<PodSandbox, RuntimeError> {
@@ -61,15 +63,18 @@ impl PodSandboxStore {
     fn create_sandbox_blocking(&self, spec: &PodSandboxSpec) -> io::Result<PodSandbox> {
         let sandbox_dir = self.sandbox_dir(&spec.pod_uid)?;
         let optional_path = |name: &str, is_needed: bool| is_needed.then(|| sandbox_dir.join(name));
-        let sandbox = PodSandbox {
+        let user_namespace = |first_id| UserNamespace { path: sandbox_dir.join("user"), first_id };
+        let mut sandbox = PodSandbox {
             net: optional_path("net", !spec.host_network),
             ipc: optional_path("ipc", !spec.host_ipc),
             uts: optional_path("uts", !spec.host_network),
             shm: optional_path("shm", !spec.host_ipc),
+            user: user_namespace::read_first_id(&sandbox_dir).map(user_namespace),
         };
         // Created last, so a sandbox that has this file is complete.
         let complete_marker = sandbox_dir.join("done");
         if complete_marker.exists()
+            && sandbox.user.is_none() == spec.host_users
             && [&sandbox.net, &sandbox.ipc, &sandbox.uts]
                 .into_iter()
                 .flatten()
@@ -80,7 +85,22 @@ impl PodSandboxStore {
         self.remove_sandbox_blocking(&spec.pod_uid)?;
         self.ensure_shared_mounts()?;
         fs::create_dir_all(&sandbox_dir)?;
-        create_namespaces(&sandbox, &spec.hostname)?;
+        let first_id = (!spec.host_users).then(|| user_namespace::allocate_ids(&sandbox_dir)).transpose()?;
+        sandbox.user = first_id.map(user_namespace);
+        match &sandbox.user {
+            Some(_) if spec.host_network || spec.host_ipc => {
+                return Err(io::Error::other(
+                    "a pod with hostUsers: false cannot use hostNetwork or hostIPC",
+                ));
+            }
+            Some(namespace) => {
+                let holder = NamespaceHolder::start(&self.helper_program, namespace.first_id)?;
+                mount_namespace(&holder.namespace_path("user"), &namespace.path)?;
+                holder.enter_owned_namespaces()?;
+            }
+            None => unshare_namespaces(&sandbox)?,
+        }
+        configure_namespaces(&sandbox, &spec.hostname)?;
         if let Some(shm) = &sandbox.shm {
             fs::create_dir(shm)?;
             let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
@@ -109,7 +129,7 @@ impl PodSandboxStore {
 
     fn remove_sandbox_blocking(&self, pod_uid: &str) -> io::Result<()> {
         let sandbox_dir = self.sandbox_dir(pod_uid)?;
-        for name in ["net", "ipc", "uts", "shm"] {
+        for name in ["net", "ipc", "uts", "user", "shm"] {
             unmount_all(&sandbox_dir.join(name))?;
         }
         match fs::remove_dir_all(&sandbox_dir) {
@@ -142,7 +162,7 @@ fn unmount_all(path: &Path) -> io::Result<()> {
 }
 
 #[allow(unsafe_code)]
-fn create_namespaces(sandbox: &PodSandbox, hostname: &str) -> io::Result<()> {
+fn unshare_namespaces(sandbox: &PodSandbox) -> io::Result<()> {
     let namespaces = [
         (&sandbox.net, UnshareFlags::NEWNET),
         (&sandbox.ipc, UnshareFlags::NEWIPC),
@@ -156,19 +176,26 @@ fn create_namespaces(sandbox: &PodSandbox, hostname: &str) -> io::Result<()> {
         return Ok(());
     }
     // SAFETY: none of these flags touches the descriptor table.
-    unsafe { rustix::thread::unshare_unsafe(flags) }?;
+    Ok(unsafe { rustix::thread::unshare_unsafe(flags) }?)
+}
+
+/// Sets up the namespaces of the calling thread, and mounts them.
+fn configure_namespaces(sandbox: &PodSandbox, hostname: &str) -> io::Result<()> {
     if sandbox.uts.is_some() {
         nix::unistd::sethostname(hostname)?;
     }
     if sandbox.net.is_some() {
         set_network_sysctls();
     }
-    for path in namespaces.iter().filter_map(|(path, _)| path.as_ref()) {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        File::create(path)?;
-        rustix::mount::mount_bind(format!("/proc/thread-self/ns/{name}"), path)?;
+    for path in [&sandbox.net, &sandbox.ipc, &sandbox.uts].into_iter().flatten() {
+        mount_namespace(&Path::new("/proc/thread-self/ns").join(path.file_name().unwrap_or_default()), path)?;
     }
     Ok(())
+}
+
+fn mount_namespace(namespace: &Path, path: &Path) -> io::Result<()> {
+    File::create(path)?;
+    Ok(rustix::mount::mount_bind(namespace, path)?)
 }
 
 /// Sets `DEFAULT_NETWORK_SYSCTLS` in the calling thread's network namespace. Pods also work without them, so

@@ -20,6 +20,7 @@ use crate::container::process_start_error::{ProcessStartError, failed_step};
 use crate::helper::container_executor::{ContainerExecutor, ExecIdentity};
 use crate::helper::control_socket::{self, HelperReport};
 use crate::helper::error_recorder::RecordedErrors;
+use crate::helper::process_isolation;
 use crate::helper::process_stdio::{ParentStdio, ProcessStdio};
 use crate::helper::shim::{reap_child, wait_for_exec};
 
@@ -32,6 +33,7 @@ pub(crate) fn run_exec_helper(
         return Ok(());
     };
     let job = dir.read_shim_job()?;
+    process_isolation::set_open_files_limit(job.spec.open_files_limit)?;
     if let Some(score) = job.spec.resources.oom_score_adj {
         // The command inherits this value. The kernel can refuse a lower one, and then the command has the
         // same value as the agent.
@@ -131,6 +133,7 @@ fn build_exec_process(
         "args": spec.command,
         "env": process.env(),
         "cwd": process.cwd(),
+        "apparmorProfile": process.apparmor_profile(),
     });
     Ok((initial_process, ExecIdentity { process, seccomp }))
 }

@@ -9,11 +9,13 @@ use std::path::Path;
 
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::UnshareFlags;
 
 use crate::helper::bind_mounts::BidirectionalVolumes;
 
 const SELF_EXE_PATH: &str = "/proc/self/exe";
+const DEFAULT_OPEN_FILES_LIMIT: u64 = 1024;
 
 /// Closes all file descriptors except the standard streams. Otherwise a container's first process would hold
 /// them until it executes its program.
@@ -27,6 +29,17 @@ pub(crate) fn close_inherited_fds() -> io::Result<()> {
         let _ = nix::unistd::close(fd);
     }
     Ok(())
+}
+
+/// Sets the soft limit of open files that a container inherits. The hard limit is raised if that is needed and allowed,
+/// and otherwise caps it.
+pub(crate) fn set_open_files_limit(limit: Option<u64>) -> io::Result<()> {
+    let (limit, maximum) = (limit.unwrap_or(DEFAULT_OPEN_FILES_LIMIT), getrlimit(Resource::Nofile).maximum);
+    let result = setrlimit(
+        Resource::Nofile,
+        Rlimit { current: Some(limit), maximum: maximum.map(|maximum| maximum.max(limit)) },
+    );
+    Ok(result.or_else(|_| setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }))?)
 }
 
 /// Enters a new mount namespace, and attaches the volumes there that `copy_volumes` has copied from the

@@ -54,6 +54,10 @@ impl ProcessStdio {
         };
         let (stdout, child_stdout) = pipe_with(PipeFlags::CLOEXEC)?;
         let (stderr, child_stderr) = pipe_with(PipeFlags::CLOEXEC)?;
+        // Programs open /dev/stdout again, which checks the pipe's mode. They may run as any user.
+        for pipe in [&stdout, &stderr].into_iter().chain(&parent_stdin) {
+            rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o666))?;
+        }
         let stdio =
             ParentStdio { stdin: parent_stdin, stdout: Some(stdout), stderr: Some(stderr), terminal: None };
         Ok(Self {

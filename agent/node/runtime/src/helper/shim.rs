@@ -10,28 +10,25 @@ use std::path::Path;
 use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
-use rustix::mount::MountFlags;
 use rustix::process::{Pid, PidfdFlags};
 
-use crate::api::{ContainerExit, ContainerSpec, Mount};
+use crate::api::ContainerExit;
 use crate::cgroup::CgroupHierarchy;
-use crate::cgroup::device_filter::DeviceFilter;
-use crate::cgroup::node_resources::huge_page_sizes;
+use crate::cgroup::device_filter::{AllowedDevice, DeviceFilter};
 use crate::cgroup::service_connections::{keep_service_addresses, open_cgroup_beside_v1};
 use crate::container::bundle::{ContainerBundle, ProcessIdentity, ShimJob, ShimState};
 use crate::container::image_volumes;
 use crate::container::log::ContainerLog;
 use crate::container::process_start_error::{ProcessStartError, failed_step};
-use crate::container::spec::host_devices::{list_host_devices, mounted_devices};
-use crate::container::spec::runtime_spec::{self, SpecContext};
-use crate::container::spec::{exec_user, path_in_root};
-use crate::helper::bind_mounts::{self, ContainerFileSystem};
+use crate::container::spec::host_devices::{allowed_devices, find_assigned_devices};
+use crate::container::spec::runtime_spec;
+use crate::helper::bundle_setup::{create_oci_config, mount_image_volumes, mount_rootfs};
 use crate::helper::container_executor::ContainerExecutor;
 use crate::helper::control_socket::{self, HelperReport, StartRequest};
-use crate::helper::dev_mounts;
 use crate::helper::error_recorder::RecordedErrors;
 use crate::helper::process_stdio::ProcessStdio;
 use crate::helper::shim_io::StreamRelay;
+use crate::helper::{dev_mounts, process_isolation};
 
 /// Socket in the container's directory, on which libcontainer sends the terminal.
 const CONSOLE_SOCKET: &str = "console.sock";
@@ -45,6 +42,7 @@ pub(crate) fn run_shim(
     control: OwnedFd,
 ) -> io::Result<()> {
     let job = bundle.read_shim_job()?;
+    process_isolation::set_open_files_limit(job.spec.open_files_limit)?;
     let shim = ProcessIdentity::from_pid(std::process::id())
         .ok_or_else(|| io::Error::other("cannot read /proc/self/stat"))?;
     let mut state = ShimState { boot_id: sys::read_boot_id(), shim, init: None, started_at: None };
@@ -103,13 +101,21 @@ impl SupervisedContainer {
         job: &ShimJob,
         hierarchy: &CgroupHierarchy,
     ) -> Result<Self, ProcessStartError> {
-        let device_access = DeviceAccessControl::for_job(job, hierarchy);
+        let assigned_devices = find_assigned_devices(&job.spec).map_err(failed_step("find the devices"))?;
+        let device_access =
+            DeviceAccessControl::new(job, &allowed_devices(&job.spec.mounts, &assigned_devices), hierarchy);
         mount_rootfs(bundle, job, device_access.allow_device_nodes())
             .map_err(failed_step("mount the root file system"))?;
         let mut spec = mount_image_volumes(bundle, job)?;
         image_volumes::add_image_volumes(bundle, job, &mut spec)?;
-        let (config, late_mounts) =
-            create_oci_config(bundle, job, &mut spec, hierarchy, device_access.allow_device_nodes())?;
+        let (config, late_mounts) = create_oci_config(
+            bundle,
+            job,
+            &mut spec,
+            &assigned_devices,
+            hierarchy,
+            device_access.allow_device_nodes(),
+        )?;
         fs::write(bundle.join("config.json"), config).map_err(failed_step("write config.json"))?;
         std::env::set_current_dir(bundle.path())?;
         let log = ContainerLog::open(&job.spec.log_path)
@@ -227,14 +233,14 @@ enum DeviceAccessControl {
 }
 
 impl DeviceAccessControl {
-    fn for_job(job: &ShimJob, hierarchy: &CgroupHierarchy) -> Self {
+    fn new(job: &ShimJob, devices: &[AllowedDevice], hierarchy: &CgroupHierarchy) -> Self {
         if job.spec.privileged {
             return Self::None;
         }
         if !hierarchy.is_v2() {
             return Self::CgroupV1;
         }
-        let devices = [runtime_spec::DEFAULT_ALLOWED_DEVICES, &mounted_devices(&job.spec.mounts)].concat();
+        let devices = [runtime_spec::DEFAULT_ALLOWED_DEVICES, devices].concat();
         DeviceFilter::load(&devices).map_or_else(
             |error| {
                 eprintln!("shim: load device filter: {error}; dropping CAP_MKNOD");
@@ -287,133 +293,4 @@ fn listen_for_attach(socket: &Path) -> io::Result<UnixListener> {
     let listener = UnixListener::bind(socket)?;
     listener.set_nonblocking(true)?;
     Ok(listener)
-}
-
-fn mount_rootfs(bundle: &ContainerBundle, job: &ShimJob, allow_devices: bool) -> io::Result<()> {
-    for name in ["upper", "work", "rootfs", "empty"] {
-        match fs::create_dir(bundle.join(name)) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-            _ => {}
-        }
-    }
-    // Relative paths, because mount options must fit into 4096 bytes and an image can have 127 layers.
-    std::env::set_current_dir(&job.layers_dir)?;
-    let lower_dirs = if job.layers.is_empty() {
-        bundle.join("empty").display().to_string()
-    } else {
-        job.layers.iter().rev().map(String::as_str).collect::<Vec<_>>().join(":")
-    };
-    let (upper_dir, work_dir) = (bundle.join("upper"), bundle.join("work"));
-    let options =
-        format!("lowerdir={lower_dirs},upperdir={},workdir={}", upper_dir.display(), work_dir.display());
-    // Without `NODEV`, the container could open device nodes that are in the image.
-    let flags = if allow_devices { MountFlags::empty() } else { MountFlags::NODEV };
-    let mount = |options: String| -> io::Result<()> {
-        let options = std::ffi::CString::new(options)?;
-        Ok(rustix::mount::mount("overlay", bundle.rootfs_dir(), "overlay", flags, options.as_c_str())?)
-    };
-    // `volatile` disables fsync, which saves writes to the SD card. The files are removed with the container
-    // anyway. Kernels before 5.10 do not have the option.
-    match mount(format!("{options},volatile")) {
-        Err(e) if e.raw_os_error() == Some(nix::errno::Errno::EINVAL as i32) => mount(options),
-        other => other,
-    }
-}
-
-/// Mounts the images that the container uses as volumes, and changes `host_path` of these volumes to the
-/// mounted files. The mounts disappear when the shim ends.
-fn mount_image_volumes(bundle: &ContainerBundle, job: &ShimJob) -> Result<ContainerSpec, ProcessStartError> {
-    let mut spec = job.spec.clone();
-    for (number, (id, layers)) in job.mounted.iter().enumerate() {
-        let mount_point = bundle.join(&format!("image-{number}"));
-        mount_image_layers(bundle, layers, &mount_point).map_err(failed_step(format!("mount image {id}")))?;
-        for mount in spec.mounts.iter_mut().filter(|mount| mount.image.as_ref() == Some(id)) {
-            let source = path_in_root::resolve_path_in_root(&mount_point, &mount.host_path);
-            mount.host_path =
-                source.map_err(failed_step(format!("{} in image {id}", mount.host_path.display())))?;
-        }
-    }
-    Ok(spec)
-}
-
-/// Mounts the layers of one image read-only. The working directory must be that of the layers, as after
-/// `mount_rootfs`.
-fn mount_image_layers(bundle: &ContainerBundle, layers: &[String], mount_point: &Path) -> io::Result<()> {
-    fs::create_dir(mount_point)?;
-    if layers.is_empty() {
-        return Ok(());
-    }
-    // The kernel needs two lower layers if there is no upper one, so an empty directory is added.
-    let lower_dirs = layers.iter().rev().map(String::as_str).collect::<Vec<_>>().join(":");
-    let options =
-        std::ffi::CString::new(format!("lowerdir={lower_dirs}:{}", bundle.join("empty").display()))?;
-    let flags = MountFlags::RDONLY | MountFlags::NODEV;
-    Ok(rustix::mount::mount("overlay", mount_point, "overlay", flags, options.as_c_str())?)
-}
-
-/// Creates the content of `config.json`. Also returns the mounts that libcontainer cannot make. Replaces the
-/// mounts in `spec` by those with resolved paths.
-fn create_oci_config(
-    bundle: &ContainerBundle,
-    job: &ShimJob,
-    spec: &mut ContainerSpec,
-    hierarchy: &CgroupHierarchy,
-    allow_mknod: bool,
-) -> Result<(Vec<u8>, Vec<Mount>), ProcessStartError> {
-    let rootfs = bundle.rootfs_dir();
-    let read_image_file = |path: &str| {
-        path_in_root::read_file_in_root(&rootfs, path, exec_user::MAX_PASSWD_FILE_SIZE)
-            .map_err(failed_step(format!("read the image's /{path}")))
-    };
-    let propagation = bind_mounts::prepare_mount_propagation(bundle, &mut spec.mounts)
-        .map_err(failed_step("prepare the volumes' mount propagation"))?;
-    let mut file_system = ContainerFileSystem::new(&rootfs);
-    let (mounts, late_mounts) =
-        dev_mounts::split_dev_mounts(file_system.add_mounts(std::mem::take(&mut spec.mounts))?);
-    spec.mounts = mounts;
-    let mut devices = if spec.privileged { list_host_devices(Path::new("/dev")) } else { Vec::new() };
-    // libcontainer fails to create a device node where something is mounted.
-    devices.retain(|device| file_system.locate_on_host(&device.path).is_none());
-    let context = SpecContext {
-        cgroup_v2: hierarchy.is_v2(),
-        huge_page_sizes: if hierarchy.has_hugetlb_controller() { huge_page_sizes() } else { Vec::new() },
-        allow_mknod,
-        mounted_devices: if hierarchy.is_v2() { Vec::new() } else { mounted_devices(&job.spec.mounts) },
-        cgroup_path: job.cgroup.clone(),
-        available_capabilities: runtime_spec::capability_names_from_mask(
-            own_permitted_capabilities().map_err(failed_step("read own capabilities"))?,
-        ),
-        host_devices: devices,
-        host_has_mqueue: Path::new(runtime_spec::MQUEUE_MOUNT_POINT).exists(),
-        user: exec_user::find_exec_user(
-            &spec.user,
-            &read_image_file("etc/passwd")?,
-            &read_image_file("etc/group")?,
-        )?,
-        rootfs_propagation: propagation,
-    };
-    create_working_dir(&file_system, &runtime_spec::absolute_working_dir(spec));
-    let config =
-        serde_json::to_vec(&runtime_spec::generate_oci_spec(spec, &context)).map_err(io::Error::from)?;
-    Ok((config, late_mounts))
-}
-
-/// Creates the container's working directory in the root file system, or in the volume in which it is. A
-/// failure is only logged, because the container then fails to start with a better message.
-fn create_working_dir(file_system: &ContainerFileSystem<'_>, path: &str) {
-    let result = file_system.resolve_symlinks(Path::new(path)).and_then(|path| {
-        match file_system.locate_on_host(&path) {
-            Some((base, rest)) => path_in_root::create_dir_in_root(base, &rest),
-            None => Ok(()),
-        }
-    });
-    if let Err(e) = result {
-        eprintln!("shim: create working directory {path}: {e}");
-    }
-}
-
-fn own_permitted_capabilities() -> io::Result<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let hex = status.lines().find_map(|l| l.strip_prefix("CapPrm:")).unwrap_or("0");
-    u64::from_str_radix(hex.trim(), 16).map_err(io::Error::other)
 }

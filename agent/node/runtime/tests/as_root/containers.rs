@@ -323,6 +323,7 @@ async fn containers_of_a_pod_share_namespaces() {
         hostname: "my-pod".into(),
         host_network,
         host_ipc: false,
+        host_users: true,
     };
     let sandbox = node.runtime.create_sandbox(spec(false)).await.unwrap();
     assert_eq!(node.runtime.create_sandbox(spec(false)).await.unwrap(), sandbox, "idempotent");
@@ -385,6 +386,7 @@ async fn shims_do_not_keep_namespaces_of_removed_pods() {
         hostname: "h".into(),
         host_network: false,
         host_ipc: false,
+        host_users: true,
     };
     node.runtime.create_sandbox(sandbox_spec("gone")).await.unwrap();
     node.runtime.start_container(node.container_spec("other", "exec sleep 1000")).await.unwrap();

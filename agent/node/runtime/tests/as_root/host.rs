@@ -253,6 +253,7 @@ async fn every_user_can_use_low_ports_and_ping_in_a_pod() {
         hostname: "pod".into(),
         host_network: false,
         host_ipc: false,
+        host_users: true,
     };
     let sandbox = node.runtime.create_sandbox(sandbox).await.unwrap();
     let host_port_start = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").unwrap();

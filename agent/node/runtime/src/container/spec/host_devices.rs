@@ -1,20 +1,67 @@
 //! Finds the host's devices that a container may use: all of them if it is privileged, otherwise those that
-//! it mounts.
+//! it mounts or was assigned.
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::api::Mount;
+use crate::api::{ContainerSpec, DeviceAccess, Mount};
 use crate::cgroup::device_filter::AllowedDevice;
 use crate::container::spec::runtime_spec::DeviceNode;
 
 /// Major number of the devices in /dev/bus/usb.
 const USB_DEVICE_MAJOR: i64 = 189;
 
+/// One device file that a container was assigned.
+#[derive(Clone, Debug)]
+pub(crate) struct AssignedDevice {
+    /// The file on the host.
+    pub(crate) node: DeviceNode,
+    pub(crate) container_path: PathBuf,
+    access: DeviceAccess,
+}
+
+/// Finds the files of the devices in a container's spec. Fails if one is missing.
+pub(crate) fn find_assigned_devices(spec: &ContainerSpec) -> io::Result<Vec<AssignedDevice>> {
+    let mut assigned_devices = Vec::new();
+    for device in &spec.devices {
+        let path = &device.host_path;
+        let device_error =
+            |reason: &dyn std::fmt::Display| io::Error::other(format!("{}: {reason}", path.display()));
+        let metadata = fs::metadata(path).map_err(|error| device_error(&error))?;
+        let nodes = match device_from_metadata(path, &metadata) {
+            Some(node) => vec![node],
+            None if metadata.is_dir() => list_host_devices(path),
+            None => return Err(device_error(&"not a device")),
+        };
+        assigned_devices.extend(nodes.into_iter().map(|node| {
+            let rest = node.path.strip_prefix(path).into_iter().flat_map(Path::components);
+            AssignedDevice {
+                container_path: device.container_path.components().chain(rest).collect(),
+                node,
+                access: device.access,
+            }
+        }));
+    }
+    Ok(assigned_devices)
+}
+
+/// Returns the devices that a container can open besides the default ones. Of those that it was assigned, it gets exactly
+/// these, because others with the same major number may belong to other pods.
+pub(crate) fn allowed_devices(mounts: &[Mount], assigned_devices: &[AssignedDevice]) -> Vec<AllowedDevice> {
+    let assigned_devices = assigned_devices.iter().map(|AssignedDevice { node, access, .. }| AllowedDevice {
+        is_block: node.is_block,
+        major: node.major,
+        minor: Some(node.minor),
+        access: *access,
+    });
+    mounted_devices(mounts).into_iter().chain(assigned_devices).collect()
+}
+
 /// Returns the devices that a container mounts from the host, for example with a `hostPath` of
 /// `/dev/ttyACM0`. A mounted directory below `/dev` includes all devices in it.
-pub(crate) fn mounted_devices(mounts: &[Mount]) -> Vec<AllowedDevice> {
+fn mounted_devices(mounts: &[Mount]) -> Vec<AllowedDevice> {
     let mut devices = Vec::new();
     // The path of an image volume refers to a file in the image, not on the host.
     for path in mounts.iter().filter(|mount| mount.image.is_none()).map(|mount| &mount.host_path) {
@@ -39,7 +86,12 @@ pub(crate) fn mounted_devices(mounts: &[Mount]) -> Vec<AllowedDevice> {
 /// is allowed.
 fn to_allowed_device(device: &DeviceNode) -> AllowedDevice {
     let is_usb = !device.is_block && device.major == USB_DEVICE_MAJOR;
-    AllowedDevice { is_block: device.is_block, major: device.major, minor: (!is_usb).then_some(device.minor) }
+    AllowedDevice {
+        is_block: device.is_block,
+        major: device.major,
+        minor: (!is_usb).then_some(device.minor),
+        access: DeviceAccess::ReadWrite,
+    }
 }
 
 fn device_from_metadata(path: &Path, metadata: &fs::Metadata) -> Option<DeviceNode> {
@@ -91,7 +143,8 @@ mod tests {
         // Names in /dev/serial/by-id are symbolic links.
         let link = directory.path().join("by-id");
         std::os::unix::fs::symlink("/dev/loop0", &link).unwrap();
-        let disk = AllowedDevice { is_block: true, major: 7, minor: Some(0) };
+        let disk =
+            AllowedDevice { is_block: true, major: 7, minor: Some(0), access: DeviceAccess::ReadWrite };
         assert_eq!(devices_mounted_from(&link), [disk]);
         assert_eq!(
             devices_mounted_from(Path::new("/dev/null")),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::api::{ContainerSpec, Mount};
+use crate::api::{ContainerSpec, DeviceAccess, Mount};
 use crate::cgroup;
 use crate::cgroup::device_filter::AllowedDevice;
 use crate::container::spec::exec_user::ExecUser;
@@ -118,10 +118,14 @@ pub(crate) struct SpecContext {
     pub(crate) cgroup_path: String,
     /// Capabilities of the shim. A container cannot get any others.
     pub(crate) available_capabilities: BTreeSet<String>,
-    /// Devices of the node that the container mounts and may use. Only needed on cgroup v1.
-    pub(crate) mounted_devices: Vec<AllowedDevice>,
+    /// Devices of the node that the container may use besides the default ones. Only needed on cgroup v1.
+    pub(crate) allowed_devices: Vec<AllowedDevice>,
     /// All devices of the node. Only privileged containers get them.
     pub(crate) host_devices: Vec<DeviceNode>,
+    /// Device files that belong to the container's user, with their paths in the container.
+    pub(crate) own_devices: Vec<DeviceNode>,
+    /// Relative to the bundle, or absolute.
+    pub(crate) rootfs: PathBuf,
     /// Whether the node has `/dev/mqueue`.
     pub(crate) host_has_mqueue: bool,
     pub(crate) user: ExecUser,
@@ -154,18 +158,23 @@ pub(crate) fn generate_oci_spec(spec: &ContainerSpec, context: &SpecContext) -> 
         "sysctl": spec.sysctls,
         "rootfsPropagation": context.rootfs_propagation,
     });
-    if spec.privileged {
-        linux["devices"] = context.host_devices.iter().map(oci_device).collect();
-    } else {
+    let is_own = |device: &&DeviceNode| context.own_devices.iter().any(|own| own.path == device.path);
+    let host_devices =
+        context.host_devices.iter().filter(|device| !is_own(device)).map(|device| oci_device(device, 0, 0));
+    let own_devices =
+        context.own_devices.iter().map(|device| oci_device(device, context.user.uid, context.user.gid));
+    linux["devices"] = host_devices.chain(own_devices).collect();
+    if !spec.privileged && !spec.has_unmasked_proc {
         linux["maskedPaths"] = json!(MASKED_PATHS);
         linux["readonlyPaths"] = json!(READONLY_PATHS);
-        if !spec.seccomp_unconfined {
-            linux["seccomp"] = seccomp::default_seccomp_profile(&capabilities);
-        }
+    }
+    if !spec.privileged && !spec.seccomp_unconfined {
+        let profile = spec.seccomp_profile.clone();
+        linux["seccomp"] = profile.unwrap_or_else(|| seccomp::default_seccomp_profile(&capabilities));
     }
     json!({
         "ociVersion": "1.0.2",
-        "root": { "path": "rootfs", "readonly": spec.read_only_root },
+        "root": { "path": context.rootfs, "readonly": spec.read_only_root },
         "process": oci_process(spec, context, &capabilities),
         "mounts": oci_mounts(spec, context),
         "linux": linux,
@@ -196,6 +205,9 @@ fn oci_process(spec: &ContainerSpec, context: &SpecContext, capabilities: &[Stri
     // seccomp profile.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = json!(true);
+    }
+    if let Some(profile) = &spec.apparmor_profile {
+        process["apparmorProfile"] = json!(profile);
     }
     process
 }
@@ -260,6 +272,7 @@ fn container_capabilities(spec: &ContainerSpec, context: &SpecContext) -> Vec<St
 
 fn oci_namespaces(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
     let mut list = vec![json!({ "type": "mount" })];
+    list.extend(spec.sandbox.user.iter().map(|namespace| json!({ "type": "user", "path": namespace.path })));
     if let Some(pid) = spec.pid_of {
         list.push(json!({ "type": "pid", "path": format!("/proc/{pid}/ns/pid") }));
     } else if !spec.host_pid {
@@ -384,7 +397,7 @@ fn oci_resources(spec: &ContainerSpec, context: &SpecContext) -> Value {
         resources["hugepageLimits"] = limits.collect();
     }
     if !context.cgroup_v2 {
-        resources["devices"] = device_cgroup_rules(spec.privileged, &context.mounted_devices);
+        resources["devices"] = device_cgroup_rules(spec.privileged, &context.allowed_devices);
     }
     resources
 }
@@ -398,14 +411,19 @@ fn huge_page_size_name(bytes: u64) -> String {
     }
 }
 
-fn device_cgroup_rules(privileged: bool, mounted_devices: &[AllowedDevice]) -> Value {
+fn device_cgroup_rules(privileged: bool, allowed_devices: &[AllowedDevice]) -> Value {
     if privileged {
         return json!([{ "allow": true, "access": "rwm" }]);
     }
     let mut rules = vec![json!({ "allow": false, "access": "rwm" })];
-    rules.extend(DEFAULT_ALLOWED_DEVICES.iter().chain(mounted_devices).map(|device| {
+    rules.extend(DEFAULT_ALLOWED_DEVICES.iter().chain(allowed_devices).map(|device| {
         let kind = if device.is_block { "b" } else { "c" };
-        let mut rule = json!({ "allow": true, "type": kind, "major": device.major, "access": "rwm" });
+        let access = match device.access {
+            DeviceAccess::ReadWrite => "rwm",
+            DeviceAccess::ReadOnly => "rm",
+            DeviceAccess::WriteOnly => "wm",
+        };
+        let mut rule = json!({ "allow": true, "type": kind, "major": device.major, "access": access });
         if let Some(minor) = device.minor {
             rule["minor"] = minor.into();
         }
@@ -414,184 +432,12 @@ fn device_cgroup_rules(privileged: bool, mounted_devices: &[AllowedDevice]) -> V
     json!(rules)
 }
 
-fn oci_device(device: &DeviceNode) -> Value {
+fn oci_device(device: &DeviceNode, uid: u32, gid: u32) -> Value {
     json!({
         "path": device.path, "type": if device.is_block { "b" } else { "c" },
-        "major": device.major, "minor": device.minor, "fileMode": device.mode, "uid": 0, "gid": 0,
+        "major": device.major, "minor": device.minor, "fileMode": device.mode, "uid": uid, "gid": gid,
     })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::{LinuxContainerResources, PodSandbox};
-
-    fn container_spec() -> ContainerSpec {
-        ContainerSpec {
-            id: "c".into(),
-            image: "sha256:0".into(),
-            sandbox: PodSandbox { net: Some("/run/net".into()), ipc: None, uts: None, shm: None },
-            host_pid: false,
-            pid_of: None,
-            args: vec!["sh".into()],
-            env: vec!["A=b".into()],
-            working_dir: String::new(),
-            user: String::new(),
-            supplemental_groups: vec![7],
-            ignores_image_groups: false,
-            mounts: vec![Mount {
-                host_path: "/h".into(),
-                container_path: "/c".into(),
-                read_only: true,
-                ..Mount::default()
-            }],
-            cgroup: "/p/c".into(),
-            resources: LinuxContainerResources { memory_limit: Some(1 << 20), ..Default::default() },
-            privileged: false,
-            read_only_root: false,
-            no_new_privileges: false,
-            add_capabilities: vec![],
-            drop_capabilities: vec![],
-            seccomp_unconfined: false,
-            keeps_service_addresses: false,
-            sysctls: Default::default(),
-            tty: false,
-            stdin: false,
-            log_path: "/l".into(),
-            labels: Default::default(),
-        }
-    }
-
-    fn spec_context(cgroup_v2: bool) -> SpecContext {
-        SpecContext {
-            cgroup_v2,
-            huge_page_sizes: vec![],
-            allow_mknod: true,
-            mounted_devices: vec![],
-            cgroup_path: "/bramble/p/c".into(),
-            available_capabilities: ALL_CAPABILITIES.iter().map(|c| (*c).to_owned()).collect(),
-            host_devices: vec![],
-            host_has_mqueue: true,
-            user: ExecUser { uid: 5, gid: 6, supplementary_groups: vec![9], home: None },
-            rootfs_propagation: "private",
-        }
-    }
-
-    #[test]
-    fn generated_spec_can_be_parsed() {
-        for v2 in [false, true] {
-            let text = generate_oci_spec(&container_spec(), &spec_context(v2)).to_string();
-            let config: oci_spec::runtime::Spec = serde_json::from_str(&text).unwrap();
-            let process = config.process().as_ref().unwrap();
-            assert_eq!(process.user().additional_gids().as_deref(), Some(&[6, 9, 7][..]));
-            assert_eq!(process.no_new_privileges(), None, "false would disable seccomp");
-            assert_eq!(process.cwd(), &PathBuf::from("/"));
-            assert_eq!(process.oom_score_adj(), None, "libcontainer would change that of the shim");
-            let linux = config.linux().as_ref().unwrap();
-            assert!(linux.seccomp().is_some());
-            assert!(config.hostname().is_none());
-        }
-    }
-
-    #[test]
-    fn resources_match_cgroup_version() {
-        let (v1, v2) = (
-            generate_oci_spec(&container_spec(), &spec_context(false)),
-            generate_oci_spec(&container_spec(), &spec_context(true)),
-        );
-        assert_eq!(v2["linux"]["resources"]["unified"]["memory.swap.max"], "0");
-        assert!(v1["linux"]["resources"].get("unified").is_none());
-        let mut spec = container_spec();
-        spec.resources.cpu_shares = Some(512);
-        assert_eq!(
-            generate_oci_spec(&spec, &spec_context(true))["linux"]["resources"]["unified"]["cpu.weight"],
-            "20"
-        );
-        assert_eq!(
-            generate_oci_spec(&spec, &spec_context(false))["linux"]["resources"]["cpu"]["shares"],
-            512
-        );
-        let has_mount = |v: &Value| v["mounts"].as_array().unwrap().iter().any(|m| m["type"] == "cgroup");
-        assert!(has_mount(&v2) && !has_mount(&v1));
-        assert!(v2["linux"]["namespaces"].to_string().contains("cgroup"));
-    }
-
-    #[test]
-    fn huge_pages_are_limited_for_each_size() {
-        let mut spec = container_spec();
-        spec.resources.huge_page_limits = [(2 << 20, 64 << 20)].into();
-        let context = SpecContext { huge_page_sizes: vec![64 << 10, 2 << 20, 1 << 30], ..spec_context(true) };
-        let config = generate_oci_spec(&spec, &context);
-        assert_eq!(
-            config["linux"]["resources"]["hugepageLimits"],
-            json!([
-                { "pageSize": "64KB", "limit": 0 },
-                { "pageSize": "2MB", "limit": 64 << 20 },
-                { "pageSize": "1GB", "limit": 0 },
-            ])
-        );
-        serde_json::from_value::<oci_spec::runtime::Spec>(config).unwrap();
-    }
-
-    #[test]
-    fn mknod_capability_requires_device_rules() {
-        let can_mknod = |allow_mknod| {
-            let capabilities =
-                container_capabilities(&container_spec(), &SpecContext { allow_mknod, ..spec_context(true) });
-            capabilities.contains(&"CAP_MKNOD".into())
-        };
-        assert!(can_mknod(true) && !can_mknod(false));
-    }
-
-    #[test]
-    fn groups_of_the_image_can_be_ignored() {
-        for (ignores_image_groups, expected) in [(false, json!([6, 9, 7])), (true, json!([6, 7]))] {
-            let spec = ContainerSpec { ignores_image_groups, ..container_spec() };
-            assert_eq!(oci_process(&spec, &spec_context(true), &[])["user"]["additionalGids"], expected);
-        }
-    }
-
-    #[test]
-    fn recursive_read_only_mounts_use_option_rro() {
-        let access_option = |read_only, recursive_read_only| {
-            let mut spec = container_spec();
-            spec.mounts = vec![Mount { read_only, recursive_read_only, ..Mount::default() }];
-            let config = generate_oci_spec(&spec, &spec_context(true));
-            config["mounts"].as_array().unwrap().last().unwrap()["options"][1].clone()
-        };
-        assert_eq!(
-            [access_option(false, false), access_option(true, false), access_option(true, true)],
-            ["rw", "ro", "rro"]
-        );
-    }
-
-    #[test]
-    fn capabilities_are_added_and_dropped() {
-        let capabilities_after = |change: fn(&mut ContainerSpec)| {
-            let mut s = container_spec();
-            change(&mut s);
-            container_capabilities(&s, &spec_context(false))
-        };
-        assert!(!capabilities_after(|_| ()).contains(&"CAP_NET_ADMIN".into()));
-        assert!(
-            capabilities_after(|s| s.add_capabilities = vec!["net_admin".into()])
-                .contains(&"CAP_NET_ADMIN".into())
-        );
-        assert_eq!(capabilities_after(|s| s.drop_capabilities = vec!["ALL".into()]), Vec::<String>::new());
-        assert_eq!(
-            capabilities_after(|s| {
-                s.drop_capabilities = vec!["ALL".into()];
-                s.add_capabilities = vec!["CHOWN".into(), "EVIL".into()];
-            }),
-            ["CAP_CHOWN"]
-        );
-        assert_eq!(capabilities_after(|s| s.privileged = true).len(), ALL_CAPABILITIES.len());
-        let mut limited_context = spec_context(false);
-        limited_context.available_capabilities.remove("CAP_SYS_RESOURCE");
-        let mut privileged_spec = container_spec();
-        privileged_spec.privileged = true;
-        assert!(
-            !container_capabilities(&privileged_spec, &limited_context).contains(&"CAP_SYS_RESOURCE".into())
-        );
-    }
-}
+mod tests;

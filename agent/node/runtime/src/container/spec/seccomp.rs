@@ -4,6 +4,11 @@
 
 use serde_json::{Value, json};
 
+/// Checks that a text is the JSON of a seccomp profile in the format of the OCI runtime specification.
+pub fn check_seccomp_profile(text: &str) -> Result<(), serde_json::Error> {
+    serde_json::from_str::<libcontainer::oci_spec::runtime::LinuxSeccomp>(text).map(drop)
+}
+
 /// System calls that are denied unless the container has the capability. `None` means that they are always
 /// denied.
 const DENIED_SYSCALLS: &[(Option<&str>, &[&str])] = &[

@@ -411,30 +411,12 @@ pub fn container_spec(dir: &Path, image: &str, id: &str, script: &str) -> Contai
     ContainerSpec {
         id: id.into(),
         image: image.into(),
-        sandbox: PodSandbox { net: None, ipc: None, uts: None, shm: None },
-        host_pid: false,
-        pid_of: None,
         args: vec!["/bin/sh".into(), "-c".into(), script.into()],
         env: vec!["A=b".into()],
-        working_dir: String::new(),
-        user: String::new(),
-        supplemental_groups: vec![],
-        mounts: vec![],
         cgroup: format!("/pods/pod1/{id}"),
-        resources: LinuxContainerResources::default(),
-        privileged: false,
-        read_only_root: false,
-        no_new_privileges: false,
-        add_capabilities: vec![],
-        drop_capabilities: vec![],
-        seccomp_unconfined: false,
-        keeps_service_addresses: false,
-        ignores_image_groups: false,
-        sysctls: BTreeMap::new(),
-        tty: false,
-        stdin: false,
         log_path: dir.join("logs").join(id),
         labels: BTreeMap::from([("pod".to_owned(), "p1".to_owned())]),
+        ..ContainerSpec::default()
     }
 }
 
