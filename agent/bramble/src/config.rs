@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bramble_control_plane::audit_config::AuditLogConfig;
 use bramble_control_plane::membership::node_name::validate_node_name;
 use bramble_control_plane::recovery::state_copies::StateCopiesConfig;
@@ -19,6 +19,9 @@ use serde::Deserialize;
 use crate::config::dns_settings::DnsSettings;
 use crate::networking::ingress_process::IngressSettings;
 use crate::ports::status_port::StatusPageSettings;
+
+/// The shim of a container has the same limit, and needs some files of its own.
+const MIN_POD_OPEN_FILES_LIMIT: u64 = 256;
 
 /// The content of the configuration file. `docs/reference/configuration.md` describes the keys.
 #[derive(Clone, Debug, Deserialize)]
@@ -73,6 +76,8 @@ pub struct AgentConfig {
     pub reserved: kubelet::ReservedSettings,
     /// The most processes and threads of one pod, or -1 for no limit.
     pub pod_pids_limit: i64,
+    /// The soft limit of open files of each process in a container.
+    pub pod_open_files_limit: u64,
     /// Whether containers without a memory limit can use the node's swap.
     pub pod_swap: bool,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
@@ -83,6 +88,10 @@ pub struct AgentConfig {
     pub static_pod_path: PathBuf,
     /// The address or path of the update index. `None` turns the check for new releases off.
     pub update_index: Option<String>,
+    /// The kinds of devices that are resources of the node without a plugin.
+    pub builtin_devices: Vec<kubelet::BuiltinDeviceKind>,
+    /// USB devices that are resources of the node, by name.
+    pub devices: BTreeMap<String, kubelet::NamedDevice>,
     /// Settings of image registries by host.
     pub registries: BTreeMap<String, ImageRegistryConfig>,
 }
@@ -134,11 +143,14 @@ impl Default for AgentConfig {
             ingress: IngressSettings::default(),
             reserved: kubelet::ReservedSettings::default(),
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
+            pod_open_files_limit: kubelet::DEFAULT_POD_OPEN_FILES_LIMIT,
             pod_swap: false,
             allowed_unsafe_sysctls: kubelet::DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             shutdown_grace_seconds: 120,
             static_pod_path: "/etc/bramble/static-pods".into(),
             update_index: None,
+            builtin_devices: kubelet::BuiltinDeviceKind::ALL.into(),
+            devices: BTreeMap::new(),
             registries: BTreeMap::new(),
         }
     }
@@ -161,6 +173,11 @@ impl AgentConfig {
         config.baked_join_token()?;
         config.eviction_config()?;
         config.reserved_resources()?;
+        config.device_settings()?;
+        ensure!(
+            config.pod_open_files_limit >= MIN_POD_OPEN_FILES_LIMIT,
+            "pod_open_files_limit in /etc/bramble/config.toml must be at least {MIN_POD_OPEN_FILES_LIMIT}"
+        );
         if let Some(location) = &config.update_index {
             update_bundle::validate_index_location(location)
                 .context("update_index in /etc/bramble/config.toml")?;
@@ -193,6 +210,11 @@ impl AgentConfig {
     /// What the system and the agent need of this node's resources.
     pub fn reserved_resources(&self) -> Result<kubelet::ReservedConfig> {
         kubelet::ReservedConfig::try_from(&self.reserved).context("[reserved] in /etc/bramble/config.toml")
+    }
+
+    pub fn device_settings(&self) -> Result<kubelet::DeviceSettings> {
+        kubelet::DeviceSettings::new(&self.builtin_devices, &self.devices)
+            .context("[devices] in /etc/bramble/config.toml")
     }
 
     /// The settings that all nodes of a new cluster share.
@@ -271,6 +293,8 @@ mod tests {
         assert!(format!("{:#}", AgentConfig::from_file(&path).unwrap_err()).contains("node_nam"));
         for (text, expected) in [
             ("cluster_secret = \"short\"", "at least 26"),
+            ("pod_open_files_limit = 0", "at least 256"),
+            ("devices.zigbee.usb_id = \"10c4\"", "[devices] in"),
             ("update_index = \"example.org\"", "update_index in"),
             ("cluster_cidr = \"10.1.0.0/16,10.2.0.0/16\"", "10.1.0.0/16,fd01::/48"),
             ("cluster_cidr = \"10.1.0.0/16,fd01::/56\"", "pods and services need one each"),
@@ -288,6 +312,7 @@ mod tests {
         defaults.dns.hosts.insert("NAME".into(), Vec::new());
         defaults.dns.stub_domains.insert("DOMAIN".into(), Vec::new());
         defaults.registries.insert("HOST".into(), ImageRegistryConfig::default());
+        defaults.devices.insert("NAME".into(), kubelet::NamedDevice::default());
         let eviction = &mut defaults.eviction;
         for table in [
             &mut eviction.hard,

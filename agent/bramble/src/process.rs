@@ -73,7 +73,6 @@ fn abort_on_panic() {
 }
 
 /// Raises the limit of open files, since each connection needs one. Services start with a limit of 1024.
-/// Containers get the original limit again.
 fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -5,7 +5,8 @@
 //! carries them out with the [`runtime::ContainerRuntime`] and the [`PodNetwork`]. `pod::status` derives the pod's
 //! status from the state machine, and `status_manager` writes it to the API and retries until it succeeds.
 //! `node::status` maintains the Node object and its Lease; `eviction` evicts pods when the node runs out of resources;
-//! `node::shutdown` stops them before a reboot; `server` serves logs, exec, attach and port-forward.
+//! `node::shutdown` stops them before a reboot; `server` serves logs, exec, attach and port-forward. The crates `csi` and
+//! `devices` talk to plugins.
 //!
 //! To recover from a power loss or a restart, the kubelet relies only on the runtime, the volumes'
 //! directories and the API. It finds running containers by their labels and continues to manage them, and it
@@ -36,6 +37,7 @@ use std::time::Duration;
 use api_client::ApiClient;
 use api_client::watch::WatchHealth;
 pub use container::resource_limits::PODS_CGROUP;
+pub use devices::{BuiltinDeviceKind, DeviceSettings, NamedDevice};
 use error_message::ErrorMessage;
 pub use eviction::image_usage::find_pods_by_image;
 pub use eviction::{EvictionConfig, EvictionSettings, EvictionSettingsError, EvictionSignal};
@@ -53,6 +55,8 @@ pub use volumes::{LocalVolumeError, LocalVolumes};
 
 /// Far more than services need, and low enough that a node with 512 MB survives a fork bomb.
 pub const DEFAULT_POD_PIDS_LIMIT: u64 = 1024;
+/// The limit that containers have on k3s.
+pub const DEFAULT_POD_OPEN_FILES_LIMIT: u64 = 1 << 20;
 
 #[derive(Clone, Debug)]
 pub struct KubeletConfig {
@@ -66,6 +70,9 @@ pub struct KubeletConfig {
     pub static_pod_path: Option<PathBuf>,
     /// Holds a directory `pods/<uid>` with the volumes and files of each pod.
     pub state_dir: PathBuf,
+    /// Has the sockets of plugins, the mounts of CSI volumes, and seccomp profiles. Manifests expect upstream's path.
+    pub kubelet_dir: PathBuf,
+    pub devices: DeviceSettings,
     /// The parent of the cgroups of all pods, as in the runtime's configuration. Its memory and PID limits are
     /// those of the node.
     pub cgroup_root: String,
@@ -76,6 +83,8 @@ pub struct KubeletConfig {
     pub max_pods: usize,
     /// The most processes and threads that one pod may have. `None` and 0 mean no limit.
     pub pod_pids_limit: Option<u64>,
+    /// The soft limit of open files of each process in a container.
+    pub pod_open_files_limit: u64,
     /// Whether containers without a memory limit can use the node's swap.
     pub pod_swap: bool,
     /// The sysctls that pods may set besides the safe ones: names, and prefixes that end with `*`.
@@ -94,7 +103,7 @@ pub struct KubeletConfig {
     /// their `dnsPolicy`.
     pub read_node_resolv_conf: fn() -> String,
     /// Whether the kubelet may mount file systems: tmpfs for secrets and bind mounts for subPaths. Only tests
-    /// run without mounts.
+    /// run without mounts, and then also without plugins.
     pub can_mount: bool,
     /// The disk usage in percent at which unused images are removed, and the usage at which that stops.
     pub image_gc_thresholds_percent: (u64, u64),
@@ -121,12 +130,15 @@ impl Default for KubeletConfig {
             secondary_address: watch::channel(None).1,
             static_pod_path: None,
             state_dir: PathBuf::from("/var/lib/bramble"),
+            kubelet_dir: PathBuf::from("/var/lib/kubelet"),
+            devices: DeviceSettings::default(),
             cgroup_root: "/bramble".to_owned(),
             log_directories: LogDirectories::default(),
             cluster_dns: Ipv4Addr::new(10, 0, 0, 10),
             cluster_domain: "cluster.local".to_owned(),
             max_pods: 110,
             pod_pids_limit: Some(DEFAULT_POD_PIDS_LIMIT),
+            pod_open_files_limit: DEFAULT_POD_OPEN_FILES_LIMIT,
             pod_swap: false,
             allowed_unsafe_sysctls: DEFAULT_ALLOWED_UNSAFE_SYSCTLS.map(String::from).into(),
             reserved: ReservedConfig::default(),
@@ -168,6 +180,8 @@ pub enum KubeletError {
         #[source]
         source: std::io::Error,
     },
+    #[error(transparent)]
+    Csi(#[from] csi::CsiError),
 }
 
 fn create_directories(config: &KubeletConfig) -> Result<(), KubeletError> {
@@ -259,12 +273,20 @@ impl Kubelet {
     pub async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), KubeletError> {
         let config = self.node.config.clone();
         sys::run_blocking(move || create_directories(&config)).await?;
+        if self.node.config.can_mount {
+            node::overcommit::allow_memory_overcommit();
+            self.node.csi.recover_mounts().await?;
+            self.node.devices.recover_devices().await;
+        }
         let node_status_updater = node::status::NodeStatusUpdater {
             config: self.node.config.clone(),
             client: self.node.client.clone(),
             ready: self.readiness.subscribe(),
             runtime: self.node.runtime.clone(),
             pressure: self.node.pressure.subscribe(),
+            csi: self.node.csi.clone(),
+            volumes_in_use: self.node.csi.volumes_in_use(),
+            device_capacity: self.node.devices.capacity(),
         };
         let heartbeat = node::status::run_lease_heartbeat(
             self.node.config.clone(),
@@ -290,7 +312,8 @@ impl Kubelet {
             node::pod_cgroups::limit_all_pods(&self.node, shutdown.clone()),
             node::pod_cgroups::release_cpu_shares(&self.node, shutdown.clone()),
             eviction::ephemeral_storage::enforce_storage_limits(&self.node, shutdown.clone()),
-            pod::watch::run_pods(self.node.clone(), shutdown),
+            shutdown.run_until_cancelled(node::plugins::run_plugins(&self.node)),
+            pod::watch::run_pods(self.node.clone(), shutdown.clone()),
         );
         Ok(())
     }

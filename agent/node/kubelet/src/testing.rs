@@ -165,7 +165,8 @@ impl ContainerRuntime for FakeRuntime {
     async fn create_sandbox(&self, spec: PodSandboxSpec) -> Result<PodSandbox, RuntimeError> {
         let net = (!spec.host_network).then(|| PathBuf::from("/netns").join(&spec.pod_uid));
         self.lock_state().sandboxes.insert(spec.pod_uid);
-        Ok(PodSandbox { net, ipc: None, uts: None, shm: None })
+        let user = (!spec.host_users).then(|| runtime::UserNamespace { path: "/user".into(), first_id: 1 });
+        Ok(PodSandbox { net, user, ..PodSandbox::default() })
     }
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         self.lock_state().sandboxes.remove(pod_uid);

@@ -3,6 +3,7 @@
 //! Setup can be repeated safely: after a restart of the agent, existing volumes and mounts are reused.
 
 pub(crate) mod atomic_writer;
+mod claims;
 mod host_path;
 mod local;
 mod memory_file_system;
@@ -17,11 +18,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use csi::{CsiError, CsiManager, PodVolume};
 use k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, KeyToPath, NFSVolumeSource, PersistentVolumeClaimVolumeSource,
-    PersistentVolumeSpec, Pod, ServiceAccountTokenProjection, Volume,
+    DownwardAPIVolumeFile, KeyToPath, NFSVolumeSource, Pod, ServiceAccountTokenProjection, Volume,
 };
 use kube_core::ResourceExt;
 use resources::rules::storage::ephemeral_volume_claim;
@@ -34,7 +35,6 @@ use crate::volumes::atomic_writer::FileProjection;
 use crate::volumes::atomic_writer::RelativePathError;
 use crate::volumes::atomic_writer::parse_relative_path;
 use crate::volumes::host_path::set_up_host_path;
-use crate::volumes::local::VolumeHistory;
 pub use crate::volumes::local::{LocalVolumeError, LocalVolumes};
 use crate::volumes::memory_file_system::MemoryFileSystem;
 pub use crate::volumes::mount_options::BindMountOptions;
@@ -92,6 +92,8 @@ pub enum VolumeError {
     Nfs(#[from] NfsError),
     #[error(transparent)]
     Local(#[from] LocalVolumeError),
+    #[error(transparent)]
+    Csi(#[from] CsiError),
 }
 
 /// Sets up the volumes of one pod and keeps their files up to date.
@@ -100,6 +102,7 @@ pub struct VolumeMounter<'a> {
     pub pod_dir: &'a PodDir,
     pub sources: &'a dyn ObjectSources,
     pub local_volumes: &'a LocalVolumes,
+    pub csi: &'a CsiManager,
     pub node_name: &'a str,
     pub host_ip: &'a str,
     pub node_capacity: NodeCapacity,
@@ -130,6 +133,11 @@ impl VolumeMounter<'_> {
             let claim = ephemeral_volume_claim(&self.pod.name_any(), &volume.name);
             return self
                 .mount_claimed_volume(&claim, Some(self.pod), validate_volume_name(&volume.name)?)
+                .await;
+        }
+        if let Some(source) = &volume.csi {
+            return self
+                .mount_csi_volume(&PodVolume::inline(self.pod, &volume.name, source), &volume.name)
                 .await;
         }
         if volume.image.is_some() {
@@ -171,124 +179,6 @@ impl VolumeMounter<'_> {
             return Err(VolumeError::MountNotPermitted);
         }
         Ok(nfs::mount_nfs_volume(source, options, dir).await?)
-    }
-
-    /// Links the persistent volume that a claim is bound to. While the API is unavailable, an existing link
-    /// is reused. If `owner` is set, the claim must have been created for that pod.
-    async fn mount_claimed_volume(
-        &self,
-        source: &PersistentVolumeClaimVolumeSource,
-        owner: Option<&Pod>,
-        name: &str,
-    ) -> Result<(), VolumeError> {
-        let (claim, read_only) = (&source.claim_name, source.read_only == Some(true));
-        let link = &self.pod_dir.claimed_volume_link(name);
-        let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
-        let linked_path = tokio::fs::read_link(link).await.ok();
-        let volume = match self.sources.get_claimed_volume(namespace, claim, owner).await {
-            Ok(volume) => volume,
-            Err(error) => {
-                let is_unavailable = matches!(error, ObjectReadError::Unavailable { .. });
-                return match linked_path.filter(|_| is_unavailable) {
-                    Some(ref path) if self.is_linked_volume_present(path.clone()).await? => Ok(()),
-                    _ => Err(error.into()),
-                };
-            }
-        };
-        let history = VolumeHistory::new(&volume, self.pod);
-        let provisioned_name = local::provisioned_name(&volume);
-        let spec = volume.spec.unwrap_or_default();
-        if let Some(node_names) =
-            required_node_names(&spec).filter(|nodes| !nodes.iter().any(|node| node == self.node_name))
-        {
-            return Err(VolumeError::VolumeOnOtherNode {
-                claim: claim.clone(),
-                nodes: node_names.join(", "),
-            });
-        }
-        // The options of an NFS volume apply when the node mounts it.
-        let options = spec.mount_options.as_ref().filter(|_| spec.nfs.is_none());
-        let options = options.map(|options| options.join(",")).unwrap_or_default();
-        let read_only = read_only || BindMountOptions::parse(&options).read_only;
-        let path = match (&spec.local, &spec.host_path) {
-            (Some(local), _) => {
-                let (volumes, path) = (self.local_volumes.clone(), PathBuf::from(&local.path));
-                let path =
-                    sys::run_blocking(move || volumes.resolve_path(&path, provisioned_name.as_deref()))
-                        .await?;
-                let file_error = |source| VolumeError::File { path: path.display().to_string(), source };
-                let (volumes, directory) = (self.local_volumes.clone(), path.clone());
-                // An ephemeral volume needs no record, because the status of its only pod tells whether it was used.
-                let needs_record = owner.is_none();
-                let prepare = move || {
-                    volumes.prepare_directory(&directory, history)?;
-                    if needs_record { volumes.record_directory(&directory) } else { Ok(()) }
-                };
-                sys::run_file_operation(&path, prepare).await.map_err(file_error)??;
-                // The link is created last. If it exists, the pod's containers may have changed the files
-                // already, so their group stays.
-                if !read_only && linked_path.as_ref() != Some(&path) {
-                    self.apply_fs_group(&path).await.map_err(file_error)?;
-                }
-                path
-            }
-            (None, Some(source)) => {
-                set_up_host_path(source).await?;
-                PathBuf::from(&source.path)
-            }
-            _ => match &spec.nfs {
-                Some(source) => {
-                    let dir = self.pod_dir.volume_dir(validate_volume_name(name)?);
-                    self.mount_nfs(source, spec.mount_options.as_deref().unwrap_or_default(), &dir).await?;
-                    dir
-                }
-                None => {
-                    return Err(VolumeError::UnsupportedType(list_volume_types(&spec, &NON_SOURCE_FIELDS)));
-                }
-            },
-        };
-        let (link, pod_dir, name) = (link.clone(), self.pod_dir.clone(), name.to_owned());
-        let replace_link = move || {
-            mount_options::store_mount_options(&pod_dir, &name, &options)?;
-            fs::create_dir_all(link.parent().unwrap_or(&link))?;
-            match fs::remove_file(&link) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-            std::os::unix::fs::symlink(path, link)
-        };
-        Ok(sys::run_blocking(replace_link).await?)
-    }
-
-    /// Whether the target of a claim's link still has the volume's files. The link survives a reboot, but mounts
-    /// do not.
-    async fn is_linked_volume_present(&self, path: PathBuf) -> Result<bool, VolumeError> {
-        if path.starts_with(self.pod_dir.path()) {
-            return Ok(sys::run_blocking(move || is_mount_point(&path)).await?);
-        }
-        let (volumes, directory) = (self.local_volumes.clone(), path.clone());
-        sys::run_file_operation(&path, move || volumes.check_directory(&directory)).await??;
-        Ok(true)
-    }
-
-    /// Gives a persistent volume to the pod's `fsGroup`. Like upstream, the kubelet does so for volumes of
-    /// type `local`, not `hostPath`, and only if no other pod on this node uses the volume.
-    async fn apply_fs_group(&self, volume: &Path) -> io::Result<()> {
-        let Some(group) = ownership::pod_fs_group(self.pod) else { return Ok(()) };
-        let (volumes, pod_dir, volume) =
-            (self.local_volumes.clone(), self.pod_dir.clone(), volume.to_owned());
-        let only_on_mismatch = ownership::has_on_root_mismatch_policy(self.pod);
-        // Changing the files of a large volume takes minutes.
-        let change_group = move || {
-            let has_group_access =
-                only_on_mismatch && ownership::has_group_access(&volume, group, GroupAccess::Write);
-            if has_group_access || volumes.is_used_by_other_pod(&volume, &pod_dir) {
-                Ok(())
-            } else {
-                ownership::grant_group_access(&volume, group, GroupAccess::Write)
-            }
-        };
-        sys::run_blocking(change_group).await
     }
 
     /// Returns the files of a volume that consists of API objects, and whether they must be kept in a tmpfs
@@ -467,19 +357,6 @@ fn create_volume_directory(dir: &Path, mount: Option<MemoryFileSystem>) -> io::R
     Ok(())
 }
 
-/// Fields of a PersistentVolume's spec that do not specify the type of the volume.
-const NON_SOURCE_FIELDS: [&str; 9] = [
-    "accessModes",
-    "capacity",
-    "claimRef",
-    "mountOptions",
-    "nodeAffinity",
-    "persistentVolumeReclaimPolicy",
-    "storageClassName",
-    "volumeAttributesClassName",
-    "volumeMode",
-];
-
 /// Names the types of a volume, which are its fields except `ignored_fields`.
 fn list_volume_types(volume: &impl serde::Serialize, ignored_fields: &[&str]) -> String {
     let fields = serde_json::to_value(volume).unwrap_or_default();
@@ -493,6 +370,11 @@ fn list_volume_types(volume: &impl serde::Serialize, ignored_fields: &[&str]) ->
 pub fn consists_of_api_objects(volume: &Volume) -> bool {
     let Volume { config_map, secret, downward_api, projected, .. } = volume;
     config_map.is_some() || secret.is_some() || downward_api.is_some() || projected.is_some()
+}
+
+/// Whether a volume is that of a CSI driver, or has a claim, which can be bound to one.
+pub fn may_be_csi_volume(volume: &Volume) -> bool {
+    volume.csi.is_some() || volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
 /// Returns the ConfigMaps and Secrets that a pod's volumes contain.
@@ -521,13 +403,6 @@ fn token_projections(
         let tokens = source.sources.iter().flatten().filter_map(|part| part.service_account_token.as_ref());
         tokens.map(move |token| (volume, token, source.default_mode))
     })
-}
-
-/// Names of the nodes that can access the volume. `None`: all nodes.
-fn required_node_names(volume: &PersistentVolumeSpec) -> Option<&Vec<String>> {
-    let terms = &volume.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms;
-    let mut requirements = terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
-    requirements.find(|r| r.key == "kubernetes.io/hostname" && r.operator == "In")?.values.as_ref()
 }
 
 fn validate_volume_name(name: &str) -> Result<&str, VolumeError> {
@@ -565,8 +440,8 @@ fn add_selected_keys(
     Ok(())
 }
 
-/// Unmounts and deletes a pod's volumes, with everything that its containers mounted there. hostPath and
-/// persistent volumes are outside the pod's directory, so their files stay.
+/// Unmounts and deletes a pod's volumes, with everything that its containers mounted there. hostPath, CSI
+/// and persistent volumes are outside the pod's directory, so their files stay.
 pub fn unmount_all(dir: &PodDir) -> io::Result<()> {
     match fs::read_dir(dir.path().join("subpaths")) {
         Ok(mut entries) => entries.try_for_each(|entry| remove_subpath_mount(&entry?.path()))?,

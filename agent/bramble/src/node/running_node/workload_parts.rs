@@ -281,6 +281,8 @@ impl NodeStarter<'_> {
             eviction: self.config.eviction_config()?,
             reserved: self.config.reserved_resources()?,
             pod_pids_limit: u64::try_from(self.config.pod_pids_limit).ok(),
+            pod_open_files_limit: self.config.pod_open_files_limit,
+            devices: self.config.device_settings()?,
             pod_swap: self.config.pod_swap,
             allowed_unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
             static_pod_path: Some(self.config.static_pod_path.clone())

@@ -1,6 +1,4 @@
 //! Runs probes and lifecycle hooks: commands in the container, and HTTP, gRPC and TCP requests to the pod.
-//!
-//! The gRPC probe is a single call, which does not justify the crate `tonic`.
 
 use std::error::Error;
 use std::io;
@@ -10,14 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Full, Limited};
+use grpc::{GrpcConnection, GrpcError};
+use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Body;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{
     Container, ExecAction, GRPCAction, HTTPGetAction, LifecycleHandler, Probe as ProbeSpec, TCPSocketAction,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use prost::Message;
 use runtime::{ExecSpec, RuntimeError};
 use tcp_connections::send_http_request;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -145,8 +142,8 @@ pub enum ProbeError {
     HttpStatus(u16),
     #[error("service unhealthy: its status is not SERVING")]
     NotServing,
-    #[error("service unhealthy: rpc failed with code {0}")]
-    Rpc(String),
+    #[error("service unhealthy: rpc failed")]
+    Rpc(#[from] GrpcError),
 }
 
 /// Returns the error that made a request fail, below those of `reqwest` itself.
@@ -318,45 +315,21 @@ async fn send_without_tls_verification(
 
 /// Checks with the grpc.health.v1 protocol whether a service is serving.
 async fn check_grpc_health(ip: IpAddr, action: &GRPCAction) -> Result<(), ProbeError> {
+    const SERVING: i32 = 1;
     let port = u16::try_from(action.port).map_err(|_| ProbeError::InvalidPort(action.port))?;
     let host = host_or_pod_ip(None, ip);
-    let request_frame = encode_health_check_request(action.service.as_deref().unwrap_or_default());
-    let request = http::Request::post(format!("http://{host}:{port}/grpc.health.v1.Health/Check"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .header("user-agent", PROBE_USER_AGENT)
-        .body(Full::new(Bytes::from(request_frame)))?;
-    let stream = TokioIo::new(connect_tcp(&host, port).await?);
-    let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
-    let response = async {
-        let response = sender.send_request(request).await?;
-        let status_code = response.headers().get("grpc-status").cloned();
-        let body = Limited::new(response.into_body(), 64 << 10).collect().await;
-        let body = body.map_err(ProbeError::ReadResponse)?;
-        let status_code = status_code.or_else(|| body.trailers()?.get("grpc-status").cloned());
-        Ok::<_, ProbeError>((status_code, body.to_bytes()))
-    };
-    sys::spawn_boxed(connection);
-    let (code, message) = response.await?;
-    match code.as_ref().and_then(|code| code.to_str().ok()).unwrap_or("0") {
-        // The message follows the 5-byte frame header. Its only field, the status, is 1 (SERVING).
-        "0" if message.get(5..) == Some(&[0x08, 1]) => Ok(()),
-        "0" => Err(ProbeError::NotServing),
-        code => Err(ProbeError::Rpc(code.to_owned())),
-    }
-}
-
-/// Encodes a health check request as a gRPC frame. The service name is the first and only field of the
-/// message. `prost` encodes a single string in the same way.
-fn encode_health_check_request(text: &str) -> Vec<u8> {
-    let message = text.to_owned().encode_to_vec();
-    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    [&[0], length.to_be_bytes().as_slice(), &message].concat()
+    let origin = format!("http://{host}:{port}").parse().map_err(http::Error::from)?;
+    let mut connection = GrpcConnection::over_stream(connect_tcp(&host, port).await?, origin).await?;
+    // Both messages have one field: the service's name, and its status. `prost` encodes single values in this way.
+    let service = action.service.clone().unwrap_or_default();
+    let status: i32 = connection.call("/grpc.health.v1.Health/Check", &service, PROBE_USER_AGENT).await?;
+    if status == SERVING { Ok(()) } else { Err(ProbeError::NotServing) }
 }
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::Full;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::io::AsyncWriteExt;
 
     use super::*;
@@ -375,9 +348,12 @@ mod tests {
             let service =
                 hyper::service::service_fn(async |request: http::Request<hyper::body::Incoming>| {
                     assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
-                    Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(Bytes::from_static(
-                        response,
-                    ))))
+                    assert_eq!(request.headers()["user-agent"], PROBE_USER_AGENT);
+                    let message = request.into_body().collect().await.unwrap().to_bytes();
+                    assert_eq!(*message, *b"\0\0\0\0\x05\x0a\x03web");
+                    let trailers = http::HeaderMap::from_iter([(grpc::Status::GRPC_STATUS, 0.into())]);
+                    let body = Full::new(Bytes::from_static(response));
+                    http::Response::builder().body(body.with_trailers(async { Some(Ok(trailers)) }))
                 });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await
@@ -470,13 +446,5 @@ mod tests {
         assert_eq!(probe().await.unwrap_err(), "HTTP probe failed with statuscode: 503");
         server.await.unwrap();
         assert_eq!(probe().await.unwrap_err(), "ServiceError: client error (Connect)");
-    }
-
-    #[test]
-    fn health_check_request_is_encoded_as_grpc_frame() {
-        assert_eq!(encode_health_check_request(""), [0, 0, 0, 0, 0]);
-        assert_eq!(encode_health_check_request("ab"), [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
-        let long_request = encode_health_check_request(&"x".repeat(300));
-        assert_eq!(long_request[..8], [0, 0, 0, 1, 47, 0x0a, 0xac, 2]);
     }
 }

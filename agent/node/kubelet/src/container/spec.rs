@@ -3,19 +3,22 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use devices::DeviceAllocation;
 use k8s_openapi::api::core::v1::{
-    Container, Pod, PodSecurityContext, PodSpec, SecurityContext, Volume, VolumeMount,
+    Container, Pod, PodSecurityContext, PodSpec, SecurityContext, Volume, VolumeDevice, VolumeMount,
 };
-use runtime::{ContainerSpec, Image, Mount, MountPropagation, PodSandbox};
+use runtime::{ContainerDevice, ContainerSpec, DeviceAccess, Image, Mount, MountPropagation, PodSandbox};
 
 use crate::container::env::{self, EnvironmentError};
 use crate::container::resource_limits;
 use crate::pod::files::PodDir;
+use crate::pod::security::SecurityProfiles;
 use crate::volumes::atomic_writer::{RelativePathError, parse_relative_path};
 use crate::volumes::subpath::{SubpathError, prepare_safe_subpath};
-use crate::volumes::{BindMountOptions, consists_of_api_objects};
+use crate::volumes::{BindMountOptions, consists_of_api_objects, may_be_csi_volume};
 
 /// Labels of the runtime's containers. After a restart, the agent recognizes its containers by them.
 pub mod label {
@@ -57,6 +60,9 @@ pub struct ContainerSpecInput<'a> {
     pub can_mount: bool,
     /// Process whose PID namespace the container joins.
     pub pid_namespace_target: Option<u32>,
+    pub devices: DeviceAllocation,
+    pub profiles: SecurityProfiles,
+    pub open_files_limit: u64,
 }
 
 /// Returns the image ID for the pod's status: the digest of the manifest if it is known.
@@ -87,6 +93,8 @@ pub enum ContainerSpecError {
     RecursiveReadOnly { volume: String, reason: &'static str },
     #[error("volume {volume:?}")]
     ClaimedVolume { volume: String, source: io::Error },
+    #[error("volume {0:?} is in volumeDevices, but is not a block device: its claim needs volumeMode: Block")]
+    NotBlockVolume(String),
     #[error(transparent)]
     SubpathExpression(#[from] EnvironmentError),
     #[error(transparent)]
@@ -117,12 +125,13 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
         host_pid: spec.host_pid == Some(true),
         pid_of: input.pid_namespace_target,
         args,
-        env: merge_env(&input.image.env, &input.env_vars),
+        env: merge_env(&merge_env(&input.image.env, &input.devices.env_vars), &input.env_vars),
         working_dir: working_dir.unwrap_or_else(|| input.image.working_dir.clone()),
         user: container_user(&container_context, &pod_context, input.image)?,
         supplemental_groups: supplemental_groups(&pod_context),
         ignores_image_groups: pod_context.supplemental_groups_policy.as_deref() == Some("Strict"),
         mounts: make_mounts(&input, spec, &vars)?,
+        devices: [make_block_devices(&input, spec)?, input.devices.devices.clone()].concat(),
         cgroup: format!("{pod_cgroup}/{}", input.container_id),
         resources: resource_limits::container_cgroup_settings(spec, input.container, input.node_memory_bytes),
         privileged: container_context.privileged == Some(true),
@@ -131,6 +140,10 @@ pub fn build_container_spec(input: ContainerSpecInput<'_>) -> Result<ContainerSp
         add_capabilities: strip_capability_prefixes(caps.add),
         drop_capabilities: strip_capability_prefixes(caps.drop),
         seccomp_unconfined: profile.is_some_and(|profile| profile.type_ == "Unconfined"),
+        seccomp_profile: input.profiles.seccomp.clone(),
+        apparmor_profile: input.profiles.apparmor.clone(),
+        has_unmasked_proc: container_context.proc_mount.as_deref() == Some("Unmasked"),
+        open_files_limit: Some(input.open_files_limit),
         keeps_service_addresses: can_filter_packets(spec),
         sysctls,
         tty: input.container.tty == Some(true),
@@ -224,16 +237,45 @@ fn supplemental_groups(context: &PodSecurityContext) -> Vec<u32> {
     groups.filter_map(|group| u32::try_from(*group).ok()).collect()
 }
 
+fn find_volume<'a>(spec: &'a PodSpec, name: &str) -> Result<&'a Volume, ContainerSpecError> {
+    let volume = spec.volumes.iter().flatten().find(|volume| volume.name == name);
+    volume.ok_or_else(|| ContainerSpecError::UnknownVolume(name.to_owned()))
+}
+
+fn make_block_devices(
+    input: &ContainerSpecInput<'_>,
+    spec: &PodSpec,
+) -> Result<Vec<ContainerDevice>, ContainerSpecError> {
+    let to_device = |device: &VolumeDevice| {
+        let volume = find_volume(spec, &device.name)?;
+        let host_path = std::fs::read_link(input.pod_dir.claimed_volume_link(&volume.name)).ok();
+        let host_path = host_path
+            .filter(|path| path.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device()));
+        let options = BindMountOptions::load(input.pod_dir, &volume.name)
+            .map_err(|source| ContainerSpecError::ClaimedVolume { volume: volume.name.clone(), source })?;
+        let is_read_only = options.read_only || has_read_only_claim(volume);
+        Ok(ContainerDevice {
+            host_path: host_path.ok_or_else(|| ContainerSpecError::NotBlockVolume(volume.name.clone()))?,
+            container_path: absolute_mount_path(&device.device_path),
+            access: if is_read_only { DeviceAccess::ReadOnly } else { DeviceAccess::ReadWrite },
+        })
+    };
+    input.container.volume_devices.iter().flatten().map(to_device).collect()
+}
+
+fn has_read_only_claim(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true))
+}
+
 fn make_mounts(
     input: &ContainerSpecInput<'_>,
     spec: &PodSpec,
     vars: &BTreeMap<String, String>,
 ) -> Result<Vec<Mount>, ContainerSpecError> {
-    let mut mounts = Vec::new();
+    let mut mounts = input.devices.mounts.clone();
     let volume_mounts = input.container.volume_mounts.as_deref().unwrap_or_default();
     for (index, mount) in volume_mounts.iter().enumerate() {
-        let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name);
-        let volume = volume.ok_or_else(|| ContainerSpecError::UnknownVolume(mount.name.clone()))?;
+        let volume = find_volume(spec, &mount.name)?;
         let image = input.volume_images.get(&volume.name).map(|image| image.id.clone());
         let options = BindMountOptions::load(input.pod_dir, &volume.name)
             .map_err(|source| ContainerSpecError::ClaimedVolume { volume: volume.name.clone(), source })?;
@@ -243,7 +285,7 @@ fn make_mounts(
             read_only: mount.read_only == Some(true)
                 || options.read_only
                 || consists_of_api_objects(volume)
-                || volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true))
+                || has_read_only_claim(volume)
                 || volume.nfs.as_ref().is_some_and(|nfs| nfs.read_only == Some(true))
                 || image.is_some(),
             recursive_read_only: is_recursive_read_only(mount)?,
@@ -323,7 +365,7 @@ fn resolve_mount_source(
     }
     let path = match &volume.host_path {
         Some(source) => PathBuf::from(&source.path),
-        None if volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() => {
+        None if may_be_csi_volume(volume) => {
             let target = std::fs::read_link(input.pod_dir.claimed_volume_link(&volume.name));
             target
                 .map_err(|source| ContainerSpecError::ClaimedVolume { volume: volume.name.clone(), source })?
@@ -373,13 +415,16 @@ mod tests {
                 "i".to_owned(),
                 Image { id: "sha256:9".into(), ..image.clone() },
             )]),
-            sandbox: PodSandbox { net: None, ipc: None, uts: None, shm: None },
+            sandbox: PodSandbox::default(),
             env_vars: vec![("A".into(), "own".into())],
             pod_dir: &PodDir::new(std::path::Path::new("/s"), "u"),
             log_path: "/log/0.log".into(),
             node_memory_bytes: 1 << 30,
             can_mount: false,
             pid_namespace_target: None,
+            devices: DeviceAllocation::default(),
+            profiles: SecurityProfiles::default(),
+            open_files_limit: 1024,
         });
         result.map_err(|error| crate::error_message::ErrorMessage::new(&error).to_string())
     }

@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::FutureExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Service};
 use kube_core::ResourceExt;
@@ -88,6 +89,7 @@ pub async fn create_pod_sandbox(
         hostname: hostname.clone(),
         host_network,
         host_ipc: spec.host_ipc == Some(true),
+        host_users: spec.host_users != Some(false),
     };
     let sandbox = node.runtime.create_sandbox(sandbox_spec).await?;
     let pod_ips = match &sandbox.net {
@@ -148,6 +150,8 @@ enum ContainerConfigError {
     Security(#[from] PodSecurityError),
     #[error(transparent)]
     Spec(#[from] ContainerSpecError),
+    #[error(transparent)]
+    Devices(#[from] devices::DeviceError),
 }
 
 /// Starts a container. Returns its ID and the image ID for the pod's status.
@@ -227,7 +231,11 @@ async fn prepare_container(
     image: Image,
     volume_images: BTreeMap<String, Image>,
 ) -> Result<ContainerSpec, ContainerConfigError> {
-    security::check_container_security(&job.pod, &job.container)?;
+    let load_profiles = {
+        let job = job.clone();
+        move || security::load_security_profiles(&job.pod, &job.container, &job.node.config.kubelet_dir)
+    };
+    let profiles = sys::run_blocking(load_profiles).await?;
     if let Some(warning) = security::selinux_warning(&job.pod, &job.container) {
         record_container_event(job, true, "SELinuxNotSupported", warning.to_owned());
     }
@@ -242,6 +250,7 @@ async fn prepare_container(
         move || create_container_files(&job, &id)
     };
     sys::run_blocking(create_files).await.map_err(ContainerConfigError::CreateFiles)?;
+    let devices = job.node.devices.allocate_devices(&job.pod, &job.container.name).boxed().await?;
     let pid_namespace_target = find_pid_namespace_target(job).await?;
     let build = {
         let (job, id) = (job.clone(), id.to_owned());
@@ -260,6 +269,9 @@ async fn prepare_container(
                 node_memory_bytes: u64::try_from(job.node.capacity.memory_bytes).unwrap_or(0),
                 can_mount: job.node.config.can_mount,
                 pid_namespace_target,
+                devices,
+                profiles,
+                open_files_limit: job.node.config.pod_open_files_limit,
             })
         }
     };

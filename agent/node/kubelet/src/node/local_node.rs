@@ -12,6 +12,8 @@ use std::time::Duration;
 use api_client::pod::is_pod_finished;
 use api_client::watch::ObjectStore;
 use api_client::{ApiClient, ApiEvent, EventRecorder};
+use csi::CsiManager;
+use devices::DeviceManager;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use kube_core::{Resource, ResourceExt};
 use tokio::sync::{mpsc, watch};
@@ -37,6 +39,8 @@ pub struct LocalNode {
     pub(crate) network: Arc<dyn PodNetwork>,
     pub(crate) sources: Arc<dyn ObjectSources>,
     pub(crate) local_volumes: LocalVolumes,
+    pub(crate) csi: Arc<CsiManager>,
+    pub(crate) devices: DeviceManager,
     pub(crate) recorder: EventRecorder,
     pub(crate) services: ObjectStore<Service>,
     pub(crate) capacity: NodeCapacity,
@@ -97,10 +101,18 @@ impl LocalNode {
     ) -> LocalNode {
         let (recorder, events) = EventRecorder::new(client.clone());
         let capacity = config.node_allocatable(&MachineInfo::read(&config)).node_capacity();
+        let sources = Arc::new(ApiObjectSources::new(client.clone()));
         LocalNode {
+            csi: Arc::new(CsiManager::new(
+                &config.kubelet_dir,
+                &config.node_name,
+                client.clone(),
+                sources.clone(),
+            )),
+            devices: DeviceManager::new(&config.state_dir, config.devices.clone()),
             local_volumes: LocalVolumes::new(&config.state_dir),
             config: Arc::new(config),
-            sources: Arc::new(ApiObjectSources::new(client.clone())),
+            sources,
             client,
             runtime,
             network,

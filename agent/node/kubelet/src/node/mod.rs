@@ -4,6 +4,8 @@ pub(crate) mod admission;
 pub(crate) mod allocatable;
 pub(crate) mod local_node;
 pub(crate) mod machine_info;
+pub(crate) mod overcommit;
+pub(crate) mod plugins;
 pub(crate) mod pod_cgroups;
 pub(crate) mod preemption;
 pub(crate) mod pressure;

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::{ApiClient, ApiError, ResourceApi};
+use csi::CsiManager;
+use devices::{DeviceCapacity, DeviceCounts};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{
@@ -17,6 +19,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use kube_core::params::Patch;
+use resources::values::quantity::ResourceQuantity;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -47,6 +50,9 @@ pub struct NodeStatusUpdater {
     /// Provides the list of images in the Node's status.
     pub runtime: Arc<dyn runtime::ContainerRuntime>,
     pub pressure: watch::Receiver<NodePressure>,
+    pub csi: Arc<CsiManager>,
+    pub volumes_in_use: watch::Receiver<Vec<String>>,
+    pub device_capacity: watch::Receiver<DeviceCapacity>,
 }
 
 impl NodeStatusUpdater {
@@ -69,6 +75,8 @@ impl NodeStatusUpdater {
                 () = tokio::time::sleep(pause) => {}
                 result = self.ready.changed() => if result.is_err() { return },
                 result = self.pressure.changed() => if result.is_err() { return },
+                Ok(()) = self.volumes_in_use.changed() => {}
+                Ok(()) = self.device_capacity.changed() => {}
             }
         }
     }
@@ -88,6 +96,7 @@ impl NodeStatusUpdater {
                 node
             }
         };
+        self.csi.observe_node(&current_node);
         let reachable_since = *reachable_since.get_or_insert_with(tokio::time::Instant::now);
         let stalled_watch =
             self.config.watch_health.describe_stalled_watch(reachable_since, WATCH_STALL_TIMEOUT);
@@ -98,7 +107,10 @@ impl NodeStatusUpdater {
         };
         let current_status = current_node.status.unwrap_or_default();
         let pressure = self.pressure.borrow_and_update().clone();
-        let status = self.build_node_status(&current_status, &pressure, readiness).await;
+        let mut status = self.build_node_status(&current_status, &pressure, readiness).await;
+        add_device_resources(&mut status, &self.device_capacity.borrow_and_update());
+        status.volumes_in_use =
+            Some(self.volumes_in_use.borrow_and_update().clone()).filter(|names| !names.is_empty());
         let is_recent =
             last_report.as_ref().is_some_and(|(_, time)| time.elapsed() < NODE_STATUS_REPORT_INTERVAL);
         let is_unchanged = is_status_unchanged(&current_status, &status);
@@ -106,6 +118,8 @@ impl NodeStatusUpdater {
             return Ok(());
         }
         let mut patch = serde_json::json!({ "status": status });
+        // Null removes the list.
+        patch["status"]["volumesInUse"] = serde_json::json!(status.volumes_in_use);
         // Lists of addresses are merged by type, but a dual-stack node has two addresses of the same type.
         if let Some(addresses) = patch["status"]["addresses"].as_array_mut() {
             addresses.push(serde_json::json!({"$patch": "replace"}));
@@ -180,7 +194,7 @@ impl NodeStatusUpdater {
                 name: None,
                 features: Some(NodeRuntimeHandlerFeatures {
                     recursive_read_only_mounts: Some(true),
-                    user_namespaces: Some(false),
+                    user_namespaces: Some(true),
                 }),
             }]),
             ..NodeStatus::default()
@@ -196,6 +210,20 @@ impl NodeStatusUpdater {
         });
         container_images.collect()
     }
+}
+
+fn add_device_resources(status: &mut NodeStatus, devices: &DeviceCapacity) {
+    for (name, DeviceCounts { total, healthy }) in devices {
+        for (list, count) in [(&mut status.capacity, total), (&mut status.allocatable, healthy)] {
+            list.get_or_insert_default().insert(name.clone(), to_canonical_quantity(*count));
+        }
+    }
+}
+
+/// The API server stores 1000 as `1k`. In another form, the status would seem to have changed.
+fn to_canonical_quantity(count: usize) -> Quantity {
+    let text = count.to_string();
+    Quantity(ResourceQuantity::parse(&text).map_or(text, |quantity| quantity.to_string()))
 }
 
 fn read_node_system_info(config: &KubeletConfig) -> NodeSystemInfo {
@@ -291,6 +319,7 @@ fn is_status_unchanged(old_status: &NodeStatus, new_status: &NodeStatus) -> bool
         && old_status.addresses == new_status.addresses
         && old_status.daemon_endpoints == new_status.daemon_endpoints
         && old_status.images.iter().flatten().eq(new_status.images.iter().flatten())
+        && old_status.volumes_in_use.iter().flatten().eq(new_status.volumes_in_use.iter().flatten())
         && old_status.node_info == new_status.node_info
         && old_status.runtime_handlers == new_status.runtime_handlers
 }

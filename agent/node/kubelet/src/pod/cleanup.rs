@@ -22,9 +22,14 @@ pub enum PodTeardownError {
     Sandbox(RuntimeError),
     #[error("unmount volumes")]
     Volumes(#[source] io::Error),
+    #[error("unmount volumes")]
+    CsiVolumes(#[source] csi::CsiError),
+    #[error("release devices")]
+    Devices(#[source] devices::DeviceError),
 }
 
-/// Removes a pod's network, sandbox, volumes and cgroup.
+/// Removes a pod's network, sandbox, volumes and cgroup, and frees its devices. The caller then has the CSI volumes
+/// unmounted, which waits for their drivers.
 pub async fn tear_down_pod(
     node: &LocalNode,
     uid: &str,
@@ -32,6 +37,7 @@ pub async fn tear_down_pod(
     cgroup: Option<&str>,
     has_pod_network: bool,
 ) -> Result<(), PodTeardownError> {
+    node.devices.release_devices(uid).await.map_err(PodTeardownError::Devices)?;
     if has_pod_network {
         node.network.detach(uid).await.map_err(PodTeardownError::Network)?;
     }

@@ -44,6 +44,7 @@ pub fn ephemeral_to_container(container: &EphemeralContainer) -> Container {
         termination_message_path: container.termination_message_path.clone(),
         termination_message_policy: container.termination_message_policy.clone(),
         tty: container.tty,
+        volume_devices: container.volume_devices.clone(),
         volume_mounts: container.volume_mounts.clone(),
         working_dir: container.working_dir.clone(),
         ..Container::default()

@@ -190,6 +190,7 @@ async fn find_pods_on_node(node: &LocalNode) -> (BTreeSet<String>, Vec<RuntimeCo
     found_uids.extend(
         containers.iter().filter_map(|container| container.labels.get(label::POD_UID_LABEL).cloned()),
     );
+    found_uids.extend(node.csi.pod_uids());
     let config = node.config.clone();
     let find_pod_files = move || {
         let directories = std::fs::read_dir(config.state_dir.join("pods")).into_iter().flatten().flatten();
@@ -230,6 +231,7 @@ async fn remove_orphaned_pod(node: &LocalNode, uid: &str, containers: Vec<Runtim
         tracing::warn!(uid, %error, "failed to remove deleted pod, trying again when the agent starts");
         return;
     }
+    node.csi.unmount_orphaned_pod(uid);
     cleanup::remove_pod_data(node, uid, &dir).await;
 }
 

@@ -1,17 +1,18 @@
-//! Refuses the security settings that nodes cannot enforce. Ignoring them would run a container with less isolation
+//! Loads the profiles of a container, and refuses the security settings that the node cannot enforce. Ignoring them would run a container with less isolation
 //! than its pod requests. `worker/tests/security_fields.rs` lists what happens with each field of a pod.
 
+mod apparmor;
+mod seccomp;
 mod sysctls;
+
+use std::path::Path;
 
 use api_client::{ApiClient, ApiError, ResourceApi};
 use k8s_openapi::api::core::v1::{Container, Pod, SELinuxOptions};
 use k8s_openapi::api::node::v1::RuntimeClass;
-use kube_core::ResourceExt;
 
 pub use sysctls::{DEFAULT_ALLOWED_UNSAFE_SYSCTLS, check_sysctls_are_allowed};
 
-/// The form of `appArmorProfile` before Kubernetes 1.30. The name of a container follows.
-const APPARMOR_ANNOTATION_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 /// SELinux does not confine processes of these types. Network and storage plugins request them.
 const UNCONFINED_SELINUX_TYPES: [&str; 2] = ["spc_t", "unconfined_t"];
 /// Handlers that isolate with namespaces and cgroups, as the node's runtime does. Others, such as those of gVisor
@@ -21,8 +22,12 @@ const RUNTIME_HANDLERS: [&str; 3] = ["runc", "crun", "youki"];
 /// Why a container must not start.
 #[derive(Debug, thiserror::Error)]
 pub enum PodSecurityError {
-    #[error("this node does not support {feature}: remove {field} to run the container without them")]
-    Unsupported { feature: &'static str, field: String },
+    #[error("securityContext.procMount: Unmasked needs hostUsers: false")]
+    UnmaskedProc,
+    #[error("cannot apply {field}")]
+    AppArmor { field: String, source: apparmor::AppArmorError },
+    #[error("cannot apply securityContext.seccompProfile")]
+    Seccomp(#[from] seccomp::SeccompProfileError),
     #[error(transparent)]
     Sysctl(#[from] sysctls::ForbiddenSysctl),
     #[error("cannot read the RuntimeClass {name:?} in runtimeClassName")]
@@ -34,33 +39,37 @@ pub enum PodSecurityError {
     UnknownRuntimeHandler { name: String, handler: String },
 }
 
-/// Checks the settings that apply to one container. Its own security context overrides that of its pod.
-pub fn check_container_security(pod: &Pod, container: &Container) -> Result<(), PodSecurityError> {
-    let Some(spec) = &pod.spec else { return Ok(()) };
+/// The profiles that a container requests. `None` selects the runtime's default for seccomp, and no profile for AppArmor.
+#[derive(Debug, Default)]
+pub struct SecurityProfiles {
+    pub seccomp: Option<serde_json::Value>,
+    pub apparmor: Option<String>,
+}
+
+/// Checks the settings that apply to one container. Its own security context overrides that of its pod. Blocks.
+pub fn load_security_profiles(
+    pod: &Pod,
+    container: &Container,
+    kubelet_dir: &Path,
+) -> Result<SecurityProfiles, PodSecurityError> {
+    let Some(spec) = &pod.spec else { return Ok(SecurityProfiles::default()) };
     let own = container.security_context.clone().unwrap_or_default();
     let shared = spec.security_context.clone().unwrap_or_default();
-    let unsupported =
-        |feature, field: &str| Err(PodSecurityError::Unsupported { feature, field: field.to_owned() });
-    if spec.host_users == Some(false) {
-        return unsupported("user namespaces", "hostUsers: false");
+    // The API server checks this too, but not for static pods.
+    if own.proc_mount.as_deref() == Some("Unmasked") && spec.host_users != Some(false) {
+        return Err(PodSecurityError::UnmaskedProc);
     }
-    if own.proc_mount.is_some_and(|proc_mount| proc_mount == "Unmasked") {
-        return unsupported("unmasked mounts of /proc", "securityContext.procMount");
-    }
-    if own.seccomp_profile.or(shared.seccomp_profile).is_some_and(|profile| profile.type_ == "Localhost") {
-        return unsupported("seccomp profiles of the type Localhost", "securityContext.seccompProfile");
-    }
-    // The annotation counts less than the container's field, and more than the pod's.
-    let annotation = format!("{APPARMOR_ANNOTATION_PREFIX}{}", container.name);
-    match (own.app_armor_profile, pod.annotations().get(&annotation), shared.app_armor_profile) {
-        (Some(profile), _, _) | (None, None, Some(profile)) if profile.type_ != "Unconfined" => {
-            unsupported("AppArmor profiles", "securityContext.appArmorProfile")
-        }
-        (None, Some(profile), _) if !matches!(profile.as_str(), "" | "unconfined") => {
-            unsupported("AppArmor profiles", &format!("the annotation {annotation}"))
-        }
-        _ => Ok(sysctls::check_sysctls_are_namespaced(spec)?),
-    }
+    sysctls::check_sysctls_are_namespaced(spec)?;
+    let seccomp =
+        own.seccomp_profile.or(shared.seccomp_profile).filter(|profile| profile.type_ == "Localhost");
+    let seccomp = seccomp
+        .map(|profile| seccomp::read_profile(kubelet_dir, &profile.localhost_profile.unwrap_or_default()));
+    let (field, request) = apparmor::find_request(pod, container);
+    Ok(SecurityProfiles {
+        seccomp: seccomp.transpose()?,
+        apparmor: apparmor::prepare_profile(&request, own.privileged == Some(true))
+            .map_err(|source| PodSecurityError::AppArmor { field, source })?,
+    })
 }
 
 /// Returns a warning if the container requests an SELinux label that would confine it. It starts without the label,

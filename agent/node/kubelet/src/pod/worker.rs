@@ -11,7 +11,7 @@ use std::time::Duration;
 use api_client::ResourceApi;
 use futures::FutureExt;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, Volume};
 use kube_core::ResourceExt;
 use runtime::PodSandbox;
 use tokio::sync::{mpsc, watch};
@@ -85,6 +85,8 @@ pub async fn run_pod_worker(
     let mut worker = PodWorker::new(node, pod, result_sender).await;
     let (mut is_api_object_deleted, mut released_resources) =
         (worker.is_api_object_deleted.clone(), worker.node.resources_released.subscribe());
+    let (mut volume_changes, may_use_csi) =
+        (worker.node.csi.retry_signal(), worker.has_volume(volumes::may_be_csi_volume));
     worker.resume();
     while !worker.state_machine.is_finished() {
         let wake_time = worker.state_machine.next_wake_time().map(|time| worker.clock_start + time);
@@ -98,6 +100,7 @@ pub async fn run_pod_worker(
             Ok(()) = released_resources.changed(), if worker.pending_resize.is_some() => {
                 worker.handle_update(PodUpdate::Changed(worker.api_pod.clone()));
             }
+            Ok(()) = volume_changes.changed(), if may_use_csi => worker.handle_event(StateMachineEvent::VolumesChanged),
             () = sleep_until(wake_time) => worker.handle_event(StateMachineEvent::Tick),
             Some(_) = worker.tasks.join_next(), if !worker.tasks.is_empty() => {}
         }
@@ -171,13 +174,10 @@ impl PodWorker {
         for (name, id) in self.state_machine.running_containers() {
             self.watch_for_exit(&name, &id);
         }
-        if self
-            .pod
-            .spec
-            .iter()
-            .flat_map(|spec| spec.volumes.iter().flatten())
-            .any(volumes::consists_of_api_objects)
-        {
+        if self.has_volume(volumes::may_be_csi_volume) {
+            self.spawn(sync::maintain_csi_volumes(self.node.clone(), self.pod.clone()));
+        }
+        if self.has_volume(volumes::consists_of_api_objects) {
             self.spawn(sync::sync_pod_volumes(
                 self.node.clone(),
                 self.volume_updates.subscribe(),
@@ -185,6 +185,10 @@ impl PodWorker {
             ));
         }
         self.handle_update(PodUpdate::Changed(self.api_pod.clone()));
+    }
+
+    fn has_volume(&self, is_of_kind: fn(&Volume) -> bool) -> bool {
+        self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_of_kind)
     }
 
     fn now(&self) -> ClockReading {
@@ -489,7 +493,11 @@ impl PodWorker {
         let cgroup = resource_limits::pod_cgroup_path(self.pod.spec.as_ref(), &uid);
         let has_pod_network = self.pod.spec.as_ref().is_none_or(|spec| spec.host_network != Some(true));
         self.spawn_task(async move {
-            let result = cleanup::tear_down_pod(&node, &uid, &dir, Some(&cgroup), has_pod_network).await;
+            let tear_down = async {
+                cleanup::tear_down_pod(&node, &uid, &dir, Some(&cgroup), has_pod_network).await?;
+                node.csi.unmount_pod_volumes(&uid).await.map_err(cleanup::PodTeardownError::CsiVolumes)
+            };
+            let result = tear_down.await;
             StateMachineEvent::TeardownFinished(result.map_err(|error| ErrorMessage::new(&error)))
         });
     }

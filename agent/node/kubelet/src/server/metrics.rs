@@ -1,11 +1,13 @@
 //! Serves Prometheus metrics with the names and labels of upstream and cAdvisor, so that existing rules and
 //! dashboards work. Metrics that would need additional measurements are left out.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use csi::VolumeUsage;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
@@ -84,7 +86,40 @@ pub(super) async fn serve_kubelet_metrics(State(node): State<Arc<LocalNode>>) ->
     );
     let state = [(format_labels(&[("container_state", "running")]), running_count as f64)];
     text.append_metric(MetricDescriptor::gauge("kubelet_running_containers", "Containers by state."), state);
+    append_volume_metrics(&node, &mut text);
     metrics_response(text)
+}
+
+/// Selects one value of a volume's usage, if it is known.
+type VolumeSelector = fn(&VolumeUsage) -> Option<i64>;
+
+fn append_volume_metrics(node: &LocalNode, text: &mut MetricsText) {
+    // Pods that share a claim must not repeat its samples.
+    let mut claims = BTreeMap::new();
+    for pod in node.pods() {
+        for usage in node.csi.volume_usage(&pod.uid().unwrap_or_default()) {
+            let (Some(namespace), Some(claim)) = (&pod.metadata.namespace, &usage.claim) else { continue };
+            claims
+                .insert(format_labels(&[("namespace", namespace), ("persistentvolumeclaim", claim)]), usage);
+        }
+    }
+    let metrics: [(&str, &str, VolumeSelector); 6] = [
+        ("kubelet_volume_stats_capacity_bytes", "Size of the volume.", |usage| Some(usage.bytes?.capacity)),
+        ("kubelet_volume_stats_used_bytes", "Used space of the volume.", |usage| Some(usage.bytes?.used)),
+        ("kubelet_volume_stats_available_bytes", "Free space of the volume.", |usage| {
+            Some(usage.bytes?.available)
+        }),
+        ("kubelet_volume_stats_inodes", "Inodes of the volume.", |usage| Some(usage.inodes?.capacity)),
+        ("kubelet_volume_stats_inodes_used", "Used inodes of the volume.", |usage| Some(usage.inodes?.used)),
+        ("kubelet_volume_stats_inodes_free", "Free inodes of the volume.", |usage| {
+            Some(usage.inodes?.available)
+        }),
+    ];
+    for (name, help, select) in metrics {
+        let samples =
+            claims.iter().filter_map(|(labels, usage)| Some((labels.clone(), select(usage)? as f64)));
+        text.append_metric(MetricDescriptor::gauge(name, help), samples);
+    }
 }
 
 /// Serves `/metrics/resource`: CPU and memory of the node, its pods and containers.

@@ -42,7 +42,11 @@ pub(super) async fn serve_stats_summary(State(node): State<Arc<LocalNode>>) -> J
             containers.push(container_stats(&node, container, &now).await);
         }
         let reference = json!({"name": pod.name_any(), "namespace": pod.namespace(), "uid": uid});
-        let pod_entry = json!({"podRef": reference, "containers": containers});
+        let mut pod_entry = json!({"podRef": reference, "containers": containers});
+        let volumes = node.csi.volume_usage(&uid);
+        if !volumes.is_empty() {
+            pod_entry["volume"] = volumes.iter().map(|usage| volume_stats(&pod, usage, &now)).collect();
+        }
         let cgroup = resource_limits::pod_cgroup_path(pod.spec.as_ref(), &uid);
         pods.push(add_usage(&now, node.runtime.get_cgroup_usage(&cgroup).await, pod_entry));
     }
@@ -60,6 +64,25 @@ pub(super) async fn serve_stats_summary(State(node): State<Arc<LocalNode>>) -> J
         "rlimit": {"time": now, "maxpid": machine.max_pids, "curproc": machine.used_pids},
     });
     Json(json!({"node": node_entry, "pods": pods}))
+}
+
+fn volume_stats(pod: &Pod, usage: &csi::VolumeUsage, now: &str) -> Value {
+    let mut entry = json!({"name": usage.volume, "time": now});
+    if let Some(claim) = &usage.claim {
+        entry["pvcRef"] = json!({"name": claim, "namespace": pod.namespace()});
+    }
+    let fields = [
+        (usage.bytes, ["capacityBytes", "usedBytes", "availableBytes"]),
+        (usage.inodes, ["inodes", "inodesUsed", "inodesFree"]),
+    ];
+    for (counts, [capacity, used, available]) in fields {
+        if let Some(counts) = counts {
+            entry[capacity] = counts.capacity.into();
+            entry[used] = counts.used.into();
+            entry[available] = counts.available.into();
+        }
+    }
+    entry
 }
 
 /// Returns null if the directory does not exist.

@@ -191,6 +191,10 @@ impl PodStateMachine {
                 record_warning_on_error(&result, "FailedMount", actions);
                 self.volume_mount.finish(now, result);
             }
+            StateMachineEvent::VolumesChanged => {
+                self.volume_mount.skip_retry_delay();
+                self.teardown.skip_retry_delay();
+            }
             StateMachineEvent::SandboxCreated(result) => {
                 record_warning_on_error(&result, "FailedCreatePodSandBox", actions);
                 self.sandbox_creation.finish(now, result);

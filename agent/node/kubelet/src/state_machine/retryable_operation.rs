@@ -69,6 +69,14 @@ impl RetryableOperation {
         }
     }
 
+    /// Repeats a failed operation now. One that is in progress is repeated soon if it fails.
+    pub(crate) fn skip_retry_delay(&mut self) {
+        self.backoff.reset();
+        if let OperationState::Failed { retry_at, .. } = &mut self.state {
+            *retry_at = Duration::ZERO;
+        }
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         self.state == OperationState::Done
     }

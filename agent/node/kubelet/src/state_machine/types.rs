@@ -213,6 +213,8 @@ pub enum StateMachineEvent {
     RemovedFromApi,
     /// The pod's volumes are mounted, or mounting them failed.
     VolumesMounted(Result<(), ErrorMessage>),
+    /// A CSI driver has registered or a volume was attached, so a failed mount or teardown may succeed now.
+    VolumesChanged,
     /// The sandbox exists and is connected to the network, or creating it failed.
     SandboxCreated(Result<(), ErrorMessage>),
     ContainerStarted {

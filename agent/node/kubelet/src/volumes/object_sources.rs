@@ -264,6 +264,17 @@ fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[async_trait::async_trait]
+impl csi::VolumeSources for ApiObjectSources {
+    async fn read_secret(&self, namespace: &str, name: &str) -> Result<ObjectData, csi::SourceError> {
+        Ok(self.get_secret(namespace, name).await?)
+    }
+
+    async fn issue_token(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<String, csi::SourceError> {
+        Ok(self.get_service_account_token(pod, audience, seconds).await?)
+    }
+}
+
+#[async_trait::async_trait]
 impl ObjectSources for ApiObjectSources {
     fn watch_changes(&self, namespace: &str, source: &ConfigObject) -> BoxStream<'static, ()> {
         let key = (namespace.to_owned(), source.clone());

@@ -1,12 +1,13 @@
 //! Keeps the files in a running pod's volumes up to date: follows ConfigMaps, Secrets and the pod's labels
-//! and annotations, and renews service account tokens.
+//! and annotations, and renews service account tokens. Also runs the maintenance of CSI volumes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use csi::CsiError;
 use futures::StreamExt;
 use futures::stream::select_all;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube_core::ResourceExt;
 use tokio::sync::watch;
 
@@ -14,6 +15,7 @@ use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
 use crate::pod::files::PodDir;
 use crate::state_machine::pod_settings::namespaced_name;
+use crate::state_machine::types::KubernetesEvent;
 use crate::volumes::{self, VolumeMounter};
 
 /// How often tokens are checked for renewal, and failed updates are retried.
@@ -49,6 +51,29 @@ pub async fn sync_pod_volumes(node: Arc<LocalNode>, mut pod_updates: watch::Rece
     }
 }
 
+/// Follows the pod's CSI volumes until the task is aborted.
+pub async fn maintain_csi_volumes(node: Arc<LocalNode>, pod: Arc<Pod>) {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let tasks = volumes
+        .filter(|volume| volumes::may_be_csi_volume(volume))
+        .map(|volume| maintain_csi_volume(&node, &pod, volume));
+    futures::future::join_all(tasks).await;
+}
+
+async fn maintain_csi_volume(node: &LocalNode, pod: &Pod, volume: &Volume) {
+    let report_error = |error: CsiError| {
+        let message = format!("cannot update the volume {:?}: {}", volume.name, ErrorMessage::new(&error));
+        let event = KubernetesEvent {
+            is_warning: true,
+            reason: "FailedVolumeUpdate".into(),
+            message,
+            container: None,
+        };
+        node.record_pod_event(pod, event);
+    };
+    node.csi.maintain_volume(pod, volume, &report_error).await;
+}
+
 pub fn volume_mounter<'a>(
     node: &'a LocalNode,
     pod: &'a Pod,
@@ -62,6 +87,7 @@ pub fn volume_mounter<'a>(
         pod_dir: dir,
         sources,
         local_volumes: &node.local_volumes,
+        csi: &node.csi,
         node_name,
         host_ip,
         node_capacity: node.capacity,

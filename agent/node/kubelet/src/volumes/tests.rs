@@ -1,6 +1,15 @@
 use k8s_openapi::api::core::v1::PersistentVolume;
 
+use std::sync::Arc;
+
 use super::*;
+use crate::testing::api::FakeApiServer;
+use crate::volumes::object_sources::ApiObjectSources;
+
+fn csi_without_drivers() -> CsiManager {
+    let client = FakeApiServer::new().client();
+    CsiManager::new(Path::new("/kubelet"), "n1", client.clone(), Arc::new(ApiObjectSources::new(client)))
+}
 
 struct FakeObjectSources(ObjectData);
 
@@ -78,6 +87,7 @@ async fn mount_volumes_of_spec(spec: serde_json::Value, state: &Path) -> (PodDir
         pod_dir: &dir,
         sources: &sources,
         local_volumes: &LocalVolumes::new(state),
+        csi: &csi_without_drivers(),
         node_name: "n1",
         host_ip: "192.0.2.1",
         node_capacity: NodeCapacity::default(),
@@ -130,6 +140,7 @@ async fn tokens_are_renewed_in_place() {
         pod_dir: &dir,
         sources: &sources,
         local_volumes: &LocalVolumes::new(state.path()),
+        csi: &csi_without_drivers(),
         node_name: "n1",
         host_ip: "",
         node_capacity: capacity,
@@ -159,6 +170,7 @@ async fn failed_volume_does_not_stop_the_refresh_of_others() {
         pod_dir: &dir,
         sources: &sources,
         local_volumes: &LocalVolumes::new(state.path()),
+        csi: &csi_without_drivers(),
         node_name: "n1",
         host_ip: "",
         node_capacity: capacity,
@@ -290,6 +302,7 @@ async fn ephemeral_volume_rejects_a_claim_of_another_owner() {
         pod_dir: &dir,
         sources: &sources,
         local_volumes: &LocalVolumes::new(state.path()),
+        csi: &csi_without_drivers(),
         node_name: "n1",
         host_ip: "",
         node_capacity: capacity,

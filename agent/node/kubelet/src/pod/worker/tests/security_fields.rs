@@ -39,11 +39,11 @@ const OTHER_FIELDS: [(&str, &str); 12] = [
     ),
     // Implemented, with tests of their own in this crate, the runtime or the proxy.
     (POD, "activeDeadlineSeconds hostIPC shareProcessNamespace os overhead resources imagePullSecrets"),
-    (CONTAINER, "imagePullPolicy ports resources targetContainerName"),
+    (CONTAINER, "imagePullPolicy ports resources targetContainerName volumeDevices"),
     (POD_CONTEXT, "fsGroupChangePolicy"),
     (
         VOLUME,
-        "name configMap downwardAPI emptyDir ephemeral hostPath image nfs persistentVolumeClaim projected secret",
+        "name configMap csi downwardAPI emptyDir ephemeral hostPath image nfs persistentVolumeClaim projected secret",
     ),
     (PROJECTION, "configMap downwardAPI secret serviceAccountToken"),
     // They do not restrict what a container can do on Linux.
@@ -56,7 +56,7 @@ const OTHER_FIELDS: [(&str, &str); 12] = [
         CONTAINER,
         "args command env envFrom image lifecycle livenessProbe name readinessProbe resizePolicy restartPolicy \
          restartPolicyRules startupProbe stdin stdinOnce terminationMessagePath terminationMessagePolicy tty \
-         volumeDevices workingDir",
+         workingDir",
     ),
     (POD_CONTEXT, "seLinuxChangePolicy windowsOptions"),
     (CONTEXT, "windowsOptions"),
@@ -82,17 +82,17 @@ struct Sample {
 
 fn samples() -> Vec<Sample> {
     use Expected::{Refused, Spec, Started, Warned};
-    let local_profile = json!({"type": "Localhost", "localhostProfile": "p"});
+    let local_profile = json!({"type": "Localhost", "localhostProfile": "missing"});
     let sysctl = |name: &str| json!([{"name": name, "value": "1"}]);
     let annotation = "container.apparmor.security.beta.kubernetes.io/c";
     let mut rows = vec![
         (POD, "hostNetwork", json!(true), Spec("/sandbox/net", Value::Null)),
         (POD, "hostPID", json!(true), Spec("/host_pid", json!(true))),
-        (POD, "hostUsers", json!(false), Refused),
+        (POD, "hostUsers", json!(false), Spec("/sandbox/user/first_id", json!(1))),
         (POD, "runtimeClassName", json!("runsc"), Refused),
         (POD, "runtimeClassName", json!("missing"), Refused),
         (POD, "runtimeClassName", json!("crun"), Started),
-        ("/metadata/annotations", annotation, json!("runtime/default"), Refused),
+        ("/metadata/annotations", annotation, json!("localhost/missing"), Refused),
         ("/metadata/annotations", annotation, json!("unconfined"), Started),
         (POD_CONTEXT, "fsGroup", json!(7), Spec("/supplemental_groups", json!([7]))),
         (POD_CONTEXT, "supplementalGroups", json!([7]), Spec("/supplemental_groups", json!([7]))),
@@ -140,7 +140,6 @@ fn samples() -> Vec<Sample> {
     ];
     for parent in [POD_CONTEXT, CONTEXT] {
         rows.extend([
-            (parent, "appArmorProfile", json!({"type": "RuntimeDefault"}), Refused),
             (parent, "appArmorProfile", local_profile.clone(), Refused),
             (parent, "appArmorProfile", json!({"type": "Unconfined"}), Started),
             (parent, "runAsGroup", json!(6), Spec("/user", json!("0:6"))),
