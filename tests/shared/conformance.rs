@@ -73,7 +73,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: apparmor}
 spec:
-  containers: [{name: main, image: busybox, securityContext: {appArmorProfile: {type: RuntimeDefault}}}]
+  containers: [{name: main, image: busybox, securityContext: {appArmorProfile: {type: Localhost, localhostProfile: missing}}}]
 ---
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
@@ -108,7 +108,12 @@ fn volumes_are_updated_and_ports_and_endpoints_reach_pods() {
 
     // Pods do not run with less isolation than they request.
     cluster.wait_for_output(1, "kubectl get pod node-sysctl", "SysctlForbidden", 60);
-    cluster.wait_for_output(1, "kubectl describe pod apparmor", "remove securityContext.appArmorProfile", 60);
+    cluster.wait_for_output(
+        1,
+        "kubectl describe pod apparmor",
+        "cannot apply securityContext.appArmorProfile",
+        60,
+    );
     cluster.wait_for_output(1, "kubectl describe pod gvisor", "does not have the handler \"runsc\"", 60);
 
     // An image volume holds the whole image, or a part of it with `subPath`.

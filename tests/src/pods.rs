@@ -30,3 +30,51 @@ pub fn wait_for_container_exit(cluster: &TestCluster, name: &str) -> String {
             .then(|| format!("{} {}", termination["reason"].as_str().unwrap_or(""), termination["exitCode"]))
     })
 }
+
+/// Manifest of a DaemonSet that runs a script of `tests/plugins`. Its pods use the node's Python, and have the
+/// directories that a plugin needs. `nas` is the node's directory that they see at `/nas`.
+pub fn plugin_manifest(script: &str, nas: &str) -> String {
+    let scripts =
+        crate::repository_root().join("tests/plugins").canonicalize().expect("the directory exists");
+    let scripts = scripts.display();
+    format!(
+        "apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{name: plugin}}
+spec:
+  selector: {{matchLabels: {{app: plugin}}}}
+  template:
+    metadata: {{labels: {{app: plugin}}}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers:
+      - name: main
+        image: busybox
+        command: [/usr/bin/python3, -B, /scripts/{script}]
+        env: [{{name: NODE, valueFrom: {{fieldRef: {{fieldPath: spec.nodeName}}}}}}]
+        securityContext: {{privileged: true}}
+        volumeMounts:
+        - {{name: usr, mountPath: /usr, readOnly: true}}
+        - {{name: scripts, mountPath: /scripts}}
+        - {{name: dev, mountPath: /dev}}
+        - {{name: nas, mountPath: /nas}}
+        - {{name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}}
+      volumes:
+      - {{name: usr, hostPath: {{path: /usr}}}}
+      - {{name: scripts, hostPath: {{path: {scripts}}}}}
+      - {{name: dev, hostPath: {{path: /dev}}}}
+      - {{name: nas, hostPath: {{path: {nas}}}}}
+      - {{name: kubelet, hostPath: {{path: /var/lib/kubelet, type: Directory}}}}
+"
+    )
+}
+
+/// Waits until an event of a pod contains a text.
+pub fn wait_for_pod_event(cluster: &TestCluster, pod: &str, text: &str) {
+    cluster.wait_for_output(
+        1,
+        &format!("kubectl get events --field-selector involvedObject.name={pod}"),
+        text,
+        90,
+    );
+}

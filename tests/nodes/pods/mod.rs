@@ -1,9 +1,12 @@
 //! Pods and their images on running nodes.
 
 mod agent_restart;
+mod csi;
+mod devices;
 mod huge_pages;
 mod images;
 mod preemption;
 mod pressure;
 mod registry;
+mod security_context;
 mod static_pods;

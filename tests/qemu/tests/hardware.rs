@@ -25,6 +25,7 @@ fn x86_pod_uses_a_serial_adapter_and_the_hardware_check_passes() -> Result<()> {
     check_missing_address_is_reported(&mut guest)?;
     enable_master(&mut guest)?;
     check_pod_uses_serial_adapter(&mut guest, &line)?;
+    check_adapter_is_a_resource(&mut guest)?;
     check_hardware_report(&mut guest)?;
     check_drivers_load(&mut guest)?;
     guest.run_successfully("touch /mnt/a /media/a /opt/a", MINUTE)?;
@@ -59,6 +60,21 @@ fn check_pod_uses_serial_adapter(guest: &mut Guest, mut line: &TcpStream) -> Res
     assert_eq!(answers.next().transpose()?.as_deref(), Some("got hello"));
     assert_eq!(guest.run_successfully("cat /mnt/zigbee/text", MINUTE)?.trim(), "hello");
     Ok(())
+}
+
+/// The pod is not root, and also requests the default profile of AppArmor, which the machines of other tests may lack.
+fn check_adapter_is_a_resource(guest: &mut Guest) -> Result<()> {
+    let script = ": <>/dev/bramble/serial && echo \"<$(</proc/self/attr/current) $(</proc/sys/vm/overcommit_memory) $(ulimit -n)>\"";
+    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+        "command": ["/bin/bash", "-c", script], "resources": {"limits": {"bramble.io/serial": 1}},
+        "securityContext": {"runAsUser": 1000, "appArmorProfile": {"type": "RuntimeDefault"}}});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "serial"},
+        "spec": {"restartPolicy": "Never", "containers": [container]}});
+    guest.write_file("/root/pod.json", &pod.to_string())?;
+    guest.run_successfully("kubectl create -f /root/pod.json", MINUTE)?;
+    let result =
+        guest.wait_for_output("kubectl logs serial", "<bramble-default (enforce) 1 1048576>", 3 * MINUTE);
+    with_output_on_error(result, guest, "kubectl describe pod serial").map(drop)
 }
 
 fn check_hardware_report(guest: &mut Guest) -> Result<()> {

@@ -1,0 +1,291 @@
+//! Volumes of the CSI driver in `tests/plugins`. The test takes the parts of the attacher and of the resizer.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tests::TestCluster;
+use tests::pods::{apply_manifest, plugin_manifest, wait_for_pod_event};
+
+const DRIVER: &str = "test.bramble.io";
+const DRIVER_OBJECTS: &str = "
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: test.bramble.io}
+spec: {podInfoOnMount: true, volumeLifecycleModes: [Persistent, Ephemeral], tokenRequests: [{audience: nas}]}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: nas, namespace: kube-system}, stringData: {password: sesame}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: inline}, stringData: {password: own}}
+---
+{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: test}, provisioner: test.bramble.io, allowVolumeExpansion: true}
+";
+
+struct CsiCluster {
+    cluster: TestCluster,
+    /// All nodes share /dev.
+    nas: TempDir,
+}
+
+impl CsiCluster {
+    fn start(name: &str) -> Self {
+        let cluster = TestCluster::start(name, "--nodes 2");
+        apply_manifest(&cluster, DRIVER_OBJECTS);
+        Self { cluster, nas: tempfile::tempdir_in("/dev/shm").unwrap() }
+    }
+
+    fn start_driver(&self) {
+        apply_manifest(&self.cluster, &plugin_manifest("csi_driver.py", self.nas.path().to_str().unwrap()));
+    }
+
+    /// Creates a volume and its claim. Both have this name, which is also the volume's handle.
+    fn create_volume(&self, name: &str, mode: &str) {
+        let secret = json!({"name": "nas", "namespace": "kube-system"});
+        let source = json!({"driver": DRIVER, "volumeHandle": name, "fsType": "ext4", "nodeStageSecretRef": secret,
+            "nodeExpandSecretRef": secret, "volumeAttributes": {"server": "nas"}});
+        let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+            {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {"csi": source,
+                "capacity": {"storage": "1Mi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "test",
+                "volumeMode": mode, "mountOptions": ["noatime"]}},
+            {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": {"volumeName": name,
+                "resources": {"requests": {"storage": "1Mi"}}, "accessModes": ["ReadWriteOnce"],
+                "storageClassName": "test", "volumeMode": mode}}]});
+        apply_manifest(&self.cluster, &objects.to_string());
+    }
+
+    /// Creates a pod that is not root, and appends its name to the file `log` of its volume at each start.
+    fn create_pod(&self, name: &str, node: &str, mut volume: Value) {
+        volume["name"] = json!("data");
+        let container = json!({"name": "main", "image": "busybox", "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+            "command": ["sh", "-c", format!("echo {name} >>/data/log; exec sleep 10000")]});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
+            "nodeSelector": {"kubernetes.io/hostname": node}, "terminationGracePeriodSeconds": 1,
+            "securityContext": {"runAsUser": 1000, "fsGroup": 2000}, "containers": [container], "volumes": [volume]}});
+        apply_manifest(&self.cluster, &pod.to_string());
+    }
+
+    fn attachments_of(&self, volume: &str) -> Vec<Value> {
+        let mut attachments =
+            self.cluster.kubectl_get("volumeattachments")["items"].as_array().unwrap().clone();
+        attachments.retain(|attachment| attachment["spec"]["source"]["persistentVolumeName"] == volume);
+        attachments
+    }
+
+    fn attach(&self, volume: &str, node: &str) {
+        let name = self.cluster.wait_until(&format!("{volume} has an attachment for {node}"), 90, |_| {
+            let attachments = self.attachments_of(volume);
+            assert!(attachments.len() <= 1, "{attachments:?}");
+            attachments
+                .first()
+                .filter(|attachment| attachment["spec"]["nodeName"] == node)
+                .map(|a| a["metadata"]["name"].clone())
+        });
+        self.patch_status(
+            &format!("volumeattachment {name}"),
+            &json!({"attached": true, "attachmentMetadata": {"lun": "7"}}),
+        );
+    }
+
+    fn patch_status(&self, object: &str, status: &Value) {
+        let patch = json!({"status": status});
+        self.cluster
+            .run(1, &format!("kubectl patch {object} --subresource=status --type=merge -p '{patch}'"));
+    }
+
+    fn calls(&self, node: &str, volume: &str) -> Vec<Value> {
+        let log = fs::read_to_string(self.nas.path().join(format!("{node}.calls"))).unwrap_or_default();
+        let calls = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        calls.filter(|call| call["volume_id"].as_str().unwrap().starts_with(volume)).collect()
+    }
+
+    /// Waits until a driver has had these calls for a volume, such as `Stage Publish`.
+    fn wait_for_calls(&self, node: &str, volume: &str, expected: &str) -> Vec<Value> {
+        self.cluster.wait_until(&format!("the calls for {volume} are: {expected}"), 90, |_| {
+            let calls = self.calls(node, volume);
+            let methods = calls
+                .iter()
+                .map(|call| call["method"].as_str().unwrap().replace("Node", "").replace("Volume", ""));
+            let methods = methods.collect::<Vec<_>>().join(" ");
+            assert!(expected.starts_with(&methods), "the calls for {volume} are: {methods}");
+            (methods == expected).then_some(calls)
+        })
+    }
+
+    fn wait_for_log(&self, volume: &str, expected: &str) {
+        let path = self.nas.path().join(volume).join("log");
+        self.cluster.wait_until(&format!("the log of {volume} is {expected:?}"), 90, |_| {
+            (fs::read_to_string(&path).ok()? == expected).then_some(())
+        });
+    }
+
+    fn check_nothing_is_left(&self) {
+        let list = "find /var/lib/kubelet/pods /var/lib/kubelet/plugins -name vol_data.json -o -name '*mount' -o -path '*/pods/*'";
+        for node in [1, 2] {
+            self.cluster.wait_for_output(node, &format!("echo \"<$({list})>\""), "<>", 60);
+        }
+        let status = "kubectl get nodes,volumeattachments -o jsonpath='<{..volumesInUse}{..volumesAttached}{..attacher}>'";
+        self.cluster.wait_for_output(1, status, "<>", 60);
+    }
+}
+
+fn claim(name: &str) -> Value {
+    json!({"persistentVolumeClaim": {"claimName": name}})
+}
+
+#[test]
+fn driver_mounts_expands_and_measures_volumes() {
+    let csi = &CsiCluster::start("csi");
+    csi.create_volume("db", "Filesystem");
+    csi.create_pod("first", "node2", claim("db"));
+    wait_for_pod_event(&csi.cluster, "first", "not found in the list of registered CSI drivers");
+    csi.start_driver();
+    csi.cluster.wait_for_output(1, "kubectl get csinode node2 -o yaml", "nodeID: id-node2", 90);
+    assert_eq!(csi.cluster.kubectl_get("node node2")["metadata"]["labels"]["test.bramble.io/rack"], "node2");
+    assert!(csi.calls("node2", "db").is_empty(), "the volume is not attached");
+    csi.attach("db", "node2");
+    csi.wait_for_log("db", "first\n");
+    check_requests(csi);
+    csi.create_pod("second", "node2", claim("db"));
+    csi.wait_for_log("db", "first\nsecond\n");
+    csi.cluster.run_node_actions(2, "--restart-agent");
+    let metric = r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="db"} 13"#;
+    csi.cluster.wait_for_output(1, "kubectl get --raw /api/v1/nodes/node2/proxy/metrics", metric, 90);
+    csi.cluster.run(1, "kubectl delete pod second");
+    check_expansion(csi);
+    check_block_volume(csi);
+    check_inline_volumes(csi);
+    csi.cluster.run(1, "kubectl delete pods first block inline refused");
+    csi.wait_for_calls("node2", "db", "Stage Publish Publish Unpublish Expand Unpublish Unstage");
+    csi.wait_for_calls("node2", "raw", "Stage Publish Unpublish Unstage");
+    csi.check_nothing_is_left();
+    csi.wait_for_log("db", "first\nsecond\n");
+
+    // Only a worker's permissions depend on its pods. The claim has no name in the pod's spec.
+    let template =
+        json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}});
+    csi.create_pod("generic", "node2", json!({"ephemeral": {"volumeClaimTemplate": template}}));
+    csi.cluster.wait_for_output(1, "kubectl exec generic -- cat /data/log", "generic", 60);
+}
+
+fn check_requests(csi: &CsiCluster) {
+    let [stage, publish] = &csi.wait_for_calls("node2", "db", "Stage Publish")[..] else { unreachable!() };
+    let uid = csi.cluster.kubectl_get("pod first")["metadata"]["uid"].as_str().unwrap().to_owned();
+    assert_eq!(
+        (&stage["secrets"], &stage["publish_context"]),
+        (&json!({"password": "sesame"}), &json!({"lun": "7"}))
+    );
+    let capability =
+        json!({"mount": {"fs_type": "ext4", "mount_flags": ["noatime"]}, "access_mode": {"mode": 1}});
+    assert_eq!((&stage["volume_capability"], &publish["volume_capability"]), (&capability, &capability));
+    assert_eq!(publish["staging_target_path"], stage["staging_target_path"]);
+    assert_eq!(
+        publish["target_path"],
+        format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/db/mount")
+    );
+    let context = &publish["volume_context"];
+    assert_eq!((&context["server"], &context["csi.storage.k8s.io/pod.uid"]), (&json!("nas"), &json!(uid)));
+    let tokens: Value =
+        serde_json::from_str(context["csi.storage.k8s.io/serviceAccount.tokens"].as_str().unwrap()).unwrap();
+    assert!(
+        tokens["nas"]["token"].is_string() && tokens["nas"]["expirationTimestamp"].is_string(),
+        "{tokens}"
+    );
+    let may_read_secret = |node: &str| {
+        let user = format!("--as system:node:{node} --as-group system:nodes");
+        csi.cluster.try_run(1, &format!("kubectl get secret nas -n kube-system {user}")).code == 0
+    };
+    assert!(may_read_secret("node2") && !may_read_secret("node1"));
+}
+
+fn check_expansion(csi: &CsiCluster) {
+    csi.cluster
+        .run(1, r#"kubectl patch pvc db -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}'"#);
+    csi.cluster.run(1, r#"kubectl patch pv db -p '{"spec": {"capacity": {"storage": "2Mi"}}}'"#);
+    let conditions = json!([{"type": "FileSystemResizePending", "status": "True"}]);
+    csi.patch_status(
+        "pvc db",
+        &json!({"conditions": conditions, "allocatedResourceStatuses": {"storage": "NodeResizePending"}}),
+    );
+    let status = "kubectl get pvc db -o jsonpath='<{.status.capacity.storage}{.status.conditions}{.status.allocatedResourceStatuses}>'";
+    csi.cluster.wait_for_output(1, status, "<2Mi>", 60);
+    let expand = csi.calls("node2", "db").pop().unwrap();
+    assert_eq!(
+        (&expand["capacity_range"]["required_bytes"], &expand["secrets"]["password"]),
+        (&json!("2097152"), &json!("sesame"))
+    );
+}
+
+fn check_block_volume(csi: &CsiCluster) {
+    let image = csi.nas.path().join("raw.img");
+    fs::write(&image, vec![0; 1 << 20]).unwrap();
+    csi.create_volume("raw", "Block");
+    let container = json!({"name": "main", "image": "busybox", "volumeDevices": [{"name": "raw", "devicePath": "/dev/xvda"}],
+        "command": ["sh", "-c", "echo written | dd of=/dev/xvda conv=fsync"], "securityContext": {"runAsUser": 1000}});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "block"}, "spec": {"nodeName": "node2",
+        "restartPolicy": "Never", "containers": [container], "volumes": [{"name": "raw", "persistentVolumeClaim": {"claimName": "raw"}}]}});
+    apply_manifest(&csi.cluster, &pod.to_string());
+    csi.attach("raw", "node2");
+    csi.cluster.wait_for_output(1, "kubectl get pod block", "Completed", 60);
+    assert!(fs::read(image).unwrap().starts_with(b"written"));
+}
+
+fn check_inline_volumes(csi: &CsiCluster) {
+    csi.create_pod(
+        "inline",
+        "node2",
+        json!({"csi": {"driver": DRIVER, "fsType": "ext4", "nodePublishSecretRef": {"name": "inline"}}}),
+    );
+    csi.cluster.wait_for_output(1, "kubectl exec inline -- cat /data/log", "inline", 60);
+    let publish = &csi.wait_for_calls("node2", "csi-", "Publish")[0];
+    assert_eq!(
+        (&publish["secrets"]["password"], &publish["volume_context"]["csi.storage.k8s.io/ephemeral"]),
+        (&json!("own"), &json!("true"))
+    );
+    csi.create_pod(
+        "refused",
+        "node2",
+        json!({"csi": {"driver": DRIVER, "volumeAttributes": {"error": "no such share"}}}),
+    );
+    wait_for_pod_event(&csi.cluster, "refused", "no such share");
+}
+
+#[test]
+fn volumes_survive_power_cuts_and_are_never_attached_twice() {
+    let csi = &CsiCluster::start("csi-power");
+    csi.start_driver();
+    let hang_file = csi.nas.path().join("slow.hang");
+    fs::write(&hang_file, "").unwrap();
+    for name in ["slow", "db"] {
+        csi.create_volume(name, "Filesystem");
+        csi.create_pod(name, "node2", claim(name));
+        csi.attach(name, "node2");
+        csi.wait_for_calls("node2", name, "Stage Publish");
+    }
+    csi.wait_for_log("db", "db\n");
+
+    // The power fails while the driver mounts one volume, and the pod of that volume is deleted in the meantime.
+    csi.cluster.run_node_actions(2, "--kill");
+    fs::remove_file(hang_file).unwrap();
+    csi.cluster.run(1, "kubectl delete pod slow --force");
+    csi.cluster.run_node_actions(2, "--start");
+    csi.wait_for_log("db", "db\ndb\n");
+    csi.wait_for_calls("node2", "db", "Stage Publish Stage Publish");
+    csi.wait_for_calls("node2", "slow", "Stage Publish Unpublish Unstage");
+
+    // The node is cut off, and its pod can still write.
+    csi.cluster.run_node_actions(2, "--cut");
+    csi.cluster.run(1, "kubectl delete pod db --force");
+    csi.create_pod("successor", "node1", claim("db"));
+    wait_for_pod_event(
+        &csi.cluster,
+        "successor",
+        "kubectl taint node node2 node.kubernetes.io/out-of-service:NoExecute",
+    );
+    assert_eq!(csi.attachments_of("db")[0]["spec"]["nodeName"], "node2");
+    csi.cluster.run_node_actions(2, "--mend");
+    csi.attach("db", "node1");
+    assert_eq!(csi.calls("node2", "db").last().unwrap()["method"], "NodeUnstageVolume");
+    csi.wait_for_log("db", "db\ndb\nsuccessor\n");
+    csi.cluster.run(1, "kubectl delete pod successor");
+    csi.check_nothing_is_left();
+}

@@ -1,0 +1,101 @@
+//! Devices of the plugin in `tests/plugins`, and built-in ones. `tests/qemu/tests/hardware.rs` has a real USB device.
+
+use serde_json::json;
+use tests::TestCluster;
+use tests::pods::{apply_manifest, plugin_manifest, wait_for_pod_event};
+
+const RESOURCE: &str = "test.bramble.io/disk";
+
+fn wait_for_devices(cluster: &TestCluster, node: &str, resource: &str, capacity: &str, allocatable: &str) {
+    cluster.wait_until(&format!("{node} has {allocatable} of {capacity} {resource}"), 90, |cluster| {
+        let status: serde_json::Value =
+            serde_json::from_str(&cluster.try_run(1, &format!("kubectl get node {node} -o json")).stdout)
+                .ok()?;
+        (status["status"]["capacity"][resource] == capacity
+            && status["status"]["allocatable"][resource] == allocatable)
+            .then_some(())
+    });
+}
+
+fn pod_spec(resource: &str, script: &str) -> serde_json::Value {
+    json!({"terminationGracePeriodSeconds": 0, "securityContext": {"runAsUser": 1000}, "containers": [{"name": "main",
+        "image": "busybox", "command": ["sh", "-c", format!("{script}; exec sleep 10000")], "resources": {"limits": {resource: 1}}}]})
+}
+
+#[test]
+fn pods_keep_the_devices_of_a_plugin() {
+    let cluster = &TestCluster::start("device-plugin", "--nodes 1");
+    apply_manifest(cluster, &plugin_manifest("device_plugin.py", "/mnt"));
+    wait_for_devices(cluster, "node1", RESOURCE, "2", "2");
+    let create_pod = |name: &str| {
+        let script = "echo $DISK $(cat /firmware) $(cat /dev/disk >/dev/null && echo reads) $( (: >>/dev/disk) 2>&- || echo only)";
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": pod_spec(RESOURCE, script)});
+        apply_manifest(cluster, &pod.to_string());
+    };
+    let wait_for_log =
+        |pod: &str, text: &str| cluster.wait_for_output(1, &format!("kubectl logs {pod}"), text, 90);
+    create_pod("first");
+    wait_for_log("first", "loop1 node1 reads only");
+    wait_for_log("daemonset/plugin", "prepared loop1");
+
+    cluster.run_node_actions(1, "--restart-agent");
+    wait_for_log("daemonset/plugin", "registered as /var/lib/kubelet");
+    create_pod("second");
+    wait_for_log("second", "loop0");
+    let list =
+        cluster.run(1, "kubectl exec daemonset/plugin -- python3 -B /scripts/device_plugin.py pod-resources");
+    let list: serde_json::Value = serde_json::from_str(&list).unwrap();
+    let first = list["pods"].as_array().unwrap().iter().find(|pod| pod["name"] == "first").unwrap();
+    assert_eq!(
+        first["containers"][0]["devices"],
+        json!([{"resource_name": RESOURCE, "device_ids": ["loop1"]}])
+    );
+    create_pod("third");
+    wait_for_pod_event(cluster, "third", "Insufficient test.bramble.io/disk");
+    cluster.run(1, "kubectl delete pod first");
+    wait_for_log("third", "loop1");
+
+    cluster.run_node_actions(1, "--kill --start");
+    for (pod, device) in [("second", "loop0"), ("third", "loop1")] {
+        let restarts = format!(
+            "kubectl get pod {pod} -o jsonpath='{{..restartCount}} {{..containerStatuses[0].ready}}'"
+        );
+        cluster.wait_for_output(1, &restarts, "1 true", 90);
+        wait_for_log(pod, device);
+    }
+    cluster.run(1, "kubectl exec daemonset/plugin -- touch /tmp/loop0.broken");
+    wait_for_devices(cluster, "node1", RESOURCE, "2", "1");
+    cluster.run(1, "kubectl delete daemonset plugin");
+    wait_for_devices(cluster, "node1", RESOURCE, "2", "0");
+}
+
+/// Each node gets its own list of USB devices. The file of the stick is one that every machine has.
+const PLUG_IN: &str = "mount -t tmpfs usb /sys/bus && mkdir -p /sys/bus/usb/devices/1-2 && cd /sys/bus/usb/devices/1-2 && \
+    echo 10c4 >idVendor && echo ea60 >idProduct && echo 5 >devnum && echo DEVNAME=loop-control >uevent";
+const UNPLUG: &str = "umount /sys/bus";
+const SEND_UEVENT: &str = "echo change >/sys/class/misc/loop-control/uevent";
+
+#[test]
+fn pod_follows_its_usb_stick() {
+    let cluster =
+        &TestCluster::start_with_settings("usb-stick", "--nodes 2", "devices.zigbee.usb_id = \"10C4:EA60\"");
+    let spec = pod_spec("bramble.io/zigbee", "(: <>/dev/bramble/zigbee) && echo opened");
+    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "zigbee"}, "spec": {
+        "selector": {"matchLabels": {"app": "zigbee"}}, "template": {"metadata": {"labels": {"app": "zigbee"}}, "spec": spec}}});
+    apply_manifest(cluster, &deployment.to_string());
+    let running_pods = "kubectl get pods --field-selector status.phase=Running -o jsonpath='<{..nodeName}>'";
+    for node in [2, 1] {
+        cluster.run(node, &format!("{PLUG_IN} && {SEND_UEVENT}"));
+        cluster.wait_for_output(1, running_pods, &format!("<node{node}>"), 60);
+        let pod = cluster.running_pod_names("app=zigbee").remove(0);
+        cluster.wait_for_output(1, &format!("kubectl logs {pod}"), "opened", 30);
+        cluster.run(node, &format!("{UNPLUG} && {SEND_UEVENT}"));
+        wait_for_devices(cluster, &format!("node{node}"), "bramble.io/zigbee", "0", "0");
+        cluster.wait_for_output(
+            1,
+            &format!("kubectl get pod {pod} -o jsonpath='{{.status.reason}}'"),
+            "DeviceUnplugged",
+            60,
+        );
+    }
+}

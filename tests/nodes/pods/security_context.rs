@@ -1,0 +1,87 @@
+//! User namespaces, seccomp profiles of the node, and the limit of open files. AppArmor is tested in QEMU.
+
+use tests::TestCluster;
+use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
+
+const USER_NAMESPACE_PODS: &str = "
+{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {key: value}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: web}
+spec:
+  hostUsers: false
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: main
+    image: bramble/web
+    workingDir: /new/directory
+    securityContext: {capabilities: {add: [SYS_ADMIN, NET_ADMIN]}}
+    readinessProbe: {httpGet: {port: 80}, periodSeconds: 1}
+    volumeMounts: [{name: data, mountPath: /data}, {name: settings, mountPath: /settings}]
+  volumes: [{name: data, hostPath: {path: /root/data, type: DirectoryOrCreate}}, {name: settings, configMap: {name: settings}}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: other}
+spec:
+  hostUsers: false
+  terminationGracePeriodSeconds: 0
+  containers: [{name: main, image: busybox, command: [sleep, '10000'], securityContext: {runAsUser: 1000, procMount: Unmasked}}]
+";
+
+#[test]
+fn pods_get_user_namespaces_profiles_and_limits() {
+    let cluster =
+        &TestCluster::start_with_settings("security-context", "--nodes 1", "pod_open_files_limit = 3000");
+    check_user_namespaces(cluster);
+    check_seccomp_profile(cluster);
+    let script = "ulimit -n >/dev/stdout && echo reopened >/dev/stderr";
+    apply_manifest(cluster, &pod_manifest("files", script, "securityContext: {runAsUser: 1000}"));
+    assert_eq!(wait_for_container_exit(cluster, "files"), "Completed 0");
+    assert!(cluster.run(1, "kubectl logs files").contains("3000\n"));
+}
+
+fn check_user_namespaces(cluster: &TestCluster) {
+    apply_manifest(cluster, USER_NAMESPACE_PODS);
+    let exec = |pod: &str, script: &str| cluster.run(1, &format!("kubectl exec {pod} -- sh -ec '{script}'"));
+    let check_web = || {
+        cluster.wait_for_output(1, "kubectl exec web -- curl -s localhost", "WELCOME", 60);
+        let owners = "touch file /etc/new /data/file /dev/shm/file; stat -c %u . file /etc/passwd /etc/hosts /data/file /settings/key";
+        assert_eq!(exec("web", owners), "0\n".repeat(6));
+        assert_eq!(
+            cluster.run(1, "stat -c %u /root/data/file"),
+            "0\n",
+            "volumes have the same owners as for other pods"
+        );
+    };
+    check_web();
+    cluster.run(1, "kubectl wait --for=condition=Ready pod/web pod/other --timeout=60s");
+    let maps = ["web", "other"].map(|pod| exec(pod, "cat /proc/self/uid_map"));
+    assert!(maps[0] != maps[1] && maps.iter().all(|map| map.ends_with(" 65536\n")), "{maps:?}");
+    exec(
+        "web",
+        "mount -t tmpfs own /tmp; ip link set lo mtu 2000; cat /var/run/secrets/kubernetes.io/serviceaccount/token",
+    );
+    exec("web", "if mount -o remount,bind,rw /settings || mknod /tmp/disk b 7 0; then exit 1; fi");
+    assert_eq!(exec("other", "id -u; ulimit -n; grep -c /proc/ /proc/mounts || true"), "1000\n3000\n0\n");
+    cluster.run_node_actions(1, "--kill --start");
+    check_web();
+    cluster.run(1, "kubectl delete pods web other");
+    assert_eq!(cluster.run(1, "ls /run/bramble/sandboxes"), "");
+}
+
+fn check_seccomp_profile(cluster: &TestCluster) {
+    let context =
+        "securityContext: {seccompProfile: {type: Localhost, localhostProfile: profiles/no-mkdir.json}}";
+    apply_manifest(cluster, &pod_manifest("confined", "touch /tmp/a && ! mkdir /tmp/b", context));
+    cluster.wait_for_output(
+        1,
+        "kubectl describe pod confined",
+        "/var/lib/kubelet/seccomp/profiles/no-mkdir.json",
+        60,
+    );
+    let profile = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]}"#;
+    cluster.run(1, &format!("cd /var/lib/kubelet && mkdir -p seccomp/profiles && echo '{profile}' >seccomp/profiles/no-mkdir.json"));
+    assert_eq!(wait_for_container_exit(cluster, "confined"), "Completed 0");
+}
