@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
+use rustix::fs::{FileType, Mode};
 use rustix::mount::MountFlags;
 
 use crate::api::{ContainerSpec, Mount};
@@ -108,16 +110,20 @@ pub(crate) fn create_oci_config(
         let mut image_volumes = spec.mounts.iter().skip(job.spec.mounts.len());
         image_volumes.try_for_each(|mount| id_mapped_mounts::give_to_pod(&mount.host_path, namespace))?;
     }
+    let user = exec_user::find_exec_user(
+        &spec.user,
+        &read_image_file("etc/passwd")?,
+        &read_image_file("etc/group")?,
+    )?;
     let first_device_mount = spec.mounts.len();
     // libcontainer creates device files only below /dev, and not in a user namespace.
     let (own_devices, mounted_devices): (Vec<_>, Vec<_>) = assigned_devices
         .iter()
         .partition(|device| user_namespace.is_none() && device.container_path.starts_with("/dev"));
-    spec.mounts.extend(mounted_devices.into_iter().map(|device| Mount {
-        host_path: device.node.path.clone(),
-        container_path: device.container_path.clone(),
-        ..Mount::default()
-    }));
+    let to_host_id = |id: u32| id.saturating_add(user_namespace.map_or(0, |namespace| namespace.first_id));
+    let device_mounts =
+        create_device_files(bundle, &mounted_devices, to_host_id(user.uid), to_host_id(user.gid));
+    spec.mounts.extend(device_mounts.map_err(failed_step("create the files of devices"))?);
     let propagation = bind_mounts::prepare_mount_propagation(bundle, &mut spec.mounts)
         .map_err(failed_step("prepare the volumes' mount propagation"))?;
     let is_from_image = |index: usize, mount: &Mount| {
@@ -162,16 +168,45 @@ pub(crate) fn create_oci_config(
         ),
         host_devices: devices,
         host_has_mqueue: Path::new(runtime_spec::MQUEUE_MOUNT_POINT).exists(),
-        user: exec_user::find_exec_user(
-            &spec.user,
-            &read_image_file("etc/passwd")?,
-            &read_image_file("etc/group")?,
-        )?,
+        user,
         rootfs_propagation: propagation,
     };
     let config =
         serde_json::to_vec(&runtime_spec::generate_oci_spec(spec, &context)).map_err(io::Error::from)?;
     Ok((config, late_mounts))
+}
+
+/// Creates files for devices that belong to a user of the host, in a file system that disappears with the shim. Returns
+/// their mounts. The host's own files may be open to root only.
+fn create_device_files(
+    bundle: &ContainerBundle,
+    devices: &[&AssignedDevice],
+    uid: u32,
+    gid: u32,
+) -> io::Result<Vec<Mount>> {
+    if devices.is_empty() {
+        return Ok(Vec::new());
+    }
+    let directory = bundle.join("devices");
+    fs::create_dir_all(&directory)?;
+    rustix::mount::mount("devices", &directory, "tmpfs", MountFlags::NOSUID, c"mode=700")?;
+    let create_file = |(index, device): (usize, &&AssignedDevice)| {
+        let (node, path) = (&device.node, directory.join(index.to_string()));
+        let kind = if node.is_block { FileType::BlockDevice } else { FileType::CharacterDevice };
+        let [major, minor] =
+            [node.major, node.minor].map(|number| u32::try_from(number).map_err(io::Error::other));
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            &path,
+            kind,
+            Mode::empty(),
+            rustix::fs::makedev(major?, minor?),
+        )?;
+        chown(&path, Some(uid), Some(gid))?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(node.mode | 0o600))?;
+        Ok(Mount { host_path: path, container_path: device.container_path.clone(), ..Mount::default() })
+    };
+    devices.iter().enumerate().map(create_file).collect()
 }
 
 /// Creates the container's working directory in the root file system, or in the volume in which it is. A

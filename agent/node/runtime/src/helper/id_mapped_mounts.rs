@@ -64,8 +64,8 @@ fn create_public_directory(name: &str) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Attaches the root file system and all sources of mounts where the pod's root user finds them, and changes the paths
-/// in `spec`. `mapped_sources` already have the pod's IDs. Returns the path of the root file system.
+/// Attaches the root file system, the namespaces and all sources of mounts where the pod's root user finds them, and
+/// changes the paths in `spec`. `mapped_sources` already have the pod's IDs. Returns the path of the root file system.
 pub(crate) fn expose_mounts(
     spec: &mut ContainerSpec,
     rootfs: &Path,
@@ -90,6 +90,12 @@ pub(crate) fn expose_mounts(
         let path = directory.join("shm");
         expose_mount(&Mount { host_path: shm.clone(), ..Mount::default() }, &path, Some(namespace))?;
         *shm = path;
+    }
+    let sandbox = &mut spec.sandbox;
+    for file in [&mut sandbox.net, &mut sandbox.ipc, &mut sandbox.uts].into_iter().flatten() {
+        let path = directory.join(file.file_name().unwrap_or_default());
+        expose_mount(&Mount { host_path: file.clone(), ..Mount::default() }, &path, None)?;
+        *file = path;
     }
     Ok(public_rootfs)
 }

@@ -11,10 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
-use runtime::{
-    ContainerRuntime, ContainerSpec, LibcontainerRuntime, LinuxContainerResources, PodSandbox,
-    RegistryConfigs, RuntimeConfig,
-};
+use runtime::{ContainerRuntime, ContainerSpec, LibcontainerRuntime, RegistryConfigs, RuntimeConfig};
 
 pub const BUSYBOX_PATH: &str = "/bin/busybox";
 const BUSYBOX_APPLETS: &[&str] = &[
