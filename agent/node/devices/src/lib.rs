@@ -21,4 +21,4 @@ pub use builtin::settings::{BuiltinDeviceKind, DeviceSettings, DeviceSettingsErr
 pub use error::DeviceError;
 pub use manager::DeviceManager;
 pub use pod_resources::PodLister;
-pub use table::{DeviceCapacity, DeviceCounts};
+pub use table::{DeviceCapacity, DeviceCounts, SuppliedPods};

@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, watch};
 
 use crate::builtin::settings::DeviceSettings;
 use crate::error::{DeviceError, file_error};
-use crate::table::{DeviceCapacity, DeviceTable};
+use crate::table::{DeviceCapacity, DeviceTable, SuppliedPods};
 
 /// In the directory of each pod that has devices.
 const ASSIGNMENTS_FILE: &str = "devices.json";
@@ -118,8 +118,13 @@ impl DeviceManager {
 
     /// Returns the resource of each pod whose built-in device was unplugged, by the pod's UID. `pods` are those that
     /// should run on this node.
-    pub fn find_unplugged_devices(&self, pods: &[Arc<Pod>], boot_id: &str) -> BTreeMap<String, String> {
-        self.table.borrow().find_unplugged_devices(pods, boot_id)
+    pub fn find_unplugged_devices(
+        &self,
+        pods: &[Arc<Pod>],
+        boot_id: &str,
+        supplied_pods: &mut SuppliedPods,
+    ) -> BTreeMap<String, String> {
+        self.table.borrow().find_unplugged_devices(pods, boot_id, supplied_pods)
     }
 }
 

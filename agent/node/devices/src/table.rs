@@ -85,6 +85,10 @@ pub(crate) struct DeviceCandidates {
     pub(crate) free_ids: Vec<String>,
 }
 
+/// The pods for which the node has had enough devices at some time, as pairs of a UID and a resource.
+#[derive(Debug, Default)]
+pub struct SuppliedPods(BTreeSet<(String, String)>);
+
 #[derive(Debug, Default)]
 pub(crate) struct DeviceTable {
     pub(crate) resources: BTreeMap<String, DeviceResource>,
@@ -112,7 +116,10 @@ impl DeviceTable {
             init_containers.chain(spec.containers.iter().map(|container| (container, false)))
         {
             let limits = container.resources.iter().flat_map(|resources| resources.limits.iter().flatten());
-            for (resource, amount) in limits.filter(|(resource, _)| self.resources.contains_key(*resource)) {
+            let is_device = |resource: &str| {
+                resource.starts_with(BUILTIN_PREFIX) || self.resources.contains_key(resource)
+            };
+            for (resource, amount) in limits.filter(|(resource, _)| is_device(resource)) {
                 let count = ResourceQuantity::parse(&amount.0).map_or(0, |amount| amount.value());
                 let count = usize::try_from(count).unwrap_or(usize::MAX);
                 let (container, resource) = (container.name.clone(), resource.clone());
@@ -189,11 +196,13 @@ impl DeviceTable {
     }
 
     /// Returns the resource of each pod whose built-in device was unplugged, by the pod's UID. `pods` are those that
-    /// should run on this node.
+    /// should run on this node. A pod that never had a device here waits for one, because so would its replacement if
+    /// `nodeName` ties it to the node.
     pub(crate) fn find_unplugged_devices(
         &self,
         pods: &[Arc<Pod>],
         boot_id: &str,
+        supplied_pods: &mut SuppliedPods,
     ) -> BTreeMap<String, String> {
         let mut requests = Vec::new();
         for pod in pods {
@@ -206,7 +215,8 @@ impl DeviceTable {
                 builtin_requests.filter(|request| !request.is_reusable).map(|request| (uid, request)),
             );
         }
-        let is_unplugged = |uid: &str, request: &DeviceRequest| {
+        supplied_pods.0.retain(|(uid, _)| requests.iter().any(|(other_uid, _)| other_uid == uid));
+        let mut is_unplugged = |uid: &str, request: &DeviceRequest| {
             let assignment = self
                 .assignments
                 .get(uid)
@@ -225,7 +235,11 @@ impl DeviceTable {
                 .filter(|(_, other)| other.resource == request.resource)
                 .map(|(_, other)| other.count);
             let supply = self.resources.get(&request.resource).map_or(0, |resource| resource.devices.len());
-            has_lost_connection || (!is_served && demand.fold(0, usize::saturating_add) > supply)
+            let is_short = demand.fold(0, usize::saturating_add) > supply;
+            let key = (uid.to_owned(), request.resource.clone());
+            let was_supplied = assignment.is_some() || supplied_pods.0.contains(&key);
+            supplied_pods.0.extend((!is_short).then_some(key));
+            has_lost_connection || (was_supplied && is_short && !is_served)
         };
         let unplugged = requests.iter().filter(|(uid, request)| is_unplugged(uid, request));
         unplugged.map(|(uid, request)| ((*uid).to_owned(), request.resource.clone())).collect()
@@ -294,7 +308,10 @@ mod tests {
     fn only_pods_whose_device_is_gone_are_found() {
         let (mut table, pods) = (DeviceTable::default(), [pod("1", json!([])), pod("2", json!([]))]);
         plug_in(&mut table, &["a@1", "b@2"]);
-        assert!(table.find_unplugged_devices(&pods, "boot").is_empty(), "the containers have not started");
+        assert!(
+            table.find_unplugged_devices(&pods, "boot", &mut SuppliedPods::default()).is_empty(),
+            "the containers have not started"
+        );
         pods.iter().for_each(|pod| drop(start_pod(&mut table, pod, "").unwrap()));
         for (devices, boot_id, expected) in [
             (&["a@1", "b@2"][..], "boot", ""),
@@ -305,7 +322,10 @@ mod tests {
         ] {
             plug_in(&mut table, devices);
             assert_eq!(
-                table.find_unplugged_devices(&pods, boot_id).into_keys().collect::<String>(),
+                table
+                    .find_unplugged_devices(&pods, boot_id, &mut SuppliedPods::default())
+                    .into_keys()
+                    .collect::<String>(),
                 expected,
                 "{devices:?}"
             );

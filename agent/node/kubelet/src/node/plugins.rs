@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::pod::{controller_of, is_pod_finished};
+use devices::SuppliedPods;
 use futures::FutureExt;
 
 use crate::error_message::ErrorMessage;
@@ -43,10 +44,11 @@ pub(crate) async fn run_plugins(node: &Arc<LocalNode>) {
 
 async fn follow_unplugged_devices(node: &LocalNode) {
     let boot_id = sys::run_blocking(sys::read_boot_id).await;
-    let find_unplugged = || {
+    let mut supplied_pods = SuppliedPods::default();
+    let mut find_unplugged = || {
         let mut pods = node.active_pods();
         pods.retain(|pod| pod.metadata.deletion_timestamp.is_none() && !is_pod_finished(pod));
-        node.devices.find_unplugged_devices(&pods, &boot_id)
+        node.devices.find_unplugged_devices(&pods, &boot_id, &mut supplied_pods)
     };
     let (mut device_changes, mut pod_changes) =
         (node.devices.device_changes(), node.resources_released.subscribe());
