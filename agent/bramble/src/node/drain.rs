@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use agent_socket::{DisableNodeRequest, ProgressReporter};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use api_client::ApiClient;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::{sleep, timeout};
@@ -102,6 +102,13 @@ impl NodeDrain {
             }
         }
         self.stop_remaining_pods(progress).await;
+        // The deletion of the Node would detach them while they are mounted.
+        let volumes = Vec::from_iter(self.kubelet.mounted_csi_volumes());
+        ensure!(
+            options.force || volumes.is_empty(),
+            "these CSI volumes are still mounted: {}. Check the pod of their driver on this node",
+            volumes.join(", ")
+        );
         Ok(())
     }
 
@@ -144,7 +151,7 @@ impl NodeDrain {
             .saturating_mul(2)
             .saturating_add(POD_STOP_MARGIN);
         if timeout(limit, self.kubelet.stop_pods()).await.is_err() {
-            progress.report("Some pods did not stop in time; their containers will be killed");
+            progress.report("Some pods did not stop in time");
         }
     }
 

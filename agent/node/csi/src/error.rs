@@ -24,6 +24,10 @@ pub enum CsiError {
     Source(SourceError),
     #[error("the key {key} of the Secret {secret} is not text, which CSI requires")]
     BinarySecret { secret: String, key: String },
+    #[error("another volume of the pod is mounted in {0}: rename the inline volume")]
+    TargetInUse(PathBuf),
+    #[error("the node is shutting down")]
+    NodeShutdown,
     #[error("the driver has left {0} mounted")]
     StillMounted(PathBuf),
     #[error("cannot {action} {path}")]

@@ -4,8 +4,8 @@
 //! volumes of each pod (`operations`). All paths are upstream's, because the manifests of drivers contain them.
 //!
 //! A record is synced to disk before each call that can mount something, and removed after the driver has unmounted it
-//! (`mounts`). So after a power cut or a restart of the agent, every mount is found again. Only drivers unmount, and this
-//! crate removes only empty directories.
+//! (`mounts`). So after a power cut or a restart of the agent, every mount is found again. Only drivers unmount, unless the
+//! node is forced to leave its cluster. This crate removes only empty directories.
 //!
 //! Calls for one volume run in turn, and those for different volumes at the same time. No call holds a lock that another
 //! volume needs.
@@ -21,6 +21,7 @@ mod volume_spec;
 
 pub use error::CsiError;
 pub use manager::CsiManager;
+pub use mounts::record::force_unmount_all;
 pub use mounts::table::{UsageCounts, VolumeUsage};
 pub use operations::mount::PublishedVolume;
 pub use sources::{SourceError, VolumeSources};

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_client::ApiClient;
 use k8s_openapi::api::core::v1::{AttachedVolume, Node};
 use tokio::sync::watch;
 
 use crate::drivers::driver::DriverList;
-use crate::error::CsiError;
-use crate::mounts::record::{MountRecord, create_kubelet_directories};
+use crate::mounts::record::MountRecord;
 use crate::mounts::table::{MountProgress, VolumeTable, VolumeUsage};
 use crate::sources::VolumeSources;
 
@@ -30,6 +30,7 @@ pub struct CsiManager {
     volumes_in_use: watch::Sender<Vec<String>>,
     /// Notified when a failed operation may succeed.
     pub(crate) retry_signal: watch::Sender<()>,
+    pub(crate) has_stopped_mounting: AtomicBool,
 }
 
 /// Stores a value, and returns whether it differs from the previous one.
@@ -51,19 +52,32 @@ impl CsiManager {
             attached_volumes: watch::Sender::default(),
             volumes_in_use: watch::Sender::default(),
             retry_signal: watch::Sender::default(),
+            has_stopped_mounting: AtomicBool::new(false),
         }
     }
 
-    /// Creates the directories for drivers, and reads what earlier agents have mounted. Must be called before the node
-    /// reports its volumes or removes a pod.
-    pub async fn recover_mounts(&self) -> Result<(), CsiError> {
+    /// Reads what earlier agents have mounted. Must be called before the node reports its volumes or removes a pod.
+    pub async fn recover_mounts(&self) {
         let root = self.root.clone();
-        let load = move || create_kubelet_directories(&root).map(|()| MountRecord::load_all(&root));
-        let records = sys::run_blocking(load).await?;
+        let records = sys::run_blocking(move || MountRecord::load_all(&root)).await;
         self.change_table(|table| {
             records.into_iter().for_each(|record| table.set_mount(record, MountProgress::Uncertain))
         });
-        Ok(())
+    }
+
+    /// Refuses all further mounts, so that what is unmounted for a shutdown stays so.
+    pub fn stop_mounting(&self) {
+        self.has_stopped_mounting.store(true, Ordering::Relaxed);
+    }
+
+    /// The names of the volumes that are or may be staged or published.
+    pub fn mounted_volumes(&self) -> BTreeSet<String> {
+        self.table.borrow().all_mounts().map(|mount| mount.record.spec_name.clone()).collect()
+    }
+
+    pub async fn wait_until_all_unmounted(&self) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.table.subscribe().wait_for(|table| table.all_mounts().next().is_none()).await;
     }
 
     pub(crate) fn change_table(&self, change: impl FnOnce(&mut VolumeTable)) {

@@ -1,16 +1,34 @@
 //! Derives the parameters of a driver's calls from a pod, its volume and the CSIDriver. Does no I/O.
 
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, CSIVolumeSource, PersistentVolume, Pod, SecretReference,
+    CSIPersistentVolumeSource, CSIVolumeSource, PersistentVolume, PersistentVolumeClaimVolumeSource, Pod,
+    SecretReference, Volume,
 };
 use k8s_openapi::api::storage::v1::CSIDriver;
 use kube_core::ResourceExt;
-use resources::rules::storage::{CsiVolumeId, is_attachment_required, sha256_hex};
+use resources::rules::storage::{CsiVolumeId, ephemeral_volume_claim, is_attachment_required, sha256_hex};
 
 use crate::drivers::driver::CsiDriver;
 use crate::error::CsiError;
 use crate::messages::{AccessMode, EnumValue, MountVolume, NodeCapability, StringMap, VolumeCapability};
 use crate::mounts::record::{MountRecord, PodReference, VolumeMode};
+
+pub(crate) fn claim_of_volume(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaimVolumeSource> {
+    let ephemeral_claim =
+        volume.ephemeral.as_ref().map(|_| ephemeral_volume_claim(&pod.name_any(), &volume.name));
+    volume.persistent_volume_claim.clone().or(ephemeral_claim)
+}
+
+/// The volumes of a pod that have the same claim share one mount, which is read-only only if all of them are.
+fn is_claim_read_only(pod: &Pod, volume_name: &str) -> bool {
+    let volumes = || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let claim =
+        volumes().find(|volume| volume.name == volume_name).and_then(|volume| claim_of_volume(pod, volume));
+    claim.is_some_and(|claim| {
+        let mut claims = volumes().filter_map(|volume| claim_of_volume(pod, volume));
+        claims.all(|other| other.claim_name != claim.claim_name || other.read_only == Some(true))
+    })
+}
 
 /// A CSI volume of a pod, inline or persistent.
 #[derive(Clone, Debug)]
@@ -42,14 +60,9 @@ impl<'a> PodVolume<'a> {
     }
 
     /// Returns `None` if the volume is not that of a CSI driver.
-    pub fn persistent(
-        pod: &'a Pod,
-        name: &'a str,
-        volume: &'a PersistentVolume,
-        is_read_only: bool,
-    ) -> Option<Self> {
+    pub fn persistent(pod: &'a Pod, name: &'a str, volume: &'a PersistentVolume) -> Option<Self> {
         let source = volume.spec.as_ref()?.csi.clone()?;
-        let is_read_only = is_read_only || source.read_only == Some(true);
+        let is_read_only = is_claim_read_only(pod, name) || source.read_only == Some(true);
         Some(Self { pod, name, persistent_volume: Some(volume), source, is_read_only })
     }
 
@@ -176,7 +189,10 @@ mod tests {
     use super::*;
 
     fn pod() -> Pod {
-        let spec = json!({"containers": [], "securityContext": {"fsGroup": 7}});
+        let volumes = [("v", "a", false), ("read-only", "b", true), ("shared", "a", true)].map(|(name, claim, is_read_only)| {
+            json!({"name": name, "persistentVolumeClaim": {"claimName": claim, "readOnly": is_read_only}})
+        });
+        let spec = json!({"containers": [], "securityContext": {"fsGroup": 7}, "volumes": volumes});
         from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec})).unwrap()
     }
 
@@ -205,23 +221,23 @@ mod tests {
         ] {
             let (volume, object) =
                 (volume(access_mode, fs_type), driver_object(json!({"fsGroupPolicy": policy})));
-            let pod_volume = |is_read_only| PodVolume::persistent(&pod, "v", &volume, is_read_only).unwrap();
+            let pod_volume = |name| PodVolume::persistent(&pod, name, &volume).unwrap();
             assert_eq!(
-                pod_volume(false).needs_fs_group(&driver, Some(&object)),
+                pod_volume("v").needs_fs_group(&driver, Some(&object)),
                 expected,
                 "{policy} {access_mode}"
             );
-            assert!(!pod_volume(true).needs_fs_group(&driver, Some(&object)));
+            assert!(!pod_volume("read-only").needs_fs_group(&driver, Some(&object)));
             let own_driver = driver_with(NodeCapability::VolumeMountGroup);
-            assert!(!pod_volume(false).needs_fs_group(&own_driver, Some(&object)));
-            assert_eq!(pod_volume(false).capability(&own_driver).mount.unwrap().volume_mount_group, "7");
+            assert!(!pod_volume("v").needs_fs_group(&own_driver, Some(&object)));
+            assert_eq!(pod_volume("v").capability(&own_driver).mount.unwrap().volume_mount_group, "7");
         }
     }
 
     #[test]
     fn only_newer_drivers_get_the_newer_access_modes() {
         let (pod, volume) = (pod(), volume("ReadWriteOncePod", ""));
-        let volume = PodVolume::persistent(&pod, "v", &volume, false).unwrap();
+        let volume = PodVolume::persistent(&pod, "v", &volume).unwrap();
         assert_eq!(volume.access_mode(&CsiDriver::default()), AccessMode::SingleNodeWriter);
         let driver = driver_with(NodeCapability::SingleNodeMultiWriter);
         assert_eq!(volume.access_mode(&driver), AccessMode::SingleNodeSingleWriter);

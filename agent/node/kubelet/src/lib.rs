@@ -28,7 +28,7 @@ mod static_pods;
 mod testing;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,6 +37,7 @@ use std::time::Duration;
 use api_client::ApiClient;
 use api_client::watch::WatchHealth;
 pub use container::resource_limits::PODS_CGROUP;
+pub use csi::force_unmount_all as force_unmount_csi_volumes;
 pub use devices::{BuiltinDeviceKind, DeviceSettings, NamedDevice};
 use error_message::ErrorMessage;
 pub use eviction::image_usage::find_pods_by_image;
@@ -53,6 +54,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 pub use volumes::{LocalVolumeError, LocalVolumes};
 
+pub const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
 /// Far more than services need, and low enough that a node with 512 MB survives a fork bomb.
 pub const DEFAULT_POD_PIDS_LIMIT: u64 = 1024;
 /// The limit that containers have on k3s.
@@ -130,7 +132,7 @@ impl Default for KubeletConfig {
             secondary_address: watch::channel(None).1,
             static_pod_path: None,
             state_dir: PathBuf::from("/var/lib/bramble"),
-            kubelet_dir: PathBuf::from("/var/lib/kubelet"),
+            kubelet_dir: PathBuf::from(DEFAULT_KUBELET_DIR),
             devices: DeviceSettings::default(),
             cgroup_root: "/bramble".to_owned(),
             log_directories: LogDirectories::default(),
@@ -180,8 +182,6 @@ pub enum KubeletError {
         #[source]
         source: std::io::Error,
     },
-    #[error(transparent)]
-    Csi(#[from] csi::CsiError),
 }
 
 fn create_directories(config: &KubeletConfig) -> Result<(), KubeletError> {
@@ -190,12 +190,6 @@ fn create_directories(config: &KubeletConfig) -> Result<(), KubeletError> {
     let logs = &config.log_directories;
     logs.create_directories(&config.state_dir)
         .map_err(|source| KubeletError::DirectorySetup { path: logs.pod_logs_dir.clone(), source })
-}
-
-/// Whether a pod provides a service of the node, which other pods may need until they have ended.
-fn is_node_service(pod: &Pod) -> bool {
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    pod::source::is_static_pod(pod) || owners.any(|owner| owner.kind == "DaemonSet")
 }
 
 pub struct Kubelet {
@@ -225,33 +219,43 @@ impl Kubelet {
         });
     }
 
-    /// Terminates all pods within their grace periods, static ones and those of DaemonSets last, and rejects new
-    /// pods.
+    /// Terminates all pods within their grace periods, and rejects new pods. Static pods and those of DaemonSets come
+    /// last, and only after all CSI volumes are unmounted, because drivers are among them.
     pub async fn stop_pods(&self) {
-        const NODE_SHUTDOWN_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
         self.node.set_shutting_down(true);
-        for selects_node_services in [false, true] {
-            let pods = self.node.active_pods();
-            let pods = pods.iter().filter(|pod| is_node_service(pod) == selects_node_services);
-            let uids: Vec<String> = pods.filter_map(|pod| pod.metadata.uid.clone()).collect();
-            for uid in &uids {
-                if pod::source::is_static_pod_uid(uid) {
-                    self.node.stop_static_pod(uid);
-                    continue;
-                }
-                let (reason, message) = ("Terminated".into(), NODE_SHUTDOWN_MESSAGE.to_owned());
-                self.node.fail_pod(
-                    uid,
-                    state_machine::types::PodFailure {
-                        reason,
-                        message,
-                        disruption_message: Some(NODE_SHUTDOWN_MESSAGE.into()),
-                        ..state_machine::types::PodFailure::default()
-                    },
-                );
+        let csi_pods = self.node.csi.pod_uids();
+        let has_csi_volume = |pod: &Pod| pod.metadata.uid.as_ref().is_some_and(|uid| csi_pods.contains(uid));
+        self.terminate_pods(|pod| !pod::priority::is_node_service(pod) || has_csi_volume(pod)).await;
+        self.node.csi.wait_until_all_unmounted().await;
+        self.terminate_pods(|_| true).await;
+    }
+
+    async fn terminate_pods(&self, is_selected: impl Fn(&Pod) -> bool) {
+        const NODE_SHUTDOWN_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
+        let pods = self.node.active_pods().into_iter().filter(|pod| is_selected(pod));
+        let uids: Vec<String> = pods.filter_map(|pod| pod.metadata.uid.clone()).collect();
+        for uid in &uids {
+            if pod::source::is_static_pod_uid(uid) {
+                self.node.stop_static_pod(uid);
+                continue;
             }
-            self.node.wait_until_released(&uids).await;
+            let (reason, message) = ("Terminated".into(), NODE_SHUTDOWN_MESSAGE.to_owned());
+            self.node.fail_pod(
+                uid,
+                state_machine::types::PodFailure {
+                    reason,
+                    message,
+                    disruption_message: Some(NODE_SHUTDOWN_MESSAGE.into()),
+                    ..state_machine::types::PodFailure::default()
+                },
+            );
         }
+        self.node.wait_until_released(&uids).await;
+    }
+
+    /// The names of the CSI volumes that are or may be mounted.
+    pub fn mounted_csi_volumes(&self) -> BTreeSet<String> {
+        self.node.csi.mounted_volumes()
     }
 
     /// Accepts new pods again after [`Kubelet::stop_pods`].
@@ -275,7 +279,7 @@ impl Kubelet {
         sys::run_blocking(move || create_directories(&config)).await?;
         if self.node.config.can_mount {
             node::overcommit::allow_memory_overcommit();
-            self.node.csi.recover_mounts().await?;
+            self.node.csi.recover_mounts().await;
             self.node.devices.recover_devices().await;
         }
         let node_status_updater = node::status::NodeStatusUpdater {

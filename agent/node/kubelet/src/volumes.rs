@@ -440,14 +440,18 @@ fn add_selected_keys(
     Ok(())
 }
 
+pub fn unmount_subpaths(dir: &PodDir) -> io::Result<()> {
+    match fs::read_dir(dir.path().join("subpaths")) {
+        Ok(mut entries) => entries.try_for_each(|entry| remove_subpath_mount(&entry?.path())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
 /// Unmounts and deletes a pod's volumes, with everything that its containers mounted there. hostPath, CSI
 /// and persistent volumes are outside the pod's directory, so their files stay.
 pub fn unmount_all(dir: &PodDir) -> io::Result<()> {
-    match fs::read_dir(dir.path().join("subpaths")) {
-        Ok(mut entries) => entries.try_for_each(|entry| remove_subpath_mount(&entry?.path()))?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
+    unmount_subpaths(dir)?;
     for name in ["ready", "claims", "volumes"] {
         let directory = dir.path().join(name);
         sys::unmount_below(&directory)?;

@@ -28,6 +28,20 @@ pub(crate) fn create_kubelet_directories(root: &Path) -> Result<(), CsiError> {
     sys::make_mount_shared(root).map_err(file_error("share the mount of", root))
 }
 
+/// Unmounts all volumes without their drivers, and removes their records. Returns what has failed.
+pub fn force_unmount_all(root: &Path) -> Vec<CsiError> {
+    let unmount = |record: MountRecord| {
+        // An access to the target of a share would block while its server is down.
+        let path = match record.volume_mode {
+            VolumeMode::Filesystem => record.directory(root),
+            VolumeMode::Block => record.target(root),
+        };
+        sys::unmount_below(&path).map_err(file_error("unmount", &path))?;
+        record.remove(root)
+    };
+    MountRecord::load_all(root).into_iter().filter_map(|record| unmount(record).err()).collect()
+}
+
 fn create_directory(path: &Path) -> Result<(), CsiError> {
     // A driver may have mounted it, and an access would block while the server is down.
     if sys::is_mount_point(path).map_err(file_error("examine", path))? {
@@ -81,7 +95,7 @@ impl MountRecord {
         self.pod.as_ref().map(|pod| pod.uid.as_str())
     }
 
-    fn directory(&self, root: &Path) -> PathBuf {
+    pub(crate) fn directory(&self, root: &Path) -> PathBuf {
         match self.pod_uid() {
             Some(uid) => {
                 root.join(PODS_DIRECTORY).join(uid).join(POD_VOLUMES_DIRECTORY).join(&self.spec_name)

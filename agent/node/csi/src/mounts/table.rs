@@ -61,6 +61,16 @@ impl VolumeTable {
         self.0.get(id)?.mounts.get(&pod_uid.map(str::to_owned))
     }
 
+    pub(crate) fn all_mounts(&self) -> impl Iterator<Item = &CsiMount> {
+        self.0.values().flat_map(|entry| entry.mounts.values())
+    }
+
+    /// Whether another volume has the directory of a record. An inline volume can be named like a PersistentVolume.
+    pub(crate) fn is_directory_taken(&self, record: &MountRecord) -> bool {
+        let mut records = self.mounts_of_pod(record.pod_uid().unwrap_or_default()).map(|mount| &mount.record);
+        records.any(|other| other.spec_name == record.spec_name && other.volume_id() != record.volume_id())
+    }
+
     pub(crate) fn mounts_of_pod(&self, uid: &str) -> impl Iterator<Item = &CsiMount> {
         let key = Some(uid.to_owned());
         self.0.values().filter_map(move |entry| entry.mounts.get(&key))

@@ -23,7 +23,7 @@ pub(super) fn claim_bytes(claim: &PersistentVolumeClaim) -> i64 {
     storage_bytes(claim.status.as_ref().and_then(|status| status.capacity.as_ref()))
 }
 
-fn volume_bytes(volume: &PersistentVolume) -> i64 {
+pub(super) fn volume_bytes(volume: &PersistentVolume) -> i64 {
     storage_bytes(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
 }
 

@@ -8,9 +8,8 @@ use api_client::watch::ListWatch;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kube_core::ResourceExt;
-use resources::rules::storage::ephemeral_volume_claim;
 
-use super::expansion::{claim_bytes, needs_expansion};
+use super::expansion::{claim_bytes, needs_expansion, volume_bytes};
 use crate::drivers::driver::find_driver;
 use crate::error::{CsiError, api_error};
 use crate::manager::CsiManager;
@@ -19,7 +18,7 @@ use crate::messages::{
 };
 use crate::mounts::record::MountRecord;
 use crate::mounts::table::{MountProgress, UsageCounts, VolumeTable, VolumeUsage};
-use crate::volume_spec::PodVolume;
+use crate::volume_spec::{PodVolume, claim_of_volume};
 
 /// Upstream's interval for statistics.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,19 +31,15 @@ struct MaintainedVolume<'a> {
     claim: Option<PersistentVolumeClaim>,
     /// The size up to which this node has expanded the volume.
     known_bytes: Option<i64>,
+    /// The size of the last expansion, if it has failed. Its error changes the claim, which must not cause another attempt.
+    failed_bytes: Option<i64>,
 }
 
 impl CsiManager {
     /// Follows one volume of a pod, from when a driver has published it. Never returns.
     pub async fn maintain_volume(&self, pod: &Pod, spec: &Volume, report_error: &(dyn Fn(CsiError) + Sync)) {
         let record = self.wait_until_published(&pod.uid().unwrap_or_default(), &spec.name).await;
-        let claim_name = match &spec.persistent_volume_claim {
-            Some(source) => Some(source.claim_name.clone()),
-            None => spec
-                .ephemeral
-                .as_ref()
-                .map(|_| ephemeral_volume_claim(&pod.name_any(), &spec.name).claim_name),
-        };
+        let claim_name = claim_of_volume(pod, spec).map(|claim| claim.claim_name);
         let claims = claim_name.as_ref().map(|name| {
             let api = ResourceApi::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default());
             ListWatch::<PersistentVolumeClaim>::new(api)
@@ -52,11 +47,12 @@ impl CsiManager {
                 .applied_objects()
         });
         let mut claims = pin!(futures::stream::iter(claims).flatten().fuse());
-        let mut volume = MaintainedVolume { pod, spec, record, claim: None, known_bytes: None };
+        let mut volume =
+            MaintainedVolume { pod, spec, record, claim: None, known_bytes: None, failed_bytes: None };
         let mut retry_signal = self.retry_signal();
         loop {
             self.update_usage(&volume, claim_name.clone()).await;
-            let is_republish_due = tokio::select! {
+            let has_interval_passed = tokio::select! {
                 Some(claim) = claims.next() => {
                     volume.known_bytes.get_or_insert(claim_bytes(&claim));
                     volume.claim = Some(claim);
@@ -65,7 +61,7 @@ impl CsiManager {
                 _ = retry_signal.changed() => false,
                 () = tokio::time::sleep(MAINTENANCE_INTERVAL) => true,
             };
-            match self.refresh_volume(&mut volume, is_republish_due).await {
+            match self.refresh_volume(&mut volume, has_interval_passed).await {
                 // The driver is being upgraded, or the API is unavailable. The volume still works.
                 Ok(()) | Err(CsiError::DriverNotRegistered(_)) => {}
                 Err(CsiError::Api { source, .. }) if source.status_code().is_none_or(|code| code >= 500) => {}
@@ -107,7 +103,7 @@ impl CsiManager {
     async fn refresh_volume(
         &self,
         state: &mut MaintainedVolume<'_>,
-        is_republish_due: bool,
+        has_interval_passed: bool,
     ) -> Result<(), CsiError> {
         if !self.is_published(&state.record).await {
             return Ok(());
@@ -122,10 +118,8 @@ impl CsiManager {
                 Some(volume.map_err(api_error("read the PersistentVolume"))?)
             }
         };
-        let is_read_only =
-            spec.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         let volume = match &persistent_volume {
-            Some(volume) => PodVolume::persistent(pod, &spec.name, volume, is_read_only),
+            Some(volume) => PodVolume::persistent(pod, &spec.name, volume),
             None => spec.csi.as_ref().map(|source| PodVolume::inline(pod, &spec.name, source)),
         };
         let Some(volume) = volume else { return Ok(()) };
@@ -135,7 +129,7 @@ impl CsiManager {
         if !self.is_published(&state.record).await {
             return Ok(());
         }
-        if is_republish_due
+        if has_interval_passed
             && resolved.object.as_ref().is_some_and(|object| object.spec.requires_republish == Some(true))
         {
             self.publish_volume(&resolved, self.read_publish_context(&resolved.record).await?).await?;
@@ -144,9 +138,11 @@ impl CsiManager {
             (&state.claim, &persistent_volume, state.known_bytes)
             && !volume.is_read_only
             && needs_expansion(claim, persistent_volume, known_bytes)
+            && (has_interval_passed || state.failed_bytes != Some(volume_bytes(persistent_volume)))
         {
+            state.failed_bytes = Some(volume_bytes(persistent_volume));
             self.expand_volume(&resolved, claim, persistent_volume).await?;
-            state.known_bytes = Some(claim_bytes(claim));
+            (state.known_bytes, state.failed_bytes) = (Some(claim_bytes(claim)), None);
         }
         Ok(())
     }

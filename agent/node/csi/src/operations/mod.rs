@@ -14,11 +14,13 @@ use sys::DirectoryWatch;
 use crate::drivers::{csi_node, registration};
 use crate::error::{CsiError, file_error};
 use crate::manager::CsiManager;
-use crate::mounts::record::REGISTRY_DIRECTORY;
+use crate::mounts::record::{REGISTRY_DIRECTORY, create_kubelet_directories};
 
 impl CsiManager {
-    /// Registers drivers, and unmounts the volumes that no pod has.
+    /// Creates the directories for drivers, registers drivers, and unmounts the volumes that no pod has.
     pub async fn run(&self) -> Result<Infallible, CsiError> {
+        let root = self.root.clone();
+        sys::run_blocking(move || create_kubelet_directories(&root)).await?;
         let directory = self.root.join(REGISTRY_DIRECTORY);
         let watch = DirectoryWatch::new(&directory).map_err(file_error("watch", &directory))?;
         let (drivers, node_uid) = (self.drivers.subscribe(), self.node_uid.subscribe());

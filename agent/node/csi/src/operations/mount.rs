@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use api_client::ResourceApi;
 use futures::FutureExt;
@@ -42,6 +43,9 @@ impl CsiManager {
     pub async fn mount_volume(&self, volume: &PodVolume<'_>) -> Result<PublishedVolume, CsiError> {
         let resolved = self.resolve_volume(volume).await?;
         let (id, record) = (volume.id(), &resolved.record);
+        if self.table.borrow().is_directory_taken(record) {
+            return Err(CsiError::TargetInUse(record.directory(&self.root)));
+        }
         self.change_table(|table| {
             let entry = table.0.entry(id.clone()).or_default();
             entry.pods.insert(volume.pod.uid().unwrap_or_default());
@@ -51,6 +55,9 @@ impl CsiManager {
         if is_new {
             let publish_context = self.read_publish_context(record).await?;
             let _lock = self.lock_volume(&id).await;
+            if self.has_stopped_mounting.load(Ordering::Relaxed) {
+                return Err(CsiError::NodeShutdown);
+            }
             self.stage_volume(&resolved, &publish_context).await?;
             self.publish_volume(&resolved, publish_context).await?;
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use grpc::Code;
 use resources::rules::storage::CsiVolumeId;
 use sys::Backoff;
 
@@ -27,7 +28,7 @@ impl CsiManager {
 
     /// Does the same in the background, for a pod that has no worker. Its driver may not run yet.
     pub fn unmount_orphaned_pod(&self, uid: &str) {
-        self.orphaned_pods.send_modify(|uids| drop(uids.insert(uid.to_owned())));
+        self.orphaned_pods.send_modify(|uids| uids.extend([uid.to_owned()]));
     }
 
     fn volumes_of_pod(&self, uid: &str) -> Vec<CsiVolumeId> {
@@ -67,8 +68,11 @@ impl CsiManager {
             path: self.target_path(&record),
             staging_target_path: String::new(),
         };
-        driver.call::<()>(method, &request).await?;
-        self.remove_record(&record).await
+        match driver.call::<()>(method, &request).await {
+            Err(error) if error.status_code() != Some(Code::NotFound) => Err(error),
+            // A volume that was deleted on its server stays unknown. Its record stays only while it is mounted.
+            _ => self.remove_record(&record).await,
+        }
     }
 
     /// Unmounts the volumes of orphaned pods, and those that a power cut has left staged without a pod.

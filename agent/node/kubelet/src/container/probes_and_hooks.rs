@@ -132,8 +132,6 @@ pub enum ProbeError {
     #[error("{0}")]
     Http(#[from] hyper::Error),
     #[error("{0}")]
-    ReadResponse(#[source] Box<dyn Error + Send + Sync>),
-    #[error("{0}")]
     InvalidHttpsRequest(#[source] reqwest::Error),
     /// The field is not a source, because its text would only add the URL to the cause.
     #[error("ServiceError: {}", find_cause(.0))]

@@ -1,23 +1,27 @@
 //! Graceful node shutdown: stops the containers of all pods before the machine reboots or powers off.
 //!
 //! Unlike upstream's kubelet, it does not fail the pods. They keep their phase and their volumes, and run again
-//! after the boot according to their restart policy. Nothing here needs the API, which may be shutting down too.
+//! after the boot according to their restart policy. Only CSI volumes are unmounted, while their drivers still run.
+//! Nothing here needs the API, which may be shutting down too.
 
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use runtime::{ContainerRuntime, RuntimeContainer};
 use tokio::time::{Instant, timeout};
 
-use crate::Kubelet;
 use crate::container::spec::label;
+use crate::error_message::ErrorMessage;
+use crate::pod::cleanup::PodTeardownError;
 use crate::pod::files::PodDir;
-use crate::pod::priority::is_critical_pod;
+use crate::pod::priority::{is_critical_pod, is_node_service};
 use crate::pod::recovery::stop_container_within;
 use crate::pod::source::is_static_pod_uid;
+use crate::{Kubelet, volumes};
 
 /// If critical pods run, the limit divided by this number is reserved for them.
 const CRITICAL_TIME_DIVISOR: u32 = 4;
@@ -25,6 +29,8 @@ const CRITICAL_TIME_DIVISOR: u32 = 4;
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an agent that has just started waits for the API, which has the pods' hooks and priorities.
 const POD_LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long CSI drivers may take to unmount, in addition to the time of the pods.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The shutdown of this node's machine.
 pub struct NodeShutdown<'a> {
@@ -39,6 +45,7 @@ pub struct NodeShutdown<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShutdownGroup {
     Regular,
+    /// Critical pods and those of DaemonSets, unless they have a CSI volume. Drivers are among them.
     Critical,
 }
 
@@ -55,17 +62,47 @@ impl NodeShutdown<'_> {
             let _ = timeout(POD_LIST_TIMEOUT.min(limit / 10), kubelet.node.wait_until_pods_listed()).await;
         }
         let pods = self.kubelet.map(|kubelet| kubelet.node.stop_starting_pods()).unwrap_or_default();
-        let group_of =
-            |is_critical| if is_critical { ShutdownGroup::Critical } else { ShutdownGroup::Regular };
-        let groups: GroupsByPod =
-            pods.iter().filter_map(|pod| Some((pod.uid()?, group_of(is_critical_pod(pod))))).collect();
+        self.kubelet.inspect(|kubelet| kubelet.node.csi.stop_mounting());
+        let csi_pods = self.kubelet.map(|kubelet| kubelet.node.csi.pod_uids()).unwrap_or_default();
+        let group_of = |pod: &Pod| {
+            let has_csi_volume = pod.metadata.uid.as_ref().is_some_and(|uid| csi_pods.contains(uid));
+            let is_critical = (is_critical_pod(pod) || is_node_service(pod)) && !has_csi_volume;
+            if is_critical { ShutdownGroup::Critical } else { ShutdownGroup::Regular }
+        };
+        let groups: GroupsByPod = pods.iter().filter_map(|pod| Some((pod.uid()?, group_of(pod)))).collect();
         let has_critical_pods = !self.running_containers(ShutdownGroup::Critical, &groups).await.is_empty();
         let critical_time = if has_critical_pods { limit / CRITICAL_TIME_DIVISOR } else { Duration::ZERO };
         let regular_time = limit.saturating_sub(started_at.elapsed() + critical_time);
         self.stop_group(ShutdownGroup::Regular, &groups, regular_time).await;
         let remaining_time = limit.saturating_sub(started_at.elapsed()).max(critical_time);
+        if let Some(kubelet) = self.kubelet {
+            self.unmount_csi_volumes(kubelet).await;
+        }
         self.stop_group(ShutdownGroup::Critical, &groups, remaining_time).await;
         tracing::info!(took = format_args!("{:.1?}", started_at.elapsed()), "stopped pods for node shutdown");
+    }
+
+    /// Unmounts the volumes of the stopped pods, because a network disk loses unwritten data when its connection ends.
+    /// The next agent mounts them again.
+    async fn unmount_csi_volumes(&self, kubelet: &Kubelet) {
+        let (csi, containers) = (&kubelet.node.csi, self.runtime.list_containers().await);
+        let mut uids = csi.pod_uids();
+        uids.retain(|uid| {
+            !containers.iter().any(|container| container.exit.is_none() && pod_uid_of(container) == uid)
+        });
+        let unmounts = uids.iter().map(|uid| async move {
+            let dir = PodDir::new(self.state_dir, uid);
+            let unmount = async {
+                sys::run_blocking(move || volumes::unmount_subpaths(&dir)).await.map_err(PodTeardownError::Volumes)?;
+                csi.unmount_pod_volumes(uid).await.map_err(PodTeardownError::CsiVolumes)
+            };
+            if let Err(error) = unmount.await {
+                tracing::warn!(uid, error = %ErrorMessage::new(&error), "failed to unmount volumes for node shutdown");
+            }
+        });
+        if timeout(UNMOUNT_TIMEOUT, join_all(unmounts)).await.is_err() {
+            tracing::warn!(volumes = ?csi.mounted_volumes(), "timed out while unmounting volumes for node shutdown");
+        }
     }
 
     async fn stop_group(&self, group: ShutdownGroup, groups: &GroupsByPod, limit: Duration) {

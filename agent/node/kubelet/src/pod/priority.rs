@@ -14,3 +14,9 @@ pub(crate) fn pod_priority(pod: &Pod) -> Option<i32> {
 pub(crate) fn is_critical_pod(pod: &Pod) -> bool {
     is_static_pod(pod) || pod_priority(pod).is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY)
 }
+
+/// Whether a pod provides a service of the node, which other pods may need until they have ended.
+pub(crate) fn is_node_service(pod: &Pod) -> bool {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    is_static_pod(pod) || owners.any(|owner| owner.kind == "DaemonSet")
+}

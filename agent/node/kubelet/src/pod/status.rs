@@ -47,7 +47,9 @@ pub fn generate_pod_status(
     // `Succeeded` and `Failed` are final, with their reason, whether the kubelet or another client reported
     // them.
     let final_status = pod.status.iter().chain([previous_status]).find(|status| has_final_phase(status));
-    let phase = final_status.and_then(|status| status.phase.as_deref()).unwrap_or_else(|| pod_phase(machine));
+    let phase = final_status
+        .and_then(|status| status.phase.as_deref())
+        .unwrap_or_else(|| phase_to_report(machine, pod, previous_status));
     let failure = machine.failure.as_ref();
     let (reason, message) = match final_status {
         Some(final_status) => (final_status.reason.clone(), final_status.message.clone()),
@@ -70,6 +72,19 @@ pub fn generate_pod_status(
         start_time: previous_status.start_time.clone().or(Some(Time(context.now))),
         observed_generation: pod.metadata.generation,
         ..PodStatus::default()
+    }
+}
+
+/// The claims of a finished pod can be deleted with their volumes, so a pod finishes only when these are unmounted.
+fn phase_to_report(machine: &PodStateMachine, pod: &Pod, previous_status: &PodStatus) -> &'static str {
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    match pod_phase(machine) {
+        "Succeeded" | "Failed"
+            if !machine.is_torn_down() && volumes.any(crate::volumes::may_be_csi_volume) =>
+        {
+            if previous_status.phase.as_deref() == Some("Running") { "Running" } else { "Pending" }
+        }
+        phase => phase,
     }
 }
 

@@ -53,7 +53,7 @@ impl VolumeMounter<'_> {
                 };
             }
         };
-        if let Some(volume) = PodVolume::persistent(self.pod, name, &volume, read_only) {
+        if let Some(volume) = PodVolume::persistent(self.pod, name, &volume) {
             return self.mount_csi_volume(&volume, name).await;
         }
         let history = VolumeHistory::new(&volume, self.pod);
@@ -157,7 +157,8 @@ impl VolumeMounter<'_> {
     }
 
     /// Gives a persistent volume to the pod's `fsGroup`. Like upstream, the kubelet does so for volumes of
-    /// type `local` and `csi`, not `hostPath`, and only if no other pod on this node uses the volume.
+    /// type `local` and `csi`, not `hostPath`. A local volume is skipped while another pod on this node uses it. A CSI
+    /// volume has another path for each pod, so it is changed whenever it is published.
     async fn apply_fs_group(&self, volume: &Path) -> io::Result<()> {
         let Some(group) = ownership::pod_fs_group(self.pod) else { return Ok(()) };
         let (volumes, pod_dir, volume) =
