@@ -1,7 +1,13 @@
 """A CSI driver and its registrar. A volume is a directory in /nas, which all nodes share, or a loop device of a file there.
+With the attribute `share`, it is an NFS or SMB share, which the node's own `mount` mounts. That needs `hostPID`.
 
-Each call that changes a volume is appended to /nas/NODE.calls. `NodePublishVolume` mounts, and then does not return while the
-file /nas/VOLUME.hang exists. It fails for a volume with the attribute `error`.
+Each call that changes a volume is appended to /nas/NODE.calls. `NodePublishVolume` fails for a volume with the attribute `error`.
+These files in /nas cause other faults:
+
+VOLUME.hang   `NodePublishVolume` mounts, and then does not return
+VOLUME.full   `NodeExpandVolume` fails, with another text each time
+VOLUME.gone   calls that unmount do so, and then return `NOT_FOUND`
+NODE.busy     calls that unmount fail
 """
 
 import json
@@ -11,7 +17,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from rpc import Message, Method, start_server
+from rpc import Message, Method, NotFoundError, start_server
 
 NAME = "test.bramble.io"
 NODE = os.environ["NODE"]
@@ -43,9 +49,18 @@ def volume_directory(request: Message) -> Path:
     return directory
 
 
+def mount_share(share: str, request: Message) -> None:
+    mount, target = request["volume_capability"]["mount"], Path(request["staging_target_path"])
+    options = mount["mount_flags"] + [f"{key}={value}" for key, value in request.get("secrets", {}).items()]
+    if not is_mounted(target):
+        run("nsenter", "--target=1", "--mount", "--net", "mount", "-t", mount["fs_type"], "-o", ",".join(options), share, target)
+
+
 def stage(request: Message) -> None:
     volume = request["volume_id"]
-    if "mount" in request["volume_capability"]:
+    if share := request["volume_context"].get("share"):
+        mount_share(share, request)
+    elif "mount" in request["volume_capability"]:
         bind_mount(volume_directory(request), Path(request["staging_target_path"]))
     elif not find_loop_device(volume):
         run("losetup", "--find", STORAGE / f"{volume}.img")
@@ -65,9 +80,18 @@ def publish(request: Message) -> None:
         time.sleep(0.1)
 
 
+def expand(request: Message) -> None:
+    if (STORAGE / f"{request['volume_id']}.full").exists():
+        raise RuntimeError(f"the pool is full at {time.time()}")
+
+
 def unmount(request: Message) -> None:
+    if (STORAGE / f"{NODE}.busy").exists():
+        raise RuntimeError("the target is busy")
     if is_mounted(Path(request["path"])):
         run("umount", request["path"])
+    if (STORAGE / f"{request['volume_id']}.gone").exists():
+        raise NotFoundError("no such volume")
 
 
 def unstage(request: Message) -> None:
@@ -107,7 +131,7 @@ def main() -> None:
     changes = [
         logged("NodeStageVolume", "StageRequest", stage),
         logged("NodePublishVolume", "PublishRequest", publish),
-        logged("NodeExpandVolume", "ExpandRequest", lambda _: None),
+        logged("NodeExpandVolume", "ExpandRequest", expand),
         logged("NodeUnpublishVolume", "PathRequest", unmount),
         logged("NodeUnstageVolume", "PathRequest", unstage),
     ]

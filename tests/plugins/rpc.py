@@ -15,6 +15,10 @@ Message = dict[str, Any]
 Method = tuple[str, str, Callable[[Message], Message | Iterator[Message]]]
 
 
+class NotFoundError(Exception):
+    """Ends a call with the status `NOT_FOUND`."""
+
+
 def load_message_classes() -> dict[str, Any]:
     command = ["protoc", "--descriptor_set_out=/dev/stdout", f"--proto_path={Path(__file__).parent}", "plugins.proto"]
     files = descriptor_pb2.FileDescriptorSet.FromString(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
@@ -37,8 +41,11 @@ def make_handler(method: Method) -> Any:
     is_stream = inspect.isgeneratorfunction(function)
     create = grpc.unary_stream_rpc_method_handler if is_stream else grpc.unary_unary_rpc_method_handler
 
-    def handle(request: Message, _context: Any) -> Message | Iterator[Message]:
-        return function(request)
+    def handle(request: Message, context: Any) -> Message | Iterator[Message]:
+        try:
+            return function(request)
+        except NotFoundError as error:
+            return context.abort(grpc.StatusCode.NOT_FOUND, str(error))
 
     return create(handle, make_decoder(request_type), make_encoder(response_type))
 

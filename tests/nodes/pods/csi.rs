@@ -5,7 +5,9 @@ use std::fs;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tests::TestCluster;
-use tests::pods::{apply_manifest, plugin_manifest, wait_for_pod_event};
+use tests::pods::{
+    apply_manifest, plugin_manifest, pod_manifest, wait_for_container_exit, wait_for_pod_event,
+};
 
 const DRIVER: &str = "test.bramble.io";
 const DRIVER_OBJECTS: &str = "
@@ -31,11 +33,11 @@ impl CsiCluster {
     fn start(name: &str) -> Self {
         let cluster = TestCluster::start(name, "--nodes 2");
         apply_manifest(&cluster, DRIVER_OBJECTS);
-        Self { cluster, nas: tempfile::tempdir_in("/dev/shm").unwrap() }
+        Self { cluster, nas: tempfile::tempdir_in("/dev/shm").expect("a directory") }
     }
 
     fn start_driver(&self) {
-        apply_manifest(&self.cluster, &plugin_manifest("csi_driver.py", self.nas.path().to_str().unwrap()));
+        apply_manifest(&self.cluster, &plugin_manifest("csi_driver.py", &self.nas.path().to_string_lossy()));
     }
 
     /// Creates a volume and its claim. Both have this name, which is also the volume's handle.
@@ -66,7 +68,7 @@ impl CsiCluster {
 
     fn attachments_of(&self, volume: &str) -> Vec<Value> {
         let mut attachments =
-            self.cluster.kubectl_get("volumeattachments")["items"].as_array().unwrap().clone();
+            self.cluster.kubectl_get("volumeattachments")["items"].as_array().expect("a list").clone();
         attachments.retain(|attachment| attachment["spec"]["source"]["persistentVolumeName"] == volume);
         attachments
     }
@@ -95,16 +97,15 @@ impl CsiCluster {
     fn calls(&self, node: &str, volume: &str) -> Vec<Value> {
         let log = fs::read_to_string(self.nas.path().join(format!("{node}.calls"))).unwrap_or_default();
         let calls = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        calls.filter(|call| call["volume_id"].as_str().unwrap().starts_with(volume)).collect()
+        calls.filter(|call| text_of(&call["volume_id"]).starts_with(volume)).collect()
     }
 
     /// Waits until a driver has had these calls for a volume, such as `Stage Publish`.
     fn wait_for_calls(&self, node: &str, volume: &str, expected: &str) -> Vec<Value> {
         self.cluster.wait_until(&format!("the calls for {volume} are: {expected}"), 90, |_| {
             let calls = self.calls(node, volume);
-            let methods = calls
-                .iter()
-                .map(|call| call["method"].as_str().unwrap().replace("Node", "").replace("Volume", ""));
+            let methods =
+                calls.iter().map(|call| text_of(&call["method"]).replace("Node", "").replace("Volume", ""));
             let methods = methods.collect::<Vec<_>>().join(" ");
             assert!(expected.starts_with(&methods), "the calls for {volume} are: {methods}");
             (methods == expected).then_some(calls)
@@ -118,6 +119,12 @@ impl CsiCluster {
         });
     }
 
+    /// Creates or removes one of the files with which the driver fails.
+    fn set_fault(&self, name: &str, is_present: bool) {
+        let path = self.nas.path().join(name);
+        if is_present { fs::write(path, "") } else { fs::remove_file(path) }.expect("the file changes");
+    }
+
     fn check_nothing_is_left(&self) {
         let list = "find /var/lib/kubelet/pods /var/lib/kubelet/plugins -name vol_data.json -o -name '*mount' -o -path '*/pods/*'";
         for node in [1, 2] {
@@ -126,6 +133,10 @@ impl CsiCluster {
         let status = "kubectl get nodes,volumeattachments -o jsonpath='<{..volumesInUse}{..volumesAttached}{..attacher}>'";
         self.cluster.wait_for_output(1, status, "<>", 60);
     }
+}
+
+fn text_of(value: &Value) -> &str {
+    value.as_str().expect("a string")
 }
 
 fn claim(name: &str) -> Value {
@@ -154,8 +165,8 @@ fn driver_mounts_expands_and_measures_volumes() {
     check_expansion(csi);
     check_block_volume(csi);
     check_inline_volumes(csi);
-    csi.cluster.run(1, "kubectl delete pods first block inline refused");
-    csi.wait_for_calls("node2", "db", "Stage Publish Publish Unpublish Expand Unpublish Unstage");
+    csi.cluster.run(1, "kubectl delete pods first block inline refused clash");
+    csi.wait_for_calls("node2", "db", "Stage Publish Publish Unpublish Expand Expand Unpublish Unstage");
     csi.wait_for_calls("node2", "raw", "Stage Publish Unpublish Unstage");
     csi.check_nothing_is_left();
     csi.wait_for_log("db", "first\nsecond\n");
@@ -169,7 +180,7 @@ fn driver_mounts_expands_and_measures_volumes() {
 
 fn check_requests(csi: &CsiCluster) {
     let [stage, publish] = &csi.wait_for_calls("node2", "db", "Stage Publish")[..] else { unreachable!() };
-    let uid = csi.cluster.kubectl_get("pod first")["metadata"]["uid"].as_str().unwrap().to_owned();
+    let uid = text_of(&csi.cluster.kubectl_get("pod first")["metadata"]["uid"]).to_owned();
     assert_eq!(
         (&stage["secrets"], &stage["publish_context"]),
         (&json!({"password": "sesame"}), &json!({"lun": "7"}))
@@ -185,7 +196,7 @@ fn check_requests(csi: &CsiCluster) {
     let context = &publish["volume_context"];
     assert_eq!((&context["server"], &context["csi.storage.k8s.io/pod.uid"]), (&json!("nas"), &json!(uid)));
     let tokens: Value =
-        serde_json::from_str(context["csi.storage.k8s.io/serviceAccount.tokens"].as_str().unwrap()).unwrap();
+        serde_json::from_str(text_of(&context["csi.storage.k8s.io/serviceAccount.tokens"])).expect("JSON");
     assert!(
         tokens["nas"]["token"].is_string() && tokens["nas"]["expirationTimestamp"].is_string(),
         "{tokens}"
@@ -198,6 +209,7 @@ fn check_requests(csi: &CsiCluster) {
 }
 
 fn check_expansion(csi: &CsiCluster) {
+    csi.set_fault("db.full", true);
     csi.cluster
         .run(1, r#"kubectl patch pvc db -p '{"spec": {"resources": {"requests": {"storage": "2Mi"}}}}'"#);
     csi.cluster.run(1, r#"kubectl patch pv db -p '{"spec": {"capacity": {"storage": "2Mi"}}}'"#);
@@ -206,18 +218,23 @@ fn check_expansion(csi: &CsiCluster) {
         "pvc db",
         &json!({"conditions": conditions, "allocatedResourceStatuses": {"storage": "NodeResizePending"}}),
     );
+    // A failed expansion is not repeated at once, unless the size changes.
+    csi.cluster.wait_for_output(1, "kubectl get pvc db -o yaml", "the pool is full", 60);
+    csi.set_fault("db.full", false);
+    csi.cluster.run(1, r#"kubectl patch pv db -p '{"spec": {"capacity": {"storage": "3Mi"}}}'"#);
+    csi.cluster.run(1, "kubectl annotate pvc db resized=again");
     let status = "kubectl get pvc db -o jsonpath='<{.status.capacity.storage}{.status.conditions}{.status.allocatedResourceStatuses}>'";
-    csi.cluster.wait_for_output(1, status, "<2Mi>", 60);
-    let expand = csi.calls("node2", "db").pop().unwrap();
+    csi.cluster.wait_for_output(1, status, "<3Mi>", 90);
+    let expand = csi.calls("node2", "db").pop().expect("a call");
     assert_eq!(
         (&expand["capacity_range"]["required_bytes"], &expand["secrets"]["password"]),
-        (&json!("2097152"), &json!("sesame"))
+        (&json!("3145728"), &json!("sesame"))
     );
 }
 
 fn check_block_volume(csi: &CsiCluster) {
     let image = csi.nas.path().join("raw.img");
-    fs::write(&image, vec![0; 1 << 20]).unwrap();
+    fs::write(&image, vec![0; 1 << 20]).expect("a new file");
     csi.create_volume("raw", "Block");
     let container = json!({"name": "main", "image": "busybox", "volumeDevices": [{"name": "raw", "devicePath": "/dev/xvda"}],
         "command": ["sh", "-c", "echo written | dd of=/dev/xvda conv=fsync"], "securityContext": {"runAsUser": 1000}});
@@ -226,7 +243,7 @@ fn check_block_volume(csi: &CsiCluster) {
     apply_manifest(&csi.cluster, &pod.to_string());
     csi.attach("raw", "node2");
     csi.cluster.wait_for_output(1, "kubectl get pod block", "Completed", 60);
-    assert!(fs::read(image).unwrap().starts_with(b"written"));
+    assert!(fs::read(image).expect("the image").starts_with(b"written"));
 }
 
 fn check_inline_volumes(csi: &CsiCluster) {
@@ -247,14 +264,18 @@ fn check_inline_volumes(csi: &CsiCluster) {
         json!({"csi": {"driver": DRIVER, "volumeAttributes": {"error": "no such share"}}}),
     );
     wait_for_pod_event(&csi.cluster, "refused", "no such share");
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "clash"}, "spec": {"nodeName": "node2",
+        "containers": [{"name": "main", "image": "busybox"}], "volumes": [{"name": "db", "csi": {"driver": DRIVER}},
+            {"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]}});
+    apply_manifest(&csi.cluster, &pod.to_string());
+    wait_for_pod_event(&csi.cluster, "clash", "rename the inline volume");
 }
 
 #[test]
 fn volumes_survive_power_cuts_and_are_never_attached_twice() {
     let csi = &CsiCluster::start("csi-power");
     csi.start_driver();
-    let hang_file = csi.nas.path().join("slow.hang");
-    fs::write(&hang_file, "").unwrap();
+    csi.set_fault("slow.hang", true);
     for name in ["slow", "db"] {
         csi.create_volume(name, "Filesystem");
         csi.create_pod(name, "node2", claim(name));
@@ -265,7 +286,7 @@ fn volumes_survive_power_cuts_and_are_never_attached_twice() {
 
     // The power fails while the driver mounts one volume, and the pod of that volume is deleted in the meantime.
     csi.cluster.run_node_actions(2, "--kill");
-    fs::remove_file(hang_file).unwrap();
+    csi.set_fault("slow.hang", false);
     csi.cluster.run(1, "kubectl delete pod slow --force");
     csi.cluster.run_node_actions(2, "--start");
     csi.wait_for_log("db", "db\ndb\n");
@@ -288,4 +309,74 @@ fn volumes_survive_power_cuts_and_are_never_attached_twice() {
     csi.wait_for_log("db", "db\ndb\nsuccessor\n");
     csi.cluster.run(1, "kubectl delete pod successor");
     csi.check_nothing_is_left();
+}
+
+#[test]
+fn volumes_are_unmounted_before_their_driver_or_their_claim_goes() {
+    let csi = &CsiCluster::start("csi-unmount");
+    // Other pods run while the directory for drivers cannot be created.
+    csi.cluster.run(1, "cd /var/lib/kubelet && rmdir plugins_registry && touch plugins_registry");
+    csi.cluster.run_node_actions(1, "--restart-agent");
+    csi.cluster.wait_for_output(1, "kubectl get nodes", "node1", 60);
+    apply_manifest(&csi.cluster, &pod_manifest("plain", "true", ""));
+    assert_eq!(wait_for_container_exit(&csi.cluster, "plain"), "Completed 0");
+    csi.cluster.run(1, "rm /var/lib/kubelet/plugins_registry");
+    csi.cluster.wait_for_output(1, "ls /var/lib/kubelet", "plugins_registry", 60);
+    csi.start_driver();
+    csi.create_volume("db", "Filesystem");
+    csi.create_pod("db", "node2", claim("db"));
+    csi.attach("db", "node2");
+    csi.wait_for_log("db", "db\n");
+
+    // The agent stops the pods for a move to a data disk in the same way as for a reboot.
+    csi.cluster.try_run(
+        2,
+        r#"curl --unix-socket /run/bramble/agent.sock --json '"/var/lib/bramble"' http://agent/release-data"#,
+    );
+    csi.wait_for_calls("node2", "db", "Stage Publish Unpublish Unstage Stage Publish");
+    csi.wait_for_log("db", "db\ndb\n");
+
+    csi.set_fault("node2.busy", true);
+    csi.cluster.run(1, "kubectl delete --wait=false pod/db pvc/db");
+    wait_for_pod_event(&csi.cluster, "db", "the target is busy");
+    csi.cluster.wait_for_output(
+        1,
+        "kubectl get pod db -o jsonpath='{..containerStatuses[0].state}'",
+        "terminated",
+        60,
+    );
+    assert_eq!(
+        csi.cluster.run(1, "kubectl get pod/db pvc/db -o jsonpath='{.items[*].status.phase}'"),
+        "Running Bound"
+    );
+    csi.set_fault("db.gone", true);
+    csi.set_fault("node2.busy", false);
+    csi.cluster.wait_for_output(1, "kubectl get pv db", "Released", 90);
+    csi.check_nothing_is_left();
+    check_nodes_leave(csi);
+}
+
+fn check_nodes_leave(csi: &CsiCluster) {
+    let container = json!({"name": "main", "image": "busybox", "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+        "command": ["sh", "-c", "trap 'sleep 2; exit' TERM; echo kept >/data/log; sleep 10000 & wait"]});
+    let template = json!({"metadata": {"labels": {"app": "user"}}, "spec": {"terminationGracePeriodSeconds": 3,
+        "containers": [container], "volumes": [{"name": "data", "csi": {"driver": DRIVER}}]}});
+    let daemon_set = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "user"},
+        "spec": {"selector": {"matchLabels": {"app": "user"}}, "template": template}});
+    apply_manifest(&csi.cluster, &daemon_set.to_string());
+    let volume = csi.wait_for_calls("node1", "csi-", "Publish")[0]["volume_id"].clone();
+    csi.wait_for_log(text_of(&volume), "kept\n");
+    csi.cluster.run(1, "kubectl rollout status daemonset/user --timeout=60s");
+    csi.cluster.run(2, "kube-config disable-node");
+    csi.wait_for_calls("node2", "csi-", "Publish Unpublish");
+
+    csi.set_fault("node1.busy", true);
+    let error = csi.cluster.expect_failure(1, "kube-config disable-node");
+    assert!(error.contains("these CSI volumes are still mounted: data"), "{error}");
+    csi.cluster.run(1, "kube-config disable-node --force");
+    assert_eq!(
+        csi.cluster.run(1, "ls /var/lib/kubelet/pods; grep /var/lib/kubelet/ /proc/mounts || true"),
+        ""
+    );
+    csi.wait_for_log(text_of(&volume), "kept\n");
 }

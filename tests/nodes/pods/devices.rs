@@ -82,6 +82,23 @@ fn pod_follows_its_usb_stick() {
     let spec = pod_spec("bramble.io/zigbee", "(: <>/dev/bramble/zigbee) && echo opened");
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "zigbee"}, "spec": {
         "selector": {"matchLabels": {"app": "zigbee"}}, "template": {"metadata": {"labels": {"app": "zigbee"}}, "spec": spec}}});
+    // This pod waits on its node. The host's file of the stick is open to root only.
+    let mut spec = pod_spec("bramble.io/zigbee", "(: <>/dev/bramble/zigbee) && echo opened");
+    (spec["nodeName"], spec["hostUsers"]) = (json!("node1"), json!(false));
+    let replica_set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "pinned"}, "spec": {
+        "selector": {"matchLabels": {"app": "pinned"}}, "template": {"metadata": {"labels": {"app": "pinned"}}, "spec": spec}}});
+    apply_manifest(cluster, &replica_set.to_string());
+    cluster.wait_for_output(1, "kubectl get events", "but 0 are free and healthy", 60);
+    // A user namespace can mount sysfs only if the node has one without hidden files.
+    cluster.run(1, &format!("mkdir /mnt/sys && mount -t sysfs sysfs /mnt/sys && {PLUG_IN} && {SEND_UEVENT}"));
+    cluster.wait_for_output(1, "kubectl logs -l app=pinned", "opened", 90);
+    assert_eq!(cluster.run(1, "kubectl get pods -l app=pinned -o name").lines().count(), 1);
+    cluster.run(
+        1,
+        &format!("kubectl delete replicaset pinned --cascade=foreground && {UNPLUG} && {SEND_UEVENT}"),
+    );
+    wait_for_devices(cluster, "node1", "bramble.io/zigbee", "0", "0");
+
     apply_manifest(cluster, &deployment.to_string());
     let running_pods = "kubectl get pods --field-selector status.phase=Running -o jsonpath='<{..nodeName}>'";
     for node in [2, 1] {

@@ -1,5 +1,5 @@
 //! Creates card images that a single test needs: for a different board, or with a user's layer. They contain
-//! the programs that `hack/image rpi-3` has built before. Also creates container images for that board from
+//! the programs that `hack/image` has built before. Also creates container images for `rpi-3` from
 //! Debian's busybox.
 
 use std::fs;
@@ -9,11 +9,14 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
+use crate::X86_BOARD;
+
 /// Output of the container image that `bake_with_layer` adds to the card.
 pub const GREETING: &str = "hello from a layer";
 const GREETING_ARCHIVE: &str = "recipes/probe/files/greeting.tar";
 const LAYER_TEST_BOARD: &str = "rpi-3";
 const TARGET_TRIPLE: &str = "aarch64-unknown-linux-gnu";
+const X86_TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
 /// Creates an image of `rpi-3` with a copy of a layer of this package. The layer gets a container image made
 /// of its package `busybox-static`. Returns a temporary directory and the path of the card image in it. If
@@ -53,6 +56,15 @@ pub fn bake_for_board(board: &str) -> Result<(TempDir, PathBuf)> {
     Ok((directory, image))
 }
 
+/// Creates an image of `qemu-x86_64` with the project's layer `storage`. Returns a temporary directory and the path of the
+/// image in it.
+pub fn bake_x86_with_storage_layer() -> Result<(TempDir, PathBuf)> {
+    let (directory, layer) = (create_bake_directory()?, Path::new("image-builder/layers/storage"));
+    run_command(image_builder_command("fetch")?.arg(X86_BOARD).arg("--layer").arg(layer))?;
+    let image = run_bake(X86_BOARD, &[layer], directory.path())?;
+    Ok((directory, image))
+}
+
 fn create_bake_directory() -> Result<TempDir> {
     let parent = crate::output_directory().join("qemu");
     fs::create_dir_all(&parent)?;
@@ -60,9 +72,11 @@ fn create_bake_directory() -> Result<TempDir> {
 }
 
 fn run_bake(board: &str, layers: &[&Path], output_directory: &Path) -> Result<PathBuf> {
-    let programs = crate::output_directory().join("cross").join(TARGET_TRIPLE).join("release").canonicalize();
+    let (target, built_board) =
+        if board == X86_BOARD { (X86_TARGET_TRIPLE, X86_BOARD) } else { (TARGET_TRIPLE, LAYER_TEST_BOARD) };
+    let programs = crate::output_directory().join("cross").join(target).join("release").canonicalize();
     let programs = programs
-        .with_context(|| format!("there are no programs for the image, run hack/image {LAYER_TEST_BOARD}"))?;
+        .with_context(|| format!("there are no programs for the image, run hack/image {built_board}"))?;
     let mut command = image_builder_command("bake")?;
     command.arg(board);
     layers.iter().for_each(|layer| {

@@ -20,7 +20,7 @@ mod sd_card;
 mod virtual_switch;
 mod write_log;
 
-pub use bake::{GREETING, bake_for_board, bake_with_layer};
+pub use bake::{GREETING, bake_for_board, bake_with_layer, bake_x86_with_storage_layer};
 pub use console::GuestOutput;
 pub use file_server::FileServer;
 pub use guest::Guest;

@@ -235,6 +235,13 @@ mod tests {
     }
 
     #[test]
+    fn claim_is_published_read_only_if_all_its_volumes_are() {
+        let (pod, volume) = (pod(), volume("ReadWriteOnce", ""));
+        let is_read_only = |name| PodVolume::persistent(&pod, name, &volume).unwrap().is_read_only();
+        assert_eq!(["v", "read-only", "shared"].map(is_read_only), [false, true, false]);
+    }
+
+    #[test]
     fn only_newer_drivers_get_the_newer_access_modes() {
         let (pod, volume) = (pod(), volume("ReadWriteOncePod", ""));
         let volume = PodVolume::persistent(&pod, "v", &volume).unwrap();

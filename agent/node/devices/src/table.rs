@@ -305,6 +305,17 @@ mod tests {
     }
 
     #[test]
+    fn pod_waits_for_a_device_that_was_never_there() {
+        let (mut table, pods) = (DeviceTable::default(), [pod("1", json!([]))]);
+        assert!(matches!(start_pod(&mut table, &pods[0], ""), Err(DeviceError::NotAvailable { .. })));
+        let mut supplied_pods = SuppliedPods::default();
+        for (devices, expected) in [(&[][..], 0), (&[], 0), (&["a@1"], 0), (&[], 1)] {
+            plug_in(&mut table, devices);
+            assert_eq!(table.find_unplugged_devices(&pods, "boot", &mut supplied_pods).len(), expected);
+        }
+    }
+
+    #[test]
     fn only_pods_whose_device_is_gone_are_found() {
         let (mut table, pods) = (DeviceTable::default(), [pod("1", json!([])), pod("2", json!([]))]);
         plug_in(&mut table, &["a@1", "b@2"]);

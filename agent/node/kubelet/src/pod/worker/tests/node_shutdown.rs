@@ -48,6 +48,25 @@ async fn critical_pods_stop_last_and_all_stop_within_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pods_of_daemon_sets_stop_last() {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("stubborn"));
+    let owner = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "d", "uid": "d"});
+    let metadata =
+        json!({"name": "critical", "namespace": "default", "uid": "u2", "ownerReferences": [owner]});
+    let spec = json!({"containers": [{"name": "driver", "image": "img", "args": ["serve"]}]});
+    harness.api.put(CRITICAL_POD_PATH, json!({"metadata": metadata, "spec": spec}));
+    harness.wait_until_pod_ready().await;
+    harness.api.wait_until(CRITICAL_POD_PATH, "ready", |pod| condition_status(pod, "Ready") == "True").await;
+    let [regular, driver] = ["c", "driver"].map(|name| harness.runtime.running_container_id(name).unwrap());
+    shut_down(&harness, 80).await;
+    assert_eq!(
+        harness.runtime.lock_state().sent_signals,
+        [(regular.clone(), 15), (regular, 9), (driver, 15)]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn pod_keeps_its_files_and_runs_again_after_the_boot() {
     let mut harness = KubeletHarness::new();
     let mut spec = single_container_spec("serve");
