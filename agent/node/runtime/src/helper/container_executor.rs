@@ -3,7 +3,7 @@
 use std::ffi::CString;
 use std::fs::File;
 use std::io::Write;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use libcontainer::capabilities;
@@ -14,6 +14,7 @@ use libcontainer::syscall::syscall::create_syscall;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 use nix::errno::Errno;
 use nix::unistd::{Gid, Uid};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::container::spec::runtime_spec::DEFAULT_PATH;
 
@@ -35,11 +36,15 @@ pub(crate) struct ExecIdentity {
     /// capabilities.
     pub(crate) process: Process,
     pub(crate) seccomp: Option<LinuxSeccomp>,
+    /// libcontainer joins all namespaces of the container except this one.
+    pub(crate) user_namespace: Option<Arc<File>>,
 }
 
 /// Why a process cannot take on its [`ExecIdentity`].
 #[derive(Debug, thiserror::Error)]
 enum ExecIdentityError {
+    #[error("join the user namespace")]
+    JoinUserNamespace(#[source] rustix::io::Errno),
     #[error("set groups")]
     SetGroups(#[source] SyscallError),
     #[error("set user")]
@@ -92,6 +97,10 @@ impl ExecIdentity {
     /// Applies the user, groups, capabilities and seccomp profile to this process. Without `no_new_privs`,
     /// only a privileged process can install a seccomp profile, so this is done before dropping privileges.
     fn apply_to_process(&self) -> Result<(), ExecIdentityError> {
+        if let Some(namespace) = &self.user_namespace {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::User))
+                .map_err(ExecIdentityError::JoinUserNamespace)?;
+        }
         let no_new_privileges = self.process.no_new_privileges() == Some(true);
         if !no_new_privileges {
             self.install_seccomp_profile()?;

@@ -4,6 +4,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::oci_spec::runtime::{LinuxSeccomp, Process, Spec};
@@ -75,7 +76,7 @@ fn start_command(
 ) -> Result<(Pid, OwnedFd, ParentStdio), ProcessStartError> {
     let unique_name = format!("exec-{}", std::process::id());
     let process_file = dir.join(&format!("{unique_name}.json"));
-    let (process, identity) = build_exec_process(dir, spec)?;
+    let (process, identity) = build_exec_process(dir, job, spec)?;
     fs::write(&process_file, process.to_string()).map_err(failed_step("write process.json"))?;
     std::env::set_current_dir(dir.path())?;
     let console = format!("{unique_name}.sock");
@@ -111,6 +112,7 @@ fn start_command(
 /// runs the command.
 fn build_exec_process(
     dir: &ContainerBundle,
+    job: &ShimJob,
     spec: &ExecSpec,
 ) -> Result<(Value, ExecIdentity), ProcessStartError> {
     let path = dir.join("config.json");
@@ -135,7 +137,10 @@ fn build_exec_process(
         "cwd": process.cwd(),
         "apparmorProfile": process.apparmor_profile(),
     });
-    Ok((initial_process, ExecIdentity { process, seccomp }))
+    let user_namespace = job.spec.sandbox.user.as_ref().map(|namespace| fs::File::open(&namespace.path));
+    let user_namespace =
+        user_namespace.transpose().map_err(failed_step("open the user namespace"))?.map(Arc::new);
+    Ok((initial_process, ExecIdentity { process, seccomp, user_namespace }))
 }
 
 /// Returns true when the command has ended, and false when the agent has closed its end of the control
