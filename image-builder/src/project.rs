@@ -481,16 +481,20 @@ mod tests {
     #[test]
     fn recipes_of_the_repository_are_valid_and_match_the_locks() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        check_locks(&Project::open(&root, &[]).unwrap(), "");
+        check_locks(&Project::open(&root, &[]).unwrap(), &root.join("image-builder"), "");
         let layer = "image-builder/layers/storage";
-        check_locks(&Project::open(&root, &[root.join(layer)]).unwrap(), &format!(" --layer {layer}"));
+        check_locks(
+            &Project::open(&root, &[root.join(layer)]).unwrap(),
+            &root.join(layer),
+            &format!(" --layer {layer}"),
+        );
     }
 
-    fn check_locks(project: &Project, options: &str) {
+    fn check_locks(project: &Project, directory: &Path, options: &str) {
         for name in project.board_names().unwrap() {
             let board = project.load_board(&name).unwrap();
             project.load_layout(&board.board.layout).unwrap();
-            let path = project.lock_path(&board.board.suite, board.board.arch);
+            let path = directory.join(format!("locks/{}-{}.toml", board.board.suite, board.board.arch));
             let lock = PackageLock::read(&path).unwrap();
             let is_current = lock.matches_request(&name, &project.package_request(&board));
             assert!(is_current, "the recipes' packages changed: run `image-builder lock {name}{options}`");

@@ -7,6 +7,7 @@ mod fixture;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -139,7 +140,7 @@ impl SimulatedApi {
         if let Some(seconds) = grace_seconds {
             value["metadata"]["deletionGracePeriodSeconds"] = json!(seconds);
         }
-        let is_graceful = is_bound_to_node(&value) && grace_seconds != Some(0);
+        let is_graceful = key.0 == Pod::KIND && is_bound_to_node(&value) && grace_seconds != Some(0);
         value["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:01Z");
         if is_graceful || has_finalizers(&value) {
             self.store_object(key, value);
