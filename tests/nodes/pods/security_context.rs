@@ -68,7 +68,8 @@ fn check_user_namespaces(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--kill --start");
     check_web();
     cluster.run(1, "kubectl delete pods web other");
-    assert_eq!(cluster.run(1, "ls /run/bramble/sandboxes"), "");
+    // Without a grace period, the pods leave the API before they have stopped.
+    cluster.wait_for_output(1, "echo \"<$(ls /run/bramble/sandboxes)>\"", "<>", 60);
 }
 
 fn check_seccomp_profile(cluster: &TestCluster) {
