@@ -375,7 +375,7 @@ fn check_nodes_leave(csi: &CsiCluster) {
     assert!(error.contains("these CSI volumes are still mounted: data"), "{error}");
     csi.cluster.run(1, "kube-config disable-node --force");
     assert_eq!(
-        csi.cluster.run(1, "ls /var/lib/kubelet/pods; grep /var/lib/kubelet/ /proc/mounts || true"),
+        csi.cluster.run(1, "find /var/lib/kubelet -name pods -o -name kubelet.sock; grep /var/lib/kubelet/ /proc/mounts || true"),
         ""
     );
     csi.wait_for_log(text_of(&volume), "kept\n");

@@ -103,8 +103,8 @@ impl NodeAgent {
             node.stop().await;
         }
         self.remove_all_containers().await;
-        let unmount = || kubelet::force_unmount_csi_volumes(Path::new(kubelet::DEFAULT_KUBELET_DIR));
-        for error in sys::run_blocking(unmount).await {
+        let clean_up = || kubelet::clean_up_kubelet_directory(Path::new(kubelet::DEFAULT_KUBELET_DIR));
+        for error in sys::run_blocking(clean_up).await {
             progress.report(format!("A CSI volume was not removed: {}", sys::format_error_chain(&error)));
         }
         if let Err(error) = forwarder_process::remove_forwarder(&self.config.run_dir).await {

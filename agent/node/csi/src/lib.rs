@@ -21,7 +21,7 @@ mod volume_spec;
 
 pub use error::CsiError;
 pub use manager::CsiManager;
-pub use mounts::record::force_unmount_all;
+pub use mounts::record::{force_unmount_all, remove_empty_directories};
 pub use mounts::table::{UsageCounts, VolumeUsage};
 pub use operations::mount::PublishedVolume;
 pub use sources::{SourceError, VolumeSources};

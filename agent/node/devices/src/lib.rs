@@ -21,4 +21,5 @@ pub use builtin::settings::{BuiltinDeviceKind, DeviceSettings, DeviceSettingsErr
 pub use error::DeviceError;
 pub use manager::DeviceManager;
 pub use pod_resources::PodLister;
+pub use service::remove_socket_directories;
 pub use table::{DeviceCapacity, DeviceCounts, SuppliedPods};

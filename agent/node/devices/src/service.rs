@@ -17,7 +17,16 @@ use crate::pod_resources::{PodLister, PodResourcesService};
 use crate::table::BUILTIN_PREFIX;
 
 const SOCKET_NAME: &str = "kubelet.sock";
+const PLUGIN_DIRECTORY: &str = "device-plugins";
+const POD_RESOURCES_DIRECTORY: &str = "pod-resources";
 const MAX_PENDING_REGISTRATIONS: usize = 64;
+
+/// Removes the sockets after the manager has stopped, and their directories unless these have other files. This blocks.
+pub fn remove_socket_directories(kubelet_dir: &Path) {
+    for directory in [PLUGIN_DIRECTORY, POD_RESOURCES_DIRECTORY].map(|name| kubelet_dir.join(name)) {
+        let _ = remove_plugin_sockets(&directory).and_then(|()| std::fs::remove_dir(&directory));
+    }
+}
 
 async fn listen_in(directory: &Path) -> Result<UnixListener, DeviceError> {
     let own_directory = directory.to_owned();
@@ -39,11 +48,11 @@ impl DeviceManager {
 
     /// Serves plugins in the kubelet's directory, normally `/var/lib/kubelet`, and follows the built-in devices.
     pub async fn run(&self, kubelet_dir: &Path, list_pods: PodLister) -> Result<Infallible, DeviceError> {
-        let plugin_directory = kubelet_dir.join("device-plugins");
+        let plugin_directory = kubelet_dir.join(PLUGIN_DIRECTORY);
         let (sender, registrations) = mpsc::channel(MAX_PENDING_REGISTRATIONS);
         let pod_resources = Arc::new(PodResourcesService { table: self.table.subscribe(), list_pods });
         let registration_listener = listen_in(&plugin_directory).await?;
-        let pod_resources_listener = listen_in(&kubelet_dir.join("pod-resources")).await?;
+        let pod_resources_listener = listen_in(&kubelet_dir.join(POD_RESOURCES_DIRECTORY)).await?;
         tokio::select! {
             never = grpc::serve(registration_listener, Arc::new(RegistrationService(sender))) => Ok(never),
             never = grpc::serve(pod_resources_listener, pod_resources) => Ok(never),

@@ -28,6 +28,17 @@ pub(crate) fn create_kubelet_directories(root: &Path) -> Result<(), CsiError> {
     sys::make_mount_shared(root).map_err(file_error("share the mount of", root))
 }
 
+/// Removes `root` and the directories that this crate has created in it, as far as they are empty.
+pub fn remove_empty_directories(root: &Path) {
+    let parents = [BLOCK_DIRECTORY, STAGING_DIRECTORY].map(|name| root.join(name));
+    let others =
+        ["plugins/kubernetes.io", "plugins", PODS_DIRECTORY, REGISTRY_DIRECTORY].map(|name| root.join(name));
+    let children = parents.iter().flat_map(|parent| list_directory(parent).chain([parent.clone()]));
+    for directory in children.chain(others).chain([root.to_owned()]) {
+        let _ = fs::remove_dir(directory);
+    }
+}
+
 /// Unmounts all volumes without their drivers, and removes their records. Returns what has failed.
 pub fn force_unmount_all(root: &Path) -> Vec<CsiError> {
     let unmount = |record: MountRecord| {

@@ -1,6 +1,7 @@
 //! Runs the managers of CSI drivers and of devices, and ends the pods whose device was unplugged.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,15 @@ const RESTART_DELAY: Duration = Duration::from_secs(30);
 /// A device that is slow to appear at a boot does not cost its pod.
 const UNPLUGGED_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const UNPLUGGED_REASON: &str = "DeviceUnplugged";
+
+/// Unmounts the CSI volumes of a stopped kubelet, and removes its sockets and empty directories. The files of drivers and
+/// users stay. Returns why volumes were not removed. This blocks.
+pub fn clean_up_kubelet_directory(root: &Path) -> Vec<csi::CsiError> {
+    let errors = csi::force_unmount_all(root);
+    devices::remove_socket_directories(root);
+    csi::remove_empty_directories(root);
+    errors
+}
 
 /// Pods without plugins keep running if a manager cannot start.
 pub(crate) async fn run_plugins(node: &Arc<LocalNode>) {
