@@ -195,10 +195,11 @@ const READ_NOTICES: &str = concat!(
     r" | sed -n '/Bramble .* is available\|check for updates/s/<[^>]*>//gp; s|.*</html>.*|end|p'",
 );
 
-/// Makes a guest report the version 0.0.1 until its next boot, so that no second image is needed.
+/// Makes a guest report an older version until its next boot, so that no second image is needed. A final release would not
+/// be offered the development build.
 fn simulate_older_version(guest: &mut Guest, version: &str) -> Result<()> {
     let command = format!(
-        "sed 's/{version}/0.0.1/' /usr/lib/os-release >/run/os-release \
+        "sed 's/{version}/0.0.1-rc1/' /usr/lib/os-release >/run/os-release \
          && mount --bind /run/os-release /usr/lib/os-release && systemctl restart bramble"
     );
     guest.run_successfully(&command, 3 * MINUTE).map(drop)
@@ -250,7 +251,7 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     let output = master.run_successfully(&command, MINUTE)?;
     assert!(output.contains(&format!("Version {version} is available: {bundle_url}")), "{output}");
 
-    let count_older_nodes = "kubectl get nodes -o wide | grep -w Ready | grep -c 'Bramble 0.0.1 '";
+    let count_older_nodes = "kubectl get nodes -o wide | grep -w Ready | grep -c 'Bramble 0.0.1-rc1 '";
     master.wait_for_count(count_older_nodes, 2, 3 * MINUTE)?;
     master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
     master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 3 * MINUTE)?;
