@@ -151,11 +151,8 @@ impl BoardArgs {
 
     pub fn lock_path(&self, project: &Project, board: &LoadedBoard) -> PathBuf {
         let (suite, arch) = (&board.board.suite, board.board.arch);
-        match (&self.lock, self.layers.last()) {
-            (Some(path), _) => path.clone(),
-            (None, Some(layer)) => layer.join("locks").join(format!("{suite}-{arch}.toml")),
-            (None, None) => project.lock_path(suite, arch),
-        }
+        let last_layer = self.layers.last().map(PathBuf::as_path);
+        self.lock.clone().unwrap_or_else(|| project.lock_path(last_layer, suite, arch))
     }
 
     /// Reads the lock. Fails if the requested packages have changed since the lock was made.
@@ -272,7 +269,7 @@ fn create_or_update_lock(args: &LockArgs) -> Result<()> {
     let keyring = Keyring::read(&keyring)?;
     let now = jiff::Timestamp::now();
     // The first lock of a layer is compared with Bramble's own, to print what the layer adds.
-    let old_lock = old_lock.or_else(|| PackageLock::read(&project.lock_path(suite_name, arch)).ok());
+    let old_lock = old_lock.or_else(|| PackageLock::read(&project.lock_path(None, suite_name, arch)).ok());
     let previous = old_lock.as_ref();
     let lock_inputs =
         LockInputs { suite_name, suite: &suite, keyring: &keyring, arch, requests: &requests, previous, now };

@@ -196,9 +196,10 @@ impl Project {
         Ok(layout)
     }
 
-    /// Returns the path of the repository's lock for this suite and architecture.
-    pub fn lock_path(&self, suite: &str, arch: Arch) -> PathBuf {
-        self.repository.join("image-builder/locks").join(format!("{suite}-{arch}.toml"))
+    /// Returns the path of the lock for this suite and architecture, which is in `last_layer` if the user has added one.
+    pub fn lock_path(&self, last_layer: Option<&Path>, suite: &str, arch: Arch) -> PathBuf {
+        let directory = last_layer.map_or_else(|| self.repository.join("image-builder"), Path::to_owned);
+        directory.join(format!("locks/{suite}-{arch}.toml"))
     }
 
     /// Returns the recipes that apply to the board, in the order in which they are applied.
@@ -481,20 +482,20 @@ mod tests {
     #[test]
     fn recipes_of_the_repository_are_valid_and_match_the_locks() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        check_locks(&Project::open(&root, &[]).unwrap(), &root.join("image-builder"), "");
+        check_locks(&Project::open(&root, &[]).unwrap(), None, "");
         let layer = "image-builder/layers/storage";
         check_locks(
             &Project::open(&root, &[root.join(layer)]).unwrap(),
-            &root.join(layer),
+            Some(&root.join(layer)),
             &format!(" --layer {layer}"),
         );
     }
 
-    fn check_locks(project: &Project, directory: &Path, options: &str) {
+    fn check_locks(project: &Project, layer: Option<&Path>, options: &str) {
         for name in project.board_names().unwrap() {
             let board = project.load_board(&name).unwrap();
             project.load_layout(&board.board.layout).unwrap();
-            let path = directory.join(format!("locks/{}-{}.toml", board.board.suite, board.board.arch));
+            let path = project.lock_path(layer, &board.board.suite, board.board.arch);
             let lock = PackageLock::read(&path).unwrap();
             let is_current = lock.matches_request(&name, &project.package_request(&board));
             assert!(is_current, "the recipes' packages changed: run `image-builder lock {name}{options}`");

@@ -79,11 +79,10 @@ const SEND_UEVENT: &str = "echo change >/sys/class/misc/loop-control/uevent";
 fn pod_follows_its_usb_stick() {
     let cluster =
         &TestCluster::start_with_settings("usb-stick", "--nodes 2", "devices.zigbee.usb_id = \"10C4:EA60\"");
-    let spec = pod_spec("bramble.io/zigbee", "(: <>/dev/bramble/zigbee) && echo opened");
+    let mut spec = pod_spec("bramble.io/zigbee", "(: <>/dev/bramble/zigbee) && echo opened");
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "zigbee"}, "spec": {
         "selector": {"matchLabels": {"app": "zigbee"}}, "template": {"metadata": {"labels": {"app": "zigbee"}}, "spec": spec}}});
     // This pod waits on its node. The host's file of the stick is open to root only.
-    let mut spec = pod_spec("bramble.io/zigbee", "(: <>/dev/bramble/zigbee) && echo opened");
     (spec["nodeName"], spec["hostUsers"]) = (json!("node1"), json!(false));
     let replica_set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "pinned"}, "spec": {
         "selector": {"matchLabels": {"app": "pinned"}}, "template": {"metadata": {"labels": {"app": "pinned"}}, "spec": spec}}});

@@ -140,7 +140,7 @@ impl SimulatedApi {
         if let Some(seconds) = grace_seconds {
             value["metadata"]["deletionGracePeriodSeconds"] = json!(seconds);
         }
-        let is_graceful = key.0 == Pod::KIND && is_bound_to_node(&value) && grace_seconds != Some(0);
+        let is_graceful = is_pod_on_node(&key, &value) && grace_seconds != Some(0);
         value["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:01Z");
         if is_graceful || has_finalizers(&value) {
             self.store_object(key, value);
@@ -190,7 +190,7 @@ impl SimulatedApi {
         let verb = if old.is_some() { "MODIFIED" } else { "ADDED" };
         self.objects.insert(key.clone(), value.clone());
         let is_deleting = !value["metadata"]["deletionTimestamp"].is_null();
-        if is_deleting && !has_finalizers(&value) && !is_bound_to_node(&value) {
+        if is_deleting && !has_finalizers(&value) && !is_pod_on_node(&key, &value) {
             self.remove(&key);
         } else {
             self.watch_events.push((key.0, verb, value.clone()));
@@ -335,10 +335,12 @@ pub(crate) fn parse_object(kind: KindId, value: Value) -> Object {
     Object::from_json(kind, value).unwrap()
 }
 
-/// Whether an object is bound to a node. A deleted pod is then only removed once its kubelet has stopped it, or if
-/// it was deleted without a grace period.
-fn is_bound_to_node(value: &Value) -> bool {
-    !value["spec"]["nodeName"].is_null() && value["metadata"]["deletionGracePeriodSeconds"] != json!(0)
+/// Whether an object is a pod that is bound to a node. It is then only removed once its kubelet has stopped it, or if it
+/// was deleted without a grace period.
+fn is_pod_on_node(key: &ObjectKey, value: &Value) -> bool {
+    key.0 == Pod::KIND
+        && !value["spec"]["nodeName"].is_null()
+        && value["metadata"]["deletionGracePeriodSeconds"] != json!(0)
 }
 
 /// Whether an object has finalizers, which delay its deletion.
