@@ -265,7 +265,9 @@ fn check_inline_volumes(csi: &CsiCluster) {
     );
     wait_for_pod_event(&csi.cluster, "refused", "no such share");
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "clash"}, "spec": {"nodeName": "node2",
-        "containers": [{"name": "main", "image": "busybox"}], "volumes": [{"name": "db", "csi": {"driver": DRIVER}},
+        "containers": [{"name": "main", "image": "busybox",
+            "volumeMounts": [{"name": "db", "mountPath": "/db"}, {"name": "data", "mountPath": "/data"}]}],
+        "volumes": [{"name": "db", "csi": {"driver": DRIVER}},
             {"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]}});
     apply_manifest(&csi.cluster, &pod.to_string());
     wait_for_pod_event(&csi.cluster, "clash", "rename the inline volume");

@@ -22,7 +22,7 @@ use std::path::Path;
 
 use csi::{CsiError, CsiManager, PodVolume};
 use k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, KeyToPath, NFSVolumeSource, Pod, ServiceAccountTokenProjection, Volume,
+    Container, DownwardAPIVolumeFile, KeyToPath, NFSVolumeSource, Pod, ServiceAccountTokenProjection, Volume,
 };
 use kube_core::ResourceExt;
 use resources::rules::storage::ephemeral_volume_claim;
@@ -30,6 +30,7 @@ use rustix::mount::MountFlags;
 use sys::is_mount_point;
 
 use crate::container::env::{self, DownwardApiError, NodeCapacity, allow_missing_if_optional};
+use crate::pod::containers::all_containers;
 use crate::pod::files::PodDir;
 use crate::volumes::atomic_writer::FileProjection;
 use crate::volumes::atomic_writer::RelativePathError;
@@ -111,12 +112,30 @@ pub struct VolumeMounter<'a> {
 }
 
 impl VolumeMounter<'_> {
-    /// Sets up all volumes of the pod.
+    /// Sets up the volumes of the pod. Claims and CSI volumes that no container uses are left out, as upstream.
     pub async fn mount_all(&self) -> Result<(), MountVolumeError> {
+        let containers = self.pod.spec.as_ref().map(all_containers).unwrap_or_default();
+        let is_used =
+            |volume: &Volume| containers.iter().any(|(_, container)| uses_volume(container, volume));
+        self.mount_selected(|volume| !may_be_csi_volume(volume) || is_used(volume)).await
+    }
+
+    /// Sets up the volumes that [`Self::mount_all`] has left out and an ephemeral container needs.
+    pub async fn mount_for_added_container(&self, container: &Container) -> Result<(), MountVolumeError> {
+        let is_linked = |volume: &Volume| self.pod_dir.claimed_volume_link(&volume.name).is_symlink();
+        self.mount_selected(|volume| {
+            may_be_csi_volume(volume) && uses_volume(container, volume) && !is_linked(volume)
+        })
+        .await
+    }
+
+    async fn mount_selected(&self, is_selected: impl Fn(&Volume) -> bool) -> Result<(), MountVolumeError> {
         let Some(spec) = &self.pod.spec else { return Ok(()) };
         for volume in spec.volumes.iter().flatten() {
-            let mount_error = |source| MountVolumeError { volume: volume.name.clone(), source };
-            self.mount_volume(volume).await.map_err(mount_error)?;
+            if is_selected(volume) {
+                let mount_error = |source| MountVolumeError { volume: volume.name.clone(), source };
+                self.mount_volume(volume).await.map_err(mount_error)?;
+            }
         }
         Ok(())
     }
@@ -370,6 +389,11 @@ fn list_volume_types(volume: &impl serde::Serialize, ignored_fields: &[&str]) ->
 pub fn consists_of_api_objects(volume: &Volume) -> bool {
     let Volume { config_map, secret, downward_api, projected, .. } = volume;
     config_map.is_some() || secret.is_some() || downward_api.is_some() || projected.is_some()
+}
+
+fn uses_volume(container: &Container, volume: &Volume) -> bool {
+    container.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name)
+        || container.volume_devices.iter().flatten().any(|device| device.name == volume.name)
 }
 
 /// Whether a volume is that of a CSI driver, or has a claim, which can be bound to one.

@@ -26,7 +26,8 @@ use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::{
     ContainerStartError, ContainerTermination, KubernetesEvent, NODE_SHUTDOWN_REASON,
 };
-use crate::volumes::BindMountOptions;
+use crate::volumes::sync::volume_mounter;
+use crate::volumes::{BindMountOptions, MountVolumeError};
 use crate::{KubeletConfig, PodNetworkError};
 
 pub const SIGKILL: i32 = 9;
@@ -152,6 +153,8 @@ enum ContainerConfigError {
     Spec(#[from] ContainerSpecError),
     #[error(transparent)]
     Devices(#[from] devices::DeviceError),
+    #[error(transparent)]
+    Volume(#[from] MountVolumeError),
 }
 
 /// Starts a container. Returns its ID and the image ID for the pod's status.
@@ -238,6 +241,13 @@ async fn prepare_container(
     let profiles = sys::run_blocking(load_profiles).await?;
     if let Some(warning) = security::selinux_warning(&job.pod, &job.container) {
         record_container_event(job, true, "SELinuxNotSupported", warning.to_owned());
+    }
+    let mut ephemeral_containers =
+        job.pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    if ephemeral_containers.any(|container| container.name == job.container.name) {
+        let host_ip = job.node.host_ip();
+        let mounter = volume_mounter(&job.node, &job.pod, &job.pod_dir, &host_ip);
+        mounter.mount_for_added_container(&job.container).boxed().await?;
     }
     report_ignored_mount_options(job).await;
     // A restart must not depend on the API.

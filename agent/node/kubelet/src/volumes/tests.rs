@@ -68,7 +68,22 @@ impl ObjectSources for FakeObjectSources {
 }
 
 async fn mount_volumes(volumes: serde_json::Value, state: &Path) -> (PodDir, Result<(), String>) {
-    mount_volumes_of_spec(serde_json::json!({"containers": [], "volumes": volumes}), state).await
+    mount_volumes_of_spec(serde_json::json!({"containers": containers_using("v"), "volumes": volumes}), state)
+        .await
+}
+
+fn containers_using(volume: &str) -> serde_json::Value {
+    serde_json::json!([{"name": "c", "volumeMounts": [{"name": volume, "mountPath": "/mnt"}]}])
+}
+
+#[tokio::test]
+async fn claim_that_no_container_uses_is_not_mounted() {
+    let state = tempfile::tempdir().unwrap();
+    let volumes =
+        serde_json::json!([{"name": "unused", "persistentVolumeClaim": {"claimName": state.path()}}]);
+    let (dir, result) = mount_volumes(volumes, state.path()).await;
+    assert_eq!(result, Ok(()));
+    assert!(!dir.claimed_volume_link("unused").is_symlink());
 }
 
 async fn mount_volumes_of_spec(spec: serde_json::Value, state: &Path) -> (PodDir, Result<(), String>) {
@@ -293,7 +308,7 @@ async fn ephemeral_volume_rejects_a_claim_of_another_owner() {
     let volumes = serde_json::json!([{"name": "data", "ephemeral": {}}]);
     let pod: Pod = serde_json::from_value(serde_json::json!({
         "metadata": {"name": "nextcloud", "namespace": "default", "uid": "u"},
-        "spec": {"containers": [], "volumes": volumes},
+        "spec": {"containers": containers_using("data"), "volumes": volumes},
     }))
     .unwrap();
     let (dir, capacity) = (PodDir::new(state.path(), "u"), NodeCapacity::default());
@@ -329,7 +344,7 @@ async fn modes_after_replacement(policy: &str) -> [u32; 2] {
     let state = tempfile::tempdir().unwrap();
     let disk = state.path().join("disk");
     fs::create_dir(&disk).unwrap();
-    let spec = serde_json::json!({"containers": [],
+    let spec = serde_json::json!({"containers": containers_using("v"),
         "securityContext": {"fsGroup": rustix::process::getgid().as_raw(), "fsGroupChangePolicy": policy},
         "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": disk.to_str().unwrap()}}]});
     let (dir, result) = mount_volumes_of_spec(spec.clone(), state.path()).await;
@@ -364,7 +379,7 @@ async fn volumes_in_use_or_read_only_keep_their_modes() {
     fs::set_permissions(&disk, fs::Permissions::from_mode(0o700)).unwrap();
     let mode = || fs::metadata(&disk).unwrap().permissions().mode() & 0o7777;
     let spec_with_claim = |read_only: bool| {
-        serde_json::json!({"containers": [],
+        serde_json::json!({"containers": containers_using("v"),
             "securityContext": {"fsGroup": rustix::process::getgid().as_raw()},
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": disk, "readOnly": read_only}}]})
     };
