@@ -11,6 +11,7 @@ mod node_info;
 mod node_shutdown;
 pub(crate) mod runner;
 mod service_commands;
+mod volume_commands;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

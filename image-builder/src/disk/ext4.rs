@@ -41,14 +41,24 @@ pub fn write_ext4(
     mke2fs.args(["-O", features, "-L", label, "-U", uuid, "-E", &extended_options]);
     mke2fs.arg(path).arg(format!("{}k", size / 1024));
     run_program(&mut mke2fs, "e2fsprogs")?;
-    if directories.is_empty() {
-        return Ok(());
+    let e2fsprogs_command = |name: &str| {
+        let mut command = Command::new(name);
+        command.env("PATH", search_path()).env("E2FSPROGS_FAKE_TIME", epoch.to_string());
+        command
+    };
+    if !directories.is_empty() {
+        let scratch = tempfile::NamedTempFile::new()?;
+        std::fs::write(scratch.path(), build_debugfs_script(directories))?;
+        run_program(
+            e2fsprogs_command("debugfs").args(["-w", "-f"]).arg(scratch.path()).arg(path),
+            "e2fsprogs",
+        )?;
     }
-    let scratch = tempfile::NamedTempFile::new()?;
-    std::fs::write(scratch.path(), build_debugfs_script(directories))?;
-    let mut debugfs = Command::new("debugfs");
-    debugfs.env("PATH", search_path()).env("E2FSPROGS_FAKE_TIME", epoch.to_string());
-    run_program(debugfs.args(["-w", "-f"]).arg(scratch.path()).arg(path), "e2fsprogs")?;
+    // Project quotas limit the sizes of volumes. They come last, because debugfs does not update them.
+    run_program(
+        e2fsprogs_command("tune2fs").args(["-O", "project", "-Q", "prjquota"]).arg(path),
+        "e2fsprogs",
+    )?;
     Ok(())
 }
 

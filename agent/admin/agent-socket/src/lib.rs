@@ -11,6 +11,7 @@ mod image_messages;
 mod messages;
 mod service_messages;
 mod sudo_command;
+mod volume_messages;
 
 pub use addon_messages::{AddonInfo, AddonRequest, AddonWorkload};
 pub use backup_messages::{BackupRequest, RestoreRequest, describe_age};
@@ -23,3 +24,6 @@ pub use messages::{
 };
 pub use service_messages::{ServiceEndpoint, ServiceListener};
 pub use sudo_command::{command_as_root, is_in_sudo_path};
+pub use volume_messages::{
+    ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeRequest, VolumeSummary,
+};

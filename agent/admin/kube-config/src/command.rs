@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::agent_request::{AgentCommandError, post_to_agent};
 use crate::commands::{
     addons, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info, install,
-    services, support_bundle, uninstall, upgrade,
+    services, support_bundle, uninstall, upgrade, volume,
 };
 use crate::output::json::{self, CollectedOutput, print_json};
 
@@ -90,6 +90,9 @@ enum KubeConfigCommand {
         /// Longest wait for pods to leave, in seconds (600; with --force 60).
         #[arg(long, value_name = "SECONDS", conflicts_with = "skip_drain")]
         drain_timeout: Option<u64>,
+        /// First move this node's local volumes to another node, without asking.
+        #[arg(long)]
+        move_volumes: bool,
     },
     /// Load container images from a docker-save or OCI archive, for a cluster without internet.
     Load {
@@ -124,6 +127,9 @@ enum KubeConfigCommand {
     Addons,
     /// List the addresses of services on this node, with their endpoints and connections.
     Services,
+    /// List the cluster's local volumes, move one to another node, or recover it from its copy.
+    #[command(subcommand)]
+    Volume(volume::VolumeSubcommand),
     /// Save the cluster's state to a file.
     Backup(backup::BackupArgs),
     /// Make this node the first of a cluster that was saved with backup.
@@ -273,7 +279,10 @@ async fn run_command(cli: &Cli, verify_backup: backup::BackupVerifier) -> Result
             let result = post_to_agent(socket, "/enable-worker", &request).await;
             print_result(result.map_err(|error| suggest_check(error, Some(master)))?);
         }
-        KubeConfigCommand::DisableNode { force, skip_drain, drain_timeout } => {
+        KubeConfigCommand::DisableNode { force, skip_drain, drain_timeout, move_volumes } => {
+            if *move_volumes || !force {
+                volume::offer_to_move_own_volumes(socket, *move_volumes, json).await?;
+            }
             let (force, skip_drain, drain_timeout) = (*force, *skip_drain, *drain_timeout);
             let request = DisableNodeRequest { force, skip_drain, drain_timeout };
             print_result(post_to_agent(socket, "/disable-node", &request).await?);
@@ -298,6 +307,7 @@ async fn run_command(cli: &Cli, verify_backup: backup::BackupVerifier) -> Result
         KubeConfigCommand::DisableAddon { names } => addons::disable(names, socket).await?,
         KubeConfigCommand::Addons => addons::list(json, socket).await?,
         KubeConfigCommand::Services => services::list_services(socket, json).await?,
+        KubeConfigCommand::Volume(command) => volume::run(command, socket, json).await?,
         KubeConfigCommand::Backup(args) => backup::run_backup(args, socket, json, verify_backup).await?,
         KubeConfigCommand::Restore(args) => backup::run_restore(args, socket, json, verify_backup).await?,
         KubeConfigCommand::RevokeNode { name, force } => {
@@ -412,7 +422,12 @@ mod tests {
         assert!(parse("kube-config dance").is_err());
         assert!(matches!(
             parse("kube-config disable").unwrap().command,
-            KubeConfigCommand::DisableNode { force: false, skip_drain: false, drain_timeout: None }
+            KubeConfigCommand::DisableNode {
+                force: false,
+                skip_drain: false,
+                drain_timeout: None,
+                move_volumes: false
+            }
         ));
     }
 }

@@ -260,7 +260,9 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
         ("", "configmaps" | "secrets" | "persistentvolumeclaims", "") if is_read => {
             authorize_referenced_object(node, a, facts)
         }
-        ("", "persistentvolumes", "") | ("node.k8s.io", "runtimeclasses", "") => allow_if(a.verb == "get"),
+        // Nodes follow the settings of local volumes.
+        ("", "persistentvolumes", "") => allow_if(is_read),
+        ("node.k8s.io", "runtimeclasses", "") => allow_if(a.verb == "get"),
         // The NodeRestriction plugin checks the fields.
         ("", "persistentvolumeclaims", "status") if is_change => authorize_referenced_object(node, a, facts),
         ("storage.k8s.io", "volumeattachments", "") if a.verb == "get" => {

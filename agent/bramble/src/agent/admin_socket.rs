@@ -10,7 +10,7 @@ use std::sync::Arc;
 use agent_socket::{
     AddonRequest, AgentResponseLine, BackupRequest, DisableNodeRequest, EnableMasterRequest,
     EnableWorkerRequest, ImageCommand, KeyCommand, KubeconfigRequest, LoadImagesRequest, ProgressReporter,
-    RestoreRequest,
+    RestoreRequest, VolumeRequest,
 };
 use anyhow::{Context, Result};
 use axum::body::Body;
@@ -55,6 +55,7 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .route("/key-command", post(key_command))
         .route("/addons", post(addon_command))
         .route("/services", post(list_services))
+        .route("/volumes", post(volume_command))
         .route("/release-data", post(release_data))
         .route("/info", get(node_info))
         .with_state(agent);
@@ -134,6 +135,13 @@ async fn addon_command(
 
 async fn list_services(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {
     run_command(move |_| async move { agent.list_services().await })
+}
+
+async fn volume_command(
+    State(agent): State<Arc<NodeAgent>>,
+    Json(command): Json<VolumeRequest>,
+) -> Response<Body> {
+    run_command(move |progress| async move { agent.run_volume_command(command, &progress).await })
 }
 
 async fn release_data(State(agent): State<Arc<NodeAgent>>, Json(data_dir): Json<PathBuf>) -> Response<Body> {

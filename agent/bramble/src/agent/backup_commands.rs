@@ -19,7 +19,7 @@ use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
 use bramble_control_plane::recovery::state_copies::{self, StateCopies, StateCopy};
 use bramble_control_plane::state::node_files::NodeMembershipState;
 use cluster::backup::{IncludedVolumes, StateBackup};
-use kubelet::LocalVolumes;
+use local_volumes::VolumeDirectories;
 use serde_json::{Value, json};
 use store::{KeyspaceSnapshot, Kv as _};
 
@@ -42,7 +42,7 @@ impl NodeAgent {
         let mut backup = self.newest_state(state.as_ref(), progress).await?;
         if request.volumes {
             let names =
-                local_volumes_in_backup(&backup, &LocalVolumes::new(&self.config.data_dir), progress)?;
+                local_volumes_in_backup(&backup, &VolumeDirectories::new(&self.config.data_dir), progress)?;
             let node = state.map_or_else(|| self.config.node_name_or_hostname(), |state| state.member.name);
             backup.manifest.volumes = Some(IncludedVolumes { node, names });
         }
@@ -260,7 +260,7 @@ impl NodeAgent {
 /// Returns the names of the volumes in the backup that have a directory in this node's default location.
 fn local_volumes_in_backup(
     backup: &StateBackup,
-    volumes: &LocalVolumes,
+    volumes: &VolumeDirectories,
     progress: &ProgressReporter,
 ) -> Result<Vec<String>> {
     let records = KeyspaceSnapshot::decode(&backup.state)?.records;

@@ -8,3 +8,4 @@ pub(crate) mod manifest_directory;
 pub(crate) mod running_node;
 pub(crate) mod update_check;
 pub(crate) mod upgrader;
+pub mod volume_copies;

@@ -43,6 +43,7 @@ use crate::membership::api::{MembershipApi, is_certificate_renewal};
 use crate::peers::http_port::TLS_HANDSHAKE_RECORD;
 use crate::peers::image_node_stream::{NodeBlobRouter, serve_image_node_stream};
 use crate::peers::leader_relay::relay_to_leader;
+use crate::peers::member_stream::{VolumeStreamHandler, accept_member_stream};
 use crate::peers::node_stream::{self, LeaderDialer, NodeStreamKind};
 use crate::peers::raft_transport;
 use crate::state::join_tokens::current_unix_time;
@@ -84,6 +85,7 @@ pub struct ApiListener {
     pub credentials: watch::Receiver<Arc<NodeCredentials>>,
     /// Answers other nodes that need image layers.
     pub node_blob_router: NodeBlobRouter,
+    pub volume_stream_handler: VolumeStreamHandler,
 }
 
 impl ApiListener {
@@ -138,6 +140,7 @@ impl ApiListener {
             let stream = TcpStream::from_std(stream)?;
             match node_stream_kind {
                 Some(NodeStreamKind::Images) => Box::pin(self.handle_image_node_stream(stream, permit)).await,
+                Some(NodeStreamKind::Volumes) => Box::pin(self.handle_volume_stream(stream, permit)).await,
                 Some(kind) => {
                     let may_relay = kind == NodeStreamKind::ViaRelay;
                     self.handle_forwarded_client(may_relay, stream, permit).await
@@ -147,6 +150,15 @@ impl ApiListener {
         };
         // If this task is dropped at the shutdown, the other one ends as well.
         AbortOnDropHandle::new(api_runtime.spawn(serve.in_current_span())).await?
+    }
+
+    async fn handle_volume_stream(&self, mut stream: TcpStream, permit: ConnectionPermit) -> Result<()> {
+        let handler = self.volume_stream_handler.get().context("the node is still starting")?;
+        stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
+        let tls = self.raft_tls.borrow().clone();
+        let (node, stream) = accept_member_stream(stream, Some(permit), tls, &self.roster).await?;
+        handler(node, stream);
+        Ok(())
     }
 
     /// Serves a node that needs image layers or stores a blob here.

@@ -61,6 +61,7 @@ use crate::leader::transfer::{LeadershipTransfer, REQUEST_DRAIN_TIMEOUT};
 use crate::membership::api::MembershipApi;
 use crate::options::ControlPlaneOptions;
 use crate::peers::image_node_stream::NodeBlobRouter;
+use crate::peers::member_stream::VolumeStreamHandler;
 use crate::peers::node_client::{self, MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::node_stream::LeaderDialer;
 use crate::peers::raft_runtime::start_raft_runtime;
@@ -124,6 +125,7 @@ pub struct ControlPlane {
     pub tls: Arc<NodeTls>,
     /// Answers other nodes that need image layers, once it is set.
     pub node_blob_router: NodeBlobRouter,
+    pub volume_stream_handler: VolumeStreamHandler,
     pub leadership_transfer: LeadershipTransfer,
     /// Stops all tasks.
     pub shutdown: CancellationToken,
@@ -212,6 +214,7 @@ impl ControlPlane {
             state_exporter.clone(),
         );
         let node_blob_router = NodeBlobRouter::default();
+        let volume_stream_handler = VolumeStreamHandler::default();
         let api_listener = Arc::new(ApiListener {
             api_runtime: tokio::runtime::Handle::current(),
             api_server: api.clone(),
@@ -226,6 +229,7 @@ impl ControlPlane {
             raft_tls: tls.raft_server.subscribe(),
             credentials: tls.credentials.subscribe(),
             node_blob_router: node_blob_router.clone(),
+            volume_stream_handler: volume_stream_handler.clone(),
         });
         let client = NodeClient::new(
             api.clone(),
@@ -309,6 +313,7 @@ impl ControlPlane {
             state_exporter,
             tls,
             node_blob_router,
+            volume_stream_handler,
             leadership_transfer,
             shutdown,
             stop_accepting,

@@ -63,6 +63,7 @@ static CONTROLLERS: &[&Controller] = &[
     &cleanup::namespace::NAMESPACE_CONTROLLER,
     &storage::volumes::PERSISTENT_VOLUME_CLAIM_CONTROLLER,
     &storage::volumes::PERSISTENT_VOLUME_CONTROLLER,
+    &storage::volumes::copies::VOLUME_COPY_CONTROLLER,
     &storage::attachments::ATTACH_DETACH_CONTROLLER,
     &storage::ephemeral_volumes::EPHEMERAL_VOLUME_CONTROLLER,
     &workloads::disruption::DISRUPTION_CONTROLLER,

@@ -154,14 +154,16 @@ impl BlockDevice {
     }
 
     /// Replaces everything on the device with one file system.
-    pub(crate) fn format(&self, uuid: &str) -> Result<()> {
+    pub(crate) fn format(&self, uuid: &str, enables_quotas: bool) -> Result<()> {
         // Nothing is erased if mkfs is not installed.
         MKFS.run(|mkfs| mkfs.arg("-V"))?;
         for path in self.partitions.iter().chain([&self.path]) {
             WIPEFS.run(|wipefs| wipefs.args(["--all", "--quiet"]).arg(path))?;
         }
         let options = ["-q", "-F", "-m", "1", "-L", FILE_SYSTEM_LABEL, "-U", uuid];
-        MKFS.run(|mkfs| mkfs.args(options).arg(&self.path)).map(drop)
+        let quota_options = enables_quotas.then_some(["-O", "quota,project", "-E", "quotatype=prjquota"]);
+        MKFS.run(|mkfs| mkfs.args(options).args(quota_options.into_iter().flatten()).arg(&self.path))
+            .map(drop)
     }
 }
 

@@ -41,6 +41,8 @@ pub struct MoveEnvironment {
     pub drop_in_file: PathBuf,
     /// The kubelet mounts `logs` of the data directory here if the two are on different file systems.
     pub pod_logs_dir: PathBuf,
+    /// Whether a disk is formatted with project quotas. A kernel without their module cannot mount it.
+    pub enables_quotas: bool,
 }
 
 impl MoveEnvironment {
@@ -255,7 +257,7 @@ impl DataMove {
         if self.target != Some((disk.clone(), content)) {
             return Err(DataDiskError::DiskChanged(self.device.clone()));
         }
-        disk.format(&self.uuid)
+        disk.format(&self.uuid, self.environment.enables_quotas)
     }
 
     /// Makes sure that nothing of the pods uses the data directory.

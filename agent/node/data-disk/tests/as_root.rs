@@ -99,6 +99,7 @@ impl Machine {
             run_dir: self.path("run"),
             drop_in_file: self.path("card/units/data-disk.conf"),
             pod_logs_dir: self.path("card/pod-logs"),
+            enables_quotas: false,
         }
     }
 

@@ -52,7 +52,6 @@ pub use pod::source::is_static_pod_uid;
 pub use server::ClientUser;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-pub use volumes::{LocalVolumeError, LocalVolumes};
 
 pub const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
 /// Far more than services need, and low enough that a node with 512 MB survives a fork bomb.
@@ -261,6 +260,17 @@ impl Kubelet {
     /// Accepts new pods again after [`Kubelet::stop_pods`].
     pub fn resume_pod_admission(&self) {
         self.node.set_shutting_down(false);
+    }
+
+    pub fn local_volumes(&self) -> local_volumes::LocalVolumes {
+        self.node.local_volumes.clone()
+    }
+
+    /// The cgroups that contain those of pods.
+    pub fn pod_cgroup_parents(&self) -> Vec<String> {
+        use container::resource_limits::{BEST_EFFORT_CGROUP, BURSTABLE_CGROUP};
+        let root = self.node.config.cgroup_root.trim_end_matches('/');
+        [PODS_CGROUP, BURSTABLE_CGROUP, BEST_EFFORT_CGROUP].map(|parent| format!("{root}{parent}")).into()
     }
 
     /// All pods of this node that the kubelet knows.

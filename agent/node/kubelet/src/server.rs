@@ -15,13 +15,13 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, delete, get};
 use k8s_openapi::api::core::v1::Pod;
+use local_volumes::LocalVolumeError;
 use runtime::RuntimeContainer;
 use tracing::Instrument;
 
 use crate::container::spec::label;
 use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
-use crate::volumes::LocalVolumeError;
 
 mod exec;
 mod logs;
@@ -83,7 +83,7 @@ async fn delete_volume_data(State(node): State<Arc<LocalNode>>, Path(name): Path
     if !is_provisioned {
         return error_response(StatusCode::BAD_REQUEST, "not a volume that Bramble provisioned on this node");
     }
-    let volumes = node.local_volumes.clone();
+    let volumes = node.local_volumes.directories.clone();
     match sys::run_blocking(move || volumes.delete_volume(&name)).await {
         Ok(()) => StatusCode::OK.into_response(),
         // The controller tries again.

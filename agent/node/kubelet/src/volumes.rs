@@ -5,7 +5,6 @@
 pub(crate) mod atomic_writer;
 mod claims;
 mod host_path;
-mod local;
 mod memory_file_system;
 mod mount_options;
 mod nfs;
@@ -13,6 +12,7 @@ pub(crate) mod object_sources;
 pub(crate) mod ownership;
 pub(crate) mod subpath;
 pub(crate) mod sync;
+pub mod usage;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,6 +25,7 @@ use k8s_openapi::api::core::v1::{
     Container, DownwardAPIVolumeFile, KeyToPath, NFSVolumeSource, Pod, ServiceAccountTokenProjection, Volume,
 };
 use kube_core::ResourceExt;
+use local_volumes::{LocalVolumeError, LocalVolumes};
 use resources::rules::storage::ephemeral_volume_claim;
 use rustix::mount::MountFlags;
 use sys::is_mount_point;
@@ -36,7 +37,6 @@ use crate::volumes::atomic_writer::FileProjection;
 use crate::volumes::atomic_writer::RelativePathError;
 use crate::volumes::atomic_writer::parse_relative_path;
 use crate::volumes::host_path::set_up_host_path;
-pub use crate::volumes::local::{LocalVolumeError, LocalVolumes};
 use crate::volumes::memory_file_system::MemoryFileSystem;
 pub use crate::volumes::mount_options::BindMountOptions;
 use crate::volumes::nfs::NfsError;

@@ -2,6 +2,7 @@
 //! fail if a single file is missing.
 
 pub(crate) mod device_filter;
+pub(crate) mod freezer;
 pub(crate) mod node_resources;
 pub(crate) mod service_connections;
 

@@ -25,8 +25,8 @@ pub use files::atomic_file::{
 };
 pub use files::directory_watch::DirectoryWatch;
 pub use files::remove_tree::remove_tree;
-pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack};
-pub use low_priority::{run_at_low_priority, spawn_at_low_priority};
+pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack, write_dirty_pages};
+pub use low_priority::{NormalPriority, run_at_low_priority, spawn_at_low_priority};
 pub use machine_usage::{CpuTicks, MachineMemory};
 pub use mounts::table::{MountEntry, parse_mountinfo};
 pub use mounts::{

@@ -25,6 +25,24 @@ pub fn spawn_at_low_priority(name: &str, function: impl FnOnce() + Send + 'stati
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
 }
 
+/// Gives a thread of [`spawn_at_low_priority`] the normal priority, if the process may do that. The thread must drop it.
+#[derive(Debug)]
+pub struct NormalPriority(());
+
+impl NormalPriority {
+    #[must_use]
+    pub fn acquire() -> Self {
+        let _ = rustix::process::setpriority_process(None, 0);
+        Self(())
+    }
+}
+
+impl Drop for NormalPriority {
+    fn drop(&mut self) {
+        let _ = rustix::process::setpriority_process(None, LOWEST_NICE_VALUE);
+    }
+}
+
 /// Runs a blocking function with the lowest priority. It continues if the returned future is dropped.
 ///
 /// # Errors

@@ -91,7 +91,18 @@ fn read_environment(socket: &Path) -> Result<MoveEnvironment> {
         run_dir: socket.parent().context("--socket is not the path of a file")?.to_owned(),
         drop_in_file: DROP_IN_FILE.into(),
         pod_logs_dir: POD_LOGS_DIRECTORY.into(),
+        enables_quotas: can_always_mount_quotas(&settings.data_dir),
     })
+}
+
+/// A card whose own partition has no quotas can fall back to a system that lacks their module.
+fn can_always_mount_quotas(data_dir: &Path) -> bool {
+    let has_module = || {
+        let status =
+            std::process::Command::new("/sbin/modprobe").args(["--dry-run", "--quiet", "quota_v2"]).status();
+        status.is_ok_and(|status| status.success())
+    };
+    local_volumes::has_project_quotas(data_dir) || (!upgrade::runs_from_card() && has_module())
 }
 
 fn print_location(directory: &DataDirectory, socket: &Path, json: bool) -> Result<()> {
@@ -160,7 +171,7 @@ fn describe_move(data_move: &DataMove) -> String {
     lines.join("\n")
 }
 
-fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     if bytes < 10 << 30 { format!("{} MiB", bytes.div_ceil(1 << 20)) } else { format!("{} GiB", bytes >> 30) }
 }
 

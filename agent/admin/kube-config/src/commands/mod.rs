@@ -15,3 +15,4 @@ pub(crate) mod services;
 pub(crate) mod support_bundle;
 pub(crate) mod uninstall;
 pub(crate) mod upgrade;
+pub(crate) mod volume;

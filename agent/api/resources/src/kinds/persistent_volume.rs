@@ -12,6 +12,7 @@ use super::table_columns::{
 };
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{ensure_object, ensure_spec, set_default, str_at};
+use crate::rules::local_volumes::EPOCH_ANNOTATION;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
 };
@@ -115,7 +116,10 @@ fn validate_volume_update(new: &Value, old: Option<&Value>, causes: &mut StatusC
         causes.push(forbidden_field("spec.persistentvolumesource", message));
     }
     metadata::validate_immutable_field(new, old, "/spec/volumeMode", "volumeMode", causes);
-    if old_volume["spec"]["nodeAffinity"].is_object() {
+    // A local volume changes its node together with its epoch.
+    let [old_epoch, new_epoch] =
+        [old_volume, new].map(|volume| &volume["metadata"]["annotations"][EPOCH_ANNOTATION]);
+    if old_volume["spec"]["nodeAffinity"].is_object() && old_epoch == new_epoch {
         metadata::validate_immutable_field(new, old, "/spec/nodeAffinity", "nodeAffinity", causes);
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod disruption;
 pub(crate) mod image;
+pub mod local_volumes;
 pub(crate) mod object_references;
 pub(crate) mod pod_trimming;
 pub mod quota;

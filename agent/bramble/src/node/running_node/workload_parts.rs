@@ -25,6 +25,7 @@ use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
 use crate::node::update_check::run_update_checks;
 use crate::node::upgrader::NodeUpgrader;
+use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
 use crate::ports::status_pages::{NodeMetrics, StatusPageParts};
@@ -136,7 +137,7 @@ impl NodeStarter<'_> {
         self.spawner.tasks.spawn(kubelet_port::serve_kubelet_port(
             listener,
             self.plane.tls.kubelet_server.subscribe(),
-            kubelet_server.router(),
+            kubelet_server.router().merge(self.start_volume_copies(&kubelet_server)),
             own_report.into_router(),
             authorizer,
             self.spawner.shutdown.clone(),
@@ -148,6 +149,19 @@ impl NodeStarter<'_> {
         let kubelet = kubelet_server.clone();
         self.spawner.spawn_with_restart("kubelet", move |shutdown| kubelet_server.clone().run(shutdown));
         Ok(kubelet)
+    }
+
+    /// Returns the routes for the kubelet's port.
+    fn start_volume_copies(&self, kubelet: &Kubelet) -> axum::Router {
+        let service = local_volumes::VolumeCopyService::new(
+            self.state.member.name.clone(),
+            kubelet.local_volumes(),
+            self.client.clone(),
+            Box::new(MemberConnector::new(self.plane)),
+            kubelet.pod_cgroup_parents(),
+        );
+        self.spawner.spawn_until_shutdown(service.clone().run(accept_volume_streams(self.plane)));
+        service.router()
     }
 
     /// Starts the upgrader and the check for updates, and removes the cordon of a drain that was interrupted.

@@ -6,34 +6,26 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use axum::Extension;
 use axum::body::Body;
-use cluster::members::ClusterMember;
-use cluster::pki::CertificateSubject;
 use http::{Request, Response, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use registry::{NodeTransport, RequestingNode};
-use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
-use tcp_connections::{ConnectionPermit, MonitoredStream, record_connection_purpose, send_http_request};
+use tcp_connections::{ConnectionPermit, record_connection_purpose, send_http_request};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_rustls::client::TlsStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::peers::node_stream::{self, NodeStreamKind};
-use crate::peers::raft_transport::verify_member_certificate;
+use crate::peers::member_stream::{accept_member_stream, open_member_stream};
+use crate::peers::node_stream::NodeStreamKind;
 use crate::state::member_roster::MemberRoster;
 
-/// Timeout for a TLS handshake and the header of a request.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time to connect to a node. Others can send the layer, or the registry.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node whose kernel does not respond for this long is considered gone.
-const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that could not be reached is not asked again for this long, so that it delays only one pull.
 const UNREACHABLE_NODE_PAUSE: Duration = Duration::from_secs(60);
 
@@ -49,19 +41,12 @@ pub async fn serve_image_node_stream(
     router: &NodeBlobRouter,
 ) -> Result<()> {
     record_connection_purpose("images");
-    let stream = MonitoredStream::new(stream, PEER_TIMEOUT, permit)?;
-    let stream = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))
-        .await
-        .context("the TLS handshake took too long")??;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let subject = CertificateSubject::from_certificate(certificate.context("the node has no certificate")?)?;
-    let name = subject.node_name().context("the certificate does not belong to a node")?.to_owned();
-    ensure!(roster.is_current(&subject), "{name} is no member of the cluster");
+    let (name, stream) = accept_member_stream(stream, permit, tls, roster).await?;
     let router = router.get().context("the node is still starting")?.clone();
     let service = TowerToHyperService::new(router.layer(Extension(RequestingNode(name))));
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HANDSHAKE_TIMEOUT)
+        .header_read_timeout(HEADER_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     Ok(connection.await?)
 }
@@ -84,17 +69,6 @@ impl ImageNodeTransport {
     fn lock_unreachable_nodes(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
         self.unreachable_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    async fn connect(&self, member: &ClusterMember) -> Result<TlsStream<MonitoredStream>> {
-        let incarnation = self.roster.incarnation();
-        let stream = node_stream::connect_to_member(member, NodeStreamKind::Images, incarnation).await?;
-        let stream = MonitoredStream::new(stream, PEER_TIMEOUT, None)?;
-        let name = ServerName::try_from(member.name.clone())?;
-        let handshake = TlsConnector::from(self.tls.borrow().clone()).connect(name, stream);
-        let stream = handshake.await?;
-        verify_member_certificate(member, stream.get_ref().1.peer_certificates())?;
-        Ok(stream)
-    }
 }
 
 #[async_trait::async_trait]
@@ -113,7 +87,9 @@ impl NodeTransport for ImageNodeTransport {
     async fn send_request(&self, node: &str, mut request: Request<Body>) -> io::Result<Response<Body>> {
         let member = self.roster.find_by_name(node);
         let member = member.ok_or_else(|| io::Error::other(format!("{node} is no member of the cluster")))?;
-        let connection = timeout(CONNECT_TIMEOUT, self.connect(&member)).await;
+        let tls = self.tls.borrow().clone();
+        let connection = open_member_stream(&member, NodeStreamKind::Images, &self.roster, tls);
+        let connection = timeout(CONNECT_TIMEOUT, connection).await;
         let stream = match connection.context("the node did not respond in time").flatten() {
             Ok(stream) => stream,
             Err(error) => {
@@ -133,12 +109,14 @@ mod tests {
 
     use axum::routing::get;
     use cluster::key_sync::NodeCertificates;
+    use cluster::members::ClusterMember;
     use cluster::pki::{self, CertificateAuthority};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::keys::node_tls::{NodeCredentials, NodeTls};
+    use crate::peers::node_stream;
 
     fn new_node(authority: &CertificateAuthority, name: &str, port: u16) -> (ClusterMember, NodeTls) {
         let key = pki::generate_private_key().unwrap();

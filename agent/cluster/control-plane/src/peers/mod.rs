@@ -5,6 +5,7 @@ pub mod image_node_stream;
 pub mod join_client;
 pub mod leader_relay;
 pub mod member_discovery;
+pub mod member_stream;
 pub mod node_client;
 pub mod node_request;
 pub mod node_stream;

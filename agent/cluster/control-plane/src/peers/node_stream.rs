@@ -59,6 +59,8 @@ pub enum NodeStreamKind {
     Raft,
     /// Requests for image layers and blobs of the cluster's registry ([`crate::peers::image_node_stream`]).
     Images,
+    /// The copy of a local volume ([`crate::peers::member_stream`]).
+    Volumes,
 }
 
 impl NodeStreamKind {
@@ -68,12 +70,13 @@ impl NodeStreamKind {
             Self::ViaRelay => b'R',
             Self::Raft => b'P',
             Self::Images => b'I',
+            Self::Volumes => b'V',
         }
     }
 
     pub fn from_byte(byte: u8) -> Option<Self> {
         let byte = byte.to_ascii_uppercase();
-        [Self::ToLeader, Self::ViaRelay, Self::Raft, Self::Images]
+        [Self::ToLeader, Self::ViaRelay, Self::Raft, Self::Images, Self::Volumes]
             .into_iter()
             .find(|kind| kind.to_byte() == byte)
     }

@@ -11,8 +11,11 @@
 //! Each reconcile takes one step, and its writes cause the next reconcile. If the class waits for the first
 //! consumer, the scheduler chooses the volume together with the node.
 
+pub(crate) mod copies;
 mod local_path;
 mod protection;
+mod transfer_requests;
+mod transfers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +30,7 @@ use k8s_openapi::{
     api::storage::v1::StorageClass,
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
+use resources::rules::local_volumes::{CLAIM_DELETED_REASON, HOSTNAME_LABEL, PROVISIONED_BY_ANNOTATION};
 use resources::rules::storage::{
     LOCAL_PATH_PROVISIONER, SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_provisioner,
     is_locally_provisioned, is_volume_reserved_for, pod_claim_names, requested_storage_bytes, selected_node,
@@ -47,10 +51,6 @@ const EXPAND_COMPONENT: &str = "volume_expand";
 const PROVISIONER_ANNOTATIONS: [&str; 2] =
     ["volume.beta.kubernetes.io/storage-provisioner", "volume.kubernetes.io/storage-provisioner"];
 const BIND_COMPLETED_ANNOTATION: &str = "pv.kubernetes.io/bind-completed";
-const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
-/// The reason in the status of a Released volume if its claim was deleted in this cluster.
-const CLAIM_DELETED_REASON: &str = "ClaimDeleted";
-const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 pub(crate) static PERSISTENT_VOLUME_CLAIM_CONTROLLER: Controller = Controller {
     name: "persistentvolumeclaim-controller",
@@ -251,8 +251,8 @@ fn is_local_path(volume: &PersistentVolume) -> bool {
         .is_some_and(|provisioner| is_local_provisioner(provisioner))
 }
 
-/// Expands a volume whose claim requests more than before. A directory has no size limit, so it is enough
-/// that the node's disk is large enough. Other volumes are expanded by an external resizer.
+/// Expands a volume whose claim requests more than before. A directory's node raises its limit, if it has one,
+/// so it is enough that the disk is large enough. Other volumes are expanded by an external resizer.
 fn expand_volume(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -366,13 +366,6 @@ fn create_local_volume(
     }
     let meta = &claim.metadata;
     let name = format!("pvc-{}", meta.uid.as_deref()?);
-    let hostname_requirement = NodeSelectorRequirement {
-        key: HOSTNAME_LABEL.to_owned(),
-        operator: "In".to_owned(),
-        values: Some(vec![node_hostname(node, cx)]),
-    };
-    let terms =
-        vec![NodeSelectorTerm { match_expressions: Some(vec![hostname_requirement]), match_fields: None }];
     let volume = PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name),
@@ -394,9 +387,7 @@ fn create_local_volume(
                 uid: meta.uid.clone(),
                 ..ObjectReference::default()
             }),
-            node_affinity: Some(VolumeNodeAffinity {
-                required: Some(NodeSelector { node_selector_terms: terms }),
-            }),
+            node_affinity: Some(affinity_to_host(node_hostname(node, cx))),
             mount_options: class.mount_options.clone(),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone().or(Some("Delete".to_owned())),
             storage_class_name: class.metadata.name.clone(),
@@ -408,6 +399,16 @@ fn create_local_volume(
     let action =
         CreateLocalVolume { volume, claim: claim.clone(), class: class.clone(), node: node.to_owned() };
     Some(ApiWrite::Perform(Arc::new(action)))
+}
+
+fn affinity_to_host(hostname: String) -> VolumeNodeAffinity {
+    let requirement = NodeSelectorRequirement {
+        key: HOSTNAME_LABEL.to_owned(),
+        operator: "In".to_owned(),
+        values: Some(vec![hostname]),
+    };
+    let term = NodeSelectorTerm { match_expressions: Some(vec![requirement]), match_fields: None };
+    VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms: vec![term] }) }
 }
 
 fn node_hostname(node: &str, cx: &ReconcileContext<'_>) -> String {

@@ -10,12 +10,14 @@ use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim},
     storage::v1::{CSIStorageCapacity, StorageClass},
 };
+use resources::rules::local_volumes::LocalVolume;
 use resources::rules::storage::{is_locally_provisioned, requested_storage_bytes};
 
 use crate::cache::snapshot::NodeInfo;
 use crate::rules::quantity::quantity_to_milli;
 
 const REASON_NODE_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
+const REASON_VOLUME_MOVING: &str = "node(s) had to wait for a volume that is being moved";
 const REASON_BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to bind";
 const REASON_NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 const REASON_PROVISIONING_FAILED: &str = "node(s) where the provisioner could not create a volume";
@@ -100,6 +102,14 @@ impl PodVolumes {
     pub(crate) fn plan_for_node(&self, node: &NodeInfo) -> Result<VolumePlan, &'static str> {
         if !self.bound_volumes.iter().all(|volume| is_volume_reachable(volume, node)) {
             return Err(REASON_NODE_CONFLICT);
+        }
+        if self
+            .bound_volumes
+            .iter()
+            .filter_map(|volume| LocalVolume::parse(volume))
+            .any(|volume| volume.is_stopped())
+        {
+            return Err(REASON_VOLUME_MOVING);
         }
         let mut plan = VolumePlan::default();
         let mut used_volumes: BTreeSet<Option<&String>> = BTreeSet::new();

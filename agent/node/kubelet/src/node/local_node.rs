@@ -16,6 +16,7 @@ use csi::CsiManager;
 use devices::DeviceManager;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use kube_core::{Resource, ResourceExt};
+use local_volumes::LocalVolumes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -27,7 +28,6 @@ use crate::node::stats::CpuUsageHistory;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::{KubernetesEvent, PodFailure};
 use crate::static_pods::mirror_pod_cache::MirrorPods;
-use crate::volumes::LocalVolumes;
 use crate::volumes::object_sources::{ApiObjectSources, ObjectSources};
 use crate::{KubeletConfig, PodNetwork};
 

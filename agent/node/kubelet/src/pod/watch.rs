@@ -132,7 +132,7 @@ impl PodWatch {
 }
 
 async fn record_existing_volumes(node: Arc<LocalNode>, revision: u64) {
-    let volumes = node.local_volumes.clone();
+    let volumes = node.local_volumes.directories.clone();
     if let Err(error) = sys::run_blocking(move || volumes.record_existing_volumes(revision)).await {
         tracing::warn!(error = %ErrorMessage::new(&error), "cannot record local volumes");
     }

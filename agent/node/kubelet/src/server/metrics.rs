@@ -86,18 +86,18 @@ pub(super) async fn serve_kubelet_metrics(State(node): State<Arc<LocalNode>>) ->
     );
     let state = [(format_labels(&[("container_state", "running")]), running_count as f64)];
     text.append_metric(MetricDescriptor::gauge("kubelet_running_containers", "Containers by state."), state);
-    append_volume_metrics(&node, &mut text);
+    append_volume_metrics(&node, &mut text).await;
     metrics_response(text)
 }
 
 /// Selects one value of a volume's usage, if it is known.
 type VolumeSelector = fn(&VolumeUsage) -> Option<i64>;
 
-fn append_volume_metrics(node: &LocalNode, text: &mut MetricsText) {
+async fn append_volume_metrics(node: &LocalNode, text: &mut MetricsText) {
     // Pods that share a claim must not repeat its samples.
     let mut claims = BTreeMap::new();
     for pod in node.pods() {
-        for usage in node.csi.volume_usage(&pod.uid().unwrap_or_default()) {
+        for usage in crate::volumes::usage::list_volume_usage(node, &pod).await {
             let (Some(namespace), Some(claim)) = (&pod.metadata.namespace, &usage.claim) else { continue };
             claims
                 .insert(format_labels(&[("namespace", namespace), ("persistentvolumeclaim", claim)]), usage);

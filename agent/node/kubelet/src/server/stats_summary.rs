@@ -43,7 +43,7 @@ pub(super) async fn serve_stats_summary(State(node): State<Arc<LocalNode>>) -> J
         }
         let reference = json!({"name": pod.name_any(), "namespace": pod.namespace(), "uid": uid});
         let mut pod_entry = json!({"podRef": reference, "containers": containers});
-        let volumes = node.csi.volume_usage(&uid);
+        let volumes = crate::volumes::usage::list_volume_usage(&node, &pod).await;
         if !volumes.is_empty() {
             pod_entry["volume"] = volumes.iter().map(|usage| volume_stats(&pod, usage, &now)).collect();
         }

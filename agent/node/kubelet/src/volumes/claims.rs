@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use csi::PodVolume;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, PersistentVolumeSpec, Pod};
+use local_volumes::VolumeHistory;
 use sys::is_mount_point;
 
 use super::host_path::set_up_host_path;
-use super::local::{self, VolumeHistory};
 use super::mount_options::{self, BindMountOptions};
 use super::object_sources::ObjectReadError;
 use super::ownership::{self, GroupAccess};
@@ -57,8 +57,7 @@ impl VolumeMounter<'_> {
             return self.mount_csi_volume(&volume, name).await;
         }
         let history = VolumeHistory::new(&volume, self.pod);
-        let provisioned_name = local::provisioned_name(&volume);
-        let spec = volume.spec.unwrap_or_default();
+        let spec = volume.spec.clone().unwrap_or_default();
         if let Some(node_names) =
             required_node_names(&spec).filter(|nodes| !nodes.iter().any(|node| node == self.node_name))
         {
@@ -74,17 +73,16 @@ impl VolumeMounter<'_> {
         let is_block = spec.volume_mode.as_deref() == Some("Block");
         let path = match (&spec.local, &spec.host_path) {
             (Some(local), _) => {
-                let (volumes, path) = (self.local_volumes.clone(), PathBuf::from(&local.path));
-                let path =
-                    sys::run_blocking(move || volumes.resolve_path(&path, provisioned_name.as_deref()))
-                        .await?;
+                let (volumes, object, path) =
+                    (self.local_volumes.clone(), volume.clone(), local.path.clone());
+                let path = sys::run_blocking(move || volumes.resolve_path(&object, &path)).await?;
                 let file_error = |source| VolumeError::File { path: path.display().to_string(), source };
-                let (volumes, directory) = (self.local_volumes.clone(), path.clone());
+                let (volumes, object, directory) = (self.local_volumes.clone(), volume.clone(), path.clone());
                 // An ephemeral volume needs no record, because the status of its only pod tells whether it was used.
                 let needs_record = owner.is_none();
                 let prepare = move || {
-                    volumes.prepare_directory(&directory, history)?;
-                    if needs_record { volumes.record_directory(&directory) } else { Ok(()) }
+                    volumes.prepare_mount(&object, &directory, history)?;
+                    if needs_record { volumes.directories.record_directory(&directory) } else { Ok(()) }
                 };
                 sys::run_file_operation(&path, prepare).await.map_err(file_error)??;
                 // The link is created last. If it exists, the pod's containers may have changed the files
@@ -109,7 +107,12 @@ impl VolumeMounter<'_> {
                 }
             },
         };
-        self.link_volume(name, path, options).await
+        self.link_volume(name, path, options).await?;
+        let result = self.local_volumes.check_not_moving(&volume);
+        if result.is_err() && linked_path.is_none() {
+            tokio::fs::remove_file(link).await?;
+        }
+        Ok(result?)
     }
 
     pub(super) async fn mount_csi_volume(
@@ -152,7 +155,7 @@ impl VolumeMounter<'_> {
             return Ok(sys::run_blocking(move || is_mount_point(&path)).await?);
         }
         let (volumes, directory) = (self.local_volumes.clone(), path.clone());
-        sys::run_file_operation(&path, move || volumes.check_directory(&directory)).await??;
+        sys::run_file_operation(&path, move || volumes.resume_mount(&directory)).await??;
         Ok(true)
     }
 
@@ -168,7 +171,7 @@ impl VolumeMounter<'_> {
         let change_group = move || {
             let has_group_access =
                 only_on_mismatch && ownership::has_group_access(&volume, group, GroupAccess::Write);
-            if has_group_access || volumes.is_used_by_other_pod(&volume, &pod_dir) {
+            if has_group_access || volumes.directories.is_used_by_other_pod(&volume, pod_dir.path()) {
                 Ok(())
             } else {
                 ownership::grant_group_access(&volume, group, GroupAccess::Write)

@@ -5,7 +5,8 @@ use std::{fs, io};
 
 use runtime::MountRestriction;
 
-use super::local::replace_file;
+use local_volumes::replace_file;
+
 use crate::pod::files::PodDir;
 
 /// Options that request what a bind mount does anyway.

@@ -73,12 +73,20 @@ impl FileWriteBack {
     }
 }
 
-/// Starts to write a file to disk, or waits until what was started is written. Errors are ignored, because the sync of
-/// the whole file or layer reports them.
+/// Writes the dirty pages of a file, without flushing the disk's cache. The next change of a page makes it dirty again,
+/// and updates the times of the file even if it is made through a memory mapping.
+pub fn write_dirty_pages(file: &File) -> io::Result<()> {
+    let flags =
+        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    if sync_file_range(file, flags) { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Starts to write a file to disk, or waits until what was started is written. Returns whether that has succeeded.
+/// Writers can ignore errors, because the sync of the whole file or layer reports them.
 #[allow(unsafe_code)]
-fn sync_file_range(file: &File, flags: libc::c_uint) {
+fn sync_file_range(file: &File, flags: libc::c_uint) -> bool {
     // SAFETY: the file is open, and the call gets no pointers. A length of 0 means the whole file.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) == 0 }
 }
 
 #[cfg(test)]

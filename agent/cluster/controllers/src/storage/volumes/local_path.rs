@@ -9,6 +9,9 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{ConfigMap, LocalVolumeSource, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
+use resources::rules::local_volumes::{
+    CLASS_PARAMETERS, ENFORCE_SIZE_ANNOTATION, VolumeSettings, VolumeSettingsError,
+};
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Deserialize;
 
@@ -33,8 +36,10 @@ const MAX_FILE_NAME_BYTES: usize = 255;
 /// Why a volume gets no directory. The text is shown in an event of the claim.
 #[derive(Debug, thiserror::Error)]
 enum LocalPathError {
-    #[error("the StorageClass has {0}, which is not supported: the only parameter is nodePath")]
+    #[error("the StorageClass has {0}, which is not supported: the parameters are nodePath, {known}", known = CLASS_PARAMETERS.join(", "))]
     UnsupportedParameter(String),
+    #[error(transparent)]
+    InvalidSettings(#[from] VolumeSettingsError),
     #[error("the ConfigMap kube-system/local-path-config has {0}, which is not supported: remove it")]
     UnsupportedSetting(&'static str),
     #[error(
@@ -115,18 +120,25 @@ impl CreateLocalVolume {
     fn to_write(&self, config_map: Option<&ConfigMap>) -> ApiWrite {
         let failure_event =
             |message| ApiEvent::warning(COMPONENT, &self.claim, "ProvisioningFailed", message);
-        let path = match self.choose_path(config_map) {
-            Ok(path) => path,
+        let volume = match self.complete_volume(config_map) {
+            Ok(volume) => volume,
             Err(error) => return ApiWrite::RecordEvent(failure_event(error.to_string())),
         };
-        let mut volume = self.volume.clone();
-        volume.spec.get_or_insert_default().local = Some(LocalVolumeSource { path, fs_type: None });
         let message = format!("Successfully provisioned volume {}", volume.name_any());
         ApiWrite::Create {
             object: volume.wrap(),
             success_event: Some(ApiEvent::normal(COMPONENT, &self.claim, "ProvisioningSucceeded", message)),
             failure_event: Some(failure_event("Error creating the volume: ".to_owned())),
         }
+    }
+
+    fn complete_volume(&self, config_map: Option<&ConfigMap>) -> Result<PersistentVolume, LocalPathError> {
+        let (mut volume, path) = (self.volume.clone(), self.choose_path(config_map)?);
+        volume.spec.get_or_insert_default().local = Some(LocalVolumeSource { path, fs_type: None });
+        if VolumeSettings::parse(&self.claim, Some(&self.class))?.enforces_size {
+            volume.annotations_mut().insert(ENFORCE_SIZE_ANNOTATION.to_owned(), "true".to_owned());
+        }
+        Ok(volume)
     }
 
     fn choose_path(&self, config_map: Option<&ConfigMap>) -> Result<String, LocalPathError> {
@@ -167,7 +179,10 @@ fn node_path_of_class(class: &StorageClass) -> Result<Option<&str>, LocalPathErr
     let parameters = class.parameters.iter().flatten().map(|(name, _)| name.as_str());
     let annotations =
         PARAMETER_ANNOTATIONS.into_iter().filter(|name| class.annotations().contains_key(*name));
-    if let Some(name) = parameters.chain(annotations).find(|name| *name != NODE_PATH_PARAMETER) {
+    if let Some(name) = parameters
+        .chain(annotations)
+        .find(|name| *name != NODE_PATH_PARAMETER && !CLASS_PARAMETERS.contains(name))
+    {
         return Err(LocalPathError::UnsupportedParameter(name.to_owned()));
     }
     let path = class.parameters.as_ref().and_then(|parameters| parameters.get(NODE_PATH_PARAMETER));

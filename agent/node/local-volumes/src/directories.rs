@@ -4,6 +4,7 @@
 //! an empty directory in place of its data. So the node keeps a record of each directory that it has used, outside
 //! of the volumes' disks. Records outlive their volumes, because a restored backup can bring a volume back.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
@@ -14,46 +15,18 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use kube_core::ResourceExt;
-use resources::rules::storage::{LOCAL_VOLUMES_DIR, is_local_provisioner};
+use resources::rules::local_volumes::initial_revision;
+use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
 use sys::{FileReplacement, is_mount_point};
 
-use crate::pod::files::PodDir;
+use crate::error::{LocalVolumeError, file_error};
 
-const RECORDS_DIR: &str = "volume-records";
+pub(crate) const RECORDS_DIR: &str = "volume-records";
 /// Has a file with the path of each volume that was provisioned outside of the default location.
 const CUSTOM_PATHS_DIR: &str = "paths";
-const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// Holds the cluster's revision at which this node began to keep records.
 const FIRST_REVISION_FILE: &str = "first-revision";
-
-/// Why the directory of a local volume cannot be used or deleted. The text is shown to the user.
-#[derive(Debug, thiserror::Error)]
-pub enum LocalVolumeError {
-    #[error(
-        "the volume's directory {0} is missing: mount its disk, or restore it from a backup. To start with an empty \
-         volume, type `mkdir -p -m 777 {0}` on the node"
-    )]
-    DirectoryMissing(PathBuf),
-    #[error(
-        "the volume {path} is on the disk at {mount_point}, which is not mounted: mount it. If the volume has moved, \
-         type `rm {record}` on the node"
-    )]
-    DiskNotMounted { path: PathBuf, mount_point: PathBuf, record: PathBuf },
-    #[error("a pod on this node still uses the volume {0}")]
-    InUse(PathBuf),
-    #[error(
-        "the volume {0} is a symbolic link, which is not followed: delete its target and the link on the node"
-    )]
-    SymbolicLink(PathBuf),
-    #[error("{path}")]
-    File { path: PathBuf, source: io::Error },
-}
-
-fn file_error(path: &Path) -> impl Fn(io::Error) -> LocalVolumeError {
-    move |source| LocalVolumeError::File { path: path.to_owned(), source }
-}
 
 /// What the API tells about the earlier use of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +35,7 @@ pub enum VolumeHistory {
     Used,
     /// The volume was provisioned for this pod, which has never run.
     New,
-    /// An earlier pod may have used the volume, which was last changed at this revision.
+    /// An earlier pod may have used the volume, which existed at this revision.
     Unknown { revision: u64 },
 }
 
@@ -79,16 +52,15 @@ impl VolumeHistory {
         } else if creation_times.is_some_and(|(pod_time, volume_time)| pod_time <= volume_time) {
             VolumeHistory::New
         } else {
-            let revision = volume.resource_version().and_then(|version| version.parse().ok());
-            VolumeHistory::Unknown { revision: revision.unwrap_or(0) }
+            VolumeHistory::Unknown { revision: initial_revision(volume) }
         }
     }
 }
 
-/// The local volumes of this node. All methods block.
+/// All methods block.
 #[derive(Clone, Debug)]
-pub struct LocalVolumes {
-    state_dir: PathBuf,
+pub struct VolumeDirectories {
+    pub(crate) state_dir: PathBuf,
     /// The parent directory of the volumes that Bramble provisions, unless their class has its own.
     provisioned_dir: PathBuf,
     /// The name of `provisioned_dir` in the API, which is the same for all nodes. Earlier versions stored the volumes
@@ -96,9 +68,9 @@ pub struct LocalVolumes {
     nominal_dir: PathBuf,
 }
 
-impl LocalVolumes {
-    pub fn new(state_dir: &Path) -> LocalVolumes {
-        LocalVolumes {
+impl VolumeDirectories {
+    pub fn new(state_dir: &Path) -> VolumeDirectories {
+        VolumeDirectories {
             state_dir: state_dir.to_owned(),
             provisioned_dir: state_dir.join("volumes"),
             nominal_dir: LOCAL_VOLUMES_DIR.into(),
@@ -117,6 +89,18 @@ impl LocalVolumes {
     pub fn custom_path(&self, name: &str) -> Result<Option<PathBuf>, LocalVolumeError> {
         let path = read_path_from_file(&self.custom_path_record(name))?;
         Ok(path.filter(|path| is_named_after_volume(path, name)))
+    }
+
+    /// Returns the directories in which this node has or had provisioned volumes.
+    pub(crate) fn list_parent_directories(&self) -> BTreeSet<PathBuf> {
+        let records = list_directory(&self.state_dir.join(RECORDS_DIR).join(CUSTOM_PATHS_DIR));
+        let custom_parents =
+            records.filter_map(|record| Some(read_path_from_file(&record).ok()??.parent()?.to_owned()));
+        custom_parents.chain([self.provisioned_dir.clone(), self.nominal_dir.clone()]).collect()
+    }
+
+    pub(crate) fn is_in_default_location(&self, path: &Path) -> bool {
+        path.parent().is_some_and(|parent| parent == self.provisioned_dir || parent == self.nominal_dir)
     }
 
     /// Returns the directory on this node for the path in a volume. `provisioned_name` is the name of the volume if
@@ -139,7 +123,7 @@ impl LocalVolumes {
         })
     }
 
-    fn is_provisioned(&self, path: &Path) -> Result<bool, LocalVolumeError> {
+    pub(crate) fn is_provisioned(&self, path: &Path) -> Result<bool, LocalVolumeError> {
         let name_parts = path.file_name().and_then(|name| name.to_str()?.split_once('_'));
         let custom_path = name_parts.map(|(name, _)| self.custom_path(name)).transpose()?.flatten();
         Ok(path.parent() == Some(&self.provisioned_dir) || custom_path.as_deref() == Some(path))
@@ -224,7 +208,7 @@ impl LocalVolumes {
     }
 
     /// Deletes a volume's files. The API can have lost a pod whose containers still run, after a forced deletion.
-    fn delete_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
+    pub(crate) fn delete_directory(&self, path: &Path) -> Result<(), LocalVolumeError> {
         if path.is_symlink() {
             return Err(LocalVolumeError::SymbolicLink(path.to_owned()));
         }
@@ -235,12 +219,12 @@ impl LocalVolumes {
         sys::unmount_below(path).and_then(|()| sys::remove_tree(path)).map_err(file_error(path))
     }
 
-    pub fn is_used_by_other_pod(&self, path: &Path, pod_dir: &PodDir) -> bool {
-        self.pods_using(path).any(|pod| pod != pod_dir.path())
+    pub fn is_used_by_other_pod(&self, path: &Path, pod_dir: &Path) -> bool {
+        self.pods_using(path).any(|pod| pod != pod_dir)
     }
 
     /// Returns the directories of the pods that have a link to a volume.
-    fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
         let leads_to_volume = move |link: PathBuf| fs::read_link(link).is_ok_and(|target| target == path);
         let pods = list_directory(&self.state_dir.join("pods"));
         pods.filter(move |pod| list_directory(&pod.join("claims")).any(leads_to_volume))
@@ -276,12 +260,6 @@ impl LocalVolumes {
     }
 }
 
-/// Returns the name of a volume if Bramble provisioned it.
-pub(super) fn provisioned_name(volume: &PersistentVolume) -> Option<String> {
-    let provisioner = volume.annotations().get(PROVISIONED_BY_ANNOTATION)?;
-    volume.metadata.name.clone().filter(|name| is_local_provisioner(provisioner) && name.starts_with("pvc-"))
-}
-
 /// Whether a directory has the name `VOLUME_NAMESPACE_CLAIM`. No other directory belongs to one volume alone.
 fn is_named_after_volume(path: &Path, volume: &str) -> bool {
     let name_parts = path.file_name().and_then(|name| name.to_str()?.split_once('_'));
@@ -296,7 +274,7 @@ fn read_path_from_file(file: &Path) -> Result<Option<PathBuf>, LocalVolumeError>
     }
 }
 
-fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(crate) fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
@@ -311,7 +289,7 @@ fn create_volume_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces a file atomically and durably.
-pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     fs::create_dir_all(path.parent().unwrap_or(path))?;
     // Two pods can record the same volume at the same time.
     let new_path = path.with_extension(format!("{:x}", rand::random::<u32>()));
@@ -324,14 +302,16 @@ mod tests {
 
     use super::*;
 
-    fn local_volumes() -> (tempfile::TempDir, LocalVolumes) {
+    fn local_volumes() -> (tempfile::TempDir, VolumeDirectories) {
         let state = tempfile::tempdir().unwrap();
-        let volumes =
-            LocalVolumes { nominal_dir: state.path().join("nominal"), ..LocalVolumes::new(state.path()) };
+        let volumes = VolumeDirectories {
+            nominal_dir: state.path().join("nominal"),
+            ..VolumeDirectories::new(state.path())
+        };
         (state, volumes)
     }
 
-    fn is_refused(volumes: &LocalVolumes, name: &str, history: VolumeHistory) -> bool {
+    fn is_refused(volumes: &VolumeDirectories, name: &str, history: VolumeHistory) -> bool {
         let path = volumes.provisioned_path(name);
         let result = volumes.prepare_directory(&path, history);
         assert_eq!(result.is_ok(), path.exists(), "{result:?}");
@@ -427,12 +407,12 @@ mod tests {
     #[test]
     fn directory_is_not_deleted_while_a_pod_uses_it() {
         let (state, volumes) = local_volumes();
-        let (path, pod_dir) = (volumes.provisioned_path("pvc-1"), PodDir::new(state.path(), "u"));
+        let (path, pod_dir) = (volumes.provisioned_path("pvc-1"), state.path().join("pods/u"));
         volumes.prepare_directory(&path, VolumeHistory::New).unwrap();
-        fs::create_dir_all(pod_dir.path().join("claims")).unwrap();
-        std::os::unix::fs::symlink(&path, pod_dir.claimed_volume_link("data")).unwrap();
+        fs::create_dir_all(pod_dir.join("claims")).unwrap();
+        std::os::unix::fs::symlink(&path, pod_dir.join("claims/data")).unwrap();
         assert!(matches!(volumes.delete_directory(&path), Err(LocalVolumeError::InUse(_))) && path.exists());
-        crate::volumes::unmount_all(&pod_dir).unwrap();
+        fs::remove_dir_all(pod_dir).unwrap();
         volumes.delete_directory(&path).unwrap();
         assert!(!path.exists());
     }

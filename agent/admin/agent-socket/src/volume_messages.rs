@@ -1,0 +1,80 @@
+//! The messages of `kube-config volume`.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClaimName {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl fmt::Display for ClaimName {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// The body of `POST /volumes`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeRequest {
+    /// The result is a [`VolumeList`].
+    List,
+    /// The result has the [`ClaimName`] of each volume on this node, unless it is the only node.
+    ListOwn,
+    Move {
+        claim: ClaimName,
+        node: String,
+    },
+    /// Moves all volumes of this node to another one.
+    MoveOwn,
+    Recover {
+        claim: ClaimName,
+    },
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeList {
+    pub volumes: Vec<VolumeSummary>,
+    pub other_data: Vec<OtherVolumeData>,
+    /// The nodes whose data is not known.
+    pub silent_nodes: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeSummary {
+    pub claim: ClaimName,
+    pub volume: String,
+    pub node: String,
+    pub size_bytes: u64,
+    pub is_size_enforced: bool,
+    pub used_bytes: Option<u64>,
+    pub copy: Option<VolumeCopySummary>,
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeCopySummary {
+    pub node: String,
+    /// `None` if the node has no complete copy, or does not respond.
+    pub age_seconds: Option<u64>,
+}
+
+/// Data that no volume uses or updates, and that stays until the user deletes it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OtherVolumeData {
+    pub node: String,
+    pub path: PathBuf,
+    pub used_bytes: Option<u64>,
+    /// `None` if the cluster no longer has the volume.
+    pub claim: Option<ClaimName>,
+    /// Why the data may still be needed.
+    pub warning: Option<String>,
+}

@@ -1,0 +1,162 @@
+//! `kube-config volume`: lists, moves and recovers the volumes of the class `local-path`.
+
+use std::io::{self, IsTerminal};
+use std::path::Path;
+use std::time::Duration;
+
+use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary};
+use anyhow::{Context, Result, bail};
+use clap::Subcommand;
+use resources::values::time::format_human_duration;
+
+use crate::agent_request::post_to_agent;
+use crate::commands::data_disk::format_size;
+use crate::output::json::print_json;
+use crate::output::table::align_columns;
+
+const ROUTE: &str = "/volumes";
+/// `disable-node` has its own messages for a cluster that does not answer.
+const OWN_VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum VolumeSubcommand {
+    /// List the local volumes of all nodes, with their usage and copies.
+    #[command(alias = "list")]
+    Ls,
+    /// Move a volume to another node, with its pods and their other volumes. The pods stop while the last changes are copied.
+    Move {
+        /// NAMESPACE/NAME, or the name of a claim in the namespace default.
+        #[arg(value_parser = parse_claim)]
+        claim: ClaimName,
+        /// The name of the new node.
+        node: String,
+    },
+    /// Continue with the newest copy of a volume whose node is lost.
+    Recover {
+        /// NAMESPACE/NAME, or the name of a claim in the namespace default.
+        #[arg(value_parser = parse_claim)]
+        claim: ClaimName,
+    },
+}
+
+fn parse_claim(text: &str) -> Result<ClaimName, &'static str> {
+    let (namespace, name) = text.split_once('/').unwrap_or(("default", text));
+    let is_name = |part: &str| {
+        part.starts_with(char::is_alphanumeric)
+            && part.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+    };
+    let claim = ClaimName { namespace: namespace.to_owned(), name: name.to_owned() };
+    (is_name(namespace) && is_name(name)).then_some(claim).ok_or("expected NAMESPACE/NAME or NAME")
+}
+
+pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool) -> Result<()> {
+    let request = match command {
+        VolumeSubcommand::Ls => VolumeRequest::List,
+        VolumeSubcommand::Move { claim, node } => {
+            VolumeRequest::Move { claim: claim.clone(), node: node.clone() }
+        }
+        VolumeSubcommand::Recover { claim } => VolumeRequest::Recover { claim: claim.clone() },
+    };
+    let result = post_to_agent(socket, ROUTE, &request).await?;
+    match command {
+        VolumeSubcommand::Ls if as_json => print_json(&result)?,
+        VolumeSubcommand::Ls => {
+            format_list(&serde_json::from_value(result)?).iter().for_each(|line| println!("{line}"))
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Runs before a node leaves its cluster. In a script, the volumes stay unless `is_confirmed` is set.
+pub(crate) async fn offer_to_move_own_volumes(
+    socket: &Path,
+    is_confirmed: bool,
+    as_json: bool,
+) -> Result<()> {
+    let response =
+        tokio::time::timeout(OWN_VOLUMES_TIMEOUT, post_to_agent(socket, ROUTE, &VolumeRequest::ListOwn))
+            .await;
+    let claims: Vec<ClaimName> = match response {
+        Ok(Ok(claims)) => serde_json::from_value(claims)?,
+        Ok(Err(error)) if is_confirmed => return Err(error.into()),
+        Err(_) if is_confirmed => bail!("cannot move the volumes: the cluster does not answer"),
+        _ => return Ok(()),
+    };
+    if claims.is_empty() {
+        return Ok(());
+    }
+    println!(
+        "This node has the volumes of {}",
+        claims.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    );
+    if is_confirmed || (!as_json && io::stdin().is_terminal() && ask_for_move()?) {
+        post_to_agent(socket, ROUTE, &VolumeRequest::MoveOwn)
+            .await
+            .context("the node stays in its cluster")?;
+    } else {
+        println!(
+            "They stay on its disk, and their pods cannot run elsewhere (disable-node --move-volumes moves them)"
+        );
+    }
+    Ok(())
+}
+
+fn ask_for_move() -> Result<bool> {
+    eprint!("Move them to another node? [Y/n] ");
+    let mut answer = String::new();
+    let length = io::stdin().read_line(&mut answer).context("cannot read the answer")?;
+    match answer.trim().to_lowercase().as_str() {
+        "" | "y" | "yes" if length > 0 => Ok(true),
+        "n" | "no" => Ok(false),
+        _ => bail!("nothing was changed"),
+    }
+}
+
+fn format_list(list: &VolumeList) -> Vec<String> {
+    let format_usage = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_size);
+    let format_row = |volume: &VolumeSummary| {
+        let copy = volume.copy.as_ref().map(|copy| match copy.age_seconds {
+            Some(age) => format!("{}, {} old", copy.node, format_human_duration(age.cast_signed())),
+            None if list.silent_nodes.contains(&copy.node) => format!("{}, unknown", copy.node),
+            None => format!("{}, none yet", copy.node),
+        });
+        [
+            volume.claim.to_string(),
+            volume.node.clone(),
+            format_usage(volume.used_bytes),
+            if volume.is_size_enforced { format_size(volume.size_bytes) } else { "-".to_owned() },
+            copy.unwrap_or_else(|| "-".to_owned()),
+            volume.problem.clone().unwrap_or_default(),
+        ]
+    };
+    let header = ["CLAIM", "NODE", "USED", "LIMIT", "COPY", "PROBLEM"].map(str::to_owned);
+    let mut lines = align_columns([header].into_iter().chain(list.volumes.iter().map(format_row)));
+    if !list.other_data.is_empty() {
+        lines.extend(["", "Other data, which stays until you delete it on its node:"].map(str::to_owned));
+        lines.extend(align_columns(list.other_data.iter().map(|data| {
+            let claim = data.claim.as_ref().map_or_else(|| "(no volume)".to_owned(), ToString::to_string);
+            [
+                claim,
+                data.node.clone(),
+                format_usage(data.used_bytes),
+                data.path.display().to_string(),
+                data.warning.clone().unwrap_or_default(),
+            ]
+        })));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claim_is_in_the_default_namespace_unless_it_names_one() {
+        let parse = |text| parse_claim(text).map(|claim| claim.to_string()).ok();
+        assert_eq!(parse("db").unwrap(), "default/db");
+        assert_eq!(parse("home/data-0").unwrap(), "home/data-0");
+        assert!(["", "a/", "a/b/c", "../x", "a?b"].map(parse).iter().all(Option::is_none));
+    }
+}

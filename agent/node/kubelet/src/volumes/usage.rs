@@ -1,0 +1,45 @@
+//! Collects the usage of a pod's persistent volumes, for statistics and metrics.
+
+use csi::{UsageCounts, VolumeUsage};
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::ResourceExt;
+use local_volumes::UsageAmounts;
+use resources::rules::storage::ephemeral_volume_claim;
+
+use crate::node::local_node::LocalNode;
+use crate::pod::files::PodDir;
+
+fn to_counts(UsageAmounts { capacity, used, available }: UsageAmounts) -> Option<UsageCounts> {
+    Some(UsageCounts {
+        capacity: capacity.try_into().ok()?,
+        used: used.try_into().ok()?,
+        available: available.try_into().ok()?,
+    })
+}
+
+/// Returns the last known values, so a slow disk or driver does not delay it.
+pub async fn list_volume_usage(node: &LocalNode, pod: &Pod) -> Vec<VolumeUsage> {
+    let uid = pod.uid().unwrap_or_default();
+    let mut usages = node.csi.volume_usage(&uid);
+    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+        let ephemeral_claim =
+            volume.ephemeral.as_ref().map(|_| ephemeral_volume_claim(&pod.name_any(), &volume.name));
+        let Some(claim) = volume.persistent_volume_claim.clone().or(ephemeral_claim) else { continue };
+        let (link, volumes) = (
+            PodDir::new(&node.config.state_dir, &uid).claimed_volume_link(&volume.name),
+            node.local_volumes.clone(),
+        );
+        if let Some(usage) =
+            sys::run_blocking(move || volumes.recent_usage(&std::fs::read_link(link).ok()?)).await
+        {
+            let (bytes, inodes) = (to_counts(usage.bytes), to_counts(usage.inodes));
+            usages.push(VolumeUsage {
+                volume: volume.name.clone(),
+                claim: Some(claim.claim_name),
+                bytes,
+                inodes,
+            });
+        }
+    }
+    usages
+}

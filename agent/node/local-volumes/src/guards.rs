@@ -1,0 +1,16 @@
+//! The locks of a volume, which last until the agent ends.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+#[derive(Debug, Default)]
+pub(crate) struct VolumeGuards {
+    /// Held while the volume is sent, received, activated or released.
+    pub transfer: Mutex<()>,
+    /// The revision of the PersistentVolume at which the last changes of a move were sent.
+    pub stopped_at_revision: AtomicU64,
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

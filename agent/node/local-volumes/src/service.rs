@@ -1,0 +1,252 @@
+//! Follows the PersistentVolumes: copies those of this node at their intervals, and changes their size limits.
+
+mod connections;
+mod reports;
+mod transfer_steps;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use api_client::watch::{ListWatch, ObjectEvent};
+use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
+use axum::Router;
+use axum::routing::{get, post};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use resources::rules::local_volumes::{CLAIM_DELETED_REASON, LocalVolume};
+use sys::{Backoff, format_error_chain};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
+use self::transfer_steps::RunningStep;
+use crate::error::LocalVolumeError;
+use crate::guards::lock;
+use crate::pause::PodFreezer;
+use crate::volumes::LocalVolumes;
+use crate::{handover, quota};
+
+/// One long copy then does not delay all others. Moves do not count.
+const MAX_PARALLEL_COPIES: usize = 2;
+/// Also the delay of the first copy, in which the first pod creates the directory.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(3);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// Fewer failures in a row are normal while a node restarts.
+const REPORTED_FAILURE_COUNT: u32 = 3;
+
+pub struct VolumeCopyService {
+    node_name: String,
+    volumes: LocalVolumes,
+    client: ApiClient,
+    peers: Box<dyn VolumePeers>,
+    freezer: PodFreezer,
+    copy_permits: Semaphore,
+    /// When each copy on this node was last found to be current. An unchanged copy is not written to.
+    confirmed_copies: Mutex<HashMap<String, Instant>>,
+    /// Why the last copy of a volume of this node has failed.
+    copy_problems: Mutex<HashMap<String, String>>,
+    running_steps: Mutex<HashMap<String, RunningStep>>,
+}
+
+/// Ends the work that is not part of the future of [`VolumeCopyService::run`].
+struct StopOnDrop(Arc<VolumeCopyService>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        lock(&self.0.running_steps).clear();
+        self.0.freezer.stop_freezing();
+    }
+}
+
+fn spawn_task(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(sys::spawn_boxed(task))
+}
+
+impl VolumeCopyService {
+    /// `pod_cgroup_parents` are the cgroups that contain those of pods.
+    pub fn new(
+        node_name: String,
+        volumes: LocalVolumes,
+        client: ApiClient,
+        peers: Box<dyn VolumePeers>,
+        pod_cgroup_parents: Vec<String>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node_name,
+            volumes,
+            client,
+            peers,
+            freezer: PodFreezer::new(pod_cgroup_parents),
+            copy_permits: Semaphore::new(MAX_PARALLEL_COPIES),
+            confirmed_copies: Mutex::default(),
+            copy_problems: Mutex::default(),
+            running_steps: Mutex::default(),
+        })
+    }
+
+    /// For the kubelet's port. The caller must allow only the API server to use it.
+    pub fn router(self: &Arc<Self>) -> Router {
+        Router::new()
+            .route("/volumes", get(reports::serve_stored_volumes))
+            .route("/volumes/{name}/copy", get(reports::serve_copy))
+            .route("/volumes/{name}/transfer", post(transfer_steps::serve_transfer_step))
+            .with_state(self.clone())
+    }
+
+    /// Runs until it is dropped. `connections` are those of nodes that send copies.
+    pub async fn run(self: Arc<Self>, connections: mpsc::Receiver<PeerConnection>) {
+        let guard = StopOnDrop(self.clone());
+        let service = self.clone();
+        let thaw = move || service.freezer.thaw_all_pods(&service.volumes.directories.state_dir);
+        if let Err(error) = sys::run_blocking(thaw).await {
+            tracing::warn!(%error, "cannot thaw pods");
+        }
+        let (recorder, write_events) = EventRecorder::new(self.client.clone());
+        tokio::join!(write_events, self.receive_copies(connections), self.follow_volumes(recorder));
+        drop(guard);
+    }
+
+    async fn follow_volumes(self: &Arc<Self>, recorder: EventRecorder) {
+        let mut watch = ListWatch::new(ResourceApi::<PersistentVolume>::all(self.client.clone()));
+        let mut tasks: HashMap<String, (LocalVolume, AbortOnDropHandle<()>)> = HashMap::new();
+        // The tasks from before a new list, until the list has their volumes.
+        let mut unlisted_tasks = HashMap::new();
+        loop {
+            match watch.next().await {
+                Ok(ObjectEvent::Init) => unlisted_tasks.extend(tasks.drain()),
+                Ok(ObjectEvent::InitDone) => unlisted_tasks.clear(),
+                Ok(ObjectEvent::InitApply(object) | ObjectEvent::Apply(object)) => {
+                    let Some(volume) = LocalVolume::parse(&object) else { continue };
+                    let name = volume.name.clone();
+                    match tasks.remove(&name).or_else(|| unlisted_tasks.remove(&name)) {
+                        Some(task) if task.0 == volume => drop(tasks.insert(name, task)),
+                        _ if volume.placement.node == self.node_name => {
+                            let task = self.clone().maintain_volume(
+                                volume.clone(),
+                                claim_of(&object),
+                                recorder.clone(),
+                            );
+                            tasks.insert(name, (volume, spawn_task(task)));
+                        }
+                        _ => {}
+                    }
+                }
+                Ok(ObjectEvent::Delete(object)) => {
+                    let Some(volume) = LocalVolume::parse(&object) else { continue };
+                    tasks.remove(&volume.name);
+                    self.handle_deleted_volume(volume.name, is_reclaimed(&object));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn maintain_volume(
+        self: Arc<Self>,
+        volume: LocalVolume,
+        claim: PersistentVolumeClaim,
+        recorder: EventRecorder,
+    ) {
+        let report = |reason, message: String| {
+            tracing::warn!(volume = volume.name, error = message, "cannot maintain volume");
+            recorder.record(ApiEvent::warning("kubelet", &claim, reason, message));
+        };
+        lock(&self.copy_problems).remove(&volume.name);
+        if let Some(bytes) = volume.size_limit {
+            let (service, volume) = (self.clone(), volume.clone());
+            if let Err(error) =
+                sys::run_blocking(move || quota::update_limit(&service.directory_of(&volume)?, bytes)).await
+            {
+                report("VolumeResizeFailed", format_error_chain(&error));
+            }
+        }
+        let (Some(interval), Some(node), None) = (volume.copy_interval, &volume.copy_node, &volume.transfer)
+        else {
+            return;
+        };
+        let mut backoff = Backoff::new(FIRST_RETRY_DELAY, interval.min(MAX_RETRY_DELAY));
+        let (mut delay, mut failures) = (FIRST_RETRY_DELAY, 0);
+        loop {
+            tokio::time::sleep(delay).await;
+            let _permit = self.copy_permits.acquire().await;
+            let Err(error) = self.copy_if_unchanged(&volume, node).await else {
+                lock(&self.copy_problems).remove(&volume.name);
+                backoff.reset();
+                (delay, failures) = (interval, 0);
+                continue;
+            };
+            let message = format!("cannot copy the volume to {node}: {}", format_error_chain(&error));
+            tracing::debug!(volume = volume.name, error = message, "cannot copy volume");
+            let old_message = lock(&self.copy_problems).insert(volume.name.clone(), message.clone());
+            (delay, failures) = (backoff.next_delay(), failures + 1);
+            if failures == REPORTED_FAILURE_COUNT
+                || (failures > REPORTED_FAILURE_COUNT && old_message.as_ref() != Some(&message))
+            {
+                report("VolumeCopyFailed", message);
+            }
+        }
+    }
+
+    /// The watch can be behind, for example on a node that was cut off while its volume was recovered elsewhere.
+    async fn copy_if_unchanged(
+        self: &Arc<Self>,
+        volume: &LocalVolume,
+        node: &str,
+    ) -> Result<(), LocalVolumeError> {
+        if self.read_volume(&volume.name).await?.1 != *volume {
+            return Err(LocalVolumeError::NotAssigned);
+        }
+        self.send_volume(volume, node).await
+    }
+
+    fn handle_deleted_volume(self: &Arc<Self>, name: String, is_reclaimed: bool) {
+        lock(&self.copy_problems).remove(&name);
+        lock(&self.confirmed_copies).remove(&name);
+        lock(&self.running_steps).remove(&name);
+        let volumes = self.volumes.clone();
+        let delete_copy = move || {
+            let guards = volumes.guards(&name);
+            let _lock = lock(&guards.transfer);
+            for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
+                if let Err(error) = handover::copy_store(&parent.join(&name), &name).delete() {
+                    tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
+                }
+            }
+            volumes.forget_volume(&name);
+        };
+        sys::spawn_boxed(sys::run_blocking(delete_copy));
+    }
+
+    async fn read_volume(&self, name: &str) -> Result<(PersistentVolume, LocalVolume), LocalVolumeError> {
+        let object = ResourceApi::<PersistentVolume>::all(self.client.clone()).get_opt(name).await;
+        let object = object.map_err(LocalVolumeError::Api)?.ok_or(LocalVolumeError::NotAssigned)?;
+        let volume = LocalVolume::parse(&object).ok_or(LocalVolumeError::NotAssigned)?;
+        Ok((object, volume))
+    }
+
+    /// Where the volume is on this node, or would be. This blocks.
+    fn directory_of(&self, volume: &LocalVolume) -> Result<PathBuf, LocalVolumeError> {
+        self.volumes.directories.resolve_path(&volume.path, Some(&volume.name))
+    }
+}
+
+/// Returns as much of the volume's claim as an event needs.
+fn claim_of(volume: &PersistentVolume) -> PersistentVolumeClaim {
+    let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+    let metadata = ObjectMeta {
+        name: reference.name,
+        namespace: reference.namespace,
+        uid: reference.uid,
+        ..ObjectMeta::default()
+    };
+    PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() }
+}
+
+/// Whether a volume was deleted with its data, and not only its object.
+fn is_reclaimed(volume: &PersistentVolume) -> bool {
+    volume.status.as_ref().and_then(|status| status.reason.as_deref()) == Some(CLAIM_DELETED_REASON)
+        && volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref())
+            == Some("Delete")
+}

@@ -1,0 +1,65 @@
+//! The units in which files are compared. A file continues with zeros after its end.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{FallocateFlags, SeekFrom};
+use rustix::io::Errno;
+use twox_hash::XxHash3_64;
+
+pub(crate) const BLOCK_BYTES: usize = 8 << 10;
+/// Hashes are exchanged for one segment of a file at a time.
+pub(crate) const SEGMENT_BLOCKS: u64 = 4096;
+pub(crate) const ZERO_BLOCK_HASH: u64 = 0;
+
+pub(crate) type Block = [u8; BLOCK_BYTES];
+pub(crate) static ZERO_BLOCK: Block = [0; BLOCK_BYTES];
+
+pub(crate) fn block_offset(index: u64) -> u64 {
+    index.saturating_mul(BLOCK_BYTES as u64)
+}
+
+pub(crate) fn block_count(bytes: u64) -> u64 {
+    bytes.div_ceil(BLOCK_BYTES as u64)
+}
+
+/// A hash is compared with one other hash only, and each transfer has a new seed. So 64 bits are enough.
+pub(crate) fn hash_block(seed: u64, block: &Block) -> u64 {
+    if *block == ZERO_BLOCK { ZERO_BLOCK_HASH } else { XxHash3_64::oneshot_with_seed(seed, block).max(1) }
+}
+
+/// Returns the number of bytes that the file has in this block.
+pub(crate) fn read_block(file: &File, index: u64, block: &mut Block) -> io::Result<usize> {
+    let mut length = 0;
+    while length < BLOCK_BYTES {
+        match file.read_at(&mut block[length..], block_offset(index) + length as u64)? {
+            0 => break,
+            count => length += count,
+        }
+    }
+    block[length..].copy_from_slice(&ZERO_BLOCK[length..]);
+    Ok(length)
+}
+
+/// Replaces a block by `data` and zeros. A block without data becomes a hole.
+pub(crate) fn write_block(file: &File, index: u64, data: &[u8]) -> io::Result<()> {
+    let zeros = &ZERO_BLOCK[data.len()..];
+    let zeros_offset = block_offset(index).saturating_add(data.len() as u64);
+    if !zeros.is_empty() && file.metadata()?.len() > zeros_offset {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        match rustix::fs::fallocate(file, flags, zeros_offset, zeros.len() as u64) {
+            Err(Errno::OPNOTSUPP) => file.write_all_at(zeros, zeros_offset)?,
+            result => result?,
+        }
+    }
+    file.write_all_at(data, block_offset(index))
+}
+
+/// Returns the first block from `index` on that is not a hole. On ext4, this also waits for writes that have begun.
+pub(crate) fn find_data_block(file: &File, index: u64) -> io::Result<u64> {
+    match rustix::fs::seek(file, SeekFrom::Data(block_offset(index))) {
+        Err(Errno::NXIO) => Ok(u64::MAX),
+        offset => Ok(offset? / BLOCK_BYTES as u64),
+    }
+}

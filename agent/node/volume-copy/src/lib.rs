@@ -1,0 +1,27 @@
+//! Keeps a copy of a directory on another machine, while programs write to the directory. All functions block.
+//!
+//! A copy shows the directory at one instant, although ext4 has no snapshots. The `sender` sends changes until few are
+//! left, and reads those into memory while the writers are paused. Files are identified by their inode number, and
+//! compared in blocks of 8 KiB.
+//!
+//! The `receiver` writes next to the previous copy, and replaces it with a journal (`store`). So after a power cut it
+//! has the previous copy or the new one. It uses no names of the sender until `restore` turns the copy into a directory.
+
+mod block;
+mod error;
+mod protocol;
+mod receiver;
+mod restore;
+mod sender;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+pub use error::CopyError;
+pub use protocol::{CopyChannel, CopyOrigin};
+pub use receiver::receive_copy;
+pub use restore::restore_copy;
+pub use sender::{CopyStatistics, VolumeWriters, send_copy};
+pub use store::{CopyInfo, CopyStore};
+pub use tree::{SourceTree, TreeEntry};

@@ -1,0 +1,253 @@
+//! One pass over the tree: finds the inodes that the receiver lacks or has in another version, and sends them.
+
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use prost::Message;
+use rustix::fs::{FileType, Statx};
+use twox_hash::XxHash3_64;
+
+use super::content::{ContentSender, FileHistory};
+use crate::error::{Result, file_error};
+use crate::protocol::{CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
+use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
+
+/// Changes within one tick of the kernel's clock have the same ctime.
+const CLOCK_TICK: Duration = Duration::from_millis(30);
+/// The same on a file system without fractions of seconds.
+const COARSE_CLOCK_TICK: Duration = Duration::from_secs(2);
+/// A file that has changed within this time is likely to change again.
+const RECENT_CHANGE: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PassKind {
+    All,
+    /// Visits only new inodes, and those that are likely to change.
+    Active,
+    /// Visits all inodes, and sends nothing.
+    CheckOnly,
+}
+
+#[derive(Default)]
+pub(super) struct PassResult {
+    pub visited: HashSet<u64>,
+    pub changed: HashSet<u64>,
+    /// True if a file was renamed or removed before it could be read.
+    pub has_missed_files: bool,
+}
+
+impl PassResult {
+    pub(super) fn is_unchanged(&self) -> bool {
+        self.changed.is_empty() && !self.has_missed_files
+    }
+}
+
+pub(super) struct TreeSender {
+    tree: SourceTree,
+    root: u64,
+    pub content: ContentSender,
+    /// The version of each inode that the receiver has.
+    versions: HashMap<u64, u64>,
+    /// The inodes in each directory that the receiver has.
+    children: HashMap<u64, Vec<u64>>,
+    /// The parent of each directory.
+    parents: HashMap<u64, u64>,
+    /// The inodes that are likely to change, and the directories that lead to them.
+    active_inodes: HashSet<u64>,
+    is_first_pass: bool,
+}
+
+fn version_of(status: &Statx) -> u64 {
+    let (ctime, mtime) = (status.stx_ctime, status.stx_mtime);
+    let fields = [
+        ctime.tv_sec.cast_unsigned(),
+        ctime.tv_nsec.into(),
+        mtime.tv_sec.cast_unsigned(),
+        mtime.tv_nsec.into(),
+        status.stx_size,
+    ];
+    XxHash3_64::oneshot(fields.map(u64::to_le_bytes).as_flattened()).max(1)
+}
+
+/// The distance between a file's last change and `time`. It is also positive after the clock was set back.
+fn time_since_change(status: &Statx, time: SystemTime) -> Duration {
+    let ctime = Duration::new(status.stx_ctime.tv_sec.unsigned_abs(), status.stx_ctime.tv_nsec);
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().abs_diff(ctime)
+}
+
+impl TreeSender {
+    /// Asks the receiver what it has.
+    pub(super) fn begin(
+        tree: SourceTree,
+        root: u64,
+        origin: CopyOrigin,
+        mut content: ContentSender,
+    ) -> Result<Self> {
+        let mut versions = HashMap::new();
+        let mut numbers = content.channel.call(SenderRequest::Begin(origin))?;
+        while !numbers.is_empty() {
+            versions.extend(numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])));
+            numbers = content.channel.read_reply()?;
+        }
+        let (children, parents, active_inodes) = Default::default();
+        Ok(Self { tree, root, content, versions, children, parents, active_inodes, is_first_pass: true })
+    }
+
+    pub(super) fn inode_count(&self) -> usize {
+        self.versions.len()
+    }
+
+    /// Returns the inodes that a commit would keep.
+    pub(super) fn list_sent_tree(&self) -> HashSet<u64> {
+        let (mut ids, mut pending_ids) = (HashSet::new(), vec![self.root]);
+        while let Some(id) = pending_ids.pop() {
+            if ids.insert(id) {
+                pending_ids.extend(self.children.get(&id).into_iter().flatten());
+            }
+        }
+        ids
+    }
+
+    pub(super) fn run_pass(&mut self, kind: PassKind) -> Result<PassResult> {
+        let mut result = PassResult::default();
+        let mut directories = vec![(PathBuf::from("."), self.root)];
+        while let Some((path, id)) = directories.pop() {
+            self.visit_directory(&path, id, kind, &mut result, &mut directories)?;
+        }
+        if kind == PassKind::All && !self.content.is_paused() {
+            // The numbers of deleted files are used again, and such a file has to count as new.
+            self.versions.retain(|id, _| result.visited.contains(id));
+        }
+        self.is_first_pass = false;
+        Ok(result)
+    }
+
+    fn visit_directory(
+        &mut self,
+        path: &Path,
+        id: u64,
+        kind: PassKind,
+        result: &mut PassResult,
+        directories: &mut Vec<(PathBuf, u64)>,
+    ) -> Result<()> {
+        let full_path = self.tree.path.join(path);
+        let read_error = file_error("read", &full_path);
+        let opened_at = SystemTime::now();
+        let directory = self.tree.open_entry(path, id).map_err(&read_error)?;
+        let Some(directory) = directory.filter(|entry| file_type(&entry.status) == FileType::Directory)
+        else {
+            result.has_missed_files = true;
+            return Ok(());
+        };
+        let mut listing = Listing::default();
+        for (name, listed_id) in directory.list_names().map_err(&read_error)? {
+            self.content.check_pause_limits()?;
+            let child = if kind == PassKind::Active && self.is_at_rest(listed_id) {
+                listed_id
+            } else {
+                let Some(status) = directory.child_status(&name).map_err(&read_error)? else { continue };
+                let child_path = join_name(path, name.to_bytes());
+                if file_type(&status) == FileType::Directory {
+                    self.parents.insert(status.stx_ino, id);
+                    directories.push((child_path, status.stx_ino));
+                } else if self.record_visit(&status, id, result) && kind != PassKind::CheckOnly {
+                    result.has_missed_files |= !self.send_file(&child_path, &status)?;
+                }
+                status.stx_ino
+            };
+            listing.ids.push(child);
+            listing.names.extend(name.to_bytes_with_nul());
+        }
+        let has_changed = self.record_visit(&directory.status, id, result);
+        if kind == PassKind::CheckOnly {
+            return Ok(());
+        }
+        if has_changed {
+            let bytes = listing.encode_to_vec();
+            let history = self.begin_change(id);
+            self.content.send_bytes(id, &bytes, history)?;
+            self.send_inode(&directory, bytes.len() as u64, opened_at, &full_path)?;
+        }
+        self.children.insert(id, listing.ids);
+        Ok(())
+    }
+
+    fn is_at_rest(&self, id: u64) -> bool {
+        !self.active_inodes.contains(&id) && self.versions.contains_key(&id)
+    }
+
+    /// Returns whether the inode has to be sent. `directory` contains it, or is the inode itself.
+    fn record_visit(&mut self, status: &Statx, directory: u64, result: &mut PassResult) -> bool {
+        let id = status.stx_ino;
+        let is_first_visit = result.visited.insert(id);
+        if self.versions.get(&id) == Some(&version_of(status)) {
+            return false;
+        }
+        result.changed.insert(id);
+        let is_new = !self.versions.contains_key(&id);
+        // All files of a first copy are new, and a recent change says little about a small one.
+        let is_recent = time_since_change(status, SystemTime::now()) < RECENT_CHANGE;
+        if !self.is_first_pass || (is_recent && (!is_new || ContentSender::is_large_file(status.stx_size))) {
+            self.active_inodes.insert(id);
+            let (mut next, mut visited_directories) = (Some(directory), HashSet::new());
+            // After directories were moved, their recorded parents can form a cycle.
+            while let Some(directory) = next.filter(|directory| visited_directories.insert(*directory)) {
+                self.active_inodes.insert(directory);
+                next = self.parents.get(&directory).copied();
+            }
+        }
+        is_first_visit
+    }
+
+    /// If sending is interrupted, the receiver has no version of the inode.
+    fn begin_change(&mut self, id: u64) -> FileHistory {
+        self.children.remove(&id);
+        let was_sent = self.versions.insert(id, UNSETTLED_VERSION).is_some();
+        FileHistory { was_sent, is_active: self.active_inodes.contains(&id) }
+    }
+
+    /// Sends anything but a directory. Returns false if the path now leads to another file.
+    fn send_file(&mut self, path: &Path, status: &Statx) -> Result<bool> {
+        let (id, full_path, opened_at) = (status.stx_ino, self.tree.path.join(path), SystemTime::now());
+        let read_error = file_error("read", &full_path);
+        let entry = self.tree.open_entry(path, id).map_err(&read_error)?;
+        let Some(entry) = entry.filter(|entry| file_type(&entry.status) == file_type(status)) else {
+            return Ok(false);
+        };
+        let history = self.begin_change(id);
+        let size = if let Some(file) = entry.open_for_reading().map_err(&read_error)? {
+            self.content.send_file(id, &file, entry.status.stx_size, history, &full_path)?;
+            entry.status.stx_size
+        } else if file_type(status) == FileType::Symlink {
+            let target = entry.read_link().map_err(&read_error)?;
+            self.content.send_bytes(id, &target, history)?;
+            target.len() as u64
+        } else {
+            0
+        };
+        self.send_inode(&entry, size, opened_at, &full_path)?;
+        Ok(true)
+    }
+
+    fn send_inode(&mut self, entry: &TreeEntry, size: u64, opened_at: SystemTime, path: &Path) -> Result<()> {
+        let status = &entry.status;
+        let tick = if status.stx_ctime.tv_nsec == 0 { COARSE_CLOCK_TICK } else { CLOCK_TICK };
+        // During a pause, pages stay dirty, and a program that has mapped them can change them without a new ctime.
+        let is_settled = !self.content.is_paused() && time_since_change(status, opened_at) > tick;
+        let inode = Inode {
+            id: status.stx_ino,
+            version: if is_settled { version_of(status) } else { UNSETTLED_VERSION },
+            mode: status.stx_mode.into(),
+            uid: status.stx_uid,
+            gid: status.stx_gid,
+            size,
+            mtime_seconds: status.stx_mtime.tv_sec,
+            mtime_nanoseconds: status.stx_mtime.tv_nsec,
+            device: rustix::fs::makedev(status.stx_rdev_major, status.stx_rdev_minor),
+            xattrs: entry.read_xattrs().map_err(file_error("read", path))?,
+        };
+        self.versions.insert(inode.id, inode.version);
+        self.content.send_request(SenderRequest::WriteInode(inode))
+    }
+}
