@@ -10,3 +10,4 @@ mod pressure;
 mod registry;
 mod security_context;
 mod static_pods;
+mod volume_copies;
