@@ -98,6 +98,7 @@ SECTION_TITLES = {
     "page": "Status page",
     "proxy": "Services",
     "services": "Thousands of services",
+    "volumes": "Copies of volumes",
     "image": "Card images",
     "api": "API",
     "dns": "DNS",
