@@ -158,7 +158,7 @@ fn check_failing_agent_is_reported(guest: &mut Guest) -> Result<()> {
     Ok(())
 }
 
-/// QEMU's firmware does not know the request for the alarms, so this shows that the module loads, binds and asks.
+/// QEMU's firmware always answers that there is no alarm. Without an answer, reading the file would fail.
 #[test]
 #[ignore = "slow: hack/test --full"]
 fn power_module_of_a_pi_asks_the_firmware() -> Result<()> {
@@ -168,8 +168,7 @@ fn power_module_of_a_pi_asks_the_firmware() -> Result<()> {
         guest.power_on()?;
         guest.wait_for_shell()?;
         guest.wait_for_output("cat /sys/class/hwmon/*/name", "rpi_volt", 4 * MINUTE)?;
-        let alarms = guest.run_command("cat /sys/class/hwmon/*/get_throttled", MINUTE)?;
-        assert!(alarms.text.contains("No data available"), "{}", alarms.text);
+        assert_eq!(guest.run_successfully("cat /sys/class/hwmon/*/get_throttled", MINUTE)?.trim(), "0");
     }
     Ok(())
 }
