@@ -117,6 +117,7 @@ fn databases_continue_from_copies_after_power_cuts() {
     let list =
         wait_for_list(&cluster, "node2 has older data", |list| list["otherData"][0]["node"] == "node2");
     cluster.run(2, &format!("test -s {}/sqlite.db", list["otherData"][0]["path"].as_str().unwrap()));
+    assert_eq!(list["otherData"][0]["warning"], "may have changes that the volume lacks");
 
     cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after=20s");
     cluster.run_node_actions(3, "--kill");
@@ -130,6 +131,15 @@ fn databases_continue_from_copies_after_power_cuts() {
     );
     let table = cluster.run(1, "kube-config volume ls");
     assert!(table.contains("until you delete it") && table.contains("/.replaced/pvc-"), "{table}");
+
+    // The only copy has become the volume, but node3 returns with its directory.
+    cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after- bramble.io/copy-interval-");
+    cluster.run_node_actions(3, "--start");
+    wait_for_node(&cluster, "node3", "Ready");
+    cluster.run_node_actions(2, "--kill");
+    wait_for_node(&cluster, "node2", "NotReady");
+    assert!(cluster.run(1, "kube-config volume recover data").contains("Returning default/data to node3"));
+    assert!(read_database_check(&cluster, "node3")[0] >= second_counts[0]);
 }
 
 /// The pod writes until it is killed at the end of its grace period, which makes time for a power cut.
@@ -172,6 +182,8 @@ fn moves_lose_nothing_and_survive_power_cuts() {
         r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="data"}"#,
         60,
     );
+
+    assert!(cluster.expect_failure(1, "kube-config volume move data node1").contains("which has the taint"));
 
     begin_move("node3");
     cluster.run_node_actions(3, "--kill");

@@ -167,20 +167,44 @@ impl VolumeCommand<'_> {
                 controller_of(&pod.metadata).is_some(),
                 "the pod {name} uses {claim}, and no controller would create it again: delete it first"
             );
-            let spec = PodSpec { node_name: None, ..pod.spec.clone().unwrap_or_default() };
-            ensure!(
-                pod_spec_allows_node(&spec, target, node.labels()),
-                "the nodeSelector or affinity of the pod {name} does not allow {target}"
-            );
-            let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-            let repels_pod = |taint: &&Taint| {
-                taint.effect != "PreferNoSchedule" && !is_taint_tolerated(taint, pod_tolerations(pod))
-            };
-            if let Some(taint) = taints.find(repels_pod) {
-                bail!("the pod {name} could not run on {target}, which has the taint {}", taint.key);
-            }
+            self.check_pod_can_run(pod, &node).await?;
         }
         Ok(())
+    }
+
+    async fn check_pod_can_run(&self, pod: &Pod, node: &Node) -> Result<()> {
+        let (name, target) = (pod.name_any(), &node.name_any());
+        ensure!(
+            self.read_node_name_of_template(pod).await.is_none_or(|node| node == *target),
+            "the template of the pod {name} has a nodeName other than {target}: remove it"
+        );
+        let spec = PodSpec { node_name: None, ..pod.spec.clone().unwrap_or_default() };
+        ensure!(
+            pod_spec_allows_node(&spec, target, node.labels()),
+            "the nodeSelector or affinity of the pod {name} does not allow {target}"
+        );
+        let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        let repels_pod = |taint: &&Taint| {
+            taint.effect != "PreferNoSchedule" && !is_taint_tolerated(taint, pod_tolerations(pod))
+        };
+        if let Some(taint) = taints.find(repels_pod) {
+            bail!("the pod {name} could not run on {target}, which has the taint {}", taint.key);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a controller that cannot be read, or has no template.
+    async fn read_node_name_of_template(&self, pod: &Pod) -> Option<String> {
+        let (owner, namespace) = (controller_of(&pod.metadata)?, pod.namespace()?);
+        let uri = format!(
+            "/apis/{}/namespaces/{namespace}/{}s/{}",
+            owner.api_version,
+            owner.kind.to_lowercase(),
+            owner.name
+        );
+        let controller: Value =
+            self.client.request(http::Request::get(uri).body(Vec::new()).ok()?).await.ok()?;
+        Some(controller.pointer("/spec/template/spec/nodeName")?.as_str()?.to_owned())
     }
 
     async fn move_own_volumes(&self, own_name: &str) -> Result<()> {
@@ -197,25 +221,33 @@ impl VolumeCommand<'_> {
         for owner in volumes {
             self.check_move(owner, target).await?;
         }
-        for owner in volumes {
-            self.move_volume(owner, target).await?;
-        }
-        Ok(())
-    }
-
-    async fn move_volume(&self, owner: &ClaimedVolume, target: &str) -> Result<()> {
-        let ClaimedVolume { claim, volume, .. } = owner;
-        let transfer = match &volume.transfer {
-            Some(transfer) => transfer.clone(),
-            None if volume.placement.node == target => {
-                self.progress.report(format!("{claim} is already on {target}"));
-                return Ok(());
+        // All moves are requested first, so that they end even if this command is interrupted.
+        let (mut moves, mut result) = (Vec::new(), Ok(()));
+        for owner @ ClaimedVolume { claim, volume, .. } in volumes {
+            match &volume.transfer {
+                Some(transfer) => moves.push((owner, transfer.clone())),
+                None if volume.placement.node == target => {
+                    self.progress.report(format!("{claim} is already on {target}"))
+                }
+                None => moves.push((
+                    owner,
+                    self.request_transfer(volume, new_transfer(TransferStep::Copy, target)).await?,
+                )),
             }
-            None => self.request_transfer(volume, new_transfer(TransferStep::Copy, target)).await?,
-        };
-        self.follow_transfer(owner, &transfer).await?;
-        self.progress.report(format!("Moved {claim} to {target}"));
-        Ok(())
+        }
+        for (owner, transfer) in moves {
+            let move_result = self.follow_transfer(owner, &transfer).await;
+            if move_result.is_ok() {
+                self.progress.report(format!("Moved {} to {target}", owner.claim));
+            }
+            result = result.and(move_result);
+        }
+        match result {
+            Err(error) if volumes.len() > 1 => Err(error.context(
+                "not all volumes have moved, and a pod needs its volumes on one node: repeat the move, or move the others back",
+            )),
+            result => result,
+        }
     }
 
     async fn recover_volume(&self, claim: &ClaimName) -> Result<()> {
@@ -246,12 +278,25 @@ impl VolumeCommand<'_> {
                     "{node} has the newest copy of {claim}, and does not respond: start it, or remove it with `kubectl delete node`"
                 );
             }
-            let (node, age) =
-                data.find_newest_copy(volume).with_context(|| format!("no node has a copy of {claim}"))?;
-            let age = describe_age(Duration::from_secs(age));
-            self.progress.report(format!("The newest copy of {claim} is on {node}, and is {age} old"));
-            new_transfer(TransferStep::Recover, node)
+            if let Some(old) = data.find_earlier_directory(volume) {
+                let node = &old.node;
+                self.progress.report(format!("Returning {claim} to {node}, whose directory is newer than any copy. Changes since the volume left {node} are missing"));
+                VolumeTransfer { moved_from: Some(old.clone()), ..new_transfer(TransferStep::Recover, node) }
+            } else {
+                let (node, age) = data
+                    .find_newest_copy(volume)
+                    .with_context(|| format!("no node has a copy of {claim}"))?;
+                let age = describe_age(Duration::from_secs(age));
+                self.progress.report(format!("The newest copy of {claim} is on {node}, and is {age} old"));
+                new_transfer(TransferStep::Recover, node)
+            }
         };
+        let node = self.find_ready_node(&transfer.node).await?;
+        for pod in self.list_pods(claim).await? {
+            if let Err(error) = self.check_pod_can_run(&pod, &node).await {
+                self.progress.report(format!("warning: {error}"));
+            }
+        }
         let transfer = self.request_transfer(volume, transfer).await?;
         self.follow_transfer(&owner, &transfer).await?;
         self.progress.report(format!("Recovered {claim} on {}", transfer.node));

@@ -96,7 +96,8 @@ pub(crate) async fn offer_to_move_own_volumes(
             .context("the node stays in its cluster")?;
     } else {
         println!(
-            "They stay on its disk, and their pods cannot run elsewhere (disable-node --move-volumes moves them)"
+            "They stay on its disk (disable-node --move-volumes moves them). Their pods cannot run elsewhere, unless a \
+             claim has bramble.io/recover-after: it then continues from its copy, without the latest changes"
         );
     }
     Ok(())

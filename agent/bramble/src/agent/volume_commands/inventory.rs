@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
 use resources::rules::local_volumes::{
-    LocalVolume, StoredVolume, StoredVolumeKind, TRANSFER_ERROR_ANNOTATION, find_newest_copy,
+    LocalVolume, StoredVolume, StoredVolumeKind, TRANSFER_ERROR_ANNOTATION, VolumePlacement, find_newest_copy,
 };
 use resources::rules::storage::storage_bytes;
 
@@ -91,6 +91,19 @@ impl StoredData {
         find_newest_copy(self.entries_of(volume).map(|(node, entry)| (node, entry.kind)))
     }
 
+    /// Returns a node that had the volume earlier, if no copy is newer than its directory.
+    pub(super) fn find_earlier_directory(&self, volume: &LocalVolume) -> Option<VolumePlacement> {
+        let candidates = self.entries_of(volume).filter_map(|(node, entry)| match entry.kind {
+            StoredVolumeKind::Directory { epoch: Some(epoch) } if node != volume.placement.node => {
+                Some((epoch, Some(node)))
+            }
+            StoredVolumeKind::Copy { epoch, .. } => Some((epoch, None)),
+            _ => None,
+        });
+        let (epoch, node) = candidates.max()?;
+        Some(VolumePlacement { node: node?.to_owned(), epoch })
+    }
+
     fn entries_of<'a>(
         &'a self,
         volume: &LocalVolume,
@@ -110,6 +123,8 @@ impl StoredData {
             && self.find_newest_copy(volume).is_some_and(|(newest, _)| newest == node);
         if has_later_epoch(volume, node, entry) {
             Some("may be newer than the volume")
+        } else if matches!(entry.kind, StoredVolumeKind::Directory { .. } | StoredVolumeKind::Replaced) {
+            Some("may have changes that the volume lacks")
         } else {
             is_newest_copy.then_some("the newest copy")
         }

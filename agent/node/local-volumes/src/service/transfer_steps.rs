@@ -21,12 +21,14 @@ const RESPONSE_DELAY: Duration = Duration::from_secs(1);
 /// The kubelet removes the files of a pod shortly after the API has lost it, or after a grace period if it was deleted by
 /// force.
 const POD_END_TIMEOUT: Duration = Duration::from_secs(120);
+/// The leader repeats an activation without end, and each attempt writes to the card.
+const FAILED_ACTIVATION_DELAY: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) struct RunningStep {
     transfer: VolumeTransfer,
     progress: watch::Receiver<TransferProgress>,
-    _task: AbortOnDropHandle<()>,
+    task: AbortOnDropHandle<()>,
 }
 
 pub(super) async fn serve_transfer_step(
@@ -43,7 +45,9 @@ pub(super) async fn serve_transfer_step(
     let progress = receiver.borrow().clone();
     if matches!(progress, TransferProgress::Failed(_)) {
         // Another request tries again.
-        lock(&service.running_steps).retain(|_, step| step.transfer != transfer);
+        let is_delayed =
+            |step: &RunningStep| transfer.step == TransferStep::Activate && !step.task.is_finished();
+        lock(&service.running_steps).retain(|_, step| step.transfer != transfer || is_delayed(step));
     }
     Json(progress)
 }
@@ -65,10 +69,14 @@ impl VolumeCopyService {
                 Ok(()) => TransferProgress::Done,
                 Err(error) => TransferProgress::Failed(sys::format_error_chain(&error)),
             });
+            if matches!(*sender.borrow(), TransferProgress::Done) {
+                return;
+            }
+            tokio::time::sleep(FAILED_ACTIVATION_DELAY).await;
         });
         steps.insert(
             name.to_owned(),
-            RunningStep { transfer: transfer.clone(), progress: progress.clone(), _task: task },
+            RunningStep { transfer: transfer.clone(), progress: progress.clone(), task },
         );
         progress
     }

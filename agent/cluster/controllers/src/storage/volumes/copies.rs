@@ -7,8 +7,8 @@ use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
 use resources::rules::local_volumes::{
-    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, VolumeSettings,
-    choose_copy_node, list_setting_annotations,
+    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, RECOVER_AFTER_ANNOTATION,
+    TRANSFER_ANNOTATION, VolumeSettings, choose_copy_node, list_setting_annotations,
 };
 use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, storage_class_name};
 use serde_json::json;
@@ -78,8 +78,20 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     }
     match VolumeSettings::parse(claim, class) {
         Ok(settings) => apply_settings(&context, claim, &settings),
-        Err(error) => warn(claim, error.to_string()),
+        // The copies continue as before, and a mistake in another setting must not prevent a recovery.
+        Err(error) => {
+            let mut outcome = recover_if_due(&context, claim, read_recover_after(claim));
+            outcome.writes.extend(warn(claim, error.to_string()).writes);
+            outcome
+        }
     }
+}
+
+/// Reads this setting regardless of the others.
+fn read_recover_after(claim: &PersistentVolumeClaim) -> Option<Duration> {
+    let mut claim = claim.clone();
+    claim.annotations_mut().retain(|name, _| name == RECOVER_AFTER_ANNOTATION);
+    VolumeSettings::parse(&claim, None).ok()?.recover_after
 }
 
 fn warn(claim: &PersistentVolumeClaim, message: String) -> ReconcileOutcome {
@@ -106,21 +118,35 @@ fn apply_settings(
     if let Some(name) = settings.unused_setting {
         return warn(claim, format!("{name} has no effect without {COPY_INTERVAL_ANNOTATION}"));
     }
-    let Some(copy_node) = copy_node else {
-        let warning = settings
-            .copy_interval
-            .map(|_| warn(claim, "no other node that accepts pods can keep a copy".to_owned()));
-        return warning.unwrap_or_default();
-    };
-    let delay =
-        settings.recover_after.and_then(|limit| time_until_recovery(&volume.placement.node, limit, cx));
-    match delay {
-        Some(delay) if !delay.is_zero() => {
-            ReconcileOutcome { requeue_after: Some(delay), ..ReconcileOutcome::default() }
-        }
-        Some(_) => context.recover_automatically(&copy_node),
-        None => ReconcileOutcome::default(),
+    if settings.copy_interval.is_some() && copy_node.is_none() {
+        return warn(claim, "no other node that accepts pods can keep a copy".to_owned());
     }
+    recover_if_due(context, claim, settings.recover_after)
+}
+
+fn recover_if_due(
+    context: &TransferContext<'_>,
+    claim: &PersistentVolumeClaim,
+    limit: Option<Duration>,
+) -> ReconcileOutcome {
+    let TransferContext { volume, cx, .. } = context;
+    let delay = limit.and_then(|limit| time_until_recovery(&volume.placement.node, limit, cx));
+    let Some((delay, copy_node)) = delay.zip(volume.copy_node.as_ref()) else {
+        return ReconcileOutcome::default();
+    };
+    if !delay.is_zero() {
+        return ReconcileOutcome { requeue_after: Some(delay), ..ReconcileOutcome::default() };
+    }
+    // The pods would not even run again when their node returns.
+    if volume.unconfirmed_move().is_none() && !context.allows_pods(copy_node) {
+        return warn(
+            claim,
+            format!(
+                "the volume is not recovered: the nodeSelector or affinity of its pods excludes {copy_node}"
+            ),
+        );
+    }
+    context.recover_automatically(copy_node)
 }
 
 /// A node that is only switched off keeps its task, because another one would need a complete copy.

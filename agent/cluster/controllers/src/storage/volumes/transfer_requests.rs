@@ -64,8 +64,8 @@ pub(super) enum NodeQuestion {
     RunStep { node: String, transfer: VolumeTransfer, next_write: ApiWrite },
     /// `next_write` follows if the node has a copy.
     ConfirmCopy { node: String, next_write: ApiWrite },
-    /// A recovery begins on the node that has the newest copy.
-    FindNewestCopy { nodes: Vec<String> },
+    /// A recovery begins on the node that has the newest copy. Only `copy_node` has to respond.
+    FindNewestCopy { nodes: Vec<String>, copy_node: String },
 }
 
 #[derive(Debug)]
@@ -155,10 +155,14 @@ impl TransferRequest {
             NodeQuestion::ConfirmCopy { node, next_write } => {
                 Ok(Some(self.handle_copy(node, self.query_copy(client, node).await?, next_write)))
             }
-            NodeQuestion::FindNewestCopy { nodes } => {
+            NodeQuestion::FindNewestCopy { nodes, copy_node } => {
                 let mut copies = Vec::new();
                 for node in nodes {
-                    copies.extend(self.query_copy(client, node).await?.map(|copy| (node.as_str(), copy)));
+                    match self.query_copy(client, node).await {
+                        Ok(copy) => copies.extend(copy.map(|copy| (node.as_str(), copy))),
+                        Err(error) if node == copy_node => return Err(error),
+                        Err(_) => {}
+                    }
                 }
                 Ok(match find_newest_copy(copies) {
                     Some((node, _)) => Some(begin_recovery(&self.volume, node, None)),
@@ -191,7 +195,7 @@ impl ReconcileAction for TransferRequest {
             NodeQuestion::RunStep { next_write, .. } | NodeQuestion::ConfirmCopy { next_write, .. } => {
                 Some(next_write.clone())
             }
-            NodeQuestion::FindNewestCopy { nodes } => {
+            NodeQuestion::FindNewestCopy { nodes, .. } => {
                 nodes.iter().min().map(|node| begin_recovery(&self.volume, node, None))
             }
         })

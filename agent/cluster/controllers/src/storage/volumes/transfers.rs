@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use api_client::ApiEvent;
 use api_client::node::is_node_ready;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use api_client::selector::pod_spec_allows_node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec};
 use kube_core::ResourceExt;
 use resources::rules::local_volumes::{
     COPY_NODE_ANNOTATION, EPOCH_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, TRANSFER_ERROR_ANNOTATION,
@@ -39,6 +40,22 @@ pub(super) struct TransferContext<'a> {
 impl TransferContext<'_> {
     fn is_ready(&self, node: &str) -> bool {
         self.cx.cluster.nodes.get("", node).is_some_and(is_node_ready)
+    }
+
+    fn list_pods(&self) -> Vec<&Pod> {
+        let Some(claim) = self.claim else { return Vec::new() };
+        let (namespace, name) = (claim.metadata.namespace.as_deref().unwrap_or_default(), claim.name_any());
+        let uses_claim = |p: &&Pod| !pod::is_pod_finished(p) && pod_claim_names(p).any(|claim| claim == name);
+        self.cx.cluster.pods.in_namespace(namespace).filter(uses_claim).collect()
+    }
+
+    /// Whether the node selectors and affinities of the claim's pods allow a node. That is assumed of a missing node.
+    pub(super) fn allows_pods(&self, name: &str) -> bool {
+        let Some(node) = self.cx.cluster.nodes.get("", name) else { return true };
+        self.list_pods().iter().all(|p| {
+            let spec = PodSpec { node_name: None, ..p.spec.clone().unwrap_or_default() };
+            pod_spec_allows_node(&spec, name, node.labels())
+        })
     }
 
     /// Returns `None` while the volume waits for its new node, which is not ready.
@@ -78,7 +95,7 @@ impl TransferContext<'_> {
                 let next_write = self.change_node(&transfer.id, self.next_placement(new_node), moved_from);
                 self.request_step(own_node, transfer, with_event(next_write, event))
             }),
-            // The target of a move was lost before the old node deleted its directory.
+            // The volume returns to a node that still has its directory.
             (TransferStep::Recover, Some(old)) => write(self.change_node(&transfer.id, old.clone(), None)),
             (TransferStep::Recover, None) => {
                 let next_write = self.change_node(&transfer.id, self.next_placement(new_node), None);
@@ -103,8 +120,10 @@ impl TransferContext<'_> {
                 begin_recovery(self.object, &old.node, Some(old.clone()))
             }
             None if self.is_ready(copy_node) => {
-                let nodes = self.cx.cluster.nodes.all().filter(|node| is_node_ready(node));
-                self.ask_nodes(NodeQuestion::FindNewestCopy { nodes: nodes.map(Node::name_any).collect() })
+                let nodes =
+                    self.cx.cluster.nodes.all().filter(|node| is_node_ready(node)).map(Node::name_any);
+                let nodes = nodes.filter(|node| self.allows_pods(node)).collect();
+                self.ask_nodes(NodeQuestion::FindNewestCopy { nodes, copy_node: copy_node.to_owned() })
             }
             _ => return ReconcileOutcome::default(),
         };
@@ -144,14 +163,8 @@ impl TransferContext<'_> {
 
     /// Deletes the pods of the claim, except those on `kept_node`. Returns `None` if there are none.
     fn delete_pods(&self, kept_node: Option<&str>) -> Option<ReconcileOutcome> {
-        let (claim, cluster) = (self.claim?, self.cx.cluster);
-        let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
-        let is_affected = |p: &&Pod| {
-            pod::assigned_node(p).is_some_and(|node| Some(node) != kept_node)
-                && !pod::is_pod_finished(p)
-                && pod_claim_names(p).any(|claim| claim == name)
-        };
-        let pods: Vec<&Pod> = cluster.pods.in_namespace(&namespace).filter(is_affected).collect();
+        let (mut pods, cluster) = (self.list_pods(), self.cx.cluster);
+        pods.retain(|p| pod::assigned_node(p).is_some_and(|node| Some(node) != kept_node));
         let deletions = pods.iter().filter_map(|p| {
             let target = TargetObject::from_object(*p).in_any_version();
             if pod::assigned_node(p).is_some_and(|node| self.is_ready(node)) {

@@ -4,6 +4,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::framework::controller::ReconcileKey;
+use crate::framework::write::TargetObject;
 use crate::testing::{SimulatedApi, run_reconcile, test_config};
 
 /// The volume is on node `a`, and has `transfer` as its annotation. Only `nodes` exist.
@@ -67,7 +68,7 @@ fn move_changes_the_node_and_the_epoch_only_if_both_nodes_are_ready() {
 fn recovery_is_automatic_only_on_request_and_finds_copies_on_other_nodes() {
     let mut settings = json!({COPY_INTERVAL_ANNOTATION: "1m", COPY_NODE_ANNOTATION: "c"});
     assert_eq!(settle(&mut cluster_with_volume(&["b", "c"], &settings, None)).placement.node, "a");
-    settings["bramble.io/recover-after"] = json!("1m");
+    settings[RECOVER_AFTER_ANNOTATION] = json!("1m");
     assert_eq!(settle(&mut cluster_with_volume(&["a", "b", "c"], &settings, None)).placement.node, "a");
     assert_eq!(settle(&mut cluster_with_volume(&["b"], &settings, None)).placement.node, "a");
     assert_eq!(settle(&mut cluster_with_volume(&["b", "c"], &settings, None)).placement.node, "b");
@@ -75,7 +76,7 @@ fn recovery_is_automatic_only_on_request_and_finds_copies_on_other_nodes() {
 
 #[test]
 fn volume_returns_to_its_old_node_if_the_target_of_a_move_is_lost() {
-    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", "bramble.io/recover-after": "1m"});
+    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
     let old = resources::rules::local_volumes::VolumePlacement { node: "c".to_owned(), epoch: 3 };
     let activation =
         VolumeTransfer { moved_from: Some(old.clone()), ..transfer(TransferStep::Activate, "a") };
@@ -83,4 +84,24 @@ fn volume_returns_to_its_old_node_if_the_target_of_a_move_is_lost() {
     assert_eq!(volume.unconfirmed_move(), Some(&old));
     let volume = settle(&mut cluster_with_volume(&["b", "c"], &settings, Some(activation)));
     assert_eq!((volume.placement, volume.transfer), (old, None));
+}
+
+#[test]
+fn recovery_ignores_other_mistakes_but_not_the_selector_of_a_pod() {
+    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
+    for (selector, expected_node) in [(json!({}), "b"), (json!({"disk": "ssd"}), "a")] {
+        let mut sim = cluster_with_volume(&["a", "b"], &settings, None);
+        settle(&mut sim);
+        sim.add::<Pod>(json!({"metadata": {"name": "db", "namespace": "d"}, "spec": {"containers": [], "nodeSelector": selector,
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}}));
+        let claim = sim.all::<PersistentVolumeClaim>().remove(0);
+        let add_mistake = super::super::patch_unless_changed(
+            &claim,
+            json!({"annotations": {"bramble.io/copy": "?"}}),
+            json!({}),
+        );
+        let delete_node = ApiWrite::delete(TargetObject::from_object(&sim.all::<Node>()[0]));
+        sim.execute(vec![add_mistake, delete_node]).1.unwrap();
+        assert_eq!(settle(&mut sim).placement.node, expected_node);
+    }
 }
