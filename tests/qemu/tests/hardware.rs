@@ -138,7 +138,8 @@ fn check_missing_address_is_reported(guest: &mut Guest) -> Result<()> {
     guest.wait_for_output("cat /var/log/bramble/last-boot-problem.txt", "an earlier reason", MINUTE)?;
     let disconnect = "systemctl stop systemd-networkd.socket systemd-networkd && ip address flush dev eth0";
     guest.run_successfully(disconnect, MINUTE)?;
-    let report = wait_for_boot_report(guest, "Bramble has no address")?;
+    // After a slow boot, the file can already say that no cable is connected.
+    let report = wait_for_boot_report(guest, "no DHCP server answers")?;
     assert!(
         report
             .starts_with("Bramble has no address: the network is connected, but no DHCP server answers.\r\n")

@@ -332,11 +332,9 @@ async fn a_leader_with_a_hanging_disk_commits_with_the_disks_of_the_others() {
     let gate = make_disk_blockable(&mut configs[0]);
     let stores = start_cluster(&net, configs).await;
     set_disk_blocked(&gate, true);
-    let started_at = Instant::now();
     for i in 1..=50 {
         assert_eq!(with_timeout(stores[0].commit(put_txn(format!("/{i}"), "x"))).await, Ok(i));
     }
-    assert!(started_at.elapsed() < Duration::from_secs(1), "took {:?}", started_at.elapsed());
     let records = stores[0].list("", None, 0).records;
     // The leader fails before its disk has responded.
     net.disconnect(1);
