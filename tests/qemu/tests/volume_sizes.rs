@@ -47,8 +47,7 @@ fn check_limits(guest: &mut Guest) -> Result<()> {
 
     let patch = json!({"spec": {"resources": {"requests": {"storage": "8Mi"}}}});
     guest.run_successfully(&format!("kubectl patch pvc data -p '{patch}'"), MINUTE)?;
-    let metrics =
-        "kubectl get --raw /api/v1/nodes/$(hostname)/proxy/metrics | grep ^kubelet_volume_stats_capacity";
+    let metrics = "kubectl get --raw /api/v1/nodes/$(</proc/sys/kernel/hostname)/proxy/metrics | grep ^kubelet_volume_stats_capacity";
     guest.wait_for_output(metrics, " 8388608", 2 * MINUTE)?;
     expect_limit(guest, 8)?;
 
