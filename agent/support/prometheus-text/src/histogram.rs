@@ -10,6 +10,7 @@ pub struct Histogram {
     bounds: &'static [f64],
     /// The number of durations in each bucket. The last bucket has no upper bound.
     buckets: Vec<AtomicU64>,
+    /// The bits of an `f64`. An integer would overflow with durations such as the lifetimes of certificates.
     sum_micros: AtomicU64,
 }
 
@@ -25,8 +26,8 @@ impl Histogram {
         if let Some(bucket) = self.buckets.get(index) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
-        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        self.sum_micros.fetch_add(micros, Ordering::Relaxed);
+        let add = |bits| Some((f64::from_bits(bits) + duration.as_micros() as f64).to_bits());
+        let _ = self.sum_micros.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// The upper bounds, each with the number of durations up to it.
@@ -41,6 +42,6 @@ impl Histogram {
     }
 
     pub(crate) fn sum_seconds(&self) -> f64 {
-        self.sum_micros.load(Ordering::Relaxed) as f64 / 1e6
+        f64::from_bits(self.sum_micros.load(Ordering::Relaxed)) / 1e6
     }
 }

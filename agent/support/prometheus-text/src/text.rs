@@ -52,15 +52,34 @@ impl MetricsText {
 
     /// Appends a histogram of seconds without labels.
     pub fn append_histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
+        self.append_histograms(name, help, [(String::new(), histogram)]);
+    }
+
+    /// Appends a metric with a histogram of seconds for each set of labels from [`format_labels`].
+    pub fn append_histograms<'a>(
+        &mut self,
+        name: &str,
+        help: &str,
+        histograms: impl IntoIterator<Item = (String, &'a Histogram)>,
+    ) {
         self.append_header(MetricDescriptor { name, metric_type: "histogram", help });
-        let buckets = histogram.cumulative_buckets();
-        for (bound, count) in &buckets {
-            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
-            self.append_sample(&format!("{name}_bucket"), &format_labels(&[("le", &bound)]), *count as f64);
+        let [bucket_name, sum_name, count_name] =
+            ["bucket", "sum", "count"].map(|end| format!("{name}_{end}"));
+        for (labels, histogram) in histograms {
+            let separator = if labels.is_empty() { "" } else { "," };
+            let buckets = histogram.cumulative_buckets();
+            for (bound, count) in &buckets {
+                let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
+                self.append_sample(
+                    &bucket_name,
+                    &format!("{labels}{separator}le=\"{bound}\""),
+                    *count as f64,
+                );
+            }
+            self.append_sample(&sum_name, &labels, histogram.sum_seconds());
+            let count = buckets.last().map_or(0, |(_, count)| *count);
+            self.append_sample(&count_name, &labels, count as f64);
         }
-        self.append_sample(&format!("{name}_sum"), "", histogram.sum_seconds());
-        let count = buckets.last().map_or(0, |(_, count)| *count);
-        self.append_sample(&format!("{name}_count"), "", count as f64);
     }
 
     fn append_header(&mut self, MetricDescriptor { name, metric_type, help }: MetricDescriptor<'_>) {
@@ -113,6 +132,21 @@ mod tests {
              sync_seconds_bucket{le=\"0.001\"} 1\nsync_seconds_bucket{le=\"0.5\"} 3\n\
              sync_seconds_bucket{le=\"+Inf\"} 4\nsync_seconds_sum 2.003\nsync_seconds_count 4\n\
              # HELP up Whether it runs.\n# TYPE up gauge\nup 1\n"
+        );
+    }
+
+    #[test]
+    fn labeled_histogram_adds_up_years() {
+        let histogram = Histogram::new(&[1.0]);
+        for _ in 0..1000 {
+            histogram.observe(Duration::from_secs(1 << 35));
+        }
+        let mut text = MetricsText::default();
+        text.append_histograms("age", "Ages.", [(format_labels(&[("a", "b")]), &histogram)]);
+        assert_eq!(
+            text.into_string(),
+            "# HELP age Ages.\n# TYPE age histogram\nage_bucket{a=\"b\",le=\"1\"} 0\n\
+             age_bucket{a=\"b\",le=\"+Inf\"} 1000\nage_sum{a=\"b\"} 34359738368000\nage_count{a=\"b\"} 1000\n"
         );
     }
 }
