@@ -10,8 +10,8 @@ use super::table_columns::{
 use super::workload::{set_template_defaults, validate_selector_and_template};
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
-    JsonObject, array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, int_at, object_at,
-    object_mut, set_default, str_at,
+    JsonObject, array_at, array_objects_mut, bool_at, copy_field, ensure_object, ensure_spec, int_at,
+    object_at, object_mut, set_default, str_at,
 };
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, invalid_long_value, invalid_value, required_value, too_many_items,
@@ -62,12 +62,12 @@ pub const JOB: BuiltinKind = BuiltinKind {
     ..BASE_KIND
 };
 
+fn has_true_condition(job: &Value, name: &str) -> bool {
+    array_at(job, "/status/conditions").iter().any(|c| c["type"] == name && c["status"] == "True")
+}
+
 fn job_status(job: &Value) -> &'static str {
-    let has_condition = |name: &str| {
-        array_at(job, "/status/conditions")
-            .iter()
-            .any(|c| str_at(c, "/type") == name && str_at(c, "/status") == "True")
-    };
+    let has_condition = |name: &str| has_true_condition(job, name);
     if has_condition("Complete") {
         "Complete"
     } else if has_condition("Failed") {
@@ -394,34 +394,34 @@ fn validate_completions_update(new: &Value, old: Option<&Value>, causes: &mut St
     }
 }
 
-/// Labels, annotations and scheduling fields of the pod template can change while the job is suspended and
-/// has never started.
+/// The labels, annotations, scheduling fields and container resources of the pod template can change while the
+/// job is suspended and has no active pods.
 fn validate_template_update(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let Some(old) = old else { return };
-    let has_never_started = bool_at(old, "/spec/suspend") && str_at(old, "/status/startTime").is_empty();
-    let old_job = if has_never_started { with_mutable_template_fields(old, new) } else { old.clone() };
-    metadata::validate_immutable_field(new, Some(&old_job), "/spec/template", "spec.template", causes);
+    let is_stopped = str_at(old, "/status/startTime").is_empty() || has_true_condition(old, "Suspended");
+    if bool_at(old, "/spec/suspend") && is_stopped && int_at(old, "/status/active").unwrap_or(0) == 0 {
+        let old_job = with_mutable_template_fields(old, new);
+        let (pointer, field) = ("/spec/template/spec", "spec.template.spec");
+        metadata::validate_immutable_field(new, Some(&old_job), pointer, field, causes);
+    } else {
+        metadata::validate_immutable_field(new, Some(old), "/spec/template", "spec.template", causes);
+    }
 }
 
-/// Returns the old job with those template fields of the new one that can change before the job starts.
+/// Returns the old job with those fields of the new one's pod spec that can change while it is suspended.
 fn with_mutable_template_fields(old: &Value, new: &Value) -> Value {
     let mut old = old.clone();
-    for (parent, name) in [
-        ("/spec/template/metadata", "labels"),
-        ("/spec/template/metadata", "annotations"),
-        ("/spec/template/spec", "nodeSelector"),
-        ("/spec/template/spec", "tolerations"),
-        ("/spec/template/spec", "schedulingGates"),
-        ("/spec/template/spec", "affinity"),
-    ] {
-        let Some(fields) = old.pointer_mut(parent).and_then(Value::as_object_mut) else { continue };
-        let mut new_value = new.pointer(&format!("{parent}/{name}")).cloned();
-        if name == "affinity" {
-            new_value = merge_node_affinity(fields.get(name), new_value);
-        }
-        match new_value {
-            Some(value) => drop(fields.insert(name.to_owned(), value)),
-            None => drop(fields.remove(name)),
+    let Some(spec) = old.pointer_mut("/spec/template/spec") else { return old };
+    let new_spec = &new["spec"]["template"]["spec"];
+    for name in ["nodeSelector", "tolerations", "schedulingGates"] {
+        copy_field(spec, new_spec, name);
+    }
+    let affinity = merge_node_affinity(spec.get("affinity"), new_spec.get("affinity").cloned());
+    copy_field(spec, &affinity.map_or(Value::Null, |affinity| json!({"affinity": affinity})), "affinity");
+    for list in ["containers", "initContainers"] {
+        let containers = spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+        for (container, new_container) in containers.zip(array_at(&new_spec[list], "")) {
+            copy_field(container, new_container, "resources");
         }
     }
     old
@@ -489,7 +489,29 @@ mod tests {
         suspended_job["spec"]["suspend"] = true.into();
         assert_eq!(JOB.validate(&new, Some(&suspended_job)), []);
         new["spec"]["template"]["spec"]["containers"][0]["image"] = "b".into();
-        assert_eq!(JOB.validate(&new, Some(&suspended_job))[0].field, "spec.template");
+        assert_eq!(JOB.validate(&new, Some(&suspended_job))[0].field, "spec.template.spec");
+    }
+
+    #[test]
+    fn resources_and_placement_can_change_once_a_suspended_job_has_stopped() {
+        let (start, suspended) = ("2026-01-01T00:00:00Z", json!([{"type": "Suspended", "status": "True"}]));
+        for (is_suspended, status, is_allowed) in [
+            (true, json!({}), true),
+            (true, json!({"startTime": start, "conditions": suspended}), true),
+            (true, json!({"startTime": start}), false),
+            (true, json!({"conditions": suspended, "active": 1}), false),
+            (false, json!({"conditions": suspended}), false),
+        ] {
+            let mut old = minimal_job();
+            old["spec"]["suspend"] = is_suspended.into();
+            old["status"] = status;
+            let mut new = old.clone();
+            let template = &mut new["spec"]["template"];
+            template["metadata"]["labels"]["queue"] = "a".into();
+            template["spec"]["affinity"] = json!({"nodeAffinity": {}});
+            template["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "200m"}});
+            assert_eq!(JOB.validate(&new, Some(&old)).is_empty(), is_allowed, "{}", old["status"]);
+        }
     }
 
     #[test]

@@ -193,10 +193,6 @@ fn validate_pod_update(new: &Value, old: &Value, causes: &mut StatusCauses) {
             copy_field(container, old, "image");
         }
     }
-    let was_negative = int_at(old, "/terminationGracePeriodSeconds").is_some_and(|s| s < 0);
-    if was_negative && int_at(new, "/terminationGracePeriodSeconds") == Some(1) {
-        copy_field(&mut reverted_spec, old, "terminationGracePeriodSeconds");
-    }
     if !array_at(old, "/schedulingGates").is_empty() {
         validate_gated_pod_update(&mut reverted_spec, old, causes);
     }

@@ -14,6 +14,8 @@ pub mod qos;
 pub mod resize;
 mod restart_policy;
 mod security_context;
+#[cfg(test)]
+mod tests;
 mod validation;
 mod volumes;
 

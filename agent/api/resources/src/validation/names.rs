@@ -262,6 +262,15 @@ fn without_leading_zeros(text: &str) -> String {
     text.split_inclusive(['.', '/']).map(strip_leading_zeros).collect()
 }
 
+/// A path must not have `..` as a component.
+pub fn validate_no_parent_directory(path: &str) -> Vec<String> {
+    if path.split('/').any(|part| part == "..") {
+        vec!["must not contain '..'".to_owned()]
+    } else {
+        Vec::new()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

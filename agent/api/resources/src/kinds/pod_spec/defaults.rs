@@ -32,6 +32,11 @@ pub fn set_pod_spec_defaults(spec: &mut JsonObject) {
 /// Sets the defaults that upstream adds to pods but not to pod templates.
 pub fn set_pod_only_defaults(spec: &mut JsonObject) {
     set_default(spec, "enableServiceLinks", true);
+    if let Some(seconds) = spec.get_mut("terminationGracePeriodSeconds")
+        && seconds.as_i64().is_some_and(i64::is_negative)
+    {
+        *seconds = 1.into();
+    }
     sync_service_account_name(spec);
     let host_network = spec.get("hostNetwork") == Some(&Value::Bool(true));
     for list in ["initContainers", "containers"] {

@@ -2,11 +2,13 @@
 
 use serde_json::Value;
 
+use super::defaults::CONTAINER_LISTS;
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{array_at, object_at, str_at};
 use crate::validation::names;
 use crate::validation::status_causes::{
     StatusCauses, invalid_value, required_value, unsupported_value, validate_required_text, validate_text,
+    value_not_found,
 };
 
 /// The pod fields that an environment variable can refer to.
@@ -61,11 +63,14 @@ fn validate_env_value_from(
             "fieldRef" => validate_field_ref(source, &field, &ENV_POD_FIELDS, causes),
             "resourceFieldRef" => validate_resource_field_ref(source, &field, false, causes),
             "configMapKeyRef" | "secretKeyRef" => validate_fields(KEY_REF_RULES, source, &field, causes),
+            "fileKeyRef" => validate_fields(FILE_KEY_REF_RULES, source, &field, causes),
             _ => {}
         }
     }
     let message = match count {
-        0 => "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef` or `secretKeyRef`",
+        0 => {
+            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`"
+        }
         _ if has_value => "may not be specified when `value` is not empty",
         1 => return,
         _ => "may not have more than one field specified at a time",
@@ -116,6 +121,32 @@ const KEY_REF_RULES: &[FieldRule] = &[
     FieldRule::text("name", names::validate_dns_subdomain),
     FieldRule::required_text("key", names::validate_config_map_key),
 ];
+
+const FILE_KEY_REF_RULES: &[FieldRule] = &[
+    FieldRule::required_text("key", names::validate_env_var_name),
+    FieldRule::required_text("volumeName", names::validate_dns_label),
+    FieldRule::required("path"),
+    FieldRule::text("path", names::validate_no_parent_directory),
+];
+
+/// Each `fileKeyRef` in the pod spec at `field` must name an `emptyDir` volume of the pod.
+pub fn validate_file_key_ref_volumes(spec: &Value, field: &str, causes: &mut StatusCauses) {
+    for list in CONTAINER_LISTS {
+        for (i, container) in array_at(&spec[list], "").iter().enumerate() {
+            for (j, variable) in array_at(container, "/env").iter().enumerate() {
+                let Some(name) = variable["valueFrom"]["fileKeyRef"]["volumeName"].as_str() else { continue };
+                let field = format!("{field}.{list}[{i}].env[{j}].valueFrom.fileKeyRef.volumeName");
+                match array_at(spec, "/volumes").iter().find(|volume| volume["name"] == name) {
+                    None => causes.push(value_not_found(field, name)),
+                    Some(volume) if volume["emptyDir"].is_null() => {
+                        causes.push(invalid_value(field, name, "referenced volume must be of type emptyDir"));
+                    }
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+}
 
 /// Validates one entry of `envFrom`, which imports all keys of a Secret or ConfigMap.
 fn validate_env_from(source: &Value, field_path: &str, i: usize, causes: &mut StatusCauses) {

@@ -52,8 +52,10 @@ pub fn validate_pod_security_context(spec: &Value, field: &str, causes: &mut Sta
             causes.push(invalid_value(field_path, name, SYSCTL_NAME_ERROR));
         }
     }
-    const POLICY_RULES: &[FieldRule] =
-        &[FieldRule::one_of("fsGroupChangePolicy", &["Always", "OnRootMismatch"]).if_not_empty()];
+    const POLICY_RULES: &[FieldRule] = &[
+        FieldRule::one_of("fsGroupChangePolicy", &["Always", "OnRootMismatch"]).if_not_empty(),
+        FieldRule::one_of("supplementalGroupsPolicy", &["Merge", "Strict"]).if_not_empty(),
+    ];
     validate_fields(POLICY_RULES, context, &field_path, causes);
     validate_security_profile(context, "seccompProfile", "seccomp", &field_path, causes);
     validate_security_profile(context, "appArmorProfile", "AppArmor", &field_path, causes);
@@ -128,7 +130,12 @@ fn container_security_contexts<'a>(
 
 pub fn validate_container_security_context(container: &Value, field_path: &str, causes: &mut StatusCauses) {
     let (context, field_path) = (&container["securityContext"], format!("{field_path}.securityContext"));
-    validate_fields(&[id_rule("runAsUser"), id_rule("runAsGroup")], context, &field_path, causes);
+    const CONTEXT_RULES: &[FieldRule] = &[
+        id_rule("runAsUser"),
+        id_rule("runAsGroup"),
+        FieldRule::one_of("procMount", &["Default", "Unmasked"]).if_not_empty(),
+    ];
+    validate_fields(CONTEXT_RULES, context, &field_path, causes);
     validate_security_profile(context, "seccompProfile", "seccomp", &field_path, causes);
     if context.get("allowPrivilegeEscalation") == Some(&Value::Bool(false)) {
         if bool_at(context, "/privileged") {

@@ -5,19 +5,22 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::{
-    PodSpecOwner, containers, ephemeral, placement, pod_resources, resize, security_context, volumes,
+    PodSpecOwner, containers, env_vars, ephemeral, placement, pod_resources, resize, security_context,
+    volumes,
 };
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, int_at, str_at};
+use crate::encoding::json::{array_at, bool_at, int_at, str_at};
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
-    validate_enum, validate_text,
+    validate_enum, validate_text, value_too_long,
 };
 use crate::validation::{metadata, names};
 
 const RESTART_POLICIES: [&str; 3] = ["Always", "OnFailure", "Never"];
 const DNS_POLICIES: [&str; 4] = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
 const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+/// Linux does not accept a longer hostname.
+const MAX_HOSTNAME_BYTES: usize = 64;
 
 pub fn validate_pod_spec(spec: &Value, field: &str, owner: PodSpecOwner, causes: &mut StatusCauses) {
     let volumes = volumes::validate_volumes(spec, field, owner, causes);
@@ -33,10 +36,11 @@ pub fn validate_pod_spec(spec: &Value, field: &str, owner: PodSpecOwner, causes:
     validate_scheduling_gates(spec, field, causes);
     validate_deadline(spec, field, owner, causes);
     validate_fields(POD_SPEC_RULES, spec, field, causes);
+    validate_hostname_override(spec, field, causes);
+    env_vars::validate_file_key_ref_volumes(spec, field, causes);
 }
 
 const POD_SPEC_RULES: &[FieldRule] = &[
-    FieldRule::not_negative("terminationGracePeriodSeconds"),
     FieldRule::text("nodeName", names::validate_dns_subdomain).if_not_empty(),
     FieldRule::text("serviceAccountName", names::validate_dns_subdomain).if_not_empty(),
     FieldRule::text("hostname", names::validate_dns_label).if_not_empty(),
@@ -51,6 +55,20 @@ const POD_SPEC_RULES: &[FieldRule] = &[
         ],
     ),
 ];
+
+fn validate_hostname_override(spec: &Value, field: &str, causes: &mut StatusCauses) {
+    let Some(hostname) = spec["hostnameOverride"].as_str() else { return };
+    let field = format!("{field}.hostnameOverride");
+    for other_field in ["setHostnameAsFQDN", "hostNetwork"] {
+        if bool_at(spec, &format!("/{other_field}")) {
+            causes.push(forbidden_field(&field, &format!("may not be specified when {other_field} is true")));
+        }
+    }
+    if hostname.len() > MAX_HOSTNAME_BYTES {
+        causes.push(value_too_long(&field, MAX_HOSTNAME_BYTES));
+    }
+    validate_text(hostname, &field, names::validate_dns_subdomain, causes);
+}
 
 /// Ephemeral containers can only be in pods, not in pod templates.
 fn validate_ephemeral_containers_for_owner(

@@ -11,7 +11,7 @@ use crate::encoding::json::{array_at, object_at, str_at};
 use crate::validation::names;
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
-    validate_required_text,
+    validate_required_text, validate_text,
 };
 
 /// All volume sources in upstream's order. If a volume has several, the first is validated and the others are
@@ -144,9 +144,7 @@ const VOLUME_SOURCE_RULES: [(&str, &[FieldRule]); 10] = [
     ("secret", &[FieldRule::required("secretName"), MODE_RULE, KEY_ITEMS_RULE]),
 ];
 const MODE_RULE: FieldRule = FieldRule::value("defaultMode", validate_file_mode);
-const DIRECTORY_RULE: FieldRule = FieldRule::value("path", |path, field, causes| {
-    validate_no_parent_directory(path.as_str().unwrap_or_default(), field, causes);
-});
+const DIRECTORY_RULE: FieldRule = FieldRule::text("path", names::validate_no_parent_directory);
 
 fn validate_file_mode(mode: &Value, field: &str, causes: &mut StatusCauses) {
     if let Some(mode) = mode.as_i64().filter(|mode| !(0..=0o777).contains(mode)) {
@@ -179,13 +177,7 @@ pub fn validate_relative_path(path: &str, field: &str, causes: &mut StatusCauses
     if path.starts_with('/') {
         causes.push(invalid_value(field, path, "must be a relative path"));
     }
-    validate_no_parent_directory(path, field, causes);
-}
-
-fn validate_no_parent_directory(path: &str, field: &str, causes: &mut StatusCauses) {
-    if path.split('/').any(|part| part == "..") {
-        causes.push(invalid_value(field, path, "must not contain '..'"));
-    }
+    validate_text(path, field, names::validate_no_parent_directory, causes);
 }
 
 fn validate_downward_api_items(source: &Value, field_path: &str, causes: &mut StatusCauses) {
