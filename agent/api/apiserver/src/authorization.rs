@@ -216,6 +216,15 @@ enum NodeDecision {
     NoRelationship(String),
 }
 
+/// Whether a request lists or watches a kind of which nodes get only summaries, for their status pages.
+pub(crate) fn is_summary_request(a: &RequestAttributes<'_>) -> bool {
+    let has_summary = matches!(
+        (a.group, a.plural),
+        ("apps", "statefulsets" | "daemonsets") | ("batch", "jobs") | ("", "persistentvolumeclaims")
+    );
+    has_summary && ["list", "watch"].contains(&a.verb) && a.name.is_empty() && a.subresource.is_empty()
+}
+
 /// Allows what the components of a node need: kubelet, service proxy, DNS and status page.
 fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn AuthorizationData) -> NodeDecision {
     let is_read = ["get", "list", "watch"].contains(&a.verb);
@@ -231,6 +240,7 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
         }
     };
     match (a.group, a.plural, a.subresource) {
+        _ if is_summary_request(a) => NodeDecision::Allow,
         ("", "pods", "") if a.verb == "create" => NodeDecision::Allow, // The NodeRestriction plugin checks the pod
         ("", "pods", "") if a.verb == "delete" => {
             allow_own(is_own_pod(), "can only delete pods with spec.nodeName set to itself")
@@ -423,6 +433,9 @@ mod tests {
             "patch events default/x",
             "update coordination.k8s.io/leases kube-node-lease/n1",
             "list apps/deployments",
+            "list apps/statefulsets",
+            "watch batch/jobs",
+            "list persistentvolumeclaims",
             "list namespaces",
             "watch configmaps kube-system/bramble-registry",
             "watch configmaps kube-system/coredns-custom",
@@ -442,6 +455,10 @@ mod tests {
         }
         for line in [
             "create apps/deployments default/x",
+            "get apps/statefulsets default/x",
+            "watch batch/jobs default/x",
+            "list batch/cronjobs",
+            "get persistentvolumeclaims default/for-n2",
             "get configmaps default/x",
             "get configmaps default/bramble-registry",
             "update configmaps kube-system/bramble-registry",

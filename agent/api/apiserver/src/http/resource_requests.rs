@@ -13,12 +13,12 @@ use super::RequestHandler;
 use super::audit::AuditTrail;
 use super::encoding::raw_list::RawList;
 use super::encoding::request_body;
-use super::encoding::response_format::{ResponseEncoding, ResponseFormat};
+use super::encoding::response_format::{ObjectView, ResponseEncoding, ResponseFormat};
 use super::encoding::responses::add_warning_headers;
 use super::encoding::watch_response::watch_response;
 use super::encoding::websocket;
 use super::request_options::{read_patch_options, read_write_options};
-use crate::authorization::{RequestAttributes, User};
+use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize, is_summary_request};
 use crate::object::{metadata_mut, str_at};
 use crate::request::{QueryParams, RequestContext, ResourceTarget, record_change};
 use crate::status::{Result, Status, success_status};
@@ -32,6 +32,14 @@ fn no_controller_warning(kind: &KindDescriptor) -> Option<String> {
     let text =
         || format!("{} are stored, but no controller in this cluster handles them", kind.group_resource());
     kind.no_controller.then(text)
+}
+
+/// Whether a request reads the log of a node's agent through the kubelet's port, and nothing else.
+fn is_agent_log_request(target: &ResourceTarget, request: &Request<Body>) -> bool {
+    let node = request.uri().path().strip_prefix("/api/v1/nodes/");
+    let node = node.and_then(|rest| rest.strip_suffix("/proxy/logs/bramble"));
+    // A name with a colon selects another port.
+    request.method() == Method::GET && node == Some(target.name()) && !target.name().contains(':')
 }
 
 impl RequestHandler {
@@ -56,7 +64,7 @@ impl RequestHandler {
             }
             _ => None,
         };
-        let attributes = RequestAttributes {
+        let mut attributes = RequestAttributes {
             verb,
             group: &target.kind.group,
             plural: &target.kind.plural,
@@ -70,8 +78,15 @@ impl RequestHandler {
             name: target.name.as_deref().or(selected_name.as_deref()).unwrap_or_default(),
             path: "",
         };
+        // `nodes/proxy` also allows commands in all containers, so the kubelet's own permission for logs is enough.
+        if is_agent_log_request(&target, &request)
+            && matches!(authorize(&user, &attributes, &*self.storage), AuthorizationDecision::Deny(_))
+        {
+            attributes.subresource = "log";
+        }
         let trail = AuditTrail::from_request(&request);
         self.authorize(&user, &attributes, &trail)?;
+        let is_summary = user.node_name().is_some() && is_summary_request(&attributes);
         if target.kind.aggregated.is_some() {
             let api = self.storage.remote_api_service(&target.kind.group, &target.kind.version);
             let api = api.ok_or_else(Status::unknown_resource)?;
@@ -81,7 +96,7 @@ impl RequestHandler {
         let response = if context.target.subresource.is_some() {
             self.serve_subresource(&mut context, request).await?
         } else {
-            self.serve_verb(&mut context, request).await?
+            self.serve_verb(&mut context, request, is_summary).await?
         };
         let response = add_warning_headers(response, &context.take_warnings());
         Ok(add_warning_headers(response, context.target.kind.deprecation_warning.as_slice()))
@@ -92,9 +107,13 @@ impl RequestHandler {
         &self,
         context: &mut RequestContext,
         request: Request<Body>,
+        is_summary: bool,
     ) -> Result<Response<Body>> {
         let kind = context.target.kind.clone();
-        let format = ResponseFormat::negotiate_for_kind(&kind, request.headers(), &context.query)?;
+        let format = match is_summary {
+            true => ResponseFormat::summary_json(),
+            false => ResponseFormat::negotiate_for_kind(&kind, request.headers(), &context.query)?,
+        };
         match context.verb {
             verb if !kind.verbs().contains(&verb) => Err(Status::method_not_allowed()),
             "get" if kind.computed => {
@@ -373,7 +392,8 @@ async fn list_response(
     const MAX_PRETTY_LIST_BYTES: usize = 4 << 20;
     let is_large =
         || list.records.iter().map(|record| record.value.len()).sum::<usize>() > MAX_PRETTY_LIST_BYTES;
-    if format.is_compact() || (format.encoding == ResponseEncoding::Pretty && is_large()) {
+    let is_compact = format.is_compact() || (format.encoding == ResponseEncoding::Pretty && is_large());
+    if is_compact && format.view != ObjectView::Summary {
         return RawList::new(kind, list.records, metadata, format).await?.into_response(format).await;
     }
     let objects = list.decode_objects(kind).await?;

@@ -193,3 +193,67 @@ async fn node_cannot_change_its_restricted_labels_and_taints() {
         patch(json!({"spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}})).await.expect_failure(403);
     assert!(message.ends_with("is not allowed to modify taints"), "{message}");
 }
+
+#[tokio::test]
+async fn node_lists_and_watches_only_summaries_of_workloads_and_claims() {
+    let server = TestApiServer::new().await;
+    let mut set = deployment_manifest("db");
+    set["kind"] = "StatefulSet".into();
+    set["metadata"]["annotations"] = json!({"applied": "hunter2"});
+    set["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{"name": "A", "value": "hunter2"}]);
+    let sets_path = "/apis/apps/v1/namespaces/default/statefulsets";
+    server.create_object(sets_path, set).await;
+    let claim = json!({"metadata": {"name": "db", "annotations": {"applied": "hunter2"}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    let claims_path = "/api/v1/namespaces/default/persistentvolumeclaims";
+    server.create_object(claims_path, claim).await;
+    for (path, kept_field) in [(sets_path, r#""replicas":3"#), (claims_path, r#""storage":"1Gi""#)] {
+        for (query, accept) in [
+            ("", "application/json"),
+            ("?pretty=true", "application/yaml"),
+            ("", "application/vnd.kubernetes.protobuf"),
+            ("?includeObject=Object", "application/json;as=Table;v=v1;g=meta.k8s.io"),
+            ("", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"),
+            ("?watch=true&timeoutSeconds=1", "application/json"),
+        ] {
+            let uri = format!("{path}{query}");
+            let mut request =
+                request_as_user(Method::GET, &uri, "system:node:n1", "system:nodes", Value::Null);
+            request.headers_mut().insert(header::ACCEPT, accept.parse().unwrap());
+            let text = server.send_request(request).await.expect_code(200).to_string();
+            assert!(text.contains(kept_field) && !text.contains("hunter2"), "{uri} {accept}: {text}");
+        }
+        for suffix in ["/db", "/db/status", "?fieldSelector=metadata.name%3Ddb"] {
+            assert_eq!(
+                send_as_node(&server, Method::GET, &format!("{path}{suffix}")).await.code,
+                403,
+                "{suffix}"
+            );
+        }
+        assert!(server.get(path).await.expect_code(200).to_string().contains("hunter2"));
+    }
+}
+
+#[tokio::test]
+async fn permission_for_logs_of_nodes_allows_only_the_log_of_the_agent() {
+    let kubelet = super::kubelet_requests::FakeKubelet::default();
+    let server = TestApiServer::with_kubelet_connector(Arc::new(kubelet.clone()), 64).await;
+    server.create_object("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    let send = async |method: Method, path: &str| {
+        let path = format!("/api/v1/nodes/{path}");
+        server.send_request(request_as_user(method, &path, "eve", "people", Value::Null)).await.code
+    };
+    assert_eq!(send(Method::GET, "n1/proxy/logs/bramble").await, 403);
+    let rule = json!({"apiGroups": [""], "resources": ["nodes/log"], "verbs": ["*"]});
+    let role = json!({"metadata": {"name": "logs"}, "rules": [rule]});
+    server.create_object("/apis/rbac.authorization.k8s.io/v1/clusterroles", role).await;
+    let binding = json!({"metadata": {"name": "logs"}, "subjects": [{"kind": "User", "name": "eve"}],
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "logs"}});
+    server.create_object("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await;
+    assert_eq!(send(Method::GET, "n1/proxy/logs/bramble").await, 200);
+    assert_eq!(send(Method::POST, "n1/proxy/logs/bramble").await, 403);
+    for path in ["n1/proxy/pods", "n1:80/proxy/logs/bramble", "n1/proxy/pods/proxy/logs/bramble"] {
+        assert_eq!(send(Method::GET, path).await, 403, "{path}");
+    }
+    assert_eq!(*kubelet.requested_paths.lock().unwrap(), ["GET /logs/bramble"]);
+}

@@ -6,5 +6,6 @@ pub(crate) mod raw_list;
 pub(crate) mod request_body;
 pub(crate) mod response_format;
 pub(crate) mod responses;
+mod summary;
 pub(crate) mod watch_response;
 pub(crate) mod websocket;

@@ -254,6 +254,7 @@ impl WatchStream {
                 table["metadata"] = json!({"resourceVersion": revision.to_string()});
                 table
             }
+            ObjectView::Summary => object,
             _ => self.format.convert_object(&self.kind, object, false),
         };
         self.last_bookmark = revision;
