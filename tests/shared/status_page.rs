@@ -61,7 +61,7 @@ fn status_page_shows_the_cluster() {
     // Without JavaScript, every node serves the whole page.
     for node in 1..=3 {
         let line = format!("curl -s --max-time 10 http://{}:8080/", cluster.node_address(node));
-        for text in ["node1", "node2", "node3", "seen-", "leader", "SuccessfulCreate"] {
+        for text in ["node1", "node2", "node3", "seen-", "Leader", "SuccessfulCreate"] {
             // A node starts to list the objects when it gets its first viewer.
             cluster.wait_for_output("lan", &line, text, 30);
         }

@@ -4,6 +4,7 @@
 mod logging;
 pub(crate) mod poll_monitor;
 pub(crate) mod preconditions;
+pub(crate) mod recent_log;
 
 use std::time::Duration;
 

@@ -12,11 +12,18 @@ pub(crate) struct RowFilter {
     /// Each word has to occur in the namespace or a field of the row, in upper or lower case.
     #[serde(rename = "q")]
     pub(crate) text: String,
+    /// Selects the pods of one node, for its page.
+    #[serde(skip)]
+    pub(crate) node_name: Option<String>,
 }
 
 impl RowFilter {
     pub(crate) fn sanitized(&self) -> Self {
-        Self { namespace: sanitize_name(&self.namespace), text: sanitize_name(self.text.trim()) }
+        Self {
+            namespace: sanitize_name(&self.namespace),
+            text: sanitize_name(self.text.trim()),
+            node_name: None,
+        }
     }
 
     pub(crate) fn is_active(&self) -> bool {

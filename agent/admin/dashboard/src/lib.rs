@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!     API ──watch──▶ rows ──▶ cluster cache ─┐
-//!     nodes ──────▶ reports of their machines ┤
+//!     nodes ───▶ machines, pods, volumes ────┤
 //!     Raft ───────────────────────────────────┴▶ status ──▶ page, /api/status, /metrics
 //!                                                 └─ 500 ms ──▶ rendered sections ──▶ /events, all viewers
 //! ```
@@ -34,6 +34,7 @@ mod status;
 mod web;
 
 pub use data::machines::MachineReportSource;
+pub use data::usage::{MountedClaimUsage, NodeUsageReport, UsageSource};
 
 use api_client::ApiClient;
 use prometheus_text::MetricsText;
@@ -87,6 +88,7 @@ pub struct DashboardSources {
     pub anonymous_client: ApiClient,
     pub raft: watch::Receiver<RaftStatus>,
     pub machine_reports: Arc<dyn MachineReportSource>,
+    pub usage: Arc<dyn UsageSource>,
     pub append_component_metrics: AppendMetrics,
 }
 
@@ -98,15 +100,16 @@ pub struct EncryptedConnection;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisitorAddress(pub IpAddr);
 
-/// Creates the router of the status pages: `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/login`, `/events`,
-/// `/api/status`, `/metrics` and `/healthz`. It must run inside a Tokio runtime. Open event streams end when the
+/// Creates the router of the status pages: `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/raft`, `/login`,
+/// `/events`, `/api/status`, `/metrics` and `/healthz`. It must run inside a Tokio runtime. Open event streams end when the
 /// sender of `raft` is dropped, so that a server can shut down gracefully.
 pub fn dashboard_router(config: DashboardConfig, sources: DashboardSources) -> axum::Router {
-    let DashboardSources { client, anonymous_client, raft, machine_reports, append_component_metrics } =
+    let DashboardSources { client, anonymous_client, raft, machine_reports, usage, append_component_metrics } =
         sources;
     web::build_router(
         config,
-        data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports),
+        data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports, usage.clone()),
+        data::monitoring::MonitoringClient::new(usage),
         web::sign_in::TokenClient::new(anonymous_client),
         append_component_metrics,
     )

@@ -1,18 +1,18 @@
 //! The rows of the tables on the page. Each API object is reduced to a row when it arrives. Environment
 //! variables, volumes and annotations are dropped, so the page cannot show them by mistake.
 
-mod deployment;
 mod endpoint_slice;
 mod event;
 mod gateway;
 mod ingress;
 mod node;
 mod pod;
+mod pod_resources;
 mod service;
 mod site_address;
 mod volume;
+mod workload;
 
-pub(crate) use deployment::DeploymentRow;
 pub(crate) use endpoint_slice::EndpointSliceRow;
 pub(crate) use event::EventRow;
 pub(crate) use gateway::{GatewayRow, HttpListener, HttpRouteRow};
@@ -22,7 +22,10 @@ pub(crate) use pod::PodRow;
 pub(crate) use service::ServiceRow;
 use site_address::valid_port;
 pub(crate) use site_address::{SiteAddress, SiteHost, SiteScheme};
-pub(crate) use volume::VolumeRow;
+pub(crate) use volume::{ClaimRow, VolumeRow};
+pub(crate) use workload::{
+    DaemonSetRow, DeploymentRow, JobProgress, JobRow, JobState, ReplicatedWorkload, StatefulSetRow,
+};
 
 use kube_core::Resource;
 use serde::de::DeserializeOwned;
@@ -52,11 +55,20 @@ impl StatusStyle {
     }
 }
 
+/// Whether a working API can refuse to list a kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KindAvailability {
+    Always,
+    /// The cluster may not have the definition of the kind. It then has no objects.
+    MayBeMissing,
+    /// A leader with an earlier version does not list the kind for nodes. Its objects are then unknown.
+    MayBeForbidden,
+}
+
 /// A row of a table, made from one API object.
 pub(crate) trait TableRow: Clone + PartialEq + Send + Sync + 'static {
     type Object: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static;
-    /// True if the cluster may not have the definition of the kind.
-    const IS_CUSTOM_RESOURCE: bool = false;
+    const AVAILABILITY: KindAvailability = KindAvailability::Always;
 
     /// Extracts everything that the page shows of the object.
     fn new(object: &Self::Object) -> Self;

@@ -1,5 +1,7 @@
 //! Builds the content of the status page from the cached rows and the Raft status.
 
+mod claims;
+mod devices;
 mod sites;
 mod workloads;
 
@@ -16,12 +18,22 @@ use crate::filter::RowFilter;
 use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
 use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
 use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
+use claims::{ClaimSummary, collect_claims};
+use devices::{DeviceSummary, collect_devices};
 use sites::{SiteLink, collect_sites};
 use workloads::{WorkloadSummary, collect_workloads};
 
 pub(crate) const MAX_ROWS: usize = 500;
 pub(crate) const MAX_EVENTS: usize = 50;
 const MAX_SITES: usize = 50;
+const MAX_POD_EVENTS: usize = 20;
+/// A longer table is folded, so that the page stays short on a phone.
+const MAX_UNFOLDED_ROWS: usize = 5;
+const MAX_UNFOLDED_FILTERED_ROWS: usize = 20;
+/// Of these lists, the first entries are always visible, and the others are folded.
+pub(crate) const UNFOLDED_SITES: usize = 12;
+pub(crate) const UNFOLDED_PROBLEMS: usize = 5;
+pub(crate) const UNFOLDED_WORKLOADS: usize = 20;
 
 /// The content of the status page and of `/api/status`.
 #[derive(Clone, Debug, Serialize)]
@@ -33,13 +45,15 @@ pub(crate) struct DashboardStatus {
     pub(crate) nodes: LimitedRows<NodeRow>,
     pub(crate) workloads: LimitedRows<WorkloadSummary>,
     pub(crate) pods: LimitedRows<PodRow>,
+    pub(crate) claims: LimitedRows<ClaimSummary>,
+    pub(crate) devices: LimitedRows<DeviceSummary>,
     pub(crate) services: LimitedRows<ServiceRow>,
     pub(crate) raft: RaftStatus,
     pub(crate) events: LimitedRows<EventRow>,
     /// Number of pods in each phase.
     #[serde(skip)]
     pub(crate) phases: BTreeMap<String, usize>,
-    /// Has selected the sites, problems, workloads, pods, services and events.
+    /// Has selected the sites, problems, workloads, pods, claims, devices, services and events.
     #[serde(skip)]
     pub(crate) filter: RowFilter,
     /// The namespaces that the form of the filter offers.
@@ -62,6 +76,9 @@ pub(crate) struct ClusterSummary {
     /// `/api/status` has this information in the rows of the nodes.
     #[serde(skip)]
     pub(crate) updates: UpdateNotices,
+    /// Why this node cannot write its disk. `/api/status` has it in the state of Raft.
+    #[serde(skip)]
+    pub(crate) disk_error: Option<String>,
 }
 
 /// What the nodes found in their update indexes.
@@ -138,30 +155,38 @@ impl DashboardStatus {
         filter: &RowFilter,
     ) -> Self {
         let mut active_pods_per_node = BTreeMap::<&str, usize>::new();
+        let mut requested_memory = BTreeMap::<&str, u64>::new();
         let mut phases = BTreeMap::<String, usize>::new();
         for pod in cache.pods.rows() {
             *phases.entry(pod.phase.clone()).or_default() += 1;
             if pod.is_active() {
                 *active_pods_per_node.entry(&pod.node_name).or_default() += 1;
+                let bytes = requested_memory.entry(&pod.node_name).or_default();
+                *bytes = bytes.saturating_add(pod.requested.memory_bytes);
             }
         }
         let mut nodes = LimitedRows::cloned(cache.nodes.rows(), MAX_ROWS);
         for node in &mut nodes.rows {
             node.pods = active_pods_per_node.get(node.name.as_str()).copied().unwrap_or_default();
+            node.requested_memory_bytes =
+                requested_memory.get(node.name.as_str()).copied().unwrap_or_default();
         }
         let warnings = newest_warnings(&cache.events);
         let mut pods = LimitedRows::cloned(cache.pods.rows().filter(|pod| pod.matches(filter)), MAX_ROWS);
         for pod in &mut pods.rows {
             pod.problem = explain_pod(pod, &warnings);
+            pod.usage = machines.pod_usage(pod);
         }
         let problems = collect_problems(cache, machines.machines(), &warnings, filter);
+        let raft = sanitize_raft_status(raft);
         Self {
             headline: ClusterSummary {
                 nodes_ready: cache.nodes.rows().filter(|node| node.ready).count(),
                 nodes: cache.nodes.len(),
                 pods_running: cache.pods.rows().filter(|pod| pod.is_running()).count(),
                 pods: active_pods_per_node.values().sum(),
-                leader: raft.leader.as_deref().map(sanitize_name),
+                leader: raft.leader.clone(),
+                disk_error: raft.disk_error.clone(),
                 away: cache.current_outage(),
                 updates: UpdateNotices::new(&nodes.rows),
             },
@@ -169,15 +194,29 @@ impl DashboardStatus {
             problems: LimitedRows::truncated(problems, MAX_PROBLEMS),
             machines: machines.machines().cloned().collect(),
             nodes,
-            workloads: LimitedRows::truncated(collect_workloads(cache, &pods.rows, filter), MAX_ROWS),
+            workloads: LimitedRows::truncated(
+                collect_workloads(cache, machines, &pods.rows, filter),
+                MAX_ROWS,
+            ),
             pods,
+            claims: LimitedRows::truncated(collect_claims(cache, machines, filter), MAX_ROWS),
+            devices: LimitedRows::truncated(collect_devices(cache, filter), MAX_ROWS),
             services: LimitedRows::cloned(cache.services.rows().filter(|row| row.matches(filter)), MAX_ROWS),
-            raft: sanitize_raft_status(raft),
-            events: newest_events(&cache.events, filter),
+            raft,
+            events: newest_events(cache.events.rows().filter(|row| row.matches(filter)), MAX_EVENTS),
             phases,
             filter: filter.clone(),
             namespaces: selectable_namespaces(cache, filter),
         }
+    }
+
+    /// Whether a table is short enough to be shown without a click.
+    pub(crate) fn is_unfolded<R>(&self, table: &LimitedRows<R>) -> bool {
+        table.total <= if self.filter.is_active() { MAX_UNFOLDED_FILTERED_ROWS } else { MAX_UNFOLDED_ROWS }
+    }
+
+    pub(crate) fn warning_count(&self) -> usize {
+        self.events.rows.iter().filter(|event| event.type_ != "Normal").count()
     }
 
     pub(crate) fn pods_of(&self, workload: &WorkloadSummary) -> Vec<&PodRow> {
@@ -187,7 +226,9 @@ impl DashboardStatus {
 
 fn selectable_namespaces(cache: &ClusterCache, filter: &RowFilter) -> Vec<String> {
     let mut names: BTreeSet<&String> = cache.pods.rows().map(|row| &row.namespace).collect();
-    names.extend(cache.deployments.rows().map(|row| &row.namespace));
+    names.extend(cache.replicated_workloads().map(|row| &row.namespace));
+    names.extend(cache.jobs.rows().map(|row| &row.namespace));
+    names.extend(cache.claims.rows().map(|row| &row.namespace));
     names.extend(cache.services.rows().map(|row| &row.namespace));
     names.extend(cache.ingresses.rows().map(|row| &row.namespace));
     names.extend(cache.http_routes.rows().map(|row| &row.namespace));
@@ -196,7 +237,7 @@ fn selectable_namespaces(cache: &ClusterCache, filter: &RowFilter) -> Vec<String
 }
 
 /// Sanitizes the node names, because a joining node chooses its own name.
-fn sanitize_raft_status(raft: &RaftStatus) -> RaftStatus {
+pub(crate) fn sanitize_raft_status(raft: &RaftStatus) -> RaftStatus {
     let names = |names: &[String]| names.iter().take(MAX_ROWS).map(|name| sanitize_name(name)).collect();
     RaftStatus {
         leader: raft.leader.as_deref().map(sanitize_name),
@@ -209,11 +250,21 @@ fn sanitize_raft_status(raft: &RaftStatus) -> RaftStatus {
     }
 }
 
-fn newest_events(cache: &RowCache<EventRow>, filter: &RowFilter) -> LimitedRows<EventRow> {
-    let mut rows: Vec<&EventRow> = cache.rows().filter(|row| row.matches(filter)).collect();
+/// Leaves out the events of an earlier pod with the same name. Those of a static pod do not have its UID.
+pub(crate) fn pod_events(events: &RowCache<EventRow>, pod: &PodRow) -> LimitedRows<EventRow> {
+    let object = format!("pod/{}", pod.name);
+    let rows = events.rows().filter(|event| {
+        let is_current = event.object_uid == pod.uid || event.last_timestamp > pod.creation_timestamp;
+        event.namespace == pod.namespace && event.object == object && is_current
+    });
+    newest_events(rows, MAX_POD_EVENTS)
+}
+
+fn newest_events<'a>(rows: impl Iterator<Item = &'a EventRow>, limit: usize) -> LimitedRows<EventRow> {
+    let mut rows: Vec<&EventRow> = rows.collect();
     // The sort is stable: events of the same second stay sorted by name.
     rows.sort_by_key(|row| Reverse(row.last_timestamp));
-    LimitedRows::cloned(rows.into_iter(), MAX_EVENTS)
+    LimitedRows::cloned(rows.into_iter(), limit)
 }
 
 #[cfg(test)]

@@ -6,16 +6,17 @@ pub(crate) mod sessions;
 pub(crate) mod sign_in;
 
 use crate::data::cluster_watcher::ClusterWatcher;
+use crate::data::monitoring::MonitoringClient;
 use crate::filter::RowFilter;
-use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, redirect, unavailable};
-use crate::pages::render::{NodePageTemplate, PageTemplate};
-use crate::pages::{login_page, pod_page, render};
-use crate::status::DashboardStatus;
+use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, redirect};
+use crate::pages::render::{PageTemplate, RaftPageTemplate};
+use crate::pages::{login_page, node_page, pod_page, render};
+use crate::status::{DashboardStatus, sanitize_raft_status};
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::{RequiredPermission, TokenClient, TokenError};
 use crate::{AppendMetrics, DashboardConfig, metrics};
 use axum::Router;
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{Query, Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
@@ -32,12 +33,14 @@ const CONTENT_SECURITY_POLICY: &str =
 pub(crate) fn build_router(
     config: DashboardConfig,
     cluster_watcher: ClusterWatcher,
+    monitoring: MonitoringClient,
     token_client: TokenClient,
     append_component_metrics: AppendMetrics,
 ) -> Router {
     let state = HandlerState {
         config: Arc::new(config),
         cluster_watcher,
+        monitoring: Arc::new(monitoring),
         token_client: Arc::new(token_client),
         sessions: Arc::new(SessionStore::default()),
         stream_permits: Arc::new(Semaphore::new(event_stream::MAX_EVENT_STREAMS)),
@@ -45,7 +48,8 @@ pub(crate) fn build_router(
     };
     let pages = Router::new()
         .route("/", get(get_page))
-        .route("/nodes/{name}", get(get_node_page))
+        .route("/nodes/{name}", get(node_page::get_node_page))
+        .route("/raft", get(get_raft_page))
         .route("/pods/{namespace}/{name}", get(pod_page::get_pod_page))
         .route("/api/status", get(get_status))
         .route("/events", get(get_events))
@@ -144,22 +148,9 @@ async fn get_page(
     })
 }
 
-async fn get_node_page(
-    State(state): State<HandlerState>,
-    Path(name): Path<String>,
-    UserToken(token): UserToken,
-) -> Response {
-    let status = state.cluster_watcher.current_status(&RowFilter::default()).await;
-    let node = status.nodes.rows.iter().find(|node| node.name == name);
-    let machine = status.machines.iter().find(|machine| machine.name == name);
-    if node.is_none() && machine.is_none() {
-        if !state.cluster_watcher.has_current_nodes() {
-            return unavailable("the state of this node is not available yet: try again\n");
-        }
-        return not_found("no node has this name\n");
-    }
-    let is_signed_in = token.is_some();
-    html_response(&NodePageTemplate { config: &state.config, name: &name, node, machine, is_signed_in })
+async fn get_raft_page(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
+    let raft = sanitize_raft_status(&state.cluster_watcher.raft_status());
+    html_response(&RaftPageTemplate { config: &state.config, raft, is_signed_in: token.is_some() })
 }
 
 async fn get_status(State(state): State<HandlerState>) -> Json<DashboardStatus> {

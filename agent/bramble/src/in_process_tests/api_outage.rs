@@ -59,6 +59,21 @@ impl dashboard::MachineReportSource for NoMachines {
     }
 }
 
+#[async_trait::async_trait]
+impl dashboard::UsageSource for NoMachines {
+    async fn fetch_usage(&self, _: &str) -> Option<dashboard::NodeUsageReport> {
+        None
+    }
+
+    async fn fetch_pod_history(&self, _: &str, _: &str, _: &str) -> Option<machine_monitor::PodUsageHistory> {
+        None
+    }
+
+    async fn query_monitoring(&self, _: std::net::SocketAddr, _: &str) -> Option<Vec<u8>> {
+        None
+    }
+}
+
 /// An API server that clients reach through a simulated network, which can be disconnected.
 #[derive(Clone)]
 struct DisconnectableApi {
@@ -329,6 +344,7 @@ async fn recover_from_outage(sends_http_410: bool) {
         anonymous_client: remote.new_client(),
         raft: status,
         machine_reports: Arc::new(NoMachines),
+        usage: Arc::new(NoMachines),
         append_component_metrics: Arc::new(|_: &mut prometheus_text::MetricsText| {}),
     };
     let pages = dashboard::dashboard_router(config, sources);

@@ -32,6 +32,7 @@ use crate::networking::service_connections::ServiceConnections;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
 use crate::ports::listeners::NodeListeners;
+use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
 
 /// How long a leaving node repeats its request until a new leader can answer. A leader that still needs the
 /// node's vote refuses only after a longer time, and that request is not repeated.
@@ -121,10 +122,17 @@ impl RunningNode {
         let (health_check, reports) = starter.create_health_check(&pod_network, &metrics, &raft_status);
         let pod_path_prober = PodPathProber::new(pod_network.clone(), reports.clone());
         let node_routes = reports.own_report.clone().into_router().merge(pod_path_prober.clone().router());
-        let kubelet = starter.start_kubelet(runtime, ports.kubelet_listener, &pod_network, node_routes)?;
+        let usage = UsageReportCollector { own_report: OwnUsageReport::default(), nodes: reports };
+        let kubelet = starter.start_kubelet(
+            runtime,
+            ports.kubelet_listener,
+            &pod_network,
+            node_routes,
+            usage.own_report.clone(),
+        )?;
         starter.start_upgrader();
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
-        starter.start_status_pages(ports.status_page_listener, &health_check, &metrics);
+        starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
 
         stop_on_error.disarm();
         Ok(Self {

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 /// The path on the kubelet's port.
 pub const MACHINE_REPORT_PATH: &str = "/machine";
-/// A report with a complete history has about 10 KB.
-const MAX_REPORT_BYTES: usize = 64 << 10;
+/// A report with a complete history has about 12 KB, and one with the usage of 500 pods about 60 KB.
+const MAX_REPORT_BYTES: usize = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the report of this node. It is cheap to clone.

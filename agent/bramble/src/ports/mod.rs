@@ -5,3 +5,4 @@ pub(crate) mod listeners;
 pub(crate) mod machine_reports;
 pub(crate) mod status_pages;
 pub(crate) mod status_port;
+pub(crate) mod usage_reports;

@@ -9,7 +9,7 @@ use axum::response::Response;
 use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::keys::node_tls::NodeTls;
 use bramble_control_plane::peers::node_client::NodeClient;
-use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, RaftStatus};
+use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, RaftStatus, UsageSource};
 use dns::DnsMetrics;
 use machine_monitor::MachineMonitor;
 use prometheus_text::MetricsText;
@@ -18,6 +18,7 @@ use store::Store;
 use tokio::sync::watch;
 
 use crate::config::AgentConfig;
+use crate::process::recent_log::RECENT_LOG;
 
 /// What the parts of this node measure.
 #[derive(Clone, Debug)]
@@ -41,6 +42,7 @@ pub struct StatusPageParts<'a> {
     pub tls: &'a NodeTls,
     pub store: &'a Store,
     pub machine_reports: Arc<dyn MachineReportSource>,
+    pub usage: Arc<dyn UsageSource>,
     pub raft_status: watch::Receiver<RaftStatus>,
     pub metrics: &'a NodeMetrics,
 }
@@ -55,6 +57,7 @@ impl StatusPageParts<'_> {
             anonymous_client: ApiClient::new(anonymous_client),
             raft: self.raft_status,
             machine_reports: self.machine_reports,
+            usage: self.usage,
             append_component_metrics: Arc::new(move |text: &mut MetricsText| {
                 store.append_metrics(text);
                 metrics.proxy.append_to(text);
@@ -69,6 +72,11 @@ impl StatusPageParts<'_> {
         dashboard::dashboard_router(config, sources)
             .layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics))
     }
+}
+
+/// Serves the end of the agent's log on the kubelet's port. Other nodes must not get this route.
+pub fn agent_log_router() -> axum::Router {
+    axum::Router::new().route("/logs/bramble", axum::routing::get(async || RECENT_LOG.text()))
 }
 
 /// Reads the counters of the forwarder, which is another process, before they are shown.

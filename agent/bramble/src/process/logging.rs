@@ -3,11 +3,13 @@
 use tracing::Subscriber;
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::process::poll_monitor::PollMonitor;
+use crate::process::recent_log::RECENT_LOG;
 
 /// Logs to standard error, with the levels that the environment variable `BRAMBLE_LOG` sets.
 pub(super) fn start_logging(poll_monitor: Option<&PollMonitor>) {
@@ -15,16 +17,17 @@ pub(super) fn start_logging(poll_monitor: Option<&PollMonitor>) {
     let is_set = std::env::var_os("BRAMBLE_LOG").is_some();
     let filter_error = filter.as_ref().err().filter(|_| is_set).map(ToString::to_string);
     let filter = filter.unwrap_or_else(|_| EnvFilter::new("info"));
+    let writer = std::io::stderr.and(|| &RECENT_LOG);
     if let Some(poll_monitor) = poll_monitor {
         let libraries = library_filter(&filter);
-        let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+        let log = tracing_subscriber::fmt::layer().with_writer(writer).with_ansi(false);
         tracing_subscriber::registry()
             .with(log.with_filter(filter))
             .with(poll_monitor.layer())
             .with(libraries)
             .init();
     } else {
-        create_subscriber(filter, std::io::stderr).init();
+        create_subscriber(filter, writer).init();
     }
     if let Some(error) = filter_error {
         tracing::warn!(%error, "ignored invalid BRAMBLE_LOG");

@@ -1,4 +1,4 @@
-//! The load of the machine during the last hour and day. It needs a few kilobytes, however long the agent runs.
+//! The load of the machine or a pod during the last hour and day. It needs a few kilobytes, however long the agent runs.
 
 use std::collections::VecDeque;
 
@@ -30,55 +30,70 @@ pub struct UsageSample {
     /// Bytes per second that the machine sent to its network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sent: Option<u32>,
+    /// Bytes per second that were written to the card.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written: Option<u32>,
+}
+
+/// The values of a period.
+pub(crate) trait Sample: Copy {
+    fn average(samples: impl Iterator<Item = Self> + Clone) -> Self;
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct UsageHistory {
-    last_hour: VecDeque<UsageSample>,
-    last_day: VecDeque<UsageSample>,
+pub(crate) struct UsageHistory<S> {
+    last_hour: VecDeque<S>,
+    last_day: VecDeque<S>,
     minutes_since_day_sample: usize,
 }
 
-impl UsageHistory {
+impl<S: Sample> UsageHistory<S> {
     /// Adds the sample of a minute.
-    pub(crate) fn add_sample(&mut self, sample: UsageSample) {
+    pub(crate) fn add_sample(&mut self, sample: S) {
         push_limited(&mut self.last_hour, sample, HOUR_SAMPLES);
         self.minutes_since_day_sample += 1;
         if self.minutes_since_day_sample == MINUTES_PER_DAY_SAMPLE {
             self.minutes_since_day_sample = 0;
             let newest_samples = self.last_hour.iter().rev().take(MINUTES_PER_DAY_SAMPLE);
-            push_limited(&mut self.last_day, average(newest_samples.copied()), DAY_SAMPLES);
+            push_limited(&mut self.last_day, S::average(newest_samples.copied()), DAY_SAMPLES);
         }
     }
 
-    pub(crate) fn last_hour(&self) -> Vec<UsageSample> {
+    pub(crate) fn newest_sample(&self) -> Option<S> {
+        self.last_hour.back().copied()
+    }
+
+    pub(crate) fn last_hour(&self) -> Vec<S> {
         self.last_hour.iter().copied().collect()
     }
 
-    pub(crate) fn last_day(&self) -> Vec<UsageSample> {
+    pub(crate) fn last_day(&self) -> Vec<S> {
         self.last_day.iter().copied().collect()
     }
 }
 
-fn push_limited(samples: &mut VecDeque<UsageSample>, sample: UsageSample, limit: usize) {
+fn push_limited<S>(samples: &mut VecDeque<S>, sample: S, limit: usize) {
     if samples.len() == limit {
         samples.pop_front();
     }
     samples.push_back(sample);
 }
 
-fn average(samples: impl Iterator<Item = UsageSample> + Clone) -> UsageSample {
-    UsageSample {
-        cpu: mean(samples.clone().filter_map(|sample| sample.cpu)),
-        memory: mean(samples.clone().filter_map(|sample| sample.memory)),
-        disk: mean(samples.clone().filter_map(|sample| sample.disk)),
-        received: mean(samples.clone().filter_map(|sample| sample.received)),
-        sent: mean(samples.filter_map(|sample| sample.sent)),
+impl Sample for UsageSample {
+    fn average(samples: impl Iterator<Item = Self> + Clone) -> Self {
+        Self {
+            cpu: mean(samples.clone().filter_map(|sample| sample.cpu)),
+            memory: mean(samples.clone().filter_map(|sample| sample.memory)),
+            disk: mean(samples.clone().filter_map(|sample| sample.disk)),
+            received: mean(samples.clone().filter_map(|sample| sample.received)),
+            sent: mean(samples.clone().filter_map(|sample| sample.sent)),
+            written: mean(samples.filter_map(|sample| sample.written)),
+        }
     }
 }
 
 /// Returns `None` if there are no values.
-fn mean<T: Into<u64> + TryFrom<u64>>(values: impl Iterator<Item = T>) -> Option<T> {
+pub(crate) fn mean<T: Into<u64> + TryFrom<u64>>(values: impl Iterator<Item = T>) -> Option<T> {
     let (sum, count) = values.fold((0_u64, 0_u64), |(sum, count), value| (sum + value.into(), count + 1));
     T::try_from(sum.checked_div(count)?).ok()
 }
@@ -89,7 +104,7 @@ mod tests {
 
     #[test]
     fn history_is_limited_and_a_quarter_of_an_hour_is_averaged() {
-        let mut history = UsageHistory::default();
+        let mut history = UsageHistory::<UsageSample>::default();
         for minute in 0..3000_u32 {
             let cpu = u8::try_from(minute % 15).ok();
             let disk = (minute % 2 == 0).then_some(40);

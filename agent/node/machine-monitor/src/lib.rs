@@ -1,5 +1,5 @@
 //! The state of this machine: board, temperature, power supply, clock and storage, and its load during the last
-//! hour and day.
+//! hour and day. `PodMonitor` keeps the same history of its pods.
 //!
 //! ```text
 //!     /proc ──once a minute──▶ history (in memory) ─┐
@@ -9,9 +9,11 @@
 //! Values that a machine does not provide are left out. Nothing is stored on disk: the history begins again after a
 //! restart of the agent.
 
+mod disk_writes;
 mod fault;
 mod history;
 mod metrics;
+mod pods;
 mod sensors;
 mod usage;
 
@@ -21,8 +23,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use disk_writes::DiskWrites;
 pub use fault::{FaultImpact, NodeFault};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
+pub use pods::{
+    CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
+};
 pub use sensors::{PowerAlarm, StorageHealth};
 pub use usage::ResourceAmounts;
 
@@ -31,7 +37,7 @@ use sensors::PowerAlarms;
 use usage::UsageCounters;
 
 /// How often the load is measured.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the alarms of the power supply are read for each sample of the load. The kernel forgets an alarm after a
 /// few seconds.
 const ALARM_READINGS_PER_SAMPLE: u32 = 6;
@@ -52,6 +58,10 @@ pub struct MachineReport {
     pub throttling: Option<PowerAlarm>,
     /// Whether a time server sets the clock.
     pub is_clock_synchronized: Option<bool>,
+    pub uptime_seconds: Option<u64>,
+    /// The letter of the card's slot that runs.
+    pub boot_slot: Option<char>,
+    pub disk_writes: Option<DiskWrites>,
     pub storage: StorageHealth,
     pub amounts: ResourceAmounts,
     /// One sample for each of the last 60 minutes, oldest first.
@@ -67,6 +77,7 @@ impl MachineReport {
     /// the state of the agent. The report has no history.
     pub fn read(system_root: &Path, data_dir: &Path) -> Self {
         let PowerAlarms { under_voltage, throttling } = sensors::read_power_alarms(system_root);
+        let UsageCounters { amounts, disk_writes, .. } = UsageCounters::read(system_root, data_dir);
         Self {
             board: sensors::read_board_model(system_root),
             temperature_celsius: sensors::read_temperature(system_root),
@@ -74,7 +85,10 @@ impl MachineReport {
             throttling,
             is_clock_synchronized: sensors::is_clock_synchronized(),
             storage: sensors::read_storage_health(system_root, data_dir),
-            amounts: UsageCounters::read(system_root, data_dir).amounts,
+            uptime_seconds: sensors::read_uptime_seconds(system_root),
+            boot_slot: sensors::read_boot_slot(system_root),
+            disk_writes,
+            amounts,
             last_hour: Vec::new(),
             last_day: Vec::new(),
             faults: Vec::new(),
@@ -97,7 +111,7 @@ struct MonitorState {
     system_root: PathBuf,
     /// The file system with this directory is monitored.
     data_dir: PathBuf,
-    history: Mutex<UsageHistory>,
+    history: Mutex<UsageHistory<UsageSample>>,
     /// The alarms since the start of the agent.
     alarms: Mutex<PowerAlarms>,
 }
@@ -195,6 +209,17 @@ mod tests {
         assert_eq!(report.amounts.memory_bytes, None);
         assert_eq!((report.board, report.temperature_celsius), (None, None));
         assert_eq!((report.under_voltage, report.throttling), (None, None));
+    }
+
+    #[test]
+    fn report_has_the_uptime_and_the_slot() {
+        let root = tempfile::tempdir().unwrap();
+        let read = || MachineReport::read(root.path(), root.path());
+        assert_eq!((read().uptime_seconds, read().boot_slot), (None, None));
+        std::fs::create_dir(root.path().join("proc")).unwrap();
+        std::fs::write(root.path().join("proc/uptime"), "9000.57 31000.10\n").unwrap();
+        std::fs::write(root.path().join("proc/cmdline"), "quiet bramble.slot=b\n").unwrap();
+        assert_eq!((read().uptime_seconds, read().boot_slot), (Some(9000), Some('b')));
     }
 
     #[test]

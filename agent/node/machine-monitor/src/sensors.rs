@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use boot_slots::Slot;
 use nix::libc;
 use rustix::fs::StatVfsMountFlags;
 use serde::{Deserialize, Serialize};
@@ -104,6 +105,15 @@ pub(crate) fn read_board_model(system_root: &Path) -> Option<String> {
     Some(model.trim_matches('\0').trim().to_owned()).filter(|model| !model.is_empty())
 }
 
+pub(crate) fn read_uptime_seconds(system_root: &Path) -> Option<u64> {
+    read_text(&system_root.join("proc/uptime"))?.split('.').next()?.parse().ok()
+}
+
+/// Returns the letter of the slot that runs. `None` if the machine did not boot from a Bramble card.
+pub(crate) fn read_boot_slot(system_root: &Path) -> Option<char> {
+    Slot::from_cmdline(&read_text(&system_root.join("proc/cmdline"))?).map(Slot::letter)
+}
+
 /// Returns the highest temperature in degrees Celsius.
 pub(crate) fn read_temperature(system_root: &Path) -> Option<f64> {
     let zones = list_directory(&system_root.join("sys/class/thermal"));
@@ -157,14 +167,14 @@ pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> Storag
 }
 
 /// Returns the paths in a directory, sorted by name. If it does not exist, there are none.
-fn list_directory(path: &Path) -> Vec<PathBuf> {
+pub(crate) fn list_directory(path: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<PathBuf> =
         fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     paths
 }
 
-fn read_text(path: &Path) -> Option<String> {
+pub(crate) fn read_text(path: &Path) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.trim().to_owned())
 }
 

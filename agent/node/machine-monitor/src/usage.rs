@@ -8,6 +8,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use sys::{CpuTicks, MachineMemory};
 
+use crate::disk_writes::{DiskWrites, read_disk_writes};
 use crate::history::UsageSample;
 
 /// Sizes of the machine's memory and disk, and what its network has transferred since the boot. All are bytes. Values
@@ -31,11 +32,12 @@ pub struct ResourceAmounts {
 }
 
 /// The kernel's counters at one moment.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct UsageCounters {
     taken_at: Instant,
     cpu: Option<CpuTicks>,
     pub(crate) amounts: ResourceAmounts,
+    pub(crate) disk_writes: Option<DiskWrites>,
 }
 
 impl UsageCounters {
@@ -50,6 +52,7 @@ impl UsageCounters {
         Self {
             taken_at: Instant::now(),
             cpu: CpuTicks::read(&proc_dir),
+            disk_writes: read_disk_writes(system_root, data_dir),
             amounts: ResourceAmounts {
                 memory_bytes: memory.map(|memory| memory.total_bytes),
                 available_memory_bytes: memory.and_then(|memory| memory.available_bytes),
@@ -69,6 +72,7 @@ impl UsageCounters {
             let rate = u128::from(now?.saturating_sub(before?)) * 1000 / milliseconds;
             Some(u32::try_from(rate).unwrap_or(u32::MAX))
         };
+        let written_bytes = |counters: &Self| counters.disk_writes.as_ref().map(|writes| writes.bytes);
         UsageSample {
             cpu: self.cpu.zip(earlier.cpu).map(|(now, before)| {
                 percent(now.busy.saturating_sub(before.busy), now.total.saturating_sub(before.total))
@@ -77,6 +81,7 @@ impl UsageCounters {
             disk: percent_used(amounts.available_disk_bytes, amounts.disk_bytes),
             received: bytes_per_second(amounts.received_bytes, earlier_amounts.received_bytes),
             sent: bytes_per_second(amounts.sent_bytes, earlier_amounts.sent_bytes),
+            written: bytes_per_second(written_bytes(self), written_bytes(earlier)),
         }
     }
 }
@@ -140,6 +145,7 @@ mod tests {
         let earlier = UsageCounters {
             taken_at: Instant::now(),
             cpu: Some(CpuTicks { busy: 100, total: 1000 }),
+            disk_writes: Some(DiskWrites { disk: "sda".into(), bytes: 1000 }),
             amounts: ResourceAmounts {
                 received_bytes: Some(1000),
                 sent_bytes: Some(5000),
@@ -149,6 +155,7 @@ mod tests {
         let later = UsageCounters {
             taken_at: earlier.taken_at + Duration::from_secs(60),
             cpu: Some(CpuTicks { busy: 150, total: 1200 }),
+            disk_writes: Some(DiskWrites { disk: "sda".into(), bytes: 7000 }),
             amounts: ResourceAmounts {
                 memory_bytes: Some(1000),
                 available_memory_bytes: Some(600),
@@ -165,6 +172,7 @@ mod tests {
             disk: Some(100),
             received: Some(1000),
             sent: Some(0),
+            written: Some(100),
         };
         assert_eq!(later.usage_since(&earlier), expected);
     }

@@ -9,8 +9,8 @@ use kube_core::Resource;
 
 use crate::pages::text::ObjectTime;
 use crate::rows::{
-    DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow, NodeRow, PodRow,
-    ServiceRow, TableRow, VolumeRow,
+    ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
+    JobRow, NodeRow, PodRow, ReplicatedWorkload, ServiceRow, StatefulSetRow, TableRow, VolumeRow,
 };
 
 pub(crate) type NamespacedName = (String, String);
@@ -61,6 +61,10 @@ cluster_cache! {
     services: ServiceRow,
     events: EventRow,
     deployments: DeploymentRow,
+    stateful_sets: StatefulSetRow,
+    daemon_sets: DaemonSetRow,
+    jobs: JobRow,
+    claims: ClaimRow,
     endpoint_slices: EndpointSliceRow,
     volumes: VolumeRow,
     ingresses: IngressRow,
@@ -75,6 +79,8 @@ pub(crate) enum SyncState {
     #[default]
     Pending,
     Synced,
+    /// The API works, but does not list this kind for nodes.
+    Forbidden,
     /// The watch failed for this reason, a sentence for users.
     Failed(String),
 }
@@ -125,6 +131,16 @@ impl<R: TableRow> RowCache<R> {
         self.rows.get(&(namespace.to_owned(), name.to_owned()))
     }
 
+    /// Whether an object with this name fulfills a condition. Without a list, any object may.
+    pub(crate) fn may_contain(
+        &self,
+        namespace: &str,
+        name: &str,
+        condition: impl FnOnce(&R) -> bool,
+    ) -> bool {
+        !self.was_listed() || self.get(namespace, name).is_some_and(condition)
+    }
+
     /// Whether there ever was a complete list. Before that, a missing row says nothing.
     pub(crate) fn was_listed(&self) -> bool {
         self.is_synced() || self.last_synced.is_some()
@@ -158,6 +174,11 @@ impl<R: TableRow> RowCache<R> {
         self.incomplete_list.clear();
     }
 
+    /// Drops the rows, because nothing updates them.
+    pub(crate) fn mark_forbidden(&mut self) {
+        *self = Self { sync_state: SyncState::Forbidden, ..Self::default() };
+    }
+
     /// Applies a watch event. Returns whether the rows changed.
     pub(crate) fn apply_event(&mut self, event: ObjectEvent<R::Object>) -> bool {
         match event {
@@ -189,6 +210,13 @@ fn namespaced_name<K: Resource<DynamicType = ()>>(object: &K) -> NamespacedName 
 }
 
 impl ClusterCache {
+    pub(crate) fn replicated_workloads(&self) -> impl Iterator<Item = &ReplicatedWorkload> {
+        let deployments = self.deployments.rows().map(|row| &row.0);
+        deployments
+            .chain(self.stateful_sets.rows().map(|row| &row.0))
+            .chain(self.daemon_sets.rows().map(|row| &row.0))
+    }
+
     /// Records whether there is a Raft leader. Returns whether this changed.
     pub(crate) fn set_has_leader(&mut self, has_leader: bool, now: Timestamp) -> bool {
         let has_changed = has_leader == self.leaderless_since.is_some();
@@ -203,8 +231,10 @@ impl ClusterCache {
 
     /// Returns `None` while all kinds are in sync and there is a Raft leader.
     pub(crate) fn current_outage(&self) -> Option<ApiOutage> {
-        let unsynced_states =
-            || self.sync_states().filter(|(sync_state, _)| **sync_state != SyncState::Synced);
+        let unsynced_states = || {
+            self.sync_states()
+                .filter(|(sync_state, _)| !matches!(sync_state, SyncState::Synced | SyncState::Forbidden))
+        };
         let last_synced = unsynced_states().map(|(_, time)| ObjectTime(time)).min();
         let since = match (last_synced, self.leaderless_since) {
             (None, None) => return None,
@@ -247,6 +277,10 @@ mod tests {
         cache.events.apply_event(ObjectEvent::InitDone);
         cache.deployments.apply_event(ObjectEvent::InitDone);
         cache.endpoint_slices.apply_event(ObjectEvent::InitDone);
+        cache.stateful_sets.apply_event(ObjectEvent::InitDone);
+        cache.daemon_sets.apply_event(ObjectEvent::InitDone);
+        cache.jobs.apply_event(ObjectEvent::InitDone);
+        cache.claims.apply_event(ObjectEvent::InitDone);
         cache.volumes.apply_event(ObjectEvent::InitDone);
         cache.ingresses.apply_event(ObjectEvent::InitDone);
         cache.gateways.apply_event(ObjectEvent::InitDone);

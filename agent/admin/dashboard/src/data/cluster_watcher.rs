@@ -1,5 +1,6 @@
 //! Watches the cluster, but only while a user views the status pages.
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
 use api_client::{ApiClient, ApiError, ResourceApi};
 use futures::StreamExt;
 use jiff::Timestamp;
+use machine_monitor::PodUsageHistory;
 use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -15,16 +17,18 @@ use tokio::time::{sleep, timeout};
 use crate::RaftStatus;
 use crate::data::audience::{Audience, ViewerGuard};
 use crate::data::cluster_cache::{CachedRow, ClusterCache};
-use crate::data::machines::{MachineCache, MachineReportSource, collect_reports};
+use crate::data::machines::{MachineCache, MachineReportSource, REPORT_TIMEOUT, collect_reports};
+use crate::data::monitoring::find_store_address;
+use crate::data::usage::UsageSource;
 use crate::filter::RowFilter;
 use crate::pages::rendered_sections::RenderedSections;
 use crate::pages::text::sanitize_text;
 use crate::problems::{explain_pod, newest_warnings};
 use crate::rows::{
-    DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow, NodeRow, PodRow,
-    ServiceRow, VolumeRow,
+    ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
+    JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
 };
-use crate::status::DashboardStatus;
+use crate::status::{DashboardStatus, LimitedRows, pod_events};
 
 /// Maximum time that a request waits for the first lists.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +40,7 @@ const RENDER_DELAY: Duration = Duration::from_millis(500);
 /// Delays before a failed watch starts again. The delay doubles after each failure.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
-/// Time between the requests for a custom resource that is not installed.
+/// Time between the requests for a kind that is not installed, or that nodes may not list.
 const MISSING_KIND_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Why [`ClusterWatcher::find_pod`] has no pod.
@@ -55,6 +59,7 @@ struct ClusterWatcherState {
     client: ApiClient,
     raft: watch::Receiver<RaftStatus>,
     machine_reports: Arc<dyn MachineReportSource>,
+    usage: Arc<dyn UsageSource>,
     cluster_audience: Audience,
     machine_audience: Audience,
     cluster_cache: watch::Sender<ClusterCache>,
@@ -67,11 +72,13 @@ impl ClusterWatcher {
         client: ApiClient,
         raft: watch::Receiver<RaftStatus>,
         machine_reports: Arc<dyn MachineReportSource>,
+        usage: Arc<dyn UsageSource>,
     ) -> Self {
         Self(Arc::new(ClusterWatcherState {
             client,
             raft,
             machine_reports,
+            usage,
             cluster_audience: Audience::default(),
             machine_audience: Audience::default(),
             cluster_cache: watch::Sender::default(),
@@ -115,8 +122,12 @@ impl ClusterWatcher {
         self.build_status(&machine, &RowFilter::default())
     }
 
-    /// Returns a pod with the reason why it does not run.
-    pub(crate) async fn find_pod(&self, namespace: &str, name: &str) -> Result<PodRow, PodLookupError> {
+    /// Returns a pod with the reason why it does not run, and its events.
+    pub(crate) async fn find_pod(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<(PodRow, LimitedRows<EventRow>), PodLookupError> {
         let _viewer = self.register_cluster_viewer();
         self.wait_for_lists().await;
         let cache = self.0.cluster_cache.borrow();
@@ -124,7 +135,17 @@ impl ClusterWatcher {
         let mut pods = cache.pods.rows();
         let mut pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?.clone();
         pod.problem = explain_pod(&pod, &newest_warnings(&cache.events));
-        Ok(pod)
+        let events = pod_events(&cache.events, &pod);
+        Ok((pod, events))
+    }
+
+    pub(crate) async fn fetch_pod_history(&self, pod: &PodRow) -> Option<PodUsageHistory> {
+        let history = self.0.usage.fetch_pod_history(&pod.node_name, &pod.namespace, &pod.name);
+        timeout(REPORT_TIMEOUT, history).await.ok().flatten()
+    }
+
+    pub(crate) fn monitoring_address(&self) -> Option<SocketAddr> {
+        find_store_address(&self.0.cluster_cache.borrow())
     }
 
     /// Whether the list of nodes is current.
@@ -165,6 +186,10 @@ impl ClusterWatcher {
                 self.watch_kind::<ServiceRow>(),
                 self.watch_kind::<EventRow>(),
                 self.watch_kind::<DeploymentRow>(),
+                self.watch_kind::<StatefulSetRow>(),
+                self.watch_kind::<DaemonSetRow>(),
+                self.watch_kind::<JobRow>(),
+                self.watch_kind::<ClaimRow>(),
                 self.watch_kind::<EndpointSliceRow>(),
                 self.watch_kind::<VolumeRow>(),
                 self.watch_kind::<IngressRow>(),
@@ -184,7 +209,7 @@ impl ClusterWatcher {
         // Old reports would look current to the next viewer.
         let drop_reports = || drop(self.0.machine_cache.send_replace(MachineCache::default()));
         tokio::select! {
-            () = collect_reports(&*self.0.machine_reports, &self.0.machine_cache) => {}
+            () = collect_reports(&*self.0.machine_reports, &*self.0.usage, &self.0.machine_cache) => {}
             () = self.0.machine_audience.wait_until_idle(drop_reports) => {}
         }
     }
@@ -212,8 +237,11 @@ impl ClusterWatcher {
                     None => break None,
                 }
             };
-            if R::IS_CUSTOM_RESOURCE && error.as_ref().is_some_and(is_kind_missing) {
+            if error.as_ref().is_some_and(|error| is_expected_refusal(R::AVAILABILITY, error)) {
                 self.0.cluster_cache.send_modify(|cache| {
+                    if R::AVAILABILITY == KindAvailability::MayBeForbidden {
+                        return R::cached_rows(cache).mark_forbidden();
+                    }
                     R::cached_rows(cache).apply_event(ObjectEvent::Init);
                     R::cached_rows(cache).apply_event(ObjectEvent::InitDone);
                 });
@@ -272,8 +300,12 @@ impl ClusterWatcher {
     }
 }
 
-fn is_kind_missing(error: &ListWatchError) -> bool {
-    matches!(error, ListWatchError::InitialListFailed(error) if error.status_code() == Some(404))
+fn is_expected_refusal(availability: KindAvailability, error: &ListWatchError) -> bool {
+    let ListWatchError::InitialListFailed(error) = error else { return false };
+    matches!(
+        (availability, error.status_code()),
+        (KindAvailability::MayBeMissing, Some(404)) | (KindAvailability::MayBeForbidden, Some(403))
+    )
 }
 
 /// Describes an error in one sentence for the page. Details such as internal addresses are left out.

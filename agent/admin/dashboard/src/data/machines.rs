@@ -1,21 +1,27 @@
-//! Collects the reports of all nodes' machines, while a user views the pages.
+//! Collects the reports of all nodes about their machines, pods and volumes, while a user views the pages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport};
+use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport, PodUsageSample, SAMPLE_INTERVAL};
+use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::data::usage::{NodeUsageReport, UsageSource};
 use crate::diagnosis::{MachineCondition, machine_conditions};
-use crate::pages::chart::{UsageChart, draw_charts};
-use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_optional_name, sanitize_text};
+use crate::pages::chart::{UsageChart, draw_machine_charts};
+use crate::pages::text::{
+    MAX_MESSAGE_CHARS, format_bytes, sanitize_name, sanitize_optional_name, sanitize_text,
+};
+use crate::rows::PodRow;
 
 /// The load changes only once a minute, but a fault has to show sooner.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The page shows at most this many machines.
 const MAX_MACHINES: usize = 64;
 /// A node has fewer checks than this.
@@ -42,6 +48,7 @@ pub(crate) struct MachineSummary {
 #[derive(Debug, Default)]
 pub(crate) struct MachineCache {
     machines: BTreeMap<String, MachineSummary>,
+    usage_reports: BTreeMap<String, NodeUsageReport>,
     /// Whether all nodes have been asked since the first viewer came.
     pub(crate) is_complete: bool,
 }
@@ -50,6 +57,10 @@ impl MachineSummary {
     /// Limits and sanitizes what another node has sent.
     fn new(name: &str, mut report: MachineReport) -> Self {
         report.board = report.board.map(|board| sanitize_name(&board));
+        report.boot_slot = report.boot_slot.filter(char::is_ascii_alphabetic);
+        if let Some(writes) = &mut report.disk_writes {
+            writes.disk = sanitize_name(&writes.disk);
+        }
         report.last_hour.truncate(HOUR_SAMPLES);
         report.last_day.truncate(DAY_SAMPLES);
         report.faults.truncate(MAX_FAULTS);
@@ -70,15 +81,15 @@ impl MachineSummary {
     }
 
     pub(crate) fn charts_of_hour(&self) -> Vec<UsageChart> {
-        draw_charts(&self.report.last_hour, HOUR_SAMPLES)
+        draw_machine_charts(&self.report.last_hour, HOUR_SAMPLES)
     }
 
     pub(crate) fn charts_of_day(&self) -> Vec<UsageChart> {
-        draw_charts(&self.report.last_day, DAY_SAMPLES)
+        draw_machine_charts(&self.report.last_day, DAY_SAMPLES)
     }
 
-    /// Names and values of the machine's sizes, such as `Memory` and `1.2 of 3.7 GiB`.
-    pub(crate) fn amounts(&self) -> [(&'static str, String); 2] {
+    /// Names and values for the node's page, such as `Memory used` and `1.2 of 3.7 GiB`.
+    pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let amounts = &self.report.amounts;
         let used = |available: Option<u64>, total: Option<u64>| {
             // Older agents send a total of 0 if they cannot read it.
@@ -88,10 +99,38 @@ impl MachineSummary {
             let gibibytes = |bytes: u64| bytes as f64 / f64::from(1 << 30);
             format!("{:.1} of {:.1} GiB", gibibytes(total.saturating_sub(available)), gibibytes(total))
         };
-        [
-            ("Memory", used(amounts.available_memory_bytes, amounts.memory_bytes)),
-            ("Disk", used(amounts.available_disk_bytes, amounts.disk_bytes)),
-        ]
+        let unknown = || "unknown".to_owned();
+        let uptime = self.report.uptime_seconds.and_then(|seconds| i64::try_from(seconds).ok());
+        let writes = self.report.disk_writes.as_ref();
+        let mut facts = vec![
+            ("Memory used", used(amounts.available_memory_bytes, amounts.memory_bytes)),
+            ("Disk used", used(amounts.available_disk_bytes, amounts.disk_bytes)),
+            ("Writes per day", self.writes_per_day().unwrap_or_else(unknown)),
+            (
+                "Written since boot",
+                writes.map_or_else(unknown, |w| format!("{} to {}", format_bytes(w.bytes), w.disk)),
+            ),
+            ("Uptime", uptime.map_or_else(unknown, format_duration_without_years)),
+        ];
+        facts.extend(self.report.boot_slot.map(|slot| ("Slot", slot.to_string())));
+        facts
+    }
+
+    /// Until the agent has run for a day, the value is extrapolated, and the text says from how long a time.
+    fn writes_per_day(&self) -> Option<String> {
+        let (samples, sample_seconds) = match self.report.last_hour.len() {
+            ..HOUR_SAMPLES => (&self.report.last_hour, SAMPLE_INTERVAL.as_secs()),
+            _ => (&self.report.last_day, SECONDS_PER_DAY / DAY_SAMPLES as u64),
+        };
+        let rates: Vec<u64> = samples.iter().filter_map(|sample| sample.written.map(u64::from)).collect();
+        let count = rates.len() as u64;
+        let bytes = format_bytes((rates.iter().sum::<u64>() * SECONDS_PER_DAY).checked_div(count)?);
+        Some(match count * sample_seconds {
+            SECONDS_PER_DAY.. => bytes,
+            seconds => {
+                format!("{bytes}, estimated from {}", format_duration_without_years(seconds.cast_signed()))
+            }
+        })
     }
 }
 
@@ -109,6 +148,25 @@ impl MachineCache {
         self.machines.values()
     }
 
+    /// With the name of each node.
+    pub(crate) fn usage_reports(&self) -> impl Iterator<Item = (&str, &NodeUsageReport)> {
+        self.usage_reports.iter().map(|(name, report)| (name.as_str(), report))
+    }
+
+    /// Only the pod's own node counts, and only while the pod is active.
+    pub(crate) fn pod_usage(&self, pod: &PodRow) -> Option<PodUsageSample> {
+        let report = self.usage_reports.get(&pod.node_name).filter(|_| pod.is_active())?;
+        report.pod_usage(&pod.namespace, &pod.name)
+    }
+
+    /// Returns whether the cache changed.
+    fn set_usage_report(&mut self, name: &str, report: Option<NodeUsageReport>) -> bool {
+        match report.map(NodeUsageReport::normalized) {
+            Some(report) => self.usage_reports.insert(name.to_owned(), report.clone()) != Some(report),
+            None => self.usage_reports.remove(name).is_some(),
+        }
+    }
+
     /// Returns whether the cache changed.
     fn set_report(&mut self, name: &str, report: Option<MachineReport>) -> bool {
         match report.map(|report| MachineSummary::new(name, report)) {
@@ -119,7 +177,11 @@ impl MachineCache {
 }
 
 /// Requests the reports of all nodes periodically. Each report is shown as soon as it arrives.
-pub(crate) async fn collect_reports(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>) {
+pub(crate) async fn collect_reports(
+    source: &dyn MachineReportSource,
+    usage: &dyn UsageSource,
+    cache: &watch::Sender<MachineCache>,
+) {
     loop {
         let mut names = source.node_names();
         names.sort();
@@ -127,17 +189,26 @@ pub(crate) async fn collect_reports(source: &dyn MachineReportSource, cache: &wa
         cache.send_if_modified(|cache| {
             let old_count = cache.machines.len();
             cache.machines.retain(|name, _| names.contains(name));
+            cache.usage_reports.retain(|name, _| names.contains(name));
             cache.machines.len() != old_count
         });
-        join_all(names.into_iter().map(|name| update_report(source, cache, name))).await;
+        tokio::join!(
+            join_all(names.iter().map(|name| update_report(source, cache, name))),
+            join_all(names.iter().map(|name| update_usage_report(usage, cache, name))),
+        );
         cache.send_if_modified(|cache| !std::mem::replace(&mut cache.is_complete, true));
         sleep(REPORT_INTERVAL).await;
     }
 }
 
-async fn update_report(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>, name: String) {
-    let report = fetch_report(source, &name).await;
-    cache.send_if_modified(|cache| cache.set_report(&name, report));
+async fn update_report(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>, name: &str) {
+    let report = fetch_report(source, name).await;
+    cache.send_if_modified(|cache| cache.set_report(name, report));
+}
+
+async fn update_usage_report(source: &dyn UsageSource, cache: &watch::Sender<MachineCache>, name: &str) {
+    let report = timeout(REPORT_TIMEOUT, source.fetch_usage(name)).await.ok().flatten();
+    cache.send_if_modified(|cache| cache.set_usage_report(name, report));
 }
 
 async fn fetch_report(source: &dyn MachineReportSource, name: &str) -> Option<MachineReport> {

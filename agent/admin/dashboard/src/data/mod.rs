@@ -4,3 +4,5 @@ pub(crate) mod audience;
 pub(crate) mod cluster_cache;
 pub(crate) mod cluster_watcher;
 pub(crate) mod machines;
+pub(crate) mod monitoring;
+pub(crate) mod usage;

@@ -41,6 +41,12 @@ pub(crate) fn diagnose_claim_event(reason: &str, message: &str) -> Option<Diagno
     Some(Diagnosis::new("The PersistentVolumeClaim has no volume.", next_step).with_detail(message))
 }
 
+pub(crate) fn diagnose_lost_claim() -> Diagnosis {
+    let next_step =
+        "Create the PersistentVolume again, or delete the claim and restore its data from a backup.";
+    Diagnosis::new("The PersistentVolumeClaim has lost its volume.", next_step)
+}
+
 pub(crate) fn diagnose_service_without_ready_endpoints(has_endpoints: bool) -> Diagnosis {
     if has_endpoints {
         Diagnosis::new("No pod of the Service is ready.", "The pages of its pods show why.")

@@ -1,15 +1,43 @@
-//! Draws the load of a machine as paths for inline SVG elements, which need neither scripts nor further requests.
+//! Draws the load of a machine or pod as paths for inline SVG elements, which need neither scripts nor further requests.
 
-use machine_monitor::UsageSample;
+use machine_monitor::{PodUsageSample, UsageSample};
 use std::fmt::Write as _;
 
-/// The height of all charts in the units of their paths. `chart.html` has the same number.
-const CHART_HEIGHT: u64 = 40;
-/// The network charts show at least this many bytes per second, so that an idle network looks idle.
-const MIN_NETWORK_SCALE: u64 = 10_000;
+use crate::pages::text::{format_bytes, format_millicores};
 
-/// Selects one value of a sample. `None` if it was not measured.
-type SampleValue = fn(&UsageSample) -> Option<u64>;
+/// The height of all charts in the units of their paths. `charts.html` has the same number.
+const CHART_HEIGHT: u64 = 40;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ChartUnit {
+    Percent,
+    BytesPerSecond,
+    Millicores,
+    Bytes,
+}
+
+impl ChartUnit {
+    /// The value at the upper edge. It has a minimum, so that idle looks idle.
+    fn scale(self, peak: u64) -> u64 {
+        let with_margin = peak.saturating_add(peak / 4);
+        match self {
+            Self::Percent => 100,
+            Self::BytesPerSecond => peak.max(10_000),
+            Self::Millicores => with_margin.max(50),
+            Self::Bytes => with_margin.max(1 << 20),
+        }
+    }
+
+    fn format(self, value: Option<u64>) -> String {
+        let Some(value) = value else { return "unknown".to_owned() };
+        match self {
+            Self::Percent => format!("{value} %"),
+            Self::BytesPerSecond => format_rate(value),
+            Self::Millicores => format_millicores(value),
+            Self::Bytes => format_bytes(value),
+        }
+    }
+}
 
 /// A chart with a filled area.
 #[derive(Debug, PartialEq)]
@@ -25,40 +53,65 @@ pub(crate) struct UsageChart {
     pub(crate) width: usize,
 }
 
-/// Draws CPU, memory, disk and network. `max_samples` is the number of samples of a whole period. If there are
-/// fewer, the left side stays empty.
-pub(crate) fn draw_charts(samples: &[UsageSample], max_samples: usize) -> Vec<UsageChart> {
-    if samples.is_empty() {
-        return Vec::new();
-    }
-    let draw = |title, value: SampleValue, format: fn(u64) -> String, scale: Option<u64>| {
-        let peak = samples.iter().filter_map(value).max();
-        let describe = |value: Option<u64>| value.map_or_else(|| "unknown".to_owned(), format);
+impl UsageChart {
+    /// `max_samples` is the number of values of a whole period. If there are fewer, the left side stays empty.
+    pub(crate) fn new(
+        title: &'static str,
+        unit: ChartUnit,
+        values: &[Option<u64>],
+        max_samples: usize,
+    ) -> Self {
+        let values = &values[values.len().saturating_sub(max_samples)..];
+        let peak = values.iter().flatten().max().copied();
         // Unknown values are gaps in the area.
-        let heights: Vec<u64> = samples.iter().map(|sample| value(sample).unwrap_or(0)).collect();
-        let scale = scale.unwrap_or(peak.unwrap_or(0).max(MIN_NETWORK_SCALE));
-        UsageChart {
+        let known_values = values.iter().skip_while(|value| value.is_none());
+        let heights: Vec<u64> = known_values.map(|value| value.unwrap_or(0)).collect();
+        Self {
             title,
-            current: describe(samples.last().and_then(value)),
-            peak: describe(peak),
-            path: area_path(&heights, max_samples, scale),
+            current: unit.format(values.last().copied().flatten()),
+            peak: unit.format(peak),
+            path: area_path(&heights, max_samples, unit.scale(peak.unwrap_or(0))),
             width: max_samples.saturating_sub(1),
         }
-    };
-    let percent = |value: u64| format!("{value} %");
-    let transferred: SampleValue = |sample| Some(u64::from(sample.received?) + u64::from(sample.sent?));
-    vec![
-        draw("CPU", |sample| sample.cpu.map(u64::from), percent, Some(100)),
-        draw("Memory", |sample| sample.memory.map(u64::from), percent, Some(100)),
-        draw("Disk", |sample| sample.disk.map(u64::from), percent, Some(100)),
-        draw("Network", transferred, format_rate, None),
-    ]
+    }
+}
+
+/// The title of a chart, its unit, and how it gets its value from a sample.
+type ChartDefinition<S> = (&'static str, ChartUnit, fn(&S) -> Option<u64>);
+
+/// Draws CPU, memory, disk and network.
+pub(crate) fn draw_machine_charts(samples: &[UsageSample], max_samples: usize) -> Vec<UsageChart> {
+    let definitions: [ChartDefinition<UsageSample>; 4] = [
+        ("CPU", ChartUnit::Percent, |sample| sample.cpu.map(u64::from)),
+        ("Memory", ChartUnit::Percent, |sample| sample.memory.map(u64::from)),
+        ("Disk", ChartUnit::Percent, |sample| sample.disk.map(u64::from)),
+        ("Network", ChartUnit::BytesPerSecond, |sample| {
+            Some(u64::from(sample.received?) + u64::from(sample.sent?))
+        }),
+    ];
+    draw_charts(&definitions, samples, max_samples)
+}
+
+pub(crate) fn draw_pod_charts(samples: &[PodUsageSample], max_samples: usize) -> Vec<UsageChart> {
+    let definitions: [ChartDefinition<PodUsageSample>; 2] = [
+        ("CPU", ChartUnit::Millicores, |sample| sample.millicores.map(u64::from)),
+        ("Memory", ChartUnit::Bytes, |sample| Some(u64::from(sample.memory_kib) << 10)),
+    ];
+    draw_charts(&definitions, samples, max_samples)
+}
+
+/// Without samples, there are no charts.
+fn draw_charts<S>(definitions: &[ChartDefinition<S>], samples: &[S], max_samples: usize) -> Vec<UsageChart> {
+    let charts = definitions.iter().filter(|_| !samples.is_empty()).map(|&(title, unit, value)| {
+        UsageChart::new(title, unit, &samples.iter().map(value).collect::<Vec<_>>(), max_samples)
+    });
+    charts.collect()
 }
 
 /// Returns the outline of the area below the values. The newest value is at the right edge. Relative coordinates
 /// keep the path short: an hour needs about 300 bytes.
 fn area_path(values: &[u64], max_samples: usize, scale: u64) -> String {
-    let height_of = |value: u64| (value.min(scale) * CHART_HEIGHT).div_ceil(scale.max(1));
+    let height_of = |value: u64| value.min(scale).saturating_mul(CHART_HEIGHT).div_ceil(scale.max(1));
     let start = max_samples.saturating_sub(values.len());
     let mut path = format!("M{start} {CHART_HEIGHT}");
     let mut height = 0_u64;
@@ -106,8 +159,9 @@ mod tests {
             disk: Some(0),
             received: Some(received),
             sent: Some(500),
+            written: None,
         };
-        let charts = draw_charts(&[sample(80, 2_000_000), sample(12, 100)], 60);
+        let charts = draw_machine_charts(&[sample(80, 2_000_000), sample(12, 100)], 60);
         let texts: Vec<_> =
             charts.iter().map(|chart| (chart.title, chart.current.as_str(), chart.peak.as_str())).collect();
         assert_eq!(
@@ -119,7 +173,7 @@ mod tests {
                 ("Network", "600 B/s", "2.0 MB/s")
             ]
         );
-        assert!(draw_charts(&[], 60).is_empty());
+        assert!(draw_machine_charts(&[], 60).is_empty());
         assert_eq!(format_rate(81_999), "81 kB/s");
     }
 

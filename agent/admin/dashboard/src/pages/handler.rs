@@ -11,6 +11,7 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::sync::Semaphore;
 
 use crate::data::cluster_watcher::ClusterWatcher;
+use crate::data::monitoring::MonitoringClient;
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::TokenClient;
 use crate::{AppendMetrics, DashboardConfig, VisitorAddress};
@@ -19,6 +20,7 @@ use crate::{AppendMetrics, DashboardConfig, VisitorAddress};
 pub(crate) struct HandlerState {
     pub(crate) config: Arc<DashboardConfig>,
     pub(crate) cluster_watcher: ClusterWatcher,
+    pub(crate) monitoring: Arc<MonitoringClient>,
     pub(crate) token_client: Arc<TokenClient>,
     pub(crate) sessions: Arc<SessionStore>,
     pub(crate) stream_permits: Arc<Semaphore>,

@@ -1,60 +1,85 @@
-//! The page of a pod: why it does not run, and the log of a container. The log is read with the user's token.
+//! The page of a pod: why it does not run, its containers, usage and events, and the log of a container.
 
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use jiff::Timestamp;
+use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES};
 
 use crate::data::cluster_watcher::PodLookupError;
+use crate::data::monitoring::pod_queries;
+use crate::pages::chart::draw_pod_charts;
+use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
-use crate::pages::render::{ContainerLog, PodPageTemplate};
-use crate::pages::text::sanitize_log;
+use crate::pages::log::{LogContent, read_log};
+use crate::pages::render::PodPageTemplate;
 use crate::rows::PodRow;
-use crate::web::sign_in::TokenError;
 
 /// The page shows so many of the last lines.
 const MAX_LOG_LINES: usize = 200;
-/// The page shows at most this much of them, so that it stays small.
-const MAX_LOG_BYTES: usize = 40_000;
-/// The API sends at most this much. It counts from the first of the lines, so this is larger than `MAX_LOG_BYTES`.
+/// The API sends at most this much. It counts from the first of the lines, so this is more than the page shows.
 const MAX_REQUESTED_LOG_BYTES: usize = 1 << 20;
 
 #[derive(serde::Deserialize)]
-pub(crate) struct LogQuery {
+pub(crate) struct PodPageQuery {
     container: Option<String>,
     /// Show the log of the container before its last restart.
     #[serde(default)]
     previous: bool,
+    #[serde(default)]
+    period: ChartPeriod,
 }
 
 pub(crate) async fn get_pod_page(
     State(state): State<HandlerState>,
     Path((namespace, name)): Path<(String, String)>,
-    Query(query): Query<LogQuery>,
+    Query(query): Query<PodPageQuery>,
     UserToken(token): UserToken,
 ) -> Response {
-    let pod = match state.cluster_watcher.find_pod(&namespace, &name).await {
-        Ok(pod) => pod,
+    let (pod, events) = match state.cluster_watcher.find_pod(&namespace, &name).await {
+        Ok(pod_and_events) => pod_and_events,
         Err(PodLookupError::NotFound) => return not_found("this pod no longer exists\n"),
         Err(PodLookupError::NotSynced) => {
             return unavailable("the state of this pod is not available yet: try again\n");
         }
     };
-    let requested_container =
-        pod.containers.iter().find(|container| Some(*container) == query.container.as_ref());
-    let container = requested_container.or(pod.containers.first()).map(String::as_str).unwrap_or_default();
-    let log = match &token {
-        Some(token) => read_log(&state, token, &log_path(&pod, container, query.previous)).await,
-        None => ContainerLog::SignInRequired,
-    };
-    let is_signed_in = token.is_some() && log != ContainerLog::SignInRequired;
+    let requested_container = pod.containers.iter().find(|row| Some(&row.name) == query.container.as_ref());
+    let container = requested_container.or(pod.containers.first()).map_or("", |row| row.name.as_str());
+    let log_path = log_path(&pod, container, query.previous);
+    let (panel, log) = tokio::join!(
+        draw_panel(&state, &pod, query.period),
+        read_log(&state.token_client, token.as_deref(), &log_path)
+    );
     html_response(&PodPageTemplate {
         config: &state.config,
         pod: &pod,
+        page_path: pod.page_path(),
+        events,
         container,
-        log: &log,
+        panel,
+        is_signed_in: log != LogContent::SignInRequired,
+        log,
         now: Timestamp::now(),
-        is_signed_in,
     })
+}
+
+async fn draw_panel(state: &HandlerState, pod: &PodRow, period: ChartPeriod) -> ChartPanel {
+    if period == ChartPeriod::Weeks {
+        let address = state.cluster_watcher.monitoring_address();
+        return ChartPanel::from_monitoring(
+            &state.monitoring,
+            address,
+            pod_queries(&pod.namespace, &pod.name),
+        )
+        .await;
+    }
+    if !pod.is_active() || pod.node_name.is_empty() {
+        return ChartPanel::unavailable(period, "The pod does not run.");
+    }
+    let charts = state.cluster_watcher.fetch_pod_history(pod).await.map(|history| match period {
+        ChartPeriod::Hour => draw_pod_charts(&history.last_hour, HOUR_SAMPLES),
+        _ => draw_pod_charts(&history.last_day, DAY_SAMPLES),
+    });
+    ChartPanel::from_agent(period, charts)
 }
 
 /// The path of a log in the API. Names of objects need no encoding.
@@ -64,20 +89,4 @@ fn log_path(pod: &PodRow, container: &str, previous: bool) -> String {
          &limitBytes={MAX_REQUESTED_LOG_BYTES}&previous={previous}",
         pod.namespace, pod.name
     )
-}
-
-async fn read_log(state: &HandlerState, token: &str, path: &str) -> ContainerLog {
-    match state.token_client.read_log(token, path).await {
-        Ok(log) if log.is_empty() => {
-            ContainerLog::Unavailable("The container has written nothing.".to_owned())
-        }
-        Ok(log) => ContainerLog::Text(sanitize_log(&log, MAX_LOG_BYTES)),
-        Err(TokenError::Invalid) => ContainerLog::SignInRequired,
-        Err(TokenError::ApiUnavailable) => {
-            ContainerLog::Unavailable("The API does not answer. Try again in a moment.".to_owned())
-        }
-        Err(TokenError::Forbidden(message) | TokenError::Refused(message)) => {
-            ContainerLog::Unavailable(sanitize_log(&message, MAX_LOG_BYTES))
-        }
-    }
 }

@@ -3,10 +3,12 @@
 use askama::Template;
 use jiff::Timestamp;
 
-use crate::DashboardConfig;
 use crate::data::machines::MachineSummary;
-use crate::rows::{NodeRow, PodRow};
-use crate::status::DashboardStatus;
+use crate::pages::chart_panel::ChartPanel;
+use crate::pages::log::LogContent;
+use crate::rows::{EventRow, NodeRow, PodRow};
+use crate::status::{DashboardStatus, LimitedRows};
+use crate::{DashboardConfig, RaftStatus};
 
 pub(crate) const STYLE_SHEET: &str = include_str!("../../assets/style.css");
 pub(crate) const LIVE_SCRIPT: &str = include_str!("../../assets/live.js");
@@ -29,6 +31,12 @@ pub(crate) struct NodePageTemplate<'a> {
     pub(crate) name: &'a str,
     pub(crate) node: Option<&'a NodeRow>,
     pub(crate) machine: Option<&'a MachineSummary>,
+    pub(crate) page_path: String,
+    /// Has only the pods of this node.
+    pub(crate) view: &'a DashboardStatus,
+    pub(crate) panel: ChartPanel,
+    pub(crate) log: LogContent,
+    pub(crate) now: Timestamp,
     pub(crate) is_signed_in: bool,
 }
 
@@ -39,18 +47,20 @@ pub(crate) struct PodPageTemplate<'a> {
     pub(crate) config: &'a DashboardConfig,
     pub(crate) pod: &'a PodRow,
     pub(crate) container: &'a str,
-    pub(crate) log: &'a ContainerLog,
+    pub(crate) page_path: String,
+    pub(crate) events: LimitedRows<EventRow>,
+    pub(crate) panel: ChartPanel,
+    pub(crate) log: LogContent,
     pub(crate) now: Timestamp,
     pub(crate) is_signed_in: bool,
 }
 
-/// What the page of a pod shows instead of a log, or the log.
-#[derive(Debug, PartialEq)]
-pub(crate) enum ContainerLog {
-    SignInRequired,
-    /// The reason, in a sentence for users.
-    Unavailable(String),
-    Text(String),
+#[derive(Template)]
+#[template(path = "raft.html")]
+pub(crate) struct RaftPageTemplate<'a> {
+    pub(crate) config: &'a DashboardConfig,
+    pub(crate) raft: RaftStatus,
+    pub(crate) is_signed_in: bool,
 }
 
 /// The form in which users enter a token.
@@ -81,8 +91,9 @@ pub(crate) enum PageSection {
     Pods,
     Nodes,
     Machines,
+    Claims,
+    Devices,
     Services,
-    Raft,
     Events,
 }
 
@@ -99,43 +110,50 @@ macro_rules! sections {
     };
 }
 
-sections!(Headline "headline.html", Nodes "nodes.html", Pods "pods.html", Services "services.html", Events "events.html");
+sections!(Headline "sections/headline.html", Nodes "sections/nodes.html", Pods "sections/pods.html", Services "sections/services.html", Events "sections/events.html");
 
 #[derive(Template)]
-#[template(path = "raft.html")]
-struct RaftTemplate<'a> {
+#[template(path = "sections/claims.html")]
+struct ClaimsTemplate<'a> {
     view: &'a DashboardStatus,
 }
 
 #[derive(Template)]
-#[template(path = "sites.html")]
+#[template(path = "sections/devices.html")]
+struct DevicesTemplate<'a> {
+    view: &'a DashboardStatus,
+}
+
+#[derive(Template)]
+#[template(path = "sections/sites.html")]
 struct SitesTemplate<'a> {
     view: &'a DashboardStatus,
 }
 
 #[derive(Template)]
-#[template(path = "problems.html")]
+#[template(path = "sections/problems.html")]
 struct ProblemsTemplate<'a> {
     view: &'a DashboardStatus,
 }
 
 #[derive(Template)]
-#[template(path = "machines.html")]
+#[template(path = "sections/machines.html")]
 struct MachinesTemplate<'a> {
     view: &'a DashboardStatus,
 }
 
 impl PageSection {
     /// All sections, in page order.
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Headline,
         Self::Sites,
         Self::Problems,
         Self::Pods,
         Self::Nodes,
         Self::Machines,
+        Self::Claims,
+        Self::Devices,
         Self::Services,
-        Self::Raft,
         Self::Events,
     ];
 
@@ -148,7 +166,8 @@ impl PageSection {
             Self::Machines => "machines",
             Self::Pods => "pods",
             Self::Services => "services",
-            Self::Raft => "raft",
+            Self::Claims => "claims",
+            Self::Devices => "devices",
             Self::Events => "events",
         }
     }
@@ -163,7 +182,8 @@ impl PageSection {
             Self::Machines => old.machines == new.machines,
             Self::Pods => old.pods == new.pods && old.workloads == new.workloads,
             Self::Services => old.services == new.services,
-            Self::Raft => old.raft == new.raft,
+            Self::Claims => old.claims == new.claims,
+            Self::Devices => old.devices == new.devices,
             Self::Events => old.events == new.events,
         }
     }
@@ -177,7 +197,8 @@ impl PageSection {
             Self::Machines => MachinesTemplate { view }.render(),
             Self::Pods => Pods { view, now }.render(),
             Self::Services => Services { view, now }.render(),
-            Self::Raft => RaftTemplate { view }.render(),
+            Self::Claims => ClaimsTemplate { view }.render(),
+            Self::Devices => DevicesTemplate { view }.render(),
             Self::Events => Events { view, now }.render(),
         }
     }

@@ -1,4 +1,4 @@
-//! Makes text from the cluster safe for the page, and formats times for people.
+//! Makes text from the cluster safe for the page, and formats times and amounts for people.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
@@ -72,6 +72,25 @@ fn replace_unsafe_char(c: char) -> char {
         c if c.is_control() => char::REPLACEMENT_CHARACTER,
         c => c,
     }
+}
+
+/// Formats a size in binary units, such as `312 KiB` or `3.7 GiB`. It is rounded down.
+pub(crate) fn format_bytes(bytes: u64) -> String {
+    match bytes.checked_ilog2() {
+        None => "0 B".to_owned(),
+        Some(..10) => format!("{bytes} B"),
+        Some(10..20) => format!("{} KiB", bytes >> 10),
+        Some(20..30) => format!("{} MiB", bytes >> 20),
+        Some(_) => {
+            let tenths = u128::from(bytes) * 10 / (1 << 30);
+            format!("{}.{} GiB", tenths / 10, tenths % 10)
+        }
+    }
+}
+
+/// Formats thousandths of a CPU as `kubectl top` does.
+pub(crate) fn format_millicores(millicores: u64) -> String {
+    format!("{millicores}m")
 }
 
 /// An optional timestamp of an API object.

@@ -1,17 +1,30 @@
-//! Finds the Jobs that have finished. Nodes may not read Jobs, so this uses their pods and events.
+//! Finds the Jobs that have finished.
 
 use std::collections::BTreeSet;
 
 use crate::data::cluster_cache::ClusterCache;
-use crate::rows::{EventRow, PodRow};
+use crate::rows::{EventRow, JobState, PodRow};
 
-/// The UIDs of the Jobs that have pods, and create no further ones.
+/// The UIDs of the Jobs that create no further pods.
 pub(crate) struct FinishedJobs<'a>(BTreeSet<&'a str>);
 
 impl<'a> FinishedJobs<'a> {
+    pub(crate) fn new(cache: &'a ClusterCache) -> Self {
+        if !cache.jobs.was_listed() {
+            return Self::from_pods_and_events(cache);
+        }
+        let jobs = cache
+            .jobs
+            .rows()
+            .filter(|job| matches!(job.progress.state, JobState::Complete | JobState::Failed));
+        Self(jobs.map(|job| job.uid.as_str()).collect())
+    }
+
+    /// For a leader that does not list Jobs for nodes.
+    ///
     /// A Job without active pods may wait for its next attempt. That takes minutes and events stay for an hour, so such
     /// a Job has events, but none about its end.
-    pub(crate) fn new(cache: &'a ClusterCache) -> Self {
+    fn from_pods_and_events(cache: &'a ClusterCache) -> Self {
         let active: BTreeSet<&str> =
             cache.pods.rows().filter(|pod| pod.is_active()).filter_map(PodRow::job_uid).collect();
         let (mut started, mut ended) = (BTreeSet::new(), BTreeSet::new());

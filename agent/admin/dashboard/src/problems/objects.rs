@@ -8,13 +8,15 @@ use super::jobs::FinishedJobs;
 use crate::data::cluster_cache::ClusterCache;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::objects::{
-    diagnose_claim_event, diagnose_failed_creation, diagnose_failed_job, diagnose_missing_backend_port,
-    diagnose_missing_backend_service, diagnose_service_without_ready_endpoints,
+    diagnose_claim_event, diagnose_failed_creation, diagnose_failed_job, diagnose_lost_claim,
+    diagnose_missing_backend_port, diagnose_missing_backend_service,
+    diagnose_service_without_ready_endpoints,
 };
-use crate::rows::{EventRow, ServiceRow};
+use crate::rows::{EventRow, JobState, ReplicatedWorkload, ServiceRow};
 
-/// Nodes may not read these workloads. They retry the creation of a pod, so its event stays while it fails.
-const WORKLOADS_WITHOUT_ROWS: [&str; 3] = ["StatefulSet", "DaemonSet", "Job"];
+/// The status of these workloads does not say why pods are missing. They retry the creation of a pod, so its event
+/// stays while it fails.
+const WORKLOADS_WITHOUT_FAILURE_CONDITION: [&str; 3] = ["StatefulSet", "DaemonSet", "Job"];
 
 /// A problem of an object that has no page of its own.
 pub(super) struct ObjectProblem<'a> {
@@ -27,12 +29,13 @@ pub(super) fn workload_problems<'a>(
     cache: &'a ClusterCache,
     jobs: &FinishedJobs<'_>,
 ) -> Vec<ObjectProblem<'a>> {
-    let deployments = cache.deployments.rows().filter_map(|row| {
+    let deployments = cache.replicated_workloads().filter_map(|row| {
         Some(ObjectProblem { namespace: &row.namespace, name: &row.name, diagnosis: row.problem.clone()? })
     });
     let mut problems: Vec<_> = deployments.collect();
-    for kind in WORKLOADS_WITHOUT_ROWS {
-        let failures = newest_events(cache, kind).filter(|event| event.reason == "FailedCreate");
+    for kind in WORKLOADS_WITHOUT_FAILURE_CONDITION {
+        let failures = newest_events(cache, kind)
+            .filter(|event| event.reason == "FailedCreate" && may_lack_pods(cache, kind, event));
         problems.extend(
             failures.map(|event| event_problem(event, diagnose_failed_creation(kind, &event.message))),
         );
@@ -42,16 +45,37 @@ pub(super) fn workload_problems<'a>(
     problems
 }
 
-/// Nodes may not list claims. Events tell which ones got no volume, and volumes tell which ones were bound later.
+/// False if the workload of an event is known to be deleted, finished or complete.
+fn may_lack_pods(cache: &ClusterCache, kind: &str, event: &EventRow) -> bool {
+    let (namespace, name) = (event.namespace.as_str(), event.object_name());
+    let lacks_pods = |row: &ReplicatedWorkload| row.ready_replicas < row.desired_replicas;
+    match kind {
+        "StatefulSet" => cache.stateful_sets.may_contain(namespace, name, |row| lacks_pods(&row.0)),
+        "DaemonSet" => cache.daemon_sets.may_contain(namespace, name, |row| lacks_pods(&row.0)),
+        _ => cache.jobs.may_contain(namespace, name, |row| row.progress.state == JobState::Running),
+    }
+}
+
+/// Only events tell why a claim has no volume. Without the list of claims, the volumes tell which ones are bound.
 pub(super) fn claim_problems(cache: &ClusterCache) -> Vec<ObjectProblem<'_>> {
     if !cache.volumes.was_listed() {
         return Vec::new();
     }
+    let bound_claims = cache.volumes.rows().filter_map(|row| row.claim.as_ref());
     let bound_claims: BTreeSet<(&str, &str)> =
-        cache.volumes.rows().map(|row| (row.claim_namespace.as_str(), row.claim_name.as_str())).collect();
+        bound_claims.map(|claim| (claim.namespace.as_str(), claim.name.as_str())).collect();
+    let lost_claims = cache.claims.rows().filter(|row| row.phase == "Lost").map(|row| ObjectProblem {
+        namespace: &row.namespace,
+        name: &row.name,
+        diagnosis: diagnose_lost_claim(),
+    });
     newest_events(cache, "PersistentVolumeClaim")
         .filter(|event| !bound_claims.contains(&(event.namespace.as_str(), event.object_name())))
+        .filter(|event| {
+            cache.claims.may_contain(&event.namespace, event.object_name(), |row| row.phase == "Pending")
+        })
         .filter_map(|event| Some(event_problem(event, diagnose_claim_event(&event.reason, &event.message)?)))
+        .chain(lost_claims)
         .collect()
 }
 
@@ -68,8 +92,8 @@ pub(super) fn service_problems(cache: &ClusterCache) -> Vec<ObjectProblem<'_>> {
         }
     }
     let is_scaled_to_zero = |service: &ServiceRow| {
-        let mut deployments = cache.deployments.rows().filter(|row| row.namespace == service.namespace);
-        deployments.any(|row| contains_labels(service.selector.as_ref(), row.stopped_pod_labels.as_ref()))
+        let mut workloads = cache.replicated_workloads().filter(|row| row.namespace == service.namespace);
+        workloads.any(|row| contains_labels(service.selector.as_ref(), row.stopped_pod_labels.as_ref()))
     };
     let problems = cache.services.rows().filter_map(|service| {
         let key = (&service.namespace, &service.name);

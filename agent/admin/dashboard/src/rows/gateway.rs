@@ -3,7 +3,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
-use super::{SiteHost, SiteScheme, TableRow, valid_port};
+use super::{KindAvailability, SiteHost, SiteScheme, TableRow, valid_port};
 use crate::pages::text::{MAX_LIST_ITEMS, sanitize_name, sanitize_names, sanitize_optional_name};
 
 /// Users can install any version of the definitions, so the content of the objects has no fixed type.
@@ -78,7 +78,7 @@ pub(crate) struct AcceptingGateway {
 
 impl TableRow for GatewayRow {
     type Object = GatewayObject;
-    const IS_CUSTOM_RESOURCE: bool = true;
+    const AVAILABILITY: KindAvailability = KindAvailability::MayBeMissing;
 
     fn new(gateway: &GatewayObject) -> Self {
         let addresses = array_items(&gateway.status["addresses"]).filter_map(|entry| entry["value"].as_str());
@@ -100,7 +100,7 @@ impl TableRow for GatewayRow {
 
 impl TableRow for HttpRouteRow {
     type Object = HttpRouteObject;
-    const IS_CUSTOM_RESOURCE: bool = true;
+    const AVAILABILITY: KindAvailability = KindAvailability::MayBeMissing;
 
     fn new(route: &HttpRouteObject) -> Self {
         let namespace = route.metadata.namespace.as_deref();

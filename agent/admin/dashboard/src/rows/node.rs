@@ -5,12 +5,16 @@ use std::collections::BTreeMap;
 use api_client::node::{is_node_ready, node_condition};
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use resources::values::quantity::ResourceQuantity;
 use serde::Serialize;
 use update_bundle::UPDATE_AVAILABLE_ANNOTATION;
 
+use super::pod_resources::is_device;
 use super::{StatusStyle, TableRow};
 use crate::diagnosis::{Diagnosis, diagnose_node};
-use crate::pages::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
+use crate::pages::text::{
+    MAX_LIST_ITEMS, ObjectTime, format_bytes, sanitize_name, sanitize_names, sanitize_optional_name,
+};
 
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
@@ -24,10 +28,21 @@ pub(crate) struct NodeRow {
     pub(crate) addresses: Vec<String>,
     pub(crate) kubelet_version: String,
     pub(crate) architecture: String,
+    #[serde(skip)]
+    pub(crate) kernel_version: String,
+    #[serde(skip)]
+    pub(crate) os_image: String,
     pub(crate) creation_timestamp: ObjectTime,
     /// Number of active pods on the node. `DashboardStatus::new` sets it, because the Node object does not
     /// have it.
     pub(crate) pods: usize,
+    /// The sum of its pods' requests. `DashboardStatus::new` sets it too.
+    pub(crate) requested_memory_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) allocatable_memory_bytes: Option<u64>,
+    /// Names and allocatable counts of extended resources.
+    #[serde(skip)]
+    pub(crate) devices: Vec<(String, u64)>,
     pub(crate) capacity: DisplayedCapacity,
     /// Why the node does not work normally.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,6 +61,15 @@ pub(crate) struct DisplayedCapacity {
 }
 
 impl NodeRow {
+    /// Such as `320 MiB of 3.5 GiB`.
+    pub(crate) fn requested_memory_text(&self) -> String {
+        let requested = format_bytes(self.requested_memory_bytes);
+        match self.allocatable_memory_bytes {
+            Some(allocatable) => format!("{requested} of {}", format_bytes(allocatable)),
+            None => requested,
+        }
+    }
+
     pub(crate) fn status_style(&self) -> StatusStyle {
         match self.status.as_str() {
             "Ready" => StatusStyle::Healthy,
@@ -63,6 +87,12 @@ impl TableRow for NodeRow {
         let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or_default();
         let info = status.node_info.as_ref();
         let update = node.metadata.annotations.as_ref().and_then(|all| all.get(UPDATE_AVAILABLE_ANNOTATION));
+        let allocatable = |name: &str| {
+            let quantity = ResourceQuantity::parse(&status.allocatable.as_ref()?.get(name)?.0).ok()?;
+            u64::try_from(quantity.value()).ok()
+        };
+        let devices = status.capacity.iter().flatten().map(|(name, _)| name).filter(|name| is_device(name));
+        let devices = devices.map(|name| (sanitize_name(name), allocatable(name).unwrap_or(0)));
         Self {
             name: sanitize_optional_name(node.metadata.name.as_deref()),
             status: node_status_text(node, unschedulable),
@@ -72,7 +102,12 @@ impl TableRow for NodeRow {
             kubelet_version: sanitize_optional_name(info.map(|info| info.kubelet_version.as_str())),
             architecture: sanitize_optional_name(info.map(|info| info.architecture.as_str())),
             creation_timestamp: node.metadata.creation_timestamp.as_ref().into(),
+            kernel_version: sanitize_optional_name(info.map(|info| info.kernel_version.as_str())),
+            os_image: sanitize_optional_name(info.map(|info| info.os_image.as_str())),
             pods: 0,
+            requested_memory_bytes: 0,
+            allocatable_memory_bytes: allocatable("memory"),
+            devices: devices.take(MAX_LIST_ITEMS).collect(),
             capacity: displayed_capacity(status.capacity.as_ref()),
             problem: diagnose_node(node),
             update_available: update.map(|version| sanitize_name(version)),
@@ -127,14 +162,7 @@ fn format_memory(quantity: &str) -> String {
         let number: u64 = quantity.strip_suffix(unit)?.parse().ok()?;
         number.checked_mul(factor)
     });
-    match bytes {
-        Some(bytes) if bytes >= 1 << 30 => {
-            let tenths = u128::from(bytes) * 10 / (1 << 30);
-            format!("{}.{} GiB", tenths / 10, tenths % 10)
-        }
-        Some(bytes) => format!("{} MiB", bytes >> 20),
-        None => sanitize_name(quantity),
-    }
+    bytes.map_or_else(|| sanitize_name(quantity), format_bytes)
 }
 
 #[cfg(test)]

@@ -3,12 +3,16 @@
 
 use api_client::pod::{controller_of, is_pod_ready};
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};
+use machine_monitor::PodUsageSample;
 use serde::Serialize;
 
+use super::pod_resources::{ContainerRow, RequestedResources, format_resource_list};
 use super::{StatusStyle, TableRow};
 use crate::diagnosis::{Diagnosis, diagnose_pod, failing_container};
 use crate::filter::{RowFilter, encode_url_component};
-use crate::pages::text::{ObjectTime, sanitize_name, sanitize_names, sanitize_optional_name};
+use crate::pages::text::{
+    MAX_LIST_ITEMS, ObjectTime, format_bytes, format_millicores, sanitize_name, sanitize_optional_name,
+};
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -27,9 +31,19 @@ pub(crate) struct PodRow {
     /// Why the pod does not run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<Diagnosis>,
-    /// The names of the containers whose logs the page can show. The first one is that with the problem.
+    /// `DashboardStatus::new` sets it from the report of the pod's node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) usage: Option<PodUsageSample>,
     #[serde(skip)]
-    pub(crate) containers: Vec<String>,
+    pub(crate) uid: String,
+    /// The first one is that with the problem.
+    #[serde(skip)]
+    pub(crate) containers: Vec<ContainerRow>,
+    /// The limits for all containers together.
+    #[serde(skip)]
+    pub(crate) pod_limits: Vec<String>,
+    #[serde(skip)]
+    pub(crate) requested: RequestedResources,
     #[serde(skip)]
     pub(crate) owner: Option<PodOwner>,
     /// The condition `Ready`, which also depends on readiness gates and on the node.
@@ -73,8 +87,19 @@ impl PodRow {
 
     pub(crate) fn matches(&self, filter: &RowFilter) -> bool {
         let fields = [&self.name, &self.status, &self.node_name, &self.pod_ip];
-        filter
-            .matches(&self.namespace, fields.into_iter().chain(self.owner.as_ref().map(|owner| &owner.name)))
+        let fields = fields.into_iter().chain(self.owner.as_ref().map(|owner| &owner.name));
+        filter.node_name.as_ref().is_none_or(|name| *name == self.node_name)
+            && filter.matches(&self.namespace, fields)
+    }
+
+    /// Empty if the usage is unknown.
+    pub(crate) fn cpu_text(&self) -> String {
+        let millicores = self.usage.and_then(|usage| usage.millicores);
+        millicores.map(|value| format_millicores(value.into())).unwrap_or_default()
+    }
+
+    pub(crate) fn memory_text(&self) -> String {
+        self.usage.map(|usage| format_bytes(u64::from(usage.memory_kib) << 10)).unwrap_or_default()
     }
 
     pub(crate) fn job_uid(&self) -> Option<&str> {
@@ -138,7 +163,13 @@ impl TableRow for PodRow {
             pod_ip: sanitize_optional_name(status.pod_ip.as_deref()),
             creation_timestamp: pod.metadata.creation_timestamp.as_ref().into(),
             problem: diagnose_pod(pod),
-            containers: container_names(pod),
+            usage: None,
+            uid: sanitize_optional_name(pod.metadata.uid.as_deref()),
+            containers: container_rows(pod),
+            pod_limits: format_resource_list(
+                pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref()),
+            ),
+            requested: RequestedResources::new(pod),
             owner: PodOwner::new(pod),
             is_ready: is_pod_ready(pod),
             all_ready: ready == total,
@@ -146,13 +177,15 @@ impl TableRow for PodRow {
     }
 }
 
-fn container_names(pod: &Pod) -> Vec<String> {
+fn container_rows(pod: &Pod) -> Vec<ContainerRow> {
     let Some(spec) = &pod.spec else { return Vec::new() };
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let mut names: Vec<&str> = containers.map(|container| container.name.as_str()).collect();
+    let containers = spec.containers.iter().map(|container| ContainerRow::new(container, false));
+    let inits = spec.init_containers.iter().flatten().map(|container| ContainerRow::new(container, true));
+    let mut rows: Vec<ContainerRow> = containers.chain(inits).collect();
     let failing_container = failing_container(pod);
-    names.sort_by_key(|name| failing_container.as_deref() != Some(*name));
-    sanitize_names(names)
+    rows.sort_by_key(|row| failing_container.as_ref() != Some(&row.name));
+    rows.truncate(MAX_LIST_ITEMS);
+    rows
 }
 
 fn pod_status_text(pod: &Pod, status: &PodStatus) -> String {
@@ -371,12 +404,13 @@ mod tests {
         let mut object = test_pod("Running", json!([]));
         object["spec"]["containers"] = json!([{ "name": "a" }, { "name": "b" }]);
         object["spec"]["initContainers"] = json!([{ "name": "setup" }]);
-        assert_eq!(pod_row(object.clone()).containers, ["a", "b", "setup"]);
+        let names = |row: &PodRow| row.containers.iter().map(|row| row.name.clone()).collect::<Vec<_>>();
+        assert_eq!(names(&pod_row(object.clone())), ["a", "b", "setup"]);
         let mut crashed = container_status(json!({ "terminated": { "exitCode": 1 } }), false, 0);
         crashed["name"] = json!("b");
         object["status"]["containerStatuses"] = json!([crashed]);
         let row = pod_row(object);
-        assert_eq!(row.containers, ["b", "a", "setup"]);
+        assert_eq!(names(&row), ["b", "a", "setup"]);
         assert!(row.problem.is_some());
     }
 

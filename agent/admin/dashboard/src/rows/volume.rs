@@ -1,15 +1,20 @@
-//! The claims to which PersistentVolumes are bound.
+//! PersistentVolumes and their claims.
 
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use resources::rules::local_volumes::LocalVolume;
+use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
 
-use super::TableRow;
+use super::{KindAvailability, TableRow};
 use crate::pages::text::sanitize_optional_name;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct VolumeRow {
-    /// Both names are empty unless the volume is bound.
-    pub(crate) claim_namespace: String,
-    pub(crate) claim_name: String,
+    /// `None` unless the volume is bound.
+    pub(crate) claim: Option<ClaimRow>,
+    /// Empty unless Bramble has provisioned the volume.
+    pub(crate) node_name: String,
+    /// Empty unless the volume is copied.
+    pub(crate) copy_node_name: String,
 }
 
 impl TableRow for VolumeRow {
@@ -17,10 +22,52 @@ impl TableRow for VolumeRow {
 
     fn new(volume: &PersistentVolume) -> Self {
         let is_bound = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
-        let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()).filter(|_| is_bound);
+        let spec = volume.spec.as_ref();
+        let claim = spec.and_then(|spec| spec.claim_ref.as_ref()).filter(|_| is_bound);
+        let local = LocalVolume::parse(volume);
+        let copied = local.as_ref().filter(|local| local.copy_interval.is_some());
         Self {
-            claim_namespace: sanitize_optional_name(claim.and_then(|claim| claim.namespace.as_deref())),
-            claim_name: sanitize_optional_name(claim.and_then(|claim| claim.name.as_deref())),
+            claim: claim.map(|claim| ClaimRow {
+                namespace: sanitize_optional_name(claim.namespace.as_deref()),
+                name: sanitize_optional_name(claim.name.as_deref()),
+                phase: "Bound".to_owned(),
+                volume_name: sanitize_optional_name(volume.metadata.name.as_deref()),
+                size_bytes: storage_bytes(spec.and_then(|spec| spec.capacity.as_ref())).unsigned_abs(),
+            }),
+            node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
+            copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ClaimRow {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) phase: String,
+    pub(crate) volume_name: String,
+    /// The capacity of its volume, or else what it requests.
+    pub(crate) size_bytes: u64,
+}
+
+impl TableRow for ClaimRow {
+    type Object = PersistentVolumeClaim;
+    const AVAILABILITY: KindAvailability = KindAvailability::MayBeForbidden;
+
+    fn new(claim: &PersistentVolumeClaim) -> Self {
+        let status = claim.status.as_ref();
+        let phase = status.and_then(|status| status.phase.as_deref());
+        let size_bytes = match storage_bytes(status.and_then(|status| status.capacity.as_ref())) {
+            0 => requested_storage_bytes(claim),
+            capacity => capacity,
+        };
+        Self {
+            namespace: sanitize_optional_name(claim.metadata.namespace.as_deref()),
+            name: sanitize_optional_name(claim.metadata.name.as_deref()),
+            phase: sanitize_optional_name(phase.or(Some("Pending"))),
+            volume_name: sanitize_optional_name(bound_volume_name(claim)),
+            size_bytes: size_bytes.unsigned_abs(),
         }
     }
 }

@@ -1,13 +1,18 @@
-//! Groups pods by their workloads. Nodes may read Deployments. Other workloads are known only from their pods.
+//! Groups pods by their workloads. Workloads of other kinds than the usual ones are known only from their pods.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use crate::data::cluster_cache::ClusterCache;
-use crate::filter::RowFilter;
-use crate::pages::text::ObjectTime;
-use crate::rows::{PodRow, StatusStyle};
+use crate::data::machines::MachineCache;
+use crate::filter::{RowFilter, filtered_page_path};
+use crate::pages::text::{ObjectTime, format_bytes, format_millicores};
+use crate::rows::{JobProgress, JobState, PodRow, StatusStyle};
+
+/// Without a filter, the page has rows for so many pods, and links to the others. It is sent again after each change.
+const MAX_INLINE_PODS: usize = 100;
+const MAX_INLINE_PODS_PER_WORKLOAD: usize = 20;
 
 /// A workload, or the pods of a namespace that have no controller. For those, `kind` and `name` are empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -17,10 +22,20 @@ pub(crate) struct WorkloadSummary {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) ready_replicas: usize,
-    /// Only known for Deployments.
+    /// Known for Deployments, StatefulSets and DaemonSets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) desired_replicas: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job: Option<JobProgress>,
     pub(crate) active_pods: usize,
+    /// Includes the pods that have ended.
+    #[serde(skip)]
+    pub(crate) all_pods: usize,
+    /// The sums of the pods whose usage is known.
+    #[serde(skip)]
+    millicores: Option<u64>,
+    #[serde(skip)]
+    memory_bytes: Option<u64>,
     /// The indexes of its pods in the rows of the page.
     #[serde(skip)]
     pub(crate) pod_indexes: Vec<usize>,
@@ -41,7 +56,26 @@ impl WorkloadSummary {
         self.newest_succeeded_pod >= self.newest_other_pod
     }
 
+    /// The path of the status page with a filter for the workload.
+    pub(crate) fn page_path(&self) -> String {
+        filtered_page_path(&self.namespace, &self.name)
+    }
+
+    /// Such as `12m CPU · 45 MiB`. Empty if the usage is unknown.
+    pub(crate) fn usage_text(&self) -> String {
+        let cpu = self.millicores.map(|value| format!("{} CPU", format_millicores(value)));
+        cpu.into_iter().chain(self.memory_bytes.map(format_bytes)).collect::<Vec<_>>().join(" · ")
+    }
+
     pub(crate) fn status_text(&self) -> String {
+        if let Some(JobProgress { state, succeeded, completions }) = self.job {
+            return match state {
+                JobState::Running => format!("{succeeded}/{completions} completed"),
+                JobState::Suspended => "Suspended".to_owned(),
+                JobState::Complete => "Completed".to_owned(),
+                JobState::Failed => "Failed".to_owned(),
+            };
+        }
         match (self.desired_replicas, self.active_pods) {
             (Some(desired), _) => format!("{}/{desired} ready", self.ready_replicas),
             (None, 0) if self.has_completed() => "Completed".to_owned(),
@@ -52,6 +86,12 @@ impl WorkloadSummary {
     }
 
     pub(crate) fn status_style(&self) -> StatusStyle {
+        match self.job.map(|job| job.state) {
+            Some(JobState::Running) if !self.has_problem => return StatusStyle::InProgress,
+            Some(JobState::Running | JobState::Failed) => return StatusStyle::Problem,
+            Some(JobState::Suspended | JobState::Complete) => return StatusStyle::Inactive,
+            None => {}
+        }
         match self.desired_replicas.unwrap_or(self.active_pods) {
             _ if self.has_problem => StatusStyle::Problem,
             0 if self.desired_replicas.is_none() && !self.has_completed() => StatusStyle::Problem,
@@ -68,21 +108,33 @@ type WorkloadKey<'a> = (&'a str, &'a str, &'a str);
 /// Returns the workloads that match the filter or have a pod that does. Their numbers count all of their pods.
 pub(super) fn collect_workloads<'a>(
     cache: &'a ClusterCache,
+    machines: &MachineCache,
     shown_pods: &'a [PodRow],
     filter: &RowFilter,
 ) -> Vec<WorkloadSummary> {
     let mut workloads = BTreeMap::<WorkloadKey<'a>, WorkloadSummary>::new();
-    for row in cache.deployments.rows() {
-        let workload =
-            workloads.entry((row.namespace.as_str(), row.name.as_str(), "Deployment")).or_default();
+    for row in cache.replicated_workloads() {
+        let workload = workloads.entry((row.namespace.as_str(), row.name.as_str(), row.kind)).or_default();
         workload.ready_replicas = row.ready_replicas;
         workload.desired_replicas = Some(row.desired_replicas);
         workload.has_problem = row.problem.is_some();
         workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
+    for row in cache.jobs.rows() {
+        let workload = workloads.entry((row.namespace.as_str(), row.name.as_str(), "Job")).or_default();
+        workload.job = Some(row.progress);
+        workload.is_selected = filter.matches(&row.namespace, [&row.name]);
+    }
     for pod in cache.pods.rows() {
         let workload = workloads.entry(workload_key(pod, cache)).or_default();
         workload.is_selected |= pod.matches(filter);
+        workload.all_pods += 1;
+        if let Some(usage) = machines.pod_usage(pod) {
+            *workload.memory_bytes.get_or_insert(0) += u64::from(usage.memory_kib) << 10;
+            if let Some(millicores) = usage.millicores {
+                *workload.millicores.get_or_insert(0) += u64::from(millicores);
+            }
+        }
         let newest_pod = match pod.phase.as_str() {
             "Succeeded" => &mut workload.newest_succeeded_pod,
             _ => &mut workload.newest_other_pod,
@@ -98,6 +150,9 @@ pub(super) fn collect_workloads<'a>(
     for (index, pod) in shown_pods.iter().enumerate() {
         workloads.entry(workload_key(pod, cache)).or_default().pod_indexes.push(index);
     }
+    if !filter.is_active() {
+        limit_inline_pods(workloads.values_mut());
+    }
     let selected = workloads.into_iter().filter(|(_, workload)| workload.is_selected);
     let summaries = selected.map(|((namespace, name, kind), workload)| WorkloadSummary {
         kind: kind.to_owned(),
@@ -106,6 +161,19 @@ pub(super) fn collect_workloads<'a>(
         ..workload
     });
     summaries.collect()
+}
+
+/// A workload has rows for all of its pods, or for none.
+fn limit_inline_pods<'a>(workloads: impl Iterator<Item = &'a mut WorkloadSummary>) {
+    let mut remaining = MAX_INLINE_PODS;
+    for workload in workloads {
+        if workload.all_pods > remaining.min(MAX_INLINE_PODS_PER_WORKLOAD)
+            || workload.pod_indexes.len() < workload.all_pods
+        {
+            workload.pod_indexes.clear();
+        }
+        remaining -= workload.pod_indexes.len();
+    }
 }
 
 fn workload_key<'a>(pod: &'a PodRow, cache: &ClusterCache) -> WorkloadKey<'a> {

@@ -7,18 +7,23 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
-use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, RaftStatus};
+use dashboard::{
+    DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, RaftStatus, UsageSource,
+};
 use futures::{StreamExt, stream};
-use machine_monitor::{MachineReport, PowerAlarm, ResourceAmounts, UsageSample};
+use machine_monitor::{
+    DiskWrites, MachineReport, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts, UsageSample,
+};
 use prometheus_text::{MetricDescriptor, MetricsText};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The number of watches while a user views the pages, without the Gateway API.
-pub const WATCH_COUNT: usize = 8;
+pub const WATCH_COUNT: usize = 12;
 
 /// The objects and their history.
 #[derive(Default)]
@@ -37,6 +42,12 @@ pub struct FakeApiObjects {
     pub requested_machines: BTreeSet<String>,
     /// While set, no machine answers.
     pub are_machines_silent: bool,
+    /// While set, nodes may not list the kinds that earlier versions refuse.
+    pub is_leader_old: bool,
+    /// By node name.
+    pub usage_reports: BTreeMap<String, NodeUsageReport>,
+    /// The address and the path of each query to the monitoring add-on.
+    pub monitoring_requests: Vec<String>,
 }
 
 /// A fake API server. Clones share the objects.
@@ -59,6 +70,7 @@ impl FakeApi {
             .route("/apis/authentication.k8s.io/v1/selfsubjectreviews", post(handle_token_review))
             .route("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", post(handle_access_review))
             .route("/api/v1/namespaces/{namespace}/pods/{name}/log", get(handle_log_request))
+            .route("/api/v1/nodes/{name}/proxy/logs/bramble", get(handle_agent_log_request))
             .with_state(self.clone());
         ApiClient::new(router)
     }
@@ -70,6 +82,7 @@ impl FakeApi {
             anonymous_client: self.anonymous_client(),
             raft,
             machine_reports: Arc::new(FakeMachines(self.clone())),
+            usage: Arc::new(FakeMachines(self.clone())),
             append_component_metrics: Arc::new(|text: &mut MetricsText| {
                 text.append_value(MetricDescriptor::gauge("component_up", "Up."), 1.0);
             }),
@@ -141,14 +154,27 @@ async fn handle_log_request(
             let (container, previous) = (&query["container"], &query["previous"]);
             format!("{name} {container} previous={previous}\n<script>alert(1)</script>\n").into_response()
         }
-        Ok(user) => {
-            let message =
-                format!("pods \"{name}\" is forbidden: User \"{user}\" cannot get resource \"pods/log\"");
-            let status = json!({ "kind": "Status", "status": "Failure", "code": 403, "message": message });
-            (StatusCode::FORBIDDEN, Json(status)).into_response()
-        }
+        Ok(_) => forbidden_response("pods/log"),
         Err(response) => response,
     }
+}
+
+async fn handle_agent_log_request(
+    State(api): State<FakeApi>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Response {
+    match authenticate(&api, &headers) {
+        Ok("reader") => format!("joined cluster node={name} <b>\n").into_response(),
+        Ok(_) => forbidden_response("nodes/log"),
+        Err(response) => response,
+    }
+}
+
+fn forbidden_response(resource: &str) -> Response {
+    let message = format!("{resource} is forbidden");
+    let status = json!({ "kind": "Status", "status": "Failure", "code": 403, "message": message });
+    (StatusCode::FORBIDDEN, Json(status)).into_response()
 }
 
 /// Two machines: a healthy one, and one with a weak power supply.
@@ -175,6 +201,7 @@ impl MachineReportSource for FakeMachines {
             disk: Some(22),
             received: Some(index * 7919 % 400_000),
             sent: Some(index * 104_729 % 90_000),
+            written: Some(1024),
         };
         // The other node is off.
         (node_name != "pi-101").then(|| MachineReport {
@@ -182,6 +209,9 @@ impl MachineReportSource for FakeMachines {
             temperature_celsius: Some(if is_weak { 61.3 } else { 48.7 }),
             under_voltage: Some(PowerAlarm { is_active: is_weak, has_occurred: is_weak }),
             is_clock_synchronized: Some(true),
+            uptime_seconds: Some(176_400),
+            boot_slot: Some('b'),
+            disk_writes: Some(DiskWrites { disk: "mmcblk0".into(), bytes: 3 << 30 }),
             amounts: ResourceAmounts {
                 memory_bytes: Some(3_977_269_248),
                 available_memory_bytes: Some(2_300_000_000),
@@ -193,6 +223,32 @@ impl MachineReportSource for FakeMachines {
             last_day: (0..96).map(sample).collect(),
             ..MachineReport::default()
         })
+    }
+}
+
+#[async_trait::async_trait]
+impl UsageSource for FakeMachines {
+    async fn fetch_usage(&self, node_name: &str) -> Option<NodeUsageReport> {
+        self.0.0.borrow().usage_reports.get(node_name).cloned()
+    }
+
+    async fn fetch_pod_history(&self, _: &str, _: &str, _: &str) -> Option<PodUsageHistory> {
+        let sample = |index: u16| PodUsageSample { millicores: Some(index), memory_kib: 30 << 10 };
+        Some(PodUsageHistory {
+            last_hour: (0..60).map(sample).collect(),
+            last_day: (0..96).map(sample).collect(),
+        })
+    }
+
+    /// Each series has the value 42 at the end of the requested period.
+    async fn query_monitoring(&self, address: SocketAddr, path_and_query: &str) -> Option<Vec<u8>> {
+        self.0.0.send_modify(|state| state.monitoring_requests.push(format!("{address}{path_and_query}")));
+        let is_silent = self.0.0.borrow().are_machines_silent;
+        if is_silent {
+            std::future::pending::<()>().await;
+        }
+        let end: i64 = path_and_query.split('&').find_map(|pair| pair.strip_prefix("end="))?.parse().ok()?;
+        Some(json!({"status": "success", "data": {"result": [{"values": [[end, "42"]]}]}}).to_string().into())
     }
 }
 
@@ -212,6 +268,11 @@ async fn handle_request(
         let status = json!({ "kind": "Status", "apiVersion": "v1", "status": "Failure", "code": 503,
             "reason": "ServiceUnavailable", "message": "no leader" });
         return (StatusCode::SERVICE_UNAVAILABLE, Json(status)).into_response();
+    }
+    let is_new_kind =
+        ["statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"].contains(&plural.as_str());
+    if is_new_kind && api.0.borrow().is_leader_old {
+        return forbidden_response(&plural);
     }
     // The Gateway API counts as installed while there is a Gateway.
     let has_gateway = api.0.borrow().objects.keys().any(|key| key.0 == "gateways");
@@ -299,7 +360,7 @@ pub fn node_object(
         "addresses": [{ "type": "InternalIP", "address": address }],
         "capacity": { "cpu": "4", "memory": "3884052Ki" },
         "nodeInfo": { "kubeletVersion": "v1.36.0", "architecture": "arm64", "bootID": "", "machineID": "",
-            "containerRuntimeVersion": "", "kernelVersion": "", "kubeProxyVersion": "", "osImage": "",
+            "containerRuntimeVersion": "", "kernelVersion": "6.12.1", "kubeProxyVersion": "", "osImage": "",
             "operatingSystem": "linux", "systemUUID": "" } } })
 }
 

@@ -17,7 +17,7 @@ async fn machines_are_shown_with_their_load_and_problems() {
     }
     assert!(!page.contains("/nodes/pi-101"), "this node does not answer, and has no Node object:\n{page}");
     let node_page = dashboard.get_text("/nodes/pi-100").await;
-    assert_eq!(node_page.matches("<svg ").count(), 8, "an hour and a day of four values:\n{node_page}");
+    assert_eq!(node_page.matches("<svg ").count(), 4, "an hour of four values:\n{node_page}");
     assert!(node_page.contains("1.6 of 3.7 GiB"), "{node_page}");
     assert_eq!(dashboard.send_request(Method::GET, "/nodes/pi-101").await.status(), StatusCode::NOT_FOUND);
     let lost_node = node_object("pi-101", "192.168.1.101", "Unknown", &[], CREATION_TIMESTAMP);

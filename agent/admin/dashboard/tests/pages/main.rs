@@ -10,6 +10,7 @@ mod objects;
 mod problems;
 mod sites;
 mod updates;
+mod usage;
 mod workloads;
 
 use axum::Router;
@@ -28,8 +29,8 @@ use tower::ServiceExt;
 
 const CREATION_TIMESTAMP: &str = "2026-01-01T00:00:00Z";
 /// The sections of the page that change while a user views it.
-const SECTIONS: [&str; 9] =
-    ["headline", "sites", "problems", "pods", "nodes", "machines", "services", "raft", "events"];
+const SECTIONS: [&str; 10] =
+    ["headline", "sites", "problems", "pods", "nodes", "machines", "claims", "devices", "services", "events"];
 const ALL_PATHS: [&str; 9] = [
     "/",
     "/api/status",
@@ -109,6 +110,13 @@ async fn read_text(response: Response<Body>) -> String {
     String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()
 }
 
+#[track_caller]
+fn assert_contains(page: &str, texts: &[&str]) {
+    for text in texts {
+        assert!(page.contains(text), "{text} is not on\n{page}");
+    }
+}
+
 struct SseClient {
     body: BodyDataStream,
     buffer: String,
@@ -176,7 +184,6 @@ async fn the_page_shows_the_cluster() {
         "10.0.0.1",
         "443/TCP",
         "BackOff",
-        "term 4",
         "<noscript><meta http-equiv=\"refresh\" content=\"60\"></noscript>",
         "<main id=\"main\">",
         "scope=\"col\"",
@@ -214,7 +221,8 @@ async fn only_known_kinds_are_read_and_no_environment_is_shown() {
         assert!(!dashboard.get_text(path).await.contains("hunter2"), "{path}");
     }
     let resources: Vec<String> = dashboard.api.0.borrow().requested_resources.iter().cloned().collect();
-    let expected = "deployments endpointslices events gateways httproutes ingresses nodes persistentvolumes pods services";
+    let expected = "daemonsets deployments endpointslices events gateways httproutes ingresses jobs nodes \
+        persistentvolumeclaims persistentvolumes pods services statefulsets";
     assert_eq!(resources.join(" "), expected);
 }
 
@@ -304,7 +312,7 @@ async fn text_from_the_cluster_is_escaped_on_the_page_and_in_the_event_stream() 
         raft.voters.push(attack.into());
         raft.disk_error = Some(attack.into());
     });
-    let mut pages = vec![dashboard.get_text("/").await];
+    let mut pages = vec![dashboard.get_text("/").await, dashboard.get_text("/raft").await];
     let mut stream = dashboard.open_event_stream().await;
     for _ in 0..SECTIONS.len() {
         pages.push(stream.next_section().await.unwrap().1);
@@ -330,9 +338,13 @@ async fn only_the_changed_section_is_pushed() {
     assert_eq!(name, "services");
     assert!(html.contains("fresh"));
     dashboard.raft.send_modify(|raft| raft.applied = 99_999);
-    let (name, html) = stream.next_section().await.unwrap();
-    assert_eq!(name, "raft");
-    assert!(html.contains("99999"));
+    assert!(
+        timeout(Duration::from_secs(30), stream.next_section()).await.is_err(),
+        "a write is not a change"
+    );
+    assert_contains(&dashboard.get_text("/raft").await, &["99999", "term 4"]);
+    dashboard.raft.send_modify(|raft| raft.disk_error = Some("no space left".into()));
+    stream.wait_for_section("headline", "no space left").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -558,7 +570,7 @@ async fn anonymous_access_can_be_disabled() {
         response.status().as_u16()
     };
     let (reader, guest) = (("authorization", "Bearer reader-token"), ("authorization", "Bearer guest-token"));
-    for path in ["/", "/?q=web", "/api/status", "/metrics", "/pods/default/web-1", "/nodes/pi-102"] {
+    for path in ["/", "/?q=web", "/api/status", "/metrics", "/pods/default/web-1", "/nodes/pi-102", "/raft"] {
         assert_eq!(status(path, &[]).await, 401, "{path}");
         assert_eq!(status(path, &[guest]).await, 401, "{path}");
         assert_eq!(status(path, &[("accept", "text/html")]).await, 303, "{path}");

@@ -24,7 +24,11 @@ async fn workloads_that_cannot_create_pods_need_attention() {
     let condition =
         json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
     dashboard.put("deployments", "app", deployment_object("app", 1, json!({"conditions": [condition]})));
-    dashboard.put_event("StatefulSet", "db", "FailedCreate", "exceeded quota");
+    dashboard.put("statefulsets", "db", deployment_object("db", 1, json!({})));
+    dashboard.put("statefulsets", "scaled-down", deployment_object("db", 0, json!({})));
+    for name in ["db", "deleted", "scaled-down"] {
+        dashboard.put_event("StatefulSet", name, "FailedCreate", "exceeded quota");
+    }
     assert_eq!(
         list_problems(&dashboard).await,
         ["app: The Deployment cannot create pods.", "db: The StatefulSet cannot create pods."]
@@ -43,7 +47,9 @@ async fn workloads_that_cannot_create_pods_need_attention() {
 #[tokio::test(start_paused = true)]
 async fn claim_needs_attention_until_it_is_bound_or_waits_for_a_pod() {
     let dashboard = test_dashboard();
+    dashboard.put_event("PersistentVolumeClaim", "deleted", "ProvisioningFailed", "no such class");
     for name in ["a", "b"] {
+        dashboard.put("persistentvolumeclaims", name, json!({"status": {"phase": "Pending"}}));
         dashboard.put_event("PersistentVolumeClaim", name, "ProvisioningFailed", "no such class");
     }
     let volume = |phase: &str| json!({"spec": {"claimRef": {"namespace": "default", "name": "a"}}, "status": {"phase": phase}});
@@ -55,18 +61,21 @@ async fn claim_needs_attention_until_it_is_bound_or_waits_for_a_pod() {
     dashboard.put("persistentvolumes", "v", volume("Bound"));
     dashboard.put_event("PersistentVolumeClaim", "b", "WaitForFirstConsumer", "");
     assert_eq!(list_problems(&dashboard).await, [""; 0]);
+    dashboard.put("persistentvolumeclaims", "a", json!({"status": {"phase": "Lost"}}));
+    assert_eq!(list_problems(&dashboard).await, ["a: The PersistentVolumeClaim has lost its volume."]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn service_without_ready_endpoints_needs_attention_unless_that_is_intended() {
     let dashboard = test_dashboard();
-    for name in ["empty", "ready", "stopped", "unready"] {
+    for name in ["empty", "ready", "stopped", "stopped-db", "unready"] {
         dashboard.put("services", name, json!({"spec": {"selector": {"app": name}}}));
     }
     dashboard.put("services", "manual", json!({"spec": {}}));
     let alias = json!({"type": "ExternalName", "externalName": "a.test", "selector": {"app": "alias"}});
     dashboard.put("services", "alias", json!({"spec": alias}));
     dashboard.put("deployments", "stopped", deployment_object("stopped", 0, json!({})));
+    dashboard.put("statefulsets", "stopped-db", deployment_object("stopped-db", 0, json!({})));
     dashboard.put("deployments", "empty", deployment_object("empty", 1, json!({})));
     for (name, is_ready) in [("ready", true), ("unready", false)] {
         let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": name}}, "addressType": "IPv4",
@@ -116,6 +125,37 @@ async fn ingress_needs_attention_if_its_service_or_port_is_missing() {
 #[tokio::test(start_paused = true)]
 async fn failed_pods_of_a_job_need_attention_only_until_it_finishes() {
     let dashboard = test_dashboard();
+    dashboard.put("jobs", "a", json!({"metadata": {"uid": "a"}}));
+    dashboard.put_owned_pod("a-1", "Failed", "Job", "a");
+    assert_eq!(list_problems(&dashboard).await, ["a-1: The program ended with exit code 1."]);
+    let status = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+    dashboard.put("jobs", "a", json!({"metadata": {"uid": "a"}, "status": status}));
+    dashboard.put_event("Job", "a", "BackoffLimitExceeded", "");
+    assert_eq!(list_problems(&dashboard).await, ["a: The Job has failed."]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_tell_the_problems_of_kinds_that_an_old_leader_refuses() {
+    let dashboard = test_dashboard();
+    dashboard.api.0.send_modify(|state| state.is_leader_old = true);
+    dashboard.put_event("StatefulSet", "db", "FailedCreate", "exceeded quota");
+    dashboard.put_event("PersistentVolumeClaim", "a", "ProvisioningFailed", "no such class");
+    assert_eq!(
+        list_problems(&dashboard).await,
+        ["db: The StatefulSet cannot create pods.", "a: The PersistentVolumeClaim has no volume."]
+    );
+    assert!(!dashboard.get_text("/").await.contains("class=\"banner\""));
+    // After the upgrade of the leader, the lists show that both objects were deleted.
+    let _viewer = dashboard.open_event_stream().await;
+    dashboard.api.0.send_modify(|state| state.is_leader_old = false);
+    tokio::time::sleep(std::time::Duration::from_secs(61)).await;
+    assert_eq!(list_problems(&dashboard).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_tell_the_finished_jobs_with_an_old_leader() {
+    let dashboard = test_dashboard();
+    dashboard.api.0.send_modify(|state| state.is_leader_old = true);
     // The events of the Job `old` have expired.
     for job in ["a", "b", "old"] {
         dashboard.put_owned_pod(&format!("{job}-1"), "Failed", "Job", job);

@@ -45,6 +45,25 @@ async fn pods_are_folded_below_their_workloads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn all_kinds_of_workloads_have_their_desired_pods() {
+    let dashboard = dashboard_with_workloads();
+    dashboard.put("statefulsets", "db", deployment_object("db", 3, json!({"readyReplicas": 1})));
+    dashboard.put("daemonsets", "agent", json!({"status": {"desiredNumberScheduled": 2, "numberReady": 2}}));
+    dashboard.put("jobs", "backup", json!({"spec": {"completions": 4}, "status": {"succeeded": 1}}));
+    dashboard.put("jobs", "later", json!({"spec": {"suspend": true}}));
+    let page = dashboard.get_text("/").await;
+    for (key, state) in [
+        ("default/StatefulSet/db", "busy\">1/3 ready"),
+        ("default/DaemonSet/agent", "good\">2/2 ready"),
+        ("default/Job/backup", "busy\">1/4 completed"),
+        ("default/Job/later", "quiet\">Suspended"),
+    ] {
+        let html = workload_html(&page, key).unwrap();
+        assert!(html.contains(state), "{html}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn change_of_desired_replicas_is_pushed() {
     let dashboard = dashboard_with_workloads();
     let mut stream = dashboard.open_event_stream().await;
@@ -93,6 +112,7 @@ async fn filter_finds_pods_beyond_the_limit_of_the_page() {
     }
     let page = dashboard.get_text("/").await;
     assert!(page.contains("510 of 510 pods ready") && !page.contains("db-509"));
+    assert!(page.contains("q=db\">Show 510 pods"), "{page}");
     assert!(dashboard.get_text("/?q=509").await.contains("db-509"));
 }
 

@@ -29,8 +29,9 @@ use crate::node::upgrader::NodeUpgrader;
 use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};
-use crate::ports::status_pages::{NodeMetrics, StatusPageParts};
+use crate::ports::status_pages::{NodeMetrics, StatusPageParts, agent_log_router};
 use crate::ports::status_port;
+use crate::ports::usage_reports::{KubeletStatistics, OwnUsageReport, UsageReportCollector};
 
 /// The networks whose pods see the addresses of clients.
 type ClientAddressNetworks = watch::Receiver<BTreeSet<IpNet>>;
@@ -131,6 +132,7 @@ impl NodeStarter<'_> {
         listener: TcpListener,
         pod_network: &NodePodNetwork,
         node_routes: axum::Router,
+        usage_report: OwnUsageReport,
     ) -> Result<Arc<Kubelet>> {
         let secondary_address = pod_network.secondary_address.clone();
         let kubelet_server = Kubelet::new(
@@ -143,11 +145,15 @@ impl NodeStarter<'_> {
             client: self.client.clone(),
             node_name: self.state.member.name.clone(),
         };
+        let routes = kubelet_server.router().merge(self.start_volume_copies(&kubelet_server));
+        let statistics =
+            KubeletStatistics { routes: routes.clone(), local_volumes: kubelet_server.local_volumes() };
+        self.spawner.spawn_until_shutdown(usage_report.clone().run(statistics));
         self.spawner.tasks.spawn(kubelet_port::serve_kubelet_port(
             listener,
             self.plane.tls.kubelet_server.subscribe(),
-            kubelet_server.router().merge(self.start_volume_copies(&kubelet_server)),
-            node_routes,
+            routes.merge(agent_log_router()),
+            node_routes.merge(usage_report.into_router()),
             authorizer,
             self.spawner.shutdown.clone(),
         ));
@@ -265,6 +271,7 @@ impl NodeStarter<'_> {
         &self,
         listener: TcpListener,
         health_check: &NodeHealthCheck,
+        usage: UsageReportCollector,
         metrics: &NodeMetrics,
     ) {
         let parts = StatusPageParts {
@@ -274,6 +281,7 @@ impl NodeStarter<'_> {
             tls: &self.plane.tls,
             store: &self.plane.store,
             machine_reports: health_check.machine_reports.clone(),
+            usage: Arc::new(usage),
             raft_status: health_check.raft_status.clone(),
             metrics,
         };

@@ -1,0 +1,66 @@
+//! The page of a node: its machine, its pods, and the log of its agent.
+
+use axum::extract::{Path, Query, State};
+use axum::response::Response;
+use jiff::Timestamp;
+
+use crate::data::machines::MachineSummary;
+use crate::data::monitoring::node_queries;
+use crate::filter::{RowFilter, encode_url_component};
+use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
+use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
+use crate::pages::log::{LogContent, read_log};
+use crate::pages::render::NodePageTemplate;
+
+#[derive(serde::Deserialize)]
+pub(crate) struct NodePageQuery {
+    #[serde(default)]
+    period: ChartPeriod,
+}
+
+pub(crate) async fn get_node_page(
+    State(state): State<HandlerState>,
+    Path(name): Path<String>,
+    Query(NodePageQuery { period }): Query<NodePageQuery>,
+    UserToken(token): UserToken,
+) -> Response {
+    let filter = RowFilter { node_name: Some(name.clone()), ..RowFilter::default() };
+    let view = state.cluster_watcher.current_status(&filter).await;
+    let node = view.nodes.rows.iter().find(|node| node.name == name);
+    let machine = view.machines.iter().find(|machine| machine.name == name);
+    if node.is_none() && machine.is_none() {
+        if !state.cluster_watcher.has_current_nodes() {
+            return unavailable("the state of this node is not available yet: try again\n");
+        }
+        return not_found("no node has this name\n");
+    }
+    let draw_panel = async {
+        match period {
+            ChartPeriod::Hour => ChartPanel::from_agent(period, machine.map(MachineSummary::charts_of_hour)),
+            ChartPeriod::Day => ChartPanel::from_agent(period, machine.map(MachineSummary::charts_of_day)),
+            ChartPeriod::Weeks => {
+                ChartPanel::from_monitoring(
+                    &state.monitoring,
+                    state.cluster_watcher.monitoring_address(),
+                    node_queries(&name),
+                )
+                .await
+            }
+        }
+    };
+    let encoded_name = encode_url_component(&name);
+    let log_path = format!("/api/v1/nodes/{encoded_name}/proxy/logs/bramble");
+    let (panel, log) = tokio::join!(draw_panel, read_log(&state.token_client, token.as_deref(), &log_path));
+    html_response(&NodePageTemplate {
+        config: &state.config,
+        name: &name,
+        page_path: format!("/nodes/{encoded_name}"),
+        node,
+        machine,
+        view: &view,
+        panel,
+        is_signed_in: log != LogContent::SignInRequired,
+        log,
+        now: Timestamp::now(),
+    })
+}
