@@ -153,7 +153,11 @@ pub(crate) fn with_unschedulable_status(
     let old_condition =
         conditions.iter().position(|c| c.type_ == "PodScheduled").map(|index| conditions.remove(index));
     let old_unschedulable = old_condition.as_ref().filter(|c| c.status == "False");
-    if is_same_node && old_unschedulable.is_some_and(|c| c.message.as_deref() == Some(message)) {
+    let observed_generation = pod.metadata.generation;
+    let is_current = |c: &PodCondition| {
+        c.message.as_deref() == Some(message) && c.observed_generation == observed_generation
+    };
+    if is_same_node && old_unschedulable.is_some_and(is_current) {
         return None;
     }
     conditions.push(PodCondition {
@@ -164,6 +168,7 @@ pub(crate) fn with_unschedulable_status(
         last_transition_time: old_unschedulable
             .and_then(|c| c.last_transition_time.clone())
             .or(Some(Time(now))),
+        observed_generation,
         ..PodCondition::default()
     });
     Some(pod)

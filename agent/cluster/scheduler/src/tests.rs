@@ -266,6 +266,10 @@ fn an_unchanged_reason_is_not_written_again() {
     let conditions = changed_pod.status.unwrap().conditions.unwrap();
     assert_eq!(conditions.len(), 1);
     assert_eq!(conditions[0].reason.as_deref(), Some("Unschedulable"));
+    let mut updated_pod = waiting_pod;
+    updated_pod.metadata.generation = Some(2);
+    let status = with_unschedulable_status(&updated_pod, "no room", None, now).unwrap().status.unwrap();
+    assert_eq!(status.conditions.unwrap()[0].observed_generation, Some(2));
 }
 
 #[test]
