@@ -292,6 +292,7 @@ impl Kubelet {
             self.node.csi.recover_mounts().await;
             self.node.devices.recover_devices().await;
         }
+        let (lease_owner, current_lease_owner) = watch::channel(None);
         let node_status_updater = node::status::NodeStatusUpdater {
             config: self.node.config.clone(),
             client: self.node.client.clone(),
@@ -301,10 +302,12 @@ impl Kubelet {
             csi: self.node.csi.clone(),
             volumes_in_use: self.node.csi.volumes_in_use(),
             device_capacity: self.node.devices.capacity(),
+            lease_owner,
         };
         let heartbeat = node::status::run_lease_heartbeat(
             self.node.config.clone(),
             self.node.client.clone(),
+            current_lease_owner,
             shutdown.clone(),
         );
         let config = self.node.config.clone();

@@ -17,7 +17,8 @@ use k8s_openapi::api::core::v1::{
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
+use kube_core::Resource;
 use kube_core::params::Patch;
 use resources::values::quantity::ResourceQuantity;
 use tokio::sync::watch;
@@ -53,6 +54,8 @@ pub struct NodeStatusUpdater {
     pub csi: Arc<CsiManager>,
     pub volumes_in_use: watch::Receiver<Vec<String>>,
     pub device_capacity: watch::Receiver<DeviceCapacity>,
+    /// Receives the reference to the Node object, which owns the node's Lease.
+    pub lease_owner: watch::Sender<Option<OwnerReference>>,
 }
 
 impl NodeStatusUpdater {
@@ -96,6 +99,7 @@ impl NodeStatusUpdater {
                 node
             }
         };
+        self.lease_owner.send_replace(current_node.owner_ref(&()));
         self.csi.observe_node(&current_node);
         let reachable_since = *reachable_since.get_or_insert_with(tokio::time::Instant::now);
         let stalled_watch =
@@ -364,8 +368,14 @@ fn may_node_set_label(key: &str) -> bool {
     ALLOWED_RESERVED_LABELS.contains(&key) || !["kubernetes.io", "k8s.io"].into_iter().any(is_reserved_by)
 }
 
-/// Renews the node's Lease until shut down.
-pub async fn run_lease_heartbeat(config: Arc<KubeletConfig>, client: ApiClient, shutdown: CancellationToken) {
+/// Renews the node's Lease until shut down. The heartbeat does not wait for the Node object: the Lease gets its
+/// owner with the first renewal after the Node is known.
+pub async fn run_lease_heartbeat(
+    config: Arc<KubeletConfig>,
+    client: ApiClient,
+    owner: watch::Receiver<Option<OwnerReference>>,
+    shutdown: CancellationToken,
+) {
     let api: ResourceApi<Lease> = ResourceApi::namespaced(client, NODE_LEASE_NAMESPACE);
     let mut interval = tokio::time::interval(config.lease_renew_interval);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -374,7 +384,9 @@ pub async fn run_lease_heartbeat(config: Arc<KubeletConfig>, client: ApiClient, 
             () = shutdown.cancelled() => return,
             _ = interval.tick() => {}
         }
-        let result = tokio::time::timeout(config.lease_duration, renew_lease(&api, &config)).await;
+        let current_owner = owner.borrow().clone();
+        let result =
+            tokio::time::timeout(config.lease_duration, renew_lease(&api, &config, current_owner)).await;
         match result {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%error, "cannot renew node lease"),
@@ -383,7 +395,11 @@ pub async fn run_lease_heartbeat(config: Arc<KubeletConfig>, client: ApiClient, 
     }
 }
 
-async fn renew_lease(api: &ResourceApi<Lease>, config: &KubeletConfig) -> Result<(), ApiError> {
+async fn renew_lease(
+    api: &ResourceApi<Lease>,
+    config: &KubeletConfig,
+    owner: Option<OwnerReference>,
+) -> Result<(), ApiError> {
     let now = MicroTime(Timestamp::now());
     let seconds = i32::try_from(config.lease_duration.as_secs()).unwrap_or(i32::MAX);
     let spec = LeaseSpec {
@@ -392,13 +408,14 @@ async fn renew_lease(api: &ResourceApi<Lease>, config: &KubeletConfig) -> Result
         renew_time: Some(now),
         ..LeaseSpec::default()
     };
-    let patch = serde_json::json!({ "spec": spec });
+    let metadata = ObjectMeta { owner_references: owner.map(|owner| vec![owner]), ..ObjectMeta::default() };
+    let patch = serde_json::json!({ "metadata": metadata, "spec": spec });
     match api.patch(&config.node_name, &Patch::Merge(patch)).await {
         Err(ApiError::Status(status)) if status.code == 404 => {
             let metadata = ObjectMeta {
                 name: Some(config.node_name.clone()),
                 namespace: Some(NODE_LEASE_NAMESPACE.to_owned()),
-                ..ObjectMeta::default()
+                ..metadata
             };
             let lease = Lease { metadata, spec: Some(spec) };
             api.create(&lease).await.map(drop)

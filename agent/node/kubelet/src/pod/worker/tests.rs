@@ -437,11 +437,16 @@ async fn deleted_node_is_registered_again() {
     assert_eq!(node["metadata"]["labels"]["kubernetes.io/hostname"], "n1");
     assert_eq!(node["status"]["addresses"][0], json!({"type": "InternalIP", "address": "192.0.2.1"}));
     assert_eq!(node["status"]["capacity"]["pods"], "110");
-    let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1";
-    let lease = harness.api.wait_until(lease, "there", |lease| !lease.is_null()).await;
-    assert_eq!(lease["spec"]["leaseDurationSeconds"], 10);
+    let wait_for_lease_of = async |node: &Value| {
+        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1";
+        let owners =
+            json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": node["metadata"]["uid"]}]);
+        harness.api.wait_until(path, "owned", |lease| lease["metadata"]["ownerReferences"] == owners).await
+    };
+    assert_eq!(wait_for_lease_of(&node).await["spec"]["leaseDurationSeconds"], 10);
     harness.api.remove(NODE_PATH);
-    harness.api.wait_until(NODE_PATH, "there again", is_ready).await;
+    let new_node = harness.api.wait_until(NODE_PATH, "there again", is_ready).await;
+    wait_for_lease_of(&new_node).await;
 }
 
 /// `kubectl debug` adds a container to a running pod. The new container can share the processes of another
