@@ -25,6 +25,59 @@ fn pod_status_shows_exit_reasons_and_back_off() {
 }
 
 #[test]
+fn kubelet_metrics_show_throttling_disk_writes_and_oom_kills() {
+    let detach_disk = "losetup --noheadings --output NAME --associated disk | xargs -r losetup --detach";
+    let cluster = &TestCluster::shared("cgroups", detach_disk);
+    // With cgroup v1, recent kernels count the requests to a disk only after a limit was set for it. 0 is no limit.
+    let disk = cluster.run(
+        1,
+        "set -e; truncate -s 4M disk; disk=$(losetup --find --show disk); echo $disk\n\
+         limit=/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device\n\
+         [ ! -e $limit ] || echo \"$(cat /sys/block/${disk#/dev/}/dev) 0\" > $limit",
+    );
+    let disk = disk.trim();
+    let write = format!("dd if=/dev/zero of={disk} bs=1M count=2 conv=fsync; exec sleep 600");
+    let pods = [
+        pod_manifest("busy", "while true; do :; done", "resources: {limits: {cpu: 50m}}"),
+        pod_manifest("writer", &write, "securityContext: {privileged: true}"),
+        pod_manifest("hog", "x=a; while true; do x=$x$x; done", "resources: {limits: {memory: 32Mi}}"),
+    ];
+    apply_manifest(cluster, &pods.join("---\n"));
+    let labels =
+        |container: &str, pod: &str| format!(r#"container="{container}",namespace="cgroups",pod="{pod}""#);
+    let device = format!(r#"device="{disk}""#);
+    let (written_bytes, year) = (f64::from(2 << 20), 366.0 * 86400.0);
+    for (path, name, labels, range) in [
+        (
+            "/cadvisor",
+            "container_cpu_cfs_throttled_periods_total",
+            [labels("main", "busy"), String::new()],
+            1.0..1e6,
+        ),
+        ("/cadvisor", "container_cpu_usage_seconds_total", [labels("", "busy"), String::new()], 0.001..60.0),
+        (
+            "/cadvisor",
+            "container_fs_writes_bytes_total",
+            [labels("main", "writer"), device.clone()],
+            written_bytes..3e6,
+        ),
+        ("/cadvisor", "container_fs_writes_bytes_total", [labels("", "writer"), device], written_bytes..3e6),
+        ("/cadvisor", "container_oom_events_total", [labels("main", "hog"), String::new()], 1.0..2.0),
+        ("/cadvisor", "container_memory_rss", [r#"id="/""#.to_owned(), String::new()], 1e6..1e13),
+        ("", "kubelet_certificate_manager_client_ttl_seconds", Default::default(), year / 2.0..year),
+        ("", "kubelet_certificate_manager_server_ttl_seconds", Default::default(), year / 2.0..year),
+    ] {
+        cluster.wait_until(&format!("{name} with {labels:?} is in {range:?}"), 60, |cluster| {
+            let text = cluster.run(1, &format!("kubectl get --raw /api/v1/nodes/node1/proxy/metrics{path}"));
+            let is_sample =
+                |line: &&str| line.starts_with(name) && labels.iter().all(|part| line.contains(part));
+            let value: f64 = text.lines().find(is_sample)?.rsplit_once(' ')?.1.parse().ok()?;
+            range.contains(&value).then_some(())
+        });
+    }
+}
+
+#[test]
 fn logs_can_be_followed_and_commands_executed() {
     let cluster = &TestCluster::shared("exec", "");
     let script = "trap 'echo asked to end; exit 0' TERM; i=0; while true; do i=$((i+1)); echo line $i; sleep 0.2; done";

@@ -102,6 +102,9 @@ impl EvictionManager {
         read_signals: SignalReader,
     ) -> Self {
         config.thresholds.retain(|threshold| threshold.signal.resource().group() == group);
+        for threshold in &config.thresholds {
+            node.counters.register_eviction_signal(threshold.signal.name());
+        }
         EvictionManager {
             tracker: PressureTracker::new(config.clone()),
             node,
@@ -271,6 +274,7 @@ impl EvictionManager {
             event_annotations,
             grace_period: Some(grace_period),
         };
+        self.node.counters.count_eviction(exceeded.threshold.signal.name());
         self.node.fail_pod(&uid, failure);
         let cleanup_timeout = match self.group {
             ResourceGroup::MemoryAndPids => CLEANUP_TIMEOUT,

@@ -5,8 +5,8 @@
 //! carries them out with the [`runtime::ContainerRuntime`] and the [`PodNetwork`]. `pod::status` derives the pod's
 //! status from the state machine, and `status_manager` writes it to the API and retries until it succeeds.
 //! `node::status` maintains the Node object and its Lease; `eviction` evicts pods when the node runs out of resources;
-//! `node::shutdown` stops them before a reboot; `server` serves logs, exec, attach and port-forward. The crates `csi` and
-//! `devices` talk to plugins.
+//! `node::shutdown` stops them before a reboot; `server` serves logs, exec, attach, port-forward and `metrics`. The crates
+//! `csi` and `devices` talk to plugins.
 //!
 //! To recover from a power loss or a restart, the kubelet relies only on the runtime, the volumes'
 //! directories and the API. It finds running containers by their labels and continues to manage them, and it
@@ -19,6 +19,7 @@ mod error_message;
 mod eviction;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod metrics;
 mod node;
 mod pod;
 mod server;
@@ -111,6 +112,16 @@ pub struct KubeletConfig {
     pub eviction: EvictionConfig,
     /// Tells which of the node's API watches have stalled. The node is not Ready while a watch is stalled.
     pub watch_health: WatchHealth,
+    pub certificate_expiry: watch::Receiver<CertificateExpiry>,
+}
+
+/// When the node's certificates expire, in seconds since the epoch. `None` if that is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CertificateExpiry {
+    /// The certificate with which the node authenticates to the API.
+    pub client: Option<i64>,
+    /// The certificate of the kubelet's port.
+    pub server: Option<i64>,
 }
 
 impl KubeletConfig {
@@ -154,6 +165,7 @@ impl Default for KubeletConfig {
             image_gc_thresholds_percent: (85, 80),
             eviction: EvictionConfig::disabled(),
             watch_health: WatchHealth::default(),
+            certificate_expiry: watch::channel(CertificateExpiry::default()).1,
         }
     }
 }

@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, delete, get};
+use axum::{Extension, Router};
 use k8s_openapi::api::core::v1::Pod;
 use local_volumes::LocalVolumeError;
 use runtime::RuntimeContainer;
@@ -21,11 +21,14 @@ use tracing::Instrument;
 
 use crate::container::spec::label;
 use crate::error_message::ErrorMessage;
+use crate::metrics::disk_usage_cache::DiskUsageCache;
 use crate::node::local_node::LocalNode;
 
 mod exec;
 mod logs;
 mod metrics;
+mod node_logs;
+mod node_state;
 mod port_forward;
 mod remote_command;
 pub(crate) mod spdy;
@@ -45,11 +48,21 @@ const MESSAGE_QUEUE_CAPACITY: usize = 8;
 pub(crate) fn create_api_router(node: Arc<LocalNode>) -> Router {
     Router::new()
         .route("/healthz", get(async || "ok"))
-        .route("/pods", get(stats_summary::serve_pods))
-        .route("/stats/summary", get(stats_summary::serve_stats_summary))
+        .route("/configz", get(node_state::serve_configuration))
+        .route("/pods", get(node_state::serve_pods))
+        .route("/runningpods", get(node_state::serve_running_pods))
+        .route("/runningpods/", get(node_state::serve_running_pods))
+        .route("/logs", get(node_logs::serve_node_logs))
+        .route("/logs/", get(node_logs::serve_node_logs))
+        .route("/logs/{*path}", get(node_logs::serve_node_logs))
+        .route(
+            "/stats/summary",
+            get(stats_summary::serve_stats_summary).layer(Extension(DiskUsageCache::default())),
+        )
         .route("/metrics", get(metrics::serve_kubelet_metrics))
         .route("/metrics/resource", get(metrics::serve_resource_metrics))
         .route("/metrics/cadvisor", get(metrics::serve_cadvisor_metrics))
+        .route("/metrics/probes", get(metrics::serve_probe_metrics))
         .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::serve_container_logs))
         .route("/exec/{namespace}/{pod}/{container}", any(exec::serve_exec))
         .route("/attach/{namespace}/{pod}/{container}", any(exec::serve_attach))

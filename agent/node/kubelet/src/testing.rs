@@ -32,6 +32,8 @@ pub struct FakeRuntimeState {
     pub memory_by_pod: BTreeMap<String, u64>,
     /// The number of processes and threads of each pod, by UID.
     pub pids_by_pod: BTreeMap<String, u64>,
+    /// The statistics of every cgroup.
+    pub cgroup_stats: CgroupStats,
     /// Images that no registry has.
     pub missing_images: BTreeSet<String>,
     /// The only user who may pull an image, by image.
@@ -292,6 +294,9 @@ impl ContainerRuntime for FakeRuntime {
         let pids_by_pod = self.lock_state().pids_by_pod.clone();
         let pids = pids_by_pod.into_iter().find(|(uid, _)| is_cgroup_of(uid)).map_or(0, |(_, pids)| pids);
         Ok(CgroupUsage { working_set_bytes, pids, ..CgroupUsage::default() })
+    }
+    async fn get_cgroup_stats(&self, _: Option<&str>, _: StatsDetail) -> Result<CgroupStats, RuntimeError> {
+        Ok(self.lock_state().cgroup_stats.clone())
     }
     async fn update_cgroup_resources(
         &self,

@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
+use crate::cgroup_stats::{CgroupStats, StatsDetail};
+
 /// An image that is stored and unpacked on this node.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Image {
@@ -337,11 +339,6 @@ pub struct CgroupUsage {
     pub cpu_nanos: u64,
     /// Memory that the kernel cannot easily reclaim: all memory except inactive file pages.
     pub working_set_bytes: u64,
-    /// All memory, including the page cache.
-    pub memory_usage_bytes: u64,
-    /// Memory that is not backed by files.
-    pub anonymous_memory_bytes: u64,
-    pub page_cache_bytes: u64,
     /// Cached files that were read repeatedly. They are part of the working set, but the kernel can reclaim them.
     pub active_file_bytes: u64,
     /// Number of processes and threads.
@@ -467,6 +464,13 @@ pub trait ContainerRuntime: Send + Sync + 'static {
     /// Returns the usage of a container's or pod's cgroup, whose path is relative to
     /// `RuntimeConfig::cgroup_root`.
     async fn get_cgroup_usage(&self, cgroup: &str) -> Result<CgroupUsage, RuntimeError>;
+    /// Returns the statistics of a cgroup, whose path is relative to `RuntimeConfig::cgroup_root`. `None` selects the
+    /// root cgroup of the machine.
+    async fn get_cgroup_stats(
+        &self,
+        cgroup: Option<&str>,
+        detail: StatsDetail,
+    ) -> Result<CgroupStats, RuntimeError>;
     /// Removes a cgroup and those below it, from all hierarchies. Fails if processes run in them. Succeeds if
     /// the cgroup does not exist.
     async fn remove_cgroup(&self, cgroup: &str) -> Result<(), RuntimeError>;

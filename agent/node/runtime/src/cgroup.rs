@@ -5,6 +5,7 @@ pub(crate) mod device_filter;
 pub(crate) mod freezer;
 pub(crate) mod node_resources;
 pub(crate) mod service_connections;
+pub(crate) mod stats;
 
 use std::fs;
 use std::io;
@@ -103,10 +104,12 @@ impl CgroupHierarchy {
 
     /// Returns how often the OOM killer killed a process in a cgroup.
     pub(crate) fn count_oom_kills(&self, path: &str) -> u64 {
+        self.read_oom_kills(path).unwrap_or(0)
+    }
+
+    fn read_oom_kills(&self, path: &str) -> Option<u64> {
         let file = if self.is_v2() { "memory.events" } else { "memory.oom_control" };
-        self.controller_dir("memory", path)
-            .and_then(|d| read_value_of_key(&d.join(file), "oom_kill"))
-            .unwrap_or(0)
+        read_value_of_key(&self.controller_dir("memory", path)?.join(file), "oom_kill")
     }
 
     pub(crate) fn read_usage(&self, path: &str) -> Result<CgroupUsage, RuntimeError> {
@@ -116,23 +119,20 @@ impl CgroupHierarchy {
             let dir = dir("").ok_or_else(not_found_error)?;
             let memory_usage = read_number(&dir.join("memory.current"));
             let cpu = read_value_of_key(&dir.join("cpu.stat"), "usage_usec").map(|us| us * 1000);
-            (memory_usage, dir, ["inactive_file", "active_file", "anon", "file"], cpu)
+            (memory_usage, dir, ["inactive_file", "active_file"], cpu)
         } else {
             let memory_dir = dir("memory").ok_or_else(not_found_error)?;
             let memory_usage = read_number(&memory_dir.join("memory.usage_in_bytes"));
             let cpu = dir("cpuacct").and_then(|d| read_number(&d.join("cpuacct.usage")));
-            let names = ["total_inactive_file", "total_active_file", "total_rss", "total_cache"];
+            let names = ["total_inactive_file", "total_active_file"];
             (memory_usage, memory_dir, names, cpu)
         };
         let statistics = fs::read_to_string(memory_dir.join("memory.stat")).unwrap_or_default();
-        let [inactive_file_bytes, active_file_bytes, anonymous_memory_bytes, page_cache_bytes] =
+        let [inactive_file_bytes, active_file_bytes] =
             names.map(|name| parse_value_of_key(&statistics, name).unwrap_or(0));
         Ok(CgroupUsage {
             cpu_nanos: cpu.unwrap_or(0),
             working_set_bytes: memory_usage.unwrap_or(0).saturating_sub(inactive_file_bytes),
-            memory_usage_bytes: memory_usage.unwrap_or(0),
-            anonymous_memory_bytes,
-            page_cache_bytes,
             active_file_bytes,
             pids: self.count_processes(path),
         })

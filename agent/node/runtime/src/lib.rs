@@ -22,6 +22,7 @@
 
 mod api;
 mod cgroup;
+mod cgroup_stats;
 mod config;
 mod container;
 #[cfg(any(test, fuzzing))]
@@ -44,6 +45,8 @@ pub use cgroup::freezer::CgroupFreezer;
 pub use cgroup::node_resources::{AvailableToPods, HugePages, NodeResources, ResourceAmount};
 pub use cgroup::run_preflight_checks;
 pub use cgroup::service_connections::unified_cgroup_dir;
+pub use cgroup::stats::find_block_device;
+pub use cgroup_stats::{CgroupStats, CpuThrottling, DiskIo, PressureStall, StallTime, StatsDetail};
 pub use config::{ANY_REGISTRY, RegistryConfig, RegistryConfigs, RuntimeConfig};
 pub use container::log::{LOG_FILE_MODE, rotated_logs};
 pub use container::spec::seccomp::check_seccomp_profile;
@@ -259,6 +262,16 @@ impl ContainerRuntime for LibcontainerRuntime {
         // For current numbers, the kernel has to collect those of all processors.
         let (hierarchy, path) = (self.hierarchy.clone(), self.absolute_cgroup_path(cgroup));
         run_blocking(move || hierarchy.read_usage(&path)).await
+    }
+
+    async fn get_cgroup_stats(
+        &self,
+        cgroup: Option<&str>,
+        detail: StatsDetail,
+    ) -> Result<CgroupStats, RuntimeError> {
+        let hierarchy = self.hierarchy.clone();
+        let path = cgroup.map_or_else(|| "/".to_owned(), |cgroup| self.absolute_cgroup_path(cgroup));
+        run_blocking(move || hierarchy.read_stats(&path, detail)).await
     }
 
     async fn update_cgroup_resources(

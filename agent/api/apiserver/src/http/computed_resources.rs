@@ -102,8 +102,8 @@ impl ComputedResources {
     /// Asks a node's kubelet for the resource usage of the node and its pods.
     async fn fetch_node_summary(&self, host: &str) -> Option<(String, Value)> {
         let node = self.verbs.storage().get_object("", "nodes", "", host)?;
-        let response =
-            tokio::time::timeout(SUMMARY_TIMEOUT, self.kubelet_proxy.fetch(&node, "/stats/summary")).await;
+        let summary = self.kubelet_proxy.fetch(&node, "/stats/summary?only_cpu_and_memory=true");
+        let response = tokio::time::timeout(SUMMARY_TIMEOUT, summary).await;
         match response.unwrap_or_else(|_| Err(Status::internal_error("no answer in time"))) {
             Ok(summary) => Some((host.to_owned(), summary)),
             Err(status) => {

@@ -22,7 +22,7 @@ impl FakeKubelet {
         self.requested_paths.lock().unwrap().push(format!("{} {}", request.method(), request.uri()));
         assert!(!request.headers().contains_key(header::AUTHORIZATION));
         assert!(!format!("{:?}", request.headers()).contains("bearer"));
-        if request.uri() == "/stats/summary" {
+        if request.uri() == "/stats/summary?only_cpu_and_memory=true" {
             return Ok(http::Response::new(Body::from(self.summary.to_string())));
         }
         let Some(protocol) = request.headers().get(header::UPGRADE).cloned() else {

@@ -9,9 +9,11 @@ use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::membership::member_sync;
 use dashboard::RaftStatus;
 use ipnet::IpNet;
-use kubelet::Kubelet;
+use kubelet::{CertificateExpiry, Kubelet};
 use network_policy::SitePorts;
 use runtime::ContainerRuntime;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -295,6 +297,26 @@ impl NodeStarter<'_> {
         ));
     }
 
+    fn watch_certificate_expiry(&self) -> watch::Receiver<CertificateExpiry> {
+        let (sender, receiver) = watch::channel(CertificateExpiry::default());
+        let mut credentials = self.plane.tls.credentials.subscribe();
+        credentials.mark_changed();
+        let read_expiry = |pem: &str| {
+            let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+            cluster::pki::certificate_expiry(&certificate).ok()
+        };
+        self.spawner.spawn_until_shutdown(async move {
+            while credentials.changed().await.is_ok() {
+                let current = credentials.borrow_and_update().clone();
+                sender.send_replace(CertificateExpiry {
+                    client: read_expiry(&current.certificates.node),
+                    server: read_expiry(&current.certificates.kubelet),
+                });
+            }
+        });
+        receiver
+    }
+
     fn kubelet_config(&self) -> Result<kubelet::KubeletConfig> {
         let settings = &self.state.settings;
         let mut labels = self.config.labels.clone();
@@ -313,6 +335,7 @@ impl NodeStarter<'_> {
             kubernetes_version: KUBERNETES_VERSION.to_owned(),
             read_node_resolv_conf: crate::names::resolv_conf::read_resolv_conf,
             watch_health: self.watch_health.clone(),
+            certificate_expiry: self.watch_certificate_expiry(),
             eviction: self.config.eviction_config()?,
             reserved: self.config.reserved_resources()?,
             pod_pids_limit: u64::try_from(self.config.pod_pids_limit).ok(),

@@ -46,8 +46,14 @@ const DASHBOARDS: [Dashboard; 5] = [
                 title: "Network of pods",
                 unit: "Bps",
                 queries: &[
-                    ("sum by (node) (rate(container_network_receive_bytes_total[5m]))", "{{node}} received"),
-                    ("sum by (node) (rate(container_network_transmit_bytes_total[5m]))", "{{node}} sent"),
+                    (
+                        r#"sum by (node) (rate(container_network_receive_bytes_total{pod!=""}[5m]))"#,
+                        "{{node}} received",
+                    ),
+                    (
+                        r#"sum by (node) (rate(container_network_transmit_bytes_total{pod!=""}[5m]))"#,
+                        "{{node}} sent",
+                    ),
                 ],
             },
             Chart {
@@ -86,7 +92,7 @@ const DASHBOARDS: [Dashboard; 5] = [
                 title: "Network",
                 unit: "Bps",
                 queries: &[(
-                    "topk(10, sum by (namespace, pod) (rate(container_network_receive_bytes_total[5m]) + rate(container_network_transmit_bytes_total[5m])))",
+                    r#"topk(10, sum by (namespace, pod) (rate(container_network_receive_bytes_total{pod!=""}[5m]) + rate(container_network_transmit_bytes_total{pod!=""}[5m])))"#,
                     "{{namespace}}/{{pod}}",
                 )],
             },

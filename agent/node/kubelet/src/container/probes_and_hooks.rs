@@ -72,7 +72,7 @@ pub async fn run_probes(
     if let Some(spec) = target.container.startup_probe.clone().filter(|_| !has_started) {
         let mut ticker = ProbeTicker::new(&spec, age()).await;
         loop {
-            let result = run_probe_once(&target, &spec).await;
+            let result = run_and_count_probe(&target, ProbeType::Startup, &spec).await;
             let has_succeeded = result.is_ok();
             report(ProbeType::Startup, result);
             if has_succeeded {
@@ -85,7 +85,7 @@ pub async fn run_probes(
         let Some(spec) = spec else { return };
         let mut ticker = ProbeTicker::new(&spec, age()).await;
         loop {
-            report(kind, run_probe_once(&target, &spec).await);
+            report(kind, run_and_count_probe(&target, kind, &spec).await);
             ticker.wait_for_next_period().await;
         }
     };
@@ -167,6 +167,20 @@ pub enum ProbeError {
 fn find_cause(error: &reqwest::Error) -> &dyn Error {
     let mut causes = successors(Some(error as &dyn Error), |&error| error.source());
     causes.find(|error| !error.is::<reqwest::Error>()).unwrap_or(error)
+}
+
+async fn run_and_count_probe(
+    target: &ProbeTarget,
+    kind: ProbeType,
+    spec: &ProbeSpec,
+) -> Result<Option<String>, ProbeError> {
+    let started_at = Instant::now();
+    let result = run_probe_once(target, spec).await;
+    let uid = target.pod.metadata.uid.as_deref().unwrap_or_default();
+    if let Some(counters) = target.node.probe_counters(uid, &target.container.name, kind) {
+        counters.observe(result.is_ok(), started_at.elapsed());
+    }
+    result
 }
 
 /// Runs a probe. A probe that succeeds can return a warning.

@@ -54,10 +54,20 @@ fn count_file(path: &Path, metadata: &fs::Metadata, directories: &mut Vec<PathBu
 
 /// Returns the files that a container writes outside volumes: its writable layer and its logs.
 pub(crate) fn container_files(node: &LocalNode, container: &RuntimeContainer) -> Vec<PathBuf> {
+    let mut files = log_files(container);
+    files.push(container_dir(node, container));
+    files
+}
+
+pub(crate) fn log_files(container: &RuntimeContainer) -> Vec<PathBuf> {
     let mut files = runtime::rotated_logs(&container.log_path);
     files.push(container.log_path.clone());
-    files.push(node.config.state_dir.join("containers").join(&container.id));
     files
+}
+
+/// Returns the directory with a container's writable layer.
+pub(crate) fn container_dir(node: &LocalNode, container: &RuntimeContainer) -> PathBuf {
+    node.config.state_dir.join("containers").join(&container.id)
 }
 
 /// Returns the names of the emptyDir volumes that are not in memory.

@@ -27,6 +27,10 @@ use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::PodFailure;
 
 const STORAGE: &str = "ephemeral-storage";
+/// The eviction signals of the three kinds of limits, as upstream's metrics name them.
+const EMPTY_DIR_SIGNAL: &str = "emptydirfs.limit";
+const POD_SIGNAL: &str = "ephemeralpodfs.limit";
+const CONTAINER_SIGNAL: &str = "ephemeralcontainerfs.limit";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Deleted files can hide that a pod has grown. So pods are also measured after this time, unless nothing was written.
 const MAX_MEASUREMENT_AGE: Duration = Duration::from_secs(600);
@@ -35,6 +39,9 @@ const MIN_PAUSE_FACTOR: u32 = 20;
 
 /// Evicts pods that exceed their limits, until shut down.
 pub async fn enforce_storage_limits(node: &LocalNode, shutdown: CancellationToken) {
+    for signal in [EMPTY_DIR_SIGNAL, POD_SIGNAL, CONTAINER_SIGNAL] {
+        node.counters.register_eviction_signal(signal);
+    }
     let mut growth = DiskGrowth::default();
     let mut measurements: HashMap<String, StorageMeasurement> = HashMap::new();
     let mut pause = CHECK_INTERVAL;
@@ -56,7 +63,7 @@ pub async fn enforce_storage_limits(node: &LocalNode, shutdown: CancellationToke
                 let disk_growth = growth.bytes;
                 let limits = measure_pod(node, &pod).await;
                 if let Some(exceeded) = limits.iter().find(|limit| limit.used > limit.limit) {
-                    evict_pod(node, &pod, &exceeded.message);
+                    evict_pod(node, &pod, exceeded);
                 }
                 let headroom = limits.iter().map(|limit| limit.limit.saturating_sub(limit.used)).min();
                 let headroom = headroom.unwrap_or(u64::MAX);
@@ -96,7 +103,8 @@ impl StorageMeasurement {
     }
 }
 
-fn evict_pod(node: &LocalNode, pod: &Pod, message: &str) {
+fn evict_pod(node: &LocalNode, pod: &Pod, exceeded: &StorageLimit) {
+    let message = exceeded.message.as_str();
     if is_critical_pod(pod) {
         tracing::warn!(pod = namespaced_name(pod), reason = message.trim_end(), "cannot evict critical pod");
         return;
@@ -109,6 +117,7 @@ fn evict_pod(node: &LocalNode, pod: &Pod, message: &str) {
         grace_period: Some(Duration::from_secs(1)),
         ..PodFailure::default()
     };
+    node.counters.count_eviction(exceeded.signal);
     node.fail_pod(&pod.uid().unwrap_or_default(), failure);
 }
 
@@ -130,6 +139,7 @@ impl PodStorageUsage {
 /// One limit of a pod and its usage in bytes.
 #[derive(Debug, PartialEq, Eq)]
 struct StorageLimit {
+    signal: &'static str,
     used: u64,
     limit: u64,
     /// The reason for an eviction if the limit is exceeded, in upstream's words.
@@ -183,7 +193,7 @@ fn storage_limits(spec: &PodSpec, usage: &PodStorageUsage) -> Vec<StorageLimit> 
         {
             let used = usage.empty_dirs.get(name).copied().unwrap_or(0);
             let message = format!("Usage of EmptyDir volume {name:?} exceeds the limit {:?}. ", size_limit.0);
-            limits.push(StorageLimit { used, limit, message });
+            limits.push(StorageLimit { signal: EMPTY_DIR_SIGNAL, used, limit, message });
         }
     }
     let container_limits: Vec<(&Container, &Quantity)> = spec
@@ -200,13 +210,23 @@ fn storage_limits(spec: &PodSpec, usage: &PodStorageUsage) -> Vec<StorageLimit> 
         let text = format_like(container_limits[0].1, limit);
         let message =
             format!("Pod ephemeral local storage usage exceeds the total limit of containers {text}. ");
-        limits.push(StorageLimit { used: usage.total(), limit: u64::try_from(limit).unwrap_or(0), message });
+        limits.push(StorageLimit {
+            signal: POD_SIGNAL,
+            used: usage.total(),
+            limit: u64::try_from(limit).unwrap_or(0),
+            message,
+        });
     }
     for (Container { name, .. }, quantity) in container_limits {
         let used = usage.containers.get(name).copied().unwrap_or(0);
         let message =
             format!("Container {name} exceeded its local ephemeral storage limit {:?}. ", quantity.0);
-        limits.push(StorageLimit { used, limit: to_bytes(quantity).unwrap_or(0), message });
+        limits.push(StorageLimit {
+            signal: CONTAINER_SIGNAL,
+            used,
+            limit: to_bytes(quantity).unwrap_or(0),
+            message,
+        });
     }
     limits
 }

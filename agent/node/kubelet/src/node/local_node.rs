@@ -21,12 +21,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::container::env::NodeCapacity;
+use crate::metrics::counters::{KubeletCounters, ProbeCounters};
+use crate::metrics::instrumented_runtime::InstrumentedRuntime;
 use crate::node::machine_info::MachineInfo;
 use crate::node::pressure::NodePressure;
 use crate::node::resize::{self, CpuAndMemory, PendingResize};
 use crate::node::stats::CpuUsageHistory;
 use crate::state_machine::pod_settings::namespaced_name;
-use crate::state_machine::types::{KubernetesEvent, PodFailure};
+use crate::state_machine::types::{KubernetesEvent, PodFailure, ProbeType};
 use crate::static_pods::mirror_pod_cache::MirrorPods;
 use crate::volumes::object_sources::{ApiObjectSources, ObjectSources};
 use crate::{KubeletConfig, PodNetwork};
@@ -45,6 +47,7 @@ pub struct LocalNode {
     pub(crate) services: ObjectStore<Service>,
     pub(crate) capacity: NodeCapacity,
     pub(crate) cpu_usage_history: CpuUsageHistory,
+    pub(crate) counters: Arc<KubeletCounters>,
     has_listed_pods: AtomicBool,
     /// New pods are rejected, because all pods of the node are being terminated.
     is_shutting_down: AtomicBool,
@@ -86,6 +89,7 @@ struct PodWorkerHandle {
     /// The pod was admitted, and uses resources and ports of the node until its containers have ended.
     is_active: bool,
     netns: Option<PathBuf>,
+    probe_counters: Vec<Arc<ProbeCounters>>,
 }
 
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -102,6 +106,7 @@ impl LocalNode {
         let (recorder, events) = EventRecorder::new(client.clone());
         let capacity = config.node_allocatable(&MachineInfo::read(&config)).node_capacity();
         let sources = Arc::new(ApiObjectSources::new(client.clone()));
+        let counters = Arc::new(KubeletCounters::default());
         LocalNode {
             csi: Arc::new(CsiManager::new(
                 &config.kubelet_dir,
@@ -114,7 +119,8 @@ impl LocalNode {
             config: Arc::new(config),
             sources,
             client,
-            runtime,
+            runtime: Arc::new(InstrumentedRuntime { runtime, counters: counters.clone() }),
+            counters,
             network,
             recorder,
             services: ObjectStore::default(),
@@ -225,6 +231,32 @@ impl LocalNode {
         if let Some(handle) = lock_ignoring_poison(&self.pod_workers).get_mut(uid) {
             handle.netns = netns;
         }
+    }
+
+    /// Returns the counters of a probe, which exist as long as the pod.
+    pub(crate) fn probe_counters(
+        &self,
+        uid: &str,
+        container: &str,
+        probe_type: ProbeType,
+    ) -> Option<Arc<ProbeCounters>> {
+        let mut pods = lock_ignoring_poison(&self.pod_workers);
+        let probes = &mut pods.get_mut(uid)?.probe_counters;
+        if let Some(probe) =
+            probes.iter().find(|probe| probe.container == container && probe.probe_type == probe_type)
+        {
+            return Some(probe.clone());
+        }
+        probes.push(Arc::new(ProbeCounters::new(container, probe_type)));
+        probes.last().cloned()
+    }
+
+    pub(crate) fn list_probe_counters(&self) -> Vec<(Arc<Pod>, Arc<ProbeCounters>)> {
+        let pods = lock_ignoring_poison(&self.pod_workers);
+        let probes = pods
+            .values()
+            .flat_map(|handle| handle.probe_counters.iter().map(|probe| (handle.pod.clone(), probe.clone())));
+        probes.collect()
     }
 
     /// Allocates the requested CPU and memory to a running pod, if the node has enough.
@@ -348,7 +380,14 @@ impl LocalNode {
         );
         pods.insert(
             uid,
-            PodWorkerHandle { pod: pod.clone(), updates, allocated_requests, is_active, netns: None },
+            PodWorkerHandle {
+                pod: pod.clone(),
+                updates,
+                allocated_requests,
+                is_active,
+                netns: None,
+                probe_counters: Vec::new(),
+            },
         );
         Some(worker_updates)
     }

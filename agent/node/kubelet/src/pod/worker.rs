@@ -1,6 +1,7 @@
 //! Runs one pod: passes events to its state machine, executes the resulting actions, and publishes the pod's
 //! status.
 
+mod measurements;
 mod probe_and_hook_tasks;
 
 use std::collections::HashMap;
@@ -23,6 +24,7 @@ use crate::container::resource_limits;
 use crate::container::resources::ContainerResources;
 use crate::container::start::{self, PodSandboxError, StartContainerJob, StartedContainer};
 use crate::error_message::ErrorMessage;
+use crate::metrics::counters::PodOperation;
 use crate::node::local_node::{LocalNode, PodUpdate};
 use crate::node::resize::{self, PendingResize, ResourcesByContainer};
 use crate::node::{pod_cgroups, shutdown};
@@ -64,6 +66,8 @@ struct PodWorker {
     state_machine: PodStateMachine,
     /// The start of the state machine's monotonic clock.
     clock_start: Instant,
+    /// When a new pod arrived. `None` once it has run, and for a pod that an earlier agent started.
+    first_seen_at: Option<Instant>,
     sandbox: Option<PodSandbox>,
     /// The main address is the first one.
     pod_ips: Vec<IpAddr>,
@@ -116,6 +120,7 @@ impl PodWorker {
         pod: Arc<Pod>,
         task_results: mpsc::UnboundedSender<TaskResult>,
     ) -> PodWorker {
+        let arrival = Instant::now();
         let uid = pod.uid().unwrap_or_default();
         let dir = PodDir::new(&node.config.state_dir, &uid);
         if let Err(error) = recovery::publish_pod_logs(&node, &pod, &dir).await {
@@ -126,6 +131,7 @@ impl PodWorker {
         // Pods with running containers were admitted before the agent restarted.
         let was_admitted = recovered_pod.has_sandbox
             || recovered_pod.containers.iter().any(|container| container.running.is_some());
+        let is_new = !was_admitted && pod.status.as_ref().is_none_or(|status| status.start_time.is_none());
         recovered_pod.rejection = node.admit_pod(&pod, was_admitted).await.err();
         if let Some(failure) = &recovered_pod.rejection {
             node.record_pod_failure(&pod, failure.clone());
@@ -157,6 +163,7 @@ impl PodWorker {
             pod_dir: dir,
             state_machine: machine,
             clock_start: Instant::now(),
+            first_seen_at: is_new.then_some(arrival),
             sandbox: None,
             pod_ips,
             container_users,
@@ -295,12 +302,14 @@ impl PodWorker {
 
     fn handle_event(&mut self, event: StateMachineEvent) {
         let problem = PodProblem::from_event(&event, &self.pod);
+        self.count_termination(&event);
         for action in self.state_machine.handle_event(self.now(), event) {
             self.execute_action(action);
         }
         if let Some(problem) = problem {
             self.log_problem(problem);
         }
+        self.measure_pod_start();
         self.publish_status();
     }
 
@@ -392,8 +401,10 @@ impl PodWorker {
     fn mount_volumes(&mut self) {
         let (node, pod, dir) = (self.node.clone(), self.pod.clone(), self.pod_dir.clone());
         self.spawn_task(async move {
-            let host_ip = node.host_ip();
+            let (host_ip, started_at) = (node.host_ip(), Instant::now());
             let result = volume_mounter(&node, &pod, &dir, &host_ip).mount_all().await;
+            node.counters.observe_volume_mount(result.is_ok(), started_at);
+            node.counters.observe_pod_operation(PodOperation::Create, started_at);
             StateMachineEvent::VolumesMounted(result.map_err(|error| ErrorMessage::new(&error)))
         });
     }
@@ -402,7 +413,9 @@ impl PodWorker {
         let (node, pod, dir, task_results) =
             (self.node.clone(), self.pod.clone(), self.pod_dir.clone(), self.task_results.clone());
         self.spawn(async move {
+            let started_at = Instant::now();
             let result = start::create_pod_sandbox(&node, &pod, &dir).await;
+            node.counters.observe_pod_operation(PodOperation::Create, started_at);
             // Sending fails only if the worker has ended.
             let _ = task_results.send(TaskResult::SandboxCreated(result));
         });
@@ -422,14 +435,17 @@ impl PodWorker {
             pod_ips: self.pod_ips.clone(),
         };
         let span = tracing::debug_span!("start_container", container = name, attempt);
-        let task_results = self.task_results.clone();
+        let (task_results, counters) = (self.task_results.clone(), self.node.counters.clone());
+        let operation = if attempt == 0 { PodOperation::Create } else { PodOperation::Sync };
         let start = async move {
+            let started_at = Instant::now();
             let result = match start::start_container(job).await {
                 Ok(started) => TaskResult::ContainerStarted { name, started },
                 Err(error) => {
                     TaskResult::Event(StateMachineEvent::ContainerStartFailed { container: name, error })
                 }
             };
+            counters.observe_pod_operation(operation, started_at);
             // Sending fails only if the worker has ended.
             let _ = task_results.send(result);
         };
@@ -442,10 +458,12 @@ impl PodWorker {
         let resources = resource_limits::container_cgroup_settings(spec, &container, memory);
         let (node, pod) = (self.node.clone(), self.pod.clone());
         self.spawn_task(async move {
+            let started_at = Instant::now();
             let result = match pod_cgroups::limit_pod(&node, &pod).await {
                 Ok(()) => node.runtime.update_container_resources(&id, resources).await,
                 Err(error) => Err(error),
             };
+            node.counters.observe_pod_operation(PodOperation::Update, started_at);
             let result = result.map_err(|error| ErrorMessage::new(&error));
             StateMachineEvent::ContainerResized {
                 container: name,
@@ -510,7 +528,9 @@ impl PodWorker {
                 cleanup::tear_down_pod(&node, &uid, &dir, Some(&cgroup), has_pod_network).await?;
                 node.csi.unmount_pod_volumes(&uid).await.map_err(cleanup::PodTeardownError::CsiVolumes)
             };
+            let started_at = Instant::now();
             let result = tear_down.await;
+            node.counters.observe_pod_operation(PodOperation::Kill, started_at);
             StateMachineEvent::TeardownFinished(result.map_err(|error| ErrorMessage::new(&error)))
         });
     }

@@ -12,6 +12,7 @@ use crate::testing::api::{FakeApiServer, POD_PATH};
 use crate::{Kubelet, KubeletConfig};
 
 mod kubectl;
+mod node_endpoints;
 mod spdy;
 mod websocket;
 
@@ -146,20 +147,6 @@ async fn routes_of_earlier_versions_are_served() {
                 ));
             }
         }
-    }
-}
-
-#[tokio::test]
-async fn documentation_lists_every_metric_of_the_kubelet() {
-    let server = start_server().await;
-    for (path, section) in [
-        ("/metrics", "Kubelet"),
-        ("/metrics/resource", "Kubelet: resources"),
-        ("/metrics/cadvisor", "Kubelet: containers"),
-    ] {
-        let (status, text) = get_path(&server, path).await;
-        assert_eq!(status, 200, "{path}");
-        metrics_docs::assert_documented(section, &text);
     }
 }
 

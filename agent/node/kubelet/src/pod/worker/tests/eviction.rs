@@ -85,6 +85,12 @@ async fn best_effort_pod_is_evicted_when_memory_runs_out() {
     wait_for_node_condition(&harness, "MemoryPressure", "True").await;
     let event = harness.api.wait_for_event("Evicted").await;
     assert_eq!(event["metadata"]["annotations"]["starved_resource"], "memory");
+    let mut metrics = prometheus_text::MetricsText::default();
+    harness.kubelet.as_ref().unwrap().node.counters.append_to(&mut metrics);
+    let metrics = metrics.into_string();
+    for sample in [r#"{eviction_signal="memory.available"} 1"#, r#"{eviction_signal="nodefs.available"} 0"#] {
+        assert!(metrics.contains(&format!("kubelet_evictions{sample}\n")), "{metrics}");
+    }
 
     // The condition stays for a while, and new BestEffort pods are rejected.
     harness.api.put(
