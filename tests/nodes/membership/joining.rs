@@ -47,20 +47,27 @@ fn check_unauthorized_requests(cluster: &TestCluster, node1_address: &str) {
     );
     assert_eq!(http_status(&format!("https://{node1_address}:6443/healthz")), "200");
     assert_eq!(http_status(&format!("https://{node1_address}:10250/pods")), "401");
-    // With the right ClusterRole, Prometheus can read the kubelet's metrics, but not its pods.
-    cluster.run(1, "kubectl create serviceaccount prometheus; kubectl create clusterrole scrapes --verb=get --resource=nodes/metrics; \
-        kubectl create clusterrolebinding scrapes --clusterrole=scrapes --serviceaccount=default:prometheus");
-    let token = cluster.run(1, "kubectl create token prometheus");
-    let prometheus_status = |path: &str| {
-        http_status(&format!(
-            "-H 'Authorization: Bearer {}' https://{node1_address}:10250{path}",
-            token.trim()
-        ))
-    };
-    assert_eq!(
-        ["/metrics/cadvisor", "/metrics/resource", "/metrics", "/pods", "/exec/a/b/c"].map(prometheus_status),
-        ["200", "200", "200", "403", "403"]
-    );
+    // Each subresource of the node gives access to its own endpoints of the kubelet.
+    for (subresource, allowed_paths) in [
+        ("metrics", &["/metrics/cadvisor", "/metrics/resource", "/metrics/probes", "/metrics"][..]),
+        ("healthz", &["/healthz"]),
+        ("pods", &["/pods", "/runningpods/"]),
+        ("configz", &["/configz"]),
+        ("log", &["/logs/"]),
+        ("proxy", &["/healthz", "/pods", "/configz"]),
+    ] {
+        let script = "kubectl create serviceaccount NAME; kubectl create clusterrole NAME --verb=get --resource=nodes/NAME; \
+            kubectl create clusterrolebinding NAME --clusterrole=NAME --serviceaccount=default:NAME";
+        cluster.run(1, &script.replace("NAME", subresource));
+        let token = cluster.run(1, &format!("kubectl create token {subresource}"));
+        let other_paths = ["/metrics", "/healthz", "/pods", "/configz", "/logs/", "/exec/a/b/c"];
+        for path in other_paths.iter().filter(|path| !allowed_paths.contains(path)).chain(allowed_paths) {
+            let args =
+                format!("-H 'Authorization: Bearer {}' https://{node1_address}:10250{path}", token.trim());
+            let expected = if allowed_paths.contains(path) { "200" } else { "403" };
+            assert_eq!(http_status(&args), expected, "{path} with nodes/{subresource}");
+        }
+    }
     // A node's certificate does not give administrator access.
     let line = "curl -s --cacert /var/lib/bramble/pki/ca.crt --cert /var/lib/bramble/pki/node.crt \
         --key /var/lib/bramble/pki/node.key -o /dev/null -w '%{http_code}' -X DELETE https://127.0.0.1:6443/api/v1/namespaces/default";

@@ -16,7 +16,7 @@ use http::{Method, StatusCode, header};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use kubelet::ClientUser;
 use rustls::ServerConfig;
@@ -79,8 +79,8 @@ pub struct KubeletAuthorizer {
 }
 
 impl KubeletAuthorizer {
-    /// Returns the user of this token if they may read a subresource of this node.
-    async fn authorize_token(&self, token: &str, subresource: &str) -> Result<Option<ClientUser>> {
+    /// Returns the user of this token if they may read at least one of these subresources of this node.
+    async fn authorize_token(&self, token: &str, subresources: &[&str]) -> Result<Option<ClientUser>> {
         let token_review = TokenReview {
             spec: TokenReviewSpec { token: token.to_owned(), audiences: None },
             ..TokenReview::default()
@@ -90,7 +90,15 @@ impl KubeletAuthorizer {
         let Some(user) = token_status.user.filter(|_| token_status.authenticated == Some(true)) else {
             return Ok(None);
         };
-        let client = ClientUser(user.username.clone().unwrap_or_default());
+        for subresource in subresources {
+            if self.may_read(user.clone(), subresource).await? {
+                return Ok(Some(ClientUser(user.username.unwrap_or_default())));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn may_read(&self, user: UserInfo, subresource: &str) -> Result<bool> {
         let attributes = ResourceAttributes {
             verb: Some("get".into()),
             version: Some("v1".into()),
@@ -112,19 +120,21 @@ impl KubeletAuthorizer {
         };
         let reviews: ResourceApi<SubjectAccessReview> = ResourceApi::all(self.client.clone());
         let access_review = reviews.create(&access_review).await?;
-        Ok(access_review.status.is_some_and(|status| status.allowed).then_some(client))
+        Ok(access_review.status.is_some_and(|status| status.allowed))
     }
 }
 
-/// The subresource of the node that a user must be allowed to read for this path. `None` if tokens do not
-/// give access to it.
-fn required_subresource(path: &str) -> Option<&'static str> {
-    match path {
-        "/metrics" | "/metrics/resource" | "/metrics/cadvisor" => Some("metrics"),
-        "/stats/summary" | MACHINE_REPORT_PATH => Some("stats"),
-        "/pods" | "/healthz" => Some("proxy"),
-        _ => None,
-    }
+/// The subresources of the node that each allow reading this path. `None` if tokens do not give access to it.
+fn authorizing_subresources(path: &str) -> Option<&'static [&'static str]> {
+    Some(match path {
+        "/metrics" | "/metrics/resource" | "/metrics/cadvisor" | "/metrics/probes" => &["metrics"],
+        "/stats/summary" | MACHINE_REPORT_PATH => &["stats"],
+        "/pods" | "/runningpods" | "/runningpods/" => &["pods", "proxy"],
+        "/healthz" => &["healthz", "proxy"],
+        "/configz" => &["configz", "proxy"],
+        _ if path == "/logs" || path.starts_with("/logs/") => &["log"],
+        _ => return None,
+    })
 }
 
 async fn authorize_read_request(
@@ -136,19 +146,20 @@ async fn authorize_read_request(
     let Some(token) = token.and_then(|text| text.strip_prefix("Bearer ")).map(str::to_owned) else {
         return (StatusCode::UNAUTHORIZED, "Unauthorized").into_response();
     };
-    let subresource = required_subresource(request.uri().path()).filter(|_| request.method() == Method::GET);
-    let Some(subresource) = subresource else {
+    let subresources =
+        authorizing_subresources(request.uri().path()).filter(|_| request.method() == Method::GET);
+    let Some(subresources) = subresources else {
         return (StatusCode::FORBIDDEN, "Forbidden: only the API server can use this endpoint")
             .into_response();
     };
-    match authorizer.authorize_token(&token, subresource).await {
+    match authorizer.authorize_token(&token, subresources).await {
         Ok(Some(client)) => {
             request.extensions_mut().insert(client);
             next.run(request).await
         }
         Ok(None) => (
             StatusCode::FORBIDDEN,
-            format!("Forbidden (verb=get, resource=nodes, subresource={subresource})"),
+            format!("Forbidden (verb=get, resource=nodes, subresource={})", subresources.join(" or ")),
         )
             .into_response(),
         Err(error) => {
