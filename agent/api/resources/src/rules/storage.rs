@@ -98,6 +98,8 @@ pub fn volume_satisfies_claim(volume: &PersistentVolume, claim: &PersistentVolum
     volume_spec.claim_ref.is_none()
         && volume.metadata.deletion_timestamp.is_none()
         && volume_spec.storage_class_name.as_deref().unwrap_or_default() == storage_class_name(claim)
+        && volume_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
+            == claim_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
         && claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode))
         && volume_mode_or_default(&volume_spec.volume_mode) == volume_mode_or_default(&claim_spec.volume_mode)
         && storage_bytes(volume_spec.capacity.as_ref()) >= requested_storage_bytes(claim)

@@ -227,6 +227,12 @@ fn sync_bound_claim(
                 phase: Some("Bound".to_owned()),
                 capacity: old_status.capacity.clone().filter(|_| has_external_resizer).or(spec.capacity),
                 access_modes: spec.access_modes,
+                // After the binding, only the external resizer changes the class.
+                current_volume_attributes_class_name: if was_bound {
+                    old_status.current_volume_attributes_class_name.clone()
+                } else {
+                    spec.volume_attributes_class_name
+                },
                 ..old_status.clone()
             }
         }

@@ -400,3 +400,24 @@ fn data_stays_if_the_reclaim_policy_has_just_become_retain() {
         Err((409, "Changed"))
     );
 }
+
+#[test]
+fn claim_is_bound_to_a_volume_of_its_attributes_class() {
+    let mut sim = SimulatedApi::new();
+    for (name, class) in [("a", None), ("b", Some("gold"))] {
+        sim.add::<PersistentVolume>(
+            json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": "1Gi"},
+            "accessModes": ["ReadWriteOnce"], "volumeAttributesClassName": class}}),
+        );
+    }
+    add_claim(&mut sim, "data", "", "1Gi");
+    for class in ["gold", "silver"] {
+        sim.edit::<PersistentVolumeClaim>("d", "data", |claim| {
+            claim["spec"]["volumeAttributesClassName"] = class.into();
+        });
+        settle_volumes(&mut sim);
+        let claim = sim.get::<PersistentVolumeClaim>("d", "data").unwrap();
+        assert_eq!(claim.spec.unwrap().volume_name.as_deref(), Some("b"));
+        assert_eq!(claim.status.unwrap().current_volume_attributes_class_name.as_deref(), Some("gold"));
+    }
+}
