@@ -21,10 +21,14 @@ pub(super) struct ResourceQuotaAdmission;
 impl AdmissionPlugin for ResourceQuotaAdmission {
     fn validate(&self, storage: &ObjectStorage, request: &mut ValidationRequest<'_>) -> Result<()> {
         let attributes = &request.attributes;
-        let is_counted = matches!(
-            (attributes.operation, attributes.subresource()),
-            (AdmissionOperation::Create, "") | (AdmissionOperation::Update, "" | "resize")
-        );
+        let is_counted = match (attributes.operation, attributes.subresource()) {
+            (AdmissionOperation::Create, "") | (AdmissionOperation::Update, "" | "resize") => true,
+            // The status of a claim can move it into the scope of a quota.
+            (AdmissionOperation::Update, "status") => {
+                attributes.kind.is_served_at("", "v1", "persistentvolumeclaims")
+            }
+            _ => false,
+        };
         if let Some(object) = attributes.object.filter(|_| is_counted) {
             request.writes.extend(enforce_quotas(storage, attributes.kind, object, attributes.old_object)?);
         }
@@ -33,7 +37,7 @@ impl AdmissionPlugin for ResourceQuotaAdmission {
 }
 
 /// Rejects an object that exceeds a quota of its namespace. On an update, only the increase since `old`
-/// counts. Returns the write that detects concurrent changes of the usage.
+/// counts, unless the object enters the scope of the quota. Returns the write that detects concurrent changes of the usage.
 fn enforce_quotas(
     storage: &ObjectStorage,
     kind: &KindDescriptor,
@@ -53,25 +57,27 @@ fn enforce_quotas(
         return Ok(None);
     }
     let usage = |object: &Value| quota::quota_usage(&kind.group, &kind.plural, object);
-    let requested = old.map_or_else(|| usage(new), |old| quota::usage_increase(&usage(new), &usage(old)));
-    if requested.is_empty() {
-        return Ok(None);
-    }
-    let matching_quotas: Vec<(&Value, ResourceList)> = quotas
-        .iter()
-        .filter(|q| quota::quota_covers(q, &kind.group, &kind.plural, new))
-        .map(|q| (q, quota::hard_limits(q)))
-        .filter(|(_, hard)| hard.keys().any(|name| requested.contains_key(name)) || kind.plural == "pods")
-        .collect();
-    if matching_quotas.is_empty() {
-        return Ok(None);
-    }
-    for (quota, hard) in &matching_quotas {
-        if old.is_none() {
-            require_counted_resources(kind, quota, hard, new)?;
+    let mut is_charged = false;
+    for quota in &quotas {
+        let is_covered = |object: &Value| quota::quota_covers(quota, &kind.group, &kind.plural, object);
+        if !is_covered(new) {
+            continue;
         }
-        check_quota_limit(storage, kind, quota, hard, &requested, new)
-            .map_err(|denial| Status::forbidden(&kind.group, &kind.plural, object_name(new), &denial.0))?;
+        let hard = quota::hard_limits(quota);
+        if old.is_none() {
+            require_counted_resources(kind, quota, &hard, new)?;
+        }
+        let old_usage = old.filter(|old| is_covered(old)).map(usage).unwrap_or_default();
+        let requested = quota::usage_increase(&usage(new), &old_usage);
+        if hard.keys().any(|name| requested.contains_key(name)) {
+            check_quota_limit(storage, kind, quota, &hard, &requested, new).map_err(|denial| {
+                Status::forbidden(&kind.group, &kind.plural, object_name(new), &denial.0)
+            })?;
+            is_charged = true;
+        }
+    }
+    if !is_charged {
+        return Ok(None);
     }
     let precondition =
         lock_record.map_or(Precondition::Absent, |record| Precondition::ModRevision(record.mod_revision));

@@ -88,6 +88,52 @@ async fn quota_limits_updates_that_increase_usage() {
 }
 
 #[tokio::test]
+async fn claims_are_charged_when_they_enter_the_scope_of_a_quota() {
+    let server = TestApiServer::new().await;
+    let _controllers = server.run_controllers();
+    let scope = json!({"scopeName": "VolumeAttributesClass", "operator": "In", "values": ["gold"]});
+    let spec =
+        json!({"hard": {"persistentvolumeclaims": "1"}, "scopeSelector": {"matchExpressions": [scope]}});
+    server.create_object(QUOTAS_PATH, json!({"metadata": {"name": "q"}, "spec": spec})).await;
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let claim = |name: &str, class: &str| {
+        json!({"metadata": {"name": name}, "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "",
+            "volumeAttributesClassName": class, "resources": {"requests": {"storage": "1Gi"}}}})
+    };
+    for name in ["a", "b"] {
+        server.create_object(claims, claim(name, "tin")).await;
+    }
+    let quota_path = format!("{QUOTAS_PATH}/q");
+    server.wait_for(&quota_path, |quota| quota.body["status"]["used"]["persistentvolumeclaims"] == "0").await;
+    let status = json!({"status": {"currentVolumeAttributesClassName": "gold"}});
+    server.patch(&format!("{claims}/a/status"), "merge", status.clone()).await.expect_code(200);
+    server.wait_for(&quota_path, |quota| quota.body["status"]["used"]["persistentvolumeclaims"] == "1").await;
+    server.patch(&format!("{claims}/b/status"), "merge", status).await.expect_failure(403);
+    server.post(claims, claim("c", "gold")).await.expect_failure(403);
+}
+
+#[tokio::test]
+async fn quota_counts_the_devices_of_resource_claims() {
+    const GPUS: &str = "gpu.deviceclass.resource.k8s.io/devices";
+    let server = TestApiServer::new().await;
+    let _controllers = server.run_controllers();
+    server
+        .create_object(QUOTAS_PATH, json!({"metadata": {"name": "q"}, "spec": {"hard": {GPUS: "3"}}}))
+        .await;
+    let claims = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    let claim = |name: &str| {
+        let request = json!({"name": "r", "exactly": {"deviceClassName": "gpu", "count": 2}});
+        json!({"metadata": {"name": name}, "spec": {"devices": {"requests": [request]}}})
+    };
+    server.create_object(claims, claim("a")).await;
+    server.post(claims, claim("b")).await.expect_failure(403);
+    let quota_path = format!("{QUOTAS_PATH}/q");
+    server.wait_for(&quota_path, |quota| quota.body["status"]["used"][GPUS] == "2").await;
+    server.delete(&format!("{claims}/a"), Value::Null).await.expect_code(200);
+    server.wait_for(&quota_path, |quota| quota.body["status"]["used"][GPUS] == "0").await;
+}
+
+#[tokio::test]
 async fn concurrent_requests_cannot_exceed_a_quota() {
     let server = TestApiServer::new().await;
     server

@@ -1,16 +1,25 @@
 //! Computes how much of a namespace's ResourceQuota objects use. Admission and the quota controller share
 //! these rules.
 
+mod scopes;
+
+pub use scopes::quota_covers;
+
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::encoding::json::{array_at, object_at, str_at};
+use crate::encoding::json::{array_at, int_at, object_at, str_at};
 use crate::values::quantity::ResourceQuantity;
 
 /// Quantities by resource name, such as `pods`, `requests.cpu` or `count/deployments.apps`, as in upstream's
 /// `ResourceList`.
 pub type ResourceList = BTreeMap<String, ResourceQuantity>;
+
+/// Follows the name of a DeviceClass in the resource that counts its devices.
+pub const DEVICE_CLASS_RESOURCE_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
+/// Upstream's limit for the devices of a ResourceClaim. A request for all devices counts as this many.
+const MAX_DEVICES_PER_CLAIM: i64 = 32;
 
 /// Returns what an object uses of a quota. A finished pod uses only `count/pods`.
 pub fn quota_usage(group: &str, plural: &str, object: &Value) -> ResourceList {
@@ -21,6 +30,7 @@ pub fn quota_usage(group: &str, plural: &str, object: &Value) -> ResourceList {
         ("", "pods") => add_pod_usage(object, &mut used),
         ("", "services") => add_service_usage(object, &mut used),
         ("", "persistentvolumeclaims") => add_claim_usage(object, &mut used),
+        ("resource.k8s.io", "resourceclaims") => add_resources(&mut used, &device_usage(object)),
         ("", "configmaps" | "secrets" | "replicationcontrollers" | "resourcequotas") => {
             add_quantity(&mut used, plural, quantity_of_one())
         }
@@ -51,47 +61,31 @@ pub fn hard_limits(quota: &Value) -> ResourceList {
     parse_resource_list(quota, "/spec/hard")
 }
 
-/// Whether a quota counts this object. A quota with scopes counts only pods that are in all of them.
-pub fn quota_covers(quota: &Value, group: &str, plural: &str, object: &Value) -> bool {
-    let scopes = array_at(quota, "/spec/scopes").iter().filter_map(Value::as_str);
-    let scope_expressions = array_at(quota, "/spec/scopeSelector/matchExpressions");
-    let mut conditions = scopes
-        .map(|scope| is_pod_in_scope(scope, "Exists", &[], object))
-        .chain(scope_expressions.iter().map(|e| {
-            is_pod_in_scope(str_at(e, "/scopeName"), str_at(e, "/operator"), array_at(e, "/values"), object)
-        }))
-        .peekable();
-    conditions.peek().is_none() || ((group, plural) == ("", "pods") && conditions.all(|holds| holds))
-}
-
-fn is_pod_in_scope(scope: &str, operator: &str, values: &[Value], pod: &Value) -> bool {
-    let is_in_scope = match scope {
-        "Terminating" => pod.pointer("/spec/activeDeadlineSeconds").is_some_and(Value::is_number),
-        "NotTerminating" => !pod.pointer("/spec/activeDeadlineSeconds").is_some_and(Value::is_number),
-        "BestEffort" => is_best_effort(pod),
-        "NotBestEffort" => !is_best_effort(pod),
-        "PriorityClass" => {
-            let class = str_at(pod, "/spec/priorityClassName");
-            return match operator {
-                "In" => values.iter().any(|v| v == class),
-                "NotIn" => !values.iter().any(|v| v == class),
-                "DoesNotExist" => class.is_empty(),
-                _ => !class.is_empty(),
+/// Returns the devices that a ResourceClaim requests of each class. Only one alternative of a request is
+/// allocated, so the largest of each class counts.
+pub fn device_usage(claim: &Value) -> ResourceList {
+    let mut used = ResourceList::new();
+    for request in array_at(claim, "/spec/devices/requests") {
+        let mut largest_counts = ResourceList::new();
+        for alternative in array_at(request, "/firstAvailable").iter().chain(request.get("exactly")) {
+            let count = match str_at(alternative, "/allocationMode") {
+                "All" => MAX_DEVICES_PER_CLAIM,
+                _ => int_at(alternative, "/count").unwrap_or(1),
             };
+            let name = format!("{}{DEVICE_CLASS_RESOURCE_SUFFIX}", str_at(alternative, "/deviceClassName"));
+            raise_to_minimum(&mut largest_counts, &[(name, ResourceQuantity::from_value(count))].into());
         }
-        "CrossNamespacePodAffinity" => false,
-        _ => true,
-    };
-    is_in_scope != (operator == "DoesNotExist")
+        add_resources(&mut used, &largest_counts);
+    }
+    used
 }
 
-fn is_best_effort(pod: &Value) -> bool {
-    let has_resources = |c: &Value| {
-        ["requests", "limits"]
-            .iter()
-            .any(|side| !parse_resource_list(c, &format!("/resources/{side}")).is_empty())
-    };
-    !pod_containers(pod).any(has_resources)
+/// Whether a pod or a container requests or limits CPU or memory.
+fn has_compute_resources(spec: &Value) -> bool {
+    let mut amounts = ["/resources/requests", "/resources/limits"]
+        .into_iter()
+        .flat_map(|list| parse_resource_list(spec, list));
+    amounts.any(|(name, amount)| ["cpu", "memory"].contains(&name.as_str()) && !amount.is_zero())
 }
 
 fn pod_containers(pod: &Value) -> impl Iterator<Item = &Value> {
@@ -99,8 +93,12 @@ fn pod_containers(pod: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns the requests and limits that a quota requires of each container and that this pod lacks, such as
-/// `limits.cpu for: main`.
+/// `limits.cpu for: main`. As upstream, only CPU and memory are required, and nothing of a pod that has
+/// pod-level resources.
 pub fn missing_container_resources(hard: &ResourceList, pod: &Value) -> Vec<String> {
+    if has_compute_resources(&pod["spec"]) {
+        return Vec::new();
+    }
     let is_specified = |container: &Value, name: &str| {
         let (side, resource) = name.split_once('.').unwrap_or(("requests", name));
         container
@@ -109,7 +107,7 @@ pub fn missing_container_resources(hard: &ResourceList, pod: &Value) -> Vec<Stri
     };
     let required_resources = hard.keys().filter(|name| {
         let resource = name.split_once('.').map_or(name.as_str(), |(_, resource)| resource);
-        ["cpu", "memory", "ephemeral-storage"].contains(&resource)
+        ["cpu", "memory"].contains(&resource)
     });
     required_resources
         .filter_map(|name| {
@@ -183,9 +181,10 @@ fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
     for requests_or_limits in ["requests", "limits"] {
         for (name, amount) in pod_resources(pod, requests_or_limits) {
             add_quantity(used, &format!("{requests_or_limits}.{name}"), amount);
-            // In a quota, the names `cpu`, `memory` and `ephemeral-storage` mean requests.
+            // In a quota, the names `cpu`, `memory`, `ephemeral-storage` and `hugepages-*` mean requests.
             if requests_or_limits == "requests"
-                && ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str())
+                && (["cpu", "memory", "ephemeral-storage"].contains(&name.as_str())
+                    || name.starts_with("hugepages-"))
             {
                 add_quantity(used, &name, amount);
             }
@@ -306,28 +305,24 @@ mod tests {
         assert_eq!(exceeded_quota_message(&hard, &ResourceList::new(), &requested), None);
         let pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b", "resources": {"limits": {"cpu": "1"}}}]}});
         assert_eq!(missing_container_resources(&hard, &pod), ["limits.cpu for: a"]);
+        let storage_limit = hard_limits(&json!({"spec": {"hard": {"ephemeral-storage": "1Gi"}}}));
+        assert_eq!(missing_container_resources(&storage_limit, &pod), [""; 0]);
+        let mut limited_pod = pod;
+        limited_pod["spec"]["resources"] = json!({"limits": {"cpu": "1"}});
+        assert_eq!(missing_container_resources(&hard, &limited_pod), [""; 0]);
     }
 
     #[test]
-    fn quota_scopes_select_pods() {
-        let pod = json!({"spec": {"containers": [{"name": "a"}], "priorityClassName": "high"}});
-        let quota_with_scope = |scope: &str| json!({"spec": {"scopes": [scope]}});
-        assert!(
-            quota_covers(&quota_with_scope("BestEffort"), "", "pods", &pod)
-                && !quota_covers(&quota_with_scope("NotBestEffort"), "", "pods", &pod)
-        );
-        assert!(
-            quota_covers(&quota_with_scope("NotTerminating"), "", "pods", &pod)
-                && !quota_covers(&quota_with_scope("Terminating"), "", "pods", &pod)
-        );
-        assert!(!quota_covers(&quota_with_scope("BestEffort"), "", "services", &json!({})));
-        let quota_for_class = json!({"spec": {"scopeSelector": {"matchExpressions": [
-            {"scopeName": "PriorityClass", "operator": "In", "values": ["high"]}]}}});
-        assert!(
-            quota_covers(&quota_for_class, "", "pods", &pod)
-                && !quota_covers(&quota_for_class, "", "pods", &json!({}))
-        );
-        assert!(quota_covers(&json!({"spec": {}}), "apps", "deployments", &json!({})));
+    fn resource_claims_use_the_largest_alternative_of_each_class() {
+        let devices = |class: &str, count: i64| json!({"deviceClassName": class, "count": count});
+        let claim = json!({"spec": {"devices": {"requests": [
+            {"exactly": devices("gpu", 2)},
+            {"firstAvailable": [devices("gpu", 1), devices("gpu", 3), devices("tpu", 1)]},
+            {"exactly": {"deviceClassName": "usb", "allocationMode": "All"}}]}}});
+        let usage = quota_usage("resource.k8s.io", "resourceclaims", &claim);
+        let count =
+            |class: &str| quantity_text(&usage, &format!("{class}.deviceclass.resource.k8s.io/devices"));
+        assert_eq!(["gpu", "tpu", "usb"].map(count), ["5", "1", "32"]);
     }
 
     #[test]

@@ -1,13 +1,16 @@
 //! The resource quota controller: reports the usage of quotas in their status. Admission control computes the
 //! usage itself.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use api_client::ApiClient;
+use futures::future::BoxFuture;
 use k8s_openapi::{
     api::core::v1::{ResourceQuota, ResourceQuotaStatus},
     apimachinery::pkg::api::resource::Quantity,
 };
-use resources::rules::quota::{self, ResourceList};
+use resources::rules::quota::{self, DEVICE_CLASS_RESOURCE_SUFFIX, ResourceList};
+use resources::values::quantity::ResourceQuantity;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -15,8 +18,10 @@ use crate::cache::cluster_state::ClusterState;
 use crate::cache::kind::{Kinds, Object, TypedKind};
 use crate::cache::metadata_index::MetadataEntry;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, WatchAll, names_of};
+use crate::framework::discovery::get_json;
 use crate::framework::reconcile::ReconcileContext;
-use crate::framework::write::{ApiWrite, ReconcileOutcome};
+use crate::framework::write::{ApiWrite, ReconcileAction, ReconcileOutcome};
+use crate::framework::write_error::ApiWriteError;
 
 pub(crate) static RESOURCE_QUOTA_CONTROLLER: Controller = Controller {
     name: "resourcequota-controller",
@@ -43,6 +48,9 @@ fn may_change_usage(old: &Object, new: &Object) -> bool {
             crate::pod::is_pod_finished(old) != crate::pod::is_pod_finished(new) || old.spec != new.spec
         }
         (Object::Service(old), Object::Service(new)) => old.spec != new.spec,
+        (Object::PersistentVolumeClaim(old), Object::PersistentVolumeClaim(new)) => {
+            old.spec != new.spec || old.status != new.status
+        }
         _ => false,
     }
 }
@@ -52,26 +60,66 @@ fn reconcile_quota(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -
         return ReconcileOutcome::default();
     };
     let quota_json = to_json(resource_quota);
-    let mut usage = compute_usage(&quota_json, namespace, cx.cluster);
-    let hard = quota::hard_limits(&quota_json);
-    usage.retain(|name, _| hard.contains_key(name));
-    for name in hard.keys() {
-        usage
-            .entry(name.clone())
-            .or_insert_with(|| resources::values::quantity::ResourceQuantity::from_value(0));
-    }
-    let to_api_quantities = |amounts: &ResourceList| -> BTreeMap<String, Quantity> {
-        amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect()
+    let usage = compute_usage(&quota_json, namespace, cx.cluster);
+    let counts_devices =
+        quota::hard_limits(&quota_json).keys().any(|name| name.ends_with(DEVICE_CLASS_RESOURCE_SUFFIX));
+    let write = if counts_devices {
+        Some(ApiWrite::Perform(Arc::new(CountDevices { resource_quota: resource_quota.clone(), usage })))
+    } else {
+        update_quota_status(resource_quota, &usage)
     };
+    ReconcileOutcome::new(write.into_iter().collect())
+}
+
+/// Returns the write that reports the usage of each limited resource, unless the status already has it.
+fn update_quota_status(resource_quota: &ResourceQuota, usage: &ResourceList) -> Option<ApiWrite> {
     let hard = resource_quota.spec.as_ref().and_then(|spec| spec.hard.clone());
-    let new_status = ResourceQuotaStatus { hard, used: Some(to_api_quantities(&usage)) };
-    if resource_quota.status.as_ref() == Some(&new_status) {
-        return ReconcileOutcome::default();
+    let used = hard.iter().flatten().map(|(name, _)| {
+        let amount = usage.get(name).copied().unwrap_or(ResourceQuantity::from_value(0));
+        (name.clone(), Quantity(amount.to_string()))
+    });
+    let used = Some(used.collect());
+    let status = Some(ResourceQuotaStatus { hard, used });
+    (resource_quota.status != status)
+        .then(|| ApiWrite::update_status(ResourceQuota { status, ..resource_quota.clone() }))
+}
+
+/// Adds the devices of ResourceClaims to the usage of a quota, and reports it. Few quotas limit devices, so the
+/// claims are listed instead of cached.
+#[derive(Debug)]
+struct CountDevices {
+    resource_quota: ResourceQuota,
+    /// The usage of all other resources.
+    usage: ResourceList,
+}
+
+impl ReconcileAction for CountDevices {
+    fn perform<'a>(
+        &'a self,
+        client: &'a ApiClient,
+    ) -> BoxFuture<'a, Result<Option<ApiWrite>, ApiWriteError>> {
+        Box::pin(async move {
+            let namespace = self.resource_quota.metadata.namespace.as_deref().unwrap_or_default();
+            let path = format!("/apis/resource.k8s.io/v1/namespaces/{namespace}/resourceclaims");
+            let claims: Value = get_json(client, &path).await.map_err(ApiWriteError::Api)?;
+            let (quota_json, mut usage) = (to_json(&self.resource_quota), self.usage.clone());
+            for claim in claims["items"].as_array().into_iter().flatten() {
+                if quota::quota_covers(&quota_json, "resource.k8s.io", "resourceclaims", claim) {
+                    quota::add_resources(&mut usage, &quota::device_usage(claim));
+                }
+            }
+            Ok(update_quota_status(&self.resource_quota, &usage))
+        })
     }
-    ReconcileOutcome::new(vec![ApiWrite::update_status(ResourceQuota {
-        status: Some(new_status),
-        ..resource_quota.clone()
-    })])
+
+    /// The simulated API has no ResourceClaims.
+    #[cfg(test)]
+    fn simulate(
+        &self,
+        _: &crate::testing::SimulatedApi,
+    ) -> Result<Option<ApiWrite>, crate::testing::ApiStatusError> {
+        Ok(update_quota_status(&self.resource_quota, &self.usage))
+    }
 }
 
 fn compute_usage(quota: &Value, namespace: &str, cluster: &ClusterState) -> ResourceList {
