@@ -6,6 +6,7 @@ mod access_check;
 mod authorizer;
 mod context;
 mod convert;
+mod cost_estimate;
 mod eval;
 mod format_value;
 #[cfg(any(test, fuzzing))]
@@ -102,6 +103,12 @@ impl CelProgram {
 
     pub fn uses_variable(&self, name: &str) -> bool {
         type_check::uses_variable(&self.root, name)
+    }
+
+    /// Returns a lower bound of the cost that upstream estimates for a rule of a custom kind. `schema` is that
+    /// of `self`. `max_occurrences` is how often an object can contain the value, if its ancestors limit that.
+    pub(crate) fn estimate_rule_cost(&self, schema: &StructuralSchema, max_occurrences: Option<u64>) -> u64 {
+        cost_estimate::estimate_rule_cost(&self.root, schema, max_occurrences)
     }
 
     /// Evaluates the expression and charges its cost to the budget.

@@ -199,6 +199,17 @@ impl StructuralSchema {
         Self { message: message.schema.message, ..Self::of_type(ValueType::Object) }
     }
 
+    /// Adds `apiVersion`, `kind` and `metadata` to the schema of a custom kind, unless it declares them.
+    pub(crate) fn with_object_meta(mut self) -> Self {
+        let mut fields = std::mem::take(&mut self.properties).into_vec();
+        for name in ["apiVersion", "kind", "metadata"] {
+            if fields.iter().all(|field| field.name != name) {
+                fields.extend(builtin::object_meta_field(name).cloned());
+            }
+        }
+        Self { properties: Self::of_fields(fields).properties, ..self }
+    }
+
     /// Returns the declared fields of an object, sorted by name.
     pub(crate) fn fields(&self) -> &[SchemaField] {
         match self.message() {

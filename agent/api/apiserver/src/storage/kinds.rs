@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use resources::custom::{self, CRD_GROUP, CRD_PLURAL};
 use resources::encoding::field_mask::FieldMask;
+use resources::rules::policy_type_check::type_check_policy;
 use resources::{KindDescriptor, find_builtin_by_resource};
 use serde_json::Value;
 use store::{KvRecord, KvWrite, Precondition};
@@ -15,7 +16,7 @@ use super::ObjectStorage;
 use super::record::{storage_key, storage_prefix};
 use super::record_cache::RecordCache;
 use super::review_kinds::REVIEWS;
-use crate::object::timestamp_after;
+use crate::object::{ensure_map, map_field_mut, timestamp_after};
 use crate::status::{Result, Status};
 
 pub(crate) const APISERVICE_GROUP: &str = "apiregistration.k8s.io";
@@ -144,6 +145,20 @@ impl ObjectStorage {
             let definitions: Vec<Value> =
                 records.iter().filter_map(|record| needed_fields.as_ref()?.parse(&record.value)).collect();
             custom::update_crd_status(new, &definitions, &timestamp_after(0));
+        }
+    }
+
+    /// Checks the types in a ValidatingAdmissionPolicy, unless its status is that of its current generation.
+    pub fn update_policy_status(&self, kind: &KindDescriptor, new: &mut Value) {
+        if !kind.is_served_at("admissionregistration.k8s.io", "v1", "validatingadmissionpolicies") {
+            return;
+        }
+        let generation = new["metadata"]["generation"].clone();
+        if new["status"]["observedGeneration"] != generation {
+            let type_checking = type_check_policy(new, &self.served_kinds());
+            let status = map_field_mut(ensure_map(new), "status");
+            status.insert("observedGeneration".into(), generation);
+            status.insert("typeChecking".into(), type_checking);
         }
     }
 }

@@ -62,6 +62,7 @@ impl ResourceVerbs {
                 |old_object: &Value, new_object| restore_server_fields(context, old_object, new_object);
             let (mut new, mutation_writes) = self.admission.mutate(request, restore).await?;
             self.storage.update_definition_status(kind, &mut new);
+            self.storage.update_policy_status(kind, &mut new);
             kind.prepare_for_create(&mut new);
             let allocations = self.service_allocator.allocate(kind, None, &mut new)?;
             let name = object_name(&new).to_owned();

@@ -88,6 +88,7 @@ impl ResourceVerbs {
                 (new, writes) = self.mutate_update(context, part, &old, new).await?;
             }
             self.storage.update_definition_status(kind, &mut new);
+            self.storage.update_policy_status(kind, &mut new);
             writes.extend(self.service_allocator.allocate(kind, Some(&old), &mut new)?);
             let causes = match part {
                 ObjectPart::EphemeralContainers => {

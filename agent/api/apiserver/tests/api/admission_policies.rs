@@ -161,3 +161,33 @@ async fn policy_expressions_can_check_permissions() {
     let user_name = "system:serviceaccount:default:none";
     assert!(message.ends_with(&format!("User {user_name:?} cannot get path \"/metrics\"")), "{message}");
 }
+
+#[tokio::test]
+async fn each_generation_of_a_policy_is_type_checked() {
+    let server = TestApiServer::new().await;
+    let schema = json!({"type": "object", "properties": {
+        "metadata": {"type": "object", "properties": {"name": {"type": "string"}}},
+        "spec": {"type": "object", "properties": {"crew": {"type": "integer"}}}}});
+    let definition = json!({"metadata": {"name": "boats.example.com"}, "spec": {"group": "example.com",
+        "scope": "Namespaced", "names": {"plural": "boats", "kind": "Boat"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
+    server.create_object("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
+    let rule = json!({"apiGroups": ["example.com"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["boats"]});
+    let policy = policy_manifest(json!({"matchConstraints": {"resourceRules": [rule]},
+        "validations": [{"expression": "object.spec.crew > 1 && object.kind in object.metadata.labels"}]}));
+    let policy = server.create_object(POLICIES_PATH, policy).await;
+    assert_eq!(policy["status"], json!({"observedGeneration": 1, "typeChecking": {}}));
+
+    let validation =
+        json!({"expression": "object.spec.masts > 1", "messageExpression": "'a' + object.spec.crew"});
+    let patch = json!({"spec": {"validations": [validation]}});
+    let policy = server.patch(&format!("{POLICIES_PATH}/short"), "merge", patch).await.expect_code(200);
+    assert_eq!(policy["status"]["observedGeneration"], 2);
+    for (i, field, error) in
+        [(0, "expression", "undefined field 'masts'"), (1, "messageExpression", "applied to '(string, int)'")]
+    {
+        let warning = &policy["status"]["typeChecking"]["expressionWarnings"][i];
+        assert_eq!(warning["fieldRef"], format!("spec.validations[0].{field}"));
+        assert!(warning["warning"].as_str().unwrap().contains(error), "{warning}");
+    }
+}

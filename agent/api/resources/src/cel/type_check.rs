@@ -163,7 +163,7 @@ fn infer_scalar_type(expr: &Expr, schema: Option<&StructuralSchema>) -> Option<&
             let schema = schema.filter(|schema| !schema.nullable && !schema.is_int_or_string)?;
             match schema.value_type {
                 ValueType::Boolean => Some("bool"),
-                ValueType::Integer => Some("int"),
+                ValueType::Integer | ValueType::Int32 | ValueType::Int64 => Some("int"),
                 ValueType::Number => Some("double"),
                 // Strings with a format can become timestamps, durations or bytes.
                 ValueType::String
@@ -242,6 +242,10 @@ fn select_field_schema<'a>(
     field: &str,
 ) -> Result<Option<&'a StructuralSchema>, CompileError> {
     let Some(schema) = schema else { return Ok(None) };
+    // The metadata of an embedded object has more fields than its schema declares.
+    if schema.is_embedded_resource && field == "metadata" {
+        return Ok(None);
+    }
     if let Some(property) = schema.property(field).or_else(|| schema.property(&unescape_field_name(field))) {
         return Ok(Some(property));
     }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::structural_completeness;
 use super::validate::validate_value;
-use super::validation_rules::{ValidationRules, validate_rule_definitions};
+use super::validation_rules::{RulePosition, ValidationRules, validate_rule_definitions};
 use crate::encoding::json::{array_at, bool_at, object_at, str_at};
 use crate::schema::{SchemaPattern, StructuralSchema, ValueType};
 use crate::validation::status_causes::{
@@ -58,7 +58,7 @@ const OBJECT_META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 pub fn validate_structural_schema(schema: &Value, path: &str, has_status: bool) -> StatusCauses {
     let mut checker = StructuralSchemaValidator {
         causes: Vec::new(),
-        restrictions: InheritedRestrictions::default(),
+        restrictions: InheritedRestrictions { max_occurrences: Some(1), ..Default::default() },
         node_count: 0,
         depth: 0,
     };
@@ -87,6 +87,15 @@ struct InheritedRestrictions {
     no_default_reason: Option<String>,
     /// The node is part of `apiVersion`, `kind` or `metadata` of an object.
     in_resource_meta: bool,
+    /// How often an object can contain the node. `None` if an enclosing list or map has no limit.
+    max_occurrences: Option<u64>,
+}
+
+impl InheritedRestrictions {
+    /// Enters a list or map with this `maxItems` or `maxProperties`.
+    fn multiply_occurrences(&mut self, limit: &Value) {
+        self.max_occurrences = self.max_occurrences.zip(limit.as_u64()).map(|(a, b)| a.saturating_mul(b));
+    }
 }
 
 struct StructuralSchemaValidator {
@@ -149,11 +158,12 @@ impl StructuralSchemaValidator {
             self.check_object_meta(schema, path, node_kind);
         }
         self.check_default(schema, path);
-        self.causes.extend(validate_rule_definitions(
-            schema,
-            path,
-            self.restrictions.uncorrelatable_ancestor.as_deref(),
-        ));
+        let position = RulePosition {
+            is_root: node_kind == SchemaNodeKind::Root,
+            uncorrelatable_list: self.restrictions.uncorrelatable_ancestor.as_deref(),
+            max_occurrences: self.restrictions.max_occurrences,
+        };
+        self.causes.extend(validate_rule_definitions(schema, path, &position));
         self.depth -= 1;
     }
 
@@ -381,6 +391,7 @@ impl StructuralSchemaValidator {
             if str_at(schema, "/x-kubernetes-list-type") != "map" {
                 self.restrictions.uncorrelatable_ancestor.get_or_insert_with(|| path.to_owned());
             }
+            self.restrictions.multiply_occurrences(&schema["maxItems"]);
             self.check_node(items, &format!("{path}.items"), SchemaNodeKind::Item);
             self.restrictions = outer_restrictions.clone();
         }
@@ -394,6 +405,7 @@ impl StructuralSchemaValidator {
                 self.restrictions.no_default_reason.get_or_insert_with(|| reason.to_owned());
             }
             if value_schema.is_object() {
+                self.restrictions.multiply_occurrences(&schema["maxProperties"]);
                 self.check_node(value_schema, &field_path, SchemaNodeKind::Field);
             }
             self.restrictions = outer_restrictions.clone();

@@ -289,3 +289,43 @@ fn unknown_fields_are_pruned_as_upstream() {
     let causes = validate::validate_object(&structural_schema, &json!({"a": {"b": 1}}), None);
     assert_eq!(causes[0].field, "a.b");
 }
+
+#[test]
+fn rules_over_unlimited_nested_lists_are_refused() {
+    let errors = |outer_limit: Option<u64>, inner_limit: Option<u64>| {
+        let row = json!({"type": "array", "maxItems": inner_limit, "items": {"type": "string"},
+            "x-kubernetes-validations": [{"rule": "self.all(cell, cell != '')"}]});
+        let rows = json!({"type": "array", "maxItems": outer_limit, "items": row});
+        schema_errors(&json!({"type": "object", "properties": {"rows": rows}}), false).join("; ")
+    };
+    assert!(
+        errors(None, None)
+            .contains("rule: Forbidden: estimated rule cost exceeds budget by factor of more than 100x")
+    );
+    assert!(errors(Some(10), None).contains("more than 4x"));
+    assert_eq!(errors(Some(1), None), "");
+    assert_eq!(errors(Some(1000), Some(1000)), "");
+}
+
+#[test]
+fn error_names_the_rule_that_exceeds_the_cost_limit() {
+    const RULE: &str = "self.all(a, self.all(b, a == b))";
+    let source =
+        json!({"type": "array", "items": {"type": "integer"}, "x-kubernetes-validations": [{"rule": RULE}]});
+    let schema = StructuralSchema::from_json(&source);
+    let causes =
+        ValidationRules::compile(&schema, &source).unwrap().evaluate(&schema, &json!(vec![1; 725]), None);
+    assert!(causes[0].message.ends_with(&format!("call cost exceeds limit for rule: {RULE}")), "{causes:?}");
+}
+
+#[test]
+fn rules_at_the_root_can_read_undeclared_metadata() {
+    let source = json!({"type": "object", "properties": {"owner": {"type": "string"}},
+        "x-kubernetes-validations": [{"rule": "self.metadata.name.startsWith(self.owner)"}]});
+    assert_eq!(schema_errors(&source, false), [""; 0]);
+    let schema = StructuralSchema::from_json(&source);
+    let rules = ValidationRules::compile_root(&schema, &source).unwrap();
+    let violations =
+        |name: &str| rules.evaluate(&schema, &json!({"metadata": {"name": name}, "owner": "a"}), None).len();
+    assert_eq!((violations("ab"), violations("ba")), (0, 1));
+}

@@ -9,12 +9,14 @@ use crate::StatusCause;
 use crate::cel::{CelError, CelProgram, CelValue, CostBudget};
 use crate::encoding::json::{array_at, bool_at, object_at, str_at};
 use crate::schema::StructuralSchema;
-use crate::validation::status_causes::{StatusCauses, invalid_value};
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value};
 
 /// Maximum number of rules at one schema node.
 const MAX_RULES: usize = 100;
 /// Maximum length in bytes of a message from `messageExpression`.
 const MAX_MESSAGE_LENGTH: usize = 5120;
+/// Upstream's limit for the estimated cost of all evaluations of a rule for one object.
+const MAX_ESTIMATED_COST: u64 = 10_000_000;
 
 /// A rule in `x-kubernetes-validations`.
 #[derive(Clone, Debug)]
@@ -43,6 +45,14 @@ pub(crate) struct ValidationRules {
 }
 
 impl ValidationRules {
+    /// Compiles the rules of a kind. Those at the root can also read `apiVersion`, `kind` and `metadata`.
+    pub(crate) fn compile_root(schema: &StructuralSchema, source_schema: &Value) -> Option<Self> {
+        if array_at(source_schema, "/x-kubernetes-validations").is_empty() {
+            return Self::compile(schema, source_schema);
+        }
+        Self::compile(&schema.clone().with_object_meta(), source_schema)
+    }
+
     /// Compiles the rules in a schema. `source_schema` is the JSON form of the schema. Returns `None` if it
     /// has no rules. Invalid rules are left out; they were refused when the CRD was written.
     pub(crate) fn compile(schema: &StructuralSchema, source_schema: &Value) -> Option<Self> {
@@ -118,10 +128,16 @@ impl ValidationRule {
     /// Returns the message for a value that violates the rule.
     fn failure_message(&self) -> String {
         if self.message.is_empty() {
-            format!("failed rule: {}", self.program.source().trim().replace('\n', " "))
+            format!("failed rule: {}", self.description())
         } else {
-            self.message.trim().to_owned()
+            self.description()
         }
+    }
+
+    /// Names the rule in errors: by its message, or else by its source.
+    fn description(&self) -> String {
+        let text = if self.message.is_empty() { self.program.source() } else { &self.message };
+        text.trim().replace('\n', " ")
     }
 
     /// Creates the error for a value at `path`. `kind` is the type of the value.
@@ -138,12 +154,20 @@ impl ValidationRule {
     }
 }
 
-/// Returns the errors in the rules of a schema node. `uncorrelatable_list`: the enclosing list whose items
-/// cannot be matched between the old and the new object, if there is one.
+/// What the ancestors of a schema node mean for its rules.
+pub(crate) struct RulePosition<'a> {
+    pub is_root: bool,
+    /// The enclosing list whose items cannot be matched between the old and the new object, if there is one.
+    pub uncorrelatable_list: Option<&'a str>,
+    /// How often an object can contain the value. `None` if an enclosing list or map has no limit.
+    pub max_occurrences: Option<u64>,
+}
+
+/// Returns the errors in the rules of a schema node.
 pub(crate) fn validate_rule_definitions(
     source_schema: &Value,
     path: &str,
-    uncorrelatable_list: Option<&str>,
+    position: &RulePosition<'_>,
 ) -> StatusCauses {
     let rules = array_at(source_schema, "/x-kubernetes-validations");
     let mut causes = StatusCauses::new();
@@ -152,12 +176,10 @@ pub(crate) fn validate_rule_definitions(
     }
     let rules_path = format!("{path}.x-kubernetes-validations");
     if rules.len() > MAX_RULES {
-        return vec![crate::validation::status_causes::forbidden_field(
-            rules_path,
-            &format!("there may be at most {MAX_RULES} rules"),
-        )];
+        return vec![forbidden_field(rules_path, &format!("there may be at most {MAX_RULES} rules"))];
     }
     let schema = StructuralSchema::from_json(source_schema);
+    let schema = if position.is_root { schema.with_object_meta() } else { schema };
     for (i, rule) in rules.iter().enumerate() {
         let rule_field_path = |field: &str| format!("{rules_path}[{i}].{field}");
         if str_at(rule, "/rule").trim().is_empty() {
@@ -167,7 +189,14 @@ pub(crate) fn validate_rule_definitions(
             ));
             continue;
         }
-        let error = match (ValidationRule::compile(&schema, rule), uncorrelatable_list) {
+        let compiled_rule = ValidationRule::compile(&schema, rule);
+        if let Ok(compiled_rule) = &compiled_rule {
+            let cost = compiled_rule.program.estimate_rule_cost(&schema, position.max_occurrences);
+            if cost > MAX_ESTIMATED_COST {
+                causes.push(forbidden_field(rule_field_path("rule"), &excessive_cost_message(cost)));
+            }
+        }
+        let error = match (compiled_rule, position.uncorrelatable_list) {
             (Err(error), _) => Some(error),
             (Ok(compiled_rule), Some(list)) if compiled_rule.is_transition_rule => {
                 let message = "oldSelf cannot be used on the uncorrelatable portion of the schema within";
@@ -206,6 +235,14 @@ pub(crate) fn validate_rule_definitions(
         }
     }
     causes
+}
+
+fn excessive_cost_message(cost: u64) -> String {
+    let factor = (cost / MAX_ESTIMATED_COST).min(100);
+    format!(
+        "estimated rule cost exceeds budget by factor of more than {factor}x: set maxItems and maxProperties on \
+         the lists and maps that contain the value or that the rule iterates over"
+    )
 }
 
 /// Whether a path such as `.a.b` exists in a schema.
@@ -307,13 +344,20 @@ impl RuleEvaluator {
             Ok(CelValue::Bool(true)) => return,
             Ok(CelValue::Bool(false)) => self.violation_message(rule, &variables),
             Ok(_) => format!("{}: the rule did not return a bool", rule.failure_message()),
+            Err(error @ CelError::CostLimitExceeded) if !self.budget.is_exhausted() => {
+                self.is_exhausted = true;
+                format!(
+                    "'{error}': no further validation rules will be run due to call cost exceeds limit for rule: {}",
+                    rule.description()
+                )
+            }
             Err(CelError::CostLimitExceeded) => {
                 self.is_exhausted = true;
                 "validation failed due to running out of cost budget, no further validation rules will be run"
                     .to_owned()
             }
             Err(CelError::EvaluationFailed(message)) => {
-                format!("{message} evaluating rule: {}", rule.failure_message())
+                format!("{message} evaluating rule: {}", rule.description())
             }
         };
         self.causes.push(rule.to_cause(path, kind, &message));

@@ -64,7 +64,10 @@ impl CustomResourceVersion {
         self.compiled_schema.get_or_init(|| {
             let openapi_schema = self.openapi_schema();
             let schema = StructuralSchema::from_json(&openapi_schema);
-            CompiledSchema { validation_rules: ValidationRules::compile(&schema, &openapi_schema), schema }
+            CompiledSchema {
+                validation_rules: ValidationRules::compile_root(&schema, &openapi_schema),
+                schema,
+            }
         })
     }
 

@@ -1,4 +1,4 @@
-//! Rules about pods, quotas, volumes, addresses, Ingresses, charts and webhooks that several components share.
+//! Rules about pods, quotas, volumes, addresses, Ingresses, charts, policies and webhooks that several components share.
 
 pub(crate) mod disruption;
 pub mod floating_addresses;
@@ -9,6 +9,7 @@ pub mod local_volumes;
 pub(crate) mod object_references;
 pub mod pod_gateways;
 pub(crate) mod pod_trimming;
+pub mod policy_type_check;
 pub mod quota;
 pub mod static_charts;
 pub mod storage;
