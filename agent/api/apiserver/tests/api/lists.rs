@@ -57,9 +57,16 @@ async fn check_lists(server: &TestApiServer, path: &str, names: &[String]) {
     for (item_type, list_type) in [("application/json", "application/json"), (METADATA, METADATA_LIST)] {
         let items = list_in_pages(server, path, list_type).await;
         for (name, item) in names.iter().zip(items) {
-            assert_eq!(get_as(server, &format!("{path}/{name}"), item_type).await, item);
+            let mut object = get_as(server, &format!("{path}/{name}"), item_type).await;
+            // Only the items of custom kinds and of metadata lists have a type.
+            if object["apiVersion"] == "v1" {
+                object.as_object_mut().unwrap().retain(|name, _| name != "apiVersion" && name != "kind");
+            }
+            assert_eq!(object, item);
         }
     }
+    let indented_list = get_as(server, &format!("{path}?pretty=true"), "application/json").await;
+    assert_eq!(indented_list["items"], get_as(server, path, "application/json").await["items"]);
 }
 
 #[tokio::test]

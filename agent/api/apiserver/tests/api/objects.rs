@@ -373,7 +373,7 @@ async fn events_are_available_in_both_api_groups() {
         .await
         .expect_code(200);
     assert_eq!(events["items"][0]["message"], "It did too.");
-    assert_eq!(events["items"][0]["apiVersion"], "v1");
+    assert_eq!(events["apiVersion"], "v1");
     for (path, selector, name) in [
         (CORE_EVENTS_PATH, "source=example.com/starter", "f"),
         (CORE_EVENTS_PATH, "reportingComponent=example.com/starter", "f"),

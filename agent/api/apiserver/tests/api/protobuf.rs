@@ -29,13 +29,6 @@ async fn get_protobuf(server: &TestApiServer, path: &str) -> Value {
     decode_object(&bytes).unwrap()
 }
 
-/// The object as an item of a list, which has neither `kind` nor `apiVersion`.
-fn to_list_item(object: &Value) -> Value {
-    let mut item = object.clone();
-    item.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "apiVersion");
-    item
-}
-
 #[tokio::test]
 async fn protobuf_objects_and_lists_equal_their_json() {
     let server = TestApiServer::new().await;
@@ -46,10 +39,7 @@ async fn protobuf_objects_and_lists_equal_their_json() {
         get_protobuf(&server, &format!("{PODS_PATH}/web-1")).await,
         server.get(&format!("{PODS_PATH}/web-1")).await.expect_code(200)
     );
-    let mut json_list = server.get(PODS_PATH).await.expect_code(200);
-    for pod in json_list["items"].as_array_mut().unwrap() {
-        *pod = to_list_item(pod);
-    }
+    let json_list = server.get(PODS_PATH).await.expect_code(200);
     assert_eq!(get_protobuf(&server, PODS_PATH).await, json_list);
     // Lists with a selector are encoded by different code.
     let selected_path = format!("{PODS_PATH}?labelSelector=run");

@@ -124,6 +124,31 @@ pub fn metadata_text(object: &[u8]) -> Option<&str> {
     std::str::from_utf8(text).ok().filter(|text| text.starts_with('{'))
 }
 
+/// Appends an object without its own `apiVersion` and `kind`. Returns `None` if the text is not an object with
+/// fields.
+pub fn write_without_type_meta(object: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let mut cursor = JsonCursor::new(object);
+    cursor.skip_char(b'{').then(|| out.push(b'{'))?;
+    let mut skipped_count = 0;
+    while skipped_count < 2 {
+        let start = cursor;
+        let name = cursor.read_name()?;
+        cursor.skip_value()?;
+        let has_next = cursor.skip_char(b',');
+        if name == b"apiVersion" || name == b"kind" {
+            skipped_count += 1;
+        } else {
+            out.extend_from_slice(cursor.text_since(start));
+        }
+        if !has_next {
+            out.pop_if(|last| *last == b',');
+            break;
+        }
+    }
+    out.extend_from_slice(cursor.rest);
+    Some(())
+}
+
 /// Returns the position of the value of `metadata`.
 fn find_metadata(object: &[u8]) -> Option<JsonCursor<'_>> {
     let mut cursor = JsonCursor::new(object);
@@ -143,6 +168,20 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use serde_json::{Value, json};
+
+    #[test]
+    fn only_the_own_type_meta_is_removed() {
+        for (object, expected) in [
+            (r#"{"apiVersion":"v1","data":{"kind":"a"},"kind":"X","z":1}"#, r#"{"data":{"kind":"a"},"z":1}"#),
+            (r#"{"a":1,"apiVersion":"v1","kind":"X"}"#, r#"{"a":1}"#),
+            (r#"{"apiVersion":"v1","kind":"X"}"#, "{}"),
+            (r#"{"a":1,"b":","}"#, r#"{"a":1,"b":","}"#),
+        ] {
+            let mut out = Vec::new();
+            write_without_type_meta(object.as_bytes(), &mut out).unwrap();
+            assert_eq!(String::from_utf8(out).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn strings_end_at_the_first_quote_without_backslash() {

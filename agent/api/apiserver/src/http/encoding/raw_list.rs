@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Response, StatusCode};
 use resources::KindDescriptor;
+use resources::encoding::object_text::write_without_type_meta;
 use resources::encoding::protobuf;
 use resources::table::{IncludeObject, META_API_VERSION, RowEncoder};
 use serde_json::Value;
@@ -142,6 +143,8 @@ impl Iterator for RawList {
 
 enum ItemEncoding {
     Json,
+    /// JSON without `apiVersion` and `kind`.
+    UntypedJson,
     Protobuf(protobuf::ListEncoder),
     TableRow(RowEncoder),
 }
@@ -176,6 +179,8 @@ impl ItemEncoder {
             };
             let missing_message = || Status::internal_error("there is no message for these objects");
             ItemEncoding::Protobuf(encoder.ok_or_else(missing_message)?)
+        } else if format.omits_type_of_items(kind) {
+            ItemEncoding::UntypedJson
         } else {
             ItemEncoding::Json
         };
@@ -187,6 +192,12 @@ impl ItemEncoder {
         self.json.clear();
         let result = match &self.encoding {
             ItemEncoding::Json => return write_object(&self.kind, self.include_object, record, None, out),
+            ItemEncoding::UntypedJson => {
+                write_object(&self.kind, self.include_object, record, None, &mut self.json)?;
+                let invalid_object =
+                    || Status::internal_error(format!("cannot decode stored object {}", record.key));
+                return write_without_type_meta(&self.json, out).ok_or_else(invalid_object);
+            }
             ItemEncoding::Protobuf(encoder) => {
                 write_object(&self.kind, self.include_object, record, None, &mut self.json)?;
                 encoder.encode_item(&self.json, out)

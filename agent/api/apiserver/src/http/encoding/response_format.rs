@@ -141,8 +141,20 @@ impl ResponseFormat {
         }
     }
 
+    /// Whether the items of a list lack `apiVersion` and `kind`, as upstream's items of built-in kinds do.
+    /// client-go clears both in single objects, so listed objects would otherwise differ from them.
+    pub fn omits_type_of_items(&self, kind: &KindDescriptor) -> bool {
+        self.view == ObjectView::Object && kind.custom_version().is_none()
+    }
+
     /// Converts a list to this format.
-    pub fn convert_list(&self, kind: &KindDescriptor, items: Vec<Value>, meta: Value) -> Value {
+    pub fn convert_list(&self, kind: &KindDescriptor, mut items: Vec<Value>, meta: Value) -> Value {
+        if self.omits_type_of_items(kind) {
+            for item in items.iter_mut().filter_map(Value::as_object_mut) {
+                item.remove("apiVersion");
+                item.remove("kind");
+            }
+        }
         match self.view {
             ObjectView::Table(version) => self.convert_to_table(kind, version, items, meta, true),
             ObjectView::Object => json!({
