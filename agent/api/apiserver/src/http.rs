@@ -219,6 +219,11 @@ impl RequestHandler {
                 {
                     return self.api_services.forward_resource_list(&user, &api, request).await;
                 }
+                if let Route::OpenApiV3Group { group, version } = &route
+                    && let Some(api) = self.storage.remote_api_service(group, version)
+                {
+                    return self.api_services.forward(&user, &api, request).await;
+                }
                 self.serve_non_resource(&route, &query, request.headers()).await
             }
         }
@@ -280,9 +285,9 @@ impl RequestHandler {
                 let (version, kinds) = (&self.config.git_version, self.storage.served_kinds());
                 return self.openapi_documents.v2_response(headers, version, kinds).await;
             }
-            Route::OpenApiV3 => {
-                self.openapi_documents.v3_index(&self.config.git_version, &self.storage.served_kinds())
-            }
+            Route::OpenApiV3 => self
+                .openapi_documents
+                .v3_index(&self.config.git_version, &self.api_services.discoverable_kinds()),
             Route::OpenApiV3Group { group, version } => {
                 let kinds = self.storage.served_kinds();
                 return self.openapi_documents.v3_group_response(headers, group, version, kinds).await;

@@ -3,6 +3,8 @@
 
 mod descriptions;
 mod documents;
+mod lists;
+mod operations;
 
 use super::discovery::{ServedKinds, group_versions, kinds_of_version};
 use super::encoding::body_chunks::{ReaderChunks, body_from_chunks};
@@ -10,11 +12,12 @@ use super::encoding::response_format::header_str;
 use crate::status::{Result, Status};
 use axum::body::Body;
 use bytes::{Buf, Bytes};
-use documents::{V2Encoding, group_version_path, kinds_with_reviews};
+use documents::{V2Encoding, kinds_with_reviews};
 use flate2::Compression;
 use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use operations::group_version_path;
 use resources::KindDescriptor;
 use resources::schema::openapi;
 use serde_json::{Map, Value, json};
@@ -125,7 +128,7 @@ impl OpenApiDocuments {
     }
 
     /// Answers `/openapi/v3`: the URL of each group version's document, with a hash that changes with the
-    /// document.
+    /// document. The documents of aggregated API servers can change at any time, so they have no hash.
     pub fn v3_index(&self, version: &str, kinds: ServedKinds<'_>) -> Value {
         let entry = |(group, group_version): (&str, &str)| {
             let mut hasher = DefaultHasher::new();
@@ -133,7 +136,10 @@ impl OpenApiDocuments {
                 .hash(&mut hasher);
             hash_custom_kinds(kinds_of_version(kinds, group, group_version)).hash(&mut hasher);
             let path = group_version_path(group, group_version);
-            let url = format!("/openapi/v3/{path}?hash={:016X}", hasher.finish());
+            let mut url = format!("/openapi/v3/{path}");
+            if kinds_of_version(kinds, group, group_version).all(|kind| kind.aggregated.is_none()) {
+                url.push_str(&format!("?hash={:016X}", hasher.finish()));
+            }
             (path, json!({"serverRelativeURL": url}))
         };
         json!({"paths": group_versions(kinds).into_iter().map(entry).collect::<Map<_, _>>()})

@@ -223,6 +223,9 @@ async fn discovery_includes_aggregated_apis() {
     let fish = &fish_group["versions"][0]["resources"][0];
     assert_eq!((&fish["resource"], &fish["scope"]), (&json!("fish"), &json!("Namespaced")));
     assert_eq!(fish["subresources"][0]["subresource"], "scales");
+    let index = server.get("/openapi/v3").await.expect_code(200);
+    let url = json_string(&index["paths"]["apis/fish.example.com/v1"]["serverRelativeURL"]);
+    assert_eq!(server.get(&url).await.expect_code(202)["uri"], "/openapi/v3/apis/fish.example.com/v1");
     // An APIService cannot take over an API group that this server provides itself.
     let service_patch = json!({"spec": {"service": api_service_manifest(&bundle)["spec"]["service"]}});
     server.patch(&format!("{API_SERVICES_PATH}/v1.apps"), "merge", service_patch).await.expect_code(200);

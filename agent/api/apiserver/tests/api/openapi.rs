@@ -205,3 +205,34 @@ async fn openapi_v3_has_no_empty_lists_or_properties() {
         }
     }
 }
+
+#[tokio::test]
+async fn openapi_describes_operations_and_lists() {
+    let server = TestApiServer::new().await;
+    let definition = json!({"metadata": {"name": "boats.example.com"}, "spec": {"group": "example.com",
+        "scope": "Cluster", "names": {"plural": "boats", "kind": "Boat", "listKind": "Fleet"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
+    server.create_object("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
+    let v2 = server.get("/openapi/v2").await.expect_code(200);
+    let services = &v2["definitions"]["io.k8s.api.core.v1.ServiceList"]["properties"]["items"];
+    assert_eq!(services["items"]["$ref"], "#/definitions/io.k8s.api.core.v1.Service");
+    assert_eq!(services["description"], "List of services.");
+    assert!(v2["definitions"]["com.example.v1.Fleet"].is_object());
+    assert!(v2["definitions"].get("io.k8s.api.authentication.v1.List").is_none());
+    let list = &v2["paths"]["/api/v1/namespaces/{namespace}/services"]["get"];
+    assert_eq!(list["description"], "Lists or watches objects of kind Service.");
+    let watch = list["parameters"].as_array().unwrap().iter().find(|p| p["name"] == "watch").unwrap();
+    assert!(watch["type"] == "boolean" && watch["description"].is_string(), "{watch}");
+
+    // kubectl rejects a whole document with one dangling reference.
+    let mut documents = vec![v2];
+    for version in ["example.com/v1", "metrics.k8s.io/v1beta1", "authorization.k8s.io/v1"] {
+        documents.push(server.get(&format!("/openapi/v3/apis/{version}")).await.expect_code(200));
+    }
+    for document in documents {
+        for reference in document.to_string().split(r##""$ref":"#"##).skip(1) {
+            let pointer = reference.split('"').next().unwrap();
+            assert!(document.pointer(pointer).is_some(), "{pointer}");
+        }
+    }
+}

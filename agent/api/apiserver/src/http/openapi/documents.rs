@@ -9,9 +9,11 @@ use resources::KindDescriptor;
 use resources::schema::openapi::{
     convert_schema_to_v2, custom_schema, gnostic, openapi_schemas, schema_name,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::descriptions::{DescriptionsText, TypeDescriptions};
+use super::lists::{list_meta_schema, list_schema};
+use super::operations::{describe_v2_operation, describe_v3_operation, path_item, resource_paths};
 use crate::http::discovery::{ServedKinds, kinds_of_version};
 use crate::storage::review_descriptors;
 
@@ -22,10 +24,6 @@ pub fn kinds_with_reviews<'a>(
     version: &str,
 ) -> impl Iterator<Item = &'a KindDescriptor> {
     kinds_of_version(kinds, group, version).chain(kinds_of_version(review_descriptors(), group, version))
-}
-
-pub fn group_version_path(group: &str, version: &str) -> String {
-    if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
 /// Writes the v3 document of a group version.
@@ -93,6 +91,9 @@ pub fn write_v2_custom_kinds(
     for (name, kind) in custom_kinds_by_schema(&kinds) {
         let schema = convert_custom_schema_to_v2(&described_custom_schema(kind, &descriptions));
         write_v2_definition(encoding, &name, &schema, &mut entries, out)?;
+        if let Some((name, schema)) = list_schema(kind) {
+            write_v2_definition(encoding, &name, &convert_schema_to_v2(&schema), &mut entries, out)?;
+        }
     }
     if encoding == V2Encoding::Json { out.write_all(b"}}") } else { Ok(()) }
 }
@@ -154,7 +155,7 @@ impl JsonEntries {
     }
 }
 
-/// Calls `visit` with the schemas of these kinds and of all types that they refer to, sorted by name.
+/// Calls `visit` with the schemas of these kinds, of their lists, and of all types that they refer to.
 fn visit_schemas(
     kinds: &[&KindDescriptor],
     mut visit: impl FnMut(&str, Value) -> io::Result<()>,
@@ -174,6 +175,9 @@ fn visit_schemas(
         }
         visit(&name, schema)?;
     }
+    for (name, schema) in kinds.iter().filter_map(|kind| list_schema(kind)).chain([list_meta_schema()]) {
+        visit(&name, schema)?;
+    }
     Ok(())
 }
 
@@ -181,103 +185,4 @@ fn visit_schemas(
 fn custom_kinds_by_schema<'k>(kinds: &[&'k KindDescriptor]) -> BTreeMap<String, &'k KindDescriptor> {
     let custom_kinds = kinds.iter().filter(|kind| kind.custom_version().is_some());
     custom_kinds.filter_map(|kind| Some((schema_name(kind)?, *kind))).collect()
-}
-
-/// What a path stands for.
-#[derive(Clone, Copy, Debug)]
-enum PathScope {
-    Collection,
-    Object,
-    /// Reviews are only created.
-    Review,
-}
-
-fn resource_paths<'k>(kinds: &[&'k KindDescriptor]) -> BTreeMap<String, (&'k KindDescriptor, PathScope)> {
-    let mut paths = BTreeMap::new();
-    for kind in kinds {
-        let scope = if kind.namespaced { "/namespaces/{namespace}" } else { "" };
-        let path = format!("/{}{scope}/{}", group_version_path(&kind.group, &kind.version), kind.plural);
-        let is_review = review_descriptors()
-            .iter()
-            .any(|review| review.is_served_at(&kind.group, &kind.version, &kind.plural));
-        if is_review {
-            paths.insert(path, (*kind, PathScope::Review));
-            continue;
-        }
-        paths.insert(format!("{path}/{{name}}"), (*kind, PathScope::Object));
-        paths.insert(path, (*kind, PathScope::Collection));
-    }
-    paths
-}
-
-/// Returns the operations of a path.
-fn path_item(kind: &KindDescriptor, scope: PathScope, operation: impl Fn(&str) -> Value) -> Value {
-    // Method and action.
-    let operations: &[(&str, &str)] = match scope {
-        PathScope::Review => &[("post", "post")],
-        PathScope::Collection if kind.computed => &[("get", "list")],
-        PathScope::Collection => &[("get", "list"), ("post", "post")],
-        PathScope::Object if kind.computed => &[("get", "get")],
-        PathScope::Object => &[("get", "get"), ("put", "put"), ("patch", "patch"), ("delete", "delete")],
-    };
-    operations.iter().map(|(method, action)| ((*method).to_owned(), operation(action))).collect()
-}
-
-fn describe_v2_operation(kind: &KindDescriptor, action: &str) -> Value {
-    describe_operation(
-        kind,
-        action,
-        |name| json!({"name": name, "in": "query", "type": "string", "uniqueItems": true}),
-    )
-}
-
-fn describe_v3_operation(kind: &KindDescriptor, action: &str) -> Value {
-    let schema_content = || {
-        let reference = schema_name(kind).map(|name| json!({"$ref": format!("#/components/schemas/{name}")}));
-        json!({"application/json": {"schema": reference}})
-    };
-    let mut operation = describe_operation(
-        kind,
-        action,
-        |name| json!({"name": name, "in": "query", "schema": {"type": "string", "uniqueItems": true}}),
-    );
-    match action {
-        "post" | "put" => operation["requestBody"] = json!({"content": schema_content()}),
-        "patch" => operation["requestBody"] = patch_request_body(kind),
-        "get" => operation["responses"]["200"]["content"] = schema_content(),
-        _ => {}
-    }
-    operation
-}
-
-/// Describes the patch formats of a kind. kubectl loads the whole v2 document if the strategic merge patch is
-/// missing here. Custom kinds do not support it: nothing defines how their lists are merged.
-fn patch_request_body(kind: &KindDescriptor) -> Value {
-    let strategic_media_type =
-        kind.custom_version().is_none().then_some("application/strategic-merge-patch+json");
-    let media_types =
-        ["application/apply-patch+yaml", "application/json-patch+json", "application/merge-patch+json"];
-    let content = media_types
-        .into_iter()
-        .chain(strategic_media_type)
-        .map(|media_type| (media_type.to_owned(), json!({"schema": {}})));
-    json!({"content": content.collect::<Map<_, _>>()})
-}
-
-/// Describes one verb on one path. kubectl checks here whether writes accept `dryRun` and `fieldValidation`.
-fn describe_operation(kind: &KindDescriptor, action: &str, parameter: impl Fn(&str) -> Value) -> Value {
-    let parameter_names: &[&str] = match action {
-        "post" | "put" => &["dryRun", "fieldManager", "fieldValidation"],
-        "patch" => &["dryRun", "fieldManager", "fieldValidation", "force"],
-        "delete" => &["dryRun", "gracePeriodSeconds", "propagationPolicy"],
-        _ => &[],
-    };
-    let parameters: Vec<Value> = parameter_names.iter().map(|name| parameter(name)).collect();
-    let gvk = json!({"group": kind.group, "version": kind.version, "kind": kind.kind});
-    let mut operation = json!({"x-kubernetes-action": action, "x-kubernetes-group-version-kind": gvk,
-        "responses": {"200": {"description": "OK"}}});
-    if !parameters.is_empty() {
-        operation["parameters"] = parameters.into();
-    }
-    operation
 }

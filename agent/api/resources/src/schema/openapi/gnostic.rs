@@ -90,6 +90,7 @@ fn encode_path_item(item: &Value) -> Vec<u8> {
 
 fn encode_operation(operation: &Value) -> Vec<u8> {
     let mut out = Vec::new();
+    write_string(&mut out, 3, operation.get("description"));
     write_string(&mut out, 5, operation.get("operationId"));
     for parameter in array_items(operation, "parameters") {
         // gnostic nests them as Parameter > NonBodyParameter > QueryParameterSubSchema.
