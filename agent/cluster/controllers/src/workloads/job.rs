@@ -237,8 +237,11 @@ fn sync_job_status(
     };
     let mut events = Vec::new();
     finish::sync_suspended_condition(view, &mut status, &mut events, cx);
-    if status.start_time.is_none() && !view.is_suspended() {
-        status.start_time = Some(cx.api_timestamp());
+    if !view.is_suspended() {
+        status.start_time.get_or_insert_with(|| cx.api_timestamp());
+    } else if job_result.is_none() {
+        // The deadline begins again when the job is resumed.
+        status.start_time = None;
     }
     if let Some(result) = job_result {
         let is_finished =

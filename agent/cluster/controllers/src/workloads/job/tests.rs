@@ -168,7 +168,9 @@ fn job_at_deadline_deletes_its_pods_before_it_is_failed() {
 
 #[test]
 fn suspended_job_has_no_pods_and_counts_no_failures() {
-    let mut fixture = fixture_with_job(json!({"parallelism": 2, "completions": 2}));
+    let mut fixture =
+        fixture_with_job(json!({"parallelism": 2, "completions": 2, "activeDeadlineSeconds": 30}));
+    let old_start_time = job_status(&fixture).start_time;
     let set_suspended = |fixture: &mut ControllerFixture, is_suspended: bool| {
         fixture.sim.edit::<Job>("default", "pi", |j| j["spec"]["suspend"] = json!(is_suspended));
         fixture.reconcile_until_idle();
@@ -176,7 +178,7 @@ fn suspended_job_has_no_pods_and_counts_no_failures() {
     set_suspended(&mut fixture, true);
     assert_eq!((active_pod_names(&fixture).len(), job_status(&fixture).failed), (0, None));
     assert_eq!(true_conditions(&fixture), string_pairs(&[("Suspended", "JobSuspended")]));
-    let old_start_time = job_status(&fixture).start_time;
+    assert_eq!((job_status(&fixture).active, job_status(&fixture).start_time), (None, None));
     fixture.advance_time(Duration::from_secs(60));
     set_suspended(&mut fixture, false);
     assert_eq!((active_pod_names(&fixture).len(), true_conditions(&fixture).len()), (2, 0));
