@@ -89,11 +89,13 @@ fn raise_to_at_least(total: &mut MilliResources, minimum: &MilliResources) {
     }
 }
 
-/// Returns the host ports of a pod. In the host network, these are all ports of its containers.
+/// Returns the host ports of a pod's containers and sidecars. In the host network, these are all their ports.
 pub(crate) fn pod_host_ports(pod: &Pod) -> Vec<HostPort> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let host_network = spec.host_network == Some(true);
-    let ports = spec.containers.iter().flat_map(|c| c.ports.iter().flatten());
+    let sidecars =
+        spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let ports = spec.containers.iter().chain(sidecars).flat_map(|c| c.ports.iter().flatten());
     ports
         .filter_map(|p| {
             let default_port = host_network.then_some(p.container_port);
@@ -104,4 +106,19 @@ pub(crate) fn pod_host_ports(pod: &Pod) -> Vec<HostPort> {
             })
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn sidecars_occupy_their_host_ports() {
+        let ports = |port: i32| json!([{"containerPort": 80, "hostPort": port}]);
+        let pod = json!({"spec": {"containers": [{"name": "a", "ports": ports(1)}],
+            "initContainers": [{"name": "b", "ports": ports(2), "restartPolicy": "Always"}, {"name": "c", "ports": ports(3)}]}});
+        let host_ports = pod_host_ports(&serde_json::from_value(pod).unwrap());
+        assert_eq!(host_ports.iter().map(|port| port.port).collect::<Vec<_>>(), [1, 2]);
+    }
 }
