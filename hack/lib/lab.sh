@@ -19,6 +19,8 @@ LAB_ROOT=${BRAMBLE_LAB:-/var/lib/bramble-lab}
 LAN_HOST=1
 REGISTRY_PORT=5000
 export MAX_NODES=90
+# With hack/up --dual-stack, the private IPv6 networks of nodes, pods and services begin with this prefix.
+IPV6_PREFIX=fd62:7261:6d62
 
 # use_cluster NAME: sets the variables of a cluster, which does not have to exist yet.
 use_cluster() {
@@ -26,7 +28,7 @@ use_cluster() {
   [[ $NAME =~ ^[a-z][a-z0-9-]{0,30}$ ]] ||
     die "\"$NAME\" is not a valid name for a cluster" "use at most 31 characters: a-z, 0-9 and -, with a letter first"
   LAB="$LAB_ROOT/$NAME"
-  NODES=0 SUBNET="" API_PORT=0 PAGE_PORT=0 MEMORY="" DISK_SIZE=""
+  NODES=0 SUBNET="" API_PORT=0 PAGE_PORT=0 MEMORY="" DISK_SIZE="" DUAL_STACK=""
   # shellcheck disable=SC1091 # Written by save_cluster.
   if [ -e "$LAB/cluster.env" ]; then source "$LAB/cluster.env"; fi
 }
@@ -34,7 +36,7 @@ use_cluster() {
 save_cluster() {
   {
     printf 'NODES=%q SUBNET=%q API_PORT=%q PAGE_PORT=%q ' "$NODES" "$SUBNET" "$API_PORT" "$PAGE_PORT"
-    printf 'MEMORY=%q DISK_SIZE=%q\n' "$MEMORY" "$DISK_SIZE"
+    printf 'MEMORY=%q DISK_SIZE=%q DUAL_STACK=%q\n' "$MEMORY" "$DISK_SIZE" "$DUAL_STACK"
   } >"$LAB/cluster.env.new"
   mv "$LAB/cluster.env.new" "$LAB/cluster.env"
 }
@@ -58,6 +60,17 @@ node_ip() {
 
 host_ip() { echo "${SUBNET%.*}.$1"; }
 registry_address() { echo "$(host_ip $LAN_HOST):$REGISTRY_PORT"; }
+
+# add_ipv6_address NAMESPACE INTERFACE IPV4: gives a host of a dual-stack cluster an address that ends like its IPv4 address.
+add_ipv6_address() {
+  if [ -n "$DUAL_STACK" ]; then ip -n "$1" addr add "$IPV6_PREFIX::${3##*.}/64" dev "$2" nodad; fi
+}
+
+print_ipv6_settings() {
+  if [ -z "$DUAL_STACK" ]; then return; fi
+  echo "cluster_cidr = \"10.1.0.0/16,$IPV6_PREFIX:100::/56\""
+  echo "service_cidr = \"10.0.0.0/24,$IPV6_PREFIX:200::/112\""
+}
 
 # node_mac I: a node keeps its MAC address when it restarts, because the ARP caches of other nodes contain it.
 node_mac() {
@@ -248,6 +261,7 @@ make_lan() {
     # nodes could not reach the registry until their ARP entries expire, for up to a minute.
     ip -n "$ns" link add br0 address "$(node_mac 0)" type bridge stp_state 0 forward_delay 0
     ip -n "$ns" addr add "$(host_ip $LAN_HOST)/24" dev br0
+    add_ipv6_address "$ns" br0 "$(host_ip $LAN_HOST)"
     ip -n "$ns" link set br0 up
   fi
   make_cgroup "$(lan_cgroup)"
@@ -343,6 +357,7 @@ cluster_secret = "$(cat "$LAB/secret")"
 cgroup_root = "/$(node_cgroup "$1")"
 # No name server runs at this address, so lookups of names outside the cluster fail immediately.
 upstream_dns = ["$(host_ip $LAN_HOST):53"]
+$(print_ipv6_settings)
 $(cat "$LAB/config.extra.toml" 2>/dev/null || true)
 
 [registries."docker.io"]
@@ -363,6 +378,7 @@ connect_node() {
   ip -n "$(lan_ns)" link add "n$1" type veth peer name eth0 address "$(node_mac "$1")" netns "$ns"
   ip -n "$(lan_ns)" link set "n$1" master br0 up
   ip -n "$ns" addr add "$(node_ip "$1")/24" dev eth0
+  add_ipv6_address "$ns" eth0 "$(node_ip "$1")"
   ip -n "$ns" link set eth0 up
   ip -n "$ns" route add default via "$(host_ip $LAN_HOST)"
 }

@@ -1,5 +1,6 @@
 """Starts a cluster with hack/up, and connects to its nodes and its API."""
 
+import argparse
 import base64
 import fcntl
 import http.client
@@ -32,6 +33,13 @@ class BenchmarkCluster:
 
 
 CLUSTER = BenchmarkCluster()
+
+
+def validate_cluster_name(text: str) -> str:
+    """Accepts the same names as hack/up."""
+    if not re.fullmatch("[a-z][a-z0-9-]{0,30}", text):
+        raise argparse.ArgumentTypeError("use at most 31 characters: a-z, 0-9 and -, with a letter first")
+    return text
 
 
 def run_command(*command: object, check: bool = True) -> str:
@@ -114,7 +122,7 @@ def client_module_command(module: str, *arguments: object, network: str | None =
 
 
 def cluster_setting(name: str) -> str:
-    """A setting that hack/up saved: `NODES` or `SUBNET`."""
+    """A setting that hack/up saved: `NODES`, `SUBNET` or `API_PORT`."""
     return first_match(rf"\b{name}=(\S+)", (CLUSTER.directory / "cluster.env").read_text())
 
 

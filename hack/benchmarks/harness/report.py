@@ -79,6 +79,10 @@ def describe_build(name: str, args: argparse.Namespace) -> str:
     return f"Profile `release` (opt-level {profile['opt-level']}, {profile['lto']} LTO).{client}"
 
 
+def describe_commit() -> str:
+    return run_command("git", "rev-parse", "--short=10", "HEAD", check=False).strip() or "unknown"
+
+
 def describe_machine() -> str:
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     total = int(first_match(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())) // (1024 * 1024)
@@ -143,6 +147,13 @@ def split_sections(text: str) -> dict[str, str]:
     return {"": head} | {part.split("\n", 1)[0]: part.split("\n", 1)[1] for part in parts}
 
 
+def replace_section(page: Path, title: str, body: str) -> None:
+    """Appends the section if the Markdown page has none with this title."""
+    sections = split_sections(page.read_text()) | {title: body}
+    text = sections.pop("").rstrip("\n") + "\n"
+    page.write_text(text + "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items()))
+
+
 def update_summary(text: str, sections: dict[str, str]) -> str:
     """Replaces the values in the summary table of a page by those in the sections."""
     for label, (title, row, factor, template) in SUMMARY_ROWS.items():
@@ -162,15 +173,14 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
 
 def publish_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
     """Prints the section of a benchmark. With --write, also puts it into docs/reference/benchmarks.md and updates README.md."""
-    commit = run_command("git", "rev-parse", "--short=10", "HEAD", check=False).strip() or "unknown"
-    origin = f"`{describe_command(name, args)}` at commit {commit} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
+    origin = (
+        f"`{describe_command(name, args)}` at commit {describe_commit()} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
+    )
     title = "Failover under load" if name == "failover" and args.load else SECTION_TITLES.get(name, name)
     body = f"\n{inspect.cleandoc(description)}\n\n{origin}\n{describe_build(name, args)}\n\n{table}\n"
     print(f"## {title}\n{body}", flush=True)
     if not args.write:
         return
-    page, readme = REPO / "docs/reference/benchmarks.md", REPO / "README.md"
-    sections = split_sections(page.read_text()) | {title: body}
-    text = sections.pop("").rstrip("\n") + "\n"
-    page.write_text(text + "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items()))
+    replace_section(REPO / "docs/reference/benchmarks.md", title, body)
+    readme = REPO / "README.md"
     readme.write_text(update_summary(readme.read_text(), {title: body}))
