@@ -365,6 +365,15 @@ pub(crate) fn enable_ip_forwarding() -> Result<(), NetworkError> {
     set_sysctl("net/ipv4/ip_forward", "1")
 }
 
+/// Makes conntrack assign TCP segments outside of the window, such as late retransmissions, to their connection. Otherwise
+/// they are neither translated nor routed back to the forwarder, and the socket that gets them resets the connection.
+/// The sysctl exists once a packet rule uses conntrack.
+pub(crate) fn track_segments_outside_of_window() {
+    if let Err(error) = set_sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "1") {
+        tracing::warn!(%error, "cannot relax the TCP window checks of conntrack");
+    }
+}
+
 /// Sets a sysctl in the network namespace of the calling thread. An unchanged value is not written, because
 /// /proc/sys can be read-only.
 pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {

@@ -24,7 +24,7 @@ use crate::filtering::nft::{
     self, BaseChain, DnatConnection, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable,
     Operator,
 };
-use crate::kernel::links::{self, INTERFACE_PREFIX};
+use crate::kernel::links::INTERFACE_PREFIX;
 use crate::{NetworkError, NodeNetwork};
 
 const DNAT_TABLE: NftTable = NftTable { family: NftFamily::Ipv4, name: "bramble-dnat" };
@@ -135,7 +135,6 @@ impl DnatState {
             if ports.is_empty() {
                 nft::remove_table(DNAT_TABLE).await?;
             } else {
-                accept_packets_outside_of_window();
                 dnat_table(&ports, cluster_cidr).commit().await?;
             }
         }
@@ -156,14 +155,6 @@ fn is_firewall_chain(chain: &BaseChain) -> bool {
 fn has_legacy_filter_table() -> bool {
     let tables = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names");
     tables.is_ok_and(|tables| tables.lines().any(|table| table == "filter"))
-}
-
-/// conntrack does not translate packets that it considers invalid, such as late retransmissions. They would reach the
-/// forwarder's listener, which resets the connection.
-fn accept_packets_outside_of_window() {
-    if let Err(error) = links::set_sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "1") {
-        tracing::debug!(%error, "cannot relax the TCP window checks of conntrack");
-    }
 }
 
 fn dnat_table(ports: &DnatPorts, cluster_cidr: Ipv4Net) -> NftBatch {

@@ -57,12 +57,34 @@ else:
 print(data.decode().strip(), len(data))
 ";
 
+/// Sends a segment from long before the window on a new connection, as a late retransmission would be. Replies with the
+/// flag of the segment that answers it: the socket of the connection acknowledges it, and any other host resets.
+const RETRANSMITTING_SERVER: &str = r"
+import socket, struct
+raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
+listener = socket.create_server(('', 80))
+print('ready', flush=True)
+connection, client = listener.accept()
+raw.recv(100)
+handshake = raw.recv(100)
+seq, ack = struct.unpack('!II', handshake[24:32])
+segment = struct.pack('!HHIIBBHHH', 80, client[1], (ack - 1000000) % 2**32, seq, 0x50, 0x18, 500, 0, 0) + b'late'
+words = handshake[12:20] + struct.pack('!HH', socket.IPPROTO_TCP, len(segment)) + segment
+checksum = -sum(struct.unpack('!18H', words)) % 0xffff
+raw.sendto(segment[:16] + struct.pack('!H', checksum) + segment[18:], client)
+connection.sendall((b'RST' if raw.recv(100)[33] & 4 else b'ACK') + b' ' * 4000000); connection.close()
+";
+
 pub struct Server(std::process::Child);
 
 impl Server {
     pub fn start(pod: &TestNamespace) -> Server {
+        Server::with_script(pod, SERVER)
+    }
+
+    fn with_script(pod: &TestNamespace, script: &str) -> Server {
         let mut command = Command::new("python3");
-        command.args(["-c", SERVER]).stdout(std::process::Stdio::piped());
+        command.args(["-c", script]).stdout(std::process::Stdio::piped());
         let mut server = pod.run_inside(|| command.spawn().unwrap());
         let mut ready = [0; 6];
         std::io::Read::read_exact(server.stdout.as_mut().unwrap(), &mut ready).unwrap();
@@ -144,6 +166,14 @@ fn pods_of_another_node_see_clients() {
     assert_eq!(client_address_networks(&a.node, &a.network), [IpNet::V4(a.config.pod_cidr)].into());
     assert!(!a.node.ns.run_ip("-o link").contains("bramble.client"));
     assert_eq!(a.node.ns.run_ip("rule").matches("fwmark").count(), 2);
+}
+
+#[test]
+fn late_retransmission_returns_to_the_forwarder_instead_of_the_client() {
+    let (_lan, a, b) = start_nodes_on_one_lan();
+    assert!(client_address_networks(&a.node, &a.network).contains(&IpNet::V4(b.config.pod_cidr)));
+    let _server = Server::with_script(&b.pod, RETRANSMITTING_SERVER);
+    assert_eq!(client_seen_by_pod(&a.node, &a.pod_ip.to_string(), b.pod_ip.into(), "tcp"), "ACK");
 }
 
 #[test]
