@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use crate::api::{CgroupUsage, LinuxContainerResources, RuntimeError};
 
-const CGROUP_MOUNT_POINT: &str = "/sys/fs/cgroup";
+pub(crate) const CGROUP_MOUNT_POINT: &str = "/sys/fs/cgroup";
 const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
 const CGROUP2_SUPER_MAGIC: u64 = 0x6367_7270;
 /// Controllers that containers need.
@@ -82,6 +82,14 @@ impl CgroupHierarchy {
                 Some(root.join(relative_path))
             }
         }
+    }
+
+    /// Returns the directories of a cgroup of version 1 in which programs look for their limits, by controller. The Java
+    /// virtual machine ignores all limits unless it finds the first four.
+    pub(crate) fn readable_v1_cgroups(&self, path: &str) -> Vec<(&'static str, PathBuf)> {
+        let controllers =
+            ["cpu", "cpuacct", "cpuset", "memory", "pids"].into_iter().filter(|_| !self.is_v2());
+        controllers.filter_map(|name| Some((name, self.controller_dir(name, path)?))).collect()
     }
 
     /// Returns the directory of a cgroup in the v2 hierarchy, which can also exist beside those of version 1.

@@ -164,6 +164,7 @@ pub(crate) fn create_oci_config(
     };
     let context = SpecContext {
         cgroup_v2: hierarchy.is_v2(),
+        readable_v1_cgroups: hierarchy.readable_v1_cgroups(&job.cgroup),
         huge_page_sizes: if hierarchy.has_hugetlb_controller() { huge_page_sizes() } else { Vec::new() },
         allow_mknod,
         allowed_devices: allowed_devices(&job.spec.mounts, assigned_devices),

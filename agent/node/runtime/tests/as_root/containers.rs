@@ -52,12 +52,7 @@ async fn containers_are_isolated_from_the_host() {
     }
     assert!(!output.contains("FROM_IMAGE"), "the kubelet resolves the environment: {output}");
     assert!(output.contains("\n0\n"), "masked files have content: {output}");
-    // With cgroup v1, containers have no cgroup mount.
-    assert_eq!(
-        output.matches("Read-only file system").count(),
-        if crate::common::is_cgroup_v2() { 3 } else { 2 },
-        "{output}"
-    );
+    assert_eq!(output.matches("Read-only file system").count(), 3, "{output}");
     assert!(output.contains("can't create directory '/sys/fs/cgroup/x'"), "{output}");
     assert!(
         output.contains("permission denied") || output.contains("Operation not permitted"),
@@ -88,6 +83,18 @@ async fn start_errors_are_reported_and_cleaned_up() {
     spec.cgroup = "/pods/x".into();
     assert!(node.runtime.start_container(spec).await.is_err());
     assert_eq!(node.runtime.list_containers().await.len(), 3);
+    node.clean_up().await;
+}
+
+#[tokio::test]
+async fn container_reads_its_limits_but_cannot_change_them() {
+    let node = TestNode::new().await;
+    let file = if crate::common::is_cgroup_v2() { "memory.max" } else { "memory/memory.limit_in_bytes" };
+    let script = format!("cd /sys/fs/cgroup; echo 16777216 2>&1 > {file}; cat {file}");
+    let mut spec = node.container_spec("a", &script);
+    spec.resources.memory_limit = Some(32 << 20);
+    let (_, output) = node.run_container(spec).await;
+    assert!(output.contains("Read-only file system") && output.contains("33554432"), "{output}");
     node.clean_up().await;
 }
 

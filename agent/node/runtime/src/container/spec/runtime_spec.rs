@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::api::{ContainerSpec, DeviceAccess, Mount, ProcessUser};
-use crate::cgroup;
 use crate::cgroup::device_filter::AllowedDevice;
+use crate::cgroup::{self, CGROUP_MOUNT_POINT};
 use crate::container::spec::exec_user::ExecUser;
 use crate::container::spec::seccomp;
 
@@ -111,6 +111,8 @@ pub(crate) const DEFAULT_ALLOWED_DEVICES: &[AllowedDevice] = &[
 #[derive(Clone, Debug)]
 pub(crate) struct SpecContext {
     pub(crate) cgroup_v2: bool,
+    /// On cgroup v1, the controllers that the container may read, with the directory of its cgroup in each.
+    pub(crate) readable_v1_cgroups: Vec<(&'static str, PathBuf)>,
     /// The sizes of huge pages in bytes whose use the kernel can limit.
     pub(crate) huge_page_sizes: Vec<u64>,
     /// Whether the container may create device nodes. It may if cgroup rules limit which devices it can open.
@@ -164,10 +166,15 @@ pub(crate) fn generate_oci_spec(spec: &ContainerSpec, context: &SpecContext) -> 
     let own_devices =
         context.own_devices.iter().map(|device| oci_device(device, context.user.uid, context.user.gid));
     linux["devices"] = host_devices.chain(own_devices).collect();
+    let mut readonly_paths = Vec::new();
     if !spec.privileged && !spec.has_unmasked_proc {
         linux["maskedPaths"] = json!(MASKED_PATHS);
-        linux["readonlyPaths"] = json!(READONLY_PATHS);
+        readonly_paths.extend_from_slice(READONLY_PATHS);
     }
+    if has_v1_cgroup_mounts(spec, context) {
+        readonly_paths.push(CGROUP_MOUNT_POINT);
+    }
+    linux["readonlyPaths"] = json!(readonly_paths);
     if !spec.privileged && !spec.seccomp_unconfined {
         let profile = spec.seccomp_profile.clone();
         linux["seccomp"] = profile.unwrap_or_else(|| seccomp::default_seccomp_profile(&capabilities));
@@ -296,6 +303,13 @@ fn oci_namespaces(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
     list
 }
 
+/// Privileged containers mount the hierarchies of cgroup v1 themselves, and a volume can replace them.
+fn has_v1_cgroup_mounts(spec: &ContainerSpec, context: &SpecContext) -> bool {
+    let is_covered =
+        spec.mounts.iter().any(|mount| Path::new(CGROUP_MOUNT_POINT).starts_with(&mount.container_path));
+    !context.cgroup_v2 && !spec.privileged && !is_covered
+}
+
 fn oci_mounts(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
     let mount_entry = |path: &str, kind: &str, source: &str, options: &[&str]| json!({ "destination": path, "type": kind, "source": source, "options": options });
     let sysfs_options: &[&str] =
@@ -335,15 +349,21 @@ fn oci_mounts(spec: &ContainerSpec, context: &SpecContext) -> Vec<Value> {
             &["rbind", "nosuid", "noexec", "nodev"],
         )),
     }
-    // On cgroup v1 the cgroups are not mounted, because libcontainer would ignore `ro` and mount them
-    // writable.
     if context.cgroup_v2 {
         let options: &[&str] = if spec.privileged {
             &["nosuid", "noexec", "nodev"]
         } else {
             &["nosuid", "noexec", "nodev", "ro"]
         };
-        list.push(mount_entry("/sys/fs/cgroup", "cgroup", "cgroup", options));
+        list.push(mount_entry(CGROUP_MOUNT_POINT, "cgroup", "cgroup", options));
+    } else if has_v1_cgroup_mounts(spec, context) {
+        // For a mount of the type `cgroup`, libcontainer would ignore `ro`, and the container could raise its limits.
+        let options = ["nosuid", "noexec", "nodev", "mode=755"];
+        list.push(mount_entry(CGROUP_MOUNT_POINT, "tmpfs", "tmpfs", &options));
+        list.extend(context.readable_v1_cgroups.iter().map(|(controller, directory)| {
+            let target = Path::new(CGROUP_MOUNT_POINT).join(controller);
+            bind_mount(directory, &target, &["bind", "nosuid", "noexec", "nodev", "ro"])
+        }));
     }
     // No option sets the mount propagation, because libcontainer ignores it. A mount has the propagation of
     // its source.
