@@ -130,8 +130,8 @@ impl SimulatedApi {
         }
         let finalizer = match propagation {
             DeletionPropagation::Background => None,
-            DeletionPropagation::Foreground => Some(crate::cleanup::garbage_collector::FOREGROUND_FINALIZER),
-            DeletionPropagation::Orphan => Some(crate::cleanup::garbage_collector::ORPHAN_FINALIZER),
+            DeletionPropagation::Foreground => Some(crate::framework::write::FOREGROUND_FINALIZER),
+            DeletionPropagation::Orphan => Some(crate::framework::write::ORPHAN_FINALIZER),
         };
         if let Some(finalizer) = finalizer {
             let list = value["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
@@ -253,6 +253,13 @@ impl SimulatedApi {
             }
             ApiWrite::RequireUnchanged { target } => {
                 return if self.has_object(&target) { Ok(None) } else { Err((409, "Changed")) };
+            }
+            ApiWrite::RequireForegroundDeletion { owner } => {
+                let object = self.objects.get(&(owner.kind, owner.namespace.clone(), owner.name.clone()));
+                let is_waiting = object.is_some_and(|object| {
+                    owner.is_in_foreground_deletion(parse_object(owner.kind, object.clone()).meta())
+                });
+                return if is_waiting { Ok(None) } else { Err((409, "Changed")) };
             }
             ApiWrite::RequireNoDependents { owner } => {
                 let references =

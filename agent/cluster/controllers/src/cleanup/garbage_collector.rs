@@ -9,10 +9,10 @@ use crate::cache::kind::Object;
 use crate::cache::metadata_index::MetadataEntry;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, WatchAll};
 use crate::framework::reconcile::ReconcileContext;
-use crate::framework::write::{ApiWrite, DeletionPropagation, ReconcileOutcome, TargetObject};
+use crate::framework::write::{
+    ApiWrite, DeletionPropagation, FOREGROUND_FINALIZER, ORPHAN_FINALIZER, ReconcileOutcome, TargetObject,
+};
 
-pub(crate) const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
-pub(crate) const ORPHAN_FINALIZER: &str = "orphan";
 /// How long an owner with the finalizer `orphan` waits before the next attempt while some kinds have not been
 /// listed yet.
 const UNLISTED_KINDS_RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -103,7 +103,7 @@ fn process_dependent(entry: &MetadataEntry, cx: &ReconcileContext<'_>) -> Vec<Ap
         OwnerState::NotCached(target) => Some(ApiWrite::RequireAbsent { target: target.clone() }),
         // A second deletion of the owner may have changed its policy to Orphan.
         OwnerState::WaitingForDependents(target) => {
-            Some(ApiWrite::RequireUnchanged { target: target.clone() })
+            Some(ApiWrite::RequireForegroundDeletion { owner: target.clone() })
         }
         OwnerState::Exists | OwnerState::Unresolvable => None,
     });

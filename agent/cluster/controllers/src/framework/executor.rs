@@ -113,6 +113,13 @@ impl WriteExecutor {
                 let is_unchanged = self.exists(&target).await?;
                 if is_unchanged { Ok(None) } else { Err(ApiWriteError::OutdatedCache(target.name)) }
             }
+            ApiWrite::RequireForegroundDeletion { owner } => {
+                let api: MetadataApi = self.typed_api(owner.kind, &owner.namespace)?;
+                let object = api.get_opt(&owner.name).await.map_err(ApiWriteError::Api)?;
+                let is_waiting =
+                    object.is_some_and(|object| owner.is_in_foreground_deletion(&object.metadata));
+                if is_waiting { Ok(None) } else { Err(ApiWriteError::OutdatedCache(owner.name)) }
+            }
             ApiWrite::RequireNoDependents { owner } => {
                 self.require_no_dependents(&owner).await.map(|()| None)
             }

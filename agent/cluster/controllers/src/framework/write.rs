@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use resources::Disruption;
 use serde_json::{Value, json};
 
@@ -15,6 +16,9 @@ use crate::cache::kind::{KindId, Object, TypedKind};
 use crate::cache::metadata_index::MetadataEntry;
 use crate::framework::write_error::ApiWriteError;
 use crate::pod;
+
+pub(crate) const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
+pub(crate) const ORPHAN_FINALIZER: &str = "orphan";
 
 /// What happens to the dependents of a deleted object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +59,14 @@ impl TargetObject {
     pub(crate) fn matches(&self, uid: Option<&str>, resource_version: Option<&str>) -> bool {
         (self.uid.is_empty() || uid == Some(self.uid.as_str()))
             && self.resource_version.as_deref().is_none_or(|expected| resource_version == Some(expected))
+    }
+
+    /// Whether `meta` is that of this object in any version, and its deletion waits for its dependents.
+    pub(crate) fn is_in_foreground_deletion(&self, meta: &ObjectMeta) -> bool {
+        let has_finalizer = |name: &str| meta.finalizers.iter().flatten().any(|finalizer| finalizer == name);
+        meta.uid.as_ref() == Some(&self.uid)
+            && has_finalizer(FOREGROUND_FINALIZER)
+            && !has_finalizer(ORPHAN_FINALIZER)
     }
 
     pub(crate) fn from_object<K: TypedKind>(object: &K) -> Self {
@@ -138,6 +150,11 @@ pub(crate) enum ApiWrite {
     /// Fails unless the API has this version of the object, so that the writes that follow are skipped.
     RequireUnchanged {
         target: TargetObject,
+    },
+    /// Fails unless the API has this owner in foreground deletion, so that the writes that follow are skipped. Its
+    /// version does not matter, because its status changes with each dependent.
+    RequireForegroundDeletion {
+        owner: TargetObject,
     },
     /// Fails if the API has an object that refers to this owner, so that the writes that follow are skipped.
     RequireNoDependents {

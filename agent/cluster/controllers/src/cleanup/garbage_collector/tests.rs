@@ -133,6 +133,19 @@ fn dependent_is_kept_if_foreground_deletion_was_changed_to_orphaning() {
 }
 
 #[test]
+fn foreground_deletion_continues_while_the_status_of_the_owner_changes() {
+    let mut sim = deployment_with_dependents();
+    delete_deployment(&mut sim, DeletionPropagation::Foreground);
+    let now = Instant::now();
+    let cluster = sim.cluster_state(now);
+    sim.edit::<Deployment>("d", "web", |v| v["status"] = json!({"readyReplicas": 1}));
+    let uid = sim.get::<ReplicaSet>("d", "web-1").unwrap().metadata.uid.unwrap();
+    let key = ReconcileKey::new(&GARBAGE_COLLECTOR, "", &uid);
+    sim.execute(run_reconcile(&cluster, &key, &test_config(), now, 1).writes).1.unwrap();
+    assert!(sim.get::<ReplicaSet>("d", "web-1").unwrap().metadata.deletion_timestamp.is_some());
+}
+
+#[test]
 fn namespace_is_deleted_after_its_contents() {
     let mut sim = deployment_with_dependents();
     sim.add::<Namespace>(json!({"metadata": {"name": "d"}, "spec": {"finalizers": ["kubernetes"]}}));

@@ -36,7 +36,12 @@ fn delete_any_version(writes: &mut Vec<ApiWrite>) {
 
 /// Does not ask the API whether the cached objects of a kind are current.
 fn trust_cache_of(kind: KindId, writes: &mut Vec<ApiWrite>) {
-    writes.retain(|write| !matches!(write, ApiWrite::RequireUnchanged { target } if target.kind == kind));
+    writes.retain(|write| match write {
+        ApiWrite::RequireUnchanged { target } | ApiWrite::RequireForegroundDeletion { owner: target } => {
+            target.kind != kind
+        }
+        _ => true,
+    });
 }
 
 /// Evicts pods without waiting until their kubelet has stopped them.
