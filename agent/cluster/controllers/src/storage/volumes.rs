@@ -359,16 +359,9 @@ fn create_local_volume(
     cx: &ReconcileContext<'_>,
 ) -> Option<ApiWrite> {
     let spec = claim.spec.as_ref()?;
-    let is_single_node_mode = |mode: &String| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod");
-    let modes = spec.access_modes.clone().unwrap_or_default();
-    if !modes.iter().all(is_single_node_mode) || spec.volume_mode.as_deref() == Some("Block") {
-        let message = "volumes of this class are directories on one node: use the access mode ReadWriteOnce or ReadWriteOncePod, and the volume mode Filesystem";
-        return Some(ApiWrite::RecordEvent(ApiEvent::warning(
-            COMPONENT,
-            claim,
-            "ProvisioningFailed",
-            message.to_owned(),
-        )));
+    if let Some(message) = local_path::explain_unsupported_claim(spec) {
+        let event = ApiEvent::warning(COMPONENT, claim, "ProvisioningFailed", message.to_owned());
+        return Some(ApiWrite::RecordEvent(event));
     }
     let meta = &claim.metadata;
     let name = format!("pvc-{}", meta.uid.as_deref()?);
@@ -384,7 +377,7 @@ fn create_local_volume(
         },
         spec: Some(PersistentVolumeSpec {
             capacity: spec.resources.as_ref().and_then(|resources| resources.requests.clone()),
-            access_modes: Some(modes),
+            access_modes: spec.access_modes.clone(),
             claim_ref: Some(ObjectReference {
                 api_version: Some("v1".to_owned()),
                 kind: Some("PersistentVolumeClaim".to_owned()),

@@ -6,7 +6,9 @@ use std::path::{Component, Path};
 
 use api_client::{ApiClient, ApiEvent, ResourceApi};
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::{ConfigMap, LocalVolumeSource, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
 use resources::rules::local_volumes::{
@@ -113,6 +115,34 @@ impl ReconcileAction for CreateLocalVolume {
         let object = api.kinds.find("v1", "ConfigMap").and_then(|kind| api.objects.get(&key(kind)));
         let config_map = object.map(|object| serde_json::from_value(object.clone()).unwrap());
         Ok(Some(self.to_write(config_map.as_ref())))
+    }
+}
+
+/// Returns why a new directory cannot satisfy the claim, and what to change.
+pub(super) fn explain_unsupported_claim(spec: &PersistentVolumeClaimSpec) -> Option<&'static str> {
+    let is_single_node_mode = |mode: &String| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod");
+    let selects_labels = spec.selector.as_ref().is_some_and(|selector| {
+        selector.match_labels.iter().flatten().next().is_some()
+            || selector.match_expressions.iter().flatten().next().is_some()
+    });
+    if !spec.access_modes.iter().flatten().all(is_single_node_mode)
+        || spec.volume_mode.as_deref() == Some("Block")
+    {
+        Some(
+            "volumes of this class are directories on one node: use the access mode ReadWriteOnce or ReadWriteOncePod, and the volume mode Filesystem",
+        )
+    } else if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        Some(
+            "new volumes of this class are empty: remove dataSource and dataSourceRef, or use a class of a CSI driver",
+        )
+    } else if selects_labels {
+        Some(
+            "new volumes of this class have no labels: create a volume that matches the selector, or remove it",
+        )
+    } else if spec.volume_attributes_class_name.as_ref().is_some_and(|name| !name.is_empty()) {
+        Some("volumes of this class have no attributes: remove volumeAttributesClassName")
+    } else {
+        None
     }
 }
 

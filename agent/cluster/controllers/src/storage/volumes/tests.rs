@@ -126,6 +126,28 @@ fn local_volume_is_created_for_first_pod_and_deleted_with_claim() {
 }
 
 #[test]
+fn local_volume_is_not_created_for_a_claim_that_it_would_not_satisfy() {
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "other"});
+    for (field, value, is_created) in [
+        ("dataSource", source.clone(), false),
+        ("dataSourceRef", source, false),
+        ("volumeAttributesClassName", json!("fast"), false),
+        ("selector", json!({"matchLabels": {"disk": "usb"}}), false),
+        ("selector", json!({}), true),
+    ] {
+        let mut sim = cluster_with_local_path_class();
+        add_claim(&mut sim, "data", "local-path", "1Gi");
+        sim.edit::<PersistentVolumeClaim>("d", "data", |claim| {
+            claim["metadata"]["annotations"] = json!({"volume.kubernetes.io/selected-node": "n1"});
+            claim["spec"][field] = value.clone();
+        });
+        settle_volumes(&mut sim);
+        assert_eq!(sim.all::<PersistentVolume>().len(), usize::from(is_created), "{field}");
+        assert_eq!(recorded_event_reasons(&sim, "data") == ["ProvisioningFailed"], !is_created, "{field}");
+    }
+}
+
+#[test]
 fn smallest_fitting_volume_is_bound_and_retained() {
     let mut sim = cluster_with_local_path_class();
     for (name, size, class) in
