@@ -19,6 +19,7 @@ mod endpoints;
 mod event;
 mod field_warnings;
 mod flow_control;
+mod ignored_fields;
 mod ingress;
 mod job;
 mod lease;

@@ -7,10 +7,12 @@ use super::field_warnings::{
     is_non_null, node_label_deprecation, warn_node_selector_term, warn_non_canonical_ip,
     warn_volume_claim_spec,
 };
+use super::ignored_fields::warn_ignored_fields;
 use super::ingress;
 use super::pod_spec::{pod_warnings, warn_deprecated_volume_source, warn_unsupported_volume_source};
 use crate::KindDescriptor;
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
+use crate::rules::local_volumes::PROVISIONED_BY_ANNOTATION;
 use crate::validation::formats::unrecognized_formats;
 use crate::validation::names;
 
@@ -72,6 +74,7 @@ pub fn object_warnings(kind: &KindDescriptor, new: &Value, old: Option<&Value>) 
     if (group, plural) == ("apps", "statefulsets") {
         warn_stateful_set(new, &mut warnings);
     }
+    warn_ignored_fields(kind, new, old, &mut warnings);
     warnings
 }
 
@@ -169,12 +172,18 @@ fn warn_persistent_volume(volume: &Value, warnings: &mut Vec<String>) {
     warn_annotation(volume, STORAGE_CLASS_ANNOTATION, STORAGE_CLASS_ANNOTATION_WARNING, warnings);
     let message = "deprecated since v1.31; use \"mountOptions\" attribute instead";
     warn_annotation(volume, "volume.beta.kubernetes.io/mount-options", message, warnings);
-    if str_at(volume, "/spec/persistentVolumeReclaimPolicy") == "Recycle" {
+    let policy = str_at(volume, "/spec/persistentVolumeReclaimPolicy");
+    if policy == "Recycle" {
         warnings.push(
             "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended \
              approach is to use dynamic provisioning."
                 .to_owned(),
         );
+    }
+    let has_provisioner = is_non_null(&volume["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION]);
+    if policy == "Recycle" || (policy == "Delete" && !has_provisioner) {
+        let message = "has no effect on this volume; it keeps its data when its claim is deleted";
+        warnings.push(format!("spec.persistentVolumeReclaimPolicy: {policy} {message}"));
     }
     let terms = "spec.nodeAffinity.required.nodeSelectorTerms";
     warn_each_item(
