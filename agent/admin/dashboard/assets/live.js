@@ -40,7 +40,8 @@ function showConnectionState(state, text) {
 function replaceSection(id, html) {
   const section = document.getElementById(id);
   const isOpen = new Map(Array.from(section.querySelectorAll('details'), (details) => [details.dataset.key, details.open]));
-  const focusedKey = document.activeElement?.closest('details')?.dataset.key;
+  // Keys are unique only within a section.
+  const focusedKey = section.contains(document.activeElement) ? document.activeElement.closest('details')?.dataset.key : null;
   // This is safe: the server escapes all text from the cluster, and the Content-Security-Policy forbids
   // inline scripts.
   section.innerHTML = html;
