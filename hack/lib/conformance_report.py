@@ -14,6 +14,8 @@ from benchmarks.harness.lab import REPO
 SPEC_PREFIX = "[It] "
 # Ginkgo's message for a spec that was not selected. A spec that skips itself adds its reason.
 UNSELECTED_MESSAGE = "skipped"
+# Says why Ginkgo ended a run early. The specs that it did not reach look like those that were not selected.
+EARLY_END_PROPERTY = ".//property[@name='SpecialSuiteFailureReason']"
 
 
 class IncompleteRunError(Exception):
@@ -33,6 +35,9 @@ class SuiteResults:
 
 def read_results(junit: Path) -> SuiteResults:
     root = xml.parse(junit).getroot()
+    for early_end in root.iterfind(EARLY_END_PROPERTY):
+        if reason := early_end.get("value"):
+            raise IncompleteRunError(f"the run ended early ({reason})")
     results = SuiteResults(seconds=float(root.attrib["time"]))
     for case in root.iter("testcase"):
         name, status = case.attrib["name"], case.attrib["status"]
