@@ -199,9 +199,11 @@ impl StructuralSchema {
         Self { message: message.schema.message, ..Self::of_type(ValueType::Object) }
     }
 
-    /// Adds `apiVersion`, `kind` and `metadata` to the schema of a custom kind, unless it declares them.
+    /// Adds `apiVersion`, `kind` and `metadata` to the schema of a custom kind. A declared `metadata` is replaced:
+    /// it can only restrict the name, but objects have all fields of the metadata.
     pub(crate) fn with_object_meta(mut self) -> Self {
         let mut fields = std::mem::take(&mut self.properties).into_vec();
+        fields.retain(|field| field.name != "metadata");
         for name in ["apiVersion", "kind", "metadata"] {
             if fields.iter().all(|field| field.name != name) {
                 fields.extend(builtin::object_meta_field(name).cloned());

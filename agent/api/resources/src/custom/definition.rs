@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::structural;
+use super::validation_rules::is_excessive_cost;
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{
     array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, object_mut, set_default, str_at,
@@ -69,7 +70,7 @@ pub const CRD_RULES: &[FieldRule] = &[
     FieldRule::object(validate_names),
     FieldRule::items("spec.names.shortNames", DNS_LABELS),
     FieldRule::items("spec.names.categories", DNS_LABELS),
-    FieldRule::object(|new, _, causes| validate_versions(new, causes)),
+    FieldRule::object(validate_versions),
     FieldRule::object(|new, _, causes| {
         if bool_at(new, "/spec/preserveUnknownFields") {
             let message = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
@@ -185,7 +186,7 @@ fn validate_names(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
     }
 }
 
-fn validate_versions(new: &Value, causes: &mut StatusCauses) {
+fn validate_versions(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let versions = array_at(new, "/spec/versions");
     if versions.is_empty() {
         causes.push(required_value("spec.versions", "must specify at least one version"));
@@ -222,20 +223,26 @@ fn validate_versions(new: &Value, causes: &mut StatusCauses) {
     for (i, version) in versions.iter().enumerate() {
         let version_path = format!("spec.versions[{i}]");
         let schema = &version["schema"]["openAPIV3Schema"];
+        let validate_schema = |path: &str, has_status: bool| {
+            let mut schema_causes = structural::validate_structural_schema(schema, path, has_status);
+            // As upstream, a stored schema may exceed the cost limit. Ratcheting does not cover this, because the
+            // path of its errors changes when a version is added.
+            let old_versions = old.map(|old| array_at(old, "/spec/versions")).unwrap_or_default();
+            if old_versions.iter().any(|old_version| old_version["schema"] == version["schema"]) {
+                schema_causes.retain(|cause| !is_excessive_cost(cause));
+            }
+            schema_causes
+        };
         if !schema.is_object() {
             causes.push(required_value(
                 format!("{version_path}.schema.openAPIV3Schema"),
                 "schemas are required",
             ));
         } else if is_same_in_all("schema") && i == 0 {
-            causes.extend(structural::validate_structural_schema(
-                schema,
-                "spec.validation.openAPIV3Schema",
-                versions.iter().all(has_status),
-            ));
+            causes
+                .extend(validate_schema("spec.validation.openAPIV3Schema", versions.iter().all(has_status)));
         } else if !is_same_in_all("schema") {
-            causes.extend(structural::validate_structural_schema(
-                schema,
+            causes.extend(validate_schema(
                 &format!("{version_path}.schema.openAPIV3Schema"),
                 has_status(version),
             ));

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::validation_rules::ValidationRules;
+use super::validation_rules::{ValidationRules, is_excessive_cost};
 use super::{prune, structural, validate};
 use crate::schema::StructuralSchema;
 
@@ -328,4 +328,26 @@ fn rules_at_the_root_can_read_undeclared_metadata() {
     let violations =
         |name: &str| rules.evaluate(&schema, &json!({"metadata": {"name": name}, "owner": "a"}), None).len();
     assert_eq!((violations("ab"), violations("ba")), (0, 1));
+}
+
+#[test]
+fn rules_at_the_root_can_read_more_metadata_than_is_declared() {
+    let metadata = json!({"type": "object", "properties": {"name": {"type": "string", "maxLength": 9}}});
+    let source = json!({"type": "object", "properties": {"metadata": metadata},
+        "x-kubernetes-validations": [{"rule": "!has(self.metadata.generateName)"}]});
+    assert_eq!(schema_errors(&source, false), [""; 0]);
+}
+
+#[test]
+fn version_can_be_added_to_a_stored_definition_with_an_expensive_rule() {
+    let kind = crate::find_builtin_by_kind("apiextensions.k8s.io/v1", "CustomResourceDefinition").unwrap();
+    let row = json!({"type": "array", "items": {"type": "string"},
+        "x-kubernetes-validations": [{"rule": "self.all(cell, cell != '')"}]});
+    let schema = json!({"type": "object", "properties": {"rows": {"type": "array", "items": row}}});
+    let old = json!({"spec": {"versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}});
+    let mut new = old.clone();
+    let added_version = json!({"name": "v2", "schema": {"openAPIV3Schema": {"type": "object"}}});
+    new["spec"]["versions"].as_array_mut().unwrap().push(added_version);
+    assert!(kind.validate(&new, None).iter().any(is_excessive_cost));
+    assert!(!kind.validate(&new, Some(&old)).iter().any(is_excessive_cost));
 }

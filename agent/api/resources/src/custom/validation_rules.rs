@@ -17,6 +17,7 @@ const MAX_RULES: usize = 100;
 const MAX_MESSAGE_LENGTH: usize = 5120;
 /// Upstream's limit for the estimated cost of all evaluations of a rule for one object.
 const MAX_ESTIMATED_COST: u64 = 10_000_000;
+const EXCESSIVE_COST_ERROR: &str = "estimated rule cost exceeds budget";
 
 /// A rule in `x-kubernetes-validations`.
 #[derive(Clone, Debug)]
@@ -237,10 +238,15 @@ pub(crate) fn validate_rule_definitions(
     causes
 }
 
+/// Whether an error in a schema is about the estimated cost of a rule.
+pub(crate) fn is_excessive_cost(cause: &StatusCause) -> bool {
+    cause.message.strip_prefix("Forbidden: ").is_some_and(|detail| detail.starts_with(EXCESSIVE_COST_ERROR))
+}
+
 fn excessive_cost_message(cost: u64) -> String {
     let factor = (cost / MAX_ESTIMATED_COST).min(100);
     format!(
-        "estimated rule cost exceeds budget by factor of more than {factor}x: set maxItems and maxProperties on \
+        "{EXCESSIVE_COST_ERROR} by factor of more than {factor}x: set maxItems and maxProperties on \
          the lists and maps that contain the value or that the rule iterates over"
     )
 }

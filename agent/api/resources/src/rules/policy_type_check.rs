@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use crate::cel::CelProgram;
-use crate::encoding::json::{array_at, object_mut, str_at};
+use crate::encoding::json::{array_at, str_at};
 use crate::schema::{StructuralSchema, builtin};
 use crate::{KindDescriptor, truncate_str};
 
@@ -89,12 +89,7 @@ fn matched_kinds<'k>(policy: &Value, served_kinds: &'k [Arc<KindDescriptor>]) ->
 
 fn object_schema(kind: &KindDescriptor) -> Option<StructuralSchema> {
     let Some(version) = kind.custom_version() else { return builtin_schema(&kind.api_version(), &kind.kind) };
-    let mut source = version.openapi_schema();
-    // A definition can only restrict the name, but its objects have all fields of the metadata.
-    if let Some(properties) = source.as_object_mut().and_then(|root| object_mut(root, "properties")) {
-        properties.remove("metadata");
-    }
-    Some(StructuralSchema::from_json(&source).with_object_meta())
+    Some(StructuralSchema::from_json(&version.openapi_schema()).with_object_meta())
 }
 
 fn builtin_schema(api_version: &str, kind: &str) -> Option<StructuralSchema> {
