@@ -9,7 +9,9 @@ use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{
     JsonObject, array_at, copy_field, ensure_object, ensure_spec, int_at, set_default, str_at,
 };
-use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value};
+use crate::validation::status_causes::{
+    StatusCauses, forbidden_field, invalid_value, validate_with_ratcheting,
+};
 use crate::validation::{metadata, names};
 use crate::{BuiltinKind, Subresource};
 
@@ -136,10 +138,14 @@ fn validate_spec(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     }
 }
 
-fn validate_pod_with_spec(new: &Value, old: &Value) -> StatusCauses {
-    let mut causes = metadata::validate_metadata(new, Some(old), names::validate_dns_subdomain);
-    validate_spec(new, Some(old), &mut causes);
-    causes
+/// Validates an update through a subresource. `base_pod` is `old` with the changes that the subresource allows.
+fn validate_pod_with_spec(new: &Value, base_pod: &Value, old: &Value) -> StatusCauses {
+    validate_with_ratcheting(new, Some(old), |pod, previous_pod| {
+        let previous_pod = previous_pod.map(|_| base_pod);
+        let mut causes = metadata::validate_metadata(pod, previous_pod, names::validate_dns_subdomain);
+        validate_spec(pod, previous_pod, &mut causes);
+        causes
+    })
 }
 
 /// Validates an update through the `ephemeralcontainers` subresource.
@@ -152,7 +158,7 @@ pub fn validate_ephemeral_containers_update(new: &Value, old: &Value) -> StatusC
     if let (Some(base_spec), Some(new_spec)) = (base_pod.get_mut("spec"), new.get("spec")) {
         copy_field(base_spec, new_spec, "ephemeralContainers");
     }
-    let mut causes = validate_pod_with_spec(new, &base_pod);
+    let mut causes = validate_pod_with_spec(new, &base_pod, old);
     pod_spec::ephemeral::validate_existing_ephemeral_containers(new, old, &mut causes);
     causes
 }
@@ -162,7 +168,7 @@ pub fn validate_pod_resize(new: &Value, old: &Value) -> StatusCauses {
     if is_mirror_pod(old) {
         return vec![forbidden_field("", "static pods cannot be resized")];
     }
-    let mut causes = validate_pod_with_spec(new, &pod_spec::resize::with_container_resources(old, new));
+    let mut causes = validate_pod_with_spec(new, &pod_spec::resize::with_container_resources(old, new), old);
     pod_spec::resize::validate_resize_changes(new, old, &mut causes);
     causes
 }

@@ -46,6 +46,8 @@ fn stored_pod_with_invalid_hostname_override_can_be_updated() {
     let mut new = old.clone();
     new["spec"]["containers"][0]["image"] = "b".into();
     assert_eq!(pod_kind().validate(&new, Some(&old)), []);
+    assert_eq!(crate::validate_pod_resize(&old, &old), []);
+    assert_eq!(crate::validate_ephemeral_containers_update(&old, &old), []);
 }
 
 #[test]
