@@ -55,7 +55,17 @@ fn collect_objects(
         && value.pointer("/metadata/name").is_none()
         && let Some(Value::Array(items)) = value.get_mut("items").map(Value::take)
     {
-        items.into_iter().for_each(|item| collect_objects(item, document, results));
+        let item_kind = value["kind"].as_str().and_then(|kind| kind.strip_suffix("List")).unwrap_or_default();
+        for mut item in items {
+            // The API leaves the type out of the items of a list such as `ConfigMapList`.
+            if !item_kind.is_empty()
+                && let Some(fields) = item.as_object_mut()
+            {
+                fields.entry("apiVersion").or_insert_with(|| value["apiVersion"].clone());
+                fields.entry("kind").or_insert_with(|| Value::from(item_kind));
+            }
+            collect_objects(item, document, results);
+        }
     } else if !value.is_null() {
         results.push(parse_object(value, document).map_err(|problem| InvalidDocument { document, problem }));
     }
@@ -110,6 +120,7 @@ mod tests {
             {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "b"}}"#;
         assert_eq!(names(json), ["1:Pod a", "2:Pod b"]);
         assert!(names("").is_empty());
+        assert_eq!(names("apiVersion: v1\nkind: PodList\nitems:\n- metadata: {name: a}\n"), ["1:Pod a"]);
     }
 
     #[test]
