@@ -21,6 +21,7 @@ use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
 use claims::{ClaimSummary, collect_claims};
 use devices::{DeviceSummary, collect_devices};
 use sites::{SiteLink, collect_sites};
+pub(crate) use workloads::UNFOLDED_WORKLOADS;
 use workloads::{WorkloadSummary, collect_workloads};
 
 pub(crate) const MAX_ROWS: usize = 500;
@@ -33,7 +34,6 @@ const MAX_UNFOLDED_FILTERED_ROWS: usize = 20;
 /// Of these lists, the first entries are always visible, and the others are folded.
 pub(crate) const UNFOLDED_SITES: usize = 12;
 pub(crate) const UNFOLDED_PROBLEMS: usize = 5;
-pub(crate) const UNFOLDED_WORKLOADS: usize = 20;
 
 /// The content of the status page and of `/api/status`.
 #[derive(Clone, Debug, Serialize)]

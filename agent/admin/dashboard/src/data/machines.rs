@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport, PodUsageSample, SAMPLE_INTERVAL};
+use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport, PodUsageSample};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -105,7 +105,12 @@ impl MachineSummary {
         let mut facts = vec![
             ("Memory used", used(amounts.available_memory_bytes, amounts.memory_bytes)),
             ("Disk used", used(amounts.available_disk_bytes, amounts.disk_bytes)),
-            ("Writes per day", self.writes_per_day().unwrap_or_else(unknown)),
+            (
+                "Writes per day",
+                writes.map_or_else(unknown, |_| {
+                    self.writes_per_day().unwrap_or_else(|| "known after an hour".to_owned())
+                }),
+            ),
             (
                 "Written since boot",
                 writes.map_or_else(unknown, |w| format!("{} to {}", format_bytes(w.bytes), w.disk)),
@@ -116,21 +121,18 @@ impl MachineSummary {
         facts
     }
 
-    /// Until the agent has run for a day, the value is extrapolated, and the text says from how long a time.
+    /// Until the agent has run for a day, the value is extrapolated. Less than an hour would mostly show the pulls of
+    /// images after a boot.
     fn writes_per_day(&self) -> Option<String> {
-        let (samples, sample_seconds) = match self.report.last_hour.len() {
-            ..HOUR_SAMPLES => (&self.report.last_hour, SAMPLE_INTERVAL.as_secs()),
-            _ => (&self.report.last_day, SECONDS_PER_DAY / DAY_SAMPLES as u64),
-        };
-        let rates: Vec<u64> = samples.iter().filter_map(|sample| sample.written.map(u64::from)).collect();
+        let rates: Vec<u64> =
+            self.report.last_day.iter().filter_map(|sample| sample.written.map(u64::from)).collect();
         let count = rates.len() as u64;
         let bytes = format_bytes((rates.iter().sum::<u64>() * SECONDS_PER_DAY).checked_div(count)?);
-        Some(match count * sample_seconds {
-            SECONDS_PER_DAY.. => bytes,
-            seconds => {
-                format!("{bytes}, estimated from {}", format_duration_without_years(seconds.cast_signed()))
-            }
-        })
+        match count * 24 / DAY_SAMPLES as u64 {
+            0 => None,
+            hours @ ..24 => Some(format!("{bytes}, estimated from {hours}h")),
+            _ => Some(bytes),
+        }
     }
 }
 
@@ -213,4 +215,22 @@ async fn update_usage_report(source: &dyn UsageSource, cache: &watch::Sender<Mac
 
 async fn fetch_report(source: &dyn MachineReportSource, name: &str) -> Option<MachineReport> {
     timeout(REPORT_TIMEOUT, source.fetch_report(name)).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use machine_monitor::UsageSample;
+
+    use super::*;
+
+    #[test]
+    fn writes_per_day_are_estimated_after_an_hour() {
+        let writes = |samples: usize| {
+            let last_day = vec![UsageSample { written: Some(1024), ..UsageSample::default() }; samples];
+            MachineSummary::new("pi", MachineReport { last_day, ..MachineReport::default() }).writes_per_day()
+        };
+        assert_eq!((writes(0), writes(3)), (None, None));
+        assert_eq!(writes(9).as_deref(), Some("84 MiB, estimated from 2h"));
+        assert_eq!(writes(DAY_SAMPLES).as_deref(), Some("84 MiB"));
+    }
 }

@@ -31,7 +31,8 @@ impl ChartUnit {
     fn format(self, value: Option<u64>) -> String {
         let Some(value) = value else { return "unknown".to_owned() };
         match self {
-            Self::Percent => format!("{value} %"),
+            // A rate from few scrapes can be slightly too high.
+            Self::Percent => format!("{} %", value.min(100)),
             Self::BytesPerSecond => format_rate(value),
             Self::Millicores => format_millicores(value),
             Self::Bytes => format_bytes(value),

@@ -10,6 +10,8 @@ use crate::filter::{RowFilter, filtered_page_path};
 use crate::pages::text::{ObjectTime, format_bytes, format_millicores};
 use crate::rows::{JobProgress, JobState, PodRow, StatusStyle};
 
+/// So many workloads are always visible, and the others are folded.
+pub(crate) const UNFOLDED_WORKLOADS: usize = 20;
 /// Without a filter, the page has rows for so many pods, and links to the others. It is sent again after each change.
 const MAX_INLINE_PODS: usize = 100;
 const MAX_INLINE_PODS_PER_WORKLOAD: usize = 20;
@@ -150,9 +152,6 @@ pub(super) fn collect_workloads<'a>(
     for (index, pod) in shown_pods.iter().enumerate() {
         workloads.entry(workload_key(pod, cache)).or_default().pod_indexes.push(index);
     }
-    if !filter.is_active() {
-        limit_inline_pods(workloads.values_mut());
-    }
     let selected = workloads.into_iter().filter(|(_, workload)| workload.is_selected);
     let summaries = selected.map(|((namespace, name, kind), workload)| WorkloadSummary {
         kind: kind.to_owned(),
@@ -160,11 +159,19 @@ pub(super) fn collect_workloads<'a>(
         name: name.to_owned(),
         ..workload
     });
-    summaries.collect()
+    let mut summaries: Vec<WorkloadSummary> = summaries.collect();
+    if summaries.len() > UNFOLDED_WORKLOADS {
+        // A workload with a problem must not be folded away.
+        summaries.sort_by_key(|workload| workload.status_style() != StatusStyle::Problem);
+    }
+    if !filter.is_active() {
+        limit_inline_pods(&mut summaries);
+    }
+    summaries
 }
 
 /// A workload has rows for all of its pods, or for none.
-fn limit_inline_pods<'a>(workloads: impl Iterator<Item = &'a mut WorkloadSummary>) {
+fn limit_inline_pods(workloads: &mut [WorkloadSummary]) {
     let mut remaining = MAX_INLINE_PODS;
     for workload in workloads {
         if workload.all_pods > remaining.min(MAX_INLINE_PODS_PER_WORKLOAD)

@@ -64,6 +64,18 @@ async fn all_kinds_of_workloads_have_their_desired_pods() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn workload_with_a_problem_is_not_folded_away() {
+    let dashboard = dashboard_with_workloads();
+    for index in 0..30 {
+        dashboard.put_owned_pod(&format!("app-{index}-0"), "Running", "StatefulSet", &format!("app-{index}"));
+    }
+    let page = dashboard.get_text("/").await;
+    let (visible, folded) = page.split_once("<summary>15 more</summary>").unwrap();
+    assert!(workload_html(visible, "default/Deployment/shop").is_some(), "{page}");
+    assert!(workload_html(folded, "default/StatefulSet/db").is_some(), "{page}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn change_of_desired_replicas_is_pushed() {
     let dashboard = dashboard_with_workloads();
     let mut stream = dashboard.open_event_stream().await;
