@@ -92,6 +92,21 @@ fn check_store_is_read_only(cluster: &TestCluster) {
     assert_eq!(request(delete_series, &format!("-d authKey=$({key})")), " 204");
 }
 
+/// A rate needs two scrapes, so the values are known within two minutes.
+fn check_two_weeks_on_status_page(cluster: &TestCluster) {
+    let pod = cluster.run(
+        1,
+        "kubectl get pods -n monitoring -l app=victoria-metrics -o jsonpath={.items[0].metadata.name}",
+    );
+    for (path, chart_count) in [(format!("pods/monitoring/{pod}"), 2), ("nodes/node1".to_owned(), 4)] {
+        cluster.wait_until(&format!("two weeks on the page {path}"), 180, |cluster| {
+            let page =
+                cluster.try_run(1, &format!("curl -s 'http://127.0.0.1:8080/{path}?period=weeks'")).stdout;
+            (page.matches("<svg ").count() == chart_count && !page.contains("at most unknown")).then_some(())
+        });
+    }
+}
+
 #[test]
 fn addons_are_started_and_stopped() {
     let cluster = TestCluster::start("addons", "--nodes 1");
@@ -114,6 +129,7 @@ fn addons_are_started_and_stopped() {
     cluster.run(1, "kubectl rollout status deployment victoria-metrics -n monitoring --timeout 120s");
     check_dashboard_queries(&cluster);
     check_store_is_read_only(&cluster);
+    check_two_weeks_on_status_page(&cluster);
     let addons: Value = serde_json::from_str(&cluster.run(1, "kube-config addons --json")).expect("JSON");
     let monitoring =
         addons.as_array().and_then(|addons| addons.iter().find(|addon| addon["name"] == "monitoring"));

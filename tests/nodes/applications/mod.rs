@@ -1,5 +1,6 @@
-//! What the cluster installs: add-ons, manifests and Helm charts.
+//! What the cluster installs: add-ons, manifests and Helm charts, and how the status page shows it.
 
 mod addons;
 mod helm_charts;
 mod manifests;
+mod status_page;

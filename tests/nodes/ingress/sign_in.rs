@@ -95,7 +95,7 @@ pub fn check_sign_in_with_browser(client: &IngressClient<'_>) {
 
     let script = root.join("tests/clients/sign_in.py");
     let browse = format!(
-        "timeout 300 /usr/bin/python3 {} {node_address} '{url}' alice wrong correct",
+        "timeout 300 /usr/bin/python3 -B {} {node_address} '{url}' alice wrong correct",
         script.display()
     );
     let output = cluster.run("lan", &browse);

@@ -1,0 +1,151 @@
+//! What the status page shows of applications, and its layout in Chromium with 10 and with 500 pods.
+
+use serde_json::{Value, json};
+use tests::TestCluster;
+use tests::pods::apply_manifest;
+
+/// Node 2 serves the pages, so it has to ask node 1 for the values of the database.
+const READ_PAGE: &str = "curl -s --max-time 15 http://127.0.0.1:8080";
+
+/// Ten pods, one of which crashes.
+const APPLICATIONS: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: home-assistant-frontend}
+spec:
+  replicas: 5
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {containers: [{name: web, image: luxas/nginx-test}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: home-assistant-frontend}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{name: web, port: 8123, targetPort: 80}, {name: mqtt, port: 1883}]}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: database}
+spec:
+  selector: {matchLabels: {app: database}}
+  template:
+    metadata: {labels: {app: database}}
+    spec:
+      nodeSelector: {kubernetes.io/hostname: node1}
+      containers:
+      - name: database
+        image: busybox
+        command: [sh, -c, 'head -c 3145728 /dev/urandom > /data/file; exec sleep 9999']
+        env: [{name: PASSWORD, value: correct-horse}]
+        resources: {limits: {memory: 48Mi, example.com/dongle: 1}}
+        volumeMounts: [{name: data, mountPath: /data}]
+  volumeClaimTemplates:
+  - metadata: {name: data, annotations: {bramble.io/copy-interval: 10s}}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: temperaturesensorexporter}
+spec:
+  selector: {matchLabels: {app: sensors}}
+  template:
+    metadata: {labels: {app: sensors}}
+    spec: {containers: [{name: main, image: busybox, command: [sleep, '9999']}]}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: backup}
+spec:
+  template:
+    spec: {restartPolicy: Never, containers: [{name: main, image: busybox, command: ['true']}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: crashing}
+spec: {containers: [{name: main, image: busybox, command: [sh, -c, 'exit 3']}]}
+";
+
+#[test]
+fn status_page_shows_applications_and_stays_short() {
+    let cluster = TestCluster::start("page-layout", "--nodes 2 --no-workload");
+    let dongle = r#"{"status":{"capacity":{"example.com/dongle":"1"}}}"#;
+    cluster.run(1, &format!("kubectl patch node node1 --subresource=status --type=merge -p '{dongle}'"));
+    apply_manifest(&cluster, APPLICATIONS);
+    let start_page = format!("{READ_PAGE}/");
+    for text in ["5/5 ready", "2/2 ready", "1/1 ready", "Completed", "1 of 1 in use", ">3.0 MiB<", "s old"] {
+        cluster.wait_for_output(2, &start_page, text, 120);
+    }
+    // The first sample is taken within a minute.
+    let pod_page = cluster.wait_for_output(2, &format!("{READ_PAGE}/pods/default/database-0"), "<svg ", 90);
+    assert!(pod_page.contains("memory 48Mi") && !pod_page.contains("correct-horse"), "{pod_page}");
+    cluster.wait_until("the usage of the database in the list of pods", 30, |cluster| {
+        let status: Value = serde_json::from_str(&cluster.run(2, &format!("{READ_PAGE}/api/status"))).ok()?;
+        let pod = status["pods"]["items"].as_array()?.iter().find(|pod| pod["name"] == "database-0")?;
+        (pod["usage"]["memoryKib"].as_u64()? > 0).then_some(())
+    });
+    check_agent_log(&cluster);
+    check_layout(&cluster, 10, 3300);
+
+    add_pending_pods(&cluster);
+    cluster.wait_for_output(2, &start_page, "500 pods", 180);
+    check_layout(&cluster, 500, 4500);
+}
+
+fn check_agent_log(cluster: &TestCluster) {
+    cluster.run(
+        1,
+        "kubectl create serviceaccount viewer && kubectl create serviceaccount operator && \
+         kubectl create clusterrolebinding viewer --clusterrole=view --serviceaccount=default:viewer && \
+         kubectl create clusterrole node-logs --verb=get --resource=nodes/log && \
+         kubectl create clusterrolebinding node-logs --clusterrole=node-logs --serviceaccount=default:operator",
+    );
+    for (account, may_read) in [("viewer", false), ("operator", true)] {
+        let token = cluster.run(1, &format!("kubectl create token {account}"));
+        let line = format!("{READ_PAGE}/nodes/node1 -H 'Authorization: Bearer {}'", token.trim());
+        let page = cluster.wait_for_output(2, &line, if may_read { " INFO " } else { "is forbidden" }, 30);
+        assert_eq!(page.contains(" INFO "), may_read, "{page}");
+        assert!(page.contains("48 MiB of ") && page.contains("database-0"), "{page}");
+    }
+}
+
+/// Adds 49 Deployments of 10 pods, each with a Service. No scheduler has this name, so no container runs.
+fn add_pending_pods(cluster: &TestCluster) {
+    let objects = (0..49).flat_map(|number| {
+        let name = format!("application-{number}");
+        let pod = json!({"schedulerName": "none", "containers": [{"name": "main", "image": "busybox"}]});
+        let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod});
+        [
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
+                "spec": {"replicas": 10, "selector": {"matchLabels": {"app": name}}, "template": template}}),
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+                "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}}),
+        ]
+    });
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Vec<_>>()});
+    apply_manifest(cluster, &list.to_string());
+}
+
+/// Leaves screenshots in `out/`.
+fn check_layout(cluster: &TestCluster, pods: usize, max_height: u64) {
+    const MAX_TRANSFERRED_BYTES: u64 = 30_000;
+    let root = tests::repository_root();
+    let paths = ["/", "/pods/default/database-0", "/nodes/node1", "/raft"];
+    let urls = paths.map(|path| format!("http://{}:8080{path}", cluster.node_address(2))).join(" ");
+    let script = format!("{0}/tests/clients/page_layout.py {0}/out/page-{pods}", root.display());
+    let output = cluster.run("lan", &format!("timeout 300 /usr/bin/python3 -B {script} {urls}"));
+    let pages: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+    assert_eq!(pages.len(), 2 * paths.len(), "{output}");
+    for (page, expected_text) in
+        pages.iter().zip(["data-database-0", "48Mi", "Uptime", "Committed"].iter().cycle())
+    {
+        let name = format!("{} on a {} with {pods} pods", page["url"], page["screen"]);
+        assert!(page["text"].as_str().is_some_and(|text| text.contains(expected_text)), "{name}: {page}");
+        assert_eq!((&page["overflowing"], &page["brokenWords"]), (&json!([]), &json!([])), "{name}");
+        let (height, bytes) =
+            (page["height"].as_u64().expect("pixels"), page["bytes"].as_u64().expect("bytes"));
+        println!("{name}: {height} pixels, {bytes} bytes");
+        assert!(height <= max_height, "{name}: {height} pixels");
+        assert!((1..=MAX_TRANSFERRED_BYTES).contains(&bytes), "{name}: {bytes} bytes");
+    }
+}
