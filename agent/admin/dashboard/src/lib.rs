@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The crate is an ordinary Kubernetes client with the permissions of its node. `ClusterCache` lists the kinds that it
-//! reads. It watches them only while a user views the pages and for a minute after, so that idle nodes have no load.
+//! reads. It watches them only while a user views the pages and for 75 s after, so that idle nodes have no load.
 //! Each object is reduced to a table row when it arrives, and all other fields are dropped, so the pages
 //! cannot leak them.
 //!

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Collecting stops this long after the last viewer left.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Collecting stops this long after the last viewer left. A scrape or a reload once a minute must not list everything again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The viewers of one kind of data. Clones share the count.
 #[derive(Clone, Default)]
