@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import urllib.parse
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -146,7 +147,7 @@ def add_busybox_links(entries: TarEntries, binary: str) -> None:
 def create_layer_entries(recipe: JsonObject, packages: Iterable[Path], arch: str) -> TarEntries:
     entries: TarEntries = {}
     for package in packages:
-        entries.update(debs.read_package_files(package, recipes.EXCLUDED_PATHS))
+        entries.update(debs.read_package_files(package, recipes.EXCLUDED_PATHS + recipe.get("excluded", [])))
     if "busybox" in recipe:
         add_busybox_links(entries, recipe["busybox"])
     for path, mode in recipe.get("dirs", {}).items():
@@ -363,15 +364,12 @@ def build_addon_images(out: Path, debian_archs: list[str]) -> None:
     unknown_archs = [arch for arch in debian_archs if arch not in debs.OCI_ARCH]
     if unknown_archs:
         raise BuildError(f"unknown architectures {', '.join(unknown_archs)}, known are {', '.join(debs.OCI_ARCH)}")
-    host_arch = debs.host_oci_arch()
     (out / "addons").mkdir(exist_ok=True)
     for debian_arch in debian_archs or list(debs.OCI_ARCH):
         arch = debs.OCI_ARCH[debian_arch]
-        if arch == host_arch:
-            package_cache = debs.PackageCache(out / "debs")
-        else:
-            package_cache = debs.PackageCache(out / f"debs-{debian_arch}", debian_arch)
-            package_cache.update_lists()
+        source = debs.PackageSource(recipes.ADDON_SUITE, debian_arch)
+        package_cache = debs.PackageCache(out / f"debs-{source.suite}-{debian_arch}", source)
+        package_cache.update_lists()
         with tempfile.TemporaryDirectory(dir=out) as directory:
             layout = ImageLayout(Path(directory))
             layout.create()
@@ -382,7 +380,8 @@ def build_addon_images(out: Path, debian_archs: list[str]) -> None:
                 stem = name.rpartition("/")[2].partition(":")[0]
                 path = out / "addons" / f"{stem}-{debian_arch}.tar.gz"
                 write_docker_archive(layout, {name: descriptor}, path)
-                print_progress(f"{path} contains {image_reference(name)}")
+                packages = [package.stem for layer in recipe["layers"] for package in builder.packages_of_layer(layer)]
+                print_progress(f"{path} contains {image_reference(name)}, made of {urllib.parse.unquote(', '.join(packages))}")
 
 
 def main() -> None:

@@ -7,9 +7,11 @@ import tarfile
 import urllib.parse
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 # Debian's name of each supported architecture, and OCI's.
 OCI_ARCH = {"amd64": "amd64", "arm64": "arm64", "armhf": "arm"}
+DEBIAN_ARCHIVE = "[signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian"
 AR_MAGIC = b"!<arch>\n"
 AR_HEADER_SIZE = 60
 # Tar headers and contents of files, by path.
@@ -18,6 +20,13 @@ TarEntries = dict[str, tuple[tarfile.TarInfo, bytes]]
 
 class PackageError(Exception):
     """A package cannot be downloaded or read."""
+
+
+class PackageSource(NamedTuple):
+    """A suite of Debian's archive, and Debian's name of an architecture."""
+
+    suite: str
+    arch: str
 
 
 def host_oci_arch() -> str:
@@ -41,11 +50,11 @@ def run_command(command: list[str]) -> str:
 class PackageCache:
     """A directory of downloaded packages. apt resolves dependencies as if nothing were installed, and verifies its downloads.
 
-    `foreign_arch` is Debian's name of an architecture other than this machine's. Its package lists are kept in the directory.
+    Without `source`, apt uses this machine's sources and package lists. The lists of `source` are kept in the directory.
     """
 
-    def __init__(self, directory: Path, foreign_arch: str = "") -> None:
-        self.directory, self.foreign_arch = directory, foreign_arch
+    def __init__(self, directory: Path, source: PackageSource | None = None) -> None:
+        self.directory, self.source = directory, source
         self.resolved: dict[tuple[tuple[str, ...], tuple[str, ...]], list[Path]] = {}
         self.used_files: set[str] = set()
 
@@ -59,12 +68,15 @@ class PackageCache:
             "Acquire::Retries": "3",
             "Debug::NoLocking": "true",
         }
-        if self.foreign_arch:
-            lists = self.directory / "lists"
+        if self.source:
+            lists, source_list = self.directory / "lists", self.directory / "sources.list"
             (lists / "partial").mkdir(parents=True, exist_ok=True)
+            source_list.write_text(f"deb {DEBIAN_ARCHIVE} {self.source.suite} main\n")
             options |= {
-                "APT::Architecture": self.foreign_arch,
-                "APT::Architectures::": self.foreign_arch,
+                "APT::Architecture": self.source.arch,
+                "APT::Architectures::": self.source.arch,
+                "Dir::Etc::SourceList": str(source_list),
+                "Dir::Etc::SourceParts": "/dev/null",
                 "Dir::State::lists": f"{lists}/",
                 "Dir::Cache::pkgcache": "",
                 "Dir::Cache::srcpkgcache": "",

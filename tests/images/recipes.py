@@ -1,8 +1,8 @@
 """The contents of the test images.
 
 A layer contains Debian packages with their dependencies, links, directories and files. It leaves out the packages of lower
-layers, those in `without` and, if there is a list `only`, those that are not in it. An image is a list of layers, lowest
-first, and the configuration of its containers.
+layers, those in `without` and, if there is a list `only`, those that are not in it. `excluded` has patterns of paths to leave
+out. An image is a list of layers, lowest first, and the configuration of its containers.
 """
 
 from typing import Any
@@ -117,6 +117,7 @@ LAYERS: dict[str, dict[str, Any]] = {
     "victoria-metrics": {
         "debs": ["victoria-metrics"],
         "only": ["libc6", "libgcc-s1", "libzstd1", "victoria-metrics"],
+        "excluded": [r"usr/bin/(?!victoria-metrics/)"],
         "links": {"bin": "usr/bin", "sbin": "usr/sbin", "lib": "usr/lib", "lib64": "usr/lib64"},
         "dirs": {"dev": 0o755, "etc": 0o755, "proc": 0o555, "sys": 0o555, "tmp": 0o1777, "usr/lib64": 0o755},
         "files": {
@@ -162,10 +163,13 @@ IMAGES: dict[str, dict[str, Any]] = {
     "bramble/arm-placement": {"layers": [], "config": {}, "index": ["arm/v7"]},
 }
 
-# Images of add-ons for all architectures, by reference. Each is the same version as the public image with this reference, and
-# replaces it in a cluster without internet.
+# The Debian suite with the programs of add-ons. Those of a stable release are years older than the public images.
+ADDON_SUITE = "testing"
+
+# Images of add-ons for all architectures, by reference. Each replaces the public image with this reference in the tests and in
+# a cluster without internet. It contains the version that Debian has, which can differ from the tag.
 ADDON_IMAGES: dict[str, dict[str, Any]] = {
-    "victoriametrics/victoria-metrics:v1.79.5": {
+    "victoriametrics/victoria-metrics:v1.150.0": {
         "layers": ["victoria-metrics"],
         "config": {"Entrypoint": ["/usr/bin/victoria-metrics"], "ExposedPorts": {"8428/tcp": {}}},
     },

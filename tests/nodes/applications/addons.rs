@@ -50,7 +50,12 @@ fn check_dashboard_queries(cluster: &TestCluster) {
     let needs_sensor = |query: &str| query.contains("node_thermal_zone_temp");
     let mut queries_without_data: Vec<&String> = queries.iter().collect();
     queries_without_data.retain(|query| !has_data(query) && !needs_sensor(query));
-    for query in queries_without_data {
+    // The status page shows the history of each pod with these series. A second series would double its sums.
+    let container_queries = ["container_cpu_usage_seconds_total", "container_memory_working_set_bytes"].map(|name| {
+        let labels = r#"namespace="monitoring",pod=~"victoria-metrics-.+",container="victoria-metrics",node="node1""#;
+        format!("count(last_over_time({name}{{{labels}}}[5m])) == 1")
+    });
+    for query in queries_without_data.into_iter().chain(&container_queries) {
         // A rate needs two scrapes, which are a minute apart. The last value has the same labels, and needs one.
         let query = query.replace("rate(", "last_over_time(");
         cluster.wait_until(&format!("data for {query}"), 150, |_| has_data(&query).then_some(()));
@@ -72,12 +77,15 @@ fn check_store_is_read_only(cluster: &TestCluster) {
         "internal/force_merge",
         "internal/force_flush",
         "internal/resetRollupResultCache",
+        "internal/log_new_series",
+        "api/v1/admin/status/metric_names_stats/reset",
+        "-/reload",
         "config",
         "flags",
         "debug/pprof/cmdline",
     ] {
         // The second key is what the store would get if the variable were not expanded.
-        for options in ["", "-d 'authKey=$(deleteAuthKey)'"] {
+        for options in ["-X POST", "-d 'authKey=$(deleteAuthKey)'"] {
             let response = request(path, options);
             assert!(response.contains("authKey") && !response.ends_with(" 200"), "{path}: {response}");
         }

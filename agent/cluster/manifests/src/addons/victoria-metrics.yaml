@@ -53,7 +53,7 @@ data:
         target_label: __address__
         replacement: $1:STATUS_PORT
       - {source_labels: [__meta_kubernetes_node_name], target_label: node}
-    # CPU and memory of nodes and pods.
+    # CPU and memory of nodes, pods and containers. The status page queries them.
     - job_name: resources
       metrics_path: /metrics/resource
       scheme: https
@@ -80,6 +80,9 @@ data:
       tls_config: {ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt}
       bearer_token_file: /var/run/secrets/kubernetes.io/serviceaccount/token
       static_configs: [{targets: ["kubernetes.default.svc:443"]}]
+      # Without webhooks, these many series repeat apiserver_request_duration_seconds.
+      metric_relabel_configs:
+      - {source_labels: [__name__], regex: apiserver_request_sli_.*, action: drop}
     # Pods with the annotation prometheus.io/scrape=true, and if needed prometheus.io/port and prometheus.io/path.
     - job_name: pods
       kubernetes_sd_configs: [{role: pod}]
@@ -121,17 +124,19 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65534, runAsGroup: 65534, fsGroup: 65534}
       containers:
       - name: victoria-metrics
-        # The version of Debian 12, from whose package `hack/images` builds this image for all architectures.
-        image: victoriametrics/victoria-metrics:v1.79.5
+        # Only the newest free release gets fixes. tests/images/recipes.py has the same reference.
+        image: victoriametrics/victoria-metrics:v1.150.0
         args:
         - -storageDataPath=/data
         - -retentionPeriod=14d
         - -storage.minFreeDiskSpaceBytes=500MiB
         - -memory.allowedBytes=64MiB
+        # Writes samples to the card every five minutes instead of after each scrape.
+        - -inmemoryDataFlushInterval=5m
         - -promscrape.config=/etc/victoria-metrics/scrape.yaml
         - -promscrape.configCheckInterval=1m
-        # All pods reach the store, and so do the anonymous users of Grafana, through its data source proxy. This
-        # version has no key for pushing samples, so all pushes are refused. The limit does not apply to scraping.
+        # All pods reach the store, and so do the anonymous users of Grafana, through its data source proxy. It
+        # has no key for pushing samples, so all pushes are refused. The limit does not apply to scraping.
         - -maxConcurrentInserts=0
         - -insert.maxQueueDuration=1ms
         - -envflag.enable
@@ -141,6 +146,9 @@ spec:
         - {name: forceMergeAuthKey, value: $(deleteAuthKey)}
         - {name: forceFlushAuthKey, value: $(deleteAuthKey)}
         - {name: search_resetCacheAuthKey, value: $(deleteAuthKey)}
+        - {name: metricNamesStatsResetAuthKey, value: $(deleteAuthKey)}
+        - {name: logNewSeriesAuthKey, value: $(deleteAuthKey)}
+        - {name: reloadAuthKey, value: $(deleteAuthKey)}
         - {name: configAuthKey, value: $(deleteAuthKey)}
         - {name: flagsAuthKey, value: $(deleteAuthKey)}
         - {name: pprofAuthKey, value: $(deleteAuthKey)}
