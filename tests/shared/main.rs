@@ -7,6 +7,7 @@ mod conformance;
 mod containers;
 mod custom_resources;
 mod kubectl;
+mod metrics;
 mod placement;
 mod service_accounts;
 mod services;

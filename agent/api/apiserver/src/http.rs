@@ -22,10 +22,11 @@ pub use forwarding::connection::relay_streams;
 pub use forwarding::kubelet_proxy::KubeletConnector;
 pub(crate) use health::HealthChecks;
 pub use health::{ReadinessCheck, ReadinessSource};
+pub use metrics::{ClientCertificateExpiry, ForwardedScrape};
 
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::config::ApiServerConfig;
-use crate::request::{QueryParams, RequestChanges};
+use crate::request::{QueryParams, RequestChanges, WebhookTime};
 use crate::service_account_tokens::ServiceAccountTokens;
 use crate::status::{Result, Status};
 use crate::storage::{BINDINGS_RESOURCE, ObjectStorage};
@@ -39,7 +40,7 @@ use encoding::responses::{json_response, response_with_etag, without_body};
 use forwarding::kubelet_proxy::KubeletProxy;
 use forwarding::proxy::BackendProxy;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
-use metrics::RequestMetrics;
+use metrics::{ApiServerMetrics, TerminatedRequest};
 use openapi::OpenApiDocuments;
 use route::Route;
 use serde_json::json;
@@ -56,7 +57,7 @@ pub(crate) struct RequestHandler {
     authenticator: Authenticator,
     is_leader: watch::Receiver<bool>,
     pub health: Arc<HealthChecks>,
-    metrics: RequestMetrics,
+    pub metrics: ApiServerMetrics,
     openapi_documents: OpenApiDocuments,
     pub api_services: ApiServiceProxy,
     kubelet_proxy: Arc<KubeletProxy>,
@@ -88,7 +89,7 @@ impl RequestHandler {
                 Arc::clone(&kubelet_proxy),
                 Arc::clone(&health),
             ),
-            metrics: RequestMetrics::default(),
+            metrics: ApiServerMetrics::default(),
             openapi_documents: OpenApiDocuments::default(),
             config,
             storage,
@@ -107,18 +108,20 @@ impl RequestHandler {
         let find_kind =
             |group: &str, version: &str, plural: &str| self.storage.find_kind(group, version, plural);
         let route = route::parse_route(request.uri().path(), &find_kind);
-        let in_flight = self.metrics.start_request(&request, &route);
+        let in_flight = self.metrics.requests.start_request(&request, &route);
         let token_result = encoding::websocket::take_bearer_token(request.headers_mut());
         let user = token_result.and_then(|()| self.authenticator.authenticate(&mut request));
         let id = audit::audit_id(&request);
         let span = request_span::request_span(&request, &route, user.as_ref().ok(), &id);
         let is_head = request.method() == Method::HEAD;
-        let response = self.answer(route, user, request, &id).instrument(span.clone()).await;
+        let webhook_time = WebhookTime::default();
+        let response =
+            webhook_time.record_during(self.answer(route, user, request, &id)).instrument(span.clone()).await;
         let mut response = if is_head { without_body(response) } else { response };
         if let Ok(id) = HeaderValue::try_from(id) {
             response.headers_mut().insert(audit::AUDIT_ID_HEADER, id);
         }
-        in_flight.record_response(response.status());
+        in_flight.record_response(&response, webhook_time.total());
         request_span::keep_in_body(response, span)
     }
 
@@ -137,7 +140,14 @@ impl RequestHandler {
         let error_responder = ErrorResponder::from_request(&request);
         let (response, failure) = match self.dispatch_route(route, user, request).await {
             Ok(response) => (response, None),
-            Err(status) => (error_responder.error_response(&status), Some(status.to_value())),
+            Err(status) => {
+                let mut response = error_responder.error_response(&status);
+                // Status 504 with a delay for the next attempt refuses a future resource version, without a wait.
+                if status.code == StatusCode::GATEWAY_TIMEOUT && status.retry_after.is_none() {
+                    response.extensions_mut().insert(TerminatedRequest);
+                }
+                (response, Some(status.to_value()))
+            }
         };
         trail.record_response(response, failure).await
     }
@@ -163,6 +173,7 @@ impl RequestHandler {
         let not_leader = || Status::service_unavailable("this node is not the leader: try again");
         let term = self.storage.durable().leader_term().filter(|_| *self.is_leader.borrow());
         let term = term.ok_or_else(not_leader)?;
+        self.metrics.requests.enter_term(term);
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let changes = RequestChanges::default();
         let result = changes.record_during(self.serve_on_leader(route, user, query, request, &trail)).await;
@@ -214,6 +225,9 @@ impl RequestHandler {
                 let path = request.uri().path();
                 let attributes = RequestAttributes { verb: "get", path, ..RequestAttributes::default() };
                 self.authorize(&user, &attributes, trail)?;
+                if matches!(route, Route::Metrics) {
+                    return Ok(self.metrics.response(&request, &self.config, &self.storage));
+                }
                 if let Route::ResourceList { group, version } = &route
                     && let Some(api) = self.storage.remote_api_service(group, version)
                 {
@@ -243,7 +257,7 @@ impl RequestHandler {
         }
     }
 
-    /// Answers requests for discovery, OpenAPI, metrics and token keys.
+    /// Answers requests for discovery, OpenAPI and token keys.
     async fn serve_non_resource(
         &self,
         route: &Route,
@@ -257,7 +271,6 @@ impl RequestHandler {
                 json!({"paths": ["/.well-known/openid-configuration", "/api", "/apis", "/healthz", "/livez", "/metrics",
                     "/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"]})
             }
-            Route::Metrics => return Ok(self.metrics.response(&self.config, &self.storage)),
             Route::OpenIdConfiguration => {
                 return Ok(json_response("application/json", &self.tokens.openid_configuration()));
             }

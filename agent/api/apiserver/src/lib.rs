@@ -29,8 +29,9 @@ mod verbs;
 mod webhook_client;
 
 pub use crate::http::{
-    AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress, FRONT_PROXY_STORE_KEY,
-    KubeletConnector, ReadinessCheck, ReadinessSource, StaticTokens, StaticTokensError, relay_streams,
+    AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress, ClientCertificateExpiry,
+    FRONT_PROXY_STORE_KEY, ForwardedScrape, KubeletConnector, ReadinessCheck, ReadinessSource, StaticTokens,
+    StaticTokensError, relay_streams,
 };
 pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;
@@ -47,6 +48,7 @@ use api_client::ApiClient;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::Full;
+use prometheus_text::MetricsText;
 use service_account_tokens::ServiceAccountTokens;
 use std::convert::Infallible;
 use std::future::Future;
@@ -121,6 +123,11 @@ impl ApiServer {
         let response = self.handle(request).await;
         tokio::task::yield_now().await;
         response
+    }
+
+    /// Sets the function that adds the metrics of the controllers and the scheduler to `/metrics`.
+    pub fn set_component_metrics(&self, append: impl Fn(&mut MetricsText) + Send + Sync + 'static) {
+        self.requests.metrics.set_component_metrics(Box::new(append));
     }
 
     /// Returns a client that calls this server in the same process.

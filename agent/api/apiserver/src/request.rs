@@ -2,9 +2,11 @@
 
 mod changes;
 mod query;
+mod webhook_time;
 
 pub(crate) use changes::{RequestChanges, record_change};
 pub(crate) use query::{QueryParams, ResourceVersionMatch};
+pub(crate) use webhook_time::{WebhookCallTimer, WebhookTime};
 
 use crate::authorization::User;
 use crate::status::{Result, Status};

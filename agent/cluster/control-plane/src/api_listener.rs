@@ -7,10 +7,10 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use apiserver::{ApiServer, ClientAddress, User};
+use apiserver::{ApiServer, ClientAddress, ClientCertificateExpiry, ForwardedScrape, User};
 use axum::body::Body;
 use cluster::join::{CHANNEL_BINDING_LENGTH, TLS_EXPORTER_LABEL};
 use cluster::pki::{self, CertificateSubject};
@@ -40,6 +40,7 @@ use tracing::{Instrument, Level};
 use crate::keys::node_tls::NodeCredentials;
 use crate::keys::serving_certificate::ServingCertificate;
 use crate::membership::api::{MembershipApi, is_certificate_renewal};
+use crate::peers::forwarded_scrape::is_forwarded_scrape;
 use crate::peers::http_port::TLS_HANDSHAKE_RECORD;
 use crate::peers::image_node_stream::{NodeBlobRouter, serve_image_node_stream};
 use crate::peers::leader_relay::relay_to_leader;
@@ -296,6 +297,9 @@ impl ApiListener {
             user: subject.clone().map(certificate_user),
             certificate_subject: subject.clone(),
             has_expired: expiry.is_some_and(|expiry| expiry <= current_unix_time()),
+            certificate_expiry: expiry
+                .and_then(|expiry| UNIX_EPOCH.checked_add(Duration::from_secs(expiry.try_into().ok()?)))
+                .map(ClientCertificateExpiry),
             channel_binding: binding,
             address,
         });
@@ -438,6 +442,7 @@ struct ClientConnection {
     /// Whether the certificate had expired when the client connected. Only nodes can connect with it, and only
     /// to renew it.
     has_expired: bool,
+    certificate_expiry: Option<ClientCertificateExpiry>,
     channel_binding: Option<[u8; CHANNEL_BINDING_LENGTH]>,
     /// The address of the forwarding node if the connection was forwarded.
     address: IpAddr,
@@ -470,6 +475,14 @@ impl ClientConnection {
         }
         if path.starts_with("/api") {
             self.store.wait_for_leader_lease().await;
+        }
+        if path == "/metrics"
+            && is_forwarded_scrape(&request, &self.roster.get(), self.store.status().borrow().id)
+        {
+            request.extensions_mut().insert(ForwardedScrape);
+        }
+        if let Some(expiry) = self.certificate_expiry {
+            request.extensions_mut().insert(expiry);
         }
         if subject.is_some_and(|subject| self.roster.is_current(subject))
             && let Some(user) = &self.user

@@ -40,6 +40,7 @@ mod testing;
 mod workloads;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 // The controllers use these modules as `crate::pod` and `crate::selector`.
@@ -48,6 +49,7 @@ use framework::controller::Controller;
 use ipnet::{IpNet, Ipv4Net};
 use tokio_util::sync::CancellationToken;
 
+pub use framework::queue_metrics::WorkQueueMetrics;
 pub use prediction::{PredictedEffect, PredictedProblem, predict_problems};
 
 /// All controllers. If a change concerns several of them, they run in this order.
@@ -143,6 +145,8 @@ pub struct ControllerManagerConfig {
     pub ca_pem: String,
     /// If there are more finished pods than this, the oldest are deleted.
     pub terminated_pod_limit: usize,
+    /// Receives the measurements of the work queue.
+    pub metrics: Arc<WorkQueueMetrics>,
 }
 
 impl ControllerManagerConfig {
@@ -164,6 +168,7 @@ impl ControllerManagerConfig {
             api_addresses: Vec::new(),
             ca_pem: String::new(),
             terminated_pod_limit: 500,
+            metrics: Arc::default(),
         }
     }
 }

@@ -19,6 +19,7 @@
 mod admission;
 mod api_writes;
 mod cache;
+mod metrics;
 mod preemption;
 mod rules;
 mod scheduler_loop;
@@ -29,9 +30,12 @@ mod spare_capacity;
 mod tests;
 
 pub use admission::{AdmissionFailure, check_admission, pod_requests};
+pub use metrics::SchedulerMetrics;
 #[doc(hidden)]
 pub use simulation::{PodBinding, SimulatedScheduler};
 pub use spare_capacity::SpareCapacity;
+
+use std::sync::Arc;
 
 use api_client::ApiClient;
 use tokio_util::sync::CancellationToken;
@@ -42,11 +46,13 @@ pub struct SchedulerConfig {
     pub name: String,
     /// Seed for the selection among equally good nodes. `None` uses a random seed.
     pub seed: Option<u64>,
+    /// Receives the measurements of the scheduler.
+    pub metrics: Arc<SchedulerMetrics>,
 }
 
 impl Default for SchedulerConfig {
     fn default() -> Self {
-        Self { name: "default-scheduler".to_owned(), seed: None }
+        Self { name: "default-scheduler".to_owned(), seed: None, metrics: Arc::default() }
     }
 }
 

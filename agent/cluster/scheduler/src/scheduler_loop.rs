@@ -36,6 +36,7 @@ use crate::api_writes::{
 };
 use crate::cache::scheduler_cache::{ClusterEvent, NamespacedName, SchedulerCache};
 use crate::cache::snapshot::ClusterSnapshot;
+use crate::metrics::{AttemptResult, SchedulerMetrics, SchedulingAttempt};
 use crate::preemption::{can_preempt, select_preemption_candidate};
 use crate::rules::pod_volumes::{PodVolumes, VolumePlan};
 use crate::scheduling_cycle::{FitError, choose_node};
@@ -98,6 +99,7 @@ pub(crate) struct SchedulerLoop {
     scheduler_name: String,
     cache: SchedulerCache,
     rng: StdRng,
+    metrics: Arc<SchedulerMetrics>,
     running_writes: JoinSet<FinishedWrite>,
     /// Pods with the time of their next attempt.
     retry_queue: BTreeSet<(Instant, NamespacedName)>,
@@ -117,6 +119,7 @@ impl SchedulerLoop {
             cache: SchedulerCache::new(config.name.clone()),
             scheduler_name: config.name,
             rng: config.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64),
+            metrics: config.metrics,
             running_writes: JoinSet::new(),
             retry_queue: BTreeSet::new(),
             bind_failures: BTreeMap::new(),
@@ -234,7 +237,7 @@ impl SchedulerLoop {
         }
         let mut snapshot = self.cache.snapshot();
         for (key, pod) in self.cache.take_active_pods() {
-            let _attempt = tracing::debug_span!("schedule", namespace = %key.0, pod = %key.1).entered();
+            let _span = tracing::debug_span!("schedule", namespace = %key.0, pod = %key.1).entered();
             if self.running_writes.len() >= MAX_CONCURRENT_WRITES {
                 self.cache.activate_pod(key);
                 continue;
@@ -244,11 +247,12 @@ impl SchedulerLoop {
                 self.cache.add_unschedulable(key);
                 continue;
             }
+            let attempt = self.cache.start_attempt(&key);
             let volumes = match self.cache.pod_volumes(&key, &pod) {
                 Ok(volumes) => volumes,
                 Err(error) => {
                     let message = format!("0/{0} nodes are available: {error}.", snapshot.nodes.len());
-                    self.report_unschedulable(&key, pod, message, pod_events);
+                    self.report_unschedulable(&key, pod, attempt, message, pod_events);
                     self.cache.add_unschedulable(key);
                     continue;
                 }
@@ -258,8 +262,10 @@ impl SchedulerLoop {
                 self.retry_queue.insert((retry_time, key));
                 continue;
             }
-            match choose_node(&self.cache, &key, &pod, &volumes, &mut snapshot, &mut self.rng) {
-                Ok(node) => self.assign_pod(key, pod, &volumes, &node, &mut snapshot),
+            let choice = choose_node(&self.cache, &key, &pod, &volumes, &mut snapshot, &mut self.rng);
+            self.metrics.record_algorithm(attempt);
+            match choice {
+                Ok(node) => self.assign_pod(key, pod, attempt, &volumes, &node, &mut snapshot),
                 Err(FitError(message)) => {
                     let competing_pods = self.cache.competing_nominated_pods(&key, &pod);
                     let snapshot_with_competing_pods =
@@ -271,7 +277,7 @@ impl SchedulerLoop {
                     );
                     let message =
                         preemption_message.map_or(message.clone(), |reason| format!("{message} {reason}"));
-                    self.report_unschedulable(&key, pod, message, pod_events);
+                    self.report_unschedulable(&key, pod, attempt, message, pod_events);
                     self.cache.add_unschedulable(key);
                 }
             }
@@ -284,6 +290,7 @@ impl SchedulerLoop {
         &mut self,
         key: NamespacedName,
         pod: Arc<Pod>,
+        attempt: SchedulingAttempt,
         volumes: &PodVolumes,
         node: &str,
         snapshot: &mut ClusterSnapshot,
@@ -293,7 +300,7 @@ impl SchedulerLoop {
         if plan.external_claims.is_empty() {
             self.cache.assume_pod(key.clone(), &pod, node);
             snapshot.add_pod(node, pod.clone());
-            self.start_binding(key, pod, node.to_owned(), plan, volumes.pending_claims.clone());
+            self.start_binding(key, pod, attempt, node.to_owned(), plan, volumes.pending_claims.clone());
             return;
         }
         // The provisioner either creates the volumes or removes the node from the claims. Both changes cause
@@ -458,11 +465,13 @@ impl SchedulerLoop {
         &mut self,
         key: NamespacedName,
         pod: Arc<Pod>,
+        attempt: SchedulingAttempt,
         node: String,
         plan: VolumePlan,
         pending_claims: Vec<String>,
     ) {
-        let client = self.client.clone();
+        let (client, metrics, profile) =
+            (self.client.clone(), self.metrics.clone(), self.scheduler_name.clone());
         let write = async move {
             let work = async {
                 reserve_volumes(client.clone(), &plan.bindings).await?;
@@ -474,6 +483,9 @@ impl SchedulerLoop {
             if result.is_ok() {
                 tracing::debug!(%node, "bound pod");
             }
+            let outcome =
+                if result.is_ok() { AttemptResult::Scheduled } else { AttemptResult::BindingFailed };
+            metrics.record_result(&profile, attempt, outcome);
             FinishedWrite::PodBound { key, pod, node, result }
         };
         self.running_writes.spawn(write.in_current_span());
@@ -483,9 +495,11 @@ impl SchedulerLoop {
         &mut self,
         key: &NamespacedName,
         pod: Arc<Pod>,
+        attempt: SchedulingAttempt,
         message: String,
         pod_events: &EventRecorder,
     ) {
+        self.metrics.record_result(&self.scheduler_name, attempt, AttemptResult::Unschedulable);
         if self.write_unschedulable_status(key, &pod, &message) && self.is_new_message(key, &pod, &message) {
             let component = &self.scheduler_name;
             pod_events.record(ApiEvent::warning(component, &*pod, "FailedScheduling", message));

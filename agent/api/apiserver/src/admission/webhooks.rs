@@ -209,6 +209,7 @@ impl<'v> WebhookInvocation<'v> {
         let versioned = self.versioned.attributes(request);
         let review = admission_review::build_admission_review(webhook, &new_uid(), &versioned, request.kind);
         let query = format!("timeout={seconds}s");
+        let _timer = crate::request::WebhookCallTimer::start();
         let response_review = client.post(storage, &webhook["clientConfig"], &query, &review, timeout).await;
         let response_review = response_review.map_err(WebhookError::CallFailed)?;
         for (key, value) in admission_review::audit_annotations(&response_review) {

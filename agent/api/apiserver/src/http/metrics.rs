@@ -1,302 +1,126 @@
 //! Serves `/metrics` in Prometheus' text format, with upstream's metric names.
 
+mod requests;
+
+pub use requests::ClientCertificateExpiry;
+pub(super) use requests::TerminatedRequest;
+
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::{Mutex, PoisonError};
 
 use axum::body::Body;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use resources::CowStr;
+use http::{HeaderValue, Request, Response, header};
+use procfs::process::Process;
+use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
+use requests::RequestMetrics;
 
-use super::route::Route;
+use super::forwarding::aggregated_apis::is_unavailable;
 use crate::config::ApiServerConfig;
-use crate::request::QueryParams;
-use crate::storage::{ObjectStorage, storage_prefix};
+use crate::object::str_at;
+use crate::storage::{APISERVICE_GROUP, APISERVICE_PLURAL, ObjectStorage, storage_prefix};
 
-/// Upper bounds of the histogram of request durations in seconds, the same as upstream's.
-const DURATION_BUCKETS: [f64; 23] = [
-    0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0,
-    20.0, 30.0, 45.0, 60.0,
-];
-/// Maximum number of label combinations. Clients influence the labels, and could fill the memory without this
-/// limit. Further requests are counted without labels.
-const MAX_SERIES: usize = 4096;
+/// Marks a scrape that was sent to a node that does not lead. The listener adds it to the request's extensions. The
+/// response has no counters, because the scraper would add them to those that it reads from the leader.
+#[derive(Clone, Copy, Debug)]
+pub struct ForwardedScrape;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct RequestLabels {
-    verb: &'static str,
-    group: CowStr,
-    version: CowStr,
-    resource: CowStr,
-    subresource: &'static str,
-    scope: &'static str,
-}
+type AppendMetrics = Box<dyn Fn(&mut MetricsText) + Send + Sync>;
 
+/// The metrics of the API server, and of the components that run next to it on the leader.
 #[derive(Default)]
-struct RequestSeries {
-    codes: BTreeMap<u16, u64>,
-    buckets: [u64; DURATION_BUCKETS.len()],
-    count: u64,
-    sum: f64,
+pub(crate) struct ApiServerMetrics {
+    pub(super) requests: RequestMetrics,
+    append_component_metrics: Mutex<Option<AppendMetrics>>,
 }
 
-#[derive(Default)]
-struct RequestCounts {
-    series: BTreeMap<RequestLabels, RequestSeries>,
-    read_only_in_flight: u64,
-    mutating_in_flight: u64,
-}
-
-#[derive(Default)]
-pub(super) struct RequestMetrics(Mutex<RequestCounts>);
-
-/// A request in progress. Dropping it decreases the number of requests in flight.
-pub(super) struct InFlightRequest<'a> {
-    metrics: &'a RequestMetrics,
-    labels: RequestLabels,
-    started_at: Instant,
-}
-
-impl RequestMetrics {
-    pub fn start_request(&self, request: &Request<Body>, route: &Route) -> InFlightRequest<'_> {
-        let labels = request_labels(request, route);
-        let mut counts = self.lock();
-        *counts.in_flight_count(labels.verb) += 1;
-        drop(counts);
-        InFlightRequest { metrics: self, labels, started_at: Instant::now() }
+impl ApiServerMetrics {
+    pub fn set_component_metrics(&self, append: AppendMetrics) {
+        *self.append_component_metrics.lock().unwrap_or_else(PoisonError::into_inner) = Some(append);
     }
 
-    fn lock(&self) -> MutexGuard<'_, RequestCounts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl RequestCounts {
-    fn in_flight_count(&mut self, verb: &str) -> &mut u64 {
-        let is_read = ["GET", "LIST", "WATCH"].contains(&verb);
-        if is_read { &mut self.read_only_in_flight } else { &mut self.mutating_in_flight }
-    }
-}
-
-impl InFlightRequest<'_> {
-    /// Records the response when its headers are ready; the body may still follow.
-    pub fn record_response(self, code: StatusCode) {
-        let seconds = self.started_at.elapsed().as_secs_f64();
-        let mut counts = self.metrics.lock();
-        let is_full = counts.series.len() >= MAX_SERIES && !counts.series.contains_key(&self.labels);
-        let labels = if is_full { RequestLabels::default() } else { self.labels.clone() };
-        let series = counts.series.entry(labels).or_default();
-        *series.codes.entry(code.as_u16()).or_default() += 1;
-        // The client chooses how long a watch lasts, so its duration says nothing about the server.
-        if self.labels.verb != "WATCH" {
-            series.count += 1;
-            series.sum += seconds;
-            for (bucket, bound) in series.buckets.iter_mut().zip(DURATION_BUCKETS) {
-                *bucket += u64::from(seconds <= bound);
+    /// Answers `/metrics`.
+    pub(super) fn response(
+        &self,
+        request: &Request<Body>,
+        config: &ApiServerConfig,
+        storage: &ObjectStorage,
+    ) -> Response<Body> {
+        let mut text = MetricsText::default();
+        let version = [("git_version", config.git_version.as_str()), ("major", "1"), ("minor", "36")];
+        text.append_metric(
+            MetricDescriptor::gauge("kubernetes_build_info", "The version of Kubernetes."),
+            [(format_labels(&version), 1.0)],
+        );
+        if request.extensions().get::<ForwardedScrape>().is_none() {
+            self.requests.append_to(&mut text);
+            append_object_counts(&mut text, storage);
+            append_api_service_availability(&mut text, storage);
+            append_process_metrics(&mut text);
+            append_audit_metrics(&mut text, config);
+            let components = self.append_component_metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(append) = components.as_ref() {
+                append(&mut text);
             }
         }
-    }
-}
-
-impl Drop for InFlightRequest<'_> {
-    fn drop(&mut self) {
-        let mut counts = self.metrics.lock();
-        let inflight = counts.in_flight_count(self.labels.verb);
-        *inflight = inflight.saturating_sub(1);
-    }
-}
-
-fn request_labels(request: &Request<Body>, route: &Route) -> RequestLabels {
-    let with_verb = |verb| RequestLabels { verb, ..RequestLabels::default() };
-    let method = match *request.method() {
-        Method::GET | Method::HEAD => "GET",
-        Method::POST => "POST",
-        Method::PUT => "PUT",
-        Method::PATCH => "PATCH",
-        Method::DELETE => "DELETE",
-        _ => "other",
-    };
-    let Route::Resource(target) = route else { return with_verb(method) };
-    let has_name = target.name.is_some();
-    let is_watch = || QueryParams::from_uri(request.uri()).is_ok_and(|query| query.get_bool("watch"));
-    let verb = match method {
-        "GET" if is_watch() => "WATCH",
-        "GET" if !has_name => "LIST",
-        "DELETE" if !has_name => "DELETECOLLECTION",
-        method => method,
-    };
-    let scope = if has_name {
-        "resource"
-    } else if target.namespace.is_some() {
-        "namespace"
-    } else {
-        "cluster"
-    };
-    let mut known_subresources = target.kind.subresources.iter().map(|s| s.path_segment());
-    RequestLabels {
-        verb,
-        group: target.kind.group.clone(),
-        version: target.kind.version.clone(),
-        resource: target.kind.plural.clone(),
-        subresource: known_subresources.find(|name| *name == target.subresource()).unwrap_or_default(),
-        scope,
-    }
-}
-
-impl RequestLabels {
-    fn to_prometheus_labels(&self) -> String {
-        format!(
-            "component=\"apiserver\",group=\"{}\",resource=\"{}\",scope=\"{}\",subresource=\"{}\",verb=\"{}\",version=\"{}\"",
-            self.group, self.resource, self.scope, self.subresource, self.verb, self.version
-        )
-    }
-}
-
-impl RequestMetrics {
-    /// Answers `/metrics`.
-    pub fn response(&self, config: &ApiServerConfig, storage: &ObjectStorage) -> Response<Body> {
-        let mut out = self.lock().to_prometheus_text();
-        write_metric_header(
-            &mut out,
-            "apiserver_storage_objects",
-            "gauge",
-            "Number of stored objects at the time of last check.",
-        );
-        let counts: BTreeMap<String, (String, usize)> = resources::builtin_kinds()
-            .iter()
-            .map(|kind| {
-                let prefix = storage_prefix(kind, None);
-                // A page of one object, because Secrets are decrypted when they are read.
-                let page = storage.store_for_kind(kind).list(&prefix, None, 1);
-                let count = page.records.len() + page.remaining;
-                // Some objects are served by two kinds, such as Events in two API groups. They are counted
-                // once, under the name of the kind that is listed first.
-                (prefix, (kind.group_resource(), count))
-            })
-            .rev()
-            .collect();
-        for (name, count) in counts.values() {
-            let _ = writeln!(out, "apiserver_storage_objects{{resource=\"{name}\"}} {count}");
-        }
-        let version = &config.git_version;
-        write_metric_header(&mut out, "kubernetes_build_info", "gauge", "Version of this server.");
-        let _ =
-            writeln!(out, "kubernetes_build_info{{git_version=\"{version}\",major=\"1\",minor=\"36\"}} 1");
-        write_process_metrics(&mut out);
-        if let Some(audit) = &config.audit {
-            let (written_events, lost_events) = audit.event_counts();
-            write_metric_header(&mut out, "apiserver_audit_event_total", "counter", "Audit events.");
-            let _ = writeln!(out, "apiserver_audit_event_total {written_events}");
-            write_metric_header(
-                &mut out,
-                "apiserver_audit_error_total",
-                "counter",
-                "Audit events that could not be written.",
-            );
-            let _ = writeln!(out, "apiserver_audit_error_total{{plugin=\"log\"}} {lost_events}");
-        }
-        let mut response = Response::new(Body::from(out));
-        let value = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-        response.headers_mut().insert(header::CONTENT_TYPE, value);
+        let mut response = Response::new(Body::from(text.into_string()));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static(MetricsText::CONTENT_TYPE));
         response
     }
 }
 
-impl RequestCounts {
-    fn to_prometheus_text(&self) -> String {
-        let mut out = String::new();
-        write_metric_header(
-            &mut out,
-            "apiserver_current_inflight_requests",
-            "gauge",
-            "Requests in progress, by kind.",
-        );
-        for (kind, count) in [("mutating", self.mutating_in_flight), ("readOnly", self.read_only_in_flight)] {
-            let _ = writeln!(out, "apiserver_current_inflight_requests{{request_kind=\"{kind}\"}} {count}");
-        }
-        write_metric_header(
-            &mut out,
-            "apiserver_request_total",
-            "counter",
-            "Requests by verb, resource and response code.",
-        );
-        for (labels, series) in &self.series {
-            for (code, count) in &series.codes {
-                let _ = writeln!(
-                    out,
-                    "apiserver_request_total{{code=\"{code}\",{}}} {count}",
-                    labels.to_prometheus_labels()
-                );
-            }
-        }
-        let name = "apiserver_request_duration_seconds";
-        write_metric_header(&mut out, name, "histogram", "Time until the response starts, in seconds.");
-        for (labels, series) in self.series.iter().filter(|(_, series)| series.count > 0) {
-            let (labels, count) = (labels.to_prometheus_labels(), series.count);
-            for (bound, bucket) in DURATION_BUCKETS.iter().zip(series.buckets) {
-                let _ = writeln!(out, "{name}_bucket{{{labels},le=\"{bound}\"}} {bucket}");
-            }
-            let _ = writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {count}");
-            let _ = writeln!(out, "{name}_sum{{{labels}}} {}\n{name}_count{{{labels}}} {count}", series.sum);
-        }
-        out
+fn append_object_counts(text: &mut MetricsText, storage: &ObjectStorage) {
+    let mut counts = BTreeMap::new();
+    for kind in storage.served_kinds().iter().filter(|kind| !kind.computed) {
+        // Some objects are served by several kinds, such as Events in two API groups. They are counted once, under
+        // the name of the kind that is listed first.
+        counts.entry(storage_prefix(kind, None)).or_insert_with_key(|prefix| {
+            // A page of one object, because Secrets are decrypted when they are read.
+            let page = storage.store_for_kind(kind).list(prefix, None, 1);
+            (
+                format_labels(&[("resource", &kind.group_resource())]),
+                (page.records.len() + page.remaining) as f64,
+            )
+        });
     }
+    let metric = MetricDescriptor::gauge("apiserver_storage_objects", "Number of stored objects.");
+    text.append_metric(metric, counts.into_values());
 }
 
-fn write_metric_header(out: &mut String, name: &str, kind: &str, help: &str) {
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+fn append_api_service_availability(text: &mut MetricsText, storage: &ObjectStorage) {
+    let apis = storage.list_objects(APISERVICE_GROUP, APISERVICE_PLURAL, "");
+    let samples = apis.iter().filter(|api| api["spec"]["service"].is_object()).map(|api| {
+        (format_labels(&[("name", str_at(api, "/metadata/name"))]), f64::from(is_unavailable(api)))
+    });
+    let help = "1 while the server of an APIService is unavailable.";
+    text.append_metric(MetricDescriptor::gauge("aggregator_unavailable_apiservice", help), samples);
 }
 
-/// Writes metrics of this process from /proc.
-fn write_process_metrics(out: &mut String) {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let bytes = |field: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(field));
-        line.and_then(|line| line.trim_matches([':', ' ', '\t', 'k', 'B']).parse::<u64>().ok())
-            .map(|kib| kib * 1024)
-    };
-    for (name, field) in
-        [("process_resident_memory_bytes", "VmRSS"), ("process_virtual_memory_bytes", "VmSize")]
-    {
-        if let Some(bytes) = bytes(field) {
-            write_metric_header(out, name, "gauge", "Memory size in bytes.");
-            let _ = writeln!(out, "{name} {bytes}");
-        }
-    }
-    if let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") {
-        write_metric_header(out, "process_open_fds", "gauge", "Number of open file descriptors.");
-        let _ = writeln!(out, "process_open_fds {}", descriptors.count());
-    }
+fn append_audit_metrics(text: &mut MetricsText, config: &ApiServerConfig) {
+    let Some(audit) = &config.audit else { return };
+    let (written_events, lost_events) = audit.event_counts();
+    let metric = MetricDescriptor::counter("apiserver_audit_event_total", "Audit events.");
+    text.append_value(metric, written_events as f64);
+    text.append_metric(
+        MetricDescriptor::counter("apiserver_audit_error_total", "Audit events that could not be written."),
+        [(format_labels(&[("plugin", "log")]), lost_events as f64)],
+    );
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::http::route::parse_route;
-
-    fn count_request(metrics: &RequestMetrics, method: Method, path: &str) {
-        let request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
-        let find = |group: &str, version: &str, plural: &str| {
-            resources::find_builtin_by_resource(group, version, plural).cloned()
-        };
-        metrics
-            .start_request(&request, &parse_route(request.uri().path(), &find))
-            .record_response(StatusCode::OK);
+/// Appends what `/proc` reports about this process.
+fn append_process_metrics(text: &mut MetricsText) {
+    let Ok(process) = Process::myself() else { return };
+    let gauge = MetricDescriptor::gauge;
+    if let Ok(stat) = process.stat() {
+        let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
+        let metric = MetricDescriptor::counter("process_cpu_seconds_total", "CPU time in seconds.");
+        text.append_value(metric, seconds(stat.utime.saturating_add(stat.stime)));
+        let resident_bytes = stat.rss.saturating_mul(procfs::page_size());
+        text.append_value(gauge("process_resident_memory_bytes", "Resident memory."), resident_bytes as f64);
+        text.append_value(gauge("process_virtual_memory_bytes", "Virtual memory."), stat.vsize as f64);
     }
-
-    #[test]
-    fn requests_are_counted_by_labels() {
-        let metrics = RequestMetrics::default();
-        count_request(&metrics, Method::GET, "/api/v1/namespaces/default/pods");
-        count_request(&metrics, Method::GET, "/api/v1/namespaces/default/pods");
-        count_request(&metrics, Method::GET, "/api/v1/pods?watch=true");
-        count_request(&metrics, Method::PUT, "/apis/apps/v1/namespaces/d/deployments/x/made-up");
-        let text = metrics.lock().to_prometheus_text();
-        let pods = "component=\"apiserver\",group=\"\",resource=\"pods\",scope=\"namespace\",subresource=\"\",verb=\"LIST\",version=\"v1\"";
-        assert!(text.contains(&format!("apiserver_request_total{{code=\"200\",{pods}}} 2\n")), "{text}");
-        assert!(text.contains(&format!("apiserver_request_duration_seconds_count{{{pods}}} 2\n")), "{text}");
-        assert!(text.contains("verb=\"WATCH\"") && !text.contains("made-up"), "{text}");
-        assert!(text.contains("request_kind=\"readOnly\"} 0\n"), "{text}");
+    if let Ok(count) = process.fd_count() {
+        text.append_value(gauge("process_open_fds", "Number of open file descriptors."), count as f64);
     }
 }

@@ -20,6 +20,7 @@ mod kubelet_requests;
 mod leadership;
 mod lists;
 mod manifests;
+mod metrics;
 mod metrics_api;
 mod namespaces;
 mod node_authorization;

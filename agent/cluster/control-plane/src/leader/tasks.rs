@@ -175,6 +175,12 @@ impl LeaderTasks {
                 self.settings.api_port,
             )
         };
+        let scheduler_config = scheduler::SchedulerConfig::default();
+        let (queue_metrics, scheduler_metrics) = (config.metrics.clone(), scheduler_config.metrics.clone());
+        self.api_server.set_component_metrics(move |text| {
+            queue_metrics.append_to(text);
+            scheduler_metrics.append_to(text);
+        });
         let signer =
             crate::keys::csr_signer::run_csr_signer(Arc::new(self.cluster_keys.kv.clone()), client.clone());
         let signer = run_unless(!self.options.run_controllers, signer);
@@ -185,10 +191,8 @@ impl LeaderTasks {
         let ingress_controller = ingress::run_ingress_controller(client.clone(), self.settings.ingress_ports);
         let ingress_controller = run_unless(!has_nodes, ingress_controller);
         let controllers = controllers::run(config, client.clone(), cancel.clone());
-        let scheduler = run_unless(
-            !self.options.run_scheduler,
-            scheduler::run(scheduler::SchedulerConfig::default(), client, cancel),
-        );
+        let scheduler =
+            run_unless(!self.options.run_scheduler, scheduler::run(scheduler_config, client, cancel));
         // None of these should ever end. If one does, all are restarted, because a cluster with only some of
         // them misbehaves.
         let (component, error) = tokio::select! {

@@ -1,5 +1,6 @@
 //! Connections to other nodes: Raft, requests to the leader, and image layers.
 
+pub mod forwarded_scrape;
 pub mod http_port;
 pub mod image_node_stream;
 pub mod join_client;

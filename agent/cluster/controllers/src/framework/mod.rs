@@ -4,6 +4,7 @@ pub(crate) mod controller;
 pub(crate) mod discovery;
 pub(crate) mod executor;
 pub(crate) mod listwatch;
+pub(crate) mod queue_metrics;
 pub(crate) mod reconcile;
 pub(crate) mod rewrite_backoff;
 pub(crate) mod runner;

@@ -65,12 +65,13 @@ impl ControllerManager {
         config: ControllerManagerConfig,
         client: ApiClient,
     ) -> Self {
+        let queue = WorkQueue::new(config.metrics.clone(), |key: &ReconcileKey| key.controller.name);
         Self {
             controllers,
             config,
             client,
             cluster: ClusterState::default(),
-            queue: WorkQueue::new(),
+            queue,
             last_failures: HashMap::new(),
             rewrite_backoff: RewriteBackoff::default(),
             in_progress: JoinSet::new(),

@@ -1,13 +1,16 @@
 //! A work queue. Each key is queued at most once, is never processed twice at the same time, and waits longer
-//! after each failure. The current time is passed as an argument.
+//! after each failure. The current time is passed as an argument; only the metrics read the clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
     hash::Hash,
+    sync::Arc,
     time::Duration,
 };
 
 use tokio::time::Instant;
+
+use crate::framework::queue_metrics::WorkQueueMetrics;
 
 const INITIAL_RETRY_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(60);
@@ -15,17 +18,21 @@ const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// A queue of keys without duplicates, with delays and backoff, similar to client-go's workqueue.
 #[derive(Debug)]
 pub(crate) struct WorkQueue<K> {
-    ready: VecDeque<K>,
+    /// Keys with the time at which they were queued.
+    ready: VecDeque<(K, Instant)>,
     queued: HashSet<K>,
     processing: HashSet<K>,
     changed_while_processing: HashSet<K>,
     delayed: BTreeSet<(Instant, K)>,
     due_times: BTreeMap<K, Instant>,
     failure_counts: HashMap<K, u32>,
+    metrics: Arc<WorkQueueMetrics>,
+    /// Returns the name under which a key appears in the metrics.
+    queue_name: fn(&K) -> &'static str,
 }
 
 impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(metrics: Arc<WorkQueueMetrics>, queue_name: fn(&K) -> &'static str) -> Self {
         Self {
             ready: VecDeque::new(),
             queued: HashSet::new(),
@@ -34,6 +41,8 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
             delayed: BTreeSet::new(),
             due_times: BTreeMap::new(),
             failure_counts: HashMap::new(),
+            metrics,
+            queue_name,
         }
     }
 
@@ -93,7 +102,8 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
 
     /// Returns the next key to process.
     pub(crate) fn pop(&mut self) -> Option<K> {
-        let key = self.ready.pop_front()?;
+        let (key, queued_at) = self.ready.pop_front()?;
+        self.metrics.record_pop((self.queue_name)(&key), queued_at.elapsed());
         self.queued.remove(&key);
         self.processing.insert(key.clone());
         Some(key)
@@ -113,6 +123,7 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
     pub(crate) fn retry_with_backoff(&mut self, key: &K, now: Instant, min_wait: Duration) {
         self.processing.remove(key);
         self.changed_while_processing.remove(key);
+        self.metrics.record_retry((self.queue_name)(key));
         let failures = self.failure_counts.entry(key.clone()).or_insert(0);
         let backoff = sys::doubled_delay(INITIAL_RETRY_BACKOFF, *failures, MAX_RETRY_BACKOFF).max(min_wait);
         *failures += 1;
@@ -124,7 +135,8 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
 
     fn push_unless_queued(&mut self, key: K) {
         if self.queued.insert(key.clone()) {
-            self.ready.push_back(key);
+            self.metrics.record_add((self.queue_name)(&key));
+            self.ready.push_back((key, Instant::now()));
         }
     }
 }
@@ -133,9 +145,37 @@ impl<K: Clone + Eq + Hash + Ord> WorkQueue<K> {
 mod tests {
     use super::*;
 
+    fn new_queue() -> WorkQueue<&'static str> {
+        WorkQueue::new(Arc::default(), |key| key)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn metrics_show_each_queue_and_are_documented() {
+        let mut queue = new_queue();
+        for key in ["a", "a", "b"] {
+            queue.add(key);
+        }
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert_eq!(queue.pop(), Some("a"));
+        queue.retry_with_backoff(&"a", Instant::now(), Duration::ZERO);
+        let mut text = prometheus_text::MetricsText::default();
+        queue.metrics.append_to(&mut text);
+        let text = text.into_string();
+        for line in [
+            r#"workqueue_adds_total{name="a"} 1"#,
+            r#"workqueue_depth{name="a"} 0"#,
+            r#"workqueue_depth{name="b"} 1"#,
+            r#"workqueue_retries_total{name="a"} 1"#,
+            r#"workqueue_queue_duration_seconds_sum{name="a"} 2"#,
+        ] {
+            assert!(text.lines().any(|sample| sample == line), "{line} is not in\n{text}");
+        }
+        compatibility::metrics_docs::assert_documented("Controllers", &text);
+    }
+
     #[test]
     fn key_is_queued_once_and_not_processed_concurrently() {
-        let mut queue = WorkQueue::new();
+        let mut queue = new_queue();
         queue.add("a");
         queue.add("a");
         assert_eq!(queue.pop(), Some("a"));
@@ -150,7 +190,7 @@ mod tests {
 
     #[test]
     fn backoff_grows_with_each_failure_and_success_resets_it() {
-        let mut queue = WorkQueue::new();
+        let mut queue = new_queue();
         let mut now = Instant::now();
         let mut waits = Vec::new();
         queue.add("a");
@@ -177,7 +217,7 @@ mod tests {
 
     #[test]
     fn earliest_requested_time_wins() {
-        let mut queue = WorkQueue::new();
+        let mut queue = new_queue();
         let now = Instant::now();
         queue.add_at("a", now + Duration::from_secs(5));
         queue.add_at("a", now + Duration::from_secs(1));

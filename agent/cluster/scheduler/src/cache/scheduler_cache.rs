@@ -20,6 +20,7 @@ use crate::cache::image_variants::{ARCHITECTURE_LABEL, MissingImageVariants, ima
 use crate::cache::objects::{ObjectCache, namespaced_name};
 use crate::cache::snapshot::{ClusterSnapshot, ServiceSelector, is_not_ready};
 use crate::cache::volumes::{PodVolumesError, VolumeCache};
+use crate::metrics::SchedulingAttempt;
 use crate::preemption::pod_priority;
 use crate::rules::pod_volumes::PodVolumes;
 
@@ -67,6 +68,8 @@ pub(crate) struct SchedulerCache {
     unschedulable: BTreeSet<NamespacedName>,
     /// The nodes that are reserved for pods while other pods there are preempted.
     nominated_nodes: BTreeMap<NamespacedName, String>,
+    /// The last attempt for each pod that has no node yet.
+    attempts: BTreeMap<NamespacedName, SchedulingAttempt>,
     /// UIDs of pods that the scheduler is deleting, until the API confirms it.
     pods_being_deleted: BTreeSet<String>,
     /// The keys in the current initial lists of pods and of nodes.
@@ -160,6 +163,7 @@ impl SchedulerCache {
         let is_replaced = self.pods.get(&key).is_some_and(|old| old.metadata.uid != pod.metadata.uid);
         if is_bound || is_replaced || is_pod_finished(&pod) {
             self.nominated_nodes.remove(&key);
+            self.attempts.remove(&key);
         } else if let Some(node) = nominated_node_in_status(&pod) {
             self.nominated_nodes.insert(key.clone(), node.to_owned());
         }
@@ -186,6 +190,7 @@ impl SchedulerCache {
             self.pods_being_deleted.remove(&uid);
         }
         self.nominated_nodes.remove(key);
+        self.attempts.remove(key);
         self.assumed_pods.remove(key);
         self.active_pods.remove(key);
         self.unschedulable.remove(key);
@@ -272,6 +277,12 @@ impl SchedulerCache {
                 .then_with(|| a.metadata.creation_timestamp.cmp(&b.metadata.creation_timestamp))
         });
         pods
+    }
+
+    pub(crate) fn start_attempt(&mut self, key: &NamespacedName) -> SchedulingAttempt {
+        let attempt = SchedulingAttempt::start(self.attempts.get(key));
+        self.attempts.insert(key.clone(), attempt);
+        attempt
     }
 
     pub(crate) fn has_active_pods(&self) -> bool {

@@ -140,7 +140,7 @@ impl ApiServiceProxy {
 }
 
 /// Whether the server behind an APIService is reported as unavailable.
-fn is_unavailable(api: &Value) -> bool {
+pub(in crate::http) fn is_unavailable(api: &Value) -> bool {
     array_at(api, "/status/conditions")
         .iter()
         .any(|condition| condition["type"] == "Available" && condition["status"] == "False")
