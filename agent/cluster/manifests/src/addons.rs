@@ -243,6 +243,7 @@ mod tests {
         let text: String = texts.collect();
         assert!(text.contains(":8088\n") && !text.contains("STATUS_PORT"), "{text}");
         resources::encoding::yaml::read_document(&text).unwrap();
+        assert!(text.contains("|container_fs_writes_bytes_total"), "the manual queries this metric: {text}");
     }
 
     #[test]

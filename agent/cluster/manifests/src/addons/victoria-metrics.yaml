@@ -62,7 +62,7 @@ data:
       kubernetes_sd_configs: [{role: node}]
       relabel_configs:
       - {source_labels: [__meta_kubernetes_node_name], target_label: node}
-    # The size of nodes, and the network of pods.
+    # The size of nodes, and the network and disk writes of pods.
     - job_name: cadvisor
       metrics_path: /metrics/cadvisor
       scheme: https
@@ -73,7 +73,7 @@ data:
       - {source_labels: [__meta_kubernetes_node_name], target_label: node}
       metric_relabel_configs:
       - source_labels: [__name__]
-        regex: machine_.*|container_network_(receive|transmit)_bytes_total
+        regex: machine_.*|container_network_(receive|transmit)_bytes_total|container_fs_writes_bytes_total
         action: keep
     - job_name: apiserver
       scheme: https
