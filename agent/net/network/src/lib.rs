@@ -258,7 +258,7 @@ impl NodeNetwork {
         )
         .await?;
         filtering::masquerade::replace_masquerade_rule(config.pod_cidr, config.cluster_cidr).await?;
-        kernel::links::track_segments_outside_of_window();
+        kernel::links::configure_conntrack();
         if let Err(error) = ipv6::enable_ipv6(&handle, &config, bridge.index).await {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot use IPv6, pods of this node get only IPv4 addresses");

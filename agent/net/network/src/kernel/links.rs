@@ -365,12 +365,19 @@ pub(crate) fn enable_ip_forwarding() -> Result<(), NetworkError> {
     set_sysctl("net/ipv4/ip_forward", "1")
 }
 
-/// Makes conntrack assign TCP segments outside of the window, such as late retransmissions, to their connection. Otherwise
-/// they are neither translated nor routed back to the forwarder, and the socket that gets them resets the connection.
-/// The sysctl exists once a packet rule uses conntrack.
-pub(crate) fn track_segments_outside_of_window() {
-    if let Err(error) = set_sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "1") {
-        tracing::warn!(%error, "cannot relax the TCP window checks of conntrack");
+/// Keeps conntrack from losing track of connections that still work. The sysctls exist once a packet rule uses conntrack.
+pub(crate) fn configure_conntrack() {
+    let settings = [
+        // Segments outside of the window, such as late retransmissions, would be neither translated nor routed back to the
+        // forwarder, and the socket that gets them would reset the connection.
+        ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
+        // A half-closed connection would be forgotten after a minute without data. This is kube-proxy's value.
+        ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "3600"),
+    ];
+    for (name, value) in settings {
+        if let Err(error) = set_sysctl(name, value) {
+            tracing::warn!(%error, "cannot configure conntrack");
+        }
     }
 }
 

@@ -177,6 +177,13 @@ fn late_retransmission_returns_to_the_forwarder_instead_of_the_client() {
 }
 
 #[test]
+fn half_closed_connections_are_tracked_for_an_hour() {
+    let (_lan, a, _b) = start_nodes_on_one_lan();
+    let path = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+    assert_eq!(a.node.ns.run_inside(|| std::fs::read_to_string(path).unwrap()), "3600\n");
+}
+
+#[test]
 fn rules_of_an_earlier_version_get_their_own_priority() {
     let (_lan, a, b) = start_nodes_on_one_lan();
     let NodeWithPod { node, config, network, pod, pod_ip } = a;
