@@ -393,7 +393,7 @@ async fn number_of_event_streams_is_limited() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_begin_with_the_first_viewer_and_end_a_minute_after_the_last() {
+async fn watches_begin_with_the_first_viewer_and_end_more_than_a_minute_after_the_last() {
     let dashboard = test_dashboard();
     assert_eq!(dashboard.api.0.borrow().requested_resources.len(), 0);
     let stream = dashboard.open_event_stream().await;
@@ -403,7 +403,7 @@ async fn watches_begin_with_the_first_viewer_and_end_a_minute_after_the_last() {
     drop(stream);
     let leave_time = Instant::now();
     dashboard.wait_for_open_watches(0).await;
-    assert!((59..=61).contains(&leave_time.elapsed().as_secs()), "{:?}", leave_time.elapsed());
+    assert!((74..=76).contains(&leave_time.elapsed().as_secs()), "{:?}", leave_time.elapsed());
     let page = dashboard.get_text("/").await;
     assert!(page.contains("web-1") && !page.contains("class=\"banner\""), "{page}");
     dashboard.wait_for_open_watches(WATCH_COUNT).await;
