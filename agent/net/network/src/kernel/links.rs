@@ -368,8 +368,8 @@ pub(crate) fn enable_ip_forwarding() -> Result<(), NetworkError> {
 /// Keeps conntrack from losing track of connections that still work. The sysctls exist once a packet rule uses conntrack.
 pub(crate) fn configure_conntrack() {
     let settings = [
-        // Segments outside of the window, such as late retransmissions, would be neither translated nor routed back to the
-        // forwarder, and the socket that gets them would reset the connection.
+        // Segments outside of the window would be neither translated nor routed back to the forwarder, and the host that
+        // gets them would reset the connection.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
         // A half-closed connection would be forgotten after a minute without data. This is kube-proxy's value.
         ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "3600"),

@@ -57,9 +57,9 @@ else:
 print(data.decode().strip(), len(data))
 ";
 
-/// Sends a segment from long before the window on a new connection, as a late retransmission would be. Replies with the
-/// flag of the segment that answers it: the socket of the connection acknowledges it, and any other host resets.
-const RETRANSMITTING_SERVER: &str = r"
+/// Sends a segment far beyond the window on a new connection. Replies with the flag of the segment that answers it: the
+/// socket of the connection acknowledges it, and any other host resets.
+const OUT_OF_WINDOW_SERVER: &str = r"
 import socket, struct
 raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
 listener = socket.create_server(('', 80))
@@ -68,7 +68,7 @@ connection, client = listener.accept()
 raw.recv(100)
 handshake = raw.recv(100)
 seq, ack = struct.unpack('!II', handshake[24:32])
-segment = struct.pack('!HHIIBBHHH', 80, client[1], (ack - 1000000) % 2**32, seq, 0x50, 0x18, 500, 0, 0) + b'late'
+segment = struct.pack('!HHIIBBHHH', 80, client[1], (ack + 100000000) % 2**32, seq, 0x50, 0x18, 500, 0, 0) + b'data'
 words = handshake[12:20] + struct.pack('!HH', socket.IPPROTO_TCP, len(segment)) + segment
 checksum = -sum(struct.unpack('!18H', words)) % 0xffff
 raw.sendto(segment[:16] + struct.pack('!H', checksum) + segment[18:], client)
@@ -169,10 +169,10 @@ fn pods_of_another_node_see_clients() {
 }
 
 #[test]
-fn late_retransmission_returns_to_the_forwarder_instead_of_the_client() {
+fn segment_outside_of_the_window_returns_to_the_forwarder_instead_of_the_client() {
     let (_lan, a, b) = start_nodes_on_one_lan();
     assert!(client_address_networks(&a.node, &a.network).contains(&IpNet::V4(b.config.pod_cidr)));
-    let _server = Server::with_script(&b.pod, RETRANSMITTING_SERVER);
+    let _server = Server::with_script(&b.pod, OUT_OF_WINDOW_SERVER);
     assert_eq!(client_seen_by_pod(&a.node, &a.pod_ip.to_string(), b.pod_ip.into(), "tcp"), "ACK");
 }
 
