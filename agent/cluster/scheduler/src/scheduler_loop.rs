@@ -68,6 +68,7 @@ enum FinishedWrite {
         key: NamespacedName,
         pod: Arc<Pod>,
         node: String,
+        plan: VolumePlan,
         result: Result<(), ApiWriteError>,
     },
     /// Contains the event that reports the deletion.
@@ -299,6 +300,7 @@ impl SchedulerLoop {
         let plan = node_info.and_then(|info| volumes.plan_for_node(info).ok()).unwrap_or_default();
         if plan.external_claims.is_empty() {
             self.cache.assume_pod(key.clone(), &pod, node);
+            self.cache.volume_cache_mut().assume_reservations(&plan);
             snapshot.add_pod(node, pod.clone());
             self.start_binding(key, pod, attempt, node.to_owned(), plan, volumes.pending_claims.clone());
             return;
@@ -486,7 +488,7 @@ impl SchedulerLoop {
             let outcome =
                 if result.is_ok() { AttemptResult::Scheduled } else { AttemptResult::BindingFailed };
             metrics.record_result(&profile, attempt, outcome);
-            FinishedWrite::PodBound { key, pod, node, result }
+            FinishedWrite::PodBound { key, pod, node, plan, result }
         };
         self.running_writes.spawn(write.in_current_span());
     }
@@ -535,8 +537,8 @@ impl SchedulerLoop {
     }
 
     fn handle_finished_write(&mut self, finished_write: FinishedWrite, pod_events: &EventRecorder) {
-        let (key, pod, node, result) = match finished_write {
-            FinishedWrite::PodBound { key, pod, node, result } => (key, pod, node, result),
+        let (key, pod, node, plan, result) = match finished_write {
+            FinishedWrite::PodBound { key, pod, node, plan, result } => (key, pod, node, plan, result),
             FinishedWrite::PodDeleted(event) => return pod_events.record(event),
             FinishedWrite::PodNotDeleted { requesting_pod, pod } => {
                 self.cache.set_being_deleted(&pod, false);
@@ -557,6 +559,7 @@ impl SchedulerLoop {
                 pod_events.record(ApiEvent::normal(&self.scheduler_name, &*pod, "Scheduled", message));
             }
             Err(_) => {
+                self.cache.forget_reservations(&plan);
                 if !self.cache.forget_pod(&key, &pod.uid().unwrap_or_default()) {
                     self.bind_failures.remove(&key);
                     return;

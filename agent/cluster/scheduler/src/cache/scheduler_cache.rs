@@ -22,7 +22,7 @@ use crate::cache::snapshot::{ClusterSnapshot, ServiceSelector, is_not_ready};
 use crate::cache::volumes::{PodVolumesError, VolumeCache};
 use crate::metrics::SchedulingAttempt;
 use crate::preemption::pod_priority;
-use crate::rules::pod_volumes::PodVolumes;
+use crate::rules::pod_volumes::{PodVolumes, VolumePlan};
 
 pub(crate) use crate::cache::objects::NamespacedName;
 
@@ -105,7 +105,7 @@ impl SchedulerCache {
                 self.move_all_to_active();
             }
             ClusterEvent::PersistentVolume(event) => {
-                self.volume_cache.volumes.apply_event(event);
+                self.volume_cache.apply_volume_event(event);
                 self.move_all_to_active();
             }
             ClusterEvent::StorageClass(event) => {
@@ -308,6 +308,13 @@ impl SchedulerCache {
             self.assumed_pods.remove(key);
         }
         self.pods.get(key).is_some_and(|pod| self.needs_node(pod))
+    }
+
+    /// Offers the volumes of a failed binding to the other pods.
+    pub(crate) fn forget_reservations(&mut self, plan: &VolumePlan) {
+        if self.volume_cache.forget_reservations(plan) {
+            self.move_all_to_active();
+        }
     }
 
     /// Reserves a node for a pod while other pods there are preempted, or ends the reservation.

@@ -20,7 +20,7 @@ use resources::rules::storage::{
 };
 
 use crate::cache::objects::{NamespacedName, ObjectCache, namespaced_name};
-use crate::rules::pod_volumes::{PodVolumes, UnboundClaim};
+use crate::rules::pod_volumes::{PodVolumes, UnboundClaim, VolumePlan};
 
 /// Why a pod has to wait for its volumes. The texts are upstream's.
 #[derive(Debug, thiserror::Error)]
@@ -44,13 +44,16 @@ pub(crate) enum PodVolumesError {
 #[derive(Default)]
 pub(crate) struct VolumeCache {
     claims: ObjectCache<PersistentVolumeClaim>,
-    pub(crate) volumes: ObjectCache<PersistentVolume>,
+    volumes: ObjectCache<PersistentVolume>,
     pub(crate) classes: ObjectCache<StorageClass>,
     pub(crate) drivers: ObjectCache<CSIDriver>,
     pub(crate) csi_nodes: ObjectCache<CSINode>,
     pub(crate) capacities: ObjectCache<CSIStorageCapacity>,
     /// The nodes that the scheduler is writing to claims, until the watch confirms it.
     assumed_selected_nodes: BTreeMap<NamespacedName, String>,
+    /// The claims for which the scheduler is reserving volumes, by volume, until the watch shows a change of it. Otherwise
+    /// pods with several claims would select the same volumes, and each could get only some of those that it needs.
+    assumed_reservations: BTreeMap<NamespacedName, NamespacedName>,
     /// Claims from which the provisioner removed the selected node, because it cannot create a volume there.
     provisioning_failures: BTreeMap<NamespacedName, ProvisioningFailures>,
 }
@@ -84,6 +87,44 @@ impl VolumeCache {
             self.assumed_selected_nodes.retain(|key, _| exists(key));
             self.provisioning_failures.retain(|key, _| exists(key));
         }
+    }
+
+    pub(crate) fn apply_volume_event(&mut self, event: ObjectEvent<PersistentVolume>) {
+        match &event {
+            ObjectEvent::Apply(volume) | ObjectEvent::Delete(volume) => {
+                self.assumed_reservations.remove(&namespaced_name(&volume.metadata));
+            }
+            ObjectEvent::InitDone => self.assumed_reservations.clear(),
+            ObjectEvent::Init | ObjectEvent::InitApply(_) => {}
+        }
+        self.volumes.apply_event(event);
+    }
+
+    /// Records the volumes that are being reserved for the claims of a pod.
+    pub(crate) fn assume_reservations(&mut self, plan: &VolumePlan) {
+        for (claim, volume) in &plan.bindings {
+            self.assumed_reservations
+                .insert(namespaced_name(&volume.metadata), namespaced_name(&claim.metadata));
+        }
+    }
+
+    /// Frees the volumes of a failed binding that the watch still shows unchanged. Returns whether there were any.
+    pub(crate) fn forget_reservations(&mut self, plan: &VolumePlan) -> bool {
+        let count = self.assumed_reservations.len();
+        self.assumed_reservations.retain(|_, claim| {
+            !plan.bindings.iter().any(|(planned, _)| namespaced_name(&planned.metadata) == *claim)
+        });
+        self.assumed_reservations.len() < count
+    }
+
+    /// The volume controller is about to change a new volume, which would make its reservation fail.
+    fn can_reserve(&self, volume: &PersistentVolume, claim: &NamespacedName) -> bool {
+        let is_new = volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Pending"));
+        !is_new
+            && self
+                .assumed_reservations
+                .get(&namespaced_name(&volume.metadata))
+                .is_none_or(|other| other == claim)
     }
 
     fn update_selected_node(&mut self, claim: &PersistentVolumeClaim) {
@@ -176,7 +217,7 @@ impl VolumeCache {
     ) -> UnboundClaim {
         let key = namespaced_name(&claim.metadata);
         let mut candidates = self.volumes.all();
-        candidates.retain(|volume| volume_satisfies_claim(volume, &claim));
+        candidates.retain(|volume| volume_satisfies_claim(volume, &claim) && self.can_reserve(volume, &key));
         candidates.sort_by_key(|volume| {
             (
                 storage_bytes(volume.spec.as_ref().and_then(|s| s.capacity.as_ref())),

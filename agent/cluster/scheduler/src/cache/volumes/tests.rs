@@ -81,7 +81,7 @@ fn allowed_nodes(
 #[test]
 fn a_pod_is_scheduled_where_its_volumes_are() {
     let mut cache = volume_cache();
-    cache.volumes.apply_event(apply_event_of(local_volume_json("v", "1Gi", "b")));
+    cache.apply_volume_event(apply_event_of(local_volume_json("v", "1Gi", "b")));
     let mut nodes_for_claim = |extra: &Value, node_using_claim: Option<&str>| {
         cache.apply_claim_event(apply_event_of(claim_json("c", extra)));
         allowed_nodes(&cache, &["c"], node_using_claim)
@@ -143,7 +143,7 @@ fn the_node_must_have_volumes_for_all_claims() {
     let mut cache = volume_cache();
     for (name, size, node) in [("a1", "1Gi", "a"), ("b1", "1Gi", "b"), ("b5", "5Gi", "b"), ("c5", "5Gi", "c")]
     {
-        cache.volumes.apply_event(apply_event_of(local_volume_json(name, size, node)));
+        cache.apply_volume_event(apply_event_of(local_volume_json(name, size, node)));
     }
     cache.apply_claim_event(apply_event_of(claim_json("small", &with_storage_class("manual"))));
     let mut large = with_storage_class("manual");
@@ -171,8 +171,35 @@ fn the_node_must_have_volumes_for_all_claims() {
     let mut reserved_volume = local_volume_json("a1", "1Gi", "a");
     reserved_volume["spec"]["claimRef"] =
         json!({"namespace": "default", "name": "small", "uid": "uid-small"});
-    cache.volumes.apply_event(apply_event_of(reserved_volume));
+    cache.apply_volume_event(apply_event_of(reserved_volume));
     assert_eq!(allowed_nodes(&cache, &["small"], None).unwrap(), ["a"]);
+}
+
+#[test]
+fn volumes_that_are_being_reserved_are_not_offered_to_other_claims() {
+    let mut cache = volume_cache();
+    let volume_in_phase = |phase: &str| {
+        let mut volume = local_volume_json("a1", "1Gi", "a");
+        volume["status"] = json!({"phase": phase});
+        apply_event_of(volume)
+    };
+    for name in ["first", "second"] {
+        cache.apply_claim_event(apply_event_of(claim_json(name, &with_storage_class("manual"))));
+    }
+    let fits = |cache: &VolumeCache, claim: &str| !allowed_nodes(cache, &[claim], None).unwrap().is_empty();
+    cache.apply_volume_event(volume_in_phase("Pending"));
+    assert!(!fits(&cache, "first"));
+    cache.apply_volume_event(volume_in_phase("Available"));
+    let volumes = volumes_of_pod_with_claims(&cache, &["first"], None).unwrap();
+    let plan = volumes.plan_for_node(&three_nodes()[0]).unwrap();
+    cache.assume_reservations(&plan);
+    assert!(fits(&cache, "first") && !fits(&cache, "second"));
+    assert!(cache.forget_reservations(&plan));
+    assert!(fits(&cache, "second"));
+    // A change by another client makes the reservation fail.
+    cache.assume_reservations(&plan);
+    cache.apply_volume_event(volume_in_phase("Available"));
+    assert!(fits(&cache, "second") && !cache.forget_reservations(&plan));
 }
 
 #[test]
@@ -219,7 +246,7 @@ fn an_external_provisioner_can_reject_the_selected_node() {
         "a is allowed again on retry"
     );
     cache.apply_claim_event(apply_event_of(claim_json("late", &json!({"spec": {"volumeName": "v"}}))));
-    cache.volumes.apply_event(apply_event_of(local_volume_json("v", "1Gi", "c")));
+    cache.apply_volume_event(apply_event_of(local_volume_json("v", "1Gi", "c")));
     assert_eq!(
         allowed_nodes(&cache, &["late"], None).unwrap(),
         ["c"],
