@@ -97,7 +97,7 @@ def leader_changes() -> set[str]:
 def pull_image(api: ApiClient, number: int) -> bool:
     """Lets all nodes pull a new image at the same time, and start a pod with it."""
     name = f"bench/large-{number}"
-    registry = f"http://{cluster_registry()}"
+    registry = f"http://{lab.registry_address()}"
     run_command(*lab.client_module_command("large_image", registry, name, IMAGE_MIB, network="lan"))
     pods = [f"pull-{number}-{node}" for node in NODES]
     for node, pod in zip(NODES, pods, strict=True):
@@ -109,11 +109,6 @@ def pull_image(api: ApiClient, number: int) -> bool:
     for pod in pods:
         api.request("DELETE", f"{PODS}/{pod}")
     return have_started
-
-
-def cluster_registry() -> str:
-    """The address of the registry that hack/up starts."""
-    return f"{lab.cluster_setting('SUBNET').rsplit('.', 1)[0]}.1:5000"
 
 
 def measure_overload(args: argparse.Namespace) -> tuple[str, list[str]]:

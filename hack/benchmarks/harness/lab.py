@@ -131,6 +131,11 @@ def lan_address(host: int) -> str:
     return f"{cluster_setting('SUBNET').rsplit('.', 1)[0]}.{host}"
 
 
+def registry_address() -> str:
+    """The address and port of the cluster's registry, as in hack/lib/lab.sh."""
+    return f"{lan_address(1)}:5000"
+
+
 def node_address(number: int) -> str:
     """The address that `node_ip` in hack/lib/lab.sh assigns to one of the first three nodes."""
     return lan_address(103 - number)
