@@ -113,6 +113,8 @@ fn check_outage_of_vpn(cluster: &TestCluster) {
     cluster.run(2, &format!("python3 -c \"{edit}\""));
     cluster.run_node_actions(2, "--restart-agent");
     cluster.wait_for_output(2, "cat /var/lib/bramble/node.json", "fixed_address", 30);
+    // An agent keeps the routes from before its restart until it has listed the nodes.
+    cluster.wait_for_output(2, CHECK_POD_PATHS, "the pods of node1, node2 exchange packets", 60);
     for node in [1, 2] {
         cluster.run(node, "ip link delete ts0");
         cluster.wait_until("no route leads to the other pod", 30, |cluster| {
