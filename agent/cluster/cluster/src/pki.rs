@@ -12,14 +12,13 @@ use rcgen::{
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
 use rustls::client::{WantsClientCert, WebPkiServerVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
-use tls_trust::AcceptAnyServerCertificate;
+use tls_trust::{AcceptAnyServerCertificate, crypto_provider};
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate, X509Extension};
 
 pub use signing_request::{CertificatePurpose, SigningRequest};
@@ -366,11 +365,6 @@ pub fn to_rustls_certified_key(pair: &CertificateAndKey) -> Result<Arc<Certified
     Ok(Arc::new(CertifiedKey::new(chain, crypto_provider().key_provider.load_private_key(key)?)))
 }
 
-/// The TLS crypto provider of all connections. It is `ring`, because that also builds for ARMv7.
-pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
 fn root_store_with_cas(ca_certificates: &str) -> Result<Arc<RootCertStore>, PkiError> {
     let mut roots = RootCertStore::empty();
     for ca in CertificateDer::pem_slice_iter(ca_certificates.as_bytes()) {
@@ -394,10 +388,8 @@ pub fn tls_server_config(
     if !require_client_certificate {
         verifier = verifier.allow_unauthenticated();
     }
-    let mut config = ServerConfig::builder_with_provider(crypto_provider())
-        .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(Arc::new(expiry::AcceptExpiredNodes(verifier.build()?)))
-        .with_cert_resolver(certificates);
+    let mut config =
+        tls_trust::server_config(Arc::new(expiry::AcceptExpiredNodes(verifier.build()?)), certificates)?;
     config.alpn_protocols = alpn.iter().map(|p| p.to_vec()).collect();
     Ok(Arc::new(config))
 }

@@ -78,7 +78,7 @@ impl LibcontainerRuntime {
     /// Opens the state directories and recovers the containers that an earlier agent started.
     pub async fn open(config: RuntimeConfig) -> Result<Arc<Self>, RuntimeError> {
         // Fails if this process already has a provider, which is sufficient.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = Arc::unwrap_or_clone(tls_trust::crypto_provider()).install_default();
         let hierarchy = CgroupHierarchy::detect()
             .map_err(|e| RuntimeError::NodeFailure(format!("find the cgroup hierarchies: {e}")))?;
         let hierarchy = Arc::new(hierarchy);

@@ -6,11 +6,13 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::NoClientAuth;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, ClientConnection, Connection, Error, ServerConfig, ServerConnection};
 
 use super::*;
+use crate::cipher_order::{CHACHA20_SUITES, CipherOrder};
 
 const SERVER_NAME: &str = "registry.test";
 /// Created by `openssl x509 -req -signkey` of OpenSSL 3.0.
@@ -55,22 +57,26 @@ fn transfer(from: &mut Connection, to: &mut Connection) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the client's end after the handshake.
+fn connect(client: Arc<ClientConfig>, server: ServerConfig) -> Result<Connection, Error> {
+    let mut server = Connection::from(ServerConnection::new(Arc::new(server))?);
+    let mut client = Connection::from(ClientConnection::new(client, SERVER_NAME.try_into().unwrap())?);
+    while client.is_handshaking() {
+        transfer(&mut client, &mut server)?;
+        transfer(&mut server, &mut client)?;
+    }
+    Ok(client)
+}
+
 /// Returns the result, which has to be the same for both versions of TLS.
 fn handshake(verifier: impl ServerCertVerifier + 'static, server: &CertifiedKey) -> Result<(), Error> {
     let config = Arc::new(client_config_builder(verifier).with_no_client_auth());
     let [old, new] = [&TLS12, &TLS13].map(|version| {
-        let server_config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let server_config = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[version])?
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(server.clone())));
-        let mut server = Connection::from(ServerConnection::new(Arc::new(server_config))?);
-        let name = SERVER_NAME.try_into().unwrap();
-        let mut client = Connection::from(ClientConnection::new(config.clone(), name)?);
-        while client.is_handshaking() {
-            transfer(&mut client, &mut server)?;
-            transfer(&mut server, &mut client)?;
-        }
-        Ok(())
+        connect(config.clone(), server_config).map(drop)
     });
     assert_eq!(old.is_ok(), new.is_ok(), "{old:?} {new:?}");
     old.and(new)
@@ -150,4 +156,32 @@ fn version_1_needs_its_key() {
 fn bundle_without_valid_certificates_is_refused() {
     TrustedCertificates::new(Vec::new()).unwrap_err();
     TrustedCertificates::new(vec![CertificateDer::from(vec![1, 2, 3])]).unwrap_err();
+}
+
+#[test]
+fn chacha20_is_used_if_either_end_lacks_aes_instructions() {
+    use CipherOrder::{AesFirst, ChaCha20First};
+    let certificate = Arc::new(SingleCertAndKey::from(self_signed(&ca_params(SERVER_NAME))));
+    let mut only_aes = Arc::unwrap_or_clone(crypto_provider());
+    only_aes.cipher_suites.retain(|suite| !CHACHA20_SUITES.contains(&suite.suite()));
+    let cases = [
+        (AesFirst.crypto_provider(), AesFirst, false),
+        (AesFirst.crypto_provider(), ChaCha20First, true),
+        (ChaCha20First.crypto_provider(), AesFirst, true),
+        (ChaCha20First.crypto_provider(), ChaCha20First, true),
+        (Arc::new(only_aes), ChaCha20First, false),
+    ];
+    for (client_provider, server_order, is_chacha20) in cases {
+        for version in [&TLS12, &TLS13] {
+            let client = ClientConfig::builder_with_provider(client_provider.clone())
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(AcceptAnyServerCertificate::default()))
+                .with_no_client_auth();
+            let server = server_order.server_config(Arc::new(NoClientAuth), certificate.clone()).unwrap();
+            let suite = connect(Arc::new(client), server).unwrap().negotiated_cipher_suite().unwrap().suite();
+            assert_eq!(CHACHA20_SUITES.contains(&suite), is_chacha20, "{server_order:?} chose {suite:?}");
+        }
+    }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use ring::digest::{Context, SHA256};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -50,7 +49,7 @@ impl ClientAuthority {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
         let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()));
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), tls_trust::crypto_provider());
         let verifier = verifier.build().map_err(|_| ClientAuthorityError::NoCertificate)?;
         let revoked = read_revocation_lists(lists).ok_or(ClientAuthorityError::InvalidRevocationList)?;
         let mut digest = Context::new(&SHA256);
