@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
@@ -30,13 +31,15 @@ const DEFAULT_NETWORK_SYSCTLS: [(&str, &str); 2] = [
 pub(crate) struct PodSandboxStore {
     dir: PathBuf,
     helper_program: PathBuf,
+    /// Prevents that `dir` is unmounted as empty while a sandbox is added to it.
+    mount_lock: Arc<Mutex<()>>,
 }
 
 impl PodSandboxStore {
     pub(crate) fn open(dir: PathBuf, helper_program: PathBuf) -> Result<Self, RuntimeError> {
         fs::create_dir_all(&dir)
             .map_err(|e| RuntimeError::NodeFailure(format!("create directory {}: {e}", dir.display())))?;
-        Ok(Self { dir, helper_program })
+        Ok(Self { dir, helper_program, mount_lock: Arc::default() })
     }
 
     pub(crate) async fn create_sandbox(&self, spec: PodSandboxSpec) -> Result<PodSandbox, RuntimeError> {
@@ -83,8 +86,11 @@ impl PodSandboxStore {
             return Ok(sandbox);
         }
         self.remove_sandbox_blocking(&spec.pod_uid)?;
-        self.ensure_shared_mounts()?;
-        fs::create_dir_all(&sandbox_dir)?;
+        {
+            let _lock = self.mount_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            self.ensure_shared_mounts()?;
+            fs::create_dir_all(&sandbox_dir)?;
+        }
         let first_id = (!spec.host_users).then(|| user_namespace::allocate_ids(&sandbox_dir)).transpose()?;
         sandbox.user = first_id.map(user_namespace);
         match &sandbox.user {
@@ -136,6 +142,7 @@ impl PodSandboxStore {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
+        let _lock = self.mount_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if fs::read_dir(&self.dir)?.next().is_none() {
             // Removes the bind mount that `ensure_shared_mounts` may have created.
             unmount_all(&self.dir)?;
