@@ -6,10 +6,13 @@
 //!
 //! Only `exit.json` is synced to disk. If a power cut deletes the `job.json` of a new container, that
 //! container counts as never started, and the next start of the agent removes its directory.
+//!
+//! `config.json` and libcontainer's state are links to tmpfs, because only a running container needs them.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
@@ -40,6 +43,17 @@ impl ShimJob {
     /// Where the exit is recorded if the disk is full: next to the socket, on tmpfs.
     pub(crate) fn fallback_exit_path(&self) -> PathBuf {
         self.socket.with_extension("exit")
+    }
+
+    /// The directory on tmpfs for files that are not needed after the container has ended.
+    pub(crate) fn volatile_dir(&self) -> PathBuf {
+        self.socket.with_extension("d")
+    }
+
+    /// Errors are ignored, because the files may not exist, and a reboot removes them anyway.
+    pub(crate) fn remove_volatile_files(&self) {
+        let _ = fs::remove_file(&self.socket);
+        let _ = sys::remove_tree(&self.volatile_dir());
     }
 }
 
@@ -93,6 +107,14 @@ impl ContainerBundle {
         self.0.join("library")
     }
 
+    /// Keeps `config.json` and libcontainer's state off the disk. libcontainer truncates and rewrites its state
+    /// several times during a start, and ext4 writes a truncated file immediately (`auto_da_alloc`).
+    pub(crate) fn link_volatile_files(&self, job: &ShimJob) -> io::Result<()> {
+        let dir = job.volatile_dir();
+        fs::create_dir_all(dir.join("library"))?;
+        ["library", "config.json"].iter().try_for_each(|name| symlink(dir.join(name), self.join(name)))
+    }
+
     pub(crate) fn rootfs_dir(&self) -> PathBuf {
         self.0.join("rootfs")
     }
@@ -121,8 +143,11 @@ impl ContainerBundle {
     /// Records how the container ended. If the disk is full, the record is written to tmpfs, where the agent
     /// finds it until the next reboot.
     pub(crate) fn write_exit(&self, job: &ShimJob, exit: &ContainerExit) -> io::Result<()> {
-        let text = serde_json::to_vec(exit)?;
-        sys::write_atomic(&self.0.join("exit.json"), &text)
+        let (path, text) = (self.0.join("exit.json"), serde_json::to_vec(exit)?);
+        // One sync after the rename is enough: there is no old content to protect, an incomplete file counts as
+        // missing, and the journal commits the name together with the file.
+        sys::write_atomic_unsynced(&path, &text)
+            .and_then(|()| fs::File::open(&path)?.sync_all())
             .or_else(|_| sys::write_atomic_unsynced(&job.fallback_exit_path(), &text))
     }
 }

@@ -470,7 +470,7 @@ fn stop_container_without_job(dir: &ContainerBundle, error: &io::Error) {
 fn remove_container_files(entry: &ContainerEntry, hierarchy: &CgroupHierarchy) -> io::Result<()> {
     hierarchy.kill_all_processes(&entry.job.cgroup)?;
     hierarchy.remove_cgroup(&entry.job.cgroup)?;
-    let _ = fs::remove_file(&entry.job.socket);
+    entry.job.remove_volatile_files();
     let _ = fs::remove_file(entry.job.fallback_exit_path());
     // `job.json` is deleted first. If the agent is killed here, the next one removes directories without that
     // file.

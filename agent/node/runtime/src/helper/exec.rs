@@ -4,6 +4,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use libcontainer::container::builder::ContainerBuilder;
@@ -69,24 +70,47 @@ pub(crate) fn run_exec_helper(
     }
 }
 
+/// A temporary copy of libcontainer's state of one container. libcontainer leaves a socket next to the state for each
+/// command, so exec probes would use up the inodes of the file system.
+struct ExecStateDir(PathBuf);
+
+impl ExecStateDir {
+    fn create(bundle: &ContainerBundle, container_id: &str) -> io::Result<Self> {
+        let original = bundle.libcontainer_dir();
+        let state = fs::read(original.join(container_id).join("state.json"))?;
+        let copy = Self(original.join(format!(".exec-{}", std::process::id())));
+        fs::create_dir_all(copy.0.join(container_id))?;
+        fs::write(copy.0.join(container_id).join("state.json"), state)?;
+        Ok(copy)
+    }
+}
+
+impl Drop for ExecStateDir {
+    fn drop(&mut self) {
+        // After an error, the directory is removed with the container.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
 fn start_command(
     dir: &ContainerBundle,
     job: &ShimJob,
     spec: &ExecSpec,
 ) -> Result<(Pid, OwnedFd, ParentStdio), ProcessStartError> {
-    let unique_name = format!("exec-{}", std::process::id());
-    let process_file = dir.join(&format!("{unique_name}.json"));
+    let state_dir =
+        ExecStateDir::create(dir, &job.spec.id).map_err(failed_step("copy the container's state"))?;
+    let process_file = state_dir.0.join("process.json");
     let (process, identity) = build_exec_process(dir, job, spec)?;
     fs::write(&process_file, process.to_string()).map_err(failed_step("write process.json"))?;
     std::env::set_current_dir(dir.path())?;
-    let console = format!("{unique_name}.sock");
+    let console = format!("exec-{}.sock", std::process::id());
     let stdio = ProcessStdio::create(spec.tty.then_some(console.as_str()), spec.stdin)
         .map_err(failed_step("make pipes"))?;
     let (errors, error_end) =
         rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(io::Error::from)?;
     let cgroup = open_cgroup_beside_v1(&CgroupHierarchy::detect()?, &job.cgroup);
     let mut builder = ContainerBuilder::new(job.spec.id.clone(), SyscallType::Linux)
-        .with_root_path(dir.libcontainer_dir())?
+        .with_root_path(&state_dir.0)?
         .with_executor(ContainerExecutor::new(error_end, Some(identity), cgroup));
     let pending_stdio = stdio.pass_to_builder(&mut builder);
     if spec.tty {
@@ -94,7 +118,6 @@ fn start_command(
     }
     // With `detach`, libcontainer sends the terminal to the console socket.
     let build_result = builder.as_tenant().with_process(Some(&process_file)).with_detach(spec.tty).build();
-    let _ = fs::remove_file(&process_file);
     let pid = match build_result {
         Ok(pid) => Pid::from_raw(pid.as_raw()).ok_or(ProcessStartError::NoPid)?,
         Err(e) => {

@@ -82,7 +82,7 @@ pub(crate) fn run_shim(
             };
             let _ = hierarchy.kill_all_processes(&job.cgroup);
             let _ = hierarchy.remove_cgroup(&job.cgroup);
-            let _ = fs::remove_file(&job.socket);
+            job.remove_volatile_files();
             bundle.write_exit(&job, &exit)?;
             let _ = control_socket::send_message(control.as_fd(), &HelperReport::Failed(reason), &[]);
             Ok(())
@@ -119,6 +119,9 @@ impl SupervisedContainer {
             hierarchy,
             device_access.allow_device_nodes(),
         )?;
+        bundle
+            .link_volatile_files(job)
+            .map_err(failed_step(format!("create {}", job.volatile_dir().display())))?;
         fs::write(bundle.join("config.json"), json).map_err(failed_step("write config.json"))?;
         std::env::set_current_dir(bundle.path())?;
         let log = ContainerLog::open(&job.spec.log_path)
@@ -188,7 +191,7 @@ impl SupervisedContainer {
             eprintln!("shim: delete: {}", sys::format_error_chain(&e));
         }
         hierarchy.remove_cgroup(&job.cgroup)?;
-        let _ = fs::remove_file(&job.socket);
+        job.remove_volatile_files();
         Ok(())
     }
 }

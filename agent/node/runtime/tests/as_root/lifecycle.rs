@@ -143,6 +143,20 @@ async fn exec_passes_standard_input_and_reports_start_errors() {
 }
 
 #[tokio::test]
+async fn exec_leaves_no_files() {
+    let node = TestNode::new().await;
+    node.runtime.start_container(node.container_spec("a", "exec sleep 1000")).await.unwrap();
+    let bundle = node.dir.path().join("lib/containers/a");
+    let count_files =
+        || ["", "library", "library/a"].map(|name| std::fs::read_dir(bundle.join(name)).unwrap().count());
+    let file_counts = count_files();
+    let streams = node.runtime.exec_in_container("a", shell_command("true", false, false)).await.unwrap();
+    assert_eq!(read_exit_code_and_output(streams).await.0, 0);
+    assert_eq!(count_files(), file_counts);
+    node.clean_up().await;
+}
+
+#[tokio::test]
 async fn exec_can_use_a_terminal() {
     let node = TestNode::new().await;
     node.runtime.start_container(node.container_spec("a", "exec sleep 1000")).await.unwrap();
