@@ -13,7 +13,7 @@ use serde::Deserialize;
 use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
 use crate::state_machine::types::KubernetesEvent;
-use crate::volumes::object_sources::ObjectData;
+use crate::volumes::object_sources::{ObjectData, ObjectSources};
 
 /// Other host names of the registry `docker.io`.
 const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];

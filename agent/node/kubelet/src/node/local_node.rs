@@ -30,7 +30,7 @@ use crate::node::stats::CpuUsageHistory;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::{KubernetesEvent, PodFailure, ProbeType};
 use crate::static_pods::mirror_pod_cache::MirrorPods;
-use crate::volumes::object_sources::{ApiObjectSources, ObjectSources};
+use crate::volumes::object_sources::ApiObjectSources;
 use crate::{KubeletConfig, PodNetwork};
 
 /// This node, as its kubelet sees it.
@@ -39,7 +39,7 @@ pub struct LocalNode {
     pub(crate) client: ApiClient,
     pub(crate) runtime: Arc<dyn runtime::ContainerRuntime>,
     pub(crate) network: Arc<dyn PodNetwork>,
-    pub(crate) sources: Arc<dyn ObjectSources>,
+    pub(crate) sources: Arc<ApiObjectSources>,
     pub(crate) local_volumes: LocalVolumes,
     pub(crate) csi: Arc<CsiManager>,
     pub(crate) devices: DeviceManager,

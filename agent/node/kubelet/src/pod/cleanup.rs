@@ -110,6 +110,7 @@ pub async fn remove_pod_data(node: &LocalNode, uid: &str, dir: &PodDir) {
             tracing::warn!(uid, container = name, id = container.id, %error, "failed to remove container");
         }
     }
+    node.sources.remove_tokens_of_pod(uid);
     let path = dir.path().to_owned();
     let (logs, pod) = (node.config.log_directories.clone(), uid.to_owned());
     let remove_files = move || {

@@ -18,6 +18,9 @@ use crate::pod::status::{TERMINATION_BY_KUBELET_REASON, is_kubelet_condition};
 pub const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the first status of a pod waits for the pod's address, which saves one synchronous write on each voter.
+/// The address itself is never delayed, because network policies need it.
+const FIRST_STATUS_DELAY: Duration = Duration::from_millis(500);
 /// Pause between two repairs of a status that another client keeps overwriting. Each repair doubles it.
 const INITIAL_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPAIR_INTERVAL: Duration = Duration::from_secs(300);
@@ -170,6 +173,16 @@ pub async fn run_status_writer(
     mut desired_status: watch::Receiver<DesiredPodStatus>,
     is_pod_deleted: watch::Sender<bool>,
 ) {
+    if pod.status.as_ref().is_none_or(|status| status.start_time.is_none()) {
+        let is_urgent = |desired: &DesiredPodStatus| {
+            desired.delete_pod
+                || desired
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.pod_ip.is_some() || has_final_phase(status))
+        };
+        let _ = tokio::time::timeout(FIRST_STATUS_DELAY, desired_status.wait_for(is_urgent)).await;
+    }
     let mut writer = PodStatusWriter::new(api, &pod);
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {

@@ -59,6 +59,8 @@ struct PodWorker {
     /// Tells the task that updates the pod's volumes about changed labels and annotations, which volumes can
     /// contain.
     volume_updates: watch::Sender<Arc<Pod>>,
+    /// `None` once the task that updates the volumes has started.
+    volume_update_receiver: Option<watch::Receiver<Arc<Pod>>>,
     granted_resources: ResourcesByContainer,
     pending_resize: Option<PendingResize>,
     uid: String,
@@ -74,6 +76,8 @@ struct PodWorker {
     /// The user of each container's last run, by the container's name.
     container_users: HashMap<String, ContainerUser>,
     status_request: watch::Sender<DesiredPodStatus>,
+    /// `None` for a static pod, whose status goes to its mirror pod.
+    status_writer: Option<AbortHandle>,
     is_api_object_deleted: watch::Receiver<bool>,
     task_results: mpsc::UnboundedSender<TaskResult>,
     tasks: JoinSet<()>,
@@ -146,17 +150,19 @@ impl PodWorker {
             watch::channel(DesiredPodStatus { status: None, pod: api_pod.clone(), delete_pod: false });
         let (deletion_sender, is_api_object_deleted) = watch::channel(false);
         let mut tasks = JoinSet::new();
-        if is_static_pod(&pod) {
+        let status_writer = if is_static_pod(&pod) {
             let writer = mirror_pods::run_mirror_pod_writer(node.clone(), pod.clone(), status_requests);
             tasks.spawn(writer.in_current_span().boxed());
+            None
         } else {
             let api = ResourceApi::namespaced(node.client.clone(), &pod.namespace().unwrap_or_default());
             let writer =
                 status_manager::run_status_writer(api, api_pod.clone(), status_requests, deletion_sender);
-            tasks.spawn(writer.in_current_span().boxed());
-        }
+            Some(tasks.spawn(writer.in_current_span().boxed()))
+        };
         let reported_ips = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
         let pod_ips = reported_ips.filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect();
+        let (volume_updates, volume_update_receiver) = watch::channel(pod.clone());
         PodWorker {
             node,
             uid,
@@ -168,12 +174,14 @@ impl PodWorker {
             pod_ips,
             container_users,
             status_request,
+            status_writer,
             is_api_object_deleted,
             task_results,
             tasks,
             probe_tasks: HashMap::new(),
             last_problems: HashMap::new(),
-            volume_updates: watch::Sender::new(pod.clone()),
+            volume_updates,
+            volume_update_receiver: Some(volume_update_receiver),
             pod,
             api_pod,
             granted_resources,
@@ -189,14 +197,19 @@ impl PodWorker {
         if self.has_volume(volumes::may_be_csi_volume) {
             self.spawn(sync::maintain_csi_volumes(self.node.clone(), self.pod.clone()));
         }
-        if self.has_volume(volumes::consists_of_api_objects) {
-            self.spawn(sync::sync_pod_volumes(
-                self.node.clone(),
-                self.volume_updates.subscribe(),
-                self.pod_dir.clone(),
-            ));
+        // A new pod mounts its volumes first. Otherwise, both tasks would request its tokens.
+        if self.first_seen_at.is_none() {
+            self.ensure_volume_sync();
         }
         self.handle_update(PodUpdate::Changed(self.api_pod.clone()));
+    }
+
+    fn ensure_volume_sync(&mut self) {
+        if let Some(pod_updates) = self.volume_update_receiver.take()
+            && self.has_volume(volumes::consists_of_api_objects)
+        {
+            self.spawn(sync::sync_pod_volumes(self.node.clone(), pod_updates, self.pod_dir.clone()));
+        }
     }
 
     fn has_volume(&self, is_of_kind: fn(&Volume) -> bool) -> bool {
@@ -209,7 +222,13 @@ impl PodWorker {
 
     fn handle_update(&mut self, update: PodUpdate) {
         match update {
-            PodUpdate::Deleted => self.handle_event(StateMachineEvent::RemovedFromApi),
+            PodUpdate::Deleted => {
+                // The API refuses a node's writes to a missing pod as forbidden, which the writer would retry.
+                if let Some(writer) = &self.status_writer {
+                    writer.abort();
+                }
+                self.handle_event(StateMachineEvent::RemovedFromApi);
+            }
             PodUpdate::Fail(failure) => self.handle_event(StateMachineEvent::PodFailed(failure)),
             PodUpdate::NodeShutdown(limit) => self.handle_event(StateMachineEvent::NodeShutdown(limit)),
             PodUpdate::Changed(pod) => {
@@ -292,6 +311,7 @@ impl PodWorker {
                             probe_task.abort();
                         }
                     }
+                    StateMachineEvent::VolumesMounted(_) => self.ensure_volume_sync(),
                     StateMachineEvent::TeardownFinished(Ok(())) => self.node.release_resources(&self.uid),
                     _ => {}
                 }

@@ -169,6 +169,10 @@ impl ApiObjectSources {
         }
     }
 
+    pub fn remove_tokens_of_pod(&self, pod_uid: &str) {
+        lock_ignoring_poison(&self.cached_tokens).retain(|(uid, ..), _| uid != pod_uid);
+    }
+
     /// Renews all tokens at the next check, and keeps them until then.
     fn expire_cached_tokens(&self) {
         let now = Instant::now();

@@ -16,6 +16,7 @@ use crate::node::local_node::LocalNode;
 use crate::pod::files::PodDir;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::KubernetesEvent;
+use crate::volumes::object_sources::ObjectSources;
 use crate::volumes::{self, VolumeMounter};
 
 /// How often tokens are checked for renewal, and failed updates are retried.
@@ -23,7 +24,7 @@ const VOLUME_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Updates the pod's volumes until the task is aborted.
 pub async fn sync_pod_volumes(node: Arc<LocalNode>, mut pod_updates: watch::Receiver<Arc<Pod>>, dir: PodDir) {
-    let initial_pod = pod_updates.borrow_and_update().clone();
+    let initial_pod = pod_updates.borrow().clone();
     let namespace = initial_pod.namespace().unwrap_or_default();
     let watches = volumes::referenced_config_objects(&initial_pod)
         .into_iter()

@@ -118,3 +118,11 @@ async fn user_of_a_container_is_reported_also_by_the_next_agent() {
     let has_feature = |node: &Value| node["status"]["features"]["supplementalGroupsPolicy"] == true;
     harness.api.wait_until(NODE_PATH, "announcing supplementalGroupsPolicy", has_feature).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn first_status_of_a_pod_has_its_address() {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    let pod = harness.api.wait_until(POD_PATH, "started", |pod| pod["status"]["startTime"].is_string()).await;
+    assert!(pod["status"]["podIP"].is_string(), "{pod}");
+}
