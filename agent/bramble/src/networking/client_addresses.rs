@@ -10,7 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use sys::Backoff;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often the nodes are checked while all of them answer. A firewall can be enabled at any time, and the service
 /// forwarder would get no replies from the pods behind it.
@@ -18,6 +18,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Delays before nodes that do not answer are checked again. Changes of Node objects cause a check, too.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The minimum time between the starts of two checks, for each network. A check connects to every node, and all nodes
+/// check after each change of a Node.
+const MIN_CHECK_INTERVAL_PER_NETWORK: Duration = Duration::from_millis(150);
 /// A node that has answered before is probably overloaded if it fails fewer checks than this in a row.
 const MAX_FAILED_CHECKS: u32 = 4;
 
@@ -94,11 +97,17 @@ pub async fn publish_client_address_networks<F>(
     };
     let (mut checks, mut is_published) = (NetworkChecks::default(), false);
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+    let mut earliest_check = Instant::now();
     loop {
         tunnel_networks.borrow_and_update().iter().for_each(|networks| checks.set_networks(networks));
         if is_published {
             publish_changes(&checks);
         }
+        tokio::select! {
+            () = sleep_until(earliest_check) => {}
+            Ok(()) = tunnel_networks.changed() => continue,
+        }
+        earliest_check = Instant::now() + MIN_CHECK_INTERVAL_PER_NETWORK * checks.0.len() as u32;
         // A check takes seconds if a node is off, and a new node must not wait for its end.
         tokio::select! {
             answers = check_networks() => match answers {
@@ -186,5 +195,25 @@ mod tests {
         // A node that has left the cluster is removed at once.
         checks.set_networks(&[(own, true)].into());
         assert_eq!(checks.usable_networks(), [own].into());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_of_many_nodes_cause_few_checks() {
+        let all_networks = || (0..90).map(|i| format!("10.1.{i}.0/24").parse::<IpNet>().unwrap());
+        let (counter, check_count) = watch::channel(0);
+        let check_networks = move || {
+            counter.send_modify(|count| *count += 1);
+            std::future::ready(Some(all_networks().collect::<BTreeSet<_>>()))
+        };
+        let tunnel_networks: TunnelNetworks = all_networks().map(|network| (network, true)).collect();
+        let (_tunnel_sender, tunnel_receiver) = watch::channel(Some(tunnel_networks));
+        let (node_changes, changes) = watch::channel(());
+        let networks = watch::Sender::default();
+        tokio::spawn(publish_client_address_networks(check_networks, tunnel_receiver, changes, networks));
+        for _ in 0..200 {
+            sleep(Duration::from_millis(100)).await;
+            node_changes.send_replace(());
+        }
+        assert_eq!(*check_count.borrow(), 2);
     }
 }

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use api_client::node::is_node_ready;
@@ -18,7 +17,7 @@ use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use cluster::address_ranges::{DualStackCidr, Ipv6Ranges};
 use futures::StreamExt;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
 use kubelet::PodNetworkError;
@@ -27,7 +26,7 @@ use network::{
     ClusterIpNamespace, EncryptionState, ExternalPort, NetworkError, NodeNetwork, PeerNode, TransportProtocol,
 };
 use network_policy::PolicyEnforcerHandle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
 use crate::networking::client_addresses::TunnelNetworks;
@@ -41,6 +40,12 @@ const POD_BRIDGE_NAME: &str = "bramble0";
 const POD_NETWORK_CHECK: &str = "pod-network";
 /// The UDP port of VXLAN. It is the port of flannel, which firewalls often allow, not the standard port 4789.
 const VXLAN_PORT: u16 = 8472;
+/// The pause after an update, for each node of the cluster. An update can set the routes to all nodes, and is followed by a
+/// request for the member list. All Nodes change at once after a power cut.
+const UPDATE_PAUSE_PER_NODE: Duration = Duration::from_millis(20);
+/// How long unchanged peers are not applied again, for each peer. That needs several netlink requests per peer, and only
+/// repairs what failed before.
+const PEER_REPAIR_INTERVAL_PER_PEER: Duration = Duration::from_millis(500);
 
 /// The pod network of this node. Its methods wait until the network is up, for which the leader has to assign
 /// a pod range.
@@ -157,6 +162,20 @@ impl NodePodNetwork {
     }
 }
 
+/// The other nodes, as the network last got them.
+struct AppliedPeers {
+    peers: Vec<PeerNode>,
+    is_encrypted: bool,
+    applied_at: Instant,
+}
+
+impl AppliedPeers {
+    fn is_up_to_date(&self, peers: &[PeerNode], is_encrypted: bool) -> bool {
+        let is_recent = self.applied_at.elapsed() < PEER_REPAIR_INTERVAL_PER_PEER * peers.len() as u32;
+        is_recent && self.is_encrypted == is_encrypted && self.peers == peers
+    }
+}
+
 /// Updates the pod network when Node objects change.
 pub struct PodNetworkController {
     config: network::NetworkConfig,
@@ -170,6 +189,8 @@ pub struct PodNetworkController {
     tunnel_networks: watch::Sender<Option<TunnelNetworks>>,
     /// `None` if this node uses only IPv4.
     ipv6_monitor: Option<NodeIpv6Monitor>,
+    /// `None` for a new network, and after a failure.
+    applied_peers: Option<AppliedPeers>,
     encryption: PodEncryption,
     /// That of the current network. It also changes when the network repairs itself.
     encryption_state: watch::Receiver<EncryptionState>,
@@ -221,6 +242,7 @@ impl PodNetworkController {
             node_changes,
             tunnel_networks: watch::Sender::new(None),
             ipv6_monitor,
+            applied_peers: None,
             encryption,
             encryption_state: watch::channel(EncryptionState::Off).1,
         };
@@ -251,6 +273,7 @@ impl PodNetworkController {
         if let Some(previous_network) = self.network.send_replace(None) {
             previous_network.retire().await;
         }
+        self.applied_peers = None;
         let network = NodeNetwork::start(config).await?;
         self.service_namespace.connect_service_cidr(self.config.service_cidr).await?;
         if let Some(ranges) = cluster_ipv6 {
@@ -273,16 +296,30 @@ impl PodNetworkController {
         Ok(())
     }
 
-    /// Updates the network after each change of a Node object.
-    pub async fn run(mut self, client: ApiClient, watch_health: WatchHealth, faults: FaultRegistry) {
-        let nodes = ObjectStore::default();
+    /// Updates the network when Node objects change. One update covers all changes since the previous one.
+    pub async fn run(self, client: ApiClient, watch_health: WatchHealth, faults: FaultRegistry) {
+        let (nodes, nodes_changed) = (ObjectStore::default(), Notify::new());
         let node_api = ResourceApi::<Node>::all(client);
-        let nodes_watch =
-            ListWatch::new(node_api.clone()).report_health_to(&watch_health, "nodes (pod network)");
-        let mut changes = pin!(nodes_watch.store_in(&nodes));
+        let changes = ListWatch::new(node_api.clone())
+            .with_transform(remove_unused_fields)
+            .report_health_to(&watch_health, "nodes (pod network)")
+            .store_in(&nodes);
+        tokio::select! {
+            () = changes.for_each(|()| async { nodes_changed.notify_one() }) => {}
+            () = self.follow_nodes(&nodes, &nodes_changed, node_api, faults) => {}
+        }
+    }
+
+    async fn follow_nodes(
+        mut self,
+        nodes: &ObjectStore<Node>,
+        nodes_changed: &Notify,
+        node_api: ResourceApi<Node>,
+        faults: FaultRegistry,
+    ) {
         loop {
             tokio::select! {
-                change = changes.next() => if change.is_none() { return },
+                () = nodes_changed.notified() => {}
                 monitor = wait_for_address_change(&mut self.ipv6_monitor) => monitor.read_addresses().await,
                 Ok(()) = self.encryption_state.changed() => {}
             }
@@ -302,6 +339,7 @@ impl PodNetworkController {
                 self.encryption.find_fault(&nodes.state(), &self.encryption_state.borrow()),
             );
             self.node_changes.send_replace(());
+            tokio::time::sleep(UPDATE_PAUSE_PER_NODE * nodes.state().len() as u32).await;
         }
     }
 
@@ -339,7 +377,26 @@ impl PodNetworkController {
         peer_result
     }
 
-    async fn update_peers(&self, network: &NodeNetwork, nodes: &[Arc<Node>]) -> Result<()> {
+    async fn apply_peers(
+        &mut self,
+        network: &NodeNetwork,
+        peers: Vec<PeerNode>,
+        is_encrypted: bool,
+    ) -> Result<()> {
+        if self.applied_peers.as_ref().is_some_and(|applied| applied.is_up_to_date(&peers, is_encrypted)) {
+            return Ok(());
+        }
+        self.applied_peers = None;
+        if is_encrypted {
+            network.set_encrypted_peers(peers.clone()).await?;
+        } else {
+            network.set_peers(peers.clone()).await?;
+        }
+        self.applied_peers = Some(AppliedPeers { peers, is_encrypted, applied_at: Instant::now() });
+        Ok(())
+    }
+
+    async fn update_peers(&mut self, network: &NodeNetwork, nodes: &[Arc<Node>]) -> Result<()> {
         // If two nodes claim the same pod range or key, the first one gets it.
         let mut nodes_by_age: Vec<&Arc<Node>> = nodes.iter().collect();
         nodes_by_age.sort_by_key(|n| (&n.metadata.creation_timestamp, &n.metadata.name));
@@ -354,14 +411,11 @@ impl PodNetworkController {
                 wireguard_key: public_key_of_node(n),
             })
         });
-        let result = if self.encryption.is_required(nodes) {
-            network.set_encrypted_peers(peers.collect()).await
-        } else {
-            network.set_peers(peers.collect()).await
-        };
-        // A route that cannot be set must not prevent the start of the service proxy.
+        let (peers, is_encrypted) = (peers.collect(), self.encryption.is_required(nodes));
         let unready_cidrs: Vec<DualStackCidr> =
             other_nodes().filter(|n| !is_node_ready(n)).filter_map(|n| pod_cidrs_of_node(n)).collect();
+        // A route that cannot be set must not prevent the start of the service proxy.
+        let result = self.apply_peers(network, peers, is_encrypted).await;
         let with_readiness = |pods: IpNet| {
             let is_match = |cidrs: &DualStackCidr| match pods {
                 IpNet::V4(pods) => cidrs.ipv4 == pods,
@@ -371,7 +425,7 @@ impl PodNetworkController {
         };
         let networks = Some(network.client_tunnel_networks().await.into_iter().map(with_readiness).collect());
         self.tunnel_networks.send_if_modified(|current| std::mem::replace(current, networks) != *current);
-        Ok(result?)
+        result
     }
 }
 
@@ -399,6 +453,16 @@ async fn wait_for_address_change(monitor: &mut Option<NodeIpv6Monitor>) -> &mut 
         }
         None => std::future::pending().await,
     }
+}
+
+/// Each node stores all Nodes, of which the lists of images are the largest part.
+fn remove_unused_fields(node: &mut Node) {
+    node.metadata.labels = None;
+    node.status = node.status.take().map(|status| NodeStatus {
+        addresses: status.addresses,
+        conditions: status.conditions,
+        ..NodeStatus::default()
+    });
 }
 
 fn pod_cidrs_of_node(node: &Node) -> Option<DualStackCidr> {

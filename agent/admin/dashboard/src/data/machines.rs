@@ -23,7 +23,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The page shows at most this many machines.
-const MAX_MACHINES: usize = 64;
+const MAX_MACHINES: usize = 128;
 /// A node has fewer checks than this.
 const MAX_FAULTS: usize = 32;
 
