@@ -53,6 +53,11 @@ use crate::state::member_roster::MemberRoster;
 /// Maximum number of client connections that are served or forwarded at the same time. Further ones wait in
 /// the kernel's queue.
 pub const MAX_CLIENT_CONNECTIONS: usize = 1024;
+/// Maximum number of concurrent requests and watches on an HTTP/2 connection.
+const MAX_CLIENT_STREAMS: u32 = 256;
+/// A node has only one connection, with a watch for each ConfigMap and Secret that its pods mount. Its heartbeats wait if
+/// no stream is left.
+const MAX_NODE_STREAMS: u32 = 4096;
 /// Longest wait for the first byte, a TLS handshake or an HTTP request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client's connection waits until there is a leader.
@@ -307,8 +312,10 @@ impl ApiListener {
             let connection = Arc::clone(&connection);
             async move { connection.respond(request).await }
         };
+        let is_node = subject.as_ref().is_some_and(|subject| subject.node_name().is_some());
+        let max_streams = if is_node { MAX_NODE_STREAMS } else { MAX_CLIENT_STREAMS };
         tokio::select! {
-            result = serve_http(stream, respond, self.accepts_requests.clone()) => result,
+            result = serve_http(stream, respond, max_streams, self.accepts_requests.clone()) => result,
             () = poll_when_woken(self.wait_until_rejected(certificate, subject)) => {
                 bail!("the client's certificate was revoked")
             }
@@ -378,6 +385,7 @@ async fn poll_when_woken(future: impl Future<Output = ()>) {
 async fn serve_http<A, F>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     respond: A,
+    max_streams: u32,
     mut is_leading: watch::Receiver<bool>,
 ) -> Result<()>
 where
@@ -407,7 +415,7 @@ where
         .timer(TokioTimer::new())
         .keep_alive_interval(HTTP2_KEEP_ALIVE)
         .keep_alive_timeout(HTTP2_KEEP_ALIVE)
-        .max_concurrent_streams(256);
+        .max_concurrent_streams(max_streams);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let leadership_lost = async {
@@ -507,7 +515,7 @@ mod tests {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
             response
         };
-        let server_task = tokio::spawn(serve_http(server, respond, is_leading));
+        let server_task = tokio::spawn(serve_http(server, respond, MAX_CLIENT_STREAMS, is_leading));
         client.write_all(b"GET /api HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut text = String::new();
         client.read_to_string(&mut text).await.unwrap();

@@ -68,7 +68,7 @@ use crate::peers::prioritized_runtime::start_prioritized_runtime;
 use crate::peers::raft_transport::{PeerTransport, RaftPeers};
 use crate::recovery::damaged_replica;
 use crate::recovery::lost_storage_keys::StorageKeyRecovery;
-use crate::recovery::state_backup::StateExporter;
+use crate::recovery::state_backup::{ExportQueue, StateExporter};
 use crate::settings::ControlPlaneSettings;
 use crate::state::encrypted_kv::EncryptedKv;
 use crate::state::join_tokens;
@@ -204,6 +204,7 @@ impl ControlPlane {
             kv: Arc::new(store.clone()),
             storage_keys: cluster_keys.storage_keys.clone(),
             incarnation: state.incarnation,
+            queue: ExportQueue::default(),
         };
         let membership_api = MembershipApi::new(
             cluster_keys.clone(),

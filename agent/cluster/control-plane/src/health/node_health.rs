@@ -16,7 +16,6 @@ const NODE_LEASE_KEY_PREFIX: &str = "/registry/coordination.k8s.io/leases/kube-n
 pub struct NodeHealth {
     grace_period: Duration,
     heartbeats: Arc<Mutex<HashMap<String, HeartbeatTimes>>>,
-    heartbeat_notifier: watch::Sender<()>,
     is_following: watch::Sender<bool>,
 }
 
@@ -38,17 +37,7 @@ struct HeartbeatTimes {
 impl NodeHealth {
     /// A node is healthy for `grace_period` after each heartbeat.
     pub fn new(grace_period: Duration) -> Self {
-        Self {
-            grace_period,
-            heartbeats: Arc::default(),
-            heartbeat_notifier: watch::Sender::new(()),
-            is_following: watch::Sender::new(false),
-        }
-    }
-
-    /// Notifies after each heartbeat.
-    pub fn subscribe_to_heartbeats(&self) -> watch::Receiver<()> {
-        self.heartbeat_notifier.subscribe()
+        Self { grace_period, heartbeats: Arc::default(), is_following: watch::Sender::new(false) }
     }
 
     fn record_heartbeat(&self, name: &str) {
@@ -61,8 +50,6 @@ impl NodeHealth {
             entry.healthy_since = now;
         }
         entry.last_heartbeat = now;
-        drop(heartbeats);
-        self.heartbeat_notifier.send_replace(());
     }
 
     /// Treats a node that joins as unhealthy until its first heartbeat, even if an earlier node had the same

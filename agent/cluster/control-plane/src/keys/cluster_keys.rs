@@ -87,6 +87,9 @@ impl ClusterKeys {
         let issue_administrator =
             || authority.create_client_certificate("kubernetes-admin", &[MASTERS_GROUP]);
         let storage_keys = self.storage_keys.get();
+        let is_rotating = cas.is_rotating() || self.next_storage_key().is_some();
+        // Each member asks regularly, so reading all reports each time would cost the square of their number.
+        let rotating_members = if is_rotating { self.members() } else { Vec::new() };
         Ok(KeySyncResponse {
             storage_keys: if member.vote { storage_keys.to_vec() } else { Vec::new() },
             ca_certificates: cas.trusted_certificates(),
@@ -94,9 +97,9 @@ impl ClusterKeys {
             cluster_address: cluster_address.filter(|_| member.vote),
             certificates: request.csr.map(issue).transpose()?,
             administrator: needs_administrator.then(issue_administrator).transpose()?,
-            is_rotating: cas.is_rotating() || self.next_storage_key().is_some(),
-            old_ca_dropped_in: cas.seconds_until_drop(&self.members(), current_unix_time()),
-            status: self.describe(&cas),
+            is_rotating,
+            old_ca_dropped_in: cas.seconds_until_drop(&rotating_members, current_unix_time()),
+            status: self.describe(&cas, &rotating_members),
         })
     }
 
@@ -208,11 +211,10 @@ impl ClusterKeys {
     }
 
     /// Describes the state of keys and CAs for `kube-config info`.
-    fn describe(&self, cas: &ClusterCas) -> Vec<String> {
-        let members = self.members();
+    fn describe(&self, cas: &ClusterCas, members: &[MemberKeys]) -> Vec<String> {
         let waiting_for = self
             .next_storage_key()
-            .map(|key_id| members_without(&members, |member| member.can_decrypt(&key_id)).join(", "));
+            .map(|key_id| members_without(members, |member| member.can_decrypt(&key_id)).join(", "));
         let outdated_count = self.kv.outdated_records().len();
         let encryption = match (waiting_for, self.kv.active_key_id()) {
             (Some(names), _) if names.is_empty() => "Secrets are being encrypted with a new key".to_owned(),
@@ -227,6 +229,6 @@ impl ClusterKeys {
             }
             (None, _) => "Secrets are encrypted".to_owned(),
         };
-        [Some(encryption), cas.describe_rotation(&members)].into_iter().flatten().collect()
+        [Some(encryption), cas.describe_rotation(members)].into_iter().flatten().collect()
     }
 }

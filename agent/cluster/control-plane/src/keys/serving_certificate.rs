@@ -64,11 +64,11 @@ impl ServingCertificate {
             let watches = [CA_KEY, KEY_REPORT_PREFIX, SETTINGS_NAMESPACE_KEY]
                 .map(|key| keys.kv.watch(key, keys.kv.revision()));
             let now = current_unix_time();
-            let (names, addresses) = api_names(&keys.members(), keys.cluster_address(), &settings);
-            let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let result = ClusterCas::load(&keys.kv)
                 .and_then(|cas| Ok(cas.serving_authority()?.with_limited_lifetime(now)))
                 .and_then(|ca| {
+                    let (names, addresses) = api_names(&keys.members(), keys.cluster_address(), &settings);
+                    let names: Vec<&str> = names.iter().map(String::as_str).collect();
                     self.replace(&ca.sign_api_serving_certificate(&private_key, &names, &addresses)?)
                 });
             let renewal_time = match result {

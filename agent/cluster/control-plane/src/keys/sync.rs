@@ -102,6 +102,7 @@ impl KeySync {
         let mut backoff = Backoff::new(FIRST_RETRY_PAUSE, SYNC_INTERVAL);
         let mut members = self.cluster_keys.roster.subscribe();
         loop {
+            let known_members = members.borrow_and_update().clone();
             let pause = match self.synchronize(&mut state).await {
                 Ok(pause) => {
                     backoff.reset();
@@ -112,11 +113,13 @@ impl KeySync {
                     backoff.next_delay()
                 }
             };
+            let member_change = async {
+                members.wait_for(|members| has_changed_members(&known_members, members)).await.is_ok()
+            };
             tokio::select! {
                 () = sleep(pause) => {}
                 () = self.cluster_keys.sync_now.notified() => {}
-                // After the removal of a member, keys may be replaced.
-                _ = members.changed() => {}
+                true = member_change => {}
             }
         }
     }
@@ -277,6 +280,12 @@ impl KeySync {
     }
 }
 
+/// Keys may be replaced after the removal of a member, and certificates after a change of its addresses. A join changes
+/// nothing for the other members.
+fn has_changed_members(known: &[ClusterMember], current: &[ClusterMember]) -> bool {
+    known.iter().any(|member| !current.contains(member))
+}
+
 /// Describes the keys and certificates of this node.
 pub fn key_report(cluster_keys: &ClusterKeys, credentials: &NodeCredentials) -> KeyReport {
     let are_keys_usable = cluster_keys.check_storage_keys().is_ok();
@@ -312,5 +321,23 @@ mod tests {
         assert_eq!([true, false, false, false, false, false].map(&mut pause), [2, 4, 8, 16, 20, 20]);
         assert_eq!(pause(true), 2);
         assert_eq!(state.next_pause(false, false), SYNC_INTERVAL);
+    }
+
+    #[test]
+    fn join_of_another_node_causes_no_request() {
+        let member = |id| ClusterMember {
+            name: format!("node{id}"),
+            id,
+            addresses: Vec::new(),
+            port: 6443,
+            vote: true,
+            key: String::new(),
+            format: 0,
+        };
+        let moved = ClusterMember { addresses: vec![[192, 0, 2, 1].into()], ..member(2) };
+        let known = [member(1), member(2)];
+        assert!(!has_changed_members(&known, &[member(1), member(2), member(3)]));
+        assert!(has_changed_members(&known, &[member(1), member(3)]));
+        assert!(has_changed_members(&known, &[member(1), moved]));
     }
 }

@@ -27,6 +27,9 @@ use crate::state::member_roster::{MEMBER_KEY_PREFIX, MemberRoster};
 
 /// A learner has caught up if it lacks at most this many log entries.
 const MAX_LOG_LAG_OF_VOTERS: u64 = 64;
+/// How often the leader selects the voters. A selection reads all members, so it is too expensive for each
+/// heartbeat.
+const VOTER_SELECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the leader checks whether system objects were deleted and have to be restored.
 const SYSTEM_OBJECTS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Prefix of the store's keys for Node objects.
@@ -190,9 +193,10 @@ impl LeaderTasks {
         let addons = run_unless(!has_nodes, addons);
         let ingress_controller = ingress::run_ingress_controller(client.clone(), self.settings.ingress_ports);
         let ingress_controller = run_unless(!has_nodes, ingress_controller);
-        let controllers = controllers::run(config, client.clone(), cancel.clone());
-        let scheduler =
-            run_unless(!self.options.run_scheduler, scheduler::run(scheduler_config, client, cancel));
+        let [controller_pods, scheduler_pods] = controllers::watch_pods(client.clone());
+        let controllers = controllers::run(config, client.clone(), controller_pods, cancel.clone());
+        let scheduler = scheduler::run(scheduler_config, client, scheduler_pods, cancel.clone());
+        let scheduler = run_unless(!self.options.run_scheduler, scheduler);
         // None of these should ever end. If one does, all are restarted, because a cluster with only some of
         // them misbehaves.
         let (component, error) = tokio::select! {
@@ -202,15 +206,17 @@ impl LeaderTasks {
             () = addons => ("add-ons", None),
             () = ingress_controller => ("ingress controller", None),
         };
+        if cancel.is_cancelled() {
+            return;
+        }
         let error = error.as_ref().map(tracing::field::display);
         tracing::error!(component = %component, error, "component of the leader stopped unexpectedly");
     }
 
-    /// Selects the voters again after each change of Raft, the member list or the health of a node.
+    /// Selects the voters regularly, after each change of the member list, and while a learner catches up.
     async fn manage_voters(self) {
         let mut status = self.store.status();
         let mut members = self.roster.subscribe();
-        let mut heartbeats = self.node_health.subscribe_to_heartbeats();
         loop {
             let membership = self.raft_membership(&status.borrow_and_update().clone());
             if let Some(change) = plan_membership_change(&membership) {
@@ -233,9 +239,9 @@ impl LeaderTasks {
             }
             self.remove_stale_members().await;
             tokio::select! {
-                changed = status.changed() => if changed.is_err() { return },
+                changed = status.changed(), if !membership.learners.is_empty() => if changed.is_err() { return },
                 _ = members.changed() => {}
-                _ = heartbeats.changed() => {}
+                () = tokio::time::sleep(VOTER_SELECTION_INTERVAL) => {}
             }
         }
     }
@@ -335,7 +341,12 @@ fn spawn_for_term(
 
 /// Runs a future, or waits forever if it is disabled.
 async fn run_unless<T>(is_disabled: bool, work: impl Future<Output = T>) -> T {
-    if is_disabled { std::future::pending().await } else { work.await }
+    if is_disabled {
+        // An unread shared watch in the future would block its other readers.
+        drop(work);
+        return std::future::pending().await;
+    }
+    work.await
 }
 
 fn to_store_change(change: MembershipChange, membership: &RaftMembership) -> RaftMembershipChange {

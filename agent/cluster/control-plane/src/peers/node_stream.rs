@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use cluster::members::ClusterMember;
 use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use store::{Store, StoreStatus};
 use tcp_connections::enable_tcp_keepalive;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::state::member_roster::MemberRoster;
 
@@ -45,9 +46,9 @@ fn set_tcp_user_timeout(stream: &TcpStream, peer_timeout: Duration) -> io::Resul
     Ok(rustix::net::sockopt::set_tcp_user_timeout(stream, limit)?)
 }
 
-/// How many members are tried at once to reach the leader. Some may be offline, which takes
-/// [`CONNECT_TIMEOUT`] to detect.
-const MAX_PARALLEL_RELAY_ATTEMPTS: usize = 3;
+/// The time between the starts of two attempts to reach the leader through other members, as in RFC 8305. Offline members
+/// do not delay the next attempt, and nodes without a leader do not flood the voters with connections.
+const RELAY_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
 
 /// The purpose of a connection between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,15 +212,16 @@ impl LeaderDialer {
 
     /// Connects to the leader through the first member that can reach it.
     async fn connect_via_relay(&self) -> io::Result<TcpStream> {
-        let mut attempts = Vec::new();
         let incarnation = self.roster.incarnation();
-        for member in self.roster.get().iter().filter(|m| m.id != self.own_raft_id) {
-            let member = self.roster.find_by_raft_id(member.id);
-            attempts.extend(member.map(|member| async move {
+        let mut members = self.roster.members_with_voters_first();
+        members.retain(|member| member.id != self.own_raft_id);
+        let mut attempts = FuturesUnordered::new();
+        for (position, member) in (0..).zip(members) {
+            attempts.push(async move {
+                sleep(RELAY_ATTEMPT_DELAY * position).await;
                 connect_to_member(&member, NodeStreamKind::ViaRelay, incarnation).await
-            }));
+            });
         }
-        let mut attempts = futures::stream::iter(attempts).buffer_unordered(MAX_PARALLEL_RELAY_ATTEMPTS);
         let mut last_error = io::Error::new(io::ErrorKind::NotConnected, "no leader is known");
         while let Some(attempt) = attempts.next().await {
             match attempt {
@@ -364,5 +366,25 @@ mod tests {
         assert_eq!(sockopt::tcp_user_timeout(&stream).unwrap(), 4000);
         let stream = connect_to_member(&test_member(2, port), NodeStreamKind::ToLeader, 0).await.unwrap();
         assert_eq!(sockopt::tcp_user_timeout(&stream).unwrap(), 0, "a client may stop reading for long");
+    }
+
+    /// The node would otherwise miss its heartbeats, and lose its pods as well.
+    #[tokio::test]
+    async fn offline_members_do_not_delay_the_search_for_the_leader() {
+        let unresponsive_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let unresponsive_port = unresponsive_listener.local_addr().unwrap().port();
+        let (port, _kind_bytes) = start_test_node(STREAM_ACCEPTED).await;
+        let members = (2..32).map(|id| test_member(id, unresponsive_port)).chain([test_member(32, port)]);
+        let (dialer, _status) = leader_dialer(members.collect(), StoreStatus::default());
+        timeout(PREFACE_RESPONSE_TIMEOUT * 4, dialer.connect_to_leader(true)).await.unwrap().unwrap();
+    }
+
+    #[test]
+    fn last_leader_and_voters_are_tried_first() {
+        let members = (1..=5).map(|id| ClusterMember { vote: id != 1, ..test_member(id, 1) });
+        let roster = MemberRoster::new(members.collect(), 0);
+        roster.record_voters(["n5", "n3", "n5", "removed"].map(String::from).into());
+        let ids: Vec<u64> = roster.members_with_voters_first().iter().map(|member| member.id).collect();
+        assert_eq!(ids, [5, 3, 2, 4, 1]);
     }
 }

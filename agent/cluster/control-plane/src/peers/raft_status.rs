@@ -144,7 +144,11 @@ impl RaftStatusMonitor {
         let local = self.local_status();
         let fetch = async { timeout(REQUEST_TIMEOUT, fetch_status_from_leader(&self.client)).await? };
         match fetch.await {
-            Ok(leader_status) => merge_with_leader_status(local, leader_status),
+            Ok(leader_status) => {
+                let voters = leader_status.leader.iter().chain(&leader_status.voters);
+                self.roster.record_voters(voters.cloned().collect());
+                merge_with_leader_status(local, leader_status)
+            }
             Err(error) => {
                 tracing::debug!(error = format_args!("{error:#}"), "cannot fetch Raft status from leader");
                 local

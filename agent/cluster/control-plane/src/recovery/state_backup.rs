@@ -2,7 +2,8 @@
 //! acknowledged writes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use axum::body::Body;
@@ -42,12 +43,43 @@ fn read_response(status: StatusCode, body: Bytes) -> Result<Option<Bytes>, Fetch
     }
 }
 
+/// An encoded backup, and when its export started.
+type LastExport = tokio::sync::Mutex<Option<(Instant, Bytes)>>;
+
+/// Runs one export at a time, and gives its result to all requests that waited for its start. All nodes renew their copies
+/// after a join, and an export needs several times the size of the state in memory.
+#[derive(Clone, Default)]
+pub struct ExportQueue {
+    /// Only running requests keep the backup in memory.
+    last_export: Arc<Mutex<Weak<LastExport>>>,
+}
+
+impl ExportQueue {
+    async fn run_or_share(&self, export: impl Future<Output = Result<Bytes>>) -> Result<Bytes> {
+        let requested_at = Instant::now();
+        let shared_export = {
+            let mut last_export = self.last_export.lock().unwrap_or_else(PoisonError::into_inner);
+            let shared_export = last_export.upgrade().unwrap_or_default();
+            *last_export = Arc::downgrade(&shared_export);
+            shared_export
+        };
+        let mut last_export = shared_export.lock().await;
+        // An export that started earlier may lack writes that were acknowledged before this request.
+        let result = match last_export.take().filter(|(started_at, _)| *started_at > requested_at) {
+            Some(result) => result,
+            None => (Instant::now(), export.await?),
+        };
+        Ok(last_export.insert(result).1.clone())
+    }
+}
+
 /// Creates backups from this node's replica.
 #[derive(Clone)]
 pub struct StateExporter {
     pub kv: Arc<dyn Kv>,
     pub storage_keys: Arc<NodeStorageKeys>,
     pub incarnation: u64,
+    pub queue: ExportQueue,
 }
 
 impl StateExporter {
@@ -68,7 +100,7 @@ impl StateExporter {
         if known_revision == Some(self.kv.revision()) {
             return Ok(None);
         }
-        Ok(Some(encode_backup(self.export().await?).await?))
+        self.queue.run_or_share(async { encode_backup(self.export().await?).await }).await.map(Some)
     }
 }
 
@@ -152,5 +184,21 @@ mod tests {
         let read = |status| read_response(status, Bytes::from_static(b"text"));
         assert!(matches!(read(StatusCode::NOT_FOUND), Err(FetchStateError::Unavailable(_))));
         assert!(matches!(read(StatusCode::FORBIDDEN), Err(FetchStateError::Refused(text)) if text == "text"));
+    }
+
+    #[tokio::test]
+    async fn waiting_requests_share_the_next_export() {
+        let queue = ExportQueue::default();
+        let request = |content: &'static str| {
+            queue.run_or_share(async move {
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+                anyhow::ensure!(content != "error");
+                Ok(Bytes::from(content))
+            })
+        };
+        let results = futures::future::join_all(["a", "error", "b", "c"].map(request)).await;
+        let contents: Vec<Bytes> = results.into_iter().map(Result::unwrap_or_default).collect();
+        assert_eq!(contents, ["a", "", "b", "b"]);
+        assert_eq!(queue.last_export.lock().unwrap().strong_count(), 0, "the backup is freed");
     }
 }

@@ -270,6 +270,8 @@ impl StateCopyTask {
         let mut members = self.roster.subscribe();
         // The member list of a node without a replica may lag behind the newest copy. One copy per list is enough.
         let mut last_copied_members = None;
+        // Reading a copy is expensive, and the member list changes with each of many nodes that join.
+        let mut summary: Option<CopySummary> = None;
         let mut backoff = Backoff::new(RENEWAL_DELAY, MAX_RETRY_DELAY);
         loop {
             let trusted_cas = self.credentials.borrow_and_update().trusted_cas.clone();
@@ -278,11 +280,13 @@ impl StateCopyTask {
             let list = move || (state_copies.list(), state_copies.list_all_incarnations());
             let (copies, all_copies) = sys::run_blocking(list).await;
             let (copies, all_copies) = (copies.unwrap_or_default(), all_copies.unwrap_or_default());
-            let summary = match copies.last().or(all_copies.last()) {
-                Some(copy) => CopySummary::read(copy, self.fetcher.exporter.kv.space()).await.ok(),
-                None => None,
-            };
-            let status = match summary.map(|summary| summary.status(&current_members, &trusted_cas)) {
+            if summary.is_none()
+                && let Some(copy) = copies.last().or(all_copies.last())
+            {
+                summary = CopySummary::read(copy, self.fetcher.exporter.kv.space()).await.ok();
+            }
+            let status = match summary.as_ref().map(|summary| summary.status(&current_members, &trusted_cas))
+            {
                 Some(CopyStatus::HasDroppedCa) => CopyStatus::HasDroppedCa,
                 Some(CopyStatus::Current) if !copies.is_empty() => CopyStatus::Current,
                 _ if all_copies.is_empty() || last_copied_members.as_ref() == Some(&current_members) => {
@@ -306,6 +310,7 @@ impl StateCopyTask {
                 Ok(()) = self.credentials.changed() => continue,
                 true = member_change => continue,
             }
+            summary = None;
             let result = match self.copy_state(copies.last()).await {
                 Ok(()) if status == CopyStatus::HasDroppedCa => {
                     let copies = self.copies.clone();

@@ -34,6 +34,8 @@ pub struct MemberRoster {
     successor_hints: broadcast::Sender<IpAddr>,
     /// The key fingerprints of nodes that were revoked while this node led.
     revoked_keys: watch::Sender<BTreeSet<String>>,
+    /// The names of the leader and then the voters, as a leader last reported them.
+    last_voters: watch::Sender<Vec<String>>,
 }
 
 impl MemberRoster {
@@ -45,6 +47,7 @@ impl MemberRoster {
             incarnation,
             successor_hints: broadcast::Sender::new(MAX_SUCCESSOR_HINTS),
             revoked_keys: watch::Sender::default(),
+            last_voters: watch::Sender::default(),
         }
     }
 
@@ -99,6 +102,21 @@ impl MemberRoster {
     pub fn find_by_name(&self, name: &str) -> Option<ClusterMember> {
         let member = self.members.borrow().iter().find(|m| m.name == name).cloned();
         member.map(|m| self.with_observed_address(m))
+    }
+
+    /// Records the names of the voters, with that of the leader first.
+    pub fn record_voters(&self, names: Vec<String>) {
+        self.last_voters.send_replace(names);
+    }
+
+    /// All members with the addresses from which they connected last. Those that are most likely to reach the leader come
+    /// first.
+    pub fn members_with_voters_first(&self) -> Vec<ClusterMember> {
+        let mut members: Vec<_> = self.get().iter().map(|m| self.with_observed_address(m.clone())).collect();
+        let voters = self.last_voters.borrow();
+        members
+            .sort_by_key(|m| (voters.iter().position(|name| *name == m.name).unwrap_or(usize::MAX), !m.vote));
+        members
     }
 
     /// Detects a node that left or was replaced by its missing or different member record.
