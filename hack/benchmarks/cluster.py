@@ -1,9 +1,12 @@
 """Benchmarks of a cluster of three nodes."""
 
 import argparse
+import math
 import os
+import statistics
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +21,13 @@ MAX_IDLE_ROUNDS = 5
 SETTLING_SECONDS = 75
 # Pods that are not measured, because the nodes pull the image for them.
 WARM_UP_PODS = 6
+PODS_PATH = "/api/v1/namespaces/default/pods"
+BURST_PODS = 30
+# With the default of 20 rounds, the bursts have about 1,000 pods together.
+BURST_PODS_PER_ROUND = 50
+CLEANUP_TIMEOUT_SECONDS = 120
+# The agent returns freed memory to the system within this time.
+HEAP_TRIM_SECONDS = 15
 
 
 def process_usage(pids: list[int]) -> dict[str, float]:
@@ -74,27 +84,94 @@ def pod_manifest(name: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
 
 
-def measure_pod_start(rounds: int) -> str:
-    """From the create request to the watch event with the phase Running, image present."""
-    api, path = ApiClient(), "/api/v1/namespaces/default/pods"
+def measure_single_starts(api: ApiClient, rounds: int) -> list[float]:
     times_ms: list[float] = []
     for number in range(rounds + WARM_UP_PODS):
         name = f"start-{number}-{os.getpid()}"
-        version = api.request("GET", path)["metadata"]["resourceVersion"]
-        events = api.watch(f"{path}?watch=true&resourceVersion={version}&fieldSelector=metadata.name={name}")
+        version = api.request("GET", PODS_PATH)["metadata"]["resourceVersion"]
+        events = api.watch(f"{PODS_PATH}?watch=true&resourceVersion={version}&fieldSelector=metadata.name={name}")
         connection = api.new_connection()
         connection.connect()
         start_time = time.monotonic()
-        api.request("POST", path, pod_manifest(name), connection)
+        api.request("POST", PODS_PATH, pod_manifest(name), connection)
         for event in events:
             if event["object"].get("status", {}).get("phase") == "Running":
                 break
         elapsed_ms = (time.monotonic() - start_time) * 1000
-        api.request("DELETE", f"{path}/{name}?gracePeriodSeconds=0")
+        api.request("DELETE", f"{PODS_PATH}/{name}?gracePeriodSeconds=0")
         if number >= WARM_UP_PODS:
             times_ms.append(elapsed_ms)
         time.sleep(0.3)
-    return report.format_table({"API create -> Running, ms": times_ms})
+    return times_ms
+
+
+def start_burst(api: ApiClient, node: int) -> float:
+    """Starts `BURST_PODS` pods on one node. Returns the time in ms until all of them run."""
+    connection = api.new_connection()
+    version = api.request("GET", PODS_PATH, connection=connection)["metadata"]["resourceVersion"]
+    pending = {f"burst-{version}-{number}" for number in range(BURST_PODS)}
+    start_time = time.monotonic()
+    for name in pending:
+        pod = pod_manifest(name)
+        pod["metadata"]["labels"] = {"burst": "true"}
+        pod["spec"]["nodeSelector"] = {"kubernetes.io/hostname": f"node{node}"}
+        api.request("POST", PODS_PATH, pod, connection)
+    for event in api.watch(f"{PODS_PATH}?watch=true&resourceVersion={version}&fieldSelector=status.phase=Running"):
+        pending.discard(event["object"]["metadata"].get("name"))
+        if not pending:
+            return (time.monotonic() - start_time) * 1000
+    sys.exit(f"the watch ended before these pods ran: {', '.join(sorted(pending))}")
+
+
+def delete_burst(api: ApiClient, agent: Path) -> None:
+    """Deletes the pods of a burst, and waits until the node has removed their logs, which it does at the end."""
+    api.request("DELETE", f"{PODS_PATH}?labelSelector=burst")
+    logs, deadline = agent / "root/var/log/pods", time.monotonic() + CLEANUP_TIMEOUT_SECONDS
+    while any(name.startswith("default_burst-") for name in os.listdir(logs)):
+        if time.monotonic() > deadline:
+            sys.exit(f"the node did not remove the deleted pods within {CLEANUP_TIMEOUT_SECONDS} s")
+        time.sleep(0.05)
+
+
+def anonymous_memory_kib(process: Path) -> int:
+    return int(first_match(r"^Anonymous:\s+(\d+)", (process / "smaps_rollup").read_text()))
+
+
+def median_shim_memory_kib(agent: Path) -> float:
+    sizes: list[int] = []
+    namespace = os.readlink(agent / "ns/pid")
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if os.readlink(process / "ns/pid") == namespace and (process / "cmdline").read_bytes().split(b"\0")[1:2] == [b"shim"]:
+                sizes.append(anonymous_memory_kib(process))
+    return statistics.median(sizes)
+
+
+def measure_pod_start(rounds: int) -> str:
+    """From the create request to the watch event with the phase Running, image present. The bursts of 30 pods run on the
+    leader, so the heap is that of an agent with the control plane and the kubelet. It is read 15 s after the last pod is gone,
+    while the store still has the events of all pods."""
+    api, node = ApiClient(), failover.find_leader()
+    agent = Path(f"/proc/{lab.agent_pids()[node]}")
+    heap_before_kib = anonymous_memory_kib(agent)
+    single_times_ms = measure_single_starts(api, rounds)
+    burst_times_ms: list[float] = []
+    shim_sizes_kib: list[float] = []
+    for _ in range(math.ceil(rounds * BURST_PODS_PER_ROUND / BURST_PODS)):
+        burst_times_ms.append(start_burst(api, node))
+        shim_sizes_kib.append(median_shim_memory_kib(agent))
+        delete_burst(api, agent)
+    time.sleep(HEAP_TRIM_SECONDS)
+    heap, pod_count = "heap (anonymous memory) of the agent", len(burst_times_ms) * BURST_PODS
+    return report.format_table(
+        {
+            "API create -> Running, ms": single_times_ms,
+            f"{BURST_PODS} pods at once on one node, ms": burst_times_ms,
+            "private memory of each container's shim, KiB": shim_sizes_kib,
+            f"{heap} before, MiB": [heap_before_kib / 1024],
+            f"{heap} after {pod_count:,} pods came and went, MiB": [anonymous_memory_kib(agent) / 1024],
+        }
+    )
 
 
 BENCHMARKS = {"memory": measure_memory, "pod-start": measure_pod_start}
