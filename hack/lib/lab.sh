@@ -8,11 +8,15 @@
 #   cluster.env        subnet, number of nodes, ports
 #   bin/               bramble and kubectl, which nodes see in /usr/lib/bramble
 #   nI/disk/           the disk of node I: etc, var, root. With hack/up --disk, it is the file system in nI/disk.img
+#   nI/card            with hack/up --board: nI/disk.img at the speed of an SD card. nI/disk/programs then replaces bin/
 #   nI/pid             the process ID of the node's init on this machine
 #   nI.log             the log of the node's agent
 #   config.extra.toml  optional: you can add settings for all nodes here. Nodes read them when they start
 #   registry/          the registry's configuration and data
 #   kubeconfig         for kubectl on this machine
+
+# shellcheck source=hack/lib/board.sh
+source "$REPO/hack/lib/board.sh"
 
 LAB_ROOT=${BRAMBLE_LAB:-/var/lib/bramble-lab}
 # Last octet of the address of `lan` on the bridge.
@@ -28,7 +32,7 @@ use_cluster() {
   [[ $NAME =~ ^[a-z][a-z0-9-]{0,30}$ ]] ||
     die "\"$NAME\" is not a valid name for a cluster" "use at most 31 characters: a-z, 0-9 and -, with a letter first"
   LAB="$LAB_ROOT/$NAME"
-  NODES=0 SUBNET="" API_PORT=0 PAGE_PORT=0 MEMORY="" DISK_SIZE="" DUAL_STACK=""
+  NODES=0 SUBNET="" API_PORT=0 PAGE_PORT=0 MEMORY="" DISK_SIZE="" DUAL_STACK="" BOARD=""
   # shellcheck disable=SC1091 # Written by save_cluster.
   if [ -e "$LAB/cluster.env" ]; then source "$LAB/cluster.env"; fi
 }
@@ -36,7 +40,7 @@ use_cluster() {
 save_cluster() {
   {
     printf 'NODES=%q SUBNET=%q API_PORT=%q PAGE_PORT=%q ' "$NODES" "$SUBNET" "$API_PORT" "$PAGE_PORT"
-    printf 'MEMORY=%q DISK_SIZE=%q DUAL_STACK=%q\n' "$MEMORY" "$DISK_SIZE" "$DUAL_STACK"
+    printf 'MEMORY=%q DISK_SIZE=%q DUAL_STACK=%q BOARD=%q\n' "$MEMORY" "$DISK_SIZE" "$DUAL_STACK" "$BOARD"
   } >"$LAB/cluster.env.new"
   mv "$LAB/cluster.env.new" "$LAB/cluster.env"
 }
@@ -386,11 +390,15 @@ connect_node() {
 start_node() {
   if node_pid "$1" >/dev/null; then return; fi
   refuse_nested_cgroup
-  mount_disk "$1"
+  if [ -n "$BOARD" ]; then mount_card "$1"; else mount_disk "$1"; fi
   write_system_files "$1"
   connect_node "$1"
   make_cgroup "$(node_cgroup "$1")/system"
   if [ -n "$MEMORY" ]; then limit_cgroup "$(node_cgroup "$1")" "$MEMORY"; fi
+  if [ -n "$BOARD" ]; then
+    limit_cpu "$1"
+    limit_network "$1"
+  fi
   mkdir -p "$LAB/n$1/root"
   rm -f "$LAB/n$1/pid"
   (
@@ -461,11 +469,14 @@ thaw_disks() {
 remove_cluster() {
   local ns mount cgroup
   thaw_disks
-  for cgroup in $(list_cluster_cgroups); do kill_cgroup "$cgroup"; done
+  for cgroup in $(list_cluster_cgroups); do
+    if [ "$cgroup" != "$(cards_cgroup)" ]; then kill_cgroup "$cgroup"; fi
+  done
   for ns in /run/netns/"$NAME"-lan /run/netns/"$NAME"-n[0-9]*; do
     if [ -e "$ns" ]; then ip netns del "$(basename "$ns")" || rm -f "$ns"; fi
   done
   while read -r mount; do umount -l "$mount"; done < <(awk -v p="$LAB/" 'index($2, p) == 1 {print $2}' /proc/self/mounts | sort -r)
+  kill_cgroup "$(cards_cgroup)"
   for cgroup in $(list_cluster_cgroups); do remove_cgroup "$cgroup"; done
   rm -rf --one-file-system -- "$LAB"
   rm -f "$LAB_ROOT/.$NAME.lock"

@@ -229,6 +229,7 @@ fn hack_up_refuses_invalid_options() {
         ("--name Bad_Name", "Bad_Name"),
         ("--name ../up", "../up"),
         ("--bin /etc/hostname", "/etc/hostname is not a bramble"),
+        ("--board pi9", "no model of the board pi9"),
         ("--fast", "--fast"),
     ] {
         let output = cluster.run_on_host(&format!(
@@ -245,6 +246,31 @@ fn hack_up_refuses_invalid_options() {
         assert!(!cluster.host_directory().exists(), "{args} left {}", cluster.host_directory().display());
     }
     assert_host_is_unchanged(&cluster, &initial_snapshot);
+}
+
+/// The assertions are lower bounds of times, so they also hold on a busy machine.
+#[test]
+fn hack_up_limits_nodes_to_the_speed_of_a_board() {
+    let cluster = TestCluster::start("board", "--nodes 1 --board pi3 --no-enable");
+    for (options, min_duration) in [
+        ("bs=4k count=50 oflag=dsync", Duration::from_millis(500)),
+        ("bs=1M count=10 conv=fsync", Duration::from_secs(1)),
+    ] {
+        let disk = cluster.host_directory().join("n1/disk");
+        let start = Instant::now();
+        let output = cluster.run_on_host(&format!("dd if=/dev/zero of={}/test {options}", disk.display()));
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        assert!(start.elapsed() >= min_duration, "{options} took {:?}", start.elapsed());
+    }
+    let cgroup = format!("bramble-lab.{}.n1", cluster.cluster_name());
+    let quota = cluster.run(
+        1,
+        &format!(
+            "cat /sys/fs/cgroup/{cgroup}/cpu.max || (cd /sys/fs/cgroup/cpu/{cgroup} && \
+             cat cpu.cfs_quota_us cpu.cfs_period_us)"
+        ),
+    );
+    assert_eq!(quota.split_whitespace().collect::<Vec<_>>(), ["4000", "10000"]);
 }
 
 /// `hack/down` removes everything that an interrupted `hack/up` has created.
