@@ -3,6 +3,7 @@
 python3 -m benchmarks.clients.large_image http://HOST:PORT NAME MEBIBYTES
 """
 
+import gzip
 import hashlib
 import json
 import os
@@ -16,7 +17,7 @@ import build
 import push
 
 
-def main(url: str, name: str, mebibytes: str) -> None:
+def push_image(url: str, name: str, files: dict[str, bytes], is_compressed: bool = False) -> None:
     out = REPO / "out/images"
     layout = build.ImageLayout(out / "layout")
     manifest = json.loads(layout.read_blob(build.load_image_descriptors(out)["library/busybox"]["digest"]))
@@ -27,15 +28,21 @@ def main(url: str, name: str, mebibytes: str) -> None:
         blobs[digest] = data
         return {"mediaType": build.OCI_TYPE_PREFIX + kind, "digest": digest, "size": len(data)}
 
-    header = build.tar_header(build.tarfile.REGTYPE, 0o644)
-    layer = add_blob(build.create_tar({"data": (header, os.urandom(int(mebibytes) << 20))}), "layer.v1.tar")
+    entries = {path: (build.tar_header(build.tarfile.REGTYPE, 0o644), data) for path, data in files.items()}
+    build.add_parent_directories(entries)
+    archive = build.create_tar(entries)
+    layer = add_blob(archive, "layer.v1.tar")
     config = json.loads(layout.read_blob(manifest["config"]["digest"]))
     config["rootfs"]["diff_ids"].append(layer["digest"])
     config.pop("history", None)
     manifest["config"] = add_blob(build.canonical_json(config), "config.v1+json")
-    manifest["layers"].append(layer)
+    manifest["layers"].append(add_blob(gzip.compress(archive, compresslevel=1), "layer.v1.tar+gzip") if is_compressed else layer)
     descriptor = add_blob(build.canonical_json(manifest), "manifest.v1+json")
     push.RegistryClient(url).push_image(name, "latest", descriptor, lambda digest: blobs.get(digest) or layout.read_blob(digest))
+
+
+def main(url: str, name: str, mebibytes: str) -> None:
+    push_image(url, name, {"data": os.urandom(int(mebibytes) << 20)})
 
 
 if __name__ == "__main__":

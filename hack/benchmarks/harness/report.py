@@ -15,7 +15,7 @@ from benchmarks.harness.lab import REPO, first_match, run_command
 # All measured values of each row of a table.
 Results = dict[str, list[float]]
 # The options of hack/bench that change what is measured.
-DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000}
+DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3"}
 # The sides of a comparison.
 BRAMBLE, UPSTREAM = "Bramble", "upstream"
 
@@ -51,16 +51,30 @@ class Comparison:
 
     def __init__(self) -> None:
         self.rows: dict[str, Results] = {}
+        # The reason for each row and side whose measurement failed.
+        self.failures: dict[tuple[str, str], str] = {}
 
     def add(self, name: str, side: str, value: float) -> None:
         self.rows.setdefault(name, {BRAMBLE: [], UPSTREAM: []})[side].append(value)
+
+    def add_failure(self, name: str, side: str, reason: str) -> None:
+        self.rows.setdefault(name, {BRAMBLE: [], UPSTREAM: []})
+        self.failures[name, side] = " ".join(reason.replace("|", " ").split())
+
+    def format_cell(self, name: str, side: str) -> str:
+        values = self.rows[name][side]
+        if (name, side) not in self.failures:
+            return format_spread(values)
+        failure = f"failed in round {len(values) + 1}: {self.failures[name, side]}"
+        return f"{format_spread(values)}; {failure}" if values else failure
 
     def format_table(self) -> str:
         lines = ["| median (min to max) | Bramble | upstream | Bramble / upstream | rounds |", "|---|---|---|---|---|"]
         for name, sides in self.rows.items():
             ours, theirs = sides[BRAMBLE], sides[UPSTREAM]
-            ratios = [own / other for own, other in zip(ours, theirs, strict=True)] if theirs and all(theirs) else []
-            lines.append(f"| {name} | {' | '.join(map(format_spread, (ours, theirs, ratios)))} | {len(ours)} |")
+            ratios = [own / other for own, other in zip(ours, theirs, strict=False)] if all(theirs) else []
+            cells = (self.format_cell(name, BRAMBLE), self.format_cell(name, UPSTREAM), format_spread(ratios))
+            lines.append(f"| {name} | {' | '.join(cells)} | {len(ours)} |")
         return "\n".join(lines)
 
 
@@ -93,6 +107,9 @@ def describe_machine() -> str:
 
 # Titles of the sections in docs/reference/benchmarks.md. By default, the title is the name of the benchmark.
 SECTION_TITLES = {
+    "board": "On the model of a Pi 3",
+    "daily-writes": "Writes per day",
+    "nodes": "Nodes",
     "memory": "Memory and CPU",
     "pod-start": "Pod start",
     "failover": "Failover",
@@ -111,33 +128,14 @@ SECTION_TITLES = {
     "wear": "Writes to the card",
     "loop": "Development loop",
 }
-# Rows of the summary in README.md. Each shows the medians of a row in a section: title of the section, name of the row, factor,
-# and the text, in which `{0}` and `{1}` are the first two columns of values.
+# The rows of the summary in README.md. Each shows the medians of a row of `hack/bench board`, with a unit.
 SUMMARY_ROWS = {
-    "memory of an idle node with the control plane": (
-        "Memory and CPU",
-        "leader: memory, MiB",
-        1,
-        "{0:.0f} MiB (upstream's control plane: {1:.0f} MiB)",
-    ),
-    "its writes to disk while idle": (
-        "Memory and CPU",
-        "leader: disk writes, KiB/min",
-        1,
-        "{0:.0f} KiB/min (upstream's control plane: {1:.0f} KiB/min)",
-    ),
-    "objects created per second, eight clients": (
-        "API",
-        "create, eight connections, 1/s",
-        1,
-        "{0:.0f} (upstream's control plane: {1:.0f})",
-    ),
-    "writes accepted again after the leader was killed": (
-        "Failover",
-        "leader killed -> write acknowledged, ms",
-        0.001,
-        "{1:.1f} s",
-    ),
+    "memory of an idle node with the control plane": ("idle memory, MiB", " MiB"),
+    "cold start with 1,000 stored pods": ("cold start with 1,000 pods, s", " s"),
+    "pod objects created, eight clients": ("create pods, eight connections, 1/s", "/s"),
+    "`helm install` with 2 MB of CRDs": ("helm install, s", " s"),
+    "pod start, image present": ("three nodes: pod start, s", " s"),
+    "writes accepted again after the leader was killed": ("three nodes: leader killed -> write acknowledged, s", " s"),
 }
 
 
@@ -154,13 +152,18 @@ def replace_section(page: Path, title: str, body: str) -> None:
     page.write_text(text + "".join(f"\n## {title}\n{body.rstrip(chr(10))}\n" for title, body in sections.items()))
 
 
-def update_summary(text: str, sections: dict[str, str]) -> str:
-    """Replaces the values in the summary table of a page by those in the sections."""
-    for label, (title, row, factor, template) in SUMMARY_ROWS.items():
-        match = re.search(rf"^\| {re.escape(row)} \| ([\d.]+)[^|]*\| ([\d.]+)", sections.get(title, ""), re.M)
-        if match:
-            result = template.format(*(float(value) * factor for value in match.groups()))
-            text = re.sub(rf"^(\| {re.escape(label)} \| )[^|]*", rf"\g<1>{result} ", text, flags=re.M)
+def summarize_cell(cell: str, unit: str) -> str:
+    if "failed" in cell:
+        return "failed"
+    return f"{cell.split()[0]}{unit}" if cell else ""
+
+
+def update_summary(text: str, table: str) -> str:
+    """Replaces the values in the summary table of a page by those in the table of a `Comparison`."""
+    for label, (row, unit) in SUMMARY_ROWS.items():
+        cells = first_match(rf"^\| {re.escape(row)} \| (.*)", table).split(" | ")[:2]
+        summary = " | ".join(summarize_cell(cell, unit) for cell in cells)
+        text = re.sub(rf"^\| {re.escape(label)} \|.*", f"| {label} | {summary} |", text, flags=re.M)
     return text
 
 
@@ -168,6 +171,7 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
     """The command that repeats a measurement."""
     options = [f"--{option} {value}" for option, default in DEFAULT_OPTIONS.items() if (value := vars(args)[option]) != default]
     options += [f"--part {part}" for part in args.parts or []]
+    options += [f"--nodes {count}" for count in args.node_counts or []]
     return " ".join(["hack/bench", name, *options])
 
 
@@ -177,10 +181,13 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
         f"`{describe_command(name, args)}` at commit {describe_commit()} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
     )
     title = "Failover under load" if name == "failover" and args.load else SECTION_TITLES.get(name, name)
+    if name in ("board", "daily-writes") and args.board != DEFAULT_OPTIONS["board"]:
+        title += f" ({args.board})"
     body = f"\n{inspect.cleandoc(description)}\n\n{origin}\n{describe_build(name, args)}\n\n{table}\n"
     print(f"## {title}\n{body}", flush=True)
     if not args.write:
         return
     replace_section(REPO / "docs/reference/benchmarks.md", title, body)
-    readme = REPO / "README.md"
-    readme.write_text(update_summary(readme.read_text(), {title: body}))
+    if title == SECTION_TITLES["board"]:
+        readme = REPO / "README.md"
+        readme.write_text(update_summary(readme.read_text(), table))

@@ -19,6 +19,7 @@ PACKAGES = ("kubernetes-server>=1.34", "etcd>=3.4")
 API_ADDRESS = "127.0.0.1:6443"
 ETCD_URL, ETCD_PEER_URL = "http://127.0.0.1:2379", "http://127.0.0.1:2380"
 START_TIMEOUT = 180
+CREDENTIAL_FILES = ("ca.crt", "admin.crt", "admin.key")
 
 KUBECONFIG = f"""
 apiVersion: v1
@@ -51,19 +52,19 @@ def install() -> str:
     return f"Upstream is Kubernetes {kubernetes} with etcd {etcd}."
 
 
-def create_credentials(directory: Path) -> None:
+def create_credentials(directory: Path, server_address: str = "127.0.0.1") -> None:
     def create_certificate(name: str, subject: str, *options: object) -> None:
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", directory / f"{name}.key"]
         run_command("openssl", "req", "-x509", *key, "-subj", subject, "-days", 2, "-out", directory / f"{name}.crt", *options)
 
     create_certificate("ca", "/CN=bench-ca")
     signed = ["-CA", directory / "ca.crt", "-CAkey", directory / "ca.key", "-addext", "basicConstraints=CA:FALSE"]
-    create_certificate("server", "/CN=kube-apiserver", *signed, "-addext", "subjectAltName=IP:127.0.0.1")
+    create_certificate("server", "/CN=kube-apiserver", *signed, "-addext", f"subjectAltName=IP:127.0.0.1,IP:{server_address}")
     create_certificate("admin", "/O=system:masters/CN=admin", *signed)
     (directory / "kubeconfig").write_text(KUBECONFIG)
 
 
-def program_arguments() -> dict[str, list[str]]:
+def program_arguments(bind_address: str = "127.0.0.1") -> dict[str, list[str]]:
     """The arguments of each program, in the order of their start. Everything that need not be set has its default."""
     client = ["--kubeconfig=kubeconfig", "--secure-port=0"]
     return {
@@ -77,7 +78,7 @@ def program_arguments() -> dict[str, list[str]]:
         ],
         "kube-apiserver": [
             f"--etcd-servers={ETCD_URL}",
-            "--bind-address=127.0.0.1",
+            f"--bind-address={bind_address}",
             # The endpoints of the service `kubernetes` cannot have a loopback address.
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",
@@ -126,5 +127,5 @@ def running_control_plane() -> Generator[ApiServer]:
                 wait_until_served("/readyz", directory, processes)
         # Pods are refused until the controller manager has created their service account.
         wait_until_served("/api/v1/namespaces/default/serviceaccounts/default", directory, processes)
-        credentials = [directory / name for name in ("ca.crt", "admin.crt", "admin.key")]
+        credentials = [directory / name for name in CREDENTIAL_FILES]
         yield ApiServer(f"{lab.CLUSTER.name}-lan", API_ADDRESS, credentials, [process.pid for process in processes.values()])

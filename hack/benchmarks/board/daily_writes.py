@@ -1,0 +1,162 @@
+"""Measures what a cluster in a steady state writes to its cards, and extrapolates it to a day."""
+
+import argparse
+import sys
+import time
+from collections import Counter
+from typing import Any
+
+from benchmarks import failover
+from benchmarks.board import workloads
+from benchmarks.board.card_trace import EXT4_JOURNAL, EXT4_METADATA, CardTrace
+from benchmarks.board.connection import NodeApi, bramble_api, retry_until_true
+from benchmarks.board.workloads import CORE_API, DEPLOYMENTS, PODS
+from benchmarks.harness import lab
+
+NODE_TITLES = {1: "node 1", 2: "node 2, with the crash loop", 3: "node 3"}
+CRASH_LOOP_NODE = 2
+APPLICATIONS = [f"app-{number}" for number in range(10)]
+SECONDS_PER_DAY = 86_400
+LIMIT_BYTES_PER_DAY = 20_000_000
+# The kubelet's longest delay between restarts, in seconds.
+MAX_BACKOFF = 300
+# How long the crashing container runs.
+CRASH_SECONDS = 1
+# Linux writes dirty pages after 30 to 35 seconds, and ext4 commits their allocation up to 5 seconds later.
+WRITEBACK_SECONDS = 45
+REQUEST_INTERVAL = 10
+LOGGING_SECONDS = 120
+TRACE_INTERVAL = 2
+# `StoreConfig::snapshot_bytes`.
+LOG_BYTES_PER_SNAPSHOT = 4 << 20
+# journalctl puts the time, the host and the unit before each line.
+JOURNAL_PREFIX_BYTES = 48
+
+RAFT_LOG = "/var/lib/bramble/raft/log"
+# The first source with a matching prefix gets a write.
+SOURCES = {
+    "Raft log": ("/var/lib/bramble/raft/",),
+    "files of containers and pods": ("/var/lib/bramble/containers/", "/var/lib/bramble/pods/"),
+    "container logs": ("/var/log/pods/", "/var/lib/bramble/logs/"),
+    "ext4 journal": (EXT4_JOURNAL,),
+    "ext4 inodes, directories and bitmaps": (EXT4_METADATA,),
+    "other and short-lived files": ("",),
+}
+TOTAL_ROW = "**total with silent applications**"
+
+
+def create_application(api: NodeApi, name: str) -> None:
+    metadata, spec = {"metadata": {"name": name}}, workloads.web_pod_spec()
+    api.request("POST", f"{CORE_API}/configmaps", metadata | {"data": {"settings": "colour=green"}})
+    api.request("POST", f"{CORE_API}/secrets", metadata | {"stringData": {"password": name}})
+    api.request("POST", f"{CORE_API}/services", workloads.service(name))
+    spec["volumes"] = [{"name": "settings", "configMap": {"name": name}}, {"name": "secret", "secret": {"secretName": name}}]
+    spec["containers"][0]["volumeMounts"] = [{"name": volume, "mountPath": f"/{volume}"} for volume in ("settings", "secret")]
+    api.request("POST", DEPLOYMENTS, workloads.deployment(name, spec))
+
+
+def create_workloads(api: NodeApi) -> None:
+    crash = workloads.shell_pod_spec(f"echo cannot connect to the database; sleep {CRASH_SECONDS}; exit 1")
+    api.request("POST", DEPLOYMENTS, workloads.deployment("crash", crash | {"nodeName": f"node{CRASH_LOOP_NODE}"}))
+    api.request("POST", f"{CORE_API}/services", workloads.service("no-endpoints"))
+    for name in APPLICATIONS:
+        create_application(api, name)
+    for name in APPLICATIONS:
+        api.watch_until(DEPLOYMENTS, name, workloads.is_rolled_out)
+
+
+def read_crash_status(api: NodeApi) -> Any:
+    return api.request("GET", f"{PODS}?labelSelector=app=crash")["items"][0]["status"]["containerStatuses"][0]
+
+
+def has_max_backoff(api: NodeApi) -> bool:
+    return "back-off 5m" in read_crash_status(api)["state"].get("waiting", {}).get("message", "")
+
+
+def collect_writes(traces: dict[int, CardTrace], seconds: float) -> dict[int, Counter[str]]:
+    written, deadline = {node: Counter[str]() for node in traces}, time.monotonic() + seconds
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining, TRACE_INTERVAL))
+        for node, trace in traces.items():
+            written[node] += trace.read_new_writes()
+    return written
+
+
+def agent_log_bytes(node: int) -> int:
+    log = (lab.CLUSTER.directory / f"n{node}.log").read_bytes()
+    return len(log) + JOURNAL_PREFIX_BYTES * log.count(b"\n")
+
+
+def raft_log_bytes(node: int) -> int:
+    return lab.node_file(node, RAFT_LOG).stat().st_size
+
+
+def measure_steady_state(traces: dict[int, CardTrace], seconds: int) -> dict[int, dict[str, float]]:
+    """The bytes per day of each node and source."""
+    agent_logs, raft_logs = ({node: size(node) for node in traces} for size in (agent_log_bytes, raft_log_bytes))
+    results: dict[int, dict[str, float]] = {}
+    for node, written in collect_writes(traces, seconds).items():
+        print(f"node{node} wrote these bytes: {dict(written.most_common())}", file=sys.stderr, flush=True)
+        # A new log file grows in large steps of zeros. That ends when the store reuses its old files.
+        written[RAFT_LOG] -= max(0, raft_log_bytes(node) - raft_logs[node])
+        daily = results[node] = dict.fromkeys(SOURCES, 0.0)
+        for owner, length in written.items():
+            source = next(source for source, prefixes in SOURCES.items() if owner.startswith(prefixes))
+            daily[source] += length * SECONDS_PER_DAY / seconds
+        # The log and the snapshot together are at least as large as the state.
+        state_bytes = sum(path.stat().st_size for path in lab.node_file(node, RAFT_LOG).parent.iterdir() if not path.suffix)
+        daily["Raft snapshots and the daily copy (computed)"] = state_bytes * (1 + daily["Raft log"] / LOG_BYTES_PER_SNAPSHOT)
+        daily["the agent's log (computed)"] = (agent_log_bytes(node) - agent_logs[node]) * SECONDS_PER_DAY / seconds
+        daily[TOTAL_ROW] = sum(daily.values())
+    return results
+
+
+def request_services_repeatedly(*names: str) -> None:
+    """Runs until the cluster is removed."""
+    urls = " ".join(f"http://{name}.default.svc.cluster.local" for name in names)
+    lab.start_on_node(1, "sh", "-c", f"while :; do curl -s -m 5 {urls} >/dev/null & sleep {REQUEST_INTERVAL}; done")
+
+
+def measure_logging(traces: dict[int, CardTrace]) -> dict[int, float]:
+    """The bytes per day of each node while the applications log requests. It ends before the next restart of the crash loop."""
+    request_services_repeatedly(*APPLICATIONS)
+    collect_writes(traces, WRITEBACK_SECONDS)
+    written = collect_writes(traces, LOGGING_SECONDS)
+    return {node: owners.total() * SECONDS_PER_DAY / LOGGING_SECONDS for node, owners in written.items()}
+
+
+def format_results(results: dict[int, dict[str, float]]) -> str:
+    lines = [f"| MB per day and card | {' | '.join(NODE_TITLES.values())} |", "|---" * (len(NODE_TITLES) + 1) + "|"]
+    lines += [f"| {row} | {' | '.join(f'{results[node][row] / 1e6:.1f}' for node in NODE_TITLES)} |" for row in results[1]]
+    return "\n".join(lines)
+
+
+def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
+    """Three [modelled boards](#the-model-of-a-pi-3) run ten applications, one crash loop, and one Service without endpoints that
+    gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
+    reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
+    covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
+    The last row is from two further minutes, and includes the metadata of the log files.
+
+    Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the store's files, an
+    upper bound. The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
+    the operating system, other rare events, and the write amplification inside a card."""
+    periods = max(1, args.minutes * 60 // MAX_BACKOFF)
+    with lab.temporary_cluster(args.bin, "--board", args.board, "--no-workload"):
+        failover.wait_until_ready()
+        api = bramble_api(1)
+        create_workloads(api)
+        request_services_repeatedly("no-endpoints")
+        traces = {node: CardTrace(node) for node in NODE_TITLES}
+        print("waiting about six minutes for the steady state", file=sys.stderr, flush=True)
+        retry_until_true("the longest back-off", lambda: has_max_backoff(api), TRACE_INTERVAL, 2 * MAX_BACKOFF)
+        collect_writes(traces, WRITEBACK_SECONDS)
+        initial_restarts = read_crash_status(api)["restartCount"]
+        results = measure_steady_state(traces, periods * (MAX_BACKOFF + CRASH_SECONDS))
+        restarts = read_crash_status(api)["restartCount"] - initial_restarts
+        for node, daily in measure_logging(traces).items():
+            results[node][f"in addition, if each application logs a line every {REQUEST_INTERVAL} s"] = daily
+        if restarts != periods:
+            sys.exit(f"no steady state: {restarts} restarts in {periods} periods; repeat it on a less busy machine")
+    missed = [f"daily writes of node {node}" for node in results if results[node][TOTAL_ROW] >= LIMIT_BYTES_PER_DAY]
+    return f"{format_results(results)}\n\nThe total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.", missed

@@ -1,0 +1,47 @@
+"""The objects that the benchmarks of boards create, and the states that they wait for."""
+
+from typing import Any
+
+CORE_API = "/api/v1/namespaces/default"
+PODS = f"{CORE_API}/pods"
+DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
+
+
+def web_pod_spec() -> dict[str, Any]:
+    probe = {"tcpSocket": {"port": 80}}
+    container = {
+        "name": "web",
+        "image": "bramble/web",
+        "imagePullPolicy": "IfNotPresent",
+        "ports": [{"name": "http", "containerPort": 80}],
+        "env": [{"name": f"SETTING_{number}", "value": f"value-{number}"} for number in range(5)],
+        "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": "64Mi"}},
+        "readinessProbe": probe | {"periodSeconds": 1},
+        "livenessProbe": probe,
+    }
+    return {"containers": [container]}
+
+
+def shell_pod_spec(script: str, image: str = "busybox") -> dict[str, Any]:
+    container = {"name": "main", "image": image, "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", script]}
+    return {"terminationGracePeriodSeconds": 0, "containers": [container]}
+
+
+def deployment(name: str, pod_spec: dict[str, Any], replicas: int = 1) -> dict[str, Any]:
+    labels = {"app": name}
+    template = {"metadata": {"labels": labels}, "spec": pod_spec}
+    return {"metadata": {"name": name}, "spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}}
+
+
+def service(name: str) -> dict[str, Any]:
+    return {"metadata": {"name": name}, "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}}
+
+
+def is_running(pod: Any) -> bool:
+    return pod.get("status", {}).get("phase") == "Running"
+
+
+def is_rolled_out(deployment: Any) -> bool:
+    status = deployment.get("status", {})
+    counts = {status.get(field) for field in ("replicas", "updatedReplicas", "availableReplicas")}
+    return status.get("observedGeneration") == deployment["metadata"]["generation"] and counts == {deployment["spec"]["replicas"]}
