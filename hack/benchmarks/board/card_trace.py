@@ -4,6 +4,7 @@ import fcntl
 import os
 import re
 import struct
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,6 +13,8 @@ from benchmarks.harness import lab
 
 BLOCK_BYTES = 4096
 JOURNAL_INODE = 8
+# The default of vm.dirty_expire_centisecs, which card images use. A longer setting of this machine would hide writes.
+SYNC_INTERVAL = 30
 # The owners of blocks that have no path.
 EXT4_JOURNAL, EXT4_METADATA, UNKNOWN_OWNER = "<journal>", "<metadata>", "<unknown>"
 
@@ -58,6 +61,12 @@ class CardTrace:
         # A deleted file keeps its blocks here until another file gets them.
         self.block_owners = map_fixed_blocks(str(directory / "disk.img"))
         self.trace = (directory / "card.trace").open("w+")
+        self.last_sync_time = time.monotonic()
+
+    def sync_if_due(self) -> None:
+        if time.monotonic() >= self.last_sync_time + SYNC_INTERVAL:
+            self.last_sync_time = time.monotonic()
+            lab.run_command("sync", "--file-system", self.root)
 
     def map_directory(self, path: str) -> None:
         self.block_owners |= dict.fromkeys(list_file_blocks(path), EXT4_METADATA)

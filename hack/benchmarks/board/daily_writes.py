@@ -22,7 +22,7 @@ LIMIT_BYTES_PER_DAY = 20_000_000
 MAX_BACKOFF = 300
 # How long the crashing container runs.
 CRASH_SECONDS = 1
-# Linux writes dirty pages after 30 to 35 seconds, and ext4 commits their allocation up to 5 seconds later.
+# All changes have reached the card after this time.
 WRITEBACK_SECONDS = 45
 REQUEST_INTERVAL = 10
 LOGGING_SECONDS = 120
@@ -78,6 +78,7 @@ def collect_writes(traces: dict[int, CardTrace], seconds: float) -> dict[int, Co
     while (remaining := deadline - time.monotonic()) > 0:
         time.sleep(min(remaining, TRACE_INTERVAL))
         for node, trace in traces.items():
+            trace.sync_if_due()
             written[node] += trace.read_new_writes()
     return written
 
@@ -136,7 +137,8 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
-    The last row is from two further minutes, and includes the metadata of the log files.
+    The last row is from two further minutes, and includes the metadata of the log files. The cards are synced every 30 s, which
+    stands for the default writeback of Linux.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the store's files, an
     upper bound. The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
