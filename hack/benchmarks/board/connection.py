@@ -108,5 +108,10 @@ def send_request(connection: http.client.HTTPSConnection, method: str, path: str
     return response
 
 
+def read_metric(node: int, name: str) -> float:
+    metrics = lab.run_command(*lab.in_lan("curl", "-sSf", "--noproxy", "*", f"http://{lab.node_address(node)}:8080/metrics"))
+    return float(lab.first_match(rf"^{name} (\S+)", metrics))
+
+
 def bramble_api(node: int) -> NodeApi:
     return NodeApi(node, list(lab.ApiClient().files.values()))

@@ -9,7 +9,7 @@ from typing import Any
 from benchmarks import failover
 from benchmarks.board import workloads
 from benchmarks.board.card_trace import EXT4_JOURNAL, EXT4_METADATA, CardTrace
-from benchmarks.board.connection import NodeApi, bramble_api, retry_until_true
+from benchmarks.board.connection import NodeApi, bramble_api, read_metric, retry_until_true
 from benchmarks.board.workloads import CORE_API, DEPLOYMENTS, PODS
 from benchmarks.harness import lab
 
@@ -104,8 +104,7 @@ def measure_steady_state(traces: dict[int, CardTrace], seconds: int) -> dict[int
         for owner, length in written.items():
             source = next(source for source, prefixes in SOURCES.items() if owner.startswith(prefixes))
             daily[source] += length * SECONDS_PER_DAY / seconds
-        # The log and the snapshot together are at least as large as the state.
-        state_bytes = sum(path.stat().st_size for path in lab.node_file(node, RAFT_LOG).parent.iterdir() if not path.suffix)
+        state_bytes = read_metric(node, "etcd_mvcc_db_total_size_in_bytes")
         daily["Raft snapshots and the daily copy (computed)"] = state_bytes * (1 + daily["Raft log"] / LOG_BYTES_PER_SNAPSHOT)
         daily["the agent's log (computed)"] = (agent_log_bytes(node) - agent_logs[node]) * SECONDS_PER_DAY / seconds
         daily[TOTAL_ROW] = sum(daily.values())
@@ -140,8 +139,8 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     The last row is from two further minutes, and includes the metadata of the log files. The cards are synced every 30 s, which
     stands for the default writeback of Linux.
 
-    Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the store's files, an
-    upper bound. The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
+    Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
+    The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
     the operating system, other rare events, and the write amplification inside a card."""
     periods = max(1, args.minutes * 60 // MAX_BACKOFF)
     with lab.temporary_cluster(args.bin, "--board", args.board, "--no-workload"):

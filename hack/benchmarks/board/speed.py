@@ -9,7 +9,7 @@ from functools import partial
 
 from benchmarks import failover
 from benchmarks.board import helm_chart, workloads
-from benchmarks.board.connection import NodeApi, StepError, bramble_api, entered_lan
+from benchmarks.board.connection import NodeApi, StepError, bramble_api, entered_lan, read_metric
 from benchmarks.board.control_planes import compare_control_planes, record_step
 from benchmarks.board.workloads import DEPLOYMENTS, PODS
 from benchmarks.clients.large_image import push_image
@@ -80,14 +80,9 @@ def measure_failover(round_number: int) -> float:
     return milliseconds / 1000
 
 
-def read_raft_term() -> int:
-    metrics = lab.run_command(*lab.in_lan("curl", "-sSf", "--noproxy", "*", f"http://{lab.node_address(1)}:8080/metrics"))
-    return int(lab.first_match(r"^bramble_raft_term (\d+)", metrics))
-
-
 def measure_three_nodes(results: Comparison, rounds: int) -> None:
     failover.wait_until_ready()
-    api, initial_term = bramble_api(1), read_raft_term()
+    api, initial_term = bramble_api(1), read_metric(1, "bramble_raft_term")
     api.request("POST", DEPLOYMENTS, workloads.deployment("web", workloads.web_pod_spec(), REPLICAS))
     api.watch_until(DEPLOYMENTS, "web", workloads.is_rolled_out)
     # These pods pull the image.
@@ -99,7 +94,7 @@ def measure_three_nodes(results: Comparison, rounds: int) -> None:
         "pod start with a pull, s": [partial(measure_pull, api, node) for node in nodes],
         "rollout of six replicas, s": [partial(measure_rollout, api)] * rounds,
         "helm install, s": [partial(helm_chart.measure_install, api)],
-        "elections during these steps": [lambda: read_raft_term() - initial_term],
+        "elections during these steps": [lambda: read_metric(1, "bramble_raft_term") - initial_term],
         "leader killed -> write acknowledged, s": [partial(measure_failover, number) for number in range(rounds)],
     }
     for row, steps in rows.items():
@@ -115,7 +110,7 @@ def measure_board(args: argparse.Namespace) -> tuple[str, list[str]]:
     * **helm install** installs a generated chart with ten CustomResourceDefinitions (2 MB together) and 20 small objects.
     * A **cold start** reads the programs and the state from the card, and ends when a write and a list of all pods have
       succeeded. Upstream starts only etcd and kube-apiserver for it.
-    * A **pod start** ends with the phase Running. The **pull** adds a gzip layer of 18 MB that unpacks to 1,000 files and 32 MB.
+    * A **pod start** ends with the phase Running. The **pull** adds a gzip layer of 19 MB that unpacks to 1,000 files and 32 MB.
     * The **rollout** replaces nginx pods with the default strategy. Their readiness probe runs every second."""
     if not helm_chart.HELM.exists():
         sys.exit(f"{helm_chart.HELM} is missing; run hack/setup --test")
