@@ -7,6 +7,7 @@
 mod event;
 mod event_queue;
 mod health;
+mod shared;
 mod store;
 
 use std::collections::{HashMap, VecDeque};
@@ -27,6 +28,7 @@ pub use event::{ListWatchError, ObjectEvent};
 use event_queue::EventQueue;
 pub use health::WatchHealth;
 use health::WatchReporter;
+pub use shared::SharedWatch;
 pub use store::ObjectStore;
 
 /// Delays between retries. They are short because a node must have current objects within ten seconds after

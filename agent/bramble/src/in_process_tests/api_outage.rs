@@ -313,10 +313,12 @@ async fn recover_from_outage(sends_http_410: bool) {
     };
     let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = backend.local_addr().unwrap().port();
-    tokio::spawn(controllers::run(controllers, remote.new_client(), shutdown.clone()));
+    let [controller_pods, scheduler_pods] = controllers::watch_pods(remote.new_client());
+    tokio::spawn(controllers::run(controllers, remote.new_client(), controller_pods, shutdown.clone()));
     tokio::spawn(scheduler::run(
         scheduler::SchedulerConfig::default(),
         remote.new_client(),
+        scheduler_pods,
         shutdown.clone(),
     ));
     tokio::spawn(

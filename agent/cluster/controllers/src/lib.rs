@@ -44,9 +44,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 // The controllers use these modules as `crate::pod` and `crate::selector`.
+use api_client::ResourceApi;
+use api_client::watch::{ListWatch, SharedWatch};
 use api_client::{ApiClient, pod, selector};
 use framework::controller::Controller;
 use ipnet::{IpNet, Ipv4Net};
+use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
 pub use framework::queue_metrics::WorkQueueMetrics;
@@ -180,10 +183,16 @@ pub enum ControllerManagerError {
     ClusterCidrTooSmall(IpNet, u8),
 }
 
+/// Watches all pods for the controllers and the scheduler. They share them, because pods are most of what they cache.
+pub fn watch_pods<const READERS: usize>(client: ApiClient) -> [SharedWatch<Pod>; READERS] {
+    SharedWatch::start(ListWatch::new(ResourceApi::all(client)).with_transform(resources::trim_pod_for_cache))
+}
+
 /// Runs the controllers until `shutdown` is cancelled.
 pub async fn run(
     config: ControllerManagerConfig,
     client: ApiClient,
+    pods: SharedWatch<Pod>,
     shutdown: CancellationToken,
 ) -> Result<(), ControllerManagerError> {
     for cluster_cidr in &config.cluster_cidrs {
@@ -193,12 +202,12 @@ pub async fn run(
         }
     }
     if config.only_api_controllers {
-        framework::runner::ControllerManager::new(API_CONTROLLERS, config, client).run(shutdown).await;
+        framework::runner::ControllerManager::new(API_CONTROLLERS, config, client).run(pods, shutdown).await;
         return Ok(());
     }
     let manager = framework::runner::ControllerManager::new(CONTROLLERS, config, client.clone());
     tokio::select! {
-        () = manager.run(shutdown) => {}
+        () = manager.run(pods, shutdown) => {}
         () = workloads::autoscaler::run_autoscaler(client) => {}
     }
     Ok(())

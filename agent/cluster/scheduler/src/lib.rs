@@ -38,6 +38,8 @@ pub use spare_capacity::SpareCapacity;
 use std::sync::Arc;
 
 use api_client::ApiClient;
+use api_client::watch::SharedWatch;
+use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Clone, Debug)]
@@ -63,15 +65,16 @@ pub enum SchedulerError {
     EmptyName,
 }
 
-/// Runs the scheduler until `shutdown` is cancelled.
+/// Runs the scheduler until `shutdown` is cancelled. The pods must have passed [`resources::trim_pod_for_cache`].
 pub async fn run(
     config: SchedulerConfig,
     client: ApiClient,
+    pods: SharedWatch<Pod>,
     shutdown: CancellationToken,
 ) -> Result<(), SchedulerError> {
     if config.name.is_empty() {
         return Err(SchedulerError::EmptyName);
     }
-    scheduler_loop::SchedulerLoop::new(config, client).run(shutdown).await;
+    scheduler_loop::SchedulerLoop::new(config, client).run(pods, shutdown).await;
     Ok(())
 }

@@ -7,20 +7,15 @@ use std::{
     time::Duration,
 };
 
-use api_client::watch::{ListWatch, ObjectEvent};
+use api_client::watch::SharedWatch;
 use api_client::{
-    ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi,
+    ApiClient, ApiError, ApiEvent, EventRecorder,
     pod::{assigned_node, controller_of, is_mirror_pod},
 };
 use jiff::Timestamp;
-use k8s_openapi::api::{
-    core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service},
-    policy::v1::PodDisruptionBudget,
-    storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
-};
-use kube_core::{Resource, ResourceExt};
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::ResourceExt;
 use rand::{SeedableRng, rngs::StdRng};
-use serde::de::DeserializeOwned;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -34,8 +29,9 @@ use crate::api_writes::{
     DeletionCause, bind_pod, delete_pod_for_cause, reserve_volumes, wait_for_bound_claims,
     with_unschedulable_status, write_pod_status, write_selected_node,
 };
-use crate::cache::scheduler_cache::{ClusterEvent, NamespacedName, SchedulerCache};
+use crate::cache::scheduler_cache::{NamespacedName, SchedulerCache};
 use crate::cache::snapshot::ClusterSnapshot;
+use crate::cache::watches::start_watches;
 use crate::metrics::{AttemptResult, SchedulerMetrics, SchedulingAttempt};
 use crate::preemption::{can_preempt, select_preemption_candidate};
 use crate::rules::pod_volumes::{PodVolumes, VolumePlan};
@@ -130,67 +126,12 @@ impl SchedulerLoop {
     }
 
     /// Runs until `shutdown` is cancelled. All tasks that were started here then end too.
-    pub(crate) async fn run(mut self, shutdown: CancellationToken) {
+    pub(crate) async fn run(mut self, pods: SharedWatch<Pod>, shutdown: CancellationToken) {
         let mut tasks = JoinSet::new();
         let (pod_events, event_writer) = EventRecorder::new(self.client.clone());
         tasks.spawn(event_writer);
         let (sender, mut cluster_events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<Pod>::all(self.client.clone()),
-            ClusterEvent::Pod,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<Node>::all(self.client.clone()),
-            ClusterEvent::Node,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<Service>::all(self.client.clone()),
-            ClusterEvent::Service,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<PodDisruptionBudget>::all(self.client.clone()),
-            ClusterEvent::PodDisruptionBudget,
-            sender.clone(),
-        ));
-        let client = || self.client.clone();
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<PersistentVolumeClaim>::all(client()),
-            ClusterEvent::PersistentVolumeClaim,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<PersistentVolume>::all(client()),
-            ClusterEvent::PersistentVolume,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<StorageClass>::all(client()),
-            ClusterEvent::StorageClass,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<CSIDriver>::all(client()),
-            ClusterEvent::CsiDriver,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<CSINode>::all(client()),
-            ClusterEvent::CsiNode,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<CSIStorageCapacity>::all(client()),
-            ClusterEvent::CsiStorageCapacity,
-            sender.clone(),
-        ));
-        tasks.spawn(forward_watch_events(
-            ResourceApi::<Namespace>::all(client()),
-            ClusterEvent::Namespace,
-            sender,
-        ));
+        let _watches = start_watches(&self.client, pods, sender);
         let mut flush = tokio::time::interval(UNSCHEDULABLE_FLUSH_INTERVAL);
         let mut batch = Vec::with_capacity(MAX_EVENT_BATCH);
         loop {
@@ -204,7 +145,7 @@ impl SchedulerLoop {
                     if count == 0 {
                         return;
                     }
-                    batch.drain(..).for_each(|event| self.cache.apply_event(event));
+                    batch.drain(..).for_each(|event| self.cache.apply_event(*event));
                 }
                 Some(result) = self.running_writes.join_next() => {
                     if let Ok(finished_write) = result {
@@ -582,22 +523,4 @@ async fn with_write_timeout<T>(
     let timeout_result = tokio::time::timeout(API_WRITE_TIMEOUT, work).await;
     let result = timeout_result.map_err(ApiWriteError::from).and_then(|result| Ok(result?));
     result.inspect_err(|error| tracing::debug!(%error, "cannot {action}"))
-}
-
-/// Passes all changes of one kind to the main loop, until the main loop ends.
-async fn forward_watch_events<K>(
-    api: ResourceApi<K>,
-    to_cluster_event: fn(ObjectEvent<K>) -> ClusterEvent,
-    sender: mpsc::Sender<ClusterEvent>,
-) where
-    K: Resource + Clone + DeserializeOwned + Send + 'static,
-{
-    let mut objects = ListWatch::new(api);
-    loop {
-        if let Ok(event) = objects.next().await
-            && sender.send(to_cluster_event(event)).await.is_err()
-        {
-            return;
-        }
-    }
 }

@@ -1,6 +1,8 @@
 //! The scheduler without its connection to the API. Tests of other crates use it in simulated clusters, which have
 //! pods and nodes, but no volumes.
 
+use std::sync::Arc;
+
 use api_client::watch::ObjectEvent;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use rand::{SeedableRng, rngs::StdRng};
@@ -26,7 +28,7 @@ impl SimulatedScheduler {
     /// Creates a scheduler that has just listed all objects.
     pub fn new(seed: u64, pods: Vec<Pod>, nodes: Vec<Node>) -> Self {
         let mut cache = SchedulerCache::new("default-scheduler".to_owned());
-        pods.into_iter().for_each(|pod| cache.apply_event(ClusterEvent::Pod(ObjectEvent::InitApply(pod))));
+        pods.into_iter().for_each(|pod| cache.apply_event(pod_event(ObjectEvent::InitApply(pod))));
         nodes
             .into_iter()
             .for_each(|node| cache.apply_event(ClusterEvent::Node(ObjectEvent::InitApply(node))));
@@ -49,7 +51,7 @@ impl SimulatedScheduler {
     }
 
     pub fn apply_pod_event(&mut self, event: ObjectEvent<Pod>) {
-        self.cache.apply_event(ClusterEvent::Pod(event));
+        self.cache.apply_event(pod_event(event));
     }
 
     pub fn apply_node_event(&mut self, event: ObjectEvent<Node>) {
@@ -83,4 +85,12 @@ impl SimulatedScheduler {
             self.cache.activate_pod(key);
         }
     }
+}
+
+/// Returns the event as the watch of pods delivers it.
+pub(crate) fn pod_event(event: ObjectEvent<Pod>) -> ClusterEvent {
+    ClusterEvent::Pod(event.map(|mut pod| {
+        resources::trim_pod_for_cache(&mut pod);
+        Arc::new(pod)
+    }))
 }

@@ -13,6 +13,7 @@ use crate::api_writes::with_unschedulable_status;
 use crate::cache::scheduler_cache::{ClusterEvent, SchedulerCache};
 use crate::cache::snapshot::{ClusterSnapshot, ServiceSelector};
 use crate::scheduling_cycle::{FitError, SchedulingContext, schedule_pod};
+use crate::simulation::pod_event;
 
 pub(crate) fn build_node(name: &str, extra: &Value) -> Node {
     let mut value = json!({
@@ -194,8 +195,8 @@ fn schedule_all(cluster: &mut SchedulerCache, seed: u64) -> Vec<String> {
 #[test]
 fn unschedulable_pods_are_tried_again_after_a_change_or_a_failed_binding() {
     let mut cluster = synced_cache(vec![build_node("a", &json!({}))]);
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(build_pod("x", &cpu_request("1500m")))));
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(build_pod("y", &cpu_request("1500m")))));
+    cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod("x", &cpu_request("1500m")))));
+    cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod("y", &cpu_request("1500m")))));
     assert_eq!(schedule_all(&mut cluster, 1), ["a"]);
     assert!(!cluster.has_active_pods(), "the other one waits");
     let heartbeat = json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": "2026-01-01T00:00:00Z"}]}});
@@ -207,7 +208,7 @@ fn unschedulable_pods_are_tried_again_after_a_change_or_a_failed_binding() {
     assert!(cluster.forget_pod(&key, "uid-x"));
     cluster.activate_pod(key);
     assert_eq!(schedule_all(&mut cluster, 1), ["a"]);
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Delete(build_pod("x", &json!({})))));
+    cluster.apply_event(pod_event(ObjectEvent::Delete(build_pod("x", &json!({})))));
     assert!(
         !cluster.forget_pod(&("default".to_owned(), "x".to_owned()), "uid-x"),
         "a deleted pod needs no node"
@@ -231,12 +232,12 @@ fn pods_avoid_architectures_for_which_their_image_has_no_variant() {
         let p = build_pod("p", &json!({"spec": {"containers": [{"name": "c", "image": image}]}}));
         cluster.nodes_excluded_by_images(&p, &cluster.snapshot()).into_keys().collect::<Vec<_>>()
     };
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(build_pod(
+    cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod(
         "x",
         &pod_with_message("docker.io/library/i:latest: not found"),
     ))));
     assert!(excluded_nodes(&cluster, "i").is_empty() && !cluster.has_active_pods());
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(build_pod("x", &pod_with_message(message)))));
+    cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod("x", &pod_with_message(message)))));
     assert_eq!(cluster.take_active_pods().len(), 1, "it may be replaced on b");
     assert_eq!(excluded_nodes(&cluster, "i"), ["a"]);
     assert!(excluded_nodes(&cluster, "j").is_empty(), "another image");
@@ -252,7 +253,7 @@ fn only_unbound_pods_of_this_scheduler_are_scheduled() {
         ("bound", json!({"nodeName": "a"})),
         ("gated", json!({"schedulingGates": [{"name": "g"}]})),
     ] {
-        cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(build_pod(name, &json!({"spec": spec})))));
+        cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod(name, &json!({"spec": spec})))));
     }
     assert!(!cluster.has_active_pods());
 }
@@ -300,7 +301,7 @@ proptest! {
         let mut used: BTreeMap<String, u32> = BTreeMap::new();
         for (b, chunk) in amounts.chunks(batch).enumerate() {
             for (i, amount) in chunk.iter().enumerate() {
-                cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(build_pod(&format!("p{b}-{i}"), &cpu_request(&format!("{amount}m"))))));
+                cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod(&format!("p{b}-{i}"), &cpu_request(&format!("{amount}m"))))));
             }
             schedule_all(&mut cluster, seed);
         }

@@ -18,6 +18,19 @@ pub enum ObjectEvent<K> {
     Delete(K),
 }
 
+impl<K> ObjectEvent<K> {
+    /// Converts the object of the event, if it has one.
+    pub fn map<T>(self, convert: impl FnOnce(K) -> T) -> ObjectEvent<T> {
+        match self {
+            Self::Init => ObjectEvent::Init,
+            Self::InitApply(object) => ObjectEvent::InitApply(convert(object)),
+            Self::InitDone => ObjectEvent::InitDone,
+            Self::Apply(object) => ObjectEvent::Apply(convert(object)),
+            Self::Delete(object) => ObjectEvent::Delete(convert(object)),
+        }
+    }
+}
+
 /// An error of a list or a watch. Messages include the source error because they appear in node conditions.
 #[derive(Debug, thiserror::Error)]
 pub enum ListWatchError {

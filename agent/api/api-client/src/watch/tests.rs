@@ -219,3 +219,27 @@ async fn server_that_refuses_watches_is_not_flooded() {
     discard_events(&mut watch, Duration::from_secs(60)).await;
     assert!(server.lock().requests < 120, "a list and a watch every two seconds");
 }
+
+#[tokio::test(start_paused = true)]
+async fn readers_share_one_watch_and_its_objects() {
+    let server = FaultyApiServer::new(ServerFault::Status(410));
+    server.lock().object_names = (0..1000).map(|number| format!("object-{number}")).collect();
+    let [mut first, mut second, unused] = SharedWatch::start(server.new_list_watch());
+    drop(unused);
+    let mut shared_objects = 0;
+    loop {
+        match (first.next().await.unwrap(), second.next().await.unwrap()) {
+            (ObjectEvent::Init, ObjectEvent::Init) => {}
+            (ObjectEvent::InitApply(a), ObjectEvent::InitApply(b)) if Arc::ptr_eq(&a, &b) => {
+                shared_objects += 1
+            }
+            (ObjectEvent::InitDone, ObjectEvent::InitDone) => break,
+            events => panic!("{events:?}"),
+        }
+    }
+    assert_eq!((shared_objects, second.list_resource_version()), (1000, "1"));
+    sleep(Duration::from_secs(5)).await;
+    drop((first, second));
+    sleep(2 * WATCH_SILENCE_TIMEOUT).await;
+    assert_eq!(server.lock().requests, 2, "a list and a watch");
+}

@@ -110,7 +110,9 @@ impl TestApiServer {
     fn run_controllers(&self) -> DropGuard {
         let config = controllers::ControllerManagerConfig::new("10.1.0.0/16".parse().unwrap(), 6443);
         let shutdown = CancellationToken::new();
-        tokio::spawn(controllers::run(config, self.api.in_process_client(User::admin()), shutdown.clone()));
+        let client = self.api.in_process_client(User::admin());
+        let [pods] = controllers::watch_pods(client.clone());
+        tokio::spawn(controllers::run(config, client, pods, shutdown.clone()));
         shutdown.drop_guard()
     }
 

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use api_client::watch::SharedWatch;
 use api_client::{ApiClient, ApiError, EventRecorder, ResourceApi};
 use kube_core::{
     DynamicObject, PartialObjectMeta,
@@ -18,7 +19,7 @@ use crate::cache::kind::{KindId, KindInfo, Kinds, Object, TypedKind, typed, with
 use crate::framework::controller::{Controller, ReconcileKey, keys_to_reconcile};
 use crate::framework::discovery::discover_api_groups;
 use crate::framework::executor::WriteExecutor;
-use crate::framework::listwatch::list_watch;
+use crate::framework::listwatch::{forward_pod_changes, list_watch};
 use crate::framework::reconcile::{ReconcileContext, ReconcileFailure};
 use crate::framework::rewrite_backoff::RewriteBackoff;
 use crate::framework::work_queue::WorkQueue;
@@ -81,13 +82,14 @@ impl ControllerManager {
     }
 
     /// Runs until `shutdown` is cancelled, then stops all tasks that it started.
-    pub(crate) async fn run(mut self, shutdown: CancellationToken) {
+    pub(crate) async fn run(mut self, pods: SharedWatch<typed::Pod>, shutdown: CancellationToken) {
         let Some(kinds) = shutdown.run_until_cancelled(discover_kinds(&self.client)).await else { return };
         self.cluster = ClusterState::new(kinds.clone(), self.config.node_monitor_grace);
         let mut tasks = JoinSet::new();
         let (events, event_writer) = EventRecorder::new(self.client.clone());
         tasks.spawn(event_writer);
         let (sender, mut changes) = mpsc::channel(CHANGE_QUEUE_CAPACITY);
+        tasks.spawn(forward_pod_changes(pods, sender.clone()));
         spawn_watches(&self.client, &kinds, &sender, &mut tasks);
         let mut executor = WriteExecutor { client: self.client.clone(), kinds: Arc::new(kinds), events };
         let mut discovery_tasks = JoinSet::new();
@@ -270,13 +272,14 @@ async fn discover_kinds(client: &ApiClient) -> Kinds {
     }
 }
 
+/// Watches all kinds except pods.
 fn spawn_watches(client: &ApiClient, kinds: &Kinds, changes: &mpsc::Sender<Change>, tasks: &mut JoinSet<()>) {
     macro_rules! spawn_typed_watches {
         ($($_cache:ident $kind:ident)*) => {
-            $(
+            $(if typed::$kind::KIND != typed::Pod::KIND {
                 let api = ResourceApi::<typed::$kind>::all(client.clone());
                 tasks.spawn(list_watch(typed::$kind::KIND, api, TypedKind::wrap, changes.clone()));
-            )*
+            })*
         };
     }
     with_typed_kinds!(spawn_typed_watches);

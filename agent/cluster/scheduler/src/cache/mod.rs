@@ -5,3 +5,4 @@ pub(crate) mod objects;
 pub(crate) mod scheduler_cache;
 pub(crate) mod snapshot;
 pub(crate) mod volumes;
+pub(crate) mod watches;

@@ -28,10 +28,10 @@ pub(crate) use crate::cache::objects::NamespacedName;
 
 /// A change that one of the scheduler's watches reports.
 #[derive(Debug)]
-// Each event is consumed immediately, so boxing it would only add an allocation.
+// Events are boxed as a whole while they wait.
 #[allow(clippy::large_enum_variant)]
 pub(crate) enum ClusterEvent {
-    Pod(ObjectEvent<Pod>),
+    Pod(ObjectEvent<Arc<Pod>>),
     Node(ObjectEvent<Node>),
     Service(ObjectEvent<Service>),
     PodDisruptionBudget(ObjectEvent<PodDisruptionBudget>),
@@ -131,7 +131,7 @@ impl SchedulerCache {
         }
     }
 
-    fn apply_pod_event(&mut self, event: ObjectEvent<Pod>) {
+    fn apply_pod_event(&mut self, event: ObjectEvent<Arc<Pod>>) {
         match event {
             ObjectEvent::Init => self.initial_lists[0] = Some(HashSet::new()),
             ObjectEvent::InitApply(pod) => {
@@ -151,8 +151,7 @@ impl SchedulerCache {
         }
     }
 
-    fn upsert_pod(&mut self, mut pod: Pod) {
-        resources::trim_pod_for_cache(&mut pod);
+    fn upsert_pod(&mut self, pod: Arc<Pod>) {
         let key = namespaced_name(&pod.metadata);
         let is_bound = assigned_node(&pod).is_some();
         let is_assumed_pod_replaced =
@@ -167,7 +166,7 @@ impl SchedulerCache {
         } else if let Some(node) = nominated_node_in_status(&pod) {
             self.nominated_nodes.insert(key.clone(), node.to_owned());
         }
-        let old_pod = self.pods.insert(key.clone(), Arc::new(pod));
+        let old_pod = self.pods.insert(key.clone(), pod);
         let pod = &self.pods[&key];
         if is_pod_finished(pod) || (is_bound && old_pod.is_none_or(|old| assigned_node(&old).is_none())) {
             // The finished pod released its resources, or affinity rules of other pods can now match the

@@ -8,9 +8,10 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::{PreemptionCandidate, can_preempt, pod_priority, select_preemption_candidate};
-use crate::cache::scheduler_cache::{ClusterEvent, SchedulerCache};
+use crate::cache::scheduler_cache::SchedulerCache;
 use crate::cache::snapshot::ClusterSnapshot;
 use crate::rules::filter::{PodInfo, filter_node};
+use crate::simulation::pod_event;
 use crate::tests::{build_node, build_pod, cpu_request, merge_json};
 
 fn pod_with_priority(name: &str, priority: i32, milli: u32, extra: &Value) -> Pod {
@@ -137,7 +138,7 @@ fn a_node_stays_reserved_for_its_nominated_pod() {
     let high = pod_with_priority("high", 10, 1500, &json!({}));
     let mut low = pod_with_priority("low", 0, 2000, &json!({"spec": {"nodeName": "a"}}));
     for pod in [&high, &low] {
-        cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(pod.clone())));
+        cluster.apply_event(pod_event(ObjectEvent::Apply(pod.clone())));
     }
     cluster.set_nominated_node(&key("high"), Some("a".into()));
     assert!(!cluster.is_waiting_for_victims(&key("high"), &high));
@@ -145,7 +146,7 @@ fn a_node_stays_reserved_for_its_nominated_pod() {
     assert!(cluster.is_waiting_for_victims(&key("high"), &high));
     cluster.set_being_deleted(&low, false);
     low.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(low.clone())));
+    cluster.apply_event(pod_event(ObjectEvent::Apply(low.clone())));
     assert!(cluster.is_waiting_for_victims(&key("high"), &high));
     // The nominated pod competes with pods of the same or lower priority, but not with more important ones or
     // itself.
@@ -160,7 +161,7 @@ fn a_node_stays_reserved_for_its_nominated_pod() {
     );
     let mut bound_pod = high.clone();
     bound_pod.spec.as_mut().unwrap().node_name = Some("a".into());
-    cluster.apply_event(ClusterEvent::Pod(ObjectEvent::Apply(bound_pod)));
+    cluster.apply_event(pod_event(ObjectEvent::Apply(bound_pod)));
     assert_eq!(cluster.nominated_node(&key("high")), None);
 }
 

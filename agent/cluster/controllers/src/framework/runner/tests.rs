@@ -313,9 +313,11 @@ async fn check_deployment_creates_endpoints(fail_every: usize) {
             "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}}}));
     });
     let shutdown = CancellationToken::new();
+    let [pods] = crate::watch_pods(api.client());
     let manager_task = tokio::spawn(crate::run(
         ControllerManagerConfig::new("10.1.0.0/16".parse().unwrap(), 6443),
         api.client(),
+        pods,
         shutdown.clone(),
     ));
     let kubelet_task = tokio::spawn(make_pods_ready(api.clone()));
@@ -409,7 +411,8 @@ async fn nodes_get_time_to_report_after_a_stall_of_the_controllers() {
     let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     api.with_api(|sim| sim.add::<Node>(json!({"metadata": {"name": "n1"}, "spec": {}, "status": status})));
     let shutdown = CancellationToken::new();
-    tokio::spawn(crate::run(crate::testing::test_config(), api.client(), shutdown.clone()));
+    let [pods] = crate::watch_pods(api.client());
+    tokio::spawn(crate::run(crate::testing::test_config(), api.client(), pods, shutdown.clone()));
     let is_ready = || api_client::node::is_node_ready(&api.sim.lock().unwrap().get("", "n1").unwrap());
     tokio::time::sleep(Duration::from_secs(2)).await;
     // No task runs while the clock jumps.
