@@ -14,6 +14,9 @@ use crate::disk::space::record_size;
 use crate::kv::{CompactedError, KvEvent, KvRecord, Precondition, RecordPage, Revision, Txn, Watch};
 use crate::wire::KeyspaceSnapshot;
 
+/// Past events of any age may use [`WatchLimits::max_bytes`] divided by this number.
+const RETAINED_HISTORY_DIVISOR: usize = 8;
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WatchLimits {
     /// Number of past events that are kept for new watches.
@@ -143,6 +146,17 @@ impl Keyspace {
         self.published_revision.store(snapshot.revision, Ordering::Release);
     }
 
+    /// Removes the past events from before the previous call, so that a burst of writes does not keep its memory.
+    /// A small history stays, with which clients of a quiet cluster resume their watches after a long time.
+    pub(crate) fn compact_history(&self) {
+        let KeyspaceState { history, revision, limits, .. } = &mut *self.write_state();
+        let expired_revision = std::mem::replace(&mut history.next_expired_revision, *revision);
+        history.remove_oldest_while(|history| {
+            history.bytes > limits.max_bytes / RETAINED_HISTORY_DIVISOR
+                && history.events.front().is_some_and(|event| event.revision <= expired_revision)
+        });
+    }
+
     /// Ends all watches. Their readers get the events that are still queued, then `None`.
     pub(crate) fn end_watches(&self) {
         self.write_state().watchers = WatcherGroup::default();
@@ -266,13 +280,21 @@ struct WatchHistory {
     bytes: usize,
     /// Events up to this revision may have been removed.
     compacted_revision: Revision,
+    /// The revision at the last [`Keyspace::compact_history`].
+    next_expired_revision: Revision,
 }
 
 impl WatchHistory {
     fn push_event(&mut self, event: Arc<KvEvent>, limits: &WatchLimits) {
         self.bytes += event_size(&event);
         self.events.push_back(event);
-        while self.events.len() > limits.history_events || self.bytes > limits.max_bytes {
+        self.remove_oldest_while(|history| {
+            history.events.len() > limits.history_events || history.bytes > limits.max_bytes
+        });
+    }
+
+    fn remove_oldest_while(&mut self, condition: impl Fn(&Self) -> bool) {
+        while condition(self) {
             let Some(oldest_event) = self.events.pop_front() else { break };
             self.bytes -= event_size(&oldest_event);
             self.compacted_revision = oldest_event.revision;

@@ -37,6 +37,8 @@ const MAX_INFLIGHT_APPENDS: usize = 64;
 /// proposals, and the leader answers [`CommitError::NotLeader`]. This happens only while its disk hangs: the
 /// limits of [`crate::Store`] are lower, but end when a commit is answered.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
+/// Five minutes with the default tick, which is the compaction interval of kube-apiserver.
+const HISTORY_COMPACTION_TICKS: u64 = 3000;
 
 /// Identifies a request until it is answered.
 pub(crate) type RequestToken = u64;
@@ -50,6 +52,8 @@ pub(crate) struct RaftCoreConfig {
     pub snapshot_entries: u64,
     /// Growth of the log after which a snapshot is written.
     pub snapshot_bytes: usize,
+    /// Size of the applied entries that stay in memory, for members that lag behind after the next election.
+    pub retained_log_bytes: usize,
     /// Makes election timeouts depend only on this seed and the term, so that tests can repeat a simulation.
     pub election_seed: Option<u64>,
     /// The newest log format that this node applies. It is [`crate::LOG_FORMAT_VERSION`], except in tests.
@@ -131,8 +135,6 @@ pub(crate) struct RaftCore {
     must_rewrite_files: bool,
     /// After a failed snapshot, the tick of the next attempt.
     snapshot_retry_at: u64,
-    /// Size of the log right after old entries were last removed.
-    compacted_log_bytes: usize,
     /// The size of the state in the previous and in the newest snapshot on disk.
     snapshot_sizes: [u64; 2],
     /// The size of the state in the snapshot that is being written.
@@ -212,7 +214,6 @@ impl RaftCore {
             is_writing_snapshot: false,
             must_rewrite_files: false,
             snapshot_retry_at: 0,
-            compacted_log_bytes: 0,
             next_snapshot_size: 0,
             received_keyspace: None,
             max_follower_snapshot_bytes: u64::MAX,
@@ -222,7 +223,6 @@ impl RaftCore {
             transfer_retry_at: 0,
             last_invalid_message: None,
         };
-        core.compacted_log_bytes = core.raw_node.store().size_in_bytes();
         core.update_election_timeout();
         Ok(core)
     }
@@ -251,6 +251,10 @@ impl RaftCore {
             self.update_election_timeout();
         }
         self.expire_snapshots();
+        self.release_applied_entries();
+        if self.current_tick.is_multiple_of(HISTORY_COMPACTION_TICKS) {
+            self.keyspace.compact_history();
+        }
     }
 
     /// Records that ticks are missing, because the process was busy or frozen.
@@ -504,7 +508,6 @@ impl RaftCore {
         self.raw_node.mut_store().reset_to(position);
         self.applied = position;
         self.last_snapshot = position;
-        self.compacted_log_bytes = 0;
         self.installing_snapshot = Some((number, position.index));
         self.unpersisted_readies.push_back(number);
         self.output.jobs.push(DiskJob::InstallSnapshot {

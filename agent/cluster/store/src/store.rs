@@ -43,6 +43,8 @@ const MAX_PENDING_COMMITS: usize = 1024;
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum total size of pending commits.
 const MAX_PENDING_COMMIT_KIB: usize = 8 << 10;
+/// Enough for some hundred writes. A new leader sends a snapshot to a member that lacks more.
+const RETAINED_LOG_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
 pub struct StoreConfig {
@@ -175,6 +177,7 @@ impl Store {
             heartbeat_ticks: config.heartbeat_ticks,
             snapshot_entries: config.snapshot_entries.max(1),
             snapshot_bytes: config.snapshot_bytes.max(1),
+            retained_log_bytes: RETAINED_LOG_BYTES,
             election_seed: None,
             supported_format: wire::LOG_FORMAT_VERSION,
         };

@@ -95,6 +95,7 @@ fn replay_as_only_voter(
         heartbeat_ticks: 2,
         snapshot_entries: u64::MAX,
         snapshot_bytes: usize::MAX,
+        retained_log_bytes: usize::MAX,
         election_seed: None,
         supported_format: wire::LOG_FORMAT_VERSION,
     };

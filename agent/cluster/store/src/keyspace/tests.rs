@@ -253,3 +253,18 @@ fn the_queue_of_a_slow_watch_is_limited_in_size() {
     assert_eq!(drain_events(&mut slow).len(), 1, "one large event is queued, but not a second one");
     assert!(matches!(slow.next().now_or_never(), Some(None)), "and the watch ends");
 }
+
+#[test]
+fn large_history_expires_at_the_second_compaction() {
+    let keyspace = Keyspace::new(0, LIMITS);
+    let large_value = "x".repeat(LIMITS.max_bytes / 4);
+    let oldest_revision = || {
+        keyspace.compact_history();
+        keyspace.watch("/", 0).err().map_or(0, |error| error.oldest)
+    };
+    put_value(&keyspace, "/old", &large_value);
+    assert_eq!(oldest_revision(), 0);
+    put_value(&keyspace, "/new", &large_value);
+    put_value(&keyspace, "/small", "x");
+    assert_eq!([(); 3].map(|()| oldest_revision()), [1, 2, 2]);
+}

@@ -1,7 +1,7 @@
 //! Snapshots that shorten this node's log, and snapshots for followers that lag behind.
 
 use raft::eraftpb::{ConfState, Message, MessageType};
-use raft::{ProgressState, SnapshotStatus};
+use raft::{ProgressState, SnapshotStatus, StateRole};
 
 use super::{DiskJob, RaftCore};
 use crate::disk::space::DiskSpace;
@@ -55,13 +55,23 @@ impl RaftCore {
             // If the leader has sent a newer snapshot in the meantime, that one is kept.
             Some(snapshot_position) if snapshot_position.index > self.last_snapshot.index => {
                 let base = self.last_snapshot.index;
-                self.raw_node.mut_store().compact(base);
+                self.raw_node.mut_store().compact(base, 0);
                 self.last_snapshot = snapshot_position;
             }
             Some(_) => {}
             None => self.snapshot_retry_at = self.current_tick + SNAPSHOT_RETRY_TICKS,
         }
-        self.compacted_log_bytes = self.raw_node.store().size_in_bytes();
+        self.raw_node.mut_store().appended_bytes = 0;
+    }
+
+    /// Frees the memory of applied entries, which stay on disk. A leader keeps those that a member lacks.
+    pub(super) fn release_applied_entries(&mut self) {
+        let raft = &self.raw_node.raft;
+        let mut index = raft.raft_log.applied.min(raft.raft_log.persisted);
+        if raft.state == StateRole::Leader {
+            index = raft.prs().iter().map(|(_, progress)| progress.matched).fold(index, u64::min);
+        }
+        self.raw_node.mut_store().compact(index, self.config.retained_log_bytes);
     }
 
     /// Makes this node write its state again, because the files on disk are damaged.
@@ -120,7 +130,7 @@ impl RaftCore {
 
     pub(super) fn write_snapshot_if_due(&mut self) {
         let entries = self.applied.index - self.last_snapshot.index;
-        let bytes = self.raw_node.store().size_in_bytes().saturating_sub(self.compacted_log_bytes);
+        let bytes = self.raw_node.store().appended_bytes;
         let is_due = entries >= self.config.snapshot_entries || bytes >= self.config.snapshot_bytes;
         // If no entries were applied since the last snapshot, a new one could not shorten the log.
         let is_due = (is_due && entries > 0) || self.must_rewrite_files || self.has_outdated_large_snapshot();

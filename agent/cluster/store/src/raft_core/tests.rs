@@ -121,6 +121,7 @@ impl Simulation {
             heartbeat_ticks: 2,
             snapshot_entries: 20,
             snapshot_bytes: 1 << 20,
+            retained_log_bytes: 500,
             election_seed: Some(self.seed),
             supported_format: self.older_formats.get(&id).copied().unwrap_or(wire::LOG_FORMAT_VERSION),
         };

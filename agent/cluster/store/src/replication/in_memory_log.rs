@@ -26,6 +26,8 @@ pub(crate) struct InMemoryLog {
     base: LogPosition,
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// Size of the entries that were appended since the last attempt to write a snapshot.
+    pub(crate) appended_bytes: usize,
     /// A recent snapshot for followers that need entries which were removed from the log.
     pub(crate) follower_snapshot: Option<StoreSnapshot>,
     /// Set when Raft requested a snapshot for a follower and none was ready.
@@ -42,13 +44,10 @@ impl InMemoryLog {
             base: state.base,
             entries: state.entries.into(),
             bytes,
+            appended_bytes: 0,
             follower_snapshot: None,
             is_snapshot_requested: Cell::new(false),
         }
-    }
-
-    pub(crate) fn size_in_bytes(&self) -> usize {
-        self.bytes
     }
 
     pub(crate) fn last_entry_index(&self) -> u64 {
@@ -66,7 +65,9 @@ impl InMemoryLog {
             self.bytes -= self.entries.pop_back().as_ref().map_or(0, entry_size);
         }
         debug_assert_eq!(self.last_entry_index() + 1, first_entry.index, "Raft appends without gaps");
-        self.bytes += entries.iter().map(entry_size).sum::<usize>();
+        let bytes: usize = entries.iter().map(entry_size).sum();
+        self.bytes += bytes;
+        self.appended_bytes = self.appended_bytes.saturating_add(bytes);
         self.entries.extend(entries.iter().cloned());
     }
 
@@ -75,12 +76,13 @@ impl InMemoryLog {
         self.base = base;
         self.entries.clear();
         self.bytes = 0;
+        self.appended_bytes = 0;
         self.follower_snapshot = None;
     }
 
-    /// Removes the entries up to `index`.
-    pub(crate) fn compact(&mut self, index: u64) {
-        while self.base.index < index {
+    /// Removes the entries up to `index`, but stops when the log has at most `retained_bytes`.
+    pub(crate) fn compact(&mut self, index: u64, retained_bytes: usize) {
+        while self.base.index < index && self.bytes > retained_bytes {
             let Some(entry) = self.entries.pop_front() else { break };
             self.bytes -= entry_size(&entry);
             self.base = LogPosition { index: entry.index, term: entry.term };

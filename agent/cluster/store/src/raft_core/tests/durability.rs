@@ -85,3 +85,25 @@ fn the_only_voter_sends_nothing_until_its_vote_is_on_disk() {
     core.on_persisted(*number);
     assert!(!core.take_output().messages.is_empty());
 }
+
+#[test]
+fn leader_keeps_applied_entries_in_memory_until_all_members_have_them() {
+    let mut sim = Simulation::new(1, 3);
+    let leader = sim.wait_for_leader();
+    sim.with_core(leader, |core| core.config.snapshot_entries = u64::MAX);
+    let count_entries = |sim: &mut Simulation| {
+        (0..100).for_each(|_| sim.step());
+        let mut count = 0;
+        sim.with_core(leader, |core| count = core.raw_node.store().entries_after(0).len());
+        count
+    };
+    sim.disconnected.insert(3);
+    for _ in 0..100 {
+        sim.propose_random_write();
+        sim.step();
+    }
+    assert!(count_entries(&mut sim) >= 100);
+    sim.disconnected.clear();
+    assert!((1..20).contains(&count_entries(&mut sim)));
+    sim.recover_and_verify();
+}
