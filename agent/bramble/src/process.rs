@@ -30,7 +30,7 @@ pub fn run_main_task(main_task: impl Future<Output = Result<()>>) -> Result<()> 
     abort_on_panic();
     raise_open_file_limit();
     protect_from_oom_killer();
-    heap_trim::limit_malloc_arenas();
+    heap_trim::configure_malloc();
     // Two worker threads are enough for a Pi, and each further one needs memory for its stack.
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all();
@@ -38,7 +38,7 @@ pub fn run_main_task(main_task: impl Future<Output = Result<()>>) -> Result<()> 
         poll_monitor.watch_threads(&mut builder);
     }
     let tokio = builder.build()?;
-    tokio.spawn(heap_trim::trim_memory_when_grown());
+    tokio.spawn(heap_trim::trim_memory_periodically());
     let result = tokio.block_on(main_task);
     tokio.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
@@ -50,7 +50,7 @@ pub fn prepare_forwarder_process() {
     abort_on_panic();
     raise_open_file_limit();
     protect_from_oom_killer();
-    heap_trim::limit_malloc_arenas();
+    heap_trim::configure_malloc();
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -9,7 +9,6 @@ use anyhow::{Result, ensure};
 use machine_monitor::{FaultImpact, NodeFault};
 use serde::Deserialize;
 use store::{DiskSpace, Kv, Store, StoreSpace, StoreStatus};
-use sys::heap_trim;
 
 use crate::health::fault_registry::FaultRegistry;
 use crate::state::member_roster::MemberRoster;
@@ -20,8 +19,6 @@ const MIB: u64 = 1 << 20;
 const MEMORY_DIVISOR: u64 = 8;
 /// The system's own objects need some MiB. A snapshot for a follower has to fit into one message.
 const QUOTA_RANGE: (u64, u64) = (16 * MIB, store::MAX_MESSAGE_BYTES as u64 / 2);
-/// When the state has shrunk by this much, its memory is returned to the system, which may be evicting pods for it.
-const MIN_FREED_BYTES_BEFORE_TRIM: u64 = 8 * MIB;
 pub const QUOTA_FAULT: &str = "store-quota";
 const DISK_FAULT: &str = "disk-full";
 
@@ -35,7 +32,6 @@ pub async fn start_space_monitor(
     store.set_quota(quota_for_memory(own_memory));
     async move {
         let mut statuses = store.status();
-        let mut largest_size = 0;
         loop {
             // The status contains the revision, so it changes with the size of the store and with Node objects.
             let status = statuses.borrow_and_update().clone();
@@ -45,11 +41,6 @@ pub async fn start_space_monitor(
             let memories = members.filter_map(|member| reported_memory(&store, &member.name));
             store.set_quota(quota_for_memory(memories.fold(own_memory, u64::min)));
             let space = store.space();
-            largest_size = space.used_bytes.max(largest_size);
-            if largest_size - space.used_bytes >= MIN_FREED_BYTES_BEFORE_TRIM {
-                largest_size = space.used_bytes;
-                heap_trim::request_trim();
-            }
             // Without a leader, this replica may be outdated.
             faults.set(QUOTA_FAULT, status.leader.and_then(|_| quota_fault(space)));
             faults.set(DISK_FAULT, disk_fault(&status));
