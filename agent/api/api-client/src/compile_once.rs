@@ -1,7 +1,8 @@
-//! In debug builds, compiles the serde code of common Kubernetes types once, in this crate.
+//! Compiles the serde code of common Kubernetes types once, in this crate.
 //!
 //! The serde code of a Kubernetes type is generic: a pod alone needs thousands of functions. Dependent crates
-//! reuse what is compiled here. Otherwise each crate and each test binary would compile it again.
+//! reuse what is compiled here. Otherwise each of them would compile it again, and the agent would contain
+//! each copy. rustc shares generic code in this way at all opt-levels except 2 and 3.
 
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet},

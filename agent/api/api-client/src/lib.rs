@@ -10,7 +10,6 @@
 //! disk. The public modules contain pure functions that several components need, such as label selectors.
 
 mod client;
-#[cfg(debug_assertions)]
 mod compile_once;
 pub mod endpoint_slice;
 mod error;
@@ -26,7 +25,6 @@ pub mod watch;
 mod watch_response;
 
 pub use client::ApiClient;
-#[cfg(debug_assertions)]
 #[doc(hidden)]
 pub use compile_once::compile_json_code;
 pub use error::ApiError;

@@ -130,8 +130,9 @@ pub(crate) trait AuthorizationData: Sync {
     fn node_references_object(&self, node: &str, namespace: &str, plural: &str, name: &str) -> bool;
     /// Reports whether an Ingress or Gateway that the nodes serve refers to a Secret.
     fn ingress_references_secret(&self, namespace: &str, name: &str) -> bool;
-    /// Returns the RoleBindings of a namespace, or all ClusterRoleBindings if it is empty.
-    fn list_role_bindings(&self, namespace: &str) -> Vec<Value>;
+    /// Returns the RoleBindings of a namespace, or the ClusterRoleBindings if it is empty. Those that do not name the
+    /// user or one of its groups may be left out.
+    fn list_role_bindings(&self, user: &User, namespace: &str) -> Vec<Value>;
     /// Returns a Role, or a ClusterRole if `namespace` is empty.
     fn get_role(&self, namespace: &str, name: &str) -> Option<Value>;
 }
@@ -405,7 +406,7 @@ mod tests {
             name == "certificate"
         }
 
-        fn list_role_bindings(&self, _: &str) -> Vec<Value> {
+        fn list_role_bindings(&self, _: &User, _: &str) -> Vec<Value> {
             Vec::new()
         }
 

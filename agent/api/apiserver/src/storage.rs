@@ -14,7 +14,8 @@ pub(crate) use kinds::{APISERVICE_GROUP, APISERVICE_PLURAL, is_custom_resource_d
 pub use record::csr_storage_key;
 pub(crate) use record::{
     RESOURCE_VERSION_OVERHEAD, decode_record, decode_record_at, encode_object, is_stored_as_served,
-    storage_key, storage_prefix, write_metadata_json, write_partial_object, write_record_json,
+    json_string_finder, storage_key, storage_prefix, write_metadata_json, write_partial_object,
+    write_record_json,
 };
 pub(crate) use record_cache::RecordCache;
 pub(crate) use review_kinds::{BINDINGS_RESOURCE, REVIEWS, ReviewKind, review_descriptors};
@@ -25,6 +26,7 @@ use crate::request::{RequestContext, record_change};
 use crate::status::{Result, Status};
 use crate::webhook_client::{ServiceObjects, WebhookClient};
 use kinds::CustomKinds;
+use record::decode_without_managed_fields;
 use resources::KindDescriptor;
 use serde_json::Value;
 use std::sync::Arc;
@@ -98,15 +100,15 @@ impl ObjectStorage {
             .ok_or_else(|| Status::not_found(kind, name))
     }
 
-    /// Returns one object of a built-in kind, or `None` if it does not exist or is unreadable.
+    /// Returns one object of a built-in kind without `managedFields`, or `None` if it does not exist or is unreadable.
     pub fn get_object(&self, group: &str, plural: &str, namespace: &str, name: &str) -> Option<Value> {
         let kind = resources::find_builtin_by_resource(group, "v1", plural)?;
         let key = storage_key(kind, Some(namespace).filter(|n| !n.is_empty()), name);
-        decode_record(kind, &self.store_for_kind(kind).get(&key)?).ok()
+        decode_without_managed_fields(kind, self.store_for_kind(kind).get(&key)?)
     }
 
     /// Returns all objects of a built-in kind, for decisions of the server itself. Unreadable ones are left
-    /// out.
+    /// out, and so are `managedFields`.
     pub fn list_objects(&self, group: &str, plural: &str, namespace: &str) -> Vec<Value> {
         let Some(kind) = resources::find_builtin_by_resource(group, "v1", plural) else { return Vec::new() };
         self.list_objects_of_kind(kind, namespace)
@@ -114,9 +116,21 @@ impl ObjectStorage {
 
     /// Like `list_objects`, but also for custom kinds.
     pub fn list_objects_of_kind(&self, kind: &KindDescriptor, namespace: &str) -> Vec<Value> {
+        self.decode_objects_if(kind, namespace, |_| true).collect()
+    }
+
+    /// Decodes only the objects whose stored JSON passes a test. A search in the text is much faster than decoding.
+    fn decode_objects_if(
+        &self,
+        kind: &KindDescriptor,
+        namespace: &str,
+        may_match: impl Fn(&[u8]) -> bool,
+    ) -> impl Iterator<Item = Value> {
         let prefix = storage_prefix(kind, Some(namespace).filter(|n| !n.is_empty()));
-        let records = self.store_for_kind(kind).list(&prefix, None, 0).records;
-        records.iter().filter_map(|record| decode_record(kind, record).ok()).collect()
+        let records = self.store_for_kind(kind).list(&prefix, None, 0).records.into_iter();
+        records
+            .filter(move |record| may_match(&record.value))
+            .filter_map(move |record| decode_without_managed_fields(kind, record))
     }
 }
 

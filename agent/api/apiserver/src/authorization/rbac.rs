@@ -51,9 +51,9 @@ fn bindings_for_user<'a>(
     namespace: &'a str,
     facts: &dyn AuthorizationData,
 ) -> Vec<(&'a str, Value, usize)> {
-    let cluster_bindings = facts.list_role_bindings("").into_iter().map(|binding| ("", binding));
+    let cluster_bindings = facts.list_role_bindings(user, "").into_iter().map(|binding| ("", binding));
     let namespace_bindings =
-        if namespace.is_empty() { Vec::new() } else { facts.list_role_bindings(namespace) };
+        if namespace.is_empty() { Vec::new() } else { facts.list_role_bindings(user, namespace) };
     let bindings = cluster_bindings.chain(namespace_bindings.into_iter().map(|binding| (namespace, binding)));
     let user_bindings = bindings.filter_map(|(namespace, binding)| {
         let mut subjects = array_at(&binding, "/subjects").iter();
@@ -83,8 +83,8 @@ fn subject_matches_user(subject: &Value, namespace: &str, user: &User) -> bool {
 /// Returns the rules of the role that a binding references, or `None` if the role does not exist.
 fn role_ref_rules(binding: &Value, namespace: &str, facts: &dyn AuthorizationData) -> Option<Vec<Value>> {
     let role_namespace = if str_at(binding, "/roleRef/kind") == "Role" { namespace } else { "" };
-    let role = facts.get_role(role_namespace, str_at(binding, "/roleRef/name"))?;
-    Some(array_at(&role, "/rules").to_vec())
+    let mut role = facts.get_role(role_namespace, str_at(binding, "/roleRef/name"))?;
+    Some(role.get_mut("rules").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
 }
 
 /// Same as `role_ref_rules`, but a missing role has no rules.

@@ -9,9 +9,10 @@ use resources::rules::traefik_middlewares::{
 };
 use serde_json::Value;
 
-use super::{ObjectStorage, storage_prefix};
+use super::{ObjectStorage, json_string_finder};
 use crate::authorization::{
-    AuthorizationData, RBAC_GROUP, is_ephemeral_claim_of_pod, pod_references_object, volume_references_secret,
+    AuthorizationData, RBAC_GROUP, User, is_ephemeral_claim_of_pod, pod_references_object,
+    volume_references_secret,
 };
 use crate::object::{array_at, str_at};
 
@@ -20,9 +21,17 @@ impl AuthorizationData for ObjectStorage {
         self.get_object("", "pods", namespace, name)
     }
 
-    fn list_role_bindings(&self, namespace: &str) -> Vec<Value> {
+    fn list_role_bindings(&self, user: &User, namespace: &str) -> Vec<Value> {
         let plural = if namespace.is_empty() { "clusterrolebindings" } else { "rolebindings" };
-        self.list_objects(RBAC_GROUP, plural, namespace)
+        let Some(kind) = resources::find_builtin_by_resource(RBAC_GROUP, "v1", plural) else {
+            return Vec::new();
+        };
+        // A subject has the name of a service account without the prefix of its user name.
+        let account = user.name.rsplit_once(':').map(|(_, account)| account);
+        let names = user.groups.iter().chain([&user.name]).map(String::as_str).chain(account);
+        let names: Vec<_> = names.map(json_string_finder).collect();
+        self.decode_objects_if(kind, namespace, |json| names.iter().any(|name| name.find(json).is_some()))
+            .collect()
     }
 
     fn get_role(&self, namespace: &str, name: &str) -> Option<Value> {
@@ -78,20 +87,19 @@ impl ObjectStorage {
 
     fn is_referenced_by_pod_on_node(&self, node: &str, namespace: &str, plural: &str, name: &str) -> bool {
         let Some(kind) = resources::find_builtin_by_resource("", "v1", "pods") else { return false };
-        let pods = self.store_for_kind(kind).list(&storage_prefix(kind, Some(namespace)), None, 0);
         let is_claim = plural == "persistentvolumeclaims";
-        pods.records.iter().any(|record| {
-            // Parse only pods that contain both names as text, which few do.
-            let may_match = std::str::from_utf8(&record.value).is_ok_and(|text| {
-                text.contains(node) && (text.contains(name) || (is_claim && text.contains("\"ephemeral\"")))
-            });
-            may_match
-                && serde_json::from_slice::<Value>(&record.value).is_ok_and(|pod| {
-                    str_at(&pod, "/spec/nodeName") == node
-                        && (pod_references_object(&pod["spec"], plural, name)
-                            || (is_claim && is_ephemeral_claim_of_pod(&pod, name)))
-                })
-        })
+        let [node_text, name_text, ephemeral_text] = [node, name, "ephemeral"].map(json_string_finder);
+        let may_match = |json: &[u8]| {
+            node_text.find(json).is_some()
+                && (name_text.find(json).is_some() || (is_claim && ephemeral_text.find(json).is_some()))
+        };
+        // An empty namespace would select the pods of all namespaces.
+        !namespace.is_empty()
+            && self.decode_objects_if(kind, namespace, may_match).any(|pod| {
+                str_at(&pod, "/spec/nodeName") == node
+                    && (pod_references_object(&pod["spec"], plural, name)
+                        || (is_claim && is_ephemeral_claim_of_pod(&pod, name)))
+            })
     }
 
     fn is_secret_of_volume_on_node(&self, node: &str, namespace: &str, name: &str) -> bool {

@@ -3,8 +3,9 @@
 use std::io::Write;
 
 use bytes::Bytes;
+use memchr::memmem::Finder;
 use resources::KindDescriptor;
-use resources::encoding::object_text::{metadata_offset, metadata_text};
+use resources::encoding::object_text::{metadata_offset, metadata_text, without_managed_fields};
 use resources::table::{META_API_VERSION, to_partial_object_metadata};
 use serde_json::Value;
 use store::{KvRecord, Revision};
@@ -46,6 +47,15 @@ pub(crate) fn decode_record(kind: &KindDescriptor, record: &KvRecord) -> Result<
     decode_record_at(kind, record, record.mod_revision)
 }
 
+/// Same as `decode_record`, for decisions of the server itself. They do not depend on `managedFields`, which take
+/// as long to parse as the rest of an object.
+pub(super) fn decode_without_managed_fields(kind: &KindDescriptor, mut record: KvRecord) -> Option<Value> {
+    if let Some(value) = without_managed_fields(&record.value) {
+        record.value = value.into();
+    }
+    decode_record(kind, &record).ok()
+}
+
 /// Same as `decode_record`, with a different revision: a deletion is newer than the deleted record.
 pub(crate) fn decode_record_at(
     kind: &KindDescriptor,
@@ -63,6 +73,11 @@ pub(crate) fn decode_record_at(
     kind.convert_from_storage(&mut object);
     set_resource_version(&mut object, revision);
     Ok(object)
+}
+
+/// Returns a search for a complete string in stored objects.
+pub(crate) fn json_string_finder(text: &str) -> Finder<'static> {
+    Finder::new(&Value::from(text).to_string()).into_owned()
 }
 
 /// Whether the stored JSON of this kind is the served JSON except for `resourceVersion`.

@@ -1,8 +1,9 @@
 //! The verbs delete and deletecollection, with preconditions, grace periods and finalizers.
 
+use futures::future::join_all;
 use resources::{KindDescriptor, Subresource};
 use serde_json::{Value, json};
-use store::{CommitError, KvWrite, Precondition};
+use store::{CommitError, KvRecord, KvWrite, Precondition};
 
 use super::ResourceVerbs;
 use super::list::RecordList;
@@ -11,7 +12,7 @@ use super::server_fields::is_ready_to_remove;
 use super::subresources::set_at_pointer;
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
 use crate::object::{self, is_deleting, metadata_mut, str_at};
-use crate::processing_budget::ProcessingBudget;
+use crate::processing_budget::MAX_BYTES_WITHOUT_YIELD;
 use crate::request::{RequestContext, ResourceTarget};
 use crate::status::{self, Result, Status};
 use crate::storage::{WriteKind, decode_record, is_custom_resource_definition};
@@ -20,6 +21,9 @@ const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 const ORPHAN_FINALIZER: &str = "orphan";
 /// How often a deletion is retried if other requests change the object.
 const MAX_DELETE_ATTEMPTS: usize = 64;
+
+/// Concurrent deletions share a synchronous write, of which an SD card manages about 100 in a second.
+const MAX_CONCURRENT_DELETIONS: usize = 8;
 
 /// What happens to the dependents of a deleted object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -237,20 +241,32 @@ impl ResourceVerbs {
         let kind = &context.target.kind;
         let selection = SelectionPredicate::from_query(kind, &context.query)?;
         let list = self.select_records(&context.target, &context.query, &selection).await?;
-        let mut budget = ProcessingBudget::default();
-        for record in &list.records {
-            budget.consume(record.value.len()).await;
-            let object = &decode_record(kind, record)?;
-            let namespace = object.pointer("/metadata/namespace").and_then(Value::as_str);
-            let target = ResourceTarget::collection(kind, namespace).with_name(object::object_name(object));
-            match self.delete(&context.for_target(target), options).await {
-                Ok(_) => {}
-                Err(status) if status.reason == "NotFound" => {}
-                Err(status) => return Err(status),
-            }
+        let largest_size = list.records.iter().map(|record| record.value.len()).fold(1, usize::max);
+        let concurrency = (MAX_BYTES_WITHOUT_YIELD / largest_size).clamp(1, MAX_CONCURRENT_DELETIONS);
+        for records in list.records.chunks(concurrency) {
+            let deletions: Vec<_> =
+                records.iter().map(|record| self.delete_if_exists(context, options, record)).collect();
+            join_all(deletions).await.into_iter().collect::<Result<()>>()?;
+            tokio::task::yield_now().await;
         }
         let revision = self.storage.store_for_kind(kind).revision();
         Ok((list, json!({"resourceVersion": revision.to_string()})))
+    }
+
+    async fn delete_if_exists(
+        &self,
+        context: &RequestContext,
+        options: &DeleteOptions,
+        record: &KvRecord,
+    ) -> Result<()> {
+        let kind = &context.target.kind;
+        let object = decode_record(kind, record)?;
+        let namespace = object.pointer("/metadata/namespace").and_then(Value::as_str);
+        let target = ResourceTarget::collection(kind, namespace).with_name(object::object_name(&object));
+        match self.delete(&context.for_target(target), options).await {
+            Err(status) if status.reason != "NotFound" => Err(status),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -108,10 +108,17 @@ impl ObjectWatch {
         }
     }
 
-    /// Waits for the next event of the store, or returns `None` at the end of the watch. No event is lost if
-    /// this is cancelled.
+    /// Waits for the next event of the store that may be selected, or returns `None` at the end of the watch. No
+    /// event is lost if this is cancelled.
     pub async fn next_event(&mut self) -> Option<Arc<KvEvent>> {
-        self.watch.next().await
+        loop {
+            let event = self.watch.next().await?;
+            let may_match = |record: &KvRecord| self.selection.may_match_record(&self.kind, record);
+            if event.current.iter().chain(&event.previous).any(may_match) {
+                return Some(event);
+            }
+            tokio::task::consume_budget().await;
+        }
     }
 
     /// Returns what an event of the store means for this watch, or `None` if its object is not selected.

@@ -149,12 +149,25 @@ pub fn write_without_type_meta(object: &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
+/// Returns a copy of an object without `metadata.managedFields`, or `None` if it has none. They are followed by
+/// the name in all stored objects.
+pub fn without_managed_fields(object: &[u8]) -> Option<Vec<u8>> {
+    let mut cursor = find_field(find_metadata(object)?, b"managedFields")?;
+    let before = cursor.text_since(JsonCursor::new(object)).strip_suffix(br#""managedFields":"#)?;
+    cursor.skip_value()?;
+    cursor.skip_char(b',').then(|| [before, cursor.rest].concat())
+}
+
 /// Returns the position of the value of `metadata`.
 fn find_metadata(object: &[u8]) -> Option<JsonCursor<'_>> {
-    let mut cursor = JsonCursor::new(object);
+    find_field(JsonCursor::new(object), b"metadata")
+}
+
+/// Moves a cursor from the start of an object to the value of one of its fields.
+fn find_field<'j>(mut cursor: JsonCursor<'j>, name: &[u8]) -> Option<JsonCursor<'j>> {
     let mut is_next = cursor.skip_char(b'{');
     while is_next {
-        if cursor.read_name()? == b"metadata" {
+        if cursor.read_name()? == name {
             return Some(cursor);
         }
         cursor.skip_value()?;
@@ -168,6 +181,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use serde_json::{Value, json};
+
+    #[test]
+    fn only_the_own_managed_fields_are_removed() {
+        let object =
+            br#"{"metadata":{"labels":{"managedFields":"a"},"managedFields":[{"b":"]"}],"name":"c"}}"#;
+        let expected = br#"{"metadata":{"labels":{"managedFields":"a"},"name":"c"}}"#;
+        assert_eq!(without_managed_fields(object).unwrap(), expected);
+        assert_eq!(without_managed_fields(expected), None);
+    }
 
     #[test]
     fn only_the_own_type_meta_is_removed() {

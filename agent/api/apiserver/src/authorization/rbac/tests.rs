@@ -21,7 +21,7 @@ impl AuthorizationData for FakeRbacObjects {
         false
     }
 
-    fn list_role_bindings(&self, namespace: &str) -> Vec<Value> {
+    fn list_role_bindings(&self, _: &User, namespace: &str) -> Vec<Value> {
         self.bindings
             .iter()
             .filter(|(binding_namespace, _)| *binding_namespace == namespace)
