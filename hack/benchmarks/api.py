@@ -23,7 +23,7 @@ IDLE_CPU = 0.15
 IDLE_INTERVAL = 0.2
 IDLE_TIMEOUT = 10
 # Seconds in which a server can free the memory that a burst of requests needed.
-MEMORY_DELAY = 5
+MEMORY_DELAY = 12
 DISK_SYNCS = 200
 
 
@@ -88,8 +88,8 @@ def measure_api(args: argparse.Namespace) -> tuple[str, list[str]]:
     """One node and [upstream's control plane](#method) take turns in each round. The same client sends the same JSON requests
     over loopback, with TLS and an administrator's certificate. Both write to the same disk before they answer. The pods are
     never scheduled. A time is the median of its round, unless it says p99. CPU time and memory (RSS) are the sums of all
-    processes of a side. The 100 CustomResourceDefinitions (9 MiB) are created on new servers, and then all OpenAPI documents
-    are read."""
+    processes of a side. The 2,200 pods (2 KB each) and the 100 CustomResourceDefinitions (9 MiB) are created on new servers.
+    After the latter, all OpenAPI documents are read."""
     versions, program = upstream.install(), load_generator("api-bench", args.client)
     results, rounds = Comparison(), min(args.rounds, MAX_ROUNDS)
     with new_servers(args.bin) as servers:
@@ -100,6 +100,10 @@ def measure_api(args: argparse.Namespace) -> tuple[str, list[str]]:
         benchmark.measure_memory("with 1,000 pods")
         benchmark.run_steps("report-running")
         benchmark.run_steps("list", "watch", "many-watchers", "read-during-creation", rounds=rounds)
+    with new_servers(args.bin) as servers:
+        benchmark = ApiBenchmark(program, servers, results)
+        benchmark.run_steps("churn")
+        benchmark.measure_memory("after creating 2,200 pods and deleting 1,000")
     with new_servers(args.bin) as servers:
         benchmark = ApiBenchmark(program, servers, results)
         benchmark.run_steps("create-definitions", "read-openapi")

@@ -113,6 +113,17 @@ async fn delete_pods(target: &BenchTarget, app: &str) -> Result<()> {
     target.connect_http1().await?.fetch_body(Method::DELETE, &uri, None).await.map(drop)
 }
 
+/// Creates 2,200 pods and deletes 1,000 of them. Both groups are created at the same time, so that they are mixed in
+/// the server's heap.
+async fn create_and_delete_pods(target: &BenchTarget) -> Result<()> {
+    let connections = PARALLEL_CONNECTIONS / 2;
+    tokio::try_join!(
+        create_pods(target, "kept", 1200, connections),
+        create_pods(target, "pod", POD_COUNT, connections)
+    )?;
+    delete_pods(target, "pod").await
+}
+
 /// Measures how fast pods are created. They stay for the later steps.
 async fn measure_creates(target: &BenchTarget, name: &str, connections: usize) -> Result<()> {
     measure_rate(target, name, POD_COUNT, create_pods(target, "pod", POD_COUNT, connections)).await
@@ -224,6 +235,7 @@ async fn run_step(step: &str, target: &BenchTarget) -> Result<()> {
         "delete" => delete_pods(target, "pod").await,
         "create" => measure_creates(target, "create, one connection", 1).await,
         "create-parallel" => measure_creates(target, "create, eight connections", PARALLEL_CONNECTIONS).await,
+        "churn" => create_and_delete_pods(target).await,
         "read" => measure_reads(target).await,
         "report-running" => kubectl_requests::report_running_pods(target).await,
         "list" => kubectl_requests::measure_lists(target).await,
