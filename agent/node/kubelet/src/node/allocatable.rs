@@ -204,8 +204,8 @@ fn resource_list(
     let cpu = i64::try_from(amounts.cpu_milli).unwrap_or(i64::MAX);
     let pairs = [
         ("cpu", ResourceQuantity::from_milli(cpu).to_string()),
-        ("memory", format!("{}Ki", amounts.memory_bytes / 1024)),
-        ("ephemeral-storage", format!("{}Ki", amounts.disk_bytes / 1024)),
+        ("memory", format_binary(amounts.memory_bytes)),
+        ("ephemeral-storage", format_binary(amounts.disk_bytes)),
         ("pods", max_pods.to_string()),
     ];
     let pairs = pairs.into_iter().map(|(name, value)| (name.to_owned(), Quantity(value)));
@@ -216,7 +216,7 @@ fn resource_list(
     pairs.chain(huge_pages).collect()
 }
 
-/// Formats a number of bytes as the API does: `2Mi`, `1Gi`.
+/// Formats a number of bytes as the API does: `2Mi`, `1Gi`. In another form, the status would seem to have changed.
 fn format_binary(bytes: u64) -> String {
     let kibibytes = format!("{}Ki", bytes / 1024);
     ResourceQuantity::parse(&kibibytes).map_or(kibibytes, |quantity| quantity.to_string())
@@ -279,7 +279,7 @@ mod tests {
         };
         assert_eq!(
             to_text(capacity_list(&machine, 110)),
-            "cpu=4 ephemeral-storage=31457280Ki hugepages-1Gi=0 hugepages-2Mi=64Mi memory=1048576Ki pods=110"
+            "cpu=4 ephemeral-storage=30Gi hugepages-1Gi=0 hugepages-2Mi=64Mi memory=1Gi pods=110"
         );
         let reserved = ReservedSettings {
             cpu: "0.5".into(),
@@ -292,7 +292,7 @@ mod tests {
         // 1024 MiB without 200 reserved, 64 of huge pages and 100 until eviction.
         assert_eq!(
             to_text(allocatable.to_resource_list(&machine, 110)),
-            "cpu=3500m ephemeral-storage=29360128Ki hugepages-1Gi=0 hugepages-2Mi=64Mi memory=675840Ki pods=110"
+            "cpu=3500m ephemeral-storage=28Gi hugepages-1Gi=0 hugepages-2Mi=64Mi memory=660Mi pods=110"
         );
         let limits = allocatable.pods_cgroup_settings(false);
         assert!(!limits.allow_swap && allocatable.pods_cgroup_settings(true).allow_swap);

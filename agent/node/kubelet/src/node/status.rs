@@ -31,7 +31,9 @@ use crate::node::machine_info::MachineInfo;
 use crate::node::pressure::{NodePressure, PressureCondition};
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
-const NODE_STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// How often an unchanged status is written. Upstream uses five minutes, but each write reaches the cards of all
+/// nodes, and the Lease is the heartbeat.
+const NODE_STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often the status is computed. It is written only if it has changed.
 const NODE_STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 const NODE_STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
