@@ -43,6 +43,8 @@ const VXLAN_PORT: u16 = 8472;
 /// The pause after an update, for each node of the cluster. An update can set the routes to all nodes, and is followed by a
 /// request for the member list. All Nodes change at once after a power cut.
 const UPDATE_PAUSE_PER_NODE: Duration = Duration::from_millis(20);
+/// An update without a change of a Node repeats what has failed: the client tunnel, or the request for the member list.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// How long unchanged peers are not applied again, for each peer. That needs several netlink requests per peer, and only
 /// repairs what failed before.
 const PEER_REPAIR_INTERVAL_PER_PEER: Duration = Duration::from_millis(500);
@@ -252,7 +254,7 @@ impl PodNetworkController {
         Ok((controller, pod_network))
     }
 
-    /// Notifies when a Node object was created, changed or deleted.
+    /// Notifies when a Node object was created, changed or deleted, and after [`RESYNC_INTERVAL`] without a change.
     pub fn subscribe_to_node_changes(&self) -> watch::Receiver<()> {
         self.node_changes.subscribe()
     }
@@ -320,6 +322,7 @@ impl PodNetworkController {
         loop {
             tokio::select! {
                 () = nodes_changed.notified() => {}
+                () = tokio::time::sleep(RESYNC_INTERVAL) => {}
                 monitor = wait_for_address_change(&mut self.ipv6_monitor) => monitor.read_addresses().await,
                 Ok(()) = self.encryption_state.changed() => {}
             }

@@ -12,7 +12,7 @@ const MAX_ARENAS: libc::c_int = 2;
 /// Larger allocations, and more free memory at the end of an arena, are returned at once. By default, glibc raises
 /// these limits to up to 64 MiB, and `malloc_trim` shortens only the first arena.
 const MAX_RETAINED_BYTES: libc::c_int = 1 << 20;
-/// The pause after a trim is its processor time multiplied by this number, so trims use 0.1 % of a core.
+/// The pause after a trim is its processor time multiplied by this number, within the limits below.
 const PAUSE_FACTOR: u32 = 1000;
 const MIN_PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
