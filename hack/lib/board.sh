@@ -16,7 +16,6 @@ validate_board() {
   board_cpu_percent "$1" >/dev/null || die "there is no model of the board $1" "use --board pi3 or --board pi3-one-core"
   [ -c /dev/fuse ] || die "cannot model an SD card: /dev/fuse is missing" "modprobe fuse"
   [ -c /dev/loop-control ] || die "cannot model an SD card: /dev/loop-control is missing" "modprobe loop"
-  command -v mkfs.ext4 >/dev/null || die "cannot format an SD card: mkfs.ext4 is missing" "apt-get install e2fsprogs"
 }
 
 # limit_cpu I
