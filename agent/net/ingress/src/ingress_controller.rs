@@ -9,7 +9,7 @@ use api_client::node::load_balancer_addresses;
 use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ApiError, ApiEvent, EventRecorder, ResourceApi};
 use futures::StreamExt;
-use futures::stream::{BoxStream, select_all};
+use futures::stream::{BoxStream, select, select_all};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EventSource, Namespace, Node, Service};
 use kube_core::params::Patch;
@@ -143,7 +143,8 @@ impl StatusWriter {
                 () = self.secrets.wait_for_change() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
             }
-            sleep(CHANGE_DELAY).await;
+            // The stores are only updated while their streams are polled.
+            select(&mut *route_changes, &mut self.changes).take_until(sleep(CHANGE_DELAY)).count().await;
         }
     }
 
@@ -177,14 +178,15 @@ impl StatusWriter {
             let result = if matches!(ingress_owner(ingress, &routes.classes), IngressOwner::Adopted(_)) {
                 self.adopted_statuses.write_status(&self.client, ingress, &addresses).await
             } else {
-                write_ingress_status(&self.client, ingress, &addresses, None).await
+                write_ingress_status(&self.client, ingress, &addresses).await
             };
             if result.is_ok() {
                 self.published.record(ingress, &addresses);
             }
             first_error = first_error.or(result.err());
         }
-        for ingress in self.published.find_outdated(&routes.ingresses, &routes.other_ingresses) {
+        let unserved = routes.unserved_ingresses.iter().chain(&routes.other_ingresses);
+        for ingress in self.published.find_outdated(&routes.ingresses, unserved) {
             first_error = first_error.or(self.published.withdraw(&self.client, ingress).await.err());
         }
         if !routes.is_empty() {

@@ -25,6 +25,16 @@ struct StatusWrite {
     is_overwritten: bool,
 }
 
+impl StatusWrite {
+    fn new(ingress: &Ingress, addresses: &[String]) -> Self {
+        Self {
+            replaced_version: ingress.resource_version(),
+            addresses: addresses.to_vec(),
+            is_overwritten: false,
+        }
+    }
+}
+
 impl AdoptedStatuses {
     /// Notices foreign writes, and forgets the Ingresses that are no longer served.
     pub fn observe(&mut self, ingresses: &[Arc<Ingress>]) {
@@ -59,17 +69,13 @@ impl AdoptedStatuses {
         if self.is_overwritten(ingress) {
             return Ok(());
         }
-        // With this precondition, each later version includes the write.
-        write_ingress_status(client, ingress, addresses, ingress.metadata.resource_version.as_deref())
-            .await?;
+        write_ingress_status(client, ingress, addresses).await?;
         self.record_write(ingress, addresses);
         Ok(())
     }
 
     fn record_write(&mut self, ingress: &Ingress, addresses: &[String]) {
-        let replaced_version = ingress.resource_version();
-        let write = StatusWrite { replaced_version, addresses: addresses.to_vec(), is_overwritten: false };
-        self.0.insert(ingress.uid().unwrap_or_default(), write);
+        self.0.insert(ingress.uid().unwrap_or_default(), StatusWrite::new(ingress, addresses));
     }
 
     fn is_overwritten(&self, ingress: &Ingress) -> bool {
@@ -80,38 +86,44 @@ impl AdoptedStatuses {
 /// The addresses that this controller has given to each Ingress, by UID. The status alone does not tell who wrote them,
 /// because another controller behind a load balancer has the same addresses.
 #[derive(Default)]
-pub(crate) struct PublishedAddresses(HashMap<String, Vec<String>>);
+pub(crate) struct PublishedAddresses(HashMap<String, StatusWrite>);
 
 impl PublishedAddresses {
     pub fn record(&mut self, ingress: &Ingress, addresses: &[String]) {
-        self.0.insert(ingress.uid().unwrap_or_default(), addresses.to_vec());
+        self.0.insert(ingress.uid().unwrap_or_default(), StatusWrite::new(ingress, addresses));
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns the Ingresses that are no longer served, but still have these addresses. Forgets the other unserved ones.
+    /// Returns the unserved Ingresses that still have these addresses. Forgets the other unserved ones, but only after
+    /// the watch has shown the last write.
     pub fn find_outdated<'a>(
         &mut self,
         served: &[Arc<Ingress>],
-        others: &'a [Arc<Ingress>],
+        unserved: impl IntoIterator<Item = &'a Arc<Ingress>>,
     ) -> Vec<&'a Arc<Ingress>> {
-        let has_addresses = |ingress: &&Arc<Ingress>| {
-            self.0
-                .get(&ingress.uid().unwrap_or_default())
-                .is_some_and(|own| status_addresses(ingress) == *own)
-        };
-        let outdated: Vec<_> = others.iter().filter(has_addresses).collect();
-        let known: HashSet<String> =
-            served.iter().chain(outdated.iter().copied()).filter_map(|ingress| ingress.uid()).collect();
+        let mut known: HashSet<String> = served.iter().filter_map(|ingress| ingress.uid()).collect();
+        let mut outdated = Vec::new();
+        for ingress in unserved {
+            let uid = ingress.uid().unwrap_or_default();
+            let Some(write) = self.0.get(&uid) else { continue };
+            let has_addresses = status_addresses(ingress) == write.addresses;
+            if has_addresses {
+                outdated.push(ingress);
+            }
+            if has_addresses || ingress.metadata.resource_version == write.replaced_version {
+                known.insert(uid);
+            }
+        }
         self.0.retain(|uid, _| known.contains(uid));
         outdated
     }
 
     /// Removes the addresses only once, since the new controller may write the same ones.
     pub async fn withdraw(&mut self, client: &ApiClient, ingress: &Ingress) -> Result<(), ApiError> {
-        write_ingress_status(client, ingress, &[], ingress.metadata.resource_version.as_deref()).await?;
+        write_ingress_status(client, ingress, &[]).await?;
         self.0.remove(&ingress.uid().unwrap_or_default());
         Ok(())
     }
@@ -128,16 +140,14 @@ pub(crate) async fn write_ingress_status(
     client: &ApiClient,
     ingress: &Ingress,
     addresses: &[String],
-    required_version: Option<&str>,
 ) -> Result<(), ApiError> {
     if status_addresses(ingress) == addresses {
         return Ok(());
     }
     let entries: Vec<Value> = addresses.iter().map(|address| json!({"ip": address})).collect();
-    let mut patch = json!({"status": {"loadBalancer": {"ingress": entries}}});
-    if let Some(version) = required_version {
-        patch["metadata"] = json!({"resourceVersion": version});
-    }
+    // With this precondition, each later version includes the write.
+    let metadata = json!({"resourceVersion": ingress.metadata.resource_version});
+    let patch = json!({"metadata": metadata, "status": {"loadBalancer": {"ingress": entries}}});
     let api = ResourceApi::<Ingress>::namespaced(client.clone(), &ingress.namespace().unwrap_or_default());
     ignore_not_found(api.patch_status(&ingress.name_any(), &Patch::Merge(patch)).await.map(drop))
 }
@@ -170,13 +180,26 @@ mod tests {
         assert!(published.find_outdated(&[], &[]).is_empty() && published.is_empty());
     }
 
+    fn ingress(version: &str, entries: Value) -> Arc<Ingress> {
+        let value = json!({"metadata": {"uid": "u", "resourceVersion": version},
+            "status": {"loadBalancer": {"ingress": entries}}});
+        Arc::new(serde_json::from_value(value).unwrap())
+    }
+
+    #[test]
+    fn addresses_are_remembered_until_the_watch_shows_the_write() {
+        for (later_address, is_outdated) in [("192.0.2.1", true), ("192.0.2.9", false)] {
+            let (before, after) = (ingress("1", json!([])), ingress("2", json!([{"ip": later_address}])));
+            let mut published = PublishedAddresses::default();
+            published.record(&before, &["192.0.2.1".to_owned()]);
+            assert!(published.find_outdated(&[], [&before]).is_empty());
+            assert_eq!(published.find_outdated(&[], [&after]).len(), usize::from(is_outdated));
+            assert_eq!(published.is_empty(), !is_outdated);
+        }
+    }
+
     #[test]
     fn only_foreign_addresses_end_the_writes() {
-        let ingress = |version: &str, entries: Value| -> Arc<Ingress> {
-            let value = json!({"metadata": {"uid": "u", "resourceVersion": version},
-                "status": {"loadBalancer": {"ingress": entries}}});
-            Arc::new(serde_json::from_value(value).unwrap())
-        };
         let (mut statuses, before) = (AdoptedStatuses::default(), ingress("1", json!([{"ip": "192.0.2.9"}])));
         statuses.record_write(&before, &["192.0.2.1".to_owned()]);
         for (seen, expected) in [
