@@ -186,7 +186,7 @@ fn build_daemon_set_view<'a>(
     cx: &ReconcileContext<'a>,
 ) -> DaemonSetView<'a> {
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
-    let namespace = set.metadata.namespace.as_deref();
+    let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
     let mut nodes: BTreeMap<&str, DaemonNode<'_>> = BTreeMap::new();
     for node in cx.cluster.nodes.all() {
         let name = node.metadata.name.as_deref().unwrap_or_default();
@@ -198,8 +198,7 @@ fn build_daemon_set_view<'a>(
     let mut own_pods: Vec<&Pod> = cx
         .cluster
         .pods
-        .all()
-        .filter(|p| p.metadata.namespace.as_deref() == namespace)
+        .in_namespace(namespace)
         .filter(|p| ownership::is_controlled_by(&p.metadata, uid))
         .collect();
     own_pods.sort_by_key(|p| (p.metadata.creation_timestamp.clone(), p.metadata.name.clone()));

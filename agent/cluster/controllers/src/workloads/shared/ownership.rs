@@ -80,15 +80,15 @@ pub(crate) fn claim_objects<'a, K: TypedKind>(
         .filter(|o| o.meta().deletion_timestamp.is_none())
         .filter_map(|o| {
             let meta = o.meta();
-            let matches = selector::non_empty_selector_matches(Some(selector), meta.labels.as_ref());
-            let mut owners = meta.owner_references.clone().unwrap_or_default();
-            match pod::controller_of(meta) {
-                None if matches && adopts(o) => owners.push(owner.clone()),
-                Some(controller) if controller.uid == owner.uid && !matches => {
-                    owners.retain(|o| o.uid != owner.uid)
+            let matches = || selector::non_empty_selector_matches(Some(selector), meta.labels.as_ref());
+            let owners = meta.owner_references.iter().flatten();
+            let owners: Vec<&OwnerReference> = match pod::controller_of(meta) {
+                None if matches() && adopts(o) => owners.chain([owner]).collect(),
+                Some(controller) if controller.uid == owner.uid && !matches() => {
+                    owners.filter(|o| o.uid != owner.uid).collect()
                 }
                 _ => return None,
-            }
+            };
             let version = meta.resource_version.as_deref();
             Some(ApiWrite::patch_metadata(
                 TargetObject::from_object(o),
