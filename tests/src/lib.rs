@@ -316,12 +316,23 @@ impl TestCluster {
         seconds: u64,
         mut attempt: impl FnMut(&Self) -> Option<T>,
     ) -> T {
+        self.retry_until(condition, seconds, |cluster| attempt(cluster).ok_or_else(String::new))
+    }
+
+    /// Like [`TestCluster::wait_until`], but a failure also shows the error of the last attempt.
+    fn retry_until<T>(
+        &self,
+        condition: &str,
+        seconds: u64,
+        mut attempt: impl FnMut(&Self) -> Result<T, String>,
+    ) -> T {
         let deadline = Instant::now() + Duration::from_secs(seconds);
         let mut delay = FIRST_RETRY_DELAY;
         loop {
-            if let Some(value) = attempt(self) {
-                return value;
-            }
+            let error = match attempt(self) {
+                Ok(value) => return value,
+                Err(error) => error,
+            };
             if Instant::now() >= deadline {
                 let scope = if self.namespace.is_some() { "" } else { "-A" };
                 let line = format!(
@@ -329,7 +340,7 @@ impl TestCluster {
                 );
                 let state = self.try_run(1, &line);
                 panic!(
-                    "timed out after {seconds} s, waiting for: {condition}\n{}{}",
+                    "timed out after {seconds} s, waiting for: {condition}\n{error}{}{}",
                     state.stdout, state.stderr
                 );
             }
@@ -346,9 +357,12 @@ impl TestCluster {
         text: &str,
         seconds: u64,
     ) -> String {
-        self.wait_until(&format!("{script} prints {text:?}"), seconds, |cluster| {
+        self.retry_until(&format!("{script} prints {text:?}"), seconds, |cluster| {
             let output = cluster.try_run(&node, script);
-            output.stdout.contains(text).then_some(output.stdout)
+            match output.stdout.contains(text) {
+                true => Ok(output.stdout),
+                false => Err(format!("its last output: {}{}\n", output.stdout, output.stderr)),
+            }
         })
     }
 
