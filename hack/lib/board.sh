@@ -65,6 +65,8 @@ format_card() {
 
 start_card() {
   local node="$LAB/n$1"
+  # A server that was killed leaves its mount behind, and each access to it fails.
+  umount --lazy "$node/card" 2>/dev/null || true
   touch "$node/card"
   make_cgroup "$(cards_cgroup)"
   (
