@@ -54,6 +54,8 @@ impl ProbePod {
         let (stop_sender, stopped) = oneshot::channel::<()>();
         let (result_sender, result) = oneshot::channel();
         let (pod_network, pod_namespace) = (network.clone(), namespace.clone());
+        // If the MTU changes while the pod is attached, its link may have the old one, so the pod must count as outdated.
+        let mtu = network.bridge.pod_mtu();
         // The task also frees the address if the caller stops waiting.
         tokio::spawn(async move {
             let _ = result_sender.send(pod_network.attach_namespace(&pod_id, pod_namespace).await);
@@ -66,7 +68,7 @@ impl ProbePod {
             }
         });
         let address = result.await.unwrap_or(Err(NetworkError::Replaced))?;
-        let (addresses, mtu) = (network.config.pod_addresses(address), network.bridge.pod_mtu());
+        let addresses = network.config.pod_addresses(address);
         Ok(Self { addresses, mtu, network, namespace, _stop_sender: stop_sender })
     }
 
