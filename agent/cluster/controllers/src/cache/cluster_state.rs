@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::cache::kind::{KindId, Kinds, Object, TYPED_KIND_COUNT, TypedKind, typed, with_typed_kinds};
 use crate::cache::metadata_index::{MetadataIndex, ObjectKey};
-use crate::cache::slice_index::SliceIndex;
+use crate::cache::relation_index::{Relation, RelationIndex};
 use crate::nodes::conditions;
 use crate::pod;
 use crate::workloads::shared::pod_backoff::{self, PodFailures};
@@ -156,7 +156,7 @@ macro_rules! define_cluster_state {
             /// Every pod CIDR that was ever requested, by node. A write may have succeeded although its
             /// response was lost.
             pub(crate) cidr_allocations: BTreeMap<String, Vec<ipnet::IpNet>>,
-            pub(crate) slice_index: SliceIndex,
+            relations: RelationIndex,
             listed_kinds: HashSet<KindId>,
         }
 
@@ -170,10 +170,11 @@ macro_rules! define_cluster_state {
             }
 
             fn uncache_object(&mut self, kind: KindId, namespace: &str, name: &str) -> Option<Object> {
-                match kind {
+                let old = match kind {
                     $(typed::$kind::KIND => self.$cache.remove(namespace, name).map(TypedKind::share),)*
                     _ => None,
-                }
+                };
+                old.inspect(|old| self.relations.remove(old))
             }
 
             fn mark_cached_object_deleting(&mut self, (kind, namespace, name): &ObjectKey) -> Option<Diff> {
@@ -275,8 +276,39 @@ impl ClusterState {
         namespace: &'a str,
         name: &str,
     ) -> impl Iterator<Item = &'a EndpointSlice> {
-        let slices = self.slice_index.slices_of_service(namespace, name);
-        slices.filter_map(move |slice| self.endpoint_slices.get(namespace, slice))
+        let relation = Relation::SliceOfService { namespace: namespace.to_owned(), name: name.to_owned() };
+        self.related_objects(&self.endpoint_slices, &relation)
+    }
+
+    /// Returns the pods whose managing controller has this uid.
+    pub(crate) fn pods_of_controller(
+        &self,
+        namespace: &str,
+        uid: &str,
+    ) -> impl Iterator<Item = &Pod> + use<'_> {
+        let relation = Relation::PodOfController { namespace: namespace.to_owned(), uid: uid.to_owned() };
+        self.related_objects(&self.pods, &relation)
+    }
+
+    pub(crate) fn pods_without_controller(&self, namespace: &str) -> impl Iterator<Item = &Pod> + use<'_> {
+        self.related_objects(&self.pods, &Relation::PodWithoutController { namespace: namespace.to_owned() })
+    }
+
+    /// Returns the pods that the controller with this uid may release or adopt.
+    pub(crate) fn claimable_pods(&self, namespace: &str, uid: &str) -> impl Iterator<Item = &Pod> + use<'_> {
+        self.pods_of_controller(namespace, uid).chain(self.pods_without_controller(namespace))
+    }
+
+    pub(crate) fn pods_on_node(&self, node: &str) -> impl Iterator<Item = &Pod> + use<'_> {
+        self.related_objects(&self.pods, &Relation::PodOnNode(node.to_owned()))
+    }
+
+    fn related_objects<'a, K>(
+        &'a self,
+        cache: &'a Cache<K>,
+        relation: &Relation,
+    ) -> impl Iterator<Item = &'a K> + use<'a, K> {
+        self.relations.get(relation).into_iter().flatten().filter_map(|key| cache.0.get(key)).map(Arc::as_ref)
     }
 
     fn apply_object(&mut self, object: Object, now: Instant) -> Option<Diff> {
@@ -286,8 +318,8 @@ impl ClusterState {
         self.record_observed_times(&object, now);
         self.record_missing_token(&object);
         let old = self.cache_object(object.clone());
-        old.iter().for_each(|old| self.slice_index.remove(old));
-        self.slice_index.add(&object);
+        old.iter().for_each(|old| self.relations.remove(old));
+        self.relations.add(&object);
         Some(Diff { old, new: Some(object) })
     }
 
@@ -396,7 +428,6 @@ impl ClusterState {
 
     /// Removes what was recorded about a deleted object.
     fn forget_object(&mut self, object: &Object) {
-        self.slice_index.remove(object);
         let meta = object.meta();
         if let Some(uid) = &meta.uid {
             self.ready_since.remove(uid);

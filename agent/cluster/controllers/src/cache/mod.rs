@@ -3,4 +3,4 @@
 pub(crate) mod cluster_state;
 pub(crate) mod kind;
 pub(crate) mod metadata_index;
-pub(crate) mod slice_index;
+mod relation_index;

@@ -55,9 +55,8 @@ fn pods_without_node(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
 }
 
 fn pods_of_deleted_node(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
-    let node = change.object.metadata.name.as_deref();
-    let pods = change.cluster.pods.all().filter(|_| change.is_deleted);
-    names_of(pods.filter(|p| pod::assigned_node(p) == node))
+    let node = change.object.metadata.name.as_deref().unwrap_or_default();
+    names_of(change.cluster.pods_on_node(node).filter(|_| change.is_deleted))
 }
 
 fn single_key_if_pod_finished(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {

@@ -95,8 +95,7 @@ fn reconcile_node(node_name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOu
         outcome.requeue_within(end.saturating_duration_since(cx.now));
     }
     let is_status_written = !outcome.writes.is_empty();
-    let pods: Vec<&Pod> =
-        cx.cluster.pods.all().filter(|p| pod::assigned_node(p) == Some(node_name)).collect();
+    let pods: Vec<&Pod> = cx.cluster.pods_on_node(node_name).collect();
     // Mark the pods as not ready first, so that services stop sending requests to them.
     if silent_start.is_some() {
         outcome.writes.extend(pods.iter().filter_map(|p| mark_pod_not_ready(p, cx)));

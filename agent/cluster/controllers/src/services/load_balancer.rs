@@ -401,8 +401,7 @@ fn find_host_port_conflicts<'a>(
         p.metadata.namespace == service.metadata.namespace
             && selector::contains_labels(selector, p.metadata.labels.as_ref())
     };
-    let pods =
-        cx.cluster.pods.all().filter(|p| pod::assigned_node(p) == Some(node) && !pod::is_pod_finished(p));
+    let pods = cx.cluster.pods_on_node(node).filter(|p| !pod::is_pod_finished(p));
     let mut conflicts = BTreeMap::new();
     for p in pods.filter(|p| !is_pod_of_service(p)) {
         let ports = all_containers(p).flat_map(|container| container.ports.iter().flatten());

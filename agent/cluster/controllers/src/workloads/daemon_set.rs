@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus},
-    core::v1::{Node, Pod},
+    core::v1::{Node, Pod, PodSpec},
 };
 
 use crate::cache::kind::TypedKind;
@@ -118,9 +118,9 @@ fn reconcile_daemon_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'
         history_limit: spec.revision_history_limit,
         hash_label: CONTROLLER_REVISION_HASH_LABEL,
     };
-    let pods = cx.cluster.pods.in_namespace(namespace);
-    let mut claims =
-        ownership::claim_objects(pods, &spec.selector, &owner_reference(set), pod::is_pod_active);
+    let owner = owner_reference(set);
+    let pods = cx.cluster.claimable_pods(namespace, &owner.uid);
+    let mut claims = ownership::claim_objects(pods, &spec.selector, &owner, pod::is_pod_active);
     claims.extend(revision_manager.adopt_revisions(cx.cluster));
     if !claims.is_empty() {
         return ReconcileOutcome::new(claims);
@@ -187,21 +187,17 @@ fn build_daemon_set_view<'a>(
 ) -> DaemonSetView<'a> {
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
     let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
+    let default_spec = PodSpec::default();
+    let template = spec.template.spec.as_ref().unwrap_or(&default_spec);
+    let tolerations = node_placement::daemon_tolerations(template);
     let mut nodes: BTreeMap<&str, DaemonNode<'_>> = BTreeMap::new();
     for node in cx.cluster.nodes.all() {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        nodes.insert(
-            name,
-            DaemonNode { placement: node_placement::place_on_node(spec, node), pods: Vec::new() },
-        );
+        let placement = node_placement::place_on_node(template, &tolerations, node);
+        nodes.insert(name, DaemonNode { placement, pods: Vec::new() });
     }
-    let mut own_pods: Vec<&Pod> = cx
-        .cluster
-        .pods
-        .in_namespace(namespace)
-        .filter(|p| ownership::is_controlled_by(&p.metadata, uid))
-        .collect();
-    own_pods.sort_by_key(|p| (p.metadata.creation_timestamp.clone(), p.metadata.name.clone()));
+    let mut own_pods: Vec<&Pod> = cx.cluster.pods_of_controller(namespace, uid).collect();
+    own_pods.sort_by_key(|p| (&p.metadata.creation_timestamp, &p.metadata.name));
     let mut pods_without_node = Vec::new();
     for p in own_pods {
         match node_placement::target_node(p).and_then(|name| nodes.get_mut(name)) {

@@ -412,12 +412,8 @@ fn roll_out_recreate(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Vec<Ap
         return scale_down_writes;
     }
     let namespace = rollout.deployment.metadata.namespace.as_deref().unwrap_or_default();
-    let is_old = |p: &Pod| {
-        pod::controller_of(&p.metadata).is_some_and(|o| {
-            rollout.old_replica_sets.iter().any(|rs| rs.metadata.uid.as_deref() == Some(o.uid.as_str()))
-        })
-    };
-    if cx.cluster.pods.in_namespace(namespace).any(|p| is_old(p) && !pod::is_pod_finished(p)) {
+    let old_uids = rollout.old_replica_sets.iter().filter_map(|rs| rs.metadata.uid.as_deref());
+    if !old_uids.flat_map(|uid| cx.cluster.pods_of_controller(namespace, uid)).all(pod::is_pod_finished) {
         return Vec::new();
     }
     match rollout.current_replica_set {

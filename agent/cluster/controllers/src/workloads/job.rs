@@ -123,9 +123,9 @@ fn pods_without_job(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
 
 fn pods_of_deleted_job(change: &ObjectChange<'_, Job>) -> Vec<ObjectName> {
     let meta = &change.object.metadata;
-    let pods = change.cluster.pods.in_namespace(meta.namespace.as_deref().unwrap_or_default());
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
     let uid = meta.uid.as_deref().unwrap_or_default();
-    names_of(pods.filter(|p| change.is_deleted && ownership::is_controlled_by(&p.metadata, uid)))
+    names_of(change.cluster.pods_of_controller(namespace, uid).filter(|_| change.is_deleted))
 }
 
 fn reconcile_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
@@ -171,8 +171,7 @@ fn reconcile_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> 
 fn build_job_view<'a>(job: &'a Job, spec: &'a JobSpec, cx: &ReconcileContext<'a>) -> JobView<'a> {
     let namespace = job.metadata.namespace.as_deref().unwrap_or_default();
     let uid = job.metadata.uid.as_deref().unwrap_or_default();
-    let namespace_pods = cx.cluster.pods.all().filter(|p| p.metadata.namespace.as_deref() == Some(namespace));
-    let pods: Vec<&Pod> = namespace_pods.filter(|p| ownership::is_controlled_by(&p.metadata, uid)).collect();
+    let pods: Vec<&Pod> = cx.cluster.pods_of_controller(namespace, uid).collect();
     let active_pods = pods.iter().copied().filter(|p| pod::is_pod_active(p)).collect();
     let terminating_count =
         pods.iter().filter(|p| p.metadata.deletion_timestamp.is_some() && !pod::is_pod_finished(p)).count();
@@ -186,12 +185,12 @@ fn claim_job_pods(job: &Job, spec: &JobSpec, cx: &ReconcileContext<'_>) -> Vec<A
     let Some(selector) = &spec.selector else { return Vec::new() };
     let namespace = job.metadata.namespace.as_deref().unwrap_or_default();
     let reference = owner_reference(job);
-    let pods = || cx.cluster.pods.in_namespace(namespace);
-    let job_pods: Vec<&Pod> =
-        pods().filter(|p| ownership::is_controlled_by(&p.metadata, &reference.uid)).collect();
-    let mut writes = ownership::claim_objects(job_pods.into_iter(), selector, &reference, |_| false);
-    let orphans = pods()
-        .filter(|p| pod::controller_of(&p.metadata).is_none() && pod::is_pod_active(p))
+    let job_pods = cx.cluster.pods_of_controller(namespace, &reference.uid);
+    let mut writes = ownership::claim_objects(job_pods, selector, &reference, |_| false);
+    let orphans = cx
+        .cluster
+        .pods_without_controller(namespace)
+        .filter(|p| pod::is_pod_active(p))
         .filter(|p| selector::non_empty_selector_matches(Some(selector), p.metadata.labels.as_ref()));
     writes.extend(orphans.map(|p| {
         let mut owners = p.metadata.owner_references.clone().unwrap_or_default();
@@ -261,8 +260,7 @@ fn sync_job_status(
 fn clean_up_finished_job(job: &Job, spec: &JobSpec, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     let namespace = job.metadata.namespace.as_deref().unwrap_or_default();
     let uid = job.metadata.uid.as_deref().unwrap_or_default();
-    let job_pods =
-        cx.cluster.pods.in_namespace(namespace).filter(|p| ownership::is_controlled_by(&p.metadata, uid));
+    let job_pods = cx.cluster.pods_of_controller(namespace, uid);
     let mut outcome = ReconcileOutcome::new(
         job_pods.filter(|p| has_job_tracking_finalizer(p)).map(remove_tracking_finalizer).collect(),
     );

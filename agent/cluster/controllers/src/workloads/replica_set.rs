@@ -183,18 +183,13 @@ fn manage_replicas<K: TypedKind>(
     let namespace = view.meta.namespace.as_deref().unwrap_or_default();
     let is_deleting = view.meta.deletion_timestamp.is_some();
     if !is_deleting {
-        let pods = cx.cluster.pods.in_namespace(namespace);
+        let pods = cx.cluster.claimable_pods(namespace, &view.owner.uid);
         let claims = ownership::claim_objects(pods, &view.selector, &view.owner, pod::is_pod_active);
         if !claims.is_empty() {
             return (ReconcileOutcome::new(claims), None);
         }
     }
-    let owned_pods: Vec<&Pod> = cx
-        .cluster
-        .pods
-        .in_namespace(namespace)
-        .filter(|p| ownership::is_controlled_by(&p.metadata, &view.owner.uid))
-        .collect();
+    let owned_pods: Vec<&Pod> = cx.cluster.pods_of_controller(namespace, &view.owner.uid).collect();
     let active_pods: Vec<&Pod> = owned_pods.iter().copied().filter(|p| pod::is_pod_active(p)).collect();
     let mut outcome = ReconcileOutcome::default();
     let counts = count_replicas(view, &owned_pods, &active_pods, cx, &mut outcome);

@@ -138,9 +138,10 @@ fn reconcile_stateful_set(namespace: &str, name: &str, cx: &mut ReconcileContext
         history_limit: spec.revision_history_limit,
         hash_label: REVISION_HASH_LABEL,
     };
-    let pods = cx.cluster.pods.in_namespace(namespace);
+    let owner = owner_reference(set);
+    let pods = cx.cluster.claimable_pods(namespace, &owner.uid);
     let can_adopt = |p: &Pod| pod_ordinal(name, p).is_some() && pod::is_pod_active(p);
-    let mut claims = ownership::claim_objects(pods, &spec.selector, &owner_reference(set), can_adopt);
+    let mut claims = ownership::claim_objects(pods, &spec.selector, &owner, can_adopt);
     claims.extend(revision_manager.adopt_revisions(cx.cluster));
     if !claims.is_empty() {
         return ReconcileOutcome::new(claims);
@@ -213,8 +214,7 @@ fn build_stateful_set_view<'a>(
 ) -> StatefulSetView<'a> {
     let name = set.metadata.name.as_deref().unwrap_or_default();
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
-    let namespace_pods = cx.cluster.pods.all().filter(|p| p.metadata.namespace == set.metadata.namespace);
-    let set_pods = namespace_pods.filter(|p| ownership::is_controlled_by(&p.metadata, uid));
+    let set_pods = cx.cluster.pods_of_controller(set.metadata.namespace.as_deref().unwrap_or_default(), uid);
     let stored_name = set.status.as_ref().and_then(|s| s.current_revision.as_deref());
     let current_revision = stored_name.and_then(|current_name| {
         history.revisions.iter().copied().find(|r| revision_name(r) == current_name)

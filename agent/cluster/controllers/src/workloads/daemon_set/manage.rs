@@ -109,7 +109,7 @@ fn select_surplus_pods<'a>(
     daemon_node: &DaemonNode<'a>,
     cx: &ReconcileContext<'_>,
 ) -> Vec<&'a Pod> {
-    if view.surge_and_unavailable().0 == 0 {
+    if daemon_node.pods.len() < 2 || view.surge_and_unavailable().0 == 0 {
         return daemon_node.active_pods().skip(1).collect();
     }
     let (new_pods, old_pods): (Vec<&Pod>, Vec<&Pod>) =

@@ -4,12 +4,9 @@ use api_client::taints::{
     DISK_PRESSURE_TAINT, MEMORY_PRESSURE_TAINT, NETWORK_UNAVAILABLE_TAINT, NO_EXECUTE, NO_SCHEDULE,
     NOT_READY_TAINT, PID_PRESSURE_TAINT, UNREACHABLE_TAINT, UNSCHEDULABLE_TAINT, is_taint_tolerated,
 };
-use k8s_openapi::api::{
-    apps::v1::DaemonSetSpec,
-    core::v1::{
-        Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec,
-        Toleration,
-    },
+use k8s_openapi::api::core::v1::{
+    Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec,
+    Toleration,
 };
 
 use crate::{pod, selector};
@@ -27,20 +24,18 @@ pub(super) enum DaemonPlacement {
     MustNotRun,
 }
 
-/// Decides whether a node runs a pod, by the selector, affinity and tolerations of the pod template.
-pub(super) fn place_on_node(spec: &DaemonSetSpec, node: &Node) -> DaemonPlacement {
-    let default_spec = PodSpec::default();
-    let template = spec.template.spec.as_ref().unwrap_or(&default_spec);
+/// Decides whether a node runs a pod, by the selector and affinity of the template, and its [`daemon_tolerations`].
+pub(super) fn place_on_node(template: &PodSpec, tolerations: &[Toleration], node: &Node) -> DaemonPlacement {
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let is_other_node_required = template.node_name.as_deref().is_some_and(|n| !n.is_empty() && n != name);
-    let labels = node.metadata.labels.clone().unwrap_or_default();
-    if is_other_node_required || !selector::pod_spec_allows_node(template, name, &labels) {
+    let no_labels = selector::Labels::new();
+    let labels = node.metadata.labels.as_ref().unwrap_or(&no_labels);
+    if is_other_node_required || !selector::pod_spec_allows_node(template, name, labels) {
         return DaemonPlacement::MustNotRun;
     }
-    let tolerations = daemon_tolerations(template);
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     let refuses = |effect: &str| {
-        taints.iter().any(|taint| taint.effect == effect && !is_taint_tolerated(taint, &tolerations))
+        taints.iter().any(|taint| taint.effect == effect && !is_taint_tolerated(taint, tolerations))
     };
     match (refuses(NO_EXECUTE), refuses(NO_SCHEDULE)) {
         (true, _) => DaemonPlacement::MustNotRun,
