@@ -101,7 +101,7 @@ fn select_victims_on_node(
 ) -> Option<PreemptionCandidate> {
     let original_node = snapshot.nodes[node_index].clone();
     let priority = pod_priority(pod);
-    snapshot.nodes[node_index].retain_pods(|other| !is_preemptable(other, priority));
+    Arc::make_mut(&mut snapshot.nodes[node_index]).retain_pods(|other| !is_preemptable(other, priority));
     let candidate = fits_on_node(pod, snapshot, node_index).then(|| {
         let mut preemptable_pods: Vec<Arc<Pod>> =
             original_node.pods.iter().filter(|other| is_preemptable(other, priority)).cloned().collect();
@@ -112,9 +112,10 @@ fn select_victims_on_node(
         let mut reprieve = |others: Vec<Arc<Pod>>| {
             let count = victims.len();
             for other in others {
-                snapshot.nodes[node_index].add_pod(other.clone());
+                Arc::make_mut(&mut snapshot.nodes[node_index]).add_pod(other.clone());
                 if !fits_on_node(pod, snapshot, node_index) {
-                    snapshot.nodes[node_index].retain_pods(|present_pod| !std::ptr::eq(present_pod, &*other));
+                    Arc::make_mut(&mut snapshot.nodes[node_index])
+                        .retain_pods(|present_pod| !std::ptr::eq(present_pod, &*other));
                     victims.push(other);
                 }
             }

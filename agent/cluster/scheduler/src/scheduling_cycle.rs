@@ -93,6 +93,9 @@ pub(crate) fn schedule_pod(
     {
         return Ok(node.to_owned());
     }
+    if let [only_node] = feasible_nodes[..] {
+        return Ok(only_node.name.clone());
+    }
     let scores = score_nodes(&pod_info, &feasible_nodes, snapshot);
     let best_score = scores.iter().max().copied().unwrap_or(0);
     let best_nodes: Vec<&NodeInfo> = feasible_nodes

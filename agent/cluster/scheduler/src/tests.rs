@@ -228,21 +228,22 @@ fn pods_avoid_architectures_for_which_their_image_has_no_variant() {
             "imageID": "", "ready": false, "restartCount": 0,
             "state": {"waiting": {"reason": "ImagePullBackOff", "message": message}}}]}})
     };
-    let excluded_nodes = |cluster: &SchedulerCache, image: &str| {
+    let excluded_nodes = |cluster: &mut SchedulerCache, image: &str| {
         let p = build_pod("p", &json!({"spec": {"containers": [{"name": "c", "image": image}]}}));
-        cluster.nodes_excluded_by_images(&p, &cluster.snapshot()).into_keys().collect::<Vec<_>>()
+        let snapshot = cluster.snapshot();
+        cluster.nodes_excluded_by_images(&p, &snapshot).into_keys().collect::<Vec<_>>()
     };
     cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod(
         "x",
         &pod_with_message("docker.io/library/i:latest: not found"),
     ))));
-    assert!(excluded_nodes(&cluster, "i").is_empty() && !cluster.has_active_pods());
+    assert!(excluded_nodes(&mut cluster, "i").is_empty() && !cluster.has_active_pods());
     cluster.apply_event(pod_event(ObjectEvent::Apply(build_pod("x", &pod_with_message(message)))));
     assert_eq!(cluster.take_active_pods().len(), 1, "it may be replaced on b");
-    assert_eq!(excluded_nodes(&cluster, "i"), ["a"]);
-    assert!(excluded_nodes(&cluster, "j").is_empty(), "another image");
+    assert_eq!(excluded_nodes(&mut cluster, "i"), ["a"]);
+    assert!(excluded_nodes(&mut cluster, "j").is_empty(), "another image");
     cluster.apply_event(ClusterEvent::Node(ObjectEvent::Delete(arch("b", "arm64"))));
-    assert!(excluded_nodes(&cluster, "i").is_empty(), "if no node is suitable, none is excluded");
+    assert!(excluded_nodes(&mut cluster, "i").is_empty(), "if no node is suitable, none is excluded");
 }
 
 #[test]
@@ -292,6 +293,31 @@ fn pods_of_a_service_are_spread() {
     );
 }
 
+/// Makes one of the changes that can affect a snapshot.
+fn change_cache(cache: &mut SchedulerCache, action: u8, pod_name: &str, node_name: &str, version: usize) {
+    let mut pod = build_pod(pod_name, &cpu_request(&format!("{version}m")));
+    let key = crate::cache::objects::namespaced_name(&pod.metadata);
+    let mut node = build_node(node_name, &json!({}));
+    node.metadata.labels = Some([("version".to_owned(), version.to_string())].into());
+    match action {
+        0 | 1 => cache.apply_event(pod_event(ObjectEvent::Apply(pod))),
+        2 => {
+            pod.spec.get_or_insert_default().node_name = Some(node_name.to_owned());
+            cache.apply_event(pod_event(ObjectEvent::Apply(pod)));
+        }
+        3 => cache.apply_event(pod_event(ObjectEvent::Delete(pod))),
+        4 | 5 => cache.assume_pod(key, &pod, node_name),
+        6 | 7 => drop(cache.forget_pod(&key, pod.metadata.uid.as_deref().unwrap_or_default())),
+        8 => cache.apply_event(ClusterEvent::Node(ObjectEvent::Apply(node))),
+        9 => cache.apply_event(ClusterEvent::Node(ObjectEvent::Delete(node))),
+        _ => {
+            for event in [ObjectEvent::Init, ObjectEvent::InitApply(node), ObjectEvent::InitDone] {
+                cache.apply_event(ClusterEvent::Node(event));
+            }
+        }
+    }
+}
+
 proptest! {
     /// Whatever the order of pods, no node gets more than it can allocate, even before bindings are
     /// confirmed.
@@ -309,9 +335,24 @@ proptest! {
             let sum = state.requested.get("cpu").copied().unwrap_or(0);
             prop_assert!(sum <= 2000, "{}: {sum}", state.name);
             prop_assert!(state.pods.len() <= 10);
-            used.insert(state.name, u32::try_from(sum).unwrap());
+            used.insert(state.name.clone(), u32::try_from(sum).unwrap());
         }
         prop_assert_eq!(used.len(), nodes);
+    }
+
+    #[test]
+    fn snapshot_does_not_depend_on_earlier_ones(steps in proptest::collection::vec((0..11_u8, 0..3_u8, 0..2_u8), 1..30)) {
+        let last_snapshot = |takes_earlier_snapshots: bool| {
+            let mut cache = synced_cache(["n0", "n1"].map(|name| build_node(name, &json!({}))).to_vec());
+            for (version, (action, pod, node)) in steps.iter().enumerate() {
+                if takes_earlier_snapshots {
+                    cache.snapshot();
+                }
+                change_cache(&mut cache, *action, &format!("p{pod}"), &format!("n{node}"), version);
+            }
+            format!("{:?}", cache.snapshot().nodes)
+        };
+        prop_assert_eq!(last_snapshot(true), last_snapshot(false));
     }
 
     /// The same seed selects the same node.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::cache::image_variants::{ARCHITECTURE_LABEL, MissingImageVariants, images_without_variant};
 use crate::cache::objects::{ObjectCache, namespaced_name};
-use crate::cache::snapshot::{ClusterSnapshot, ServiceSelector, is_not_ready};
+use crate::cache::snapshot::{ClusterSnapshot, NodeInfo, ServiceSelector, is_not_ready};
 use crate::cache::volumes::{PodVolumesError, VolumeCache};
 use crate::metrics::SchedulingAttempt;
 use crate::preemption::pod_priority;
@@ -56,6 +56,8 @@ pub(crate) struct SchedulerCache {
     scheduler_name: String,
     pods: BTreeMap<NamespacedName, Arc<Pod>>,
     nodes: BTreeMap<String, Node>,
+    /// The nodes of the last snapshot, except those that have changed since, or whose pods have.
+    unchanged_nodes: BTreeMap<String, Arc<NodeInfo>>,
     services: ObjectCache<ServiceSelector>,
     namespaces: ObjectCache<Namespace>,
     budgets: ObjectCache<PodDisruptionBudget>,
@@ -153,6 +155,7 @@ impl SchedulerCache {
 
     fn upsert_pod(&mut self, pod: Arc<Pod>) {
         let key = namespaced_name(&pod.metadata);
+        self.invalidate_node_of_pod(&key);
         let is_bound = assigned_node(&pod).is_some();
         let is_assumed_pod_replaced =
             self.assumed_pods.get(&key).is_some_and(|a| Some(&a.uid) != pod.metadata.uid.as_ref());
@@ -167,6 +170,7 @@ impl SchedulerCache {
             self.nominated_nodes.insert(key.clone(), node.to_owned());
         }
         let old_pod = self.pods.insert(key.clone(), pod);
+        self.invalidate_node_of_pod(&key);
         let pod = &self.pods[&key];
         if is_pod_finished(pod) || (is_bound && old_pod.is_none_or(|old| assigned_node(&old).is_none())) {
             // The finished pod released its resources, or affinity rules of other pods can now match the
@@ -184,7 +188,15 @@ impl SchedulerCache {
         }
     }
 
+    fn invalidate_node_of_pod(&mut self, key: &NamespacedName) {
+        let bound_node = self.pods.get(key).and_then(|pod| assigned_node(pod));
+        if let Some(node) = bound_node.or_else(|| Some(&self.assumed_pods.get(key)?.node)) {
+            self.unchanged_nodes.remove(node);
+        }
+    }
+
     fn remove_pod(&mut self, key: &NamespacedName) {
+        self.invalidate_node_of_pod(key);
         if let Some(uid) = self.pods.remove(key).and_then(|pod| pod.metadata.uid.clone()) {
             self.pods_being_deleted.remove(&uid);
         }
@@ -206,19 +218,24 @@ impl SchedulerCache {
             ObjectEvent::InitDone => {
                 let listed_keys = self.initial_lists[1].take().unwrap_or_default();
                 self.nodes.retain(|name, _| listed_keys.contains(&(String::new(), name.clone())));
+                self.unchanged_nodes.clear();
                 self.has_listed[1] = true;
                 self.move_all_to_active();
             }
             ObjectEvent::Apply(node) => self.upsert_node(node),
             ObjectEvent::Delete(node) => {
-                self.nodes.remove(&namespaced_name(&node.metadata).1);
+                let name = namespaced_name(&node.metadata).1;
+                self.nodes.remove(&name);
+                self.unchanged_nodes.remove(&name);
                 self.move_all_to_active();
             }
         }
     }
 
     fn upsert_node(&mut self, node: Node) {
-        let old_node = self.nodes.insert(namespaced_name(&node.metadata).1, node.clone());
+        let name = namespaced_name(&node.metadata).1;
+        self.unchanged_nodes.remove(&name);
+        let old_node = self.nodes.insert(name, node.clone());
         if old_node.is_none_or(|old| scheduling_properties(&old) != scheduling_properties(&node)) {
             self.move_all_to_active();
         }
@@ -297,6 +314,8 @@ impl SchedulerCache {
     /// Counts a pod as running on a node, before the API has confirmed the binding.
     pub(crate) fn assume_pod(&mut self, key: NamespacedName, pod: &Pod, node: &str) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
+        self.invalidate_node_of_pod(&key);
+        self.unchanged_nodes.remove(node);
         self.assumed_pods.insert(key, AssumedPod { uid, node: node.to_owned() });
     }
 
@@ -304,6 +323,7 @@ impl SchedulerCache {
     /// node.
     pub(crate) fn forget_pod(&mut self, key: &NamespacedName, uid: &str) -> bool {
         if self.assumed_pods.get(key).is_some_and(|a| a.uid == uid) {
+            self.invalidate_node_of_pod(key);
             self.assumed_pods.remove(key);
         }
         self.pods.get(key).is_some_and(|pod| self.needs_node(pod))
@@ -427,9 +447,13 @@ impl SchedulerCache {
     }
 
     /// Returns the nodes with the pods that are bound to them or assumed on them.
-    pub(crate) fn snapshot(&self) -> ClusterSnapshot {
+    pub(crate) fn snapshot(&mut self) -> ClusterSnapshot {
         let placed_pods = self.placed_pods().map(|(node, pod)| (node, pod.clone()));
-        let live_nodes = self.nodes.values().filter(|n| n.metadata.deletion_timestamp.is_none());
+        let changed_nodes = self.nodes.iter().filter(|(name, _)| !self.unchanged_nodes.contains_key(*name));
+        let live_nodes =
+            changed_nodes.map(|(_, node)| node).filter(|n| n.metadata.deletion_timestamp.is_none());
+        let changes = ClusterSnapshot::new(live_nodes, placed_pods, self.services.all());
+        self.unchanged_nodes.extend(changes.nodes.into_iter().map(|node| (node.name.clone(), node)));
         let labels = |namespace: Arc<Namespace>| {
             let meta = &namespace.metadata;
             (meta.name.clone().unwrap_or_default(), meta.labels.clone().unwrap_or_default())
@@ -437,7 +461,8 @@ impl SchedulerCache {
         let namespaces = Arc::new(self.namespaces.all().into_iter().map(labels).collect());
         ClusterSnapshot {
             namespace_labels: namespaces,
-            ..ClusterSnapshot::new(live_nodes, placed_pods, self.services.all())
+            nodes: self.unchanged_nodes.values().cloned().collect(),
+            ..changes
         }
     }
 }

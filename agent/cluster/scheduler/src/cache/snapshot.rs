@@ -13,7 +13,8 @@ use api_client::{
 use k8s_openapi::api::core::v1::{Node, Pod, Service, Taint};
 
 use crate::rules::pod_resources::{
-    HostPort, MilliResources, add_resources, pod_host_ports, to_milli_resources, total_requests,
+    HostPort, MilliResources, add_resources, assumed_requests, pod_host_ports, to_milli_resources,
+    total_requests,
 };
 
 /// A node with its pods and the resources that they request.
@@ -27,6 +28,8 @@ pub(crate) struct NodeInfo {
     pub(crate) unschedulable: bool,
     pub(crate) allocatable: MilliResources,
     pub(crate) requested: MilliResources,
+    /// The sum of the pods' [`assumed_requests`].
+    pub(crate) assumed_requests: MilliResources,
     pub(crate) used_host_ports: Vec<HostPort>,
     pub(crate) pods: Vec<Arc<Pod>>,
     /// Image sizes in bytes, by image name.
@@ -55,7 +58,7 @@ impl ServiceSelector {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterSnapshot {
     /// All nodes, sorted by name.
-    pub(crate) nodes: Vec<NodeInfo>,
+    pub(crate) nodes: Vec<Arc<NodeInfo>>,
     pub(crate) services: Vec<Arc<ServiceSelector>>,
     pub(crate) namespace_labels: Arc<NamespaceLabels>,
     /// Nodes that the volumes or images of the pod exclude, with the reason.
@@ -70,7 +73,7 @@ impl ClusterSnapshot {
         pods: impl Iterator<Item = (&'a str, Arc<Pod>)>,
         services: Vec<Arc<ServiceSelector>>,
     ) -> Self {
-        let mut nodes: Vec<NodeInfo> = nodes.map(NodeInfo::new).collect();
+        let mut nodes: Vec<_> = nodes.map(NodeInfo::new).map(Arc::new).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let mut snapshot = Self { nodes, services, ..Self::default() };
         for (node, pod) in pods {
@@ -88,7 +91,7 @@ impl ClusterSnapshot {
 
     pub(crate) fn add_pod(&mut self, node: &str, pod: Arc<Pod>) {
         if let Ok(index) = self.nodes.binary_search_by(|n| n.name.as_str().cmp(node)) {
-            self.nodes[index].add_pod(pod);
+            Arc::make_mut(&mut self.nodes[index]).add_pod(pod);
         }
     }
 }
@@ -118,6 +121,7 @@ impl NodeInfo {
                 status.and_then(|s| s.allocatable.as_ref().or(s.capacity.as_ref())),
             ),
             requested: MilliResources::new(),
+            assumed_requests: MilliResources::new(),
             used_host_ports: Vec::new(),
             pods: Vec::new(),
             image_sizes: sizes.collect(),
@@ -137,6 +141,7 @@ impl NodeInfo {
 
     pub(crate) fn add_pod(&mut self, pod: Arc<Pod>) {
         add_resources(&mut self.requested, &total_requests(&pod));
+        add_resources(&mut self.assumed_requests, &assumed_requests(&pod));
         self.used_host_ports.extend(pod_host_ports(&pod));
         self.pods.push(pod);
     }
@@ -145,6 +150,7 @@ impl NodeInfo {
     pub(crate) fn retain_pods(&mut self, is_kept: impl Fn(&Pod) -> bool) {
         let pods = std::mem::take(&mut self.pods);
         self.requested.clear();
+        self.assumed_requests.clear();
         self.used_host_ports.clear();
         pods.into_iter().filter(|pod| is_kept(pod)).for_each(|pod| self.add_pod(pod));
     }

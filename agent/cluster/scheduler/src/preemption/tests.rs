@@ -194,7 +194,7 @@ proptest! {
             // Then no node fits even without all pods of lower priority, or a node fits without preemption.
             for index in 0..names.len() {
                 let mut reduced = snapshot.clone();
-                reduced.nodes[index].retain_pods(|p| pod_priority(p) >= incoming_priority);
+                Arc::make_mut(&mut reduced.nodes[index]).retain_pods(|p| pod_priority(p) >= incoming_priority);
                 prop_assert!(!fits(&reduced, index) || reduced.nodes[index].pods.len() == snapshot.nodes[index].pods.len());
             }
             return Ok(());
@@ -203,7 +203,7 @@ proptest! {
         prop_assert!(plan.victims.iter().all(|v| pod_priority(v) < incoming_priority));
         let snapshot_without = |victims: &[Arc<Pod>]| {
             let mut reduced = snapshot.clone();
-            reduced.nodes[index].retain_pods(|p| !victims.iter().any(|v| v.metadata.name == p.metadata.name));
+            Arc::make_mut(&mut reduced.nodes[index]).retain_pods(|p| !victims.iter().any(|v| v.metadata.name == p.metadata.name));
             reduced
         };
         prop_assert!(fits(&snapshot_without(&plan.victims), index));

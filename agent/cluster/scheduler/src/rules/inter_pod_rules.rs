@@ -1,6 +1,7 @@
 //! Required rules of a pod about other pods: affinity, anti-affinity and topology spread.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use api_client::selector::label_selector_matches;
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
@@ -119,7 +120,7 @@ fn find_affinity_domains<'a>(
 
 /// Returns the topology domains that contain a pod for which `is_match` returns true.
 fn domains_with_matching_pod(
-    nodes: &[NodeInfo],
+    nodes: &[Arc<NodeInfo>],
     key: &str,
     is_match: impl Fn(&Pod) -> bool,
 ) -> TopologyDomains {

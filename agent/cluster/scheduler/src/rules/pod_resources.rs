@@ -9,6 +9,10 @@ use k8s_openapi::{
 
 use crate::rules::quantity::quantity_to_milli;
 
+/// The requests that are assumed for a pod without requests, in thousandths. Otherwise all pods without
+/// requests would go to one node.
+pub(crate) const DEFAULT_REQUESTS: [(&str, i128); 2] = [("cpu", 100), ("memory", 200 * (1 << 20) * 1000)];
+
 /// Amounts by resource name, in thousandths of the resource's unit.
 pub(crate) type MilliResources = BTreeMap<String, i128>;
 
@@ -106,6 +110,19 @@ pub(crate) fn pod_host_ports(pod: &Pod) -> Vec<HostPort> {
             })
         })
         .collect()
+}
+
+/// Returns the amounts with which a pod counts in scores for the resources that it does not request.
+pub(crate) fn assumed_requests(pod: &Pod) -> MilliResources {
+    let missing_requests = DEFAULT_REQUESTS.iter().filter(|(name, _)| !has_request_for(pod, name));
+    missing_requests.map(|(name, amount)| ((*name).to_owned(), *amount)).collect()
+}
+
+fn has_request_for(pod: &Pod, name: &str) -> bool {
+    let containers = pod.spec.iter().flat_map(|s| &s.containers);
+    containers.filter_map(|c| c.resources.as_ref()).any(|r| {
+        [&r.requests, &r.limits].iter().any(|list| list.as_ref().is_some_and(|list| list.contains_key(name)))
+    })
 }
 
 #[cfg(test)]

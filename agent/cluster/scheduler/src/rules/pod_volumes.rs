@@ -80,7 +80,7 @@ pub(crate) struct ExternalClaim {
 impl PodVolumes {
     /// Returns the nodes that the pod's volumes exclude, with the reason. `retry` allows nodes on which a
     /// provisioner has failed before.
-    pub(crate) fn excluded_nodes(&self, nodes: &[NodeInfo], retry: bool) -> BTreeMap<String, String> {
+    pub(crate) fn excluded_nodes(&self, nodes: &[Arc<NodeInfo>], retry: bool) -> BTreeMap<String, String> {
         let reason = |node: &NodeInfo| {
             let has_failed_here = |claim: &UnboundClaim| claim.failed_nodes.contains(&node.name);
             let is_failed_node = !retry && self.unbound_claims.iter().any(has_failed_here);

@@ -1,6 +1,7 @@
 //! Scores the nodes on which a pod can run.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_client::{
     pod::controller_of,
@@ -12,11 +13,9 @@ use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
 use crate::rules::filter::PodInfo;
 use crate::rules::inter_pod_rules::term_matches_pod;
+use crate::rules::pod_resources::DEFAULT_REQUESTS;
 use crate::rules::topology_spread;
 
-/// The requests that are assumed for a pod without requests, in thousandths. Otherwise all pods without
-/// requests would go to one node.
-const DEFAULT_REQUESTS: [(&str, i128); 2] = [("cpu", 100), ("memory", 200 * (1 << 20) * 1000)];
 /// A node gets the full score if it already has images of the pod with this total size.
 const FULL_SCORE_IMAGE_BYTES: i64 = 500 << 20;
 
@@ -28,12 +27,7 @@ pub(crate) fn score_nodes(
 ) -> Vec<i64> {
     let parts: [(i64, Vec<i64>); 7] = [
         (1, nodes.iter().map(|node| least_allocated_score(pod_info, node)).collect()),
-        (
-            3,
-            normalize_lower_is_better(
-                nodes.iter().map(|node| count_sibling_pods(pod_info.pod, node, snapshot)).collect(),
-            ),
-        ),
+        (3, normalize_lower_is_better(count_sibling_pods(pod_info.pod, nodes, snapshot))),
         (
             2,
             normalize_higher_is_better(
@@ -74,26 +68,16 @@ fn least_allocated_score(pod_info: &PodInfo<'_>, node: &NodeInfo) -> i64 {
     let free_percentages = DEFAULT_REQUESTS.iter().map(|(name, default_request)| {
         let allocatable = node.allocatable.get(*name).copied().unwrap_or(0);
         let requested = pod_info.requests.get(*name).copied().filter(|n| *n > 0).unwrap_or(*default_request);
-        let pods_without_request = node.pods.iter().filter(|p| !has_request_for(p, name)).count();
-        let assumed_requests =
-            default_request.saturating_mul(i128::try_from(pods_without_request).unwrap_or(0));
+        let assumed_requests = node.assumed_requests.get(*name).copied().unwrap_or(0);
         let used = node.requested.get(*name).copied().unwrap_or(0) + assumed_requests + requested;
         if allocatable <= 0 { 0 } else { (100 * (allocatable - used).max(0) / allocatable).min(100) }
     });
     i64::try_from(free_percentages.sum::<i128>() / 2).unwrap_or(0)
 }
 
-fn has_request_for(pod: &Pod, name: &str) -> bool {
-    let containers = pod.spec.iter().flat_map(|s| &s.containers);
-    containers.filter_map(|c| c.resources.as_ref()).any(|r| {
-        [&r.requests, &r.limits].iter().any(|list| list.as_ref().is_some_and(|list| list.contains_key(name)))
-    })
-}
-
-/// Counts the pods on a node that have the same owner or belong to the same service.
-fn count_sibling_pods(pod: &Pod, node: &NodeInfo, snapshot: &ClusterSnapshot) -> i64 {
-    let owner = |p: &Pod| controller_of(&p.metadata).map(|owner| owner.uid.clone());
-    let own_owner = owner(pod);
+/// Counts the pods on each node that have the same owner or belong to the same service.
+fn count_sibling_pods(pod: &Pod, nodes: &[&NodeInfo], snapshot: &ClusterSnapshot) -> Vec<i64> {
+    let own_owner = controller_of(&pod.metadata);
     let selectors: Vec<_> = snapshot
         .services
         .iter()
@@ -104,10 +88,10 @@ fn count_sibling_pods(pod: &Pod, node: &NodeInfo, snapshot: &ClusterSnapshot) ->
     let is_sibling = |p: &Pod| {
         p.metadata.namespace == pod.metadata.namespace
             && p.metadata.deletion_timestamp.is_none()
-            && ((own_owner.is_some() && owner(p) == own_owner)
+            && (own_owner.zip(controller_of(&p.metadata)).is_some_and(|(own, other)| own.uid == other.uid)
                 || selectors.iter().any(|s| contains_labels(Some(s), p.metadata.labels.as_ref())))
     };
-    saturating_i64(node.pods.iter().filter(|p| is_sibling(p)).count())
+    nodes.iter().map(|node| saturating_i64(node.pods.iter().filter(|p| is_sibling(p)).count())).collect()
 }
 
 fn node_affinity_score(pod: &Pod, node: &NodeInfo) -> i64 {
@@ -163,7 +147,7 @@ fn preferred_inter_pod_terms(pod: &Pod) -> impl Iterator<Item = (i64, &PodAffini
     )
 }
 
-fn count_pods_in_spread_domains(pod: &Pod, nodes: &[&NodeInfo], all_nodes: &[NodeInfo]) -> Vec<i64> {
+fn count_pods_in_spread_domains(pod: &Pod, nodes: &[&NodeInfo], all_nodes: &[Arc<NodeInfo>]) -> Vec<i64> {
     let constraints = topology_spread::preferred_spread_constraints(pod, all_nodes);
     nodes
         .iter()

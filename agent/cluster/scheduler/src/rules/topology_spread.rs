@@ -2,6 +2,7 @@
 //! allowed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_client::selector::{label_selector_matches, non_empty_selector_matches};
 use k8s_openapi::{
@@ -25,19 +26,25 @@ pub(crate) struct TopologySpread<'a> {
 }
 
 /// Returns the constraints with `DoNotSchedule`, which a node must satisfy.
-pub(crate) fn required_spread_constraints<'a>(pod: &'a Pod, nodes: &[NodeInfo]) -> Vec<TopologySpread<'a>> {
+pub(crate) fn required_spread_constraints<'a>(
+    pod: &'a Pod,
+    nodes: &[Arc<NodeInfo>],
+) -> Vec<TopologySpread<'a>> {
     build_spread_constraints(pod, "DoNotSchedule", nodes)
 }
 
 /// Returns the constraints with `ScheduleAnyway`, which only influence a node's score.
-pub(crate) fn preferred_spread_constraints<'a>(pod: &'a Pod, nodes: &[NodeInfo]) -> Vec<TopologySpread<'a>> {
+pub(crate) fn preferred_spread_constraints<'a>(
+    pod: &'a Pod,
+    nodes: &[Arc<NodeInfo>],
+) -> Vec<TopologySpread<'a>> {
     build_spread_constraints(pod, "ScheduleAnyway", nodes)
 }
 
 fn build_spread_constraints<'a>(
     pod: &'a Pod,
     when_unsatisfiable: &str,
-    nodes: &[NodeInfo],
+    nodes: &[Arc<NodeInfo>],
 ) -> Vec<TopologySpread<'a>> {
     let constraints =
         pod.spec.as_ref().and_then(|s| s.topology_spread_constraints.as_deref()).unwrap_or_default();
@@ -46,7 +53,7 @@ fn build_spread_constraints<'a>(
     // A node that lacks one of the topology labels is ignored for all constraints.
     let has_topology_labels =
         |node: &&NodeInfo| constraints.iter().all(|c| node.labels.contains_key(&c.topology_key));
-    let nodes: Vec<&NodeInfo> = nodes.iter().filter(has_topology_labels).collect();
+    let nodes: Vec<&NodeInfo> = nodes.iter().map(Arc::as_ref).filter(has_topology_labels).collect();
     constraints.iter().map(|constraint| TopologySpread::new(constraint, pod, &nodes)).collect()
 }
 

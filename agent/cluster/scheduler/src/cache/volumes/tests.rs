@@ -1,5 +1,7 @@
 //! Tests where a pod with claims can be scheduled, and what is written to its claims.
 
+use std::sync::Arc;
+
 use api_client::watch::ObjectEvent;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
@@ -9,7 +11,7 @@ use crate::cache::snapshot::{ClusterSnapshot, NodeInfo};
 use crate::rules::pod_volumes::{ExternalClaim, PodVolumes};
 use crate::tests::{build_node, build_pod, merge_json};
 
-fn three_nodes() -> Vec<NodeInfo> {
+fn three_nodes() -> Vec<Arc<NodeInfo>> {
     let nodes =
         ["a", "b", "c"].map(|name| build_node(name, &json!({"metadata": {"labels": {"zone": name}}})));
     ClusterSnapshot::new(nodes.iter(), std::iter::empty(), Vec::new()).nodes
@@ -75,7 +77,11 @@ fn allowed_nodes(
 ) -> Result<Vec<String>, String> {
     let (volumes, nodes) = (volumes_of_pod_with_claims(cache, claims, node_using_claim)?, three_nodes());
     let excluded_nodes = volumes.excluded_nodes(&nodes, false);
-    Ok(nodes.into_iter().map(|node| node.name).filter(|name| !excluded_nodes.contains_key(name)).collect())
+    Ok(nodes
+        .into_iter()
+        .map(|node| node.name.clone())
+        .filter(|name| !excluded_nodes.contains_key(name))
+        .collect())
 }
 
 #[test]
