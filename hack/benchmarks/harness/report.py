@@ -176,7 +176,7 @@ def describe_command(name: str, args: argparse.Namespace) -> str:
 
 
 def publish_section(name: str, args: argparse.Namespace, description: str, table: str) -> None:
-    """Prints the section of a benchmark. With --write, also puts it into docs/reference/benchmarks.md and updates README.md."""
+    """Prints the section of a benchmark. With --write, also puts it into its page and updates README.md."""
     origin = (
         f"`{describe_command(name, args)}` at commit {describe_commit()} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
     )
@@ -187,7 +187,7 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
     print(f"## {title}\n{body}", flush=True)
     if not args.write:
         return
-    replace_section(REPO / "docs/reference/benchmarks.md", title, body)
+    replace_section(REPO / ("CONTRIBUTING.md" if name == "loop" else "docs/reference/benchmarks.md"), title, body)
     if title == SECTION_TITLES["board"]:
         readme = REPO / "README.md"
         readme.write_text(update_summary(readme.read_text(), table))
