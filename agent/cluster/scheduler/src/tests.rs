@@ -341,8 +341,8 @@ proptest! {
     }
 
     #[test]
-    fn snapshot_does_not_depend_on_earlier_ones(steps in proptest::collection::vec((0..11_u8, 0..3_u8, 0..2_u8), 1..30)) {
-        let last_snapshot = |takes_earlier_snapshots: bool| {
+    fn snapshot_does_not_depend_on_earlier_ones(steps in proptest::collection::vec((0..11_u8, 0..3_u8, 0..2_u8), 1..12)) {
+        let last_snapshot = |steps: &[(u8, u8, u8)], takes_earlier_snapshots: bool| {
             let mut cache = synced_cache(["n0", "n1"].map(|name| build_node(name, &json!({}))).to_vec());
             for (version, (action, pod, node)) in steps.iter().enumerate() {
                 if takes_earlier_snapshots {
@@ -352,7 +352,9 @@ proptest! {
             }
             format!("{:?}", cache.snapshot().nodes)
         };
-        prop_assert_eq!(last_snapshot(true), last_snapshot(false));
+        for count in 1..=steps.len() {
+            prop_assert_eq!(last_snapshot(&steps[..count], true), last_snapshot(&steps[..count], false));
+        }
     }
 
     /// The same seed selects the same node.

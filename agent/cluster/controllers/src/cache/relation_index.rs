@@ -89,6 +89,15 @@ mod tests {
     }
 
     #[test]
+    fn removed_pod_leaves_no_entry() {
+        let (mut index, pod) = (RelationIndex::default(), pod_version("1", 1, "a", "pi"));
+        index.add(&pod);
+        assert_eq!(index.0.len(), 2);
+        index.remove(&pod);
+        assert!(index.0.is_empty());
+    }
+
+    #[test]
     fn index_follows_the_cached_version_of_a_pod() {
         let mut cluster = ClusterState::default();
         let mut counts_after = |change| {

@@ -13,7 +13,7 @@ use api_client::{
 use k8s_openapi::api::core::v1::{Node, Pod, Service, Taint};
 
 use crate::rules::pod_resources::{
-    HostPort, MilliResources, add_resources, assumed_requests, pod_host_ports, to_milli_resources,
+    HostPort, MilliResources, add_resources, default_requests, pod_host_ports, to_milli_resources,
     total_requests,
 };
 
@@ -28,8 +28,8 @@ pub(crate) struct NodeInfo {
     pub(crate) unschedulable: bool,
     pub(crate) allocatable: MilliResources,
     pub(crate) requested: MilliResources,
-    /// The sum of the pods' [`assumed_requests`].
-    pub(crate) assumed_requests: MilliResources,
+    /// The sum of the pods' [`default_requests`].
+    pub(crate) default_requests: MilliResources,
     pub(crate) used_host_ports: Vec<HostPort>,
     pub(crate) pods: Vec<Arc<Pod>>,
     /// Image sizes in bytes, by image name.
@@ -121,7 +121,7 @@ impl NodeInfo {
                 status.and_then(|s| s.allocatable.as_ref().or(s.capacity.as_ref())),
             ),
             requested: MilliResources::new(),
-            assumed_requests: MilliResources::new(),
+            default_requests: MilliResources::new(),
             used_host_ports: Vec::new(),
             pods: Vec::new(),
             image_sizes: sizes.collect(),
@@ -141,7 +141,7 @@ impl NodeInfo {
 
     pub(crate) fn add_pod(&mut self, pod: Arc<Pod>) {
         add_resources(&mut self.requested, &total_requests(&pod));
-        add_resources(&mut self.assumed_requests, &assumed_requests(&pod));
+        add_resources(&mut self.default_requests, &default_requests(&pod));
         self.used_host_ports.extend(pod_host_ports(&pod));
         self.pods.push(pod);
     }
@@ -150,7 +150,7 @@ impl NodeInfo {
     pub(crate) fn retain_pods(&mut self, is_kept: impl Fn(&Pod) -> bool) {
         let pods = std::mem::take(&mut self.pods);
         self.requested.clear();
-        self.assumed_requests.clear();
+        self.default_requests.clear();
         self.used_host_ports.clear();
         pods.into_iter().filter(|pod| is_kept(pod)).for_each(|pod| self.add_pod(pod));
     }

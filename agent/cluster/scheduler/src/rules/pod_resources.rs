@@ -113,7 +113,7 @@ pub(crate) fn pod_host_ports(pod: &Pod) -> Vec<HostPort> {
 }
 
 /// Returns the amounts with which a pod counts in scores for the resources that it does not request.
-pub(crate) fn assumed_requests(pod: &Pod) -> MilliResources {
+pub(crate) fn default_requests(pod: &Pod) -> MilliResources {
     let missing_requests = DEFAULT_REQUESTS.iter().filter(|(name, _)| !has_request_for(pod, name));
     missing_requests.map(|(name, amount)| ((*name).to_owned(), *amount)).collect()
 }

@@ -68,8 +68,8 @@ fn least_allocated_score(pod_info: &PodInfo<'_>, node: &NodeInfo) -> i64 {
     let free_percentages = DEFAULT_REQUESTS.iter().map(|(name, default_request)| {
         let allocatable = node.allocatable.get(*name).copied().unwrap_or(0);
         let requested = pod_info.requests.get(*name).copied().filter(|n| *n > 0).unwrap_or(*default_request);
-        let assumed_requests = node.assumed_requests.get(*name).copied().unwrap_or(0);
-        let used = node.requested.get(*name).copied().unwrap_or(0) + assumed_requests + requested;
+        let default_requests = node.default_requests.get(*name).copied().unwrap_or(0);
+        let used = node.requested.get(*name).copied().unwrap_or(0) + default_requests + requested;
         if allocatable <= 0 { 0 } else { (100 * (allocatable - used).max(0) / allocatable).min(100) }
     });
     i64::try_from(free_percentages.sum::<i128>() / 2).unwrap_or(0)
