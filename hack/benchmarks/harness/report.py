@@ -126,7 +126,7 @@ SECTION_TITLES = {
     "dns": "DNS",
     "store": "Store",
     "wear": "Writes to the card",
-    "loop": "Development loop",
+    "loop": "Build and test times",
 }
 # The rows of the summary in README.md. Each shows the medians of a row of `hack/bench board`, with a unit.
 SUMMARY_ROWS = {
@@ -153,9 +153,10 @@ def replace_section(page: Path, title: str, body: str) -> None:
 
 
 def summarize_cell(cell: str, unit: str) -> str:
-    if "failed" in cell:
+    if cell.startswith("failed"):
         return "failed"
-    return f"{cell.split()[0]}{unit}" if cell else ""
+    remark = "; one round failed" if "failed" in cell else ""
+    return f"{cell.split()[0].rstrip(';')}{unit}{remark}" if cell else ""
 
 
 def update_summary(text: str, table: str) -> str:
