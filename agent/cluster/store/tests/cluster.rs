@@ -187,10 +187,11 @@ async fn a_disconnected_leader_steps_down_and_its_write_has_an_unknown_result() 
     stores[0].commit(put_txn("/a", "1")).await.unwrap();
     net.disconnect(1);
     assert_eq!(with_timeout(stores[0].commit(put_txn("/a", "lost"))).await, Err(CommitError::OutcomeUnknown));
-    commit_to_leader(&stores[1..], put_txn("/a", "2")).await;
+    let revision = commit_to_leader(&stores[1..], put_txn("/b", "2")).await;
     net.reconnect_all();
-    wait_for_status(&stores[0], |s| s.revision == 2 && s.leader.is_some()).await;
-    assert_eq!(stores[0].get("/a").unwrap().value, "2");
+    wait_for_status(&stores[0], |s| s.revision == revision && s.leader.is_some()).await;
+    assert_eq!(stores[0].get("/a").unwrap().value, "1");
+    assert_eq!(stores[0].get("/b").unwrap().create_revision, 2);
 }
 
 /// The entry is in the leader's log, so it may be committed later.
@@ -338,10 +339,11 @@ async fn a_leader_with_a_hanging_disk_commits_with_the_disks_of_the_others() {
     let records = stores[0].list("", None, 0).records;
     // The leader fails before its disk has responded.
     net.disconnect(1);
-    assert_eq!(commit_to_leader(&stores[1..], put_txn("/last", "x")).await, 51);
+    let revision = commit_to_leader(&stores[1..], put_txn("/last", "x")).await;
     net.reconnect_all();
     set_disk_blocked(&gate, false);
-    wait_for_status(&stores[0], |s| s.revision == 51).await;
+    wait_for_status(&stores[0], |s| s.revision == revision).await;
+    assert_eq!(stores[0].get("/last").unwrap().create_revision, 51);
     assert_eq!(stores[0].list("", None, 0).records[..records.len()], records);
 }
 
@@ -355,9 +357,10 @@ async fn a_leader_whose_disk_hangs_for_long_transfers_leadership() {
     set_disk_blocked(&gate, true);
     stores[0].commit(put_txn("/a", "1")).await.unwrap();
     wait_for_status(&stores[0], |s| s.leader.is_some_and(|leader| leader != 1)).await;
-    assert_eq!(commit_to_leader(&stores[1..], put_txn("/b", "1")).await, 2);
+    let revision = commit_to_leader(&stores[1..], put_txn("/b", "1")).await;
     set_disk_blocked(&gate, false);
-    wait_for_status(&stores[0], |s| s.revision == 2).await;
+    wait_for_status(&stores[0], |s| s.revision == revision).await;
+    assert_eq!(stores[0].get("/b").unwrap().create_revision, 2);
 }
 
 /// While a process is frozen, other members elect a leader. When it continues, its status still says that it

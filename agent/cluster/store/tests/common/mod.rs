@@ -140,7 +140,8 @@ pub async fn start_cluster(net: &InMemoryNetwork, configs: Vec<StoreConfig>) -> 
     stores
 }
 
-/// Tries all stores, as a client would, until the leader acknowledges the transaction.
+/// Tries all stores, as a client would, until the leader acknowledges the transaction. An attempt with an unknown outcome
+/// may have been applied too.
 pub async fn commit_to_leader(stores: &[Store], txn: Txn) -> u64 {
     let work = async {
         loop {
