@@ -40,6 +40,10 @@ pub fn restart_count_of(container: &runtime::RuntimeContainer) -> u32 {
     container.labels.get(label::RESTART_COUNT_LABEL).and_then(|attempt| attempt.parse().ok()).unwrap_or(0)
 }
 
+pub fn container_start_time(container: &runtime::RuntimeContainer) -> Option<jiff::Timestamp> {
+    container.started_at.as_deref()?.parse().ok()
+}
+
 /// Everything that a container's spec is built from.
 pub struct ContainerSpecInput<'a> {
     pub pod: &'a Pod,

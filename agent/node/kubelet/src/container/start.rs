@@ -16,7 +16,7 @@ use runtime::{ContainerExit, ContainerSpec, Image, PodSandbox, PodSandboxSpec, P
 
 use crate::container::env::{self, EnvironmentError};
 use crate::container::image_pull;
-use crate::container::spec::{self, ContainerSpecError, ContainerSpecInput, label};
+use crate::container::spec::{self, ContainerSpecError, ContainerSpecInput, container_start_time, label};
 use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
 use crate::node::pod_cgroups;
@@ -164,6 +164,7 @@ enum ContainerConfigError {
 pub struct StartedContainer {
     pub id: String,
     pub image_id: String,
+    pub started_at: Timestamp,
     pub user: Option<ProcessUser>,
 }
 
@@ -193,7 +194,8 @@ pub async fn start_container(job: StartContainerJob) -> Result<StartedContainer,
             }
             record_container_event(&job, false, "Created", format!("Created container: {name}"));
             record_container_event(&job, false, "Started", format!("Started container {name}"));
-            Ok(StartedContainer { id: container.id, image_id, user: container.user })
+            let started_at = container_start_time(&container).unwrap_or_else(Timestamp::now);
+            Ok(StartedContainer { id: container.id, image_id, started_at, user: container.user })
         }
         Err(RuntimeError::StartFailed(message)) => {
             record_container_event(&job, true, "Failed", format!("Error: {message}"));
@@ -473,7 +475,6 @@ pub async fn describe_termination(
         error: Some(format!("the runtime lost the container: {error}")),
     });
     let runtime_container = node.runtime.get_container(id).await.ok();
-    let parse_time = |text: &str| text.parse::<Timestamp>().ok();
     let shutdown_marker = dir.node_shutdown_marker(id);
     let is_stopped_by_shutdown = sys::run_blocking(move || shutdown_marker.exists()).await;
     let reason = match &exit {
@@ -501,9 +502,8 @@ pub async fn describe_termination(
         signal: exit.signal,
         reason: reason.to_owned(),
         message,
-        started_at: runtime_container
-            .and_then(|container| container.started_at.as_deref().and_then(parse_time)),
-        finished_at: parse_time(&exit.finished_at),
+        started_at: runtime_container.as_ref().and_then(container_start_time),
+        finished_at: exit.finished_at.parse().ok(),
     }
 }
 

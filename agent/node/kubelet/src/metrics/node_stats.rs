@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use runtime::{CgroupStats, RuntimeContainer, StatsDetail};
@@ -44,10 +43,6 @@ pub struct ContainerStats {
 
 pub fn container_name(container: &RuntimeContainer) -> &str {
     container.labels.get(label::CONTAINER_NAME_LABEL).map(String::as_str).unwrap_or_default()
-}
-
-pub fn container_start_time(container: &RuntimeContainer) -> Option<Timestamp> {
-    container.started_at.as_deref()?.parse().ok()
 }
 
 /// Returns empty statistics for a cgroup that does not exist. Pods and containers can end at any time.

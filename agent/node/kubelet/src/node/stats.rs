@@ -11,7 +11,7 @@ use runtime::{ContainerRuntime, RuntimeContainer};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::spec::label;
+use crate::container::spec::{container_start_time, label};
 
 const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 /// CPU usage is measured over at least this time if possible, because shorter measurements vary too much.
@@ -121,8 +121,7 @@ pub fn container_cgroup_path(container: &RuntimeContainer) -> String {
 
 /// Returns how long a container has run, or the longest possible time if that is unknown.
 pub fn container_uptime(container: &RuntimeContainer) -> Duration {
-    let start = container.started_at.as_deref().and_then(|text| text.parse::<Timestamp>().ok());
-    let uptime = start.map(|start| Timestamp::now().duration_since(start));
+    let uptime = container_start_time(container).map(|start| Timestamp::now().duration_since(start));
     uptime.and_then(|uptime| Duration::try_from(uptime).ok()).unwrap_or(Duration::MAX)
 }
 

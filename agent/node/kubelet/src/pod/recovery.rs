@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, ContainerUser, Pod, PodStatus}
 use kube_core::ResourceExt;
 use runtime::{ContainerRuntime, RuntimeContainer};
 
-use crate::container::spec::{label, restart_count_of};
+use crate::container::spec::{container_start_time, label, restart_count_of};
 use crate::container::start::{self, SIGKILL};
 use crate::error_message::ErrorMessage;
 use crate::node::local_node::LocalNode;
@@ -122,7 +122,7 @@ pub async fn publish_pod_logs(node: &LocalNode, pod: &Arc<Pod>, dir: &PodDir) ->
 }
 
 fn running_container_info(container: &RuntimeContainer) -> (String, String, Timestamp) {
-    let start = container.started_at.as_deref().and_then(|text| text.parse::<Timestamp>().ok());
+    let start = container_start_time(container);
     // The API stores whole seconds. With fractions, the status would seem to have changed.
     let start = start.and_then(|start| Timestamp::from_second(start.as_second()).ok());
     let image =

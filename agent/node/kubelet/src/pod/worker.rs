@@ -291,12 +291,14 @@ impl PodWorker {
                 let message = format!("Failed to create pod sandbox: {}", ErrorMessage::new(&error));
                 self.handle_event(StateMachineEvent::SandboxCreated(Err(message.as_str().into())));
             }
-            TaskResult::ContainerStarted { name, started: StartedContainer { id, image_id, user } } => {
+            TaskResult::ContainerStarted { name, started } => {
+                let StartedContainer { id, image_id, started_at, user } = started;
                 self.container_users.extend(user.map(|user| (name.clone(), status::to_api_user(user))));
                 self.handle_event(StateMachineEvent::ContainerStarted {
                     container: name.clone(),
                     id: id.clone(),
                     image_id,
+                    started_at,
                 });
                 // The same problem is new if it occurs again later.
                 self.last_problems.remove(&Some(name.clone()));

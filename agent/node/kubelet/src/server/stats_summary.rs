@@ -14,14 +14,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::container::resource_limits::PODS_CGROUP;
+use crate::container::spec::container_start_time;
 use crate::eviction::FileSystemStats;
 use crate::eviction::disk_usage::{
     DiskUsage, container_dir, disk_backed_empty_dirs, log_files, measure_disk_usage,
 };
 use crate::metrics::disk_usage_cache::{DiskUsageByPath, DiskUsageCache};
-use crate::metrics::node_stats::{
-    NodeStats, PodStats, container_name, container_start_time, read_cgroup_stats, read_node_stats,
-};
+use crate::metrics::node_stats::{NodeStats, PodStats, container_name, read_cgroup_stats, read_node_stats};
 use crate::metrics::proc_files::{self, AgentProcessStats, InterfaceStats};
 use crate::node::local_node::LocalNode;
 use crate::node::stats::CpuUsage;

@@ -275,14 +275,20 @@ impl ContainerState {
         }
     }
 
-    pub(crate) fn handle_started(&mut self, now: ClockReading, id: String, image_id: String) {
+    pub(crate) fn handle_started(
+        &mut self,
+        now: ClockReading,
+        id: String,
+        image_id: String,
+        started_at: Timestamp,
+    ) {
         self.attempt = Some(self.next_attempt());
         self.reset_probes();
         (self.start_retry_backoff, self.run_time_before_recovery) = (Duration::ZERO, Duration::ZERO);
         self.phase = ContainerPhase::Running {
             id,
             image_id,
-            started_at: now.wall_clock,
+            started_at,
             started_at_monotonic: now.monotonic,
             stop: None,
         };

@@ -221,6 +221,8 @@ pub enum StateMachineEvent {
         container: String,
         id: String,
         image_id: String,
+        /// The time that the runtime has recorded, which is also reported after a restart of the agent.
+        started_at: Timestamp,
     },
     ContainerStartFailed {
         container: String,

@@ -15,11 +15,9 @@ use runtime::{CgroupStats, DiskIo, PressureStall, RuntimeContainer, StatsDetail}
 
 use super::{append_optional_value, metrics_response, nanos_to_seconds, seconds_since_epoch};
 use crate::container::resource_limits::{BEST_EFFORT_CGROUP, BURSTABLE_CGROUP, PODS_CGROUP};
-use crate::container::spec::label;
+use crate::container::spec::{container_start_time, label};
 use crate::eviction::FileSystemStats;
-use crate::metrics::node_stats::{
-    NodeStats, container_name, container_start_time, read_cgroup_stats, read_node_stats,
-};
+use crate::metrics::node_stats::{NodeStats, container_name, read_cgroup_stats, read_node_stats};
 use crate::metrics::proc_files::{InterfaceStats, TrafficCounters};
 use crate::node::local_node::LocalNode;
 use crate::node::stats::container_cgroup_path;

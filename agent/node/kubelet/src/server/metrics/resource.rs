@@ -9,7 +9,8 @@ use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 use runtime::{CgroupStats, StatsDetail};
 
 use super::{metrics_response, nanos_to_seconds, seconds_since_epoch};
-use crate::metrics::node_stats::{container_name, container_start_time, read_node_stats};
+use crate::container::spec::container_start_time;
+use crate::metrics::node_stats::{container_name, read_node_stats};
 use crate::node::local_node::LocalNode;
 
 pub(in crate::server) async fn serve_resource_metrics(State(node): State<Arc<LocalNode>>) -> Response {

@@ -78,6 +78,7 @@ impl TestPod {
             container: name.to_owned(),
             id,
             image_id: "img".to_owned(),
+            started_at: clock_reading(self.clock).wall_clock,
         })
     }
 

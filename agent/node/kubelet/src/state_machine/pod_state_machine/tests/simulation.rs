@@ -125,6 +125,7 @@ impl PodSimulation {
                     container,
                     id,
                     image_id: "img".into(),
+                    started_at: clock_reading(self.test_pod.clock).wall_clock,
                 });
             }
             StateMachineAction::StartContainer { container, .. } => {

@@ -100,3 +100,23 @@ fn failed_image_pulls_back_off_and_record_events() {
     assert_eq!(test_pod.advance_seconds(10), []);
     assert_eq!(test_pod.advance_seconds(10), [start_action("c", 0)]);
 }
+
+#[test]
+fn start_time_is_that_of_the_runtime_even_if_it_is_reported_late() {
+    let containers = vec![container_settings("m", ContainerKind::Main, RestartPolicy::Never)];
+    let mut test_pod = TestPod::new(pod_settings(containers), RecoveredPod::default());
+    test_pod.set_up_sandbox();
+    let start = clock_reading(Duration::from_secs(1)).wall_clock;
+    test_pod.advance_seconds(3);
+    test_pod.handle_event(StateMachineEvent::ContainerStarted {
+        container: "m".to_owned(),
+        id: "id1".to_owned(),
+        image_id: "img".to_owned(),
+        started_at: start,
+    });
+    let phase = test_pod.container_state("m");
+    assert!(matches!(phase, ContainerPhase::Running { started_at, .. } if *started_at == start), "{phase:?}");
+    test_pod.container_exited("m", 0);
+    let phase = test_pod.container_state("m");
+    assert!(matches!(phase, ContainerPhase::Terminated(end) if end.started_at == Some(start)), "{phase:?}");
+}
