@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use common::{InMemoryNetwork, commit_to_leader, put_txn, start_cluster, wait_for_status, with_timeout};
+use common::{InMemoryNetwork, create_on_leader, put_txn, start_cluster, wait_for_status, with_timeout};
 use store::{
     BootstrapError, CommitError, DiskOperation, Kv, MembershipChangeError, RaftMembershipChange, RaftRole,
     ReceiveError, Store, StoreConfig,
@@ -92,7 +92,7 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     wait_for_status(&stores[2], |s| s.revision >= 20).await;
     net.stop_node(1).await;
     let kill_time = Instant::now();
-    commit_to_leader(&stores[1..], put_txn("/after", "x")).await;
+    create_on_leader(&stores[1..], "/after", "x").await;
     assert!(kill_time.elapsed() < Duration::from_secs(2), "took {:?}", kill_time.elapsed());
     with_timeout(client).await.unwrap();
 
@@ -187,11 +187,11 @@ async fn a_disconnected_leader_steps_down_and_its_write_has_an_unknown_result() 
     stores[0].commit(put_txn("/a", "1")).await.unwrap();
     net.disconnect(1);
     assert_eq!(with_timeout(stores[0].commit(put_txn("/a", "lost"))).await, Err(CommitError::OutcomeUnknown));
-    let revision = commit_to_leader(&stores[1..], put_txn("/b", "2")).await;
+    assert_eq!(create_on_leader(&stores[1..], "/b", "2").await, 2);
     net.reconnect_all();
-    wait_for_status(&stores[0], |s| s.revision == revision && s.leader.is_some()).await;
+    wait_for_status(&stores[0], |s| s.revision == 2 && s.leader.is_some()).await;
     assert_eq!(stores[0].get("/a").unwrap().value, "1");
-    assert_eq!(stores[0].get("/b").unwrap().create_revision, 2);
+    assert_eq!(stores[0].get("/b").unwrap().value, "2");
 }
 
 /// The entry is in the leader's log, so it may be committed later.
@@ -339,11 +339,10 @@ async fn a_leader_with_a_hanging_disk_commits_with_the_disks_of_the_others() {
     let records = stores[0].list("", None, 0).records;
     // The leader fails before its disk has responded.
     net.disconnect(1);
-    let revision = commit_to_leader(&stores[1..], put_txn("/last", "x")).await;
+    assert_eq!(create_on_leader(&stores[1..], "/last", "x").await, 51);
     net.reconnect_all();
     set_disk_blocked(&gate, false);
-    wait_for_status(&stores[0], |s| s.revision == revision).await;
-    assert_eq!(stores[0].get("/last").unwrap().create_revision, 51);
+    wait_for_status(&stores[0], |s| s.revision == 51).await;
     assert_eq!(stores[0].list("", None, 0).records[..records.len()], records);
 }
 
@@ -357,10 +356,9 @@ async fn a_leader_whose_disk_hangs_for_long_transfers_leadership() {
     set_disk_blocked(&gate, true);
     stores[0].commit(put_txn("/a", "1")).await.unwrap();
     wait_for_status(&stores[0], |s| s.leader.is_some_and(|leader| leader != 1)).await;
-    let revision = commit_to_leader(&stores[1..], put_txn("/b", "1")).await;
+    assert_eq!(create_on_leader(&stores[1..], "/b", "1").await, 2);
     set_disk_blocked(&gate, false);
-    wait_for_status(&stores[0], |s| s.revision == revision).await;
-    assert_eq!(stores[0].get("/b").unwrap().create_revision, 2);
+    wait_for_status(&stores[0], |s| s.revision == 2).await;
 }
 
 /// While a process is frozen, other members elect a leader. When it continues, its status still says that it
@@ -371,7 +369,7 @@ async fn a_leader_that_was_frozen_does_not_answer_reads() {
     let stores = start_cluster(&net, store_configs(&dir, 3)).await;
     with_timeout(stores[0].wait_for_leader_lease()).await;
     let unfreeze = net.freeze(1).await;
-    commit_to_leader(&stores[1..], put_txn("/a", "1")).await;
+    create_on_leader(&stores[1..], "/a", "1").await;
     assert!(stores[0].status().borrow().leading && stores[0].get("/a").is_none());
     let read = stores[0].wait_for_leader_lease();
     assert!(tokio::time::timeout(Duration::from_millis(300), read).await.is_err());
@@ -446,7 +444,7 @@ async fn invalid_messages_are_refused_and_do_no_harm() {
     }
     assert!(store.receive_message(vec![8, 3, 16, 9, 24, 2].into(), None).is_err());
     // A message can still increase the term. The cluster then continues in the next one.
-    commit_to_leader(&[store], put_txn("/a", "1")).await;
+    create_on_leader(&[store], "/a", "1").await;
 }
 
 #[tokio::test]

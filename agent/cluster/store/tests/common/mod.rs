@@ -140,14 +140,20 @@ pub async fn start_cluster(net: &InMemoryNetwork, configs: Vec<StoreConfig>) -> 
     stores
 }
 
-/// Tries all stores, as a client would, until the leader acknowledges the transaction. An attempt with an unknown outcome
-/// may have been applied too.
-pub async fn commit_to_leader(stores: &[Store], txn: Txn) -> u64 {
+/// Tries all stores, as a client would, until the leader has created the key. Returns its revision.
+pub async fn create_on_leader(stores: &[Store], key: &str, value: &str) -> u64 {
+    let mut txn = put_txn(key, value);
+    txn.writes[0].precondition = Precondition::Absent;
+    let mut may_be_applied = false;
     let work = async {
         loop {
             for store in stores {
                 match store.commit(txn.clone()).await {
                     Ok(revision) => return revision,
+                    Err(CommitError::OutcomeUnknown) => may_be_applied = true,
+                    Err(CommitError::Conflict { current: Some(record), .. }) if may_be_applied => {
+                        return record.mod_revision;
+                    }
                     Err(CommitError::Conflict { .. } | CommitError::TooLarge { .. }) => panic!("refused"),
                     Err(_) => tokio::task::yield_now().await,
                 }
