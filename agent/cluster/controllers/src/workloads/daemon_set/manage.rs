@@ -24,12 +24,18 @@ pub(super) fn manage_daemon_pods(
     outcome: &mut ReconcileOutcome,
 ) -> Vec<ApiWrite> {
     let (mut writes, mut nodes_without_pod) = (Vec::new(), Vec::new());
+    let (max_surge, _) = view.surge_and_unavailable();
     for (node, daemon_node) in &view.nodes {
         match daemon_node.placement {
             DaemonPlacement::MustRun if daemon_node.pods.is_empty() => nodes_without_pod.push(*node),
             DaemonPlacement::MustRun | DaemonPlacement::MayStay => {
                 delete_failed_pods(view, node, daemon_node, cx, outcome, &mut writes);
-                let surplus_pods = select_surplus_pods(view, daemon_node, cx);
+                let surplus_pods = if max_surge == 0 {
+                    // The oldest pod stays.
+                    daemon_node.active_pods().skip(1).collect()
+                } else {
+                    select_surplus_pods_with_surge(view, daemon_node, cx)
+                };
                 writes
                     .extend(surplus_pods.into_iter().map(|p| ownership::delete_pod(COMPONENT, view.set, p)));
             }
@@ -102,16 +108,12 @@ fn delete_failed_pods(
     }
 }
 
-/// Returns the superfluous pods of a node. The oldest pod stays. During an update with surge, an old and a
-/// new one stay.
-fn select_surplus_pods<'a>(
+/// Returns the superfluous pods of a node. A ready old pod stays next to the new one until that is available.
+fn select_surplus_pods_with_surge<'a>(
     view: &DaemonSetView<'_>,
     daemon_node: &DaemonNode<'a>,
     cx: &ReconcileContext<'_>,
 ) -> Vec<&'a Pod> {
-    if daemon_node.pods.len() < 2 || view.surge_and_unavailable().0 == 0 {
-        return daemon_node.active_pods().skip(1).collect();
-    }
     let (new_pods, old_pods): (Vec<&Pod>, Vec<&Pod>) =
         daemon_node.active_pods().partition(|p| view.is_updated(p));
     let mut surplus: Vec<&Pod> = new_pods

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
     Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec,
     Toleration,
 };
+use kube_core::ResourceExt;
 
 use crate::{pod, selector};
 
@@ -28,9 +29,7 @@ pub(super) enum DaemonPlacement {
 pub(super) fn place_on_node(template: &PodSpec, tolerations: &[Toleration], node: &Node) -> DaemonPlacement {
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let is_other_node_required = template.node_name.as_deref().is_some_and(|n| !n.is_empty() && n != name);
-    let no_labels = selector::Labels::new();
-    let labels = node.metadata.labels.as_ref().unwrap_or(&no_labels);
-    if is_other_node_required || !selector::pod_spec_allows_node(template, name, labels) {
+    if is_other_node_required || !selector::pod_spec_allows_node(template, name, node.labels()) {
         return DaemonPlacement::MustNotRun;
     }
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
