@@ -29,7 +29,7 @@ use event_queue::EventQueue;
 pub use health::WatchHealth;
 use health::WatchReporter;
 pub use shared::SharedWatch;
-pub use store::ObjectStore;
+pub use store::{ObjectStore, namespaced_name};
 
 /// Delays between retries. They are short because a node must have current objects within ten seconds after
 /// an outage.

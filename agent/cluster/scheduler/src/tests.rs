@@ -296,7 +296,7 @@ fn pods_of_a_service_are_spread() {
 /// Makes one of the changes that can affect a snapshot.
 fn change_cache(cache: &mut SchedulerCache, action: u8, pod_name: &str, node_name: &str, version: usize) {
     let mut pod = build_pod(pod_name, &cpu_request(&format!("{version}m")));
-    let key = crate::cache::objects::namespaced_name(&pod.metadata);
+    let key = api_client::watch::namespaced_name(&pod.metadata);
     let mut node = build_node(node_name, &json!({}));
     node.metadata.labels = Some([("version".to_owned(), version.to_string())].into());
     match action {

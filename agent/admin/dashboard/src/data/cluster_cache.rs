@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use api_client::watch::ObjectEvent;
+use api_client::watch::{ObjectEvent, namespaced_name};
 use jiff::Timestamp;
 use kube_core::Resource;
 
@@ -187,7 +187,7 @@ impl<R: TableRow> RowCache<R> {
                 false
             }
             ObjectEvent::InitApply(object) => {
-                self.incomplete_list.insert(namespaced_name(&object), R::new(&object));
+                self.incomplete_list.insert(namespaced_name(object.meta()), R::new(&object));
                 false
             }
             ObjectEvent::InitDone => {
@@ -197,16 +197,11 @@ impl<R: TableRow> RowCache<R> {
             }
             ObjectEvent::Apply(object) => {
                 let row = R::new(&object);
-                self.rows.insert(namespaced_name(&object), row.clone()) != Some(row)
+                self.rows.insert(namespaced_name(object.meta()), row.clone()) != Some(row)
             }
-            ObjectEvent::Delete(object) => self.rows.remove(&namespaced_name(&object)).is_some(),
+            ObjectEvent::Delete(object) => self.rows.remove(&namespaced_name(object.meta())).is_some(),
         }
     }
-}
-
-fn namespaced_name<K: Resource<DynamicType = ()>>(object: &K) -> NamespacedName {
-    let meta = object.meta();
-    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
 }
 
 impl ClusterCache {

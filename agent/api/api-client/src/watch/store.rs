@@ -3,13 +3,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kube_core::Resource;
+use kube_core::{ObjectMeta, Resource};
 use tokio::sync::watch;
 
 use crate::watch::ObjectEvent;
 
 /// Objects by namespace and name.
-pub(crate) type ObjectsByName<K> = HashMap<(Option<String>, Option<String>), Arc<K>>;
+pub(crate) type ObjectsByName<K> = HashMap<(String, String), Arc<K>>;
+
+/// Returns the key under which caches store an object. The namespace of a cluster-scoped object is empty.
+pub fn namespaced_name(meta: &ObjectMeta) -> (String, String) {
+    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
+}
 
 /// The local copy of the objects that a [`ListWatch`](crate::watch::ListWatch) keeps up to date. Clones share it.
 #[derive(Debug)]
@@ -49,7 +54,7 @@ impl<K: Resource> ObjectStore<K> {
     /// Applies an event and returns whether the store changed. The objects of an incomplete list are
     /// collected in `listed_objects`.
     pub(crate) fn apply_event(&self, event: ObjectEvent<K>, listed_objects: &mut ObjectsByName<K>) -> bool {
-        let key = |object: &K| (object.meta().namespace.clone(), object.meta().name.clone());
+        let key = |object: &K| namespaced_name(object.meta());
         match event {
             ObjectEvent::Init => {
                 listed_objects.clear();

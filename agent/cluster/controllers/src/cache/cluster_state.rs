@@ -8,6 +8,7 @@ use std::{
 };
 
 use api_client::node::is_node_ready;
+use api_client::watch::namespaced_name;
 use k8s_openapi::{
     api::{core::v1::Pod, discovery::v1::EndpointSlice},
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
@@ -57,9 +58,7 @@ impl<K: Resource> Cache<K> {
     }
 
     fn insert(&mut self, object: Arc<K>) -> Option<Arc<K>> {
-        let meta = object.meta();
-        let key = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
-        self.0.insert(key, object)
+        self.0.insert(namespaced_name(object.meta()), object)
     }
 
     fn remove(&mut self, namespace: &str, name: &str) -> Option<Arc<K>> {
@@ -221,9 +220,7 @@ impl ClusterState {
             Change::Applied(object) => self.apply_object(object, now).into_iter().collect(),
             Change::Deleted(object) => {
                 let was_known = self.metadata.delete(object.kind(), object.meta());
-                let meta = object.meta();
-                let (namespace, name) =
-                    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
+                let (namespace, name) = namespaced_name(object.meta());
                 self.forget_object(&object);
                 if was_known {
                     vec![Diff {
@@ -242,12 +239,7 @@ impl ClusterState {
     }
 
     fn apply_list(&mut self, kind: KindId, version: u64, objects: Vec<Object>, now: Instant) -> Vec<Diff> {
-        let listed_names: HashSet<_> = objects
-            .iter()
-            .map(|o| {
-                (o.meta().namespace.clone().unwrap_or_default(), o.meta().name.clone().unwrap_or_default())
-            })
-            .collect();
+        let listed_names: HashSet<_> = objects.iter().map(|o| namespaced_name(o.meta())).collect();
         let missing_keys = self.metadata.find_missing(kind, version, &listed_names);
         let mut diffs: Vec<Diff> = missing_keys.iter().filter_map(|key| self.remove_missing(key)).collect();
         diffs.extend(objects.into_iter().filter_map(|object| self.apply_object(object, now)));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api_client::endpoint_slice::service_name;
+use api_client::watch::namespaced_name;
 
 use crate::cache::kind::Object;
 use crate::pod;
@@ -27,7 +28,7 @@ impl RelationIndex {
 
     pub(super) fn add(&mut self, object: &Object) {
         for relation in relations_of(object) {
-            self.0.entry(relation).or_default().insert(namespaced_name(object));
+            self.0.entry(relation).or_default().insert(namespaced_name(object.meta()));
         }
     }
 
@@ -35,7 +36,7 @@ impl RelationIndex {
     pub(super) fn remove(&mut self, object: &Object) {
         for relation in relations_of(object) {
             let Some(names) = self.0.get_mut(&relation) else { continue };
-            names.remove(&namespaced_name(object));
+            names.remove(&namespaced_name(object.meta()));
             if names.is_empty() {
                 self.0.remove(&relation);
             }
@@ -43,21 +44,17 @@ impl RelationIndex {
     }
 }
 
-fn namespaced_name(object: &Object) -> (String, String) {
-    let meta = object.meta();
-    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
-}
-
 fn relations_of(object: &Object) -> Vec<Relation> {
-    let namespace = object.meta().namespace.clone().unwrap_or_default();
+    let namespace = || object.meta().namespace.clone().unwrap_or_default();
     match object {
         Object::EndpointSlice(slice) => Vec::from_iter(
-            service_name(slice).map(|name| Relation::SliceOfService { namespace, name: name.to_owned() }),
+            service_name(slice)
+                .map(|name| Relation::SliceOfService { namespace: namespace(), name: name.to_owned() }),
         ),
         Object::Pod(p) => {
             let ownership = match pod::controller_of(&p.metadata) {
-                Some(owner) => Relation::PodOfController { namespace, uid: owner.uid.clone() },
-                None => Relation::PodWithoutController { namespace },
+                Some(owner) => Relation::PodOfController { namespace: namespace(), uid: owner.uid.clone() },
+                None => Relation::PodWithoutController { namespace: namespace() },
             };
             let placement = pod::assigned_node(p).map(|node| Relation::PodOnNode(node.to_owned()));
             [ownership].into_iter().chain(placement).collect()

@@ -5,15 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use api_client::watch::ObjectEvent;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use api_client::watch::{ObjectEvent, namespaced_name};
 use kube_core::Resource;
 
 pub(crate) type NamespacedName = (String, String);
-
-pub(crate) fn namespaced_name(meta: &ObjectMeta) -> NamespacedName {
-    (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
-}
 
 /// All objects of one kind, as a watch reports them, or the part of each that the scheduler needs.
 pub(crate) struct ObjectCache<T> {

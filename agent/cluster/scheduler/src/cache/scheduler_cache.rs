@@ -7,7 +7,7 @@ use std::{
 };
 
 use api_client::pod::{assigned_node, is_pod_finished};
-use api_client::watch::ObjectEvent;
+use api_client::watch::{ObjectEvent, namespaced_name};
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service},
     policy::v1::PodDisruptionBudget,
@@ -17,7 +17,7 @@ use resources::rules::storage::pod_claim_names;
 use tokio::time::Instant;
 
 use crate::cache::image_variants::{ARCHITECTURE_LABEL, MissingImageVariants, images_without_variant};
-use crate::cache::objects::{ObjectCache, namespaced_name};
+use crate::cache::objects::ObjectCache;
 use crate::cache::snapshot::{ClusterSnapshot, NodeInfo, ServiceSelector, is_not_ready};
 use crate::cache::volumes::{PodVolumesError, VolumeCache};
 use crate::metrics::SchedulingAttempt;

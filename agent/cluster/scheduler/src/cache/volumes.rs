@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use api_client::watch::ObjectEvent;
+use api_client::watch::{ObjectEvent, namespaced_name};
 use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
@@ -19,7 +19,7 @@ use resources::rules::storage::{
     volume_satisfies_claim, waits_for_first_consumer,
 };
 
-use crate::cache::objects::{NamespacedName, ObjectCache, namespaced_name};
+use crate::cache::objects::{NamespacedName, ObjectCache};
 use crate::rules::pod_volumes::{PodVolumes, UnboundClaim, VolumePlan};
 
 /// Why a pod has to wait for its volumes. The texts are upstream's.
