@@ -107,12 +107,15 @@ fn check_encryption(cluster: &TestCluster) {
 
 /// Node 1 has its address from `--address`, and node 2 from the route to node 1.
 fn check_outage_of_vpn(cluster: &TestCluster) {
-    // Node 2 starts once with the file of an earlier version.
-    let edit = "import json; path = '/var/lib/bramble/node.json'; state = json.load(open(path)); \
-                del state['fixed_address']; json.dump(state, open(path, 'w'))";
-    cluster.run(2, &format!("python3 -c \"{edit}\""));
+    // Node 2 starts once with the file of an earlier version, which replaces it through the checksum's file.
+    let edit = "import json; state = json.load(open('node.json')); \
+                del state['fixed_address']; print(json.dumps(state))";
+    cluster
+        .run(2, &format!("cd /var/lib/bramble && python3 -c \"{edit}\" > node.new && mv node.new node.json"));
     cluster.run_node_actions(2, "--restart-agent");
     cluster.wait_for_output(2, "cat /var/lib/bramble/node.json", "fixed_address", 30);
+    // The address must not come from a repair of the file.
+    cluster.run(2, "test ! -e /var/lib/bramble/pki/damaged/node.json");
     // An agent keeps the routes from before its restart until it has listed the nodes.
     cluster.wait_for_output(2, CHECK_POD_PATHS, "the pods of node1, node2 exchange packets", 60);
     for node in [1, 2] {
