@@ -152,6 +152,9 @@ fn killed_leader_loses_no_writes() {
         2 => (1, 3),
         _ => (1, 2),
     };
+    let placement = format!(r#"{{"spec": {{"nodeName": "node{leader}"}}}}"#);
+    cluster.run(1, &format!("kubectl run pinned --image=luxas/nginx-test --overrides='{placement}'"));
+    cluster.run(1, "kubectl wait --for=condition=Ready --timeout=60s pod/pinned");
 
     // While the leader is killed, writes continue through a node that keeps running.
     cluster.run(first_follower, &format!("nohup sh -c '{OBJECT_WRITER}' >/dev/null 2>&1 & echo started"));
@@ -172,6 +175,7 @@ fn killed_leader_loses_no_writes() {
             .any(|l| l.starts_with(&format!("node{leader} ")) && l.contains("NotReady"))
             .then_some(())
     });
+    check_status_of_pod_on_dead_node(&cluster, first_follower);
     cluster.wait_until("three pods on the other nodes", 60, |cluster| {
         let list = cluster.kubectl_get_on(first_follower, "pods -l app=web");
         let moved_pods = list["items"].as_array()?.iter().filter(|p| {
@@ -218,6 +222,16 @@ fn killed_leader_loses_no_writes() {
     cluster.wait_until("the wiped node votes again", 60, |cluster| {
         cluster.voter_names(leader)?.contains(&format!("node{leader}")).then_some(())
     });
+}
+
+/// The pod stops being Ready, but keeps the status fields that the cache of the controllers omits.
+fn check_status_of_pod_on_dead_node(cluster: &TestCluster, live_node: usize) {
+    let status = cluster.wait_until("the pod of the dead node is not Ready", 30, |cluster| {
+        let status = cluster.kubectl_get_on(live_node, "pod pinned")["status"].clone();
+        let ready = status["conditions"].as_array()?.iter().find(|c| c["type"] == "Ready")?;
+        (ready["status"] == "False").then_some(status)
+    });
+    assert!(status["containerStatuses"][0]["user"].is_object(), "{status}");
 }
 
 /// After the Node object of a dead node is deleted, that node is removed from the voters.

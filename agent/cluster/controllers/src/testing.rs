@@ -215,6 +215,14 @@ impl SimulatedApi {
         let (kind, value) = match write {
             ApiWrite::Create { object, .. } => (object.kind(), self.create(object.kind(), body(&object))?),
             ApiWrite::CreateIfAbsent { kind, object, .. } => (kind, self.create(kind, object)?),
+            ApiWrite::Update { object: Object::Pod(_), .. }
+            | ApiWrite::UpdateStatus { object: Object::Pod(_) } => {
+                panic!("cached pods are trimmed and must not be written back")
+            }
+            ApiWrite::SetPodConditions { target, conditions } => {
+                let patch = target.status_patch(&json!({"conditions": conditions}));
+                (target.kind, self.patch(target.kind, &target.namespace, &target.name, &patch)?)
+            }
             ApiWrite::Update { object, .. } => {
                 (object.kind(), self.replace(object.kind(), body(&object), None)?)
             }

@@ -6,7 +6,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 use crate::rules::storage::ephemeral_volume_claim;
 
 /// Removes most of a pod's volumes and container settings, which take most of its memory. Claims stay, and a
-/// generic ephemeral volume gets the name of the claim that is created for it.
+/// generic ephemeral volume gets the name of the claim that is created for it. The statuses of containers are trimmed too, so
+/// the status of a bound pod must only be written back with a patch.
 pub fn trim_pod_for_cache(pod: &mut Pod) {
     shrink_list(&mut pod.metadata.owner_references);
     pod.status.iter_mut().for_each(trim_status);

@@ -82,6 +82,12 @@ impl WriteExecutor {
                 Ok(applied_change(object.kind(), response))
             }
             ApiWrite::UpdateStatus { object } => self.replace_subresource("status", &object).await,
+            ApiWrite::SetPodConditions { target, conditions } => {
+                let api = self.resource_api(target.kind, &target.namespace)?;
+                let patch = Patch::Merge(target.status_patch(&json!({"conditions": conditions})));
+                let response = api.patch_status(&target.name, &patch).await.map_err(ApiWriteError::Api)?;
+                Ok(applied_change(target.kind, response))
+            }
             ApiWrite::FinalizeNamespace { object } => self.replace_subresource("finalize", &object).await,
             ApiWrite::Patch { target, patch, success_event } => {
                 let api = self.resource_api(target.kind, &target.namespace)?;
@@ -242,8 +248,7 @@ impl WriteExecutor {
             return Ok(target);
         }
         let api = self.resource_api(target.kind, &target.namespace)?;
-        let metadata = json!({"uid": target.uid, "resourceVersion": target.resource_version});
-        let patch = Patch::Strategic(json!({"metadata": metadata, "status": status}));
+        let patch = Patch::Strategic(target.status_patch(&status));
         match api.patch_status(&target.name, &patch).await {
             Err(error) if error.status_code() != Some(404) => Err(ApiWriteError::Api(error)),
             _ => Ok(target.in_any_version()),
@@ -360,7 +365,7 @@ fn can_run_concurrently(write: &ApiWrite) -> bool {
         ApiWrite::Create { .. }
             | ApiWrite::Delete { .. }
             | ApiWrite::DeletePod { .. }
-            | ApiWrite::UpdateStatus { object: Object::Pod(_) }
+            | ApiWrite::SetPodConditions { .. }
     )
 }
 

@@ -100,6 +100,9 @@ fn fingerprint(writes: &[ApiWrite]) -> Option<u64> {
             ApiWrite::UpdateStatus { object } => {
                 (object.meta().uid.clone()?, object.to_json()?["status"].take())
             }
+            ApiWrite::SetPodConditions { target, conditions } => {
+                (target.uid.clone(), serde_json::to_value(conditions).ok()?)
+            }
             ApiWrite::Update { object, .. } => {
                 let mut content = object.to_json()?;
                 content["metadata"] = content["metadata"]["labels"].take();

@@ -6,7 +6,7 @@ use api_client::{ApiClient, ApiEvent};
 use futures::future::BoxFuture;
 use ipnet::IpNet;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use resources::Disruption;
 use serde_json::{Value, json};
@@ -69,6 +69,11 @@ impl TargetObject {
             && !has_finalizer(ORPHAN_FINALIZER)
     }
 
+    /// Returns a patch of the status that fails for another uid or resource version.
+    pub(crate) fn status_patch(&self, status: &Value) -> Value {
+        json!({"metadata": {"uid": self.uid, "resourceVersion": self.resource_version}, "status": status})
+    }
+
     pub(crate) fn from_object<K: TypedKind>(object: &K) -> Self {
         let meta = object.meta();
         Self {
@@ -114,6 +119,12 @@ pub(crate) enum ApiWrite {
     /// Replaces an object's status, unless the object has changed since it was read.
     UpdateStatus {
         object: Object,
+    },
+    /// Replaces a pod's conditions, unless the pod has changed since it was read. Cached pods are trimmed, so `Update` and
+    /// `UpdateStatus` would remove fields from them.
+    SetPodConditions {
+        target: TargetObject,
+        conditions: Vec<PodCondition>,
     },
     /// Applies a JSON merge patch. It should contain the resource version from which it was computed.
     Patch {

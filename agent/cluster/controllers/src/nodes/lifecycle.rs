@@ -144,8 +144,8 @@ fn mark_pod_not_ready(p: &Pod, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
     if !pod::is_pod_ready(p) || pod::is_pod_finished(p) {
         return None;
     }
-    let mut p = p.clone();
-    for condition in p.status.as_mut()?.conditions.as_mut()?.iter_mut().filter(|c| c.type_ == "Ready") {
+    let mut conditions = p.status.as_ref()?.conditions.clone()?;
+    for condition in conditions.iter_mut().filter(|c| c.type_ == "Ready") {
         *condition = PodCondition {
             status: "False".to_owned(),
             reason: Some(NODE_STATUS_UNKNOWN_REASON.to_owned()),
@@ -154,7 +154,7 @@ fn mark_pod_not_ready(p: &Pod, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
             ..condition.clone()
         };
     }
-    Some(ApiWrite::update_status(p))
+    Some(ApiWrite::SetPodConditions { target: TargetObject::from_object(p), conditions })
 }
 
 fn update_node_taints(node: &Node, is_silent: bool, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {

@@ -20,7 +20,7 @@ use crate::cache::cluster_state::ClusterState;
 use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
 use crate::framework::reconcile::ReconcileContext;
-use crate::framework::write::{ApiWrite, ReconcileOutcome};
+use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
 use crate::workloads::shared::ownership::{count_to_i32, scale_int_or_percent};
 use crate::{pod, selector};
 
@@ -123,8 +123,8 @@ fn reconcile_stale_disruption_target(
     cx: &mut ReconcileContext<'_>,
 ) -> ReconcileOutcome {
     let pod = cx.cluster.pods.get(namespace, name).filter(|p| has_unconfirmed_disruption_target(p));
-    let Some(mut p) = pod.cloned() else { return ReconcileOutcome::default() };
-    let conditions = p.status.get_or_insert_default().conditions.get_or_insert_default();
+    let Some(p) = pod else { return ReconcileOutcome::default() };
+    let mut conditions = p.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let Some(condition) = conditions.iter_mut().find(|c| c.type_ == DISRUPTION_TARGET) else {
         return ReconcileOutcome::default();
     };
@@ -136,7 +136,10 @@ fn reconcile_stale_disruption_target(
     }
     condition.status = "False".to_owned();
     condition.last_transition_time = Some(cx.api_timestamp());
-    ReconcileOutcome::new(vec![ApiWrite::update_status(p)])
+    ReconcileOutcome::new(vec![ApiWrite::SetPodConditions {
+        target: TargetObject::from_object(p),
+        conditions,
+    }])
 }
 
 /// Returns the pods that have been evicted recently but are not being deleted yet.
