@@ -137,11 +137,13 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
     The last row is from two further minutes, and includes the metadata of the log files. The cards are synced every 30 s, which
-    stands for the default writeback of Linux.
+    stands for the default writeback of Linux. The scheduler places the applications, and avoids node 2, because a pod without
+    requests counts as about ten of them.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
     The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
-    the operating system, other rare events, and the write amplification inside a card."""
+    the operating system, the zeros with which a new Raft log file grows, the hourly status of Nodes, other rare events, and the
+    write amplification inside a card."""
     periods = max(1, args.minutes * 60 // MAX_BACKOFF)
     with lab.temporary_cluster(args.bin, "--board", args.board, "--no-workload"):
         failover.wait_until_ready()

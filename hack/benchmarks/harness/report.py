@@ -134,8 +134,9 @@ SUMMARY_ROWS = {
     "cold start with 1,000 stored pods": ("cold start with 1,000 pods, s", " s"),
     "pod objects created, eight clients": ("create pods, eight connections, 1/s", "/s"),
     "`helm install` with 2 MB of CRDs": ("helm install, s", " s"),
-    "pod start, image present": ("three nodes: pod start, s", " s"),
-    "writes accepted again after the leader was killed": ("three nodes: leader killed -> write acknowledged, s", " s"),
+    "three nodes: pod start, image present": ("three nodes: pod start, s", " s"),
+    "three nodes: pod start with a pull of 19 MB": ("three nodes: pod start with a pull, s", " s"),
+    "three nodes: next write after the leader was killed": ("three nodes: leader killed -> write acknowledged, s", " s"),
 }
 
 
@@ -181,7 +182,10 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
     origin = (
         f"`{describe_command(name, args)}` at commit {describe_commit()} on {time.strftime('%Y-%m-%d')}: {describe_machine()}."
     )
-    title = "Failover under load" if name == "failover" and args.load else SECTION_TITLES.get(name, name)
+    title = SECTION_TITLES.get(name, name)
+    if name == "failover" and args.load:
+        title += " under load"
+        description = f"As [without load](#failover), while {args.load} busy loops run on the three nodes together."
     if name in ("board", "daily-writes") and args.board != DEFAULT_OPTIONS["board"]:
         title += f" ({args.board})"
     body = f"\n{inspect.cleandoc(description)}\n\n{origin}\n{describe_build(name, args)}\n\n{table}\n"
