@@ -17,12 +17,8 @@ LIMITS = {
     "rpi-3: idle memory of the whole system": 100,
     "rpi-3: idle memory as a master": 128,
 }
-# QEMU tests that print lines with `measured:`, and the board whose image each one boots.
-BOOT_TESTS = {
-    "smoke_virt_master_is_ready_after_reboot": "rpi-3",
-    "pi2_master_runs_pod_and_reboots": "rpi-2",
-    "pi3_master_runs_pod_and_reboots": "rpi-3",
-}
+# QEMU tests that print lines with `measured:`. That of the Pi 2 is left out, because it is emulated too slowly.
+BOOT_TESTS = ["smoke_virt_master_is_ready_after_reboot", "pi3_master_runs_pod_and_reboots"]
 
 
 def find_newest_images() -> dict[str, Path]:
@@ -62,11 +58,9 @@ def measure_sizes() -> dict[str, float]:
 
 
 def measure_boots() -> dict[str, float]:
-    """Runs the QEMU tests whose images exist. The tests print these results."""
-    images = find_newest_images()
-    tests = [name for name, board in BOOT_TESTS.items() if board in images]
+    """Runs two of the QEMU tests, which print these results."""
     command = ["cargo", "nextest", "run", "--locked", "-p", "qemu", "--run-ignored", "ignored-only", "--no-capture"]
-    output = run_command(*command, "-E", " + ".join(f"test(={name})" for name in tests))
+    output = run_command(*command, "-E", " + ".join(f"test(={name})" for name in BOOT_TESTS))
     results = {name: float(value) for name, value in re.findall(r"^measured: (.*?)(?:, \w+)? = ([\d.]+)$", output, re.M)}
     login, ready = (results[f"virt: kernel start to {event}"] for event in ("login", "Node Ready"))
     return results | {"virt: Node Ready after login": ready - login}
@@ -74,7 +68,7 @@ def measure_boots() -> dict[str, float]:
 
 def measure_images(_: argparse.Namespace) -> tuple[str, list[str]]:
     """Sizes of the newest card images, and boots in QEMU. Times are those of full emulation on this machine, not of a Pi. Idle
-    memory is the output of `free` on raspi3b and raspi2b."""
+    memory is the output of `free` on raspi3b."""
     lines = ["| what | measured |", "|---|---|"]
     missed: list[str] = []
     sizes = measure_sizes()
