@@ -1,7 +1,5 @@
 //! Runs the documented examples of Kubernetes client libraries, and helm.
 
-mod kube_crate;
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -38,7 +36,7 @@ fn documented_client_library_examples_work() {
     let cluster = TestCluster::shared("libraries", "");
     // The Python client fails if another test removes an API group while it reads the groups.
     let _definitions_lock = cluster.lock_cluster("definitions");
-    // The examples in Python and Rust cordon and uncordon a node.
+    // The examples in Python cordon and uncordon a node.
     let _cordon_lock = cluster.lock_cluster("cordon");
     let (cluster, node) = (&cluster, &clients_directory().join("javascript/node/bin/node"));
     std::thread::scope(|scope| {
@@ -48,19 +46,18 @@ fn documented_client_library_examples_work() {
         // This script reads the API groups, so it ends before the examples start that remove their groups.
         assert_client_succeeds(cluster, PYTHON_PATH, &["objects.py"]);
         scope.spawn(|| assert_client_succeeds(cluster, node, &["--test", "objects.js"]));
-        scope.spawn(|| run_kube_crate_examples(cluster));
     });
 }
 
-fn run_kube_crate_examples(cluster: &TestCluster) {
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        let kubeconfig = kube::config::Kubeconfig::read_from(cluster.host_directory().join("kubeconfig"))
-            .expect("a kubeconfig");
-        let config =
-            kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await.expect("a config");
-        kube_crate::run_examples(kube::Client::try_from(config).expect("a client")).await;
-    });
+#[test]
+#[ignore = "needs the program in tests/clients/rust, which `hack/test --full` builds"]
+fn documented_examples_of_the_kube_crate_work() {
+    let program = std::env::var_os("BRAMBLE_KUBE_EXAMPLES").expect("BRAMBLE_KUBE_EXAMPLES names the program");
+    let cluster = TestCluster::shared("kube-crate", "");
+    // The examples define a custom resource, and cordon and uncordon a node.
+    let _definitions_lock = cluster.lock_cluster("definitions");
+    let _cordon_lock = cluster.lock_cluster("cordon");
+    assert_client_succeeds(&cluster, program, &[]);
 }
 
 const IN_CLUSTER_CLIENT: &str = r#"

@@ -38,8 +38,10 @@ struct FooStatus {
     replicas: i32,
 }
 
-/// Runs all examples at the same time, in a namespace that only they use.
-pub async fn run_examples(client: Client) {
+/// Runs all examples at the same time, in a namespace that only they use. `KUBECONFIG` selects the cluster.
+#[tokio::main]
+async fn main() {
+    let client = Client::try_default().await.expect("KUBECONFIG names a kubeconfig");
     let namespaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
     let namespace = serde_json::from_value(json!({"metadata": {"name": "rust"}})).expect("a namespace");
     namespaces.create(&PostParams::default(), &namespace).await.expect("created");
