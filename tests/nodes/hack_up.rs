@@ -186,7 +186,7 @@ fn check_clients_after_node_1_fails(cluster: &TestCluster) {
     );
     cluster.run_node_actions(1, "--kill");
     let kill_time = Instant::now();
-    cluster.wait_until("another node to answer", 10, |cluster| {
+    cluster.wait_until("another node to answer", |cluster| {
         (run_host_kubectl(cluster, "--request-timeout=5s get configmap kept").code == 0).then_some(())
     });
     println!("another node answered {:?} after node 1 was killed", kill_time.elapsed());
@@ -194,7 +194,7 @@ fn check_clients_after_node_1_fails(cluster: &TestCluster) {
     let start = Instant::now();
     assert_eq!(run_host_kubectl(cluster, "--request-timeout=5s get configmap kept").code, 0);
     println!("the next response took {:?}", start.elapsed());
-    cluster.wait_until("the watch through node 1 ends", 15, |_| watch.try_wait().expect("a child"));
+    cluster.wait_until("the watch through node 1 ends", |_| watch.try_wait().expect("a child"));
 }
 
 /// After its disk was wiped, `hack/up` joins node 1 to the others again and gives it the administrator's

@@ -183,7 +183,7 @@ fn ingresses_are_served_on_all_nodes_and_survive_agents() {
     check_requests_after_power_cut(cluster);
 
     cluster.run(1, "kubectl delete ingress --all");
-    cluster.wait_until("port 80 is closed", 30, |cluster| {
+    cluster.wait_until("port 80 is closed", |cluster| {
         // curl's exit code 7: the connection is refused.
         (cluster.try_run("lan", &curl(cluster, 1, "http://plain.test/")).code == 7).then_some(())
     });
@@ -277,7 +277,7 @@ spec:
     cluster.run(1, "kubectl wait gateway web --for condition=Programmed --timeout 30s");
     // The controller writes the status of routes after that of gateways.
     for route in ["httproute web", "grpcroute web"] {
-        cluster.wait_until(&format!("{route} is accepted"), 30, |cluster| {
+        cluster.wait_until(&format!("{route} is accepted"), |cluster| {
             let condition = &cluster.kubectl_get(route)["status"]["parents"][0]["conditions"][0];
             (condition["type"] == "Accepted" && condition["status"] == "True").then_some(())
         });
@@ -311,7 +311,7 @@ fn check_unsupported_gateway_fields(cluster: &TestCluster, request: &str) {
         let accepted = r#"kubectl get gateway web -o jsonpath='{.status.conditions[0].status} {.status.conditions[0].message}'"#;
         cluster.wait_for_output(1, accepted, &format!("False the field spec.{field} is not supported"), 30);
         // curl's exit code 7: the connection is refused.
-        cluster.wait_until("the port is closed", 30, |cluster| {
+        cluster.wait_until("the port is closed", |cluster| {
             (cluster.try_run("lan", request).code == 7).then_some(())
         });
         patch("null");

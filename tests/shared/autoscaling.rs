@@ -46,7 +46,7 @@ fn load_adds_replicas_and_its_end_removes_them() {
     let load = "(while [ ! -e /stop ]; do :; done) >/dev/null 2>&1 &";
     cluster.run(1, &format!("kubectl exec {pod} -- sh -c '{load}'"));
     // CPU usage counts when a pod has been ready for a whole measurement.
-    cluster.wait_until("three replicas", 120, |cluster| {
+    cluster.wait_until("three replicas", |cluster| {
         (cluster.running_pod_names("app=worker").len() == 3).then_some(())
     });
     let events = "kubectl get events --field-selector reason=SuccessfulRescale";
@@ -56,7 +56,7 @@ fn load_adds_replicas_and_its_end_removes_them() {
     assert!(table.contains("Deployment/worker") && table.contains("%/50%"), "{table}");
 
     cluster.run(1, &format!("kubectl exec {pod} -- touch /stop"));
-    cluster.wait_until("one replica", 120, |cluster| {
+    cluster.wait_until("one replica", |cluster| {
         (cluster.running_pod_names("app=worker").len() == 1).then_some(())
     });
     cluster.wait_for_output(1, events, "reason: All metrics below target", 10);
@@ -108,7 +108,7 @@ const SCALE_DOWN_WINDOW_SECONDS: u64 = 8;
 /// spec. So each attempt changes a limit that is too high to have an effect.
 fn wait_for_rescale(cluster: &TestCluster, condition: &str, is_expected: impl Fn(u64) -> bool) {
     let mut pod_limit = 100;
-    cluster.wait_until(condition, 120, |cluster| {
+    cluster.wait_until(condition, |cluster| {
         pod_limit += 1;
         let policy = json!({"type": "Pods", "value": pod_limit, "periodSeconds": 1});
         let patch = json!({"spec": {"behavior": {"scaleDown": {"policies": [policy]}}}});

@@ -67,7 +67,7 @@ fn kubelet_metrics_show_throttling_disk_writes_and_oom_kills() {
         ("", "kubelet_certificate_manager_client_ttl_seconds", Default::default(), year / 2.0..year),
         ("", "kubelet_certificate_manager_server_ttl_seconds", Default::default(), year / 2.0..year),
     ] {
-        cluster.wait_until(&format!("{name} with {labels:?} is in {range:?}"), 60, |cluster| {
+        cluster.wait_until(&format!("{name} with {labels:?} is in {range:?}"), |cluster| {
             let text = cluster.run(1, &format!("kubectl get --raw /api/v1/nodes/node1/proxy/metrics{path}"));
             let is_sample =
                 |line: &&str| line.starts_with(name) && labels.iter().all(|part| line.contains(part));
@@ -182,7 +182,7 @@ fn check_memory_limit_of_all_pods(cluster: &TestCluster, pod_uid: &str) {
     let (root, _) = pod_file.split_once("/kubepods/").expect("the pod is below kubepods");
     let capacity = cluster.run(1, "kubectl get node node1 -o jsonpath={.status.capacity.memory}");
     let capacity = resource_bytes(&capacity);
-    let limit = cluster.wait_until("kubepods has a memory limit", 30, |cluster| {
+    let limit = cluster.wait_until("kubepods has a memory limit", |cluster| {
         let text = cluster.run(1, &format!("cat {root}/kubepods/{file}"));
         text.trim().parse::<u64>().ok().filter(|limit| *limit < capacity)
     });
@@ -256,7 +256,7 @@ fn container_logs_are_in_var_log_of_the_node() {
     let log = cluster.run(1, "kubectl logs collector");
     assert_eq!(log.matches(" stdout F for the collector").count(), 2, "{log}");
     cluster.run(1, "kubectl delete pod speaker collector");
-    cluster.wait_until("the logs are removed", 30, |cluster| {
+    cluster.wait_until("the logs are removed", |cluster| {
         let file_names = cluster.run(1, "ls /var/log/pods /var/log/containers");
         (!file_names.contains("speaker") && !file_names.contains("collector")).then_some(())
     });

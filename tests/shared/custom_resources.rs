@@ -128,7 +128,7 @@ fn check_cascading_deletion(cluster: &TestCluster) {
     cluster.run(1, "kubectl create namespace custom-side");
     cluster.run(1, "kubectl -n custom-side apply -f object.yaml");
     cluster.run(1, "kubectl delete ct mine");
-    cluster.wait_until("the dependent is deleted", 30, |cluster| {
+    cluster.wait_until("the dependent is deleted", |cluster| {
         cluster.try_run(1, "kubectl get configmap owned").stderr.contains("NotFound").then_some(())
     });
     cluster.run(1, "kubectl delete namespace custom-side --timeout 30s");

@@ -21,7 +21,7 @@ fn scraper_of_all_nodes_gets_the_counters_once() {
     let has_counters = |text: &str| text.contains("apiserver_request_total{");
 
     // A change of the leader between two scrapes changes the count, so the round is repeated then.
-    cluster.wait_until("exactly one node has the counters", 30, |_| {
+    cluster.wait_until("exactly one node has the counters", |_| {
         let scrapes = nodes.each_ref().map(|node| read_metrics(node, scraper));
         assert!(scrapes.iter().all(|text| text.contains("kubernetes_build_info{")), "{scrapes:?}");
         (scrapes.iter().filter(|text| has_counters(text)).count() == 1).then_some(())

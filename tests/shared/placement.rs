@@ -75,7 +75,7 @@ fn job_continues_on_another_node_after_drain() {
     cluster.write_file("guarded.yaml", DISRUPTION_TOLERANT_JOB);
     cluster.run(1, "kubectl apply -f guarded.yaml");
     let wait_for_node_of_job = |cluster: &TestCluster, excluded_node: &str| {
-        cluster.wait_until("the job's pod runs", 90, |cluster| {
+        cluster.wait_until("the job's pod runs", |cluster| {
             let [name] = &cluster.running_pod_names("job-name=guarded")[..] else { return None };
             let node = cluster.run(1, &format!("kubectl get pod {name} -o jsonpath={{.spec.nodeName}}"));
             (node != excluded_node).then_some(node)
@@ -106,7 +106,7 @@ fn pod_moves_to_node_with_architecture_of_its_image() {
     let label =
         format!("kubectl get node {target_node} -o jsonpath='{{.metadata.labels.kubernetes\\.io/arch}}'");
     let architecture = cluster.run(1, &label);
-    cluster.wait_until("the pod is on the other node", 60, |cluster| {
+    cluster.wait_until("the pod is on the other node", |cluster| {
         // The agent restores this label periodically, so it is set again.
         cluster.run(1, &format!("kubectl label node {target_node} kubernetes.io/arch=arm --overwrite"));
         (cluster.run(1, nodes) == target_node).then_some(())

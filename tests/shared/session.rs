@@ -16,7 +16,7 @@ fn commands_of_the_2016_talk_work() {
         run_and_reach_my_nginx(&cluster);
         expose_hello_kube_at_external_ip(&cluster);
         cluster.run(1, "kubectl delete service,deployment my-nginx");
-        cluster.wait_until("no pods left", 60, |cluster| {
+        cluster.wait_until("no pods left", |cluster| {
             cluster.running_pod_names("run=my-nginx").is_empty().then_some(())
         });
     }
@@ -98,10 +98,10 @@ fn expose_hello_kube_at_external_ip(cluster: &TestCluster) {
         output.contains("service \"hello-kube\" deleted") && output.contains("hello-kube\" deleted"),
         "{output}"
     );
-    cluster.wait_until("no pods left", 60, |cluster| {
+    cluster.wait_until("no pods left", |cluster| {
         cluster.running_pod_names("run=hello-kube").is_empty().then_some(())
     });
-    cluster.wait_until("the external address closes", 10, |cluster| {
+    cluster.wait_until("the external address closes", |cluster| {
         (cluster.try_run("lan", &format!("curl -s --max-time 2 {external_ip}:8300")).code != 0).then_some(())
     });
 }

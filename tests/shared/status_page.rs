@@ -129,14 +129,14 @@ fn status_page_explains_problems_and_shows_machines() {
     let sign_in = format!("{page}/login --cookie-jar cookies --data-urlencode 'token={}'", token.trim());
     cluster.run(2, &sign_in);
     let read_page = format!("{page}/pods/problems/crashing --cookie cookies");
-    let html = cluster.wait_until("the explanation of the crash with its log", 60, |cluster| {
+    let html = cluster.wait_until("the explanation of the crash with its log", |cluster| {
         let html = cluster.try_run(2, &read_page).stdout;
         (html.contains("exit code 3.") && html.contains("line 299\nline 300\n")).then_some(html)
     });
     assert!(html.contains("line 101\n") && !html.contains("line 100\n"), "{html}");
     // Each node shows the machines of all nodes.
     for node in 1..=3 {
-        cluster.wait_until("reports of three machines", 90, |cluster| {
+        cluster.wait_until("reports of three machines", |cluster| {
             let status = cluster.try_run(node, &format!("{page}/api/status")).stdout;
             let status: serde_json::Value = serde_json::from_str(&status).ok()?;
             (status["machines"].as_array()?.len() == 3).then_some(())
@@ -195,7 +195,7 @@ fn check_sign_in_from_another_machine(cluster: &TestCluster, token: &str) {
 /// Moves an event with this reason into the future. The page shows only the newest 50 events, and other tests cause
 /// events too.
 fn keep_event_on_page(cluster: &TestCluster, reason: &str) {
-    let name = cluster.wait_until(&format!("an event with the reason {reason}"), 30, |cluster| {
+    let name = cluster.wait_until(&format!("an event with the reason {reason}"), |cluster| {
         let events = cluster.kubectl_get("events");
         let event = events["items"].as_array()?.iter().find(|event| event["reason"] == reason)?;
         event["metadata"]["name"].as_str().map(str::to_owned)

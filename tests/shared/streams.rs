@@ -110,8 +110,8 @@ impl CrossNodeStreams {
                 .filter(|s| processes.lines().any(|line| line == format!("sleep {s}")))
                 .count()
         };
-        self.cluster.wait_until("both commands run", 30, |_| (count_running() == 2).then_some(()));
+        self.cluster.wait_until("both commands run", |_| (count_running() == 2).then_some(()));
         self.run_on_client_node("kill -KILL $(cat clients)");
-        self.cluster.wait_until("both commands end", 40, |_| (count_running() == 0).then_some(()));
+        self.cluster.wait_until("both commands end", |_| (count_running() == 0).then_some(()));
     }
 }

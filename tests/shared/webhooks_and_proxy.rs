@@ -111,7 +111,7 @@ fn check_webhook(cluster: &TestCluster) {
         "map.yaml",
         "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, labels: {judged: \"yes\"}}}",
     );
-    let error = cluster.wait_until("the API server knows the webhook's endpoint", 20, |cluster| {
+    let error = cluster.wait_until("the API server knows the webhook's endpoint", |cluster| {
         let output = cluster.try_run(1, "kubectl create -f map.yaml");
         assert_ne!(output.code, 0, "{}", output.stdout);
         (!output.stderr.contains("no endpoints available")).then_some(output.stderr)

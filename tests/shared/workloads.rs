@@ -44,7 +44,7 @@ fn replicas_are_scaled_replaced_and_updated() {
         output.contains("replicationcontroller/web created") && output.contains("pod/pair created"),
         "{output}"
     );
-    cluster.wait_until("two replicas", 90, |cluster| {
+    cluster.wait_until("two replicas", |cluster| {
         (cluster.running_pod_names("app=web").len() == 2).then_some(())
     });
     cluster.run(1, "kubectl expose rc web --port=80");
@@ -65,18 +65,18 @@ fn replicas_are_scaled_replaced_and_updated() {
     assert_eq!(cluster.run(1, "kubectl get pods -l 'app in (pair)' -o name"), "pod/pair\n");
 
     cluster.run(1, "kubectl scale rc web --replicas=4");
-    cluster.wait_until("four replicas", 60, |cluster| {
+    cluster.wait_until("four replicas", |cluster| {
         (cluster.running_pod_names("app=web").len() == 4).then_some(())
     });
     cluster.run(1, "kubectl scale rc web --replicas=2");
-    cluster.wait_until("two replicas again", 60, |cluster| {
+    cluster.wait_until("two replicas again", |cluster| {
         (cluster.running_pod_names("app=web").len() == 2).then_some(())
     });
 
     // A deleted pod is replaced.
     let old_pods = cluster.running_pod_names("app=web");
     cluster.run(1, &format!("kubectl delete pod {}", old_pods[0]));
-    let new_pods = cluster.wait_until("two replicas, one new", 60, |cluster| {
+    let new_pods = cluster.wait_until("two replicas, one new", |cluster| {
         let pods = cluster.running_pod_names("app=web");
         (pods.len() == 2 && !pods.contains(&old_pods[0])).then_some(pods)
     });
@@ -87,7 +87,7 @@ fn replicas_are_scaled_replaced_and_updated() {
     cluster.run(1, "kubectl set image deployment/roll nginx-test=hypriot/rpi-nano-httpd");
     cluster.run(1, "kubectl rollout status deployment/roll --timeout=90s");
     let image = "kubectl get pods -l app=roll -o jsonpath='{.items[*].spec.containers[0].image}'";
-    cluster.wait_until("only pods with the new image", 60, |cluster| {
+    cluster.wait_until("only pods with the new image", |cluster| {
         let images = cluster.run(1, image);
         (images == "hypriot/rpi-nano-httpd hypriot/rpi-nano-httpd").then_some(())
     });
@@ -165,12 +165,12 @@ fn jobs_complete_fail_and_delete_their_pods() {
     assert_eq!(reasons, "BackoffLimitExceeded BackoffLimitExceeded");
     // Deleting a job also deletes its pods, even those that run.
     cluster.run(1, "kubectl delete job works breaks --timeout=60s");
-    cluster.wait_until("the pods of the deleted jobs are gone", 60, |cluster| {
+    cluster.wait_until("the pods of the deleted jobs are gone", |cluster| {
         let pods = cluster.run(1, "kubectl get pods -l 'job-name in (works,breaks)' -o name");
         pods.is_empty().then_some(())
     });
     cluster.run(1, "kubectl create job sleeps --image=bramble/curl -- sh -c 'trap exit TERM; while sleep 0.2; do :; done'");
-    cluster.wait_until("the job's pod runs", 60, |cluster| {
+    cluster.wait_until("the job's pod runs", |cluster| {
         (cluster.running_pod_names("job-name=sleeps").len() == 1).then_some(())
     });
     cluster.run(1, "kubectl delete job sleeps --cascade=foreground --timeout=90s");
@@ -259,7 +259,7 @@ fn stateful_set_pods_have_stable_names_and_order() {
         cluster.wait_for_output(1, &line, "WELCOME TO NGINX", 15);
     }
     cluster.run(1, "kubectl scale sts/web --replicas=1");
-    cluster.wait_until("the last pod is deleted", 60, |cluster| {
+    cluster.wait_until("the last pod is deleted", |cluster| {
         (cluster.running_pod_names("app=db") == ["web-0"]).then_some(())
     });
 }

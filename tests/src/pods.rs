@@ -1,5 +1,7 @@
 //! Test pods that run a single shell script.
 
+use k8s_openapi::api::core::v1::ContainerStatus;
+
 use crate::TestCluster;
 
 /// Manifest of a pod on node 1 whose container runs a shell script. `container_fields` is YAML for additional
@@ -19,16 +21,12 @@ pub fn apply_manifest(cluster: &TestCluster, manifest: &str) {
 }
 
 /// Waits until the pod's container has terminated. Returns the reason and the exit code, as in `Error 42`.
-/// The API server may be unavailable in the meantime.
+#[track_caller]
 pub fn wait_for_container_exit(cluster: &TestCluster, name: &str) -> String {
-    cluster.wait_until(&format!("{name} has terminated"), 60, |cluster| {
-        let text = cluster.try_run(1, &format!("kubectl get pod {name} -o json")).stdout;
-        let pod: serde_json::Value = serde_json::from_str(&text).ok()?;
-        let termination = pod["status"]["containerStatuses"][0]["state"]["terminated"].clone();
-        termination
-            .is_object()
-            .then(|| format!("{} {}", termination["reason"].as_str().unwrap_or(""), termination["exitCode"]))
-    })
+    let termination = |status: &ContainerStatus| status.state.as_ref()?.terminated.clone();
+    let status = cluster.wait_for_container(name, "has terminated", |status| termination(status).is_some());
+    let termination = termination(&status).expect("the wait ended with a termination");
+    format!("{} {}", termination.reason.unwrap_or_default(), termination.exit_code)
 }
 
 /// Manifest of a DaemonSet that runs a script of `tests/plugins`. Its pods use the node's Python, and have the
@@ -69,7 +67,7 @@ spec:
     )
 }
 
-/// Waits until an event of a pod contains a text.
+/// Removed as soon as its last caller uses `TestCluster::wait_for_event`.
 pub fn wait_for_pod_event(cluster: &TestCluster, pod: &str, text: &str) {
     cluster.wait_for_output(
         1,

@@ -157,7 +157,7 @@ impl FaultyCluster {
 
     /// The number of the leader, according to the first node that knows one.
     pub fn leader(&self) -> usize {
-        self.cluster.wait_until("a leader", 30, |cluster| {
+        self.cluster.wait_until("a leader", |cluster| {
             let name = (1..=NODES).find_map(|node| cluster.leader_name(node))?;
             name.strip_prefix("node")?.parse().ok()
         })

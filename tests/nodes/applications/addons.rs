@@ -58,7 +58,7 @@ fn check_dashboard_queries(cluster: &TestCluster) {
     for query in queries_without_data.into_iter().chain(&container_queries) {
         // A rate needs two scrapes, which are a minute apart. The last value has the same labels, and needs one.
         let query = query.replace("rate(", "last_over_time(");
-        cluster.wait_until(&format!("data for {query}"), 150, |_| has_data(&query).then_some(()));
+        cluster.wait_until(&format!("data for {query}"), |_| has_data(&query).then_some(()));
     }
 }
 
@@ -107,7 +107,7 @@ fn check_two_weeks_on_status_page(cluster: &TestCluster) {
         "kubectl get pods -n monitoring -l app=victoria-metrics -o jsonpath={.items[0].metadata.name}",
     );
     for (path, chart_count) in [(format!("pods/monitoring/{pod}"), 2), ("nodes/node1".to_owned(), 4)] {
-        cluster.wait_until(&format!("two weeks on the page {path}"), 180, |cluster| {
+        cluster.wait_until(&format!("two weeks on the page {path}"), |cluster| {
             let page =
                 cluster.try_run(1, &format!("curl -s 'http://127.0.0.1:8080/{path}?period=weeks'")).stdout;
             (page.matches("<svg ").count() == chart_count && !page.contains("at most unknown")).then_some(())
@@ -155,7 +155,7 @@ fn addons_are_started_and_stopped() {
     let error = cluster.expect_failure(1, "kube-config enable-addon heapster");
     assert!(error.contains("this addon doesn't exist: heapster"), "{error}");
     cluster.run(1, "kube-config disable-addon monitoring sleep");
-    cluster.wait_until("the namespace is deleted", 60, |cluster| {
+    cluster.wait_until("the namespace is deleted", |cluster| {
         cluster.try_run(1, "kubectl get namespace monitoring").stderr.contains("NotFound").then_some(())
     });
     assert_eq!(cluster.run(1, "kube-config addons | grep -c disabled").trim(), "5");

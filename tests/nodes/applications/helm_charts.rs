@@ -110,7 +110,7 @@ fn chart_is_installed_upgraded_and_uninstalled() {
     cluster.wait_for_output(1, greeting, "welcome", 120);
 
     cluster.run(1, "rm /var/lib/bramble/manifests/shop.json");
-    cluster.wait_until("the chart is uninstalled", 120, |cluster| {
+    cluster.wait_until("the chart is uninstalled", |cluster| {
         let charts = cluster.run(1, "kubectl get helmcharts -A -o name");
         charts.is_empty().then_some(())
     });

@@ -15,7 +15,7 @@ fn write_manifest(cluster: &TestCluster, path: &str, text: &str) {
 
 fn wait_for_names(cluster: &TestCluster, expected_names: &str) {
     let list = "kubectl get configmaps -o name | grep -v kube-root-ca | sed s,configmap/,, | xargs";
-    cluster.wait_until(&format!("the ConfigMaps are {expected_names:?}"), 30, |cluster| {
+    cluster.wait_until(&format!("the ConfigMaps are {expected_names:?}"), |cluster| {
         (cluster.try_run(1, list).stdout.trim() == expected_names).then_some(())
     });
 }
@@ -32,7 +32,7 @@ fn manifests_are_followed_while_other_nodes_lead() {
     cluster.run(1, "kubectl patch configmap one --type merge -p '{\"data\":{\"a\":\"changed\"}}'");
     assert_ne!(cluster.run(1, version), old_version);
     cluster.run_node_actions(1, "--kill-agent");
-    cluster.wait_until("another node leads", 30, |cluster| {
+    cluster.wait_until("another node leads", |cluster| {
         let is_elected_again = cluster.leader_name(1)? == "node1";
         // Node 1 can win the election if its agent is back before the others have finished it.
         if is_elected_again {

@@ -79,7 +79,7 @@ fn status_page_shows_applications_and_stays_short() {
     // The first sample is taken within a minute.
     let pod_page = cluster.wait_for_output(2, &format!("{READ_PAGE}/pods/default/database-0"), "<svg ", 90);
     assert!(pod_page.contains("memory 48Mi") && !pod_page.contains("correct-horse"), "{pod_page}");
-    cluster.wait_until("the usage of the database in the list of pods", 30, |cluster| {
+    cluster.wait_until("the usage of the database in the list of pods", |cluster| {
         let status: Value = serde_json::from_str(&cluster.run(2, &format!("{READ_PAGE}/api/status"))).ok()?;
         let pod = status["pods"]["items"].as_array()?.iter().find(|pod| pod["name"] == "database-0")?;
         (pod["usage"]["memoryKib"].as_u64()? > 0).then_some(())

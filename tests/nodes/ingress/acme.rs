@@ -101,7 +101,7 @@ pub fn issue_certificate(cluster: &TestCluster, node: usize) -> PathBuf {
     );
     std::thread::scope(|scope| {
         let certbot = scope.spawn(|| cluster.run("lan", &issue));
-        let challenge = cluster.wait_until("certbot has a challenge", 120, |_| {
+        let challenge = cluster.wait_until("certbot has a challenge", |_| {
             assert!(!certbot.is_finished(), "certbot has ended without a challenge");
             std::fs::read_to_string(directory.join("challenge")).ok()
         });

@@ -80,7 +80,7 @@ pub fn check_memory_with_stalled_clients(cluster: &TestCluster) {
         let peak_kib = read_kib("VmHWM") - program_kib;
         println!("peak memory after {kind}: {peak_kib} KiB");
         assert!(peak_kib < MAX_MEMORY_KIB, "the ingress process had {peak_kib} KiB during {kind}");
-        cluster.wait_until("the connections are closed", 60, |cluster| {
+        cluster.wait_until("the connections are closed", |cluster| {
             (cluster.run(1, &format!("ls {process}/fd")).lines().count() < 100).then_some(())
         });
     }

@@ -29,7 +29,7 @@ done"#;
 fn kill_and_measure_write_outage(cluster: &TestCluster, killed_node: usize, other_node: usize) -> Duration {
     cluster.run(other_node, &format!("cat > /root/gap.sh <<'E'\n{TIMED_WRITER}\nE"));
     cluster.run(other_node, "setsid sh /root/gap.sh >/dev/null 2>&1 & true");
-    cluster.wait_until("writes through the other node", 30, |cluster| {
+    cluster.wait_until("writes through the other node", |cluster| {
         let lines = cluster.try_run(other_node, "wc -l < /root/gap").stdout;
         lines.trim().parse::<u64>().is_ok_and(|n| n >= 10).then_some(())
     });
@@ -46,7 +46,7 @@ fn kill_and_measure_write_outage(cluster: &TestCluster, killed_node: usize, othe
     });
     cluster.run_node_actions(killed_node, "--kill");
     let death = time_of_death.join().expect("the thread watches until the process has ended");
-    let acknowledgement_time = cluster.wait_until("a write after the kill", 10, |cluster| {
+    let acknowledgement_time = cluster.wait_until("a write after the kill", |cluster| {
         let text = cluster.run(other_node, "cat /root/gap");
         let times = text.lines().filter_map(|line| line.split_once(' '));
         let mut times = times.filter_map(|(a, b)| Some((a.parse::<u128>().ok()?, b.parse::<u128>().ok()?)));
@@ -81,15 +81,15 @@ fn check_leader_restart(cluster: &TestCluster, leader: usize, other_node: usize)
     let count_writes = |cluster: &TestCluster, node: usize| -> usize {
         cluster.try_run(node, "grep -c 201 /root/writes").stdout.trim().parse().unwrap_or(0)
     };
-    cluster.wait_until("writes through both nodes", 30, |cluster| {
+    cluster.wait_until("writes through both nodes", |cluster| {
         [leader, other_node].iter().all(|node| count_writes(cluster, *node) >= 10).then_some(())
     });
     cluster.run_node_actions(leader, "--restart-agent");
-    cluster.wait_until("another node leads", 30, |cluster| {
+    cluster.wait_until("another node leads", |cluster| {
         cluster.leader_name(other_node).is_some_and(|name| name != format!("node{leader}")).then_some(())
     });
     let earlier_counts = [leader, other_node].map(|node| count_writes(cluster, node));
-    cluster.wait_until("more writes through both nodes", 60, |cluster| {
+    cluster.wait_until("more writes through both nodes", |cluster| {
         let counts = [leader, other_node].map(|node| count_writes(cluster, node));
         counts
             .iter()
@@ -99,7 +99,7 @@ fn check_leader_restart(cluster: &TestCluster, leader: usize, other_node: usize)
     });
     for (node, may_refuse) in [(leader, true), (other_node, false)] {
         cluster.run(node, "touch /root/enough");
-        cluster.wait_until("the writer is done", 30, |cluster| {
+        cluster.wait_until("the writer is done", |cluster| {
             (cluster.try_run(node, "test -e /root/over").code == 0).then_some(())
         });
         let outcomes = cluster.run(node, "sort /root/writes | uniq -c");
@@ -129,7 +129,7 @@ fn killed_leader_loses_no_writes() {
     // `kube-config kubeconfig` gives any node administrator access to the cluster.
     // It reads the CA from the node's replica, which a new voter may not have applied yet.
     for node in [2, 3] {
-        cluster.wait_until(&format!("kube-config kubeconfig succeeds on node {node}"), 30, |cluster| {
+        cluster.wait_until(&format!("kube-config kubeconfig succeeds on node {node}"), |cluster| {
             (cluster.try_run(node, "kube-config kubeconfig").code == 0).then_some(())
         });
     }
@@ -158,7 +158,7 @@ fn killed_leader_loses_no_writes() {
 
     // While the leader is killed, writes continue through a node that keeps running.
     cluster.run(first_follower, &format!("nohup sh -c '{OBJECT_WRITER}' >/dev/null 2>&1 & echo started"));
-    cluster.wait_until("the first writes", 30, |cluster| {
+    cluster.wait_until("the first writes", |cluster| {
         let text = cluster.try_run(first_follower, "wc -l < /root/acknowledged").stdout;
         text.trim().parse::<u64>().is_ok_and(|n| n >= 10).then_some(())
     });
@@ -168,7 +168,7 @@ fn killed_leader_loses_no_writes() {
     assert!(cluster.leader_name(first_follower).is_some_and(|name| name != format!("node{leader}")));
 
     // The killed node becomes NotReady, and its pods are replaced on other nodes.
-    cluster.wait_until("the node is NotReady", 30, |cluster| {
+    cluster.wait_until("the node is NotReady", |cluster| {
         let nodes = cluster.try_run(first_follower, "kubectl get nodes").stdout;
         nodes
             .lines()
@@ -176,7 +176,7 @@ fn killed_leader_loses_no_writes() {
             .then_some(())
     });
     check_status_of_pod_on_dead_node(&cluster, first_follower);
-    cluster.wait_until("three pods on the other nodes", 60, |cluster| {
+    cluster.wait_until("three pods on the other nodes", |cluster| {
         let list = cluster.kubectl_get_on(first_follower, "pods -l app=web");
         let moved_pods = list["items"].as_array()?.iter().filter(|p| {
             p["status"]["phase"] == "Running" && p["spec"]["nodeName"] != format!("node{leader}")
@@ -186,7 +186,7 @@ fn killed_leader_loses_no_writes() {
 
     // Every acknowledged write still exists.
     cluster.run(first_follower, "touch /root/stop");
-    cluster.wait_until("the writer is done", 30, |cluster| {
+    cluster.wait_until("the writer is done", |cluster| {
         (cluster.try_run(first_follower, "test -e /root/done").code == 0).then_some(())
     });
     let acknowledged_names = cluster.run(first_follower, "cut -d' ' -f1 /root/acknowledged");
@@ -200,16 +200,15 @@ fn killed_leader_loses_no_writes() {
     // The node starts again with its old disk and catches up.
     cluster.run_node_actions(leader, "--start");
     cluster.wait_for_output(first_follower, "kubectl get nodes --no-headers | grep -c ' Ready '", "3", 60);
-    cluster.wait_until("the restarted node knows the leader", 30, |cluster| {
-        cluster.leader_name(leader).map(|_| ())
-    });
+    cluster
+        .wait_until("the restarted node knows the leader", |cluster| cluster.leader_name(leader).map(|_| ()));
 
     // A node whose disk was wiped can join again under its old name.
     cluster.run_node_actions(leader, "--kill --wipe --start");
-    cluster.wait_until("the agent answers", 30, |cluster| {
+    cluster.wait_until("the agent answers", |cluster| {
         (cluster.try_run(leader, "kube-config info").stdout.contains("role: none")).then_some(())
     });
-    cluster.wait_until("the old node is NotReady", 30, |cluster| {
+    cluster.wait_until("the old node is NotReady", |cluster| {
         let nodes = cluster.try_run(first_follower, "kubectl get nodes").stdout;
         nodes
             .lines()
@@ -219,14 +218,14 @@ fn killed_leader_loses_no_writes() {
     cluster.run(leader, &format!("kube-config enable-worker {}", cluster.node_address(first_follower)));
     cluster.wait_for_output(first_follower, "kubectl get nodes --no-headers | grep -c ' Ready '", "3", 60);
     cluster.wait_for_three_voters(first_follower);
-    cluster.wait_until("the wiped node votes again", 60, |cluster| {
+    cluster.wait_until("the wiped node votes again", |cluster| {
         cluster.voter_names(leader)?.contains(&format!("node{leader}")).then_some(())
     });
 }
 
 /// The pod stops being Ready, but keeps the status fields that the cache of the controllers omits.
 fn check_status_of_pod_on_dead_node(cluster: &TestCluster, live_node: usize) {
-    let status = cluster.wait_until("the pod of the dead node is not Ready", 30, |cluster| {
+    let status = cluster.wait_until("the pod of the dead node is not Ready", |cluster| {
         let status = cluster.kubectl_get_on(live_node, "pod pinned")["status"].clone();
         let ready = status["conditions"].as_array()?.iter().find(|c| c["type"] == "Ready")?;
         (ready["status"] == "False").then_some(status)
@@ -245,7 +244,7 @@ fn deleted_dead_node_is_removed_from_voters() {
     cluster.run_node_actions(dead_node, "--kill");
     cluster.wait_for_output(1, &format!("kubectl get node node{dead_node}"), "NotReady", 60);
     cluster.run(1, &format!("kubectl delete node node{dead_node}"));
-    cluster.wait_until("only one of the two remaining nodes votes", 240, |cluster| {
+    cluster.wait_until("only one of the two remaining nodes votes", |cluster| {
         (cluster.voter_names(1)?.len() == 1).then_some(())
     });
     // When the node starts again, it reports that it is no longer a member.

@@ -19,7 +19,7 @@ fn joins_and_requests_are_authenticated() {
 }
 
 fn check_errors_without_cluster(cluster: &TestCluster, node1_address: &str) {
-    cluster.wait_until("agents answer", 30, |cluster| {
+    cluster.wait_until("agents answer", |cluster| {
         (1..=3).all(|n| cluster.try_run(n, "kube-config info").stdout.contains("role: none")).then_some(())
     });
     let error = cluster.expect_failure(2, "kube-config enable-worker 127.0.0.1");
@@ -80,7 +80,7 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     // The card of this node was created with a different cluster secret.
     cluster.run(2, "sed -i 's/^cluster_secret.*/cluster_secret = \"00000000000000000000000000000000\"/' /etc/bramble/config.toml");
     cluster.run_node_actions(2, "--restart-agent");
-    cluster.wait_until("the agent is back", 30, |cluster| {
+    cluster.wait_until("the agent is back", |cluster| {
         (cluster.try_run(2, "kube-config info").stdout.contains("role: none")).then_some(())
     });
     let error = cluster.expect_failure(2, &format!("kube-config enable-worker {node1_address}"));
@@ -96,7 +96,7 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     // Another program uses the API's port on this host, so it is not a Bramble node.
     cluster.run("lan", "cd /tmp && nohup python3 -m http.server 6443 >/dev/null 2>&1 & true");
     let lan_address = format!("{}.1", node1_address.rsplit_once('.').expect("an address").0);
-    cluster.wait_until("the web server listens", 10, |cluster| {
+    cluster.wait_until("the web server listens", |cluster| {
         (cluster.try_run("lan", &format!("curl -s -o /dev/null http://{lan_address}:6443/")).code == 0)
             .then_some(())
     });
@@ -108,7 +108,7 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "3", 60);
     cluster.run(3, "kube-config disable-node");
     assert!(cluster.run(3, "kube-config info").contains("role: none"));
-    cluster.wait_until("the node is gone", 30, |cluster| {
+    cluster.wait_until("the node is gone", |cluster| {
         (!cluster.run(1, "kubectl get nodes").contains("node3")).then_some(())
     });
 }

@@ -88,7 +88,7 @@ fn replaced_node_can_leave_without_force() {
         "pkill -STOP -f '^/usr/bin/bramble agent' && cd /var/lib && mv bramble new && mv old bramble",
     );
     cluster.run_node_actions(2, "--kill-agent");
-    cluster.wait_until("the node to leave with its old identity", 20, |cluster| {
+    cluster.wait_until("the node to leave with its old identity", |cluster| {
         let output = cluster.try_run(2, "kube-config disable-node");
         (output.code == 0).then_some(())
     });
@@ -164,7 +164,7 @@ fn change_addresses(cluster: &TestCluster, nodes: &[(usize, u8)]) {
         cluster.run(*node, &line);
         new_addresses.push(address);
     }
-    cluster.wait_until("the Node objects have the new addresses", 60, |cluster| {
+    cluster.wait_until("the Node objects have the new addresses", |cluster| {
         let output = cluster.try_run(3, "kubectl --request-timeout=5s get nodes -o wide");
         let are_nodes_ready = output.stdout.matches(" Ready ").count() == 3;
         (are_nodes_ready && new_addresses.iter().all(|address| output.stdout.contains(address))).then_some(())

@@ -40,7 +40,7 @@ fn check_stalled_leader(cluster: &TestCluster) {
     cluster.run(1, "kill -STOP $(cat /run/agent.pid); sleep 16; kill -CONT $(cat /run/agent.pid)");
     let renew_time = "kubectl get lease -n kube-node-lease node2 -o jsonpath={.spec.renewTime}";
     let old_time = cluster.run(1, renew_time);
-    cluster.wait_until("node 2 reports", 30, |_| (cluster.run(1, renew_time) != old_time).then_some(()));
+    cluster.wait_until("node 2 reports", |_| (cluster.run(1, renew_time) != old_time).then_some(()));
     let events = cluster.run(1, "kubectl get events");
     assert!(!events.contains("TaintManagerEviction") && !events.contains("NodeNotReady"), "{events}");
 }
@@ -80,7 +80,7 @@ fn node_catches_up_within_ten_seconds_after_an_outage() {
     run_pod_on("after", 2, "--image=busybox:latest -- sleep 600");
     cluster.run_node_actions(2, "--mend");
     let reconnect_time = Instant::now();
-    cluster.wait_until("DNS and the service answer", 60, |cluster| {
+    cluster.wait_until("DNS and the service answer", |cluster| {
         let page =
             cluster.try_run(2, "curl -s --max-time 2 -o /dev/null -w '%{http_code}' http://fresh/").stdout;
         (page == "200").then_some(())
@@ -119,7 +119,7 @@ fn command_ends_when_its_client_is_disconnected() {
         let runs = |command: &str| processes.lines().any(|line| line.starts_with(command));
         (runs("sleep 7003"), runs("sh -c while true"))
     };
-    cluster.wait_until("both commands run", 30, |_| (running_commands() == (true, true)).then_some(()));
+    cluster.wait_until("both commands run", |_| (running_commands() == (true, true)).then_some(()));
     cluster.run_node_actions(client_node, "--cut");
-    cluster.wait_until("both commands end", 90, |_| (running_commands() == (false, false)).then_some(()));
+    cluster.wait_until("both commands end", |_| (running_commands() == (false, false)).then_some(()));
 }

@@ -47,7 +47,7 @@ fn upgrade_agent(cluster: &TestCluster, node: usize) {
 /// Restarts the leader's agent until `node` is the leader.
 fn make_leader(cluster: &TestCluster, node: usize) {
     for _ in 0..24 {
-        let name = cluster.wait_until("a leader", 60, |cluster| cluster.leader_name(node));
+        let name = cluster.wait_until("a leader", |cluster| cluster.leader_name(node));
         let leader: usize = name.trim_start_matches("node").parse().expect("nodeN");
         if leader == node {
             return;
@@ -69,7 +69,7 @@ fn make_leader(cluster: &TestCluster, node: usize) {
 /// Checks that the leader has every acknowledged write, and that each node accepts new ones.
 fn assert_no_write_is_lost(cluster: &TestCluster, situation: &str) {
     let earlier_names = acknowledged_names_by_node(cluster);
-    let names = cluster.wait_until(&format!("{situation}: the leader answers"), 60, |cluster| {
+    let names = cluster.wait_until(&format!("{situation}: the leader answers"), |cluster| {
         let output =
             cluster.try_run(1, "kubectl get configmaps --no-headers -o custom-columns=N:.metadata.name");
         (output.code == 0)
@@ -79,7 +79,7 @@ fn assert_no_write_is_lost(cluster: &TestCluster, situation: &str) {
         let lost_names: Vec<_> = acknowledged_names.difference(&names).collect();
         assert!(lost_names.is_empty(), "{situation}: written through node {node} and lost: {lost_names:?}");
     }
-    cluster.wait_until(&format!("{situation}: writes through every node"), 120, |cluster| {
+    cluster.wait_until(&format!("{situation}: writes through every node"), |cluster| {
         let current_names = acknowledged_names_by_node(cluster);
         current_names
             .iter()
@@ -129,7 +129,7 @@ fn rolling_upgrade_loses_no_writes() {
             assert_no_write_is_lost(&cluster, &format!("nodes 1 to {node} are new, the old node 3 leads"));
         }
     }
-    cluster.wait_until("all nodes use the newest log format", 60, |cluster| {
+    cluster.wait_until("all nodes use the newest log format", |cluster| {
         (1..=3).all(|node| supported_log_format(cluster, node).as_deref() == Some("1")).then_some(())
     });
     for node in 1..=3 {

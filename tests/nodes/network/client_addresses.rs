@@ -150,7 +150,7 @@ fn assert_client_is_seen(
 ) {
     for protocol in ["tcp", "udp"] {
         let script = format!("{command_prefix}{}", request_address(protocol, address, port));
-        cluster.wait_until(&format!("{script} on {machine} gets an answer"), 30, |cluster| {
+        cluster.wait_until(&format!("{script} on {machine} gets an answer"), |cluster| {
             let output = cluster.try_run(machine, &script).stdout;
             let (own_address, seen_address) = output.trim().split_once(' ')?;
             assert_eq!(seen_address, own_address, "{script} on {machine}");

@@ -97,7 +97,7 @@ fn kernel_passes_connections_to_the_only_endpoint() {
 }
 
 fn wait_for_translation(cluster: &TestCluster, is_translated: bool) {
-    cluster.wait_until(&format!("translation of the node port is {is_translated}"), 60, |cluster| {
+    cluster.wait_until(&format!("translation of the node port is {is_translated}"), |cluster| {
         (cluster.try_run(1, LIST_TABLE).stdout.contains("tcp dport 30080") == is_translated).then_some(())
     });
 }
@@ -111,8 +111,8 @@ fn wait_for_counts(cluster: &TestCluster, connections: u64, open_connections: u6
         cluster.wait_for_output(1, "curl -s localhost:8080/metrics | grep bramble_proxy_service", &line, 30);
     }
     let listeners = cluster.service_listeners(1, "web").expect("the agent responds");
-    let endpoints = listeners.iter().flat_map(|listener| listener["endpoints"].as_array().expect("a list"));
-    let open_at_endpoints: u64 = endpoints.filter_map(|endpoint| endpoint["openConnections"].as_u64()).sum();
+    let endpoints = listeners.iter().flat_map(|listener| &listener.endpoints);
+    let open_at_endpoints: u64 = endpoints.map(|endpoint| endpoint.open_connections).sum();
     assert_eq!(open_at_endpoints, open_connections, "{listeners:?}");
 }
 

@@ -66,7 +66,7 @@ fn check_pods(cluster: &TestCluster) {
 /// Sends requests until both pods have answered.
 fn wait_for_both_pods(cluster: &TestCluster, node: &str, command: &str) {
     let mut has_answered = [false; 2];
-    cluster.wait_until(&format!("{command} reaches both pods"), 30, |cluster| {
+    cluster.wait_until(&format!("{command} reaches both pods"), |cluster| {
         let output = cluster.try_run(node, command).stdout;
         for (i, name) in ["web-1\n", "web-2\n"].iter().enumerate() {
             has_answered[i] |= output.contains(name);

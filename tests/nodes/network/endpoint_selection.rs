@@ -142,7 +142,7 @@ fn answering_pods(cluster: &TestCluster, node: usize, cluster_ip: &str) -> Strin
 fn wait_for_pods_of_nodes(cluster: &TestCluster, service: &str, expected_pods: [&str; 2]) {
     let cluster_ip = cluster.cluster_ip(service);
     for (node, pods) in [1, 2].into_iter().zip(expected_pods) {
-        cluster.wait_until(&format!("{service} connects node {node} to the pods {pods}"), 30, |cluster| {
+        cluster.wait_until(&format!("{service} connects node {node} to the pods {pods}"), |cluster| {
             (answering_pods(cluster, node, &cluster_ip) == pods).then_some(())
         });
     }
@@ -161,7 +161,7 @@ fn check_topology(cluster: &TestCluster) {
 
     // Both zones have the same number of CPUs, so one pod of node 2 serves the zone of node 1.
     let cluster_ip = cluster.cluster_ip("auto");
-    cluster.wait_until("each zone has two pods of its own", 30, |cluster| {
+    cluster.wait_until("each zone has two pods of its own", |cluster| {
         let pods = [1, 2].map(|node| answering_pods(cluster, node, &cluster_ip)).join(" ");
         ["ab cd", "ac bd", "ad bc"].contains(&pods.as_str()).then_some(())
     });
@@ -217,7 +217,7 @@ fn check_refused_clients(cluster: &TestCluster) {
     let row_start = "default/broken 0.0.0.0:30082/TCP 1 (1 failed)";
     let mut client_count = 0;
     // An endpoint is listed as failed for only ten seconds, so each attempt causes a new failure.
-    let table = cluster.wait_until(row_start, 30, |cluster| {
+    let table = cluster.wait_until(row_start, |cluster| {
         cluster.expect_failure(1, &request);
         client_count += 1;
         let table = cluster.run(1, LIST_SERVICES);

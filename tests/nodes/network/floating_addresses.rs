@@ -82,7 +82,7 @@ fn find_holder(cluster: &TestCluster, address: &str) -> Option<usize> {
 }
 
 fn wait_for_holder(cluster: &TestCluster, address: &str, former_holder: Option<usize>) -> usize {
-    cluster.wait_until(&format!("a node other than {former_holder:?} has {address}"), 30, |cluster| {
+    cluster.wait_until(&format!("a node other than {former_holder:?} has {address}"), |cluster| {
         find_holder(cluster, address).filter(|node| Some(*node) != former_holder)
     })
 }
@@ -244,7 +244,7 @@ fn check_clients_in_the_cluster(cluster: &TestCluster, sites: &[String]) {
 
 fn check_idle_cluster_writes_nothing(cluster: &TestCluster) {
     let revision = || cluster.run(1, "kubectl get --raw /api/v1/namespaces/default/limitranges");
-    cluster.wait_until("the revision of the store stays for six seconds", 60, |_| {
+    cluster.wait_until("the revision of the store stays for six seconds", |_| {
         let before = revision();
         assert!(before.contains("resourceVersion"), "{before}");
         std::thread::sleep(Duration::from_secs(6));
@@ -259,7 +259,7 @@ fn assert_no_connection_is_refused(cluster: &TestCluster, targets: &[String], ac
     let command = format!("python3 {0}/count.py {0} {1}", directory.display(), targets.join(" "));
     let output = std::thread::scope(|scope| {
         let client = scope.spawn(|| cluster.run("lan", &command));
-        cluster.wait_until("the client connects", 30, |_| directory.join("connected").exists().then_some(()));
+        cluster.wait_until("the client connects", |_| directory.join("connected").exists().then_some(()));
         action();
         cluster.write_file("stop", "");
         client.join().expect("the client succeeds")
@@ -370,9 +370,8 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
     wait_for_site(cluster, &format!("{address}:8080"));
 
     cluster.run(1, "kube-config cluster-address --remove");
-    cluster.wait_until("the address is removed", 30, |cluster| {
-        (!has_address(cluster, 1, &address)).then_some(())
-    });
+    cluster
+        .wait_until("the address is removed", |cluster| (!has_address(cluster, 1, &address)).then_some(()));
     let kubectl = remote_kubectl(cluster);
     assert!(
         cluster.run("lan", &format!("{kubectl} config view --minify")).contains("https://bramble.local:6443")

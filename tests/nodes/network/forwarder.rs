@@ -75,11 +75,10 @@ fn wait_for_agent(cluster: &TestCluster, node: usize) {
 
 /// Waits until the forwarder of a node has `count` endpoints for a service. Returns their addresses with ports.
 pub fn wait_for_endpoints(cluster: &TestCluster, node: usize, service: &str, count: usize) -> Vec<String> {
-    cluster.wait_until(&format!("node {node} has {count} endpoints of {service}"), 30, |cluster| {
+    cluster.wait_until(&format!("node {node} has {count} endpoints of {service}"), |cluster| {
         let listeners = cluster.service_listeners(node, service).ok()?;
-        let endpoints = listeners.first()?["endpoints"].as_array()?.iter();
-        let addresses: Vec<String> =
-            endpoints.filter_map(|endpoint| endpoint["address"].as_str().map(str::to_owned)).collect();
+        let endpoints = listeners.first()?.endpoints.iter();
+        let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
         (addresses.len() == count).then_some(addresses)
     })
 }
@@ -148,7 +147,7 @@ fn restart_agents(cluster: &TestCluster) {
 
 /// The old forwarder exits after the handover, and the agent does not wait for that.
 pub fn wait_for_new_forwarder(cluster: &TestCluster, node: usize, old_process: &str) {
-    cluster.wait_until("only a new forwarder runs", 20, |cluster| {
+    cluster.wait_until("only a new forwarder runs", |cluster| {
         let process = forwarder_process(cluster, node);
         (process != old_process && !process.contains('\n')).then_some(())
     });

@@ -141,7 +141,7 @@ impl<'a> PolicyTest<'a> {
         };
         let expected_output = if is_allowed { "yes\n" } else { "no\n" }.repeat(urls.len());
         let expectation = if is_allowed { "can" } else { "cannot" };
-        self.cluster.wait_until(&format!("{client} {expectation} connect to {urls:?}"), 30, |cluster| {
+        self.cluster.wait_until(&format!("{client} {expectation} connect to {urls:?}"), |cluster| {
             (cluster.try_run(machine, &script).stdout == expected_output).then_some(())
         });
     }
@@ -165,7 +165,7 @@ impl<'a> PolicyTest<'a> {
     fn expect_dns(&self, pod: &str, is_allowed: bool) {
         let resolve = format!("kubectl exec {pod} -- timeout 4 nslookup server.default.svc.cluster.local");
         let expectation = if is_allowed { "can" } else { "cannot" };
-        self.cluster.wait_until(&format!("{pod} {expectation} resolve names"), 30, |cluster| {
+        self.cluster.wait_until(&format!("{pod} {expectation} resolve names"), |cluster| {
             ((cluster.try_run(1, &resolve).code == 0) == is_allowed).then_some(())
         });
     }
@@ -217,7 +217,7 @@ fn network_policies_are_enforced() {
     cluster.run(1, "kubectl delete networkpolicy --all");
     test.expect_from_pods(true, true);
     let wait_for_removal = |node| {
-        cluster.wait_until("the rules are removed", 30, |cluster| {
+        cluster.wait_until("the rules are removed", |cluster| {
             (!cluster.run(node, "nft list tables").contains("bramble-policy")).then_some(())
         });
     };
@@ -301,7 +301,7 @@ fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
     }
     cluster.wait_for_output(1, "kubectl get nodes node2", " Ready", 60);
     cluster.run(2, "nft flush ruleset");
-    cluster.wait_until("the rules are restored", 30, |cluster| {
+    cluster.wait_until("the rules are restored", |cluster| {
         cluster.run(2, "nft list tables").contains("bramble-policy").then_some(())
     });
     test.expect_from_pods(false, true);

@@ -120,7 +120,7 @@ fn check_outage_of_vpn(cluster: &TestCluster) {
     cluster.wait_for_output(2, CHECK_POD_PATHS, "the pods of node1, node2 exchange packets", 60);
     for node in [1, 2] {
         cluster.run(node, "ip link delete ts0");
-        cluster.wait_until("no route leads to the other pod", 30, |cluster| {
+        cluster.wait_until("no route leads to the other pod", |cluster| {
             route_to_other_pod(cluster, node).contains("No route to host").then_some(())
         });
         // An agent looks for another address when it starts, and two seconds after a change.

@@ -74,7 +74,7 @@ impl CsiCluster {
     }
 
     fn attach(&self, volume: &str, node: &str) {
-        let name = self.cluster.wait_until(&format!("{volume} has an attachment for {node}"), 90, |_| {
+        let name = self.cluster.wait_until(&format!("{volume} has an attachment for {node}"), |_| {
             let attachments = self.attachments_of(volume);
             assert!(attachments.len() <= 1, "{attachments:?}");
             attachments
@@ -102,7 +102,7 @@ impl CsiCluster {
 
     /// Waits until a driver has had these calls for a volume, such as `Stage Publish`.
     fn wait_for_calls(&self, node: &str, volume: &str, expected: &str) -> Vec<Value> {
-        self.cluster.wait_until(&format!("the calls for {volume} are: {expected}"), 90, |_| {
+        self.cluster.wait_until(&format!("the calls for {volume} are: {expected}"), |_| {
             let calls = self.calls(node, volume);
             let methods =
                 calls.iter().map(|call| text_of(&call["method"]).replace("Node", "").replace("Volume", ""));
@@ -114,7 +114,7 @@ impl CsiCluster {
 
     fn wait_for_log(&self, volume: &str, expected: &str) {
         let path = self.nas.path().join(volume).join("log");
-        self.cluster.wait_until(&format!("the log of {volume} is {expected:?}"), 90, |_| {
+        self.cluster.wait_until(&format!("the log of {volume} is {expected:?}"), |_| {
             (fs::read_to_string(&path).ok()? == expected).then_some(())
         });
     }

@@ -7,7 +7,7 @@ use tests::pods::{apply_manifest, plugin_manifest, wait_for_pod_event};
 const RESOURCE: &str = "test.bramble.io/disk";
 
 fn wait_for_devices(cluster: &TestCluster, node: &str, resource: &str, capacity: &str, allocatable: &str) {
-    cluster.wait_until(&format!("{node} has {allocatable} of {capacity} {resource}"), 90, |cluster| {
+    cluster.wait_until(&format!("{node} has {allocatable} of {capacity} {resource}"), |cluster| {
         let status: serde_json::Value =
             serde_json::from_str(&cluster.try_run(1, &format!("kubectl get node {node} -o json")).stdout)
                 .ok()?;

@@ -191,18 +191,18 @@ fn full_disk_refuses_writes_and_loses_no_data() {
          mount -t tmpfs -o size=24m tmpfs /var/lib/bramble/raft && cp -a /root/raft/. /var/lib/bramble/raft/",
     );
     cluster.run_node_actions(1, "--kill-agent");
-    cluster.wait_until("the API is back", 30, |cluster| {
+    cluster.wait_until("the API is back", |cluster| {
         (cluster.try_run(1, "kubectl get configmap before").code == 0).then_some(())
     });
     cluster.try_run(1, "head -c 100m /dev/zero > /var/lib/bramble/raft/filler");
-    let message = cluster.wait_until("a write is refused", 60, |cluster| {
+    let message = cluster.wait_until("a write is refused", |cluster| {
         let output = cluster.try_run(1, "kubectl --request-timeout=5s create configmap c-$(date +%N) --from-literal=a=$(head -c 20000 /dev/zero | tr '\\0' x)");
         (output.code != 0).then_some(output.stderr)
     });
     assert!(!message.is_empty());
     cluster.run(1, "kubectl get configmap before");
     cluster.run(1, "rm /var/lib/bramble/raft/filler");
-    cluster.wait_until("writes succeed again", 60, |cluster| {
+    cluster.wait_until("writes succeed again", |cluster| {
         (cluster.try_run(1, "kubectl --request-timeout=5s create configmap after --from-literal=a=b").code
             == 0
             || cluster.try_run(1, "kubectl get configmap after").code == 0)

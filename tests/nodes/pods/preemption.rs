@@ -70,7 +70,7 @@ fn pod_preempts_pods_of_lower_priority() {
     cluster.run(1, "kubectl wait pod urgent --for=condition=Ready --timeout=60s");
     // The new pod can start when the containers of the old one have ended. The kubelet deletes the old pod only
     // after it has removed its sandbox.
-    cluster.wait_until("the preempted pod is deleted", 20, |cluster| {
+    cluster.wait_until("the preempted pod is deleted", |cluster| {
         cluster.try_run(1, "kubectl get pod spare").stderr.contains("NotFound").then_some(())
     });
     assert_eq!(cluster.run(1, "kubectl get pod kept -o jsonpath={.status.phase}"), "Running");

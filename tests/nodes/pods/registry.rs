@@ -78,7 +78,7 @@ fn enable_registry(cluster: &TestCluster) -> String {
         cluster.wait_for_output(node, &line, "repositories", 60);
     }
     let create_token = "kubectl -n kube-system create token registry-push";
-    cluster.wait_until("a token for pushing", 30, |cluster| {
+    cluster.wait_until("a token for pushing", |cluster| {
         let output = cluster.try_run(1, create_token);
         (output.code == 0).then(|| output.stdout.trim().to_owned())
     })
@@ -153,7 +153,7 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     cluster.wait_for_three_voters(1);
     cluster.copy_kubeconfig_to(2);
     cluster.run_node_actions(1, "--kill");
-    cluster.wait_until("the API answers on node 2", 60, |cluster| {
+    cluster.wait_until("the API answers on node 2", |cluster| {
         (cluster.try_run(2, "kubectl get nodes").code == 0).then_some(())
     });
     for node in [2, 3] {
@@ -209,7 +209,7 @@ spec:
     );
     let (started_at, old_bytes) = (Instant::now(), bytes_sent_by_registry(&cluster));
     cluster.run(1, "kubectl create -f /root/large.yaml");
-    cluster.wait_until("a pod on each node", 120, |cluster| {
+    cluster.wait_until("a pod on each node", |cluster| {
         (cluster.running_pod_names("app=large").len() == 5).then_some(())
     });
     let (seconds, bytes) = (started_at.elapsed().as_secs(), bytes_sent_by_registry(&cluster) - old_bytes);

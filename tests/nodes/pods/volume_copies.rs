@@ -34,7 +34,7 @@ fn query(cluster: &TestCluster, command: &str) -> Option<Value> {
 
 /// Returns the name of the pod.
 fn wait_for_pod_on(cluster: &TestCluster, node: &str) -> String {
-    cluster.wait_until(&format!("the only pod runs on {node}"), 180, |cluster| {
+    cluster.wait_until(&format!("the only pod runs on {node}"), |cluster| {
         let pods = query(cluster, "kubectl get pods -l app=app -o json")?;
         let [pod] = &pods["items"].as_array()?[..] else { return None };
         let is_running =
@@ -47,7 +47,7 @@ fn wait_for_pod_on(cluster: &TestCluster, node: &str) -> String {
 }
 
 fn wait_for_list(cluster: &TestCluster, description: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
-    cluster.wait_until(description, 240, |cluster| {
+    cluster.wait_until(description, |cluster| {
         query(cluster, "kube-config volume ls --json").filter(&is_expected)
     })
 }

@@ -108,7 +108,7 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
 
     // Node 3 had a replica and voted. It follows without a command, and its pod keeps running.
     // Node 1 may also have led the old cluster, but node 2 only voted there.
-    cluster.wait_until("node 3 follows the restored cluster", 60, |cluster| {
+    cluster.wait_until("node 3 follows the restored cluster", |cluster| {
         let is_node2_voter = cluster.voter_names(3)?.iter().any(|name| name == "node2");
         (cluster.leader_name(3)? == "node1" && !is_node2_voter).then_some(())
     });
@@ -200,7 +200,7 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     wait_for_ready_node(&cluster, 2);
 
     // A backup contains the CA's key and all Secrets, which a node without a vote must not get.
-    cluster.wait_until("the leader refuses the backup", 30, |cluster| {
+    cluster.wait_until("the leader refuses the backup", |cluster| {
         let error = cluster.expect_failure(2, "kube-config backup /root/refused.backup");
         error.contains("joined with --no-vote").then_some(())
     });

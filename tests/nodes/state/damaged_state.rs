@@ -68,7 +68,7 @@ fn check_failed_voter_is_replaced(cluster: &TestCluster) {
 /// Waits until a node stores the state again, with a new Raft id.
 fn wait_for_new_voter(cluster: &TestCluster, node: usize, old_id: u64) {
     assert_ne!(raft_id(cluster, node), old_id);
-    cluster.wait_until("the node has the state again", 60, |cluster| {
+    cluster.wait_until("the node has the state again", |cluster| {
         let metrics = cluster.try_run(node, "curl -s http://127.0.0.1:8080/metrics").stdout;
         let last_index = metrics.lines().find_map(|line| line.strip_prefix("bramble_raft_last_index "))?;
         (last_index != "0").then_some(())

@@ -109,7 +109,7 @@ fn check_removal(cluster: &TestCluster) {
     }
     let list_files = "cd /var/lib/bramble && find containers pods layers images/blobs/sha256 volumes \
                       /var/log/pods /var/log/containers -mindepth 1 -maxdepth 1";
-    cluster.wait_until("the files of pods, volumes and images are removed", 60, |cluster| {
+    cluster.wait_until("the files of pods, volumes and images are removed", |cluster| {
         cluster.run(1, list_files).is_empty().then_some(())
     });
 }

@@ -39,7 +39,7 @@ fn create_administrator_request(cluster: &TestCluster, node: usize, name: &str) 
 /// Waits until the API refuses `old_request` while it accepts a certificate of the new CA.
 fn wait_for_old_ca_refusal(cluster: &TestCluster, node: usize, old_request: &str) {
     let new_request = create_administrator_request(cluster, node, "new");
-    cluster.wait_until("only the certificate of the new CA is accepted", 60, |cluster| {
+    cluster.wait_until("only the certificate of the new CA is accepted", |cluster| {
         let statuses = cluster.try_run(node, &format!("{new_request}; {old_request}; {new_request}")).stdout;
         ["200000200", "200401200"].contains(&statuses.as_str()).then_some(())
     });
@@ -63,7 +63,7 @@ fn create_signing_request(cluster: &TestCluster, node: usize, name: &str) {
 /// Approves a request. Returns its status as JSON when it has a certificate or has failed.
 fn approve_signing_request(cluster: &TestCluster, node: usize, name: &str) -> String {
     cluster.run(node, &format!("kubectl certificate approve {name}"));
-    cluster.wait_until(&format!("request {name} is signed or has failed"), 60, |cluster| {
+    cluster.wait_until(&format!("request {name} is signed or has failed"), |cluster| {
         let status = cluster.try_run(node, &format!("kubectl get csr {name} -o jsonpath={{.status}}")).stdout;
         (status.contains("\"certificate\":") || status.contains("\"Failed\"")).then_some(status)
     })
@@ -77,7 +77,7 @@ fn is_certificate_valid_after(cluster: &TestCluster, node: usize, days: u64) -> 
 }
 
 fn wait_for_one_year_certificate(cluster: &TestCluster, node: usize) {
-    cluster.wait_until(&format!("the certificate of node {node} is valid for one year"), 60, |cluster| {
+    cluster.wait_until(&format!("the certificate of node {node} is valid for one year"), |cluster| {
         (is_certificate_valid_after(cluster, node, 364) && !is_certificate_valid_after(cluster, node, 366))
             .then_some(())
     });
@@ -94,7 +94,7 @@ fn stolen_node_loses_all_access() {
     for node in 1..=3 {
         wait_for_key_status(&cluster, node, "keys: Secrets are encrypted");
         // A write is acknowledged when two of the three nodes have it.
-        cluster.wait_until(&format!("node {node} has the ConfigMap on its disk"), 30, |cluster| {
+        cluster.wait_until(&format!("node {node} has the ConfigMap on its disk"), |cluster| {
             state_contains(cluster, node, "plain-text-in-a-configmap").then_some(())
         });
         assert!(!state_contains(&cluster, node, ENCODED_PASSWORD), "node {node}");
@@ -143,20 +143,20 @@ fn stolen_node_loses_all_access() {
     assert!(status.contains("the CA of a revoked node"), "{status}");
 
     // The other nodes get a new CA, and the API refuses the old kubeconfig. Their own still work.
-    let new_ca = cluster.wait_until("the CA is replaced", 240, |cluster| {
+    let new_ca = cluster.wait_until("the CA is replaced", |cluster| {
         let trusted_cas = cluster.run(admin, "cat /var/lib/bramble/pki/ca.crt");
         let is_replaced = trusted_cas != old_ca && trusted_cas.matches("BEGIN CERTIFICATE").count() == 1;
         is_replaced.then_some(trusted_cas)
     });
     wait_for_key_status(&cluster, admin, "keys: Secrets are encrypted");
     // Of two nodes, only the leader votes and has the new CA's key.
-    let leader = cluster.wait_until("a leader", 20, |cluster| cluster.leader_name(admin));
+    let leader = cluster.wait_until("a leader", |cluster| cluster.leader_name(admin));
     let leader = leader.trim_start_matches("node").parse().expect("the number of a node");
     wait_for_old_ca_refusal(&cluster, leader, &old_request);
     let new_token_request = request_with("-H \"Authorization: Bearer $(kubectl create token viewer)\"");
     cluster.wait_for_output(admin, &new_token_request, "200", 60);
     assert_eq!(cluster.run(admin, &old_token_request), "401");
-    cluster.wait_until("aggregated API servers trust only a new CA", 30, |cluster| {
+    cluster.wait_until("aggregated API servers trust only a new CA", |cluster| {
         let trusted_cas = cluster.try_run(admin, read_front_proxy_ca).stdout;
         (trusted_cas.contains("BEGIN CERTIFICATE") && !trusted_cas.contains(old_front_proxy_ca.trim()))
             .then_some(())

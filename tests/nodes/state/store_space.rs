@@ -85,7 +85,7 @@ fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     // The space of the deleted objects is the only one that becomes free.
     cluster.run(1, "kubectl delete namespace large --wait=false");
     wait_for_accepted_writes(cluster);
-    cluster.wait_until("the state is small", 60, |cluster| {
+    cluster.wait_until("the state is small", |cluster| {
         (metric(cluster, 1, "etcd_mvcc_db_total_size_in_bytes") < 4e6).then_some(())
     });
     for node in NODES {

@@ -187,11 +187,11 @@ fn forwarder_usage(cluster: &TestCluster) -> ForwarderUsage {
 /// Reads a counter of `kube-config services --json`.
 fn service_counter(cluster: &TestCluster, service: &str, counter: &str) -> u64 {
     let listeners = cluster.service_listeners(1, service).expect("the agent responds");
-    listeners.first().expect("a listener")[counter].as_u64().expect("a number")
+    serde_json::json!(listeners.first().expect("a listener"))[counter].as_u64().expect("a number")
 }
 
 fn wait_for_open_connections(cluster: &TestCluster, service: &str, count: u64, seconds: u64) {
-    cluster.wait_until(&format!("{service} has {count} open connections"), seconds, |cluster| {
+    cluster.wait_until(&format!("{service} has {count} open connections"), |cluster| {
         (service_counter(cluster, service, "openConnections") == count).then_some(())
     });
 }
@@ -242,7 +242,7 @@ fn make_mixed_connections(cluster: &TestCluster, cluster_ip: &str, count: u64) {
 }
 
 fn wait_for_initial_usage(cluster: &TestCluster, initial: &ForwarderUsage) {
-    cluster.wait_until(&format!("the forwarder returns to {initial:?}"), 30, |cluster| {
+    cluster.wait_until(&format!("the forwarder returns to {initial:?}"), |cluster| {
         let usage = forwarder_usage(cluster);
         println!("usage after the load: {} KiB, {} descriptors", usage.memory_kib, usage.descriptors);
         let is_memory_freed = usage.memory_kib <= initial.memory_kib + MEMORY_TOLERANCE_KIB;

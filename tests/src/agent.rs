@@ -1,0 +1,105 @@
+//! Asks the agent of a node through its local socket, as `kube-config` does.
+
+use std::path::PathBuf;
+
+use agent_socket::{AGENT_SOCKET, AgentInfo, ServiceListener, call_agent, request_agent_info};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::cluster::TestCluster;
+
+impl TestCluster {
+    /// The path of a node's socket on the host. Fails while the node is switched off.
+    fn agent_socket(&self, node: usize) -> Result<PathBuf, String> {
+        let pid = std::fs::read_to_string(self.host_directory().join(format!("n{node}/pid")));
+        let pid = pid.map_err(|error| format!("node {node} is switched off: {error}"))?;
+        Ok(format!("/proc/{}/root{AGENT_SOCKET}", pid.trim()).into())
+    }
+
+    /// Executes a command of a node's agent, such as `/volumes`. Fails while the agent does not run.
+    pub fn call_agent<T: DeserializeOwned>(
+        &self,
+        node: usize,
+        path: &'static str,
+        body: &impl Serialize,
+    ) -> Result<T, String> {
+        let result =
+            self.connections.run_request(call_agent(&self.agent_socket(node)?, path, body, |_| {}))?;
+        Ok(serde_json::from_value(result).expect("the agent's result has the expected type"))
+    }
+
+    /// What `kube-config info` prints. Fails while the agent does not run.
+    pub fn agent_info(&self, node: usize) -> Result<AgentInfo, String> {
+        self.connections.run_request(request_agent_info(&self.agent_socket(node)?))
+    }
+
+    /// Waits until a node's agent runs, and its state meets a condition.
+    #[track_caller]
+    pub fn wait_for_agent(
+        &self,
+        node: usize,
+        condition: &str,
+        mut is_met: impl FnMut(&AgentInfo) -> bool,
+    ) -> AgentInfo {
+        self.wait_until_ok(&format!("the agent of node {node} {condition}"), |cluster| {
+            let info = cluster.agent_info(node)?;
+            if is_met(&info) { Ok(info) } else { Err(format!("its last state: {info:#?}")) }
+        })
+    }
+
+    /// The listeners of a service on a node. Fails while the agent starts.
+    pub fn service_listeners(&self, node: usize, service: &str) -> Result<Vec<ServiceListener>, String> {
+        let mut listeners: Vec<ServiceListener> = self.call_agent(node, "/services", &())?;
+        listeners.retain(|listener| listener.name == service && listener.namespace == self.namespace());
+        Ok(listeners)
+    }
+
+    /// The node that leads the Raft group, according to `node`. `None` while that node knows no leader.
+    pub fn leader_name(&self, node: usize) -> Option<String> {
+        self.agent_info(node).ok()?.leader
+    }
+
+    /// Waits until a node knows the leader, and returns the leader's number.
+    #[track_caller]
+    pub fn wait_for_leader(&self, node: usize) -> usize {
+        self.wait_until("a known leader", |cluster| {
+            cluster.leader_name(node)?.strip_prefix("node")?.parse().ok()
+        })
+    }
+
+    /// Numbers of two nodes that are not the leader. They forward API requests to the leader.
+    pub fn two_followers(&self) -> (usize, usize) {
+        match self.wait_for_leader(1) {
+            1 => (2, 3),
+            2 => (1, 3),
+            _ => (1, 2),
+        }
+    }
+
+    /// The names of the voters according to a node. `None` while its agent does not run.
+    pub fn voter_names(&self, node: usize) -> Option<Vec<String>> {
+        Some(self.agent_info(node).ok()?.voters)
+    }
+
+    #[track_caller]
+    pub fn wait_for_three_voters(&self, node: usize) {
+        self.wait_for_agent(node, "knows three voters", |info| info.voters.len() == 3);
+    }
+
+    /// Waits until each node that is switched on has applied all changes that the API has accepted so far. Afterwards,
+    /// the first attempt of a request sees the current peers, services, policies, DNS names and Ingresses.
+    #[track_caller]
+    pub fn wait_until_caught_up(&self) {
+        let nodes: usize = self.cluster_setting("NODES").parse().expect("a number");
+        for node in (1..=nodes).filter(|node| self.agent_socket(*node).is_ok()) {
+            self.wait_until_node_caught_up(node);
+        }
+    }
+
+    /// Waits until all nodes that are switched on send the connections of a Service to exactly this many endpoints.
+    #[track_caller]
+    pub fn wait_for_service(&self, service: &str, endpoints: usize) {
+        self.wait_for_endpoint_slices(service, endpoints);
+        self.wait_until_caught_up();
+    }
+}

@@ -1,0 +1,145 @@
+//! The waits for objects of the API that many tests need.
+
+use api_client::endpoint_slice::SERVICE_NAME_LABEL;
+use api_client::node::is_node_ready;
+use api_client::pod::{is_pod_ready, pod_phase};
+use hyper::Request;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{ContainerStatus, Event, Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use crate::cluster::TestCluster;
+
+impl TestCluster {
+    #[track_caller]
+    pub fn wait_for_ready_node(&self, node: usize) -> Node {
+        self.api().wait_for(&format!("node{node}"), "is ready", is_node_ready)
+    }
+
+    /// Waits until all containers of a pod run and have passed their readiness probes.
+    #[track_caller]
+    pub fn wait_for_ready_pod(&self, name: &str) -> Pod {
+        self.api().wait_for(name, "is ready", is_ready_and_not_deleted)
+    }
+
+    /// Waits until exactly this many pods have the labels, all are ready, and none is being deleted.
+    #[track_caller]
+    pub fn wait_for_ready_pods(&self, label_selector: &str, count: usize) -> Vec<Pod> {
+        let condition = format!("{count} with {label_selector} are ready");
+        let pods = self.api::<Pod>().with_labels(label_selector);
+        pods.wait_for_list(&condition, |pods| {
+            pods.len() == count && pods.iter().all(is_ready_and_not_deleted)
+        })
+    }
+
+    #[track_caller]
+    pub fn wait_for_pod_phase(&self, name: &str, phase: &str) -> Pod {
+        self.api().wait_for(name, &format!("has the phase {phase}"), |pod| pod_phase(pod) == phase)
+    }
+
+    /// Waits until the status of a pod's first container meets a condition.
+    #[track_caller]
+    pub fn wait_for_container(
+        &self,
+        pod: &str,
+        condition: &str,
+        mut is_met: impl FnMut(&ContainerStatus) -> bool,
+    ) -> ContainerStatus {
+        let first_status = |pod: &Pod| pod.status.as_ref()?.container_statuses.as_ref()?.first().cloned();
+        let pod = self.api().wait_for(pod, condition, |pod| first_status(pod).is_some_and(|s| is_met(&s)));
+        first_status(&pod).expect("the wait ended with a container's status")
+    }
+
+    /// Waits until a Deployment has exactly this many available replicas of its current generation.
+    #[track_caller]
+    pub fn wait_for_deployment(&self, name: &str, replicas: i32) {
+        self.api::<Deployment>().wait_for(name, &format!("has {replicas} available pods"), |deployment| {
+            deployment.status.as_ref().is_some_and(|status| {
+                status.observed_generation == deployment.metadata.generation
+                    && status.available_replicas.unwrap_or(0) == replicas
+            })
+        });
+    }
+
+    /// Waits until the EndpointSlices of a Service have exactly this many ready endpoints in each address family. The
+    /// nodes use these endpoints after [`TestCluster::wait_until_caught_up`].
+    #[track_caller]
+    pub fn wait_for_endpoint_slices(&self, service: &str, count: usize) {
+        let slices = self.api::<EndpointSlice>().with_labels(&format!("{SERVICE_NAME_LABEL}={service}"));
+        slices.wait_for_list(&format!("{service} has {count} ready endpoints"), |slices| {
+            let count_in_family = |family: &str| {
+                let slices = slices.iter().filter(|slice| slice.address_type == family);
+                let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
+                endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready) != Some(false)).count()
+            };
+            (count == 0 || !slices.is_empty())
+                && slices.iter().all(|slice| count_in_family(&slice.address_type) == count)
+        });
+    }
+
+    /// Waits for an event with this reason about an object of the test's namespace, and returns its message.
+    #[track_caller]
+    pub fn wait_for_event(&self, object: &str, reason: &str) -> String {
+        self.wait_for_event_message(object, reason, |_| true)
+    }
+
+    /// The same for an object that gets several events with this reason.
+    #[track_caller]
+    pub fn wait_for_event_message(
+        &self,
+        object: &str,
+        reason: &str,
+        mut is_expected: impl FnMut(&str) -> bool,
+    ) -> String {
+        let events = self.api::<Event>().with_fields(&format!("involvedObject.name={object}"));
+        let event = events.wait_for_any(&format!("{object} has the expected event {reason}"), |event| {
+            event.reason.as_deref() == Some(reason)
+                && is_expected(event.message.as_deref().unwrap_or_default())
+        });
+        event.message.unwrap_or_default()
+    }
+
+    /// Waits until a pod's log has this whole line, and returns the log. `pod` is `NAME` or `NAME/CONTAINER`.
+    #[track_caller]
+    pub fn wait_for_log_line(&self, pod: &str, line: &str) -> String {
+        self.wait_for_log(pod, &format!("has the line {line:?}"), |log| log.lines().any(|l| l == line))
+    }
+
+    /// Waits until a pod's log meets a condition, and returns the log. `pod` is `NAME` or `NAME/CONTAINER`.
+    #[track_caller]
+    pub fn wait_for_log(&self, pod: &str, condition: &str, mut is_met: impl FnMut(&str) -> bool) -> String {
+        let (name, container) = pod.split_once('/').unwrap_or((pod, ""));
+        let query = if container.is_empty() { String::new() } else { format!("?container={container}") };
+        let path = format!("/api/v1/namespaces/{}/pods/{name}/log{query}", self.namespace());
+        self.wait_until_ok(&format!("the log of {pod} {condition}"), |cluster| {
+            let log = cluster.get_from_api(1, &path)?;
+            if is_met(&log) { Ok(log) } else { Err(format!("its last log:\n{log}")) }
+        })
+    }
+
+    /// Sends one GET request through a node, and returns the body of a successful response.
+    pub fn get_from_api(&self, node: usize, path: &str) -> Result<String, String> {
+        let request = Request::get(path).body(Vec::new()).expect("a valid path");
+        let body =
+            self.connections.request(node, |client| async move { client.request_bytes(request).await })?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
+    #[track_caller]
+    pub fn cluster_ip(&self, service: &str) -> String {
+        let spec = self.api::<Service>().get(service).spec;
+        spec.and_then(|spec| spec.cluster_ip).expect("the service has a cluster IP")
+    }
+
+    /// Pods that are being deleted are left out.
+    pub fn running_pod_names(&self, label_selector: &str) -> Vec<String> {
+        let pods = self.api::<Pod>().with_labels(label_selector).list().into_iter();
+        let pods =
+            pods.filter(|pod| pod_phase(pod) == "Running" && pod.metadata.deletion_timestamp.is_none());
+        pods.filter_map(|pod| pod.metadata.name).collect()
+    }
+}
+
+fn is_ready_and_not_deleted(pod: &Pod) -> bool {
+    is_pod_ready(pod) && pod.metadata.deletion_timestamp.is_none()
+}
