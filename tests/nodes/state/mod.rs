@@ -4,5 +4,6 @@ mod backup;
 pub mod certificates;
 mod damaged_state;
 mod old_node;
+mod revoked_node;
 mod security;
 mod store_space;

@@ -49,7 +49,7 @@ impl NodeAgent {
                     node.floating_addresses.cancel_handover();
                     return Err(error);
                 }
-                let copy = copy_registry_content(node, &self.config.data_dir);
+                let copy = cluster_images::copy_registry_content(&node.control_plane, &self.config.data_dir);
                 let copy_result = timeout(FORCED_LEAVE_TIMEOUT, copy).await;
                 if let Err(error) = copy_result.context("this takes too long").flatten() {
                     are_images_copied = false;
@@ -176,11 +176,7 @@ async fn drain_and_leave(
     progress: &ProgressReporter,
 ) -> Result<()> {
     node.ensure_may_leave()?;
-    copy_registry_content(node, data_dir).await?;
+    cluster_images::copy_registry_content(&node.control_plane, data_dir).await?;
     drain.drain_and_stop_pods(options, progress).await?;
     node.leave_cluster().await
-}
-
-async fn copy_registry_content(node: &RunningNode, data_dir: &Path) -> Result<()> {
-    cluster_images::copy_registry_content(&node.state.member.name, &node.control_plane, data_dir).await
 }

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
+use bramble_control_plane::peers::member_client::MemberClient;
 use futures::future::{join_all, try_join_all};
 use http::StatusCode;
 use network::{Encapsulation, EncryptionState, NodeNetwork, PeerConnection, ProbePod, WIREGUARD_PORT};
@@ -18,7 +19,6 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::networking::pod_network::NodePodNetwork;
-use crate::ports::machine_reports::MachineReportCollector;
 
 /// The paths on the kubelet's port.
 const PROBE_POD_PATH: &str = "/pod-network/probe-pod";
@@ -30,14 +30,13 @@ const POD_PATHS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct PodPathProber {
     network: NodePodNetwork,
-    /// Knows the other nodes, and sends requests to them.
-    nodes: Arc<MachineReportCollector>,
+    nodes: MemberClient,
     /// All tests that run at the same time share one pod.
     probe_pod: Mutex<Weak<ProbePod>>,
 }
 
 impl PodPathProber {
-    pub fn new(network: NodePodNetwork, nodes: Arc<MachineReportCollector>) -> Arc<Self> {
+    pub fn new(network: NodePodNetwork, nodes: MemberClient) -> Arc<Self> {
         Arc::new(Self { network, nodes, probe_pod: Mutex::default() })
     }
 
@@ -57,7 +56,7 @@ impl PodPathProber {
                 vec![PodPath { from: node, to: self.nodes.own_name.clone(), result }]
             })
         };
-        let other_paths = join_all(self.other_nodes().into_iter().map(request_paths));
+        let other_paths = join_all(self.nodes.other_nodes().into_iter().map(request_paths));
         let (mut paths, other_paths) = tokio::join!(self.probe_own_paths(), other_paths);
         paths.extend(other_paths.into_iter().flatten());
         paths.sort_by(|a, b| (&a.from, &a.to).cmp(&(&b.from, &b.to)));
@@ -72,7 +71,7 @@ impl PodPathProber {
             let into_path = |result| PodPath { from: own_name.clone(), to: node.clone(), result };
             results.into_iter().map(into_path).collect::<Vec<_>>()
         };
-        join_all(self.other_nodes().into_iter().map(probe_node)).await.into_iter().flatten().collect()
+        join_all(self.nodes.other_nodes().into_iter().map(probe_node)).await.into_iter().flatten().collect()
     }
 
     /// Returns a result for each IP version that both nodes use. An error is one of this node.
@@ -145,13 +144,8 @@ impl PodPathProber {
         self.network.current_network().context("its pod network is not up")
     }
 
-    fn other_nodes(&self) -> Vec<String> {
-        let members = self.nodes.roster.get();
-        members.iter().map(|member| member.name.clone()).filter(|name| *name != self.nodes.own_name).collect()
-    }
-
     async fn request<T: DeserializeOwned>(&self, node: &str, path: &str, limit: Duration) -> Result<T> {
-        timeout(limit, self.nodes.request_json(node, path)).await.ok().context("its agent does not answer")?
+        timeout(limit, self.nodes.get_report(node, path)).await.ok().context("its agent does not answer")?
     }
 }
 

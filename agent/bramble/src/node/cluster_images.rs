@@ -9,21 +9,22 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api_client::ApiClient;
-use axum::Extension;
+use axum::extract::Request;
+use axum::middleware::map_request;
 use bramble_control_plane::ControlPlane;
+use bramble_control_plane::peers::client_identity::identify_client;
 use bramble_control_plane::peers::http_port::{HttpClient, HttpPort};
-use bramble_control_plane::peers::image_node_stream::{ImageNodeTransport, NodeBlobRouter};
-use bramble_control_plane::state::join_tokens::current_unix_time;
+use bramble_control_plane::peers::image_node_stream::{ImageNodeTransport, serve_image_streams};
+use bramble_control_plane::peers::member_client::MemberClient;
+use bramble_control_plane::peers::member_stream::MemberStreamHandlers;
 use bramble_control_plane::state::member_roster::MemberRoster;
 use cluster::members::ClusterMember;
-use cluster::pki::{self, CertificateSubject};
 use registry::{
     BlobStore, ImageRegistry, NodeContent, PeerLayers, REGISTRY_PORT, RegistryConnection, RegistrySettings,
     RegistryUser, follow_registry_settings, node_blob_router, registry_router,
 };
 use resources::rules::floating_addresses::FloatingAddressSettings;
 use runtime::{ClusterRegistry, ImageSharing, RegistryAuth};
-use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -41,14 +42,13 @@ pub fn registry_dir(data_dir: &Path) -> PathBuf {
 }
 
 /// Copies images of the cluster's registry that only this node has to other nodes, before it leaves the cluster.
-pub async fn copy_registry_content(own_name: &str, plane: &ControlPlane, data_dir: &Path) -> Result<()> {
+pub async fn copy_registry_content(plane: &ControlPlane, data_dir: &Path) -> Result<()> {
     let dir = registry_dir(data_dir);
     // The only member ends its cluster.
     if plane.roster.get().len() <= 1 || !dir.exists() {
         return Ok(());
     }
-    let tls = plane.tls.raft_client.subscribe();
-    let transport = ImageNodeTransport::new(own_name.to_owned(), plane.roster.clone(), tls);
+    let transport = ImageNodeTransport::new(plane.members.clone());
     let client = ApiClient::new(plane.client.clone());
     registry::copy_blobs_before_leaving(&dir, client, Arc::new(transport))
         .await
@@ -64,18 +64,13 @@ pub fn delete_registry_content(data_dir: &Path) -> Result<()> {
 
 pub struct ClusterImages {
     pub data_dir: PathBuf,
-    pub own_name: String,
     /// The cluster's DNS domain.
     pub domain: String,
     pub client: ApiClient,
-    pub roster: MemberRoster,
+    pub members: MemberClient,
     pub address_settings: watch::Receiver<Option<FloatingAddressSettings>>,
     pub sharing: Arc<ImageSharing>,
-    /// For connections to other nodes.
-    pub node_tls: watch::Receiver<Arc<ClientConfig>>,
-    /// For clients of the registry, which may have a certificate.
-    pub server_tls: watch::Receiver<Arc<ServerConfig>>,
-    pub node_blob_router: NodeBlobRouter,
+    pub stream_handlers: MemberStreamHandlers,
 }
 
 impl ClusterImages {
@@ -89,15 +84,10 @@ impl ClusterImages {
                 return;
             }
         };
-        let transport = Arc::new(ImageNodeTransport::new(
-            self.own_name.clone(),
-            self.roster.clone(),
-            self.node_tls.clone(),
-        ));
+        let transport = Arc::new(ImageNodeTransport::new(self.members.clone()));
         let content = NodeContent::new(blobs.clone(), self.sharing.clone());
-        // This is set once for each start of the node's services.
-        let _ = self.node_blob_router.set(node_blob_router(content.clone()));
-        let layers = PeerLayers::new(self.own_name.clone(), content, transport.clone());
+        serve_image_streams(&self.stream_handlers, node_blob_router(content.clone()));
+        let layers = PeerLayers::new(self.members.own_name.clone(), content, transport.clone());
         let _connection = self.sharing.connect(Arc::new(layers));
 
         let settings = watch::Sender::new(RegistrySettings::default());
@@ -112,7 +102,7 @@ impl ClusterImages {
         tokio::join!(
             self.sharing.layers.delete_expired_layers(),
             follow_registry_settings(self.client.clone(), &settings),
-            registry.maintain_copies(self.roster.subscribe()),
+            registry.maintain_copies(self.members.roster.subscribe()),
             self.run_registry_while_enabled(&registry, settings.subscribe(), &runtime_password),
         );
     }
@@ -138,11 +128,11 @@ impl ClusterImages {
         let listener = self.bind_registry_port().await;
         tracing::info!(port = REGISTRY_PORT, "started image registry");
         let shutdown = CancellationToken::new();
-        let (router, roster) = (registry_router(registry.clone()), self.roster.clone());
+        let (router, roster) = (registry_router(registry.clone()), self.members.roster.clone());
         let port = HttpPort {
             listener,
             purpose: "registry",
-            tls: self.server_tls.clone(),
+            tls: self.members.tls.kubelet_server.subscribe(),
             shutdown: shutdown.clone(),
         };
         let _stop_connections = shutdown.drop_guard();
@@ -150,7 +140,11 @@ impl ClusterImages {
             registry.maintain(),
             self.keep_registry_names_updated(runtime_password),
             port.serve(move |client| {
-                Ok(router.clone().layer(Extension(registry_connection(&client, &roster)?)))
+                let (client, roster) = (Arc::new(client), roster.clone());
+                router.clone().layer(map_request(move |mut request: Request| {
+                    request.extensions_mut().insert(registry_connection(&client, &roster));
+                    std::future::ready(request)
+                }))
             }),
         );
     }
@@ -166,7 +160,7 @@ impl ClusterImages {
                          `ss -ltnp 'sport = :{REGISTRY_PORT}'` shows"
                     );
                     tracing::error!("{message}");
-                    let events = NodeEventRecorder::start(self.client.clone(), &self.own_name);
+                    let events = NodeEventRecorder::start(self.client.clone(), &self.members.own_name);
                     events.record_warnings("PortUnavailable", [message]).await;
                 }
                 Err(_) => {}
@@ -177,7 +171,7 @@ impl ClusterImages {
 
     /// Tells the runtime which names in image references mean the cluster's registry.
     async fn keep_registry_names_updated(&self, runtime_password: &str) {
-        let (mut members, mut settings) = (self.roster.subscribe(), self.address_settings.clone());
+        let (mut members, mut settings) = (self.members.roster.subscribe(), self.address_settings.clone());
         loop {
             let cluster_address =
                 settings.borrow_and_update().as_ref().and_then(|settings| settings.cluster_address);
@@ -229,27 +223,15 @@ fn registry_hosts(
         .collect()
 }
 
-/// What the registry knows about a client before its requests.
-fn registry_connection(client: &HttpClient<'_>, roster: &MemberRoster) -> Result<RegistryConnection> {
-    let certificate = client.tls.and_then(|tls| tls.peer_certificates()?.first());
-    let certificate_user = match certificate {
-        // TLS accepts expired certificates, because nodes renew theirs with them.
-        Some(certificate) if pki::certificate_expiry(certificate)? > current_unix_time() => {
-            certificate_user(CertificateSubject::from_certificate(certificate)?, roster)
-        }
-        _ => None,
-    };
+/// What the registry knows about a client before it reads a request.
+fn registry_connection(client: &HttpClient, roster: &MemberRoster) -> RegistryConnection {
+    let certificate = client.certificate.as_ref().filter(|certificate| !certificate.has_expired);
+    let certificate_user = identify_client(certificate, roster).subject().map(|subject| RegistryUser {
+        name: subject.user.clone(),
+        groups: subject.groups.iter().cloned().chain(["system:authenticated".to_owned()]).collect(),
+    });
     let is_local = client.address.to_canonical().is_loopback();
-    Ok(RegistryConnection { certificate_user, is_encrypted: client.tls.is_some(), is_local })
-}
-
-/// The user that a client certificate names. `None` if it belongs to a node that left the cluster.
-fn certificate_user(subject: CertificateSubject, roster: &MemberRoster) -> Option<RegistryUser> {
-    if !roster.is_current(&subject) {
-        return None;
-    }
-    let groups = subject.groups.into_iter().chain(["system:authenticated".to_owned()]).collect();
-    Some(RegistryUser { name: subject.user, groups })
+    RegistryConnection { certificate_user, is_encrypted: client.is_encrypted, is_local }
 }
 
 #[cfg(test)]
@@ -284,22 +266,5 @@ mod tests {
         ] {
             assert!(hosts.contains(host), "{host}");
         }
-    }
-
-    #[test]
-    fn certificates_of_former_nodes_are_ignored() {
-        let roster = MemberRoster::new(vec![test_member("node1", "192.168.1.1")], 0);
-        let user_of = |user: &str, group: &str, key: &str| {
-            let subject = CertificateSubject {
-                user: user.to_owned(),
-                groups: vec![group.to_owned()],
-                key_fingerprint: key.to_owned(),
-            };
-            certificate_user(subject, &roster).map(|user| user.name)
-        };
-        assert_eq!(user_of("admin", pki::MASTERS_GROUP, "any"), Some("admin".to_owned()));
-        let node = "system:node:node1";
-        assert_eq!(user_of(node, pki::NODES_GROUP, "key of node1"), Some(node.to_owned()));
-        assert_eq!(user_of(node, pki::NODES_GROUP, "old key"), None);
     }
 }

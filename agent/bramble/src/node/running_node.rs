@@ -119,10 +119,12 @@ impl RunningNode {
         let metrics = starter.start_metrics();
         let site_ports = starter.start_ingress();
         let (pod_network, client_address_networks) = starter.start_pod_network(site_ports).await?;
-        let (health_check, reports) = starter.create_health_check(&pod_network, &metrics, &raft_status);
-        let pod_path_prober = PodPathProber::new(pod_network.clone(), reports.clone());
-        let node_routes = reports.own_report.clone().into_router().merge(pod_path_prober.clone().router());
-        let usage = UsageReportCollector { own_report: OwnUsageReport::default(), nodes: reports };
+        let (health_check, machine_report) =
+            starter.create_health_check(&pod_network, &metrics, &raft_status);
+        let pod_path_prober = PodPathProber::new(pod_network.clone(), plane.members.clone());
+        let node_routes = machine_report.into_router().merge(pod_path_prober.clone().router());
+        let usage =
+            UsageReportCollector { own_report: OwnUsageReport::default(), nodes: plane.members.clone() };
         let kubelet = starter.start_kubelet(
             runtime,
             ports.kubelet_listener,

@@ -4,18 +4,19 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use api_client::{ApiClient, ResourceApi};
-use axum::Extension;
 use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use bramble_control_plane::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
-use cluster::pki::{CertificateSubject, MASTERS_GROUP, NODES_GROUP};
+use bramble_control_plane::peers::client_identity::{TlsClientIdentity, accept_tls, identify_client};
+use bramble_control_plane::state::member_roster::MemberRoster;
+use cluster::pki::MASTERS_GROUP;
 use http::{Method, StatusCode, header};
+use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use hyper_util::service::TowerToHyperService;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use kubelet::ClientUser;
@@ -23,9 +24,8 @@ use rustls::ServerConfig;
 use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
 
 use crate::ports::machine_reports::MACHINE_REPORT_PATH;
 
@@ -40,6 +40,23 @@ struct KubeletRouters {
     for_nodes: axum::Router,
     /// For clients with a bearer token.
     for_tokens: axum::Router,
+    for_unknown_nodes: axum::Router,
+}
+
+impl KubeletRouters {
+    /// Also tells the kubelet's endpoints which administrator sends the request.
+    fn select(&self, client: TlsClientIdentity<'_>, request: &mut Request<Incoming>) -> axum::Router {
+        let router = match client {
+            TlsClientIdentity::User(subject) if subject.groups.iter().any(|group| group == MASTERS_GROUP) => {
+                request.extensions_mut().insert(ClientUser(subject.user.clone()));
+                &self.for_administrators
+            }
+            TlsClientIdentity::Member(_) => &self.for_nodes,
+            TlsClientIdentity::User(_) | TlsClientIdentity::Anonymous => &self.for_tokens,
+            TlsClientIdentity::UnknownNode => &self.for_unknown_nodes,
+        };
+        router.clone()
+    }
 }
 
 /// Serves the kubelet's endpoints until `shutdown`. Nodes can use `machine_router` without a token.
@@ -51,14 +68,21 @@ pub async fn serve_kubelet_port(
     authorizer: KubeletAuthorizer,
     shutdown: CancellationToken,
 ) {
+    let roster = authorizer.roster.clone();
+    let refuse_node = || async {
+        (StatusCode::FORBIDDEN, "the certificate belongs to no member of the cluster that this node knows")
+    };
     let router = kubelet_router.merge(machine_router.clone());
     let for_tokens = router.clone().layer(middleware::from_fn_with_state(authorizer, authorize_read_request));
     let routers = KubeletRouters {
         for_administrators: router,
         for_nodes: machine_router.fallback_service(for_tokens.clone()),
         for_tokens,
+        for_unknown_nodes: axum::Router::new().fallback(refuse_node),
     };
-    let handle = |stream, permit| handle_connection(stream, permit, tls.borrow().clone(), routers.clone());
+    let handle = |stream, permit| {
+        handle_connection(stream, permit, tls.borrow().clone(), routers.clone(), roster.clone())
+    };
     accept_connections(
         listener,
         ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS / 4 * 3),
@@ -70,12 +94,13 @@ pub async fn serve_kubelet_port(
     .await;
 }
 
-/// Asks the API server whether a bearer token allows a request.
+/// Decides what clients may do. For a bearer token, it asks the API server.
 #[derive(Clone)]
 pub struct KubeletAuthorizer {
     /// Accesses the API as this node.
     pub client: ApiClient,
     pub node_name: String,
+    pub roster: MemberRoster,
 }
 
 impl KubeletAuthorizer {
@@ -175,31 +200,15 @@ async fn handle_connection(
     permit: ConnectionPermit,
     tls: Arc<ServerConfig>,
     routers: KubeletRouters,
+    roster: MemberRoster,
 ) -> Result<()> {
     let stream = MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))?;
-    let stream = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))
-        .await
-        .context("the TLS handshake took too long")??;
-    let subject = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(|c| c.first())
-        .map(CertificateSubject::from_certificate)
-        .transpose()?;
-    let is_in_group =
-        |group: &str| subject.as_ref().is_some_and(|subject| subject.groups.iter().any(|g| g == group));
-    let router = if is_in_group(MASTERS_GROUP) {
-        let user = subject.map(|subject| subject.user).unwrap_or_default();
-        routers.for_administrators.layer(Extension(ClientUser(user)))
-    } else if is_in_group(NODES_GROUP) {
-        routers.for_nodes
-    } else {
-        routers.for_tokens
-    };
+    let (stream, certificate) = accept_tls(stream, tls, HANDSHAKE_TIMEOUT).await?;
+    let service = hyper::service::service_fn(move |mut request| {
+        routers.select(identify_client(certificate.as_ref(), &roster), &mut request).oneshot(request)
+    });
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
-    let service = TowerToHyperService::new(router);
     let result = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
     result.map_err(|e| anyhow::anyhow!(e))
 }

@@ -1,28 +1,16 @@
 //! Exchanges the state of machines between nodes, for the status pages. A node requests the reports of the others from
 //! their kubelets' ports, and only while a user views its pages or checks its health. Nothing is written to the cluster's state.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use axum::routing::get;
 use axum::{Json, Router};
-use bramble_control_plane::keys::node_tls::NodeCredentials;
-use bramble_control_plane::peers::node_request::get_from_node;
-use bramble_control_plane::state::member_roster::MemberRoster;
+use bramble_control_plane::peers::member_client::MemberClient;
 use dashboard::MachineReportSource;
 use machine_monitor::{MachineMonitor, MachineReport, NodeFault};
-use serde::de::DeserializeOwned;
-use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio::time::timeout;
 
 /// The path on the kubelet's port.
 pub const MACHINE_REPORT_PATH: &str = "/machine";
-/// A report with a complete history has about 12 KB, and one with the usage of 500 pods about 60 KB.
-const MAX_REPORT_BYTES: usize = 256 << 10;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the report of this node. It is cheap to clone.
 #[derive(Clone)]
@@ -49,25 +37,21 @@ impl OwnMachineReport {
 
 /// Collects the reports of this and the other nodes.
 pub struct MachineReportCollector {
-    pub own_name: String,
     pub own_report: OwnMachineReport,
-    pub roster: MemberRoster,
-    /// The certificate of this node, which identifies it to the others.
-    pub credentials: watch::Receiver<Arc<NodeCredentials>>,
-    pub kubelet_port: u16,
+    pub members: MemberClient,
 }
 
 #[async_trait::async_trait]
 impl MachineReportSource for MachineReportCollector {
     fn node_names(&self) -> Vec<String> {
-        self.roster.get().iter().map(|member| member.name.clone()).collect()
+        self.members.roster.get().iter().map(|member| member.name.clone()).collect()
     }
 
     async fn fetch_report(&self, node_name: &str) -> Option<MachineReport> {
-        if node_name == self.own_name {
+        if node_name == self.members.own_name {
             return Some(self.own_report.read().await);
         }
-        match self.request_report(node_name).await {
+        match self.members.get_report(node_name, MACHINE_REPORT_PATH).await {
             Ok(report) => Some(report),
             Err(error) => {
                 tracing::debug!(
@@ -81,34 +65,13 @@ impl MachineReportSource for MachineReportCollector {
     }
 }
 
-impl MachineReportCollector {
-    async fn request_report(&self, node_name: &str) -> Result<MachineReport> {
-        self.request_json(node_name, MACHINE_REPORT_PATH).await
-    }
-
-    /// Sends a GET request to the kubelet's port of another node.
-    pub async fn request_json<T: DeserializeOwned>(&self, node_name: &str, path: &str) -> Result<T> {
-        let member = self.roster.find_by_name(node_name).context("the node is no longer a member")?;
-        let address = *member.addresses.first().context("the node has no address")?;
-        let tls = self.credentials.borrow().client_config(b"http/1.1")?;
-        let address = SocketAddr::new(address, self.kubelet_port);
-        let result =
-            timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(std::io::Error::from);
-        let stream = result.flatten().with_context(|| format!("{address} does not answer"))?;
-        let response = get_from_node(stream, tls, node_name, path, MAX_REPORT_BYTES).await?;
-        let status = response.status();
-        // An agent asks for a token at paths that it does not serve to nodes.
-        ensure!(status != http::StatusCode::UNAUTHORIZED, "its agent has an earlier version");
-        ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(response.body()));
-        Ok(serde_json::from_slice(response.body())?)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
 
     use api_client::ApiClient;
+    use bramble_control_plane::keys::node_tls::{NodeCredentials, NodeTls};
+    use bramble_control_plane::state::member_roster::MemberRoster;
     use bytes::Bytes;
     use cluster::key_sync::NodeCertificates;
     use cluster::members::ClusterMember;
@@ -120,23 +83,36 @@ mod tests {
 
     use super::*;
     use crate::ports::kubelet_port::{KubeletAuthorizer, serve_kubelet_port};
-    use bramble_control_plane::keys::node_tls::NodeTls;
 
-    fn credentials_of_node(authority: &CertificateAuthority, name: &str) -> NodeCredentials {
+    /// Nothing listens at the node's first address.
+    fn new_node(authority: &CertificateAuthority, name: &str) -> (ClusterMember, NodeTls) {
         let key = pki::generate_private_key().unwrap();
         let request = pki::create_signing_request(&key).unwrap();
-        let (node, _) = authority.sign_node_certificate(&request, name).unwrap();
+        let (node, fingerprint) = authority.sign_node_certificate(&request, name).unwrap();
         let (kubelet, _) = authority.sign_kubelet_serving_certificate(&request, name, &[]).unwrap();
         let trusted_cas = authority.certificate_and_key().certificate.clone();
-        NodeCredentials { key, certificates: NodeCertificates { node, kubelet }, trusted_cas }
+        let credentials =
+            NodeCredentials { key, certificates: NodeCertificates { node, kubelet }, trusted_cas };
+        let member = ClusterMember {
+            name: name.into(),
+            id: 1,
+            addresses: vec![Ipv4Addr::new(127, 0, 0, 2).into(), Ipv4Addr::LOCALHOST.into()],
+            port: 0,
+            vote: true,
+            key: fingerprint,
+            format: 0,
+        };
+        (member, NodeTls::new(credentials, Arc::default()).unwrap())
     }
 
     #[tokio::test]
-    async fn node_reads_the_report_of_another_node() {
+    async fn node_reads_the_report_of_another_node_until_it_is_revoked() {
         let authority = CertificateAuthority::create("test").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let kubelet_port = listener.local_addr().unwrap().port();
-        let server_tls = NodeTls::new(credentials_of_node(&authority, "node1"), Arc::default()).unwrap();
+        let (node1, server_tls) = new_node(&authority, "node1");
+        let (node2, client_tls) = new_node(&authority, "node2");
+        let roster = MemberRoster::new(vec![node1.clone(), node2], 0);
         let state_dir = tempfile::tempdir().unwrap();
         let fault =
             || NodeFault::with_log_remedy("dns", machine_monitor::FaultImpact::Pods, "it has stopped");
@@ -153,29 +129,25 @@ mod tests {
             server_tls.kubelet_server.subscribe(),
             Router::new(),
             own_report.clone().into_router(),
-            KubeletAuthorizer { client, node_name: "node1".into() },
+            KubeletAuthorizer { client, node_name: "node1".into(), roster: roster.clone() },
             CancellationToken::new(),
         ));
-        let node1 = ClusterMember {
-            name: "node1".into(),
-            id: 1,
-            addresses: vec![Ipv4Addr::LOCALHOST.into()],
-            port: 0,
-            vote: true,
-            key: String::new(),
-            format: 0,
-        };
-        let reports = MachineReportCollector {
+        let members = MemberClient {
             own_name: "node2".into(),
-            own_report,
-            roster: MemberRoster::new(vec![node1], 0),
-            credentials: watch::channel(Arc::new(credentials_of_node(&authority, "node2"))).1,
+            roster: roster.clone(),
+            tls: Arc::new(client_tls),
             kubelet_port,
         };
-        let report = reports.request_report("node1").await.unwrap();
+        let reports = MachineReportCollector { own_report, members };
+        let report = reports.fetch_report("node1").await.unwrap();
         assert!(report.amounts.disk_bytes > Some(0));
         assert_eq!(report.faults, [fault()]);
-        assert_eq!(reports.node_names(), ["node1"]);
+        assert_eq!(reports.node_names(), ["node1", "node2"]);
         assert_eq!(reports.fetch_report("node3").await, None);
+
+        roster.update(vec![node1]);
+        let error =
+            reports.members.get_report::<MachineReport>("node1", MACHINE_REPORT_PATH).await.unwrap_err();
+        assert!(error.to_string().starts_with("403 Forbidden"), "{error}");
     }
 }

@@ -36,7 +36,7 @@ pub async fn serve_status_port(
     let port = HttpPort { listener, purpose: "status-page", tls, shutdown };
     port.serve(move |client| {
         let router = router.clone().layer(Extension(VisitorAddress(client.address)));
-        Ok(if client.tls.is_some() { router.layer(Extension(EncryptedConnection)) } else { router })
+        if client.is_encrypted { router.layer(Extension(EncryptedConnection)) } else { router }
     })
     .await;
 }

@@ -13,6 +13,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Json, Router};
+use bramble_control_plane::peers::member_client::MemberClient;
 use dashboard::{MountedClaimUsage, NodeUsageReport, UsageSource};
 use http::{Request, header};
 use local_volumes::LocalVolumes;
@@ -22,8 +23,6 @@ use serde::de::DeserializeOwned;
 use tcp_connections::{HttpResponseLimits, fetch_http_response};
 use tokio::net::TcpStream;
 use tower::ServiceExt;
-
-use crate::ports::machine_reports::MachineReportCollector;
 
 /// The path on the kubelet's port. `/NAMESPACE/POD` below it has the history of a pod.
 const USAGE_REPORT_PATH: &str = "/machine/usage";
@@ -141,12 +140,12 @@ fn parse_mounted_claims(metrics: &str) -> Vec<MountedClaimUsage> {
 /// Collects the reports of this and the other nodes.
 pub struct UsageReportCollector {
     pub own_report: OwnUsageReport,
-    pub nodes: Arc<MachineReportCollector>,
+    pub nodes: MemberClient,
 }
 
 impl UsageReportCollector {
     async fn request<T: DeserializeOwned>(&self, node: &str, path: &str) -> Option<T> {
-        let result = self.nodes.request_json(node, path).await;
+        let result = self.nodes.get_report(node, path).await;
         result
             .inspect_err(|error| {
                 tracing::debug!(node, error = format_args!("{error:#}"), "cannot fetch usage")

@@ -21,7 +21,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
-use rustls::pki_types::CertificateDer;
 use store::{RaftRole, Store};
 use tcp_connections::{
     ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections, enable_tcp_keepalive,
@@ -32,7 +31,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, Level};
@@ -40,14 +38,13 @@ use tracing::{Instrument, Level};
 use crate::keys::node_tls::NodeCredentials;
 use crate::keys::serving_certificate::ServingCertificate;
 use crate::membership::api::{MembershipApi, is_certificate_renewal};
+use crate::peers::client_identity::{ClientCertificate, accept_tls, identify_client};
 use crate::peers::forwarded_scrape::is_forwarded_scrape;
 use crate::peers::http_port::TLS_HANDSHAKE_RECORD;
-use crate::peers::image_node_stream::{NodeBlobRouter, serve_image_node_stream};
 use crate::peers::leader_relay::relay_to_leader;
-use crate::peers::member_stream::{VolumeStreamHandler, accept_member_stream};
+use crate::peers::member_stream::MemberStreamHandlers;
 use crate::peers::node_stream::{self, LeaderDialer, NodeStreamKind};
 use crate::peers::raft_transport;
-use crate::state::join_tokens::current_unix_time;
 use crate::state::member_roster::MemberRoster;
 
 /// Maximum number of client connections that are served or forwarded at the same time. Further ones wait in
@@ -89,9 +86,7 @@ pub struct ApiListener {
     pub raft_tls: watch::Receiver<Arc<ServerConfig>>,
     /// The CAs that this node trusts.
     pub credentials: watch::Receiver<Arc<NodeCredentials>>,
-    /// Answers other nodes that need image layers.
-    pub node_blob_router: NodeBlobRouter,
-    pub volume_stream_handler: VolumeStreamHandler,
+    pub stream_handlers: MemberStreamHandlers,
 }
 
 impl ApiListener {
@@ -145,8 +140,9 @@ impl ApiListener {
         let serve = async move {
             let stream = TcpStream::from_std(stream)?;
             match node_stream_kind {
-                Some(NodeStreamKind::Images) => Box::pin(self.handle_image_node_stream(stream, permit)).await,
-                Some(NodeStreamKind::Volumes) => Box::pin(self.handle_volume_stream(stream, permit)).await,
+                Some(kind @ (NodeStreamKind::Images | NodeStreamKind::Volumes)) => {
+                    Box::pin(self.handle_member_stream(kind, stream, permit)).await
+                }
                 Some(kind) => {
                     let may_relay = kind == NodeStreamKind::ViaRelay;
                     self.handle_forwarded_client(may_relay, stream, permit).await
@@ -158,20 +154,15 @@ impl ApiListener {
         AbortOnDropHandle::new(api_runtime.spawn(serve.in_current_span())).await?
     }
 
-    async fn handle_volume_stream(&self, mut stream: TcpStream, permit: ConnectionPermit) -> Result<()> {
-        let handler = self.volume_stream_handler.get().context("the node is still starting")?;
+    async fn handle_member_stream(
+        &self,
+        kind: NodeStreamKind,
+        mut stream: TcpStream,
+        permit: ConnectionPermit,
+    ) -> Result<()> {
         stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
         let tls = self.raft_tls.borrow().clone();
-        let (node, stream) = accept_member_stream(stream, Some(permit), tls, &self.roster).await?;
-        handler(node, stream);
-        Ok(())
-    }
-
-    /// Serves a node that needs image layers or stores a blob here.
-    async fn handle_image_node_stream(&self, mut stream: TcpStream, permit: ConnectionPermit) -> Result<()> {
-        stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
-        let tls = self.raft_tls.borrow().clone();
-        serve_image_node_stream(stream, Some(permit), tls, &self.roster, &self.node_blob_router).await
+        self.stream_handlers.serve(kind, stream, Some(permit), tls, &self.roster).await
     }
 
     /// Serves a connection that no other node forwards.
@@ -264,16 +255,10 @@ impl ApiListener {
     async fn handle_raft(&self, stream: TcpStream) -> Result<()> {
         record_connection_purpose("raft");
         let peer_ip = stream.peer_addr()?.ip();
-        let accept = TlsAcceptor::from(self.raft_tls.borrow().clone()).accept(stream);
-        let stream =
-            timeout(HANDSHAKE_TIMEOUT, accept).await.context("the TLS handshake took too long")??;
-        let chain = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .and_then(|c| c.first())
-            .context("the node has no certificate")?;
-        let subject = CertificateSubject::from_certificate(chain)?;
+        let tls = self.raft_tls.borrow().clone();
+        let (stream, certificate) = accept_tls(stream, tls, HANDSHAKE_TIMEOUT).await?;
+        // `receive_messages` checks for each message that the node is a member and belongs to the Raft group.
+        let subject = certificate.context("the node has no certificate")?.subject;
         self.roster.record_source_address(&subject.key_fingerprint, peer_ip);
         raft_transport::receive_messages(stream, subject, &self.roster, &self.store).await
     }
@@ -282,13 +267,9 @@ impl ApiListener {
     async fn serve_client(&self, stream: MonitoredStream) -> Result<()> {
         record_connection_purpose("api");
         let address = stream.peer_ip()?;
-        let accept = TlsAcceptor::from(self.client_tls.borrow().clone()).accept(stream);
-        let stream =
-            timeout(HANDSHAKE_TIMEOUT, accept).await.context("the TLS handshake took too long")??;
+        let config = self.client_tls.borrow().clone();
+        let (stream, certificate) = accept_tls(stream, config, HANDSHAKE_TIMEOUT).await?;
         let tls = stream.get_ref().1;
-        let certificate = tls.peer_certificates().and_then(|c| c.first()).map(|c| c.clone().into_owned());
-        let subject = certificate.as_ref().map(CertificateSubject::from_certificate).transpose()?;
-        let expiry = certificate.as_ref().map(pki::certificate_expiry).transpose()?;
         // The derived value authenticates a join only with TLS 1.3, where it depends on the whole handshake.
         let is_tls_1_3 = tls.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_3);
         let binding = is_tls_1_3
@@ -299,12 +280,7 @@ impl ApiListener {
             membership_api: self.membership_api.clone(),
             roster: self.roster.clone(),
             store: self.store.clone(),
-            user: subject.clone().map(certificate_user),
-            certificate_subject: subject.clone(),
-            has_expired: expiry.is_some_and(|expiry| expiry <= current_unix_time()),
-            certificate_expiry: expiry
-                .and_then(|expiry| UNIX_EPOCH.checked_add(Duration::from_secs(expiry.try_into().ok()?)))
-                .map(ClientCertificateExpiry),
+            certificate: certificate.clone(),
             channel_binding: binding,
             address,
         });
@@ -312,11 +288,11 @@ impl ApiListener {
             let connection = Arc::clone(&connection);
             async move { connection.respond(request).await }
         };
-        let is_node = subject.as_ref().is_some_and(|subject| subject.node_name().is_some());
+        let is_node = certificate.as_ref().is_some_and(|client| client.subject.node_name().is_some());
         let max_streams = if is_node { MAX_NODE_STREAMS } else { MAX_CLIENT_STREAMS };
         tokio::select! {
             result = serve_http(stream, respond, max_streams, self.accepts_requests.clone()) => result,
-            () = poll_when_woken(self.wait_until_rejected(certificate, subject)) => {
+            () = poll_when_woken(self.wait_until_rejected(certificate)) => {
                 bail!("the client's certificate was revoked")
             }
         }
@@ -324,18 +300,14 @@ impl ApiListener {
 
     /// Waits until a client's certificate is no longer accepted, because its node was revoked or its CA was
     /// replaced.
-    async fn wait_until_rejected(
-        &self,
-        certificate: Option<CertificateDer<'static>>,
-        subject: Option<CertificateSubject>,
-    ) {
-        let (Some(certificate), Some(subject)) = (certificate, subject) else {
+    async fn wait_until_rejected(&self, certificate: Option<ClientCertificate>) {
+        let Some(ClientCertificate { der, subject, .. }) = certificate else {
             return std::future::pending().await;
         };
         let mut credentials = self.credentials.clone();
         let ca_dropped = async {
             while credentials.changed().await.is_ok() {
-                if pki::find_issuer(&certificate, &credentials.borrow_and_update().trusted_cas).is_none() {
+                if pki::find_issuer(&der, &credentials.borrow_and_update().trusted_cas).is_none() {
                     return;
                 }
             }
@@ -445,12 +417,7 @@ struct ClientConnection {
     membership_api: MembershipApi,
     roster: MemberRoster,
     store: Store,
-    certificate_subject: Option<CertificateSubject>,
-    user: Option<User>,
-    /// Whether the certificate had expired when the client connected. Only nodes can connect with it, and only
-    /// to renew it.
-    has_expired: bool,
-    certificate_expiry: Option<ClientCertificateExpiry>,
+    certificate: Option<ClientCertificate>,
     channel_binding: Option<[u8; CHANNEL_BINDING_LENGTH]>,
     /// The address of the forwarding node if the connection was forwarded.
     address: IpAddr,
@@ -475,10 +442,12 @@ impl ClientConnection {
 
     async fn route_request(&self, mut request: Request<Body>) -> Response<Body> {
         let path = request.uri().path();
-        let is_certificate_accepted = !self.has_expired || is_certificate_renewal(path);
-        let subject = self.certificate_subject.as_ref().filter(|_| is_certificate_accepted);
+        // A node can use an expired certificate only to renew it.
+        let certificate =
+            self.certificate.as_ref().filter(|client| !client.has_expired || is_certificate_renewal(path));
         if path.starts_with(crate::peers::node_client::MEMBERSHIP_API_PREFIX) {
-            let (subject, status) = (subject.cloned(), self.store.status());
+            // The membership API checks the member records itself, and tells a former member why it is refused.
+            let (subject, status) = (certificate.map(|client| client.subject.clone()), self.store.status());
             return self.membership_api.handle_request(request, subject, self.channel_binding, status).await;
         }
         if path.starts_with("/api") {
@@ -489,13 +458,14 @@ impl ClientConnection {
         {
             request.extensions_mut().insert(ForwardedScrape);
         }
-        if let Some(expiry) = self.certificate_expiry {
-            request.extensions_mut().insert(expiry);
-        }
-        if subject.is_some_and(|subject| self.roster.is_current(subject))
-            && let Some(user) = &self.user
+        if let Some(client) = &self.certificate
+            && let Ok(seconds) = client.expiry.try_into()
+            && let Some(expiry) = UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
         {
-            request.extensions_mut().insert(user.clone());
+            request.extensions_mut().insert(ClientCertificateExpiry(expiry));
+        }
+        if let Some(subject) = identify_client(certificate, &self.roster).subject() {
+            request.extensions_mut().insert(certificate_user(subject.clone()));
         }
         request.extensions_mut().insert(ClientAddress(self.address));
         self.api_server.handle(request).await

@@ -60,8 +60,8 @@ use crate::leader::tasks::LeaderTasks;
 use crate::leader::transfer::{LeadershipTransfer, REQUEST_DRAIN_TIMEOUT};
 use crate::membership::api::MembershipApi;
 use crate::options::ControlPlaneOptions;
-use crate::peers::image_node_stream::NodeBlobRouter;
-use crate::peers::member_stream::VolumeStreamHandler;
+use crate::peers::member_client::MemberClient;
+use crate::peers::member_stream::MemberStreamHandlers;
 use crate::peers::node_client::{self, MEMBERSHIP_API_PREFIX, NodeClient};
 use crate::peers::node_stream::LeaderDialer;
 use crate::peers::prioritized_runtime::start_prioritized_runtime;
@@ -123,9 +123,10 @@ pub struct ControlPlane {
     pub state_exporter: StateExporter,
     /// The certificates of this member and the TLS configurations that use them.
     pub tls: Arc<NodeTls>,
-    /// Answers other nodes that need image layers, once it is set.
-    pub node_blob_router: NodeBlobRouter,
-    pub volume_stream_handler: VolumeStreamHandler,
+    /// Connects to the other members.
+    pub members: MemberClient,
+    /// Serves the streams that other members open.
+    pub stream_handlers: MemberStreamHandlers,
     pub leadership_transfer: LeadershipTransfer,
     /// Stops all tasks.
     pub shutdown: CancellationToken,
@@ -215,8 +216,13 @@ impl ControlPlane {
             settings.api_port,
             state_exporter.clone(),
         );
-        let node_blob_router = NodeBlobRouter::default();
-        let volume_stream_handler = VolumeStreamHandler::default();
+        let stream_handlers = MemberStreamHandlers::default();
+        let members = MemberClient {
+            own_name: state.member.name.clone(),
+            roster: roster.clone(),
+            tls: tls.clone(),
+            kubelet_port: settings.kubelet_port,
+        };
         let api_listener = Arc::new(ApiListener {
             api_runtime: tokio::runtime::Handle::current(),
             api_server: api.clone(),
@@ -230,8 +236,7 @@ impl ControlPlane {
             client_tls: tls.api_server.subscribe(),
             raft_tls: tls.raft_server.subscribe(),
             credentials: tls.credentials.subscribe(),
-            node_blob_router: node_blob_router.clone(),
-            volume_stream_handler: volume_stream_handler.clone(),
+            stream_handlers: stream_handlers.clone(),
         });
         let client = NodeClient::new(
             api.clone(),
@@ -313,8 +318,8 @@ impl ControlPlane {
             leader_dialer,
             state_exporter,
             tls,
-            node_blob_router,
-            volume_stream_handler,
+            members,
+            stream_handlers,
             leadership_transfer,
             shutdown,
             stop_accepting,

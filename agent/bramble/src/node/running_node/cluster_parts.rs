@@ -181,15 +181,12 @@ impl NodeStarter<'_> {
     pub(super) fn start_cluster_images(&self, image_sharing: Arc<runtime::ImageSharing>) {
         let cluster_images = ClusterImages {
             data_dir: self.config.data_dir.clone(),
-            own_name: self.state.member.name.clone(),
             domain: self.state.settings.domain.clone(),
             client: self.client.clone(),
-            roster: self.plane.roster.clone(),
+            members: self.plane.members.clone(),
             address_settings: self.floating_addresses.settings.subscribe(),
             sharing: image_sharing,
-            node_tls: self.plane.tls.raft_client.subscribe(),
-            server_tls: self.plane.tls.kubelet_server.subscribe(),
-            node_blob_router: self.plane.node_blob_router.clone(),
+            stream_handlers: self.plane.stream_handlers.clone(),
         };
         self.spawner.spawn_until_shutdown(cluster_images.run());
     }

@@ -104,7 +104,7 @@ impl NodeStarter<'_> {
         pod_network: &NodePodNetwork,
         metrics: &NodeMetrics,
         raft_status: &watch::Receiver<RaftStatus>,
-    ) -> (NodeHealthCheck, Arc<MachineReportCollector>) {
+    ) -> (NodeHealthCheck, OwnMachineReport) {
         let own_faults = OwnFaults {
             registry: self.spawner.faults.clone(),
             membership: self.membership.clone(),
@@ -115,16 +115,12 @@ impl NodeStarter<'_> {
             monitor: metrics.machine.clone(),
             list_faults: Arc::new(move || reported_faults.list()),
         };
-        let collector = Arc::new(MachineReportCollector {
-            own_name: node_name.clone(),
-            own_report,
-            roster: self.plane.roster.clone(),
-            credentials: self.plane.tls.credentials.subscribe(),
-            kubelet_port: self.config.kubelet_port,
+        let machine_reports = Arc::new(MachineReportCollector {
+            own_report: own_report.clone(),
+            members: self.plane.members.clone(),
         });
         let (client, raft_status) = (self.plane.client.clone(), raft_status.clone());
-        let machine_reports = collector.clone();
-        (NodeHealthCheck { node_name, own_faults, client, raft_status, machine_reports }, collector)
+        (NodeHealthCheck { node_name, own_faults, client, raft_status, machine_reports }, own_report)
     }
 
     /// Starts the kubelet and its port, which also serves `node_routes` to other nodes.
@@ -146,6 +142,7 @@ impl NodeStarter<'_> {
         let authorizer = kubelet_port::KubeletAuthorizer {
             client: self.client.clone(),
             node_name: self.state.member.name.clone(),
+            roster: self.plane.roster.clone(),
         };
         let routes = kubelet_server.router().merge(self.start_volume_copies(&kubelet_server));
         let statistics =
@@ -174,10 +171,11 @@ impl NodeStarter<'_> {
             self.state.member.name.clone(),
             kubelet.local_volumes(),
             self.client.clone(),
-            Box::new(MemberConnector::new(self.plane)),
+            Box::new(MemberConnector(self.plane.members.clone())),
             kubelet.pod_cgroup_parents(),
         );
-        self.spawner.spawn_until_shutdown(service.clone().run(accept_volume_streams(self.plane)));
+        self.spawner
+            .spawn_until_shutdown(service.clone().run(accept_volume_streams(&self.plane.stream_handlers)));
         service.router()
     }
 

@@ -57,13 +57,22 @@ pub async fn refresh_member_list(
     store: Store,
     mut node_changes: watch::Receiver<()>,
 ) {
+    let mut retry_delay = sys::Backoff::new(Duration::from_secs(1), MEMBERSHIP_CHECK_INTERVAL);
     while node_changes.changed().await.is_ok() {
         if raft_status::is_replica_current(&store.status().borrow()) {
             continue;
         }
         match fetch_member_list(&client).await {
-            Ok(members) => roster.update(members),
-            Err(error) => tracing::debug!(error = format_args!("{error:#}"), "cannot fetch member list"),
+            Ok(members) => {
+                roster.update(members);
+                retry_delay.reset();
+            }
+            // With an old list, this node would refuse a new member and accept a revoked one.
+            Err(error) => {
+                tracing::debug!(error = format_args!("{error:#}"), "cannot fetch member list");
+                let _ = tokio::time::timeout(retry_delay.next_delay(), node_changes.changed()).await;
+                node_changes.mark_changed();
+            }
         }
     }
 }

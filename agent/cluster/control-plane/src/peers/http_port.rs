@@ -8,14 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use rustls::{ServerConfig, ServerConnection};
+use rustls::ServerConfig;
 use tcp_connections::{ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+
+use crate::peers::client_identity::{ClientCertificate, accept_tls};
 
 /// A browser uses several connections, and Docker five for each push.
 const MAX_CONNECTIONS: usize = 128;
@@ -35,17 +36,17 @@ pub struct HttpPort {
 }
 
 /// The other end of a connection.
-pub struct HttpClient<'a> {
+pub struct HttpClient {
     pub address: IpAddr,
-    /// `None` if the connection is not encrypted.
-    pub tls: Option<&'a ServerConnection>,
+    pub is_encrypted: bool,
+    pub certificate: Option<ClientCertificate>,
 }
 
 impl HttpPort {
     /// Serves clients until the shutdown. `router_for` returns what responds to the requests of a connection.
     pub async fn serve<R>(self, router_for: R)
     where
-        R: Fn(HttpClient<'_>) -> Result<axum::Router> + Clone + Send + Sync + 'static,
+        R: Fn(HttpClient) -> axum::Router + Clone + Send + Sync + 'static,
     {
         let handle =
             |stream, permit| handle_connection(stream, permit, self.tls.borrow().clone(), router_for.clone());
@@ -68,7 +69,7 @@ async fn handle_connection<R>(
     router_for: R,
 ) -> Result<()>
 where
-    R: Fn(HttpClient<'_>) -> Result<axum::Router> + Send + 'static,
+    R: Fn(HttpClient) -> axum::Router + Send + 'static,
 {
     let mut first_byte = [0];
     let byte_count = timeout(REQUEST_HEADER_TIMEOUT, stream.peek(&mut first_byte))
@@ -80,13 +81,11 @@ where
     let address = stream.peer_addr()?.ip();
     let stream = MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))?;
     if first_byte != [TLS_HANDSHAKE_RECORD] {
-        let router = router_for(HttpClient { address, tls: None })?;
+        let router = router_for(HttpClient { address, is_encrypted: false, certificate: None });
         return serve_requests(stream, router).await;
     }
-    let stream = timeout(REQUEST_HEADER_TIMEOUT, TlsAcceptor::from(tls).accept(stream))
-        .await
-        .context("the TLS handshake took too long")??;
-    let router = router_for(HttpClient { address, tls: Some(stream.get_ref().1) })?;
+    let (stream, certificate) = accept_tls(stream, tls, REQUEST_HEADER_TIMEOUT).await?;
+    let router = router_for(HttpClient { address, is_encrypted: true, certificate });
     serve_requests(stream, router).await
 }
 
@@ -132,7 +131,7 @@ mod tests {
         let shutdown = CancellationToken::new();
         let router = axum::Router::new().route("/", get(|| async { "page" }));
         let port = HttpPort { listener, purpose: "test", tls: test_tls().0, shutdown: shutdown.clone() };
-        let server_task = tokio::spawn(port.serve(move |_| Ok(router.clone())));
+        let server_task = tokio::spawn(port.serve(move |_| router.clone()));
         let mut silent_client = TcpStream::connect(address).await.unwrap();
         let mut active_client = TcpStream::connect(address).await.unwrap();
         active_client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
@@ -167,7 +166,7 @@ mod tests {
         let router = axum::Router::new().route("/", post(refuse));
         let port =
             HttpPort { listener, purpose: "test", tls: server_tls, shutdown: CancellationToken::new() };
-        tokio::spawn(port.serve(move |_| Ok(router.clone())));
+        tokio::spawn(port.serve(move |_| router.clone()));
         let response = upload(TcpStream::connect(address).await.unwrap()).await;
         assert!(response.ends_with("the disk is full"), "{response}");
         let stream = TcpStream::connect(address).await.unwrap();

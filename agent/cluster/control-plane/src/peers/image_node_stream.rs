@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -13,15 +13,12 @@ use http::{Request, Response, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use registry::{NodeTransport, RequestingNode};
-use rustls::{ClientConfig, ServerConfig};
-use tcp_connections::{ConnectionPermit, record_connection_purpose, send_http_request};
-use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tcp_connections::{record_connection_purpose, send_http_request};
 use tokio::time::timeout;
 
-use crate::peers::member_stream::{accept_member_stream, open_member_stream};
+use crate::peers::member_client::MemberClient;
+use crate::peers::member_stream::{MemberStream, MemberStreamHandlers};
 use crate::peers::node_stream::NodeStreamKind;
-use crate::state::member_roster::MemberRoster;
 
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time to connect to a node. Others can send the layer, or the registry.
@@ -29,41 +26,33 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that could not be reached is not asked again for this long, so that it delays only one pull.
 const UNREACHABLE_NODE_PAUSE: Duration = Duration::from_secs(60);
 
-/// Answers the requests of other nodes. It is set when the node's services start, after the listener.
-pub type NodeBlobRouter = Arc<OnceLock<axum::Router>>;
+/// Lets `router` answer the requests of other members for layers and blobs.
+pub fn serve_image_streams(handlers: &MemberStreamHandlers, router: axum::Router) {
+    handlers.set(NodeStreamKind::Images, move |stream| Box::pin(serve_request(stream, router.clone())));
+}
 
-/// Serves a connection from another node.
-pub async fn serve_image_node_stream(
-    stream: TcpStream,
-    permit: Option<ConnectionPermit>,
-    tls: Arc<ServerConfig>,
-    roster: &MemberRoster,
-    router: &NodeBlobRouter,
-) -> Result<()> {
+async fn serve_request(MemberStream { node, stream }: MemberStream, router: axum::Router) -> Result<()> {
     record_connection_purpose("images");
-    let (name, stream) = accept_member_stream(stream, permit, tls, roster).await?;
-    let router = router.get().context("the node is still starting")?.clone();
-    let service = TowerToHyperService::new(router.layer(Extension(RequestingNode(name))));
+    let service = TowerToHyperService::new(router.layer(Extension(RequestingNode(node))));
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
+        // A node that is revoked could otherwise continue to use its open connection.
+        .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     Ok(connection.await?)
 }
 
 /// Sends requests for layers and blobs to other members.
 pub struct ImageNodeTransport {
-    own_name: String,
-    roster: MemberRoster,
-    /// The TLS configuration with this node's certificate.
-    tls: watch::Receiver<Arc<ClientConfig>>,
+    members: MemberClient,
     /// When nodes could not be reached, by name.
     unreachable_nodes: Mutex<HashMap<String, Instant>>,
 }
 
 impl ImageNodeTransport {
-    pub fn new(own_name: String, roster: MemberRoster, tls: watch::Receiver<Arc<ClientConfig>>) -> Self {
-        Self { own_name, roster, tls, unreachable_nodes: Mutex::default() }
+    pub fn new(members: MemberClient) -> Self {
+        Self { members, unreachable_nodes: Mutex::default() }
     }
 
     fn lock_unreachable_nodes(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
@@ -76,20 +65,12 @@ impl NodeTransport for ImageNodeTransport {
     fn other_nodes(&self) -> Vec<String> {
         let mut unreachable_nodes = self.lock_unreachable_nodes();
         unreachable_nodes.retain(|_, failed_at| failed_at.elapsed() < UNREACHABLE_NODE_PAUSE);
-        let members = self.roster.get();
-        let names = members.iter().map(|member| &member.name);
-        names
-            .filter(|name| **name != self.own_name && !unreachable_nodes.contains_key(*name))
-            .cloned()
-            .collect()
+        self.members.other_nodes().into_iter().filter(|name| !unreachable_nodes.contains_key(name)).collect()
     }
 
     async fn send_request(&self, node: &str, mut request: Request<Body>) -> io::Result<Response<Body>> {
-        let member = self.roster.find_by_name(node);
-        let member = member.ok_or_else(|| io::Error::other(format!("{node} is no member of the cluster")))?;
-        let tls = self.tls.borrow().clone();
-        let connection = open_member_stream(&member, NodeStreamKind::Images, &self.roster, tls);
-        let connection = timeout(CONNECT_TIMEOUT, connection).await;
+        let connection =
+            timeout(CONNECT_TIMEOUT, self.members.open_stream(node, NodeStreamKind::Images)).await;
         let stream = match connection.context("the node did not respond in time").flatten() {
             Ok(stream) => stream,
             Err(error) => {
@@ -106,17 +87,20 @@ impl NodeTransport for ImageNodeTransport {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
+    use std::sync::Arc;
 
     use axum::routing::get;
     use cluster::key_sync::NodeCertificates;
     use cluster::members::ClusterMember;
     use cluster::pki::{self, CertificateAuthority};
+    use rustls::ServerConfig;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::keys::node_tls::{NodeCredentials, NodeTls};
     use crate::peers::node_stream;
+    use crate::state::member_roster::MemberRoster;
 
     fn new_node(authority: &CertificateAuthority, name: &str, port: u16) -> (ClusterMember, NodeTls) {
         let key = pki::generate_private_key().unwrap();
@@ -139,18 +123,23 @@ mod tests {
         (member, NodeTls::new(credentials, Arc::default()).unwrap())
     }
 
+    fn new_transport(own_name: &str, roster: MemberRoster, tls: NodeTls) -> ImageNodeTransport {
+        let (own_name, tls) = (own_name.to_owned(), Arc::new(tls));
+        ImageNodeTransport::new(MemberClient { own_name, roster, tls, kubelet_port: 0 })
+    }
+
     /// Serves connections from other nodes as the API listener does.
     async fn serve_nodes(listener: TcpListener, tls: Arc<ServerConfig>, roster: MemberRoster) {
-        let router = NodeBlobRouter::default();
+        let handlers = MemberStreamHandlers::default();
         let respond = |Extension(RequestingNode(name)): Extension<RequestingNode>| async move { name };
-        router.set(axum::Router::new().route("/name", get(respond))).unwrap();
+        serve_image_streams(&handlers, axum::Router::new().route("/name", get(respond)));
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut preface = [0; 8];
             stream.read_exact(&mut preface).await.unwrap();
             assert_eq!(preface[7], NodeStreamKind::Images.to_byte());
             stream.write_all(&[node_stream::STREAM_ACCEPTED]).await.unwrap();
-            let _ = serve_image_node_stream(stream, None, tls.clone(), &roster, &router).await;
+            let _ = handlers.serve(NodeStreamKind::Images, stream, None, tls.clone(), &roster).await;
         }
     }
 
@@ -164,15 +153,14 @@ mod tests {
         let (former_member, former_tls) = new_node(&authority, "node3", 1);
         let roster = MemberRoster::new(vec![server, client], 0);
         tokio::spawn(serve_nodes(listener, server_tls.raft_server.borrow().clone(), roster.clone()));
-        let send_request = async |name: &str, tls: &NodeTls| {
-            let transport =
-                ImageNodeTransport::new(name.to_owned(), roster.clone(), tls.raft_client.subscribe());
+        let send_request = async |name: &str, tls: NodeTls| {
+            let transport = new_transport(name, roster.clone(), tls);
             let response =
                 transport.send_request("node1", Request::get("/name").body(Body::empty()).unwrap());
             axum::body::to_bytes(response.await?.into_body(), 100).await.map_err(io::Error::other)
         };
-        assert_eq!(send_request("node2", &client_tls).await.unwrap(), "node2");
-        assert!(send_request(&former_member.name, &former_tls).await.is_err());
+        assert_eq!(send_request("node2", client_tls).await.unwrap(), "node2");
+        assert!(send_request(&former_member.name, former_tls).await.is_err());
     }
 
     #[tokio::test]
@@ -183,7 +171,7 @@ mod tests {
         let (other, _) = new_node(&authority, "node1", unused_port);
         let (own, tls) = new_node(&authority, "node2", 1);
         let roster = MemberRoster::new(vec![other, own], 0);
-        let transport = ImageNodeTransport::new("node2".to_owned(), roster, tls.raft_client.subscribe());
+        let transport = new_transport("node2", roster, tls);
         assert_eq!(transport.other_nodes(), ["node1"]);
         let request = Request::get("/").body(Body::empty()).unwrap();
         assert!(transport.send_request("node1", request).await.is_err());

@@ -1,58 +1,57 @@
-//! TLS connections between members for images and volumes, in which both nodes authenticate.
+//! Accepts the streams of other members for images and volumes, in which both nodes authenticate with TLS.
 
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use anyhow::{Context, Result, ensure};
-use cluster::members::ClusterMember;
-use cluster::pki::CertificateSubject;
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ServerConfig};
+use anyhow::{Context, Result, bail};
+use futures::future::BoxFuture;
+use rustls::ServerConfig;
 use tcp_connections::{ConnectionPermit, MonitoredStream};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_rustls::server::TlsStream;
 
-use crate::peers::node_stream::{self, NodeStreamKind};
-use crate::peers::raft_transport::verify_member_certificate;
+use crate::kubelet_dialer::{HANDSHAKE_TIMEOUT, PEER_TIMEOUT};
+use crate::peers::client_identity::{TlsClientIdentity, accept_tls, identify_client};
+use crate::peers::node_stream::NodeStreamKind;
 use crate::state::member_roster::MemberRoster;
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node whose kernel does not respond for this long is considered gone.
-const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub type AcceptedMemberStream = server::TlsStream<MonitoredStream>;
-/// Takes the connection of a node that sends a volume. It is set when the node's services start, after the listener.
-pub type VolumeStreamHandler = Arc<OnceLock<Box<dyn Fn(String, AcceptedMemberStream) + Send + Sync>>>;
-
-/// Returns the name of the other node with its stream.
-pub async fn accept_member_stream(
-    stream: TcpStream,
-    permit: Option<ConnectionPermit>,
-    tls: Arc<ServerConfig>,
-    roster: &MemberRoster,
-) -> Result<(String, AcceptedMemberStream)> {
-    let stream = MonitoredStream::new(stream, PEER_TIMEOUT, permit)?;
-    let stream = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))
-        .await
-        .context("the TLS handshake took too long")??;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let subject = CertificateSubject::from_certificate(certificate.context("the node has no certificate")?)?;
-    let name = subject.node_name().context("the certificate does not belong to a node")?.to_owned();
-    ensure!(roster.is_current(&subject), "{name} is no member of the cluster");
-    Ok((name, stream))
+pub struct MemberStream {
+    /// The name of the node that opened the stream.
+    pub node: String,
+    pub stream: TlsStream<MonitoredStream>,
 }
 
-pub async fn open_member_stream(
-    member: &ClusterMember,
-    kind: NodeStreamKind,
-    roster: &MemberRoster,
-    tls: Arc<ClientConfig>,
-) -> Result<client::TlsStream<MonitoredStream>> {
-    let stream = node_stream::connect_to_member(member, kind, roster.incarnation()).await?;
-    let stream = MonitoredStream::new(stream, PEER_TIMEOUT, None)?;
-    let handshake = TlsConnector::from(tls).connect(ServerName::try_from(member.name.clone())?, stream);
-    let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await.context("the TLS handshake took too long")??;
-    verify_member_certificate(member, stream.get_ref().1.peer_certificates())?;
-    Ok(stream)
+type MemberStreamHandler = dyn Fn(MemberStream) -> BoxFuture<'static, Result<()>> + Send + Sync;
+
+/// What serves each kind of stream. The parts of a node add their handlers when they start, after the listener.
+#[derive(Clone, Default)]
+pub struct MemberStreamHandlers(Arc<Mutex<HashMap<NodeStreamKind, Arc<MemberStreamHandler>>>>);
+
+impl MemberStreamHandlers {
+    pub fn set(
+        &self,
+        kind: NodeStreamKind,
+        handler: impl Fn(MemberStream) -> BoxFuture<'static, Result<()>> + Send + Sync + 'static,
+    ) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(kind, Arc::new(handler));
+    }
+
+    /// Serves a stream whose preface this node has accepted.
+    pub(crate) async fn serve(
+        &self,
+        kind: NodeStreamKind,
+        stream: TcpStream,
+        permit: Option<ConnectionPermit>,
+        tls: Arc<ServerConfig>,
+        roster: &MemberRoster,
+    ) -> Result<()> {
+        let stream = MonitoredStream::new(stream, PEER_TIMEOUT, permit)?;
+        let (stream, certificate) = accept_tls(stream, tls, HANDSHAKE_TIMEOUT).await?;
+        let TlsClientIdentity::Member(subject) = identify_client(certificate.as_ref(), roster) else {
+            bail!("the client is no member of the cluster");
+        };
+        let node = subject.node_name().unwrap_or_default().to_owned();
+        let handler = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
+        handler.context("the node is still starting")?(MemberStream { node, stream }).await
+    }
 }

@@ -51,7 +51,7 @@ fn set_tcp_user_timeout(stream: &TcpStream, peer_timeout: Duration) -> io::Resul
 const RELAY_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
 
 /// The purpose of a connection between nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum NodeStreamKind {
     /// A client's connection, which only the leader accepts.
     ToLeader,

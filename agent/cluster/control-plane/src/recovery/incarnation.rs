@@ -27,8 +27,8 @@ use tokio::time::timeout;
 
 use crate::health::membership_loss::{MembershipLoss, MembershipStatus};
 use crate::keys::node_tls::NodeCredentials;
+use crate::peers::member_client::get_from_node;
 use crate::peers::node_client::MEMBERSHIP_API_PREFIX;
-use crate::peers::node_request::get_from_node;
 use crate::peers::node_stream::{self, NodeStreamKind};
 use crate::state::member_roster::MemberRoster;
 use crate::state::node_files::{NodeFiles, NodeMembershipState};

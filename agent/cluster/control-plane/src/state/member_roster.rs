@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cluster::members::ClusterMember;
-use cluster::pki::CertificateSubject;
 use store::Kv;
 use tokio::sync::{broadcast, watch};
 
@@ -117,14 +116,6 @@ impl MemberRoster {
         members
             .sort_by_key(|m| (voters.iter().position(|name| *name == m.name).unwrap_or(usize::MAX), !m.vote));
         members
-    }
-
-    /// Detects a node that left or was replaced by its missing or different member record.
-    pub fn is_current(&self, subject: &CertificateSubject) -> bool {
-        let is_member = |name: &str| {
-            self.members.borrow().iter().any(|m| m.name == name && m.key == subject.key_fingerprint)
-        };
-        subject.node_name().is_none_or(is_member)
     }
 
     /// Records the address from which a member connected, after TLS has verified the member's key.

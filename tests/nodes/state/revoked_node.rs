@@ -1,0 +1,69 @@
+//! The certificate of a revoked node at each port that reads certificates.
+
+use tests::TestCluster;
+
+/// Sends a request with the copied certificate of node 2. Prints the status of the response, or `closed`. An optional
+/// preface selects a kind of stream between nodes.
+const CLIENT: &str = r"
+import socket, ssl, sys
+address, port, path, *preface = sys.argv[1:]
+context = ssl.create_default_context(cafile='kept/ca.crt')
+context.check_hostname = False
+context.load_cert_chain('kept/node.crt', 'kept/node.key')
+stream = socket.create_connection((address, int(port)))
+if preface:
+    stream.sendall(preface[0].encode())
+    assert stream.recv(1) == b'+'
+stream = context.wrap_socket(stream)
+try:
+    stream.sendall(f'GET {path} HTTP/1.1\r\nHost: node1\r\n\r\n'.encode())
+    print(stream.recv(12)[9:].decode() or 'closed')
+except OSError:
+    print('closed')
+";
+
+struct PortRequest {
+    arguments: &'static str,
+    answer_to_member: &'static str,
+    answer_to_revoked_node: &'static str,
+}
+
+const REQUESTS: [PortRequest; 6] = [
+    PortRequest { arguments: "6443 /api/v1/nodes", answer_to_member: "200", answer_to_revoked_node: "401" },
+    PortRequest {
+        arguments: "6443 /unknown BRAMBLEI",
+        answer_to_member: "404",
+        answer_to_revoked_node: "closed",
+    },
+    PortRequest { arguments: "10250 /machine", answer_to_member: "200", answer_to_revoked_node: "403" },
+    PortRequest { arguments: "10250 /machine/usage", answer_to_member: "200", answer_to_revoked_node: "403" },
+    PortRequest {
+        arguments: "10250 /pod-network/probe-pod",
+        answer_to_member: "200",
+        answer_to_revoked_node: "403",
+    },
+    PortRequest { arguments: "5000 /v2/", answer_to_member: "200", answer_to_revoked_node: "401" },
+];
+
+/// The cluster keeps its CA, because a node without a vote never had the CA's key. So TLS still accepts the certificate.
+#[test]
+fn certificate_of_a_revoked_node_is_refused_at_each_port() {
+    let cluster = TestCluster::start("revoked", "--nodes 2 --no-enable");
+    let address = cluster.node_address(1);
+    cluster.run(1, "kube-config enable-master && kube-config enable-addon registry");
+    cluster
+        .run(2, &format!("kube-config enable-worker {address} --no-vote && cp -r /var/lib/bramble/pki kept"));
+    cluster.wait_for_ready_node(1);
+    cluster.wait_for_ready_node(2);
+    std::fs::write(cluster.working_dir_on_host(2).join("client.py"), CLIENT).expect("a file of the node");
+    let command = |request: &PortRequest| format!("python3 client.py {address} {}", request.arguments);
+    for request in &REQUESTS {
+        cluster.wait_for_stdout(2, &command(request), request.answer_to_member);
+    }
+
+    cluster.run(1, "kube-config revoke-node node2");
+    for request in &REQUESTS {
+        let answer = cluster.run(2, &command(request));
+        assert_eq!(answer.trim(), request.answer_to_revoked_node, "{}", request.arguments);
+    }
+}
