@@ -25,6 +25,7 @@ use bramble_control_plane::ClusterBootstrap;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
 use bramble_control_plane::leader::added_ipv6_ranges::add_configured_ipv6_ranges;
+use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_new_cluster};
 use bramble_control_plane::membership::node_name::validate_node_name;
 use bramble_control_plane::peers::join_client::JoinClient;
 use bramble_control_plane::recovery::damaged_replica;
@@ -32,8 +33,7 @@ use bramble_control_plane::state::join_tokens;
 use bramble_control_plane::state::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
-use cluster::members::{ClusterMember, new_raft_id};
-use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
+use cluster::pki::{self, CertificateAndKey};
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
@@ -354,43 +354,15 @@ impl NodeAgent {
         settings: ClusterSettings,
         ports: NodeListeners,
     ) -> Result<RunningNode> {
-        let cluster_id: String = format!("{:08x}", rand::random::<u32>());
-        let authority = CertificateAuthority::create(&cluster_id)?;
-        let key = pki::generate_private_key()?;
-        let name = self.config.node_name_or_hostname();
-        validate_node_name(&name)?;
-        let (certificate, fingerprint) =
-            authority.sign_node_certificate(&pki::create_signing_request(&key)?, &name)?;
-        let ca = authority.certificate_and_key().certificate.clone();
-        self.files.save_pki(&CertificateAndKey { certificate, key }, &ca)?;
-        let member = ClusterMember {
-            name,
-            id: new_raft_id(),
+        let config = NewClusterConfig {
+            node_name: self.config.node_name_or_hostname(),
             addresses: vec![address],
-            port: self.config.api_port,
-            vote: true,
-            key: fingerprint,
-            format: store::LOG_FORMAT_VERSION,
-        };
-        let state = NodeMembershipState {
-            cluster_id,
-            members: vec![member.clone()],
-            member,
-            settings,
-            pod_cidr: None,
-            ipv6_pod_cidr: None,
-            first: true,
-            incarnation: 0,
-            is_only_voter: Some(true),
+            api_port: self.config.api_port,
             fixed_address,
+            settings,
+            baked_join_token: self.config.baked_join_token()?,
         };
-        let baked_join_token = self.config.baked_join_token()?;
-        let bootstrap = ClusterBootstrap {
-            certificate_authority: CertificateAuthority::from_certificate_and_key(
-                authority.certificate_and_key().clone(),
-            )?,
-            baked_join_token,
-        };
+        let (state, bootstrap) = prepare_new_cluster(config, &self.files)?;
         let node = self.start_node(state.clone(), ports, Some(bootstrap)).await?;
         let local_address = SocketAddr::from(([127, 0, 0, 1], self.config.api_port));
         let kubeconfig_result = ClusterCas::load(node.kv())

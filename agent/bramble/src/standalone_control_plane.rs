@@ -14,12 +14,11 @@ use bramble_control_plane::audit_config::AuditLogConfig;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
 use bramble_control_plane::membership::api::{self, MemberUpdate};
+use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_new_cluster};
 use bramble_control_plane::membership::node_name::validate_node_name;
 use bramble_control_plane::options::ControlPlaneOptions;
-use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
-use bramble_control_plane::{ClusterBootstrap, ControlPlane, ControlPlaneConfig};
-use cluster::members::{ClusterMember, new_raft_id};
-use cluster::pki::{self, CertificateAndKey, CertificateAuthority};
+use bramble_control_plane::state::node_files::NodeFiles;
+use bramble_control_plane::{ControlPlane, ControlPlaneConfig};
 use tokio::net::TcpListener;
 
 use crate::config::AgentConfig;
@@ -241,34 +240,16 @@ async fn create_cluster(
 ) -> Result<ControlPlane> {
     ensure_no_foreign_files(&config.data_dir)?;
     files.delete_cluster_files()?;
-    let cluster_id = format!("{:08x}", rand::random::<u32>());
-    let authority = CertificateAuthority::create(&cluster_id)?;
-    let (key, name) = (pki::generate_private_key()?, config.node_name.clone());
-    let (certificate, fingerprint) =
-        authority.sign_node_certificate(&pki::create_signing_request(&key)?, &name)?;
-    files.save_pki(&CertificateAndKey { certificate, key }, &authority.certificate_and_key().certificate)?;
     let listen_address = listener.local_addr()?;
-    let member = ClusterMember {
-        name,
-        id: new_raft_id(),
+    let cluster_config = NewClusterConfig {
+        node_name: config.node_name.clone(),
         addresses: member_addresses(listen_address),
-        port: listen_address.port(),
-        vote: true,
-        key: fingerprint,
-        format: store::LOG_FORMAT_VERSION,
-    };
-    let state = NodeMembershipState {
-        cluster_id,
-        members: vec![member.clone()],
-        member,
-        settings: config.cluster_settings()?,
-        pod_cidr: None,
-        ipv6_pod_cidr: None,
-        first: true,
-        incarnation: 0,
-        is_only_voter: Some(true),
+        api_port: listen_address.port(),
         fixed_address: None,
+        settings: config.cluster_settings()?,
+        baked_join_token: None,
     };
+    let (state, bootstrap) = prepare_new_cluster(cluster_config, files)?;
     let plane_config = ControlPlaneConfig {
         settings: config.control_plane_settings(),
         files,
@@ -276,11 +257,7 @@ async fn create_cluster(
         options,
         api_listener: listener,
     };
-    let plane = ControlPlane::start(
-        plane_config,
-        Some(ClusterBootstrap { certificate_authority: authority, baked_join_token: None }),
-    )
-    .await?;
+    let plane = ControlPlane::start(plane_config, Some(bootstrap)).await?;
     if let Err(error) = files.save_state(&state) {
         plane.stop().await;
         return Err(error);
@@ -314,6 +291,7 @@ fn ensure_no_foreign_files(data_dir: &Path) -> Result<()> {
 
 #[cfg(test)]
 pub mod tests {
+    use cluster::pki::{self, CertificateAndKey};
     use std::time::Duration;
 
     use api_client::{ApiClient, ResourceApi};

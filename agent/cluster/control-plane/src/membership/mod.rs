@@ -2,4 +2,5 @@
 
 pub mod api;
 pub mod member_sync;
+pub mod new_cluster;
 pub mod node_name;
