@@ -124,15 +124,15 @@ impl Default for AgentConfig {
         Self {
             node_name: String::new(),
             address: None,
-            data_dir: "/var/lib/bramble".into(),
+            data_dir: agent_socket::DEFAULT_DATA_DIR.into(),
             manifests_dir: None,
             run_dir: "/run/bramble".into(),
             cluster_secret: None,
             cgroup_root: "/bramble".into(),
             tls_san: Vec::new(),
-            api_port: 6443,
-            kubelet_port: 10250,
-            status_port: 8080,
+            api_port: agent_socket::DEFAULT_API_PORT,
+            kubelet_port: agent_socket::DEFAULT_KUBELET_PORT,
+            status_port: agent_socket::DEFAULT_STATUS_PORT,
             status_page: StatusPageSettings::default(),
             cluster_cidr: settings.cluster_cidr.into(),
             service_cidr: settings.service_cidr.into(),
@@ -198,12 +198,12 @@ impl AgentConfig {
 
     /// The default configuration, with the hostname as the node's name.
     pub fn default_with_hostname() -> Self {
-        Self { node_name: hostname(), ..Self::default() }
+        Self { node_name: agent_socket::node_name_or_hostname(""), ..Self::default() }
     }
 
     /// The configured name of the node, or else the hostname.
     pub fn node_name_or_hostname(&self) -> String {
-        if self.node_name.is_empty() { hostname() } else { self.node_name.clone() }
+        agent_socket::node_name_or_hostname(&self.node_name)
     }
 
     /// The token for the secret that was baked into the card image.
@@ -284,10 +284,6 @@ impl From<&ImageRegistryConfig> for runtime::RegistryConfig {
             skip_tls_verification: r.insecure_skip_verify,
         }
     }
-}
-
-fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().to_lowercase()
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ enum BrambleCommand {
     /// Run this node, or with --roles control-plane only the Kubernetes API.
     Agent {
         /// The node's configuration file.
-        #[arg(long, default_value = "/etc/bramble/config.toml", conflicts_with = "roles")]
+        #[arg(long, default_value = agent_socket::AGENT_CONFIG_PATH, conflicts_with = "roles")]
         config: PathBuf,
         #[command(flatten)]
         alone: standalone_control_plane::ControlPlaneArgs,

@@ -2,18 +2,16 @@
 
 use std::path::Path;
 
-use agent_socket::{FindingStatus, ManifestFinding, ManifestReport, ManifestText};
+use agent_socket::{AGENT_CONFIG_PATH, FindingStatus, ManifestFinding, ManifestReport, ManifestText};
 use anyhow::Result;
 use controllers::{ControllerManagerConfig, ReservedPort};
 use manifest_check::{TargetClusterSettings, check_manifests};
 
 use crate::config::AgentConfig;
 
-const CONFIG_FILE: &str = "/etc/bramble/config.toml";
-
 /// Uses the defaults on a machine that is not a node.
 pub async fn check_with_node_settings(files: Vec<ManifestText>) -> Result<ManifestReport> {
-    let (config, config_finding) = match AgentConfig::from_file(Path::new(CONFIG_FILE)) {
+    let (config, config_finding) = match AgentConfig::from_file(Path::new(AGENT_CONFIG_PATH)) {
         Ok(config) => (config, None),
         Err(error) => {
             // The causes can quote lines of the file, which may have passwords.
@@ -21,7 +19,7 @@ pub async fn check_with_node_settings(files: Vec<ManifestText>) -> Result<Manife
             let remedy = "run the command as root, and correct the file if it is not valid";
             (
                 AgentConfig::default(),
-                Some(ManifestFinding::for_file(FindingStatus::Unknown, CONFIG_FILE, message, remedy)),
+                Some(ManifestFinding::for_file(FindingStatus::Unknown, AGENT_CONFIG_PATH, message, remedy)),
             )
         }
     };

@@ -40,7 +40,7 @@ pub struct ControlPlaneArgs {
     #[arg(long, value_enum)]
     roles: Vec<AgentRole>,
     /// Directory for the cluster's state and the administrator's kubeconfig.
-    #[arg(long, default_value = "/var/lib/bramble", requires = "roles")]
+    #[arg(long, default_value = agent_socket::DEFAULT_DATA_DIR, requires = "roles")]
     data_dir: PathBuf,
     /// Address and port of the API.
     #[arg(long, default_value = "127.0.0.1:6443", requires = "roles")]

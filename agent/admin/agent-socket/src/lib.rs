@@ -5,6 +5,7 @@
 
 mod addon_messages;
 mod address_messages;
+mod agent_defaults;
 mod backup_messages;
 mod client;
 mod faults;
@@ -18,6 +19,10 @@ mod volume_messages;
 
 pub use addon_messages::{AddonInfo, AddonRequest, AddonWorkload};
 pub use address_messages::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
+pub use agent_defaults::{
+    AGENT_CONFIG_FILE, AGENT_CONFIG_PATH, DEFAULT_API_PORT, DEFAULT_DATA_DIR, DEFAULT_KUBELET_PORT,
+    DEFAULT_STATUS_PORT, NODE_STATE_FILE, node_name_or_hostname,
+};
 pub use backup_messages::{BackupRequest, RestoreRequest, describe_age};
 pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, request_agent_info};
 pub use faults::no_leader_fault;

@@ -173,7 +173,7 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
         Err(error) => (AgentSettings::default(), Some(error.to_string())),
     };
     let agent = request_agent_info(socket).await;
-    let is_member = settings.data_dir.join("node.json").exists();
+    let is_member = settings.is_node_in_cluster();
     let kernel_log = kernel::read_log().await;
     let state_directory = machine::existing_directory(&settings.data_dir);
     let sensors = MachineReport::read(root, state_directory);

@@ -205,7 +205,7 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     // The defaults of an image do not know the board.
     settings.wifi = settings.wifi.filter(|_| has_wifi(root));
     // A file that cannot be read is replaced: without a keyboard, this is the only way to repair it.
-    let agent_config = text_file::read_text(&root.join(plan::AGENT_CONFIG_FILE)).unwrap_or_default();
+    let agent_config = text_file::read_text(&root.join(agent_socket::AGENT_CONFIG_FILE)).unwrap_or_default();
     let kept_settings = plan::find_added_agent_settings(&agent_config, &applied_text.unwrap_or_default());
     let plan = plan::plan_first_boot(&settings, &unique_suffix(root), kept_settings)
         .context("the agent's settings")?;

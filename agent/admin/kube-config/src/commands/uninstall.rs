@@ -10,12 +10,11 @@ use std::process::Command;
 use agent_socket::command_as_root;
 use anyhow::{Context, Result, bail};
 
+use crate::host::agent_settings::AgentSettings;
 use crate::host::systemd_service;
 
 const PRERM_SCRIPT: &str = include_str!("../../../../../image-builder/deb/prerm");
 const POSTRM_SCRIPT: &str = include_str!("../../../../../image-builder/deb/postrm");
-/// Exists while this node is in a cluster.
-const NODE_STATE_FILE: &str = "/var/lib/bramble/node.json";
 
 /// Removes the node. `purge` also deletes the configuration and the volumes of pods.
 pub(crate) fn run(purge: bool) -> Result<()> {
@@ -25,7 +24,9 @@ pub(crate) fn run(purge: bool) -> Result<()> {
     systemd_service::require_no_agent_in_terminal(&format!(
         "type `{kube_config} disable-node`, end it with Ctrl+C"
     ))?;
-    if !systemd_service::is_service_installed() && Path::new(NODE_STATE_FILE).exists() {
+    // A mistake in the configuration must not prevent the removal.
+    let settings = AgentSettings::load(Path::new("/")).unwrap_or_default();
+    if !systemd_service::is_service_installed() && settings.is_node_in_cluster() {
         bail!(
             "this node is in a cluster: start the agent with `{} agent`, type `{kube_config} disable-node`, \
              end the agent with Ctrl+C, then type this again",

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use agent_socket::AGENT_CONFIG_FILE;
 use anyhow::{Context, Result, bail};
 use boot_slots::{BootState, Slot, SpareSlot};
 use clap::{Args, ValueHint};
@@ -11,7 +12,7 @@ use update_bundle::TrustedKeys;
 use upgrade::{ClusterUpdateSource, ClusterUpgrade, NodeCard, UPDATE_KEYS_DIRECTORY, UpdateOptions};
 
 use crate::agent_request::request_agent_info;
-use crate::host::agent_settings::{AGENT_CONFIG_FILE, AgentSettings};
+use crate::host::agent_settings::AgentSettings;
 use crate::kubectl::NODE_KUBECONFIG;
 use crate::output::json::print_json;
 use crate::output::progress_printer::ProgressPrinter;

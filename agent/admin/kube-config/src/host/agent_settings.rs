@@ -4,11 +4,10 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use agent_socket::{AGENT_CONFIG_FILE, NODE_STATE_FILE};
 use cluster::address_ranges::{DualStackCidr, Ipv6RangesError};
 use cluster::join::ClusterSettings;
 use serde::Deserialize;
-
-pub(crate) const AGENT_CONFIG_FILE: &str = "etc/bramble/config.toml";
 
 /// Why the settings cannot be used. The messages never contain lines of the file, which may have passwords.
 #[derive(Debug, thiserror::Error)]
@@ -38,10 +37,10 @@ impl Default for AgentSettings {
         let cluster = ClusterSettings::default();
         Self {
             node_name: String::new(),
-            data_dir: "/var/lib/bramble".into(),
-            api_port: 6443,
-            kubelet_port: 10250,
-            status_port: 8080,
+            data_dir: agent_socket::DEFAULT_DATA_DIR.into(),
+            api_port: agent_socket::DEFAULT_API_PORT,
+            kubelet_port: agent_socket::DEFAULT_KUBELET_PORT,
+            status_port: agent_socket::DEFAULT_STATUS_PORT,
             cluster_cidr: cluster.cluster_cidr.into(),
             service_cidr: cluster.service_cidr.into(),
             update_index: None,
@@ -65,11 +64,11 @@ impl AgentSettings {
 
     /// The name that the node has, or gets when it joins a cluster.
     pub(crate) fn node_name_or_hostname(&self) -> String {
-        if self.node_name.is_empty() {
-            rustix::system::uname().nodename().to_string_lossy().to_lowercase()
-        } else {
-            self.node_name.clone()
-        }
+        agent_socket::node_name_or_hostname(&self.node_name)
+    }
+
+    pub(crate) fn is_node_in_cluster(&self) -> bool {
+        self.data_dir.join(NODE_STATE_FILE).exists()
     }
 
     /// The settings of a cluster that this node creates.

@@ -5,10 +5,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use agent_socket::AGENT_CONFIG_FILE;
 use regex::Regex;
 use serde_json::Value;
 
-use crate::host::agent_settings::{AGENT_CONFIG_FILE, describe_toml_error};
+use crate::host::agent_settings::describe_toml_error;
 
 /// The settings for the first boot of a card, which may have new passwords.
 const CARD_SETTINGS_FILE: &str = "boot/bramble.toml";

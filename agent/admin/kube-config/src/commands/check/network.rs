@@ -85,7 +85,7 @@ fn read_cluster_settings(data_dir: &Path) -> Option<ClusterSettings> {
     struct NodeState {
         settings: ClusterSettings,
     }
-    let text = std::fs::read(data_dir.join("node.json")).ok()?;
+    let text = std::fs::read(data_dir.join(agent_socket::NODE_STATE_FILE)).ok()?;
     Some(serde_json::from_slice::<NodeState>(&text).ok()?.settings)
 }
 

@@ -6,12 +6,12 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::Path;
 
-use agent_socket::command_as_root;
+use agent_socket::{AGENT_CONFIG_FILE, command_as_root};
 use procfs::net::TcpState;
 use procfs::process::FDTarget;
 
 use super::{CheckResult, network};
-use crate::host::agent_settings::{AGENT_CONFIG_FILE, AgentSettings};
+use crate::host::agent_settings::AgentSettings;
 
 /// The name of the agent's process.
 const AGENT_PROCESS: &str = "bramble";

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use agent_socket::AGENT_SOCKET;
+use agent_socket::{AGENT_SOCKET, NODE_STATE_FILE};
 use anyhow::{Result, bail};
 use card_settings::DataDiskSettings;
 use data_disk::{DataDirectory, DataDiskError, DataLocks, lock_and_mount_data_disk};
@@ -17,8 +17,6 @@ use crate::host::files::{STATE_DIRECTORY, read_if_exists, replace_file};
 pub(super) const APPLIED_DISK_FILE: &str = "data-disk.json";
 /// Why a move has failed in this boot. Each attempt erases the disk and stops the pods.
 pub(super) const FAILED_MOVE_FILE: &str = "run/bramble-failed-move";
-/// The agent has this file in its data directory while the node is in a cluster.
-const NODE_STATE_FILE: &str = "node.json";
 /// The time that a USB disk may need to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
+use agent_socket::AGENT_CONFIG_FILE;
 use card_settings::{
     DataDiskSettings, ImageRegistrySettings, NetworkSettings, NodeRole, NodeSettings, WifiSettings,
 };
 use serde::{Deserialize, Serialize};
 
-pub const AGENT_CONFIG_FILE: &str = "etc/bramble/config.toml";
 const AUTHORIZED_KEYS_FILE: &str = "etc/ssh/authorized_keys/root";
 const WIFI_CONFIG_FILE: &str = "etc/bramble/wifi.conf";
 const NETWORK_CONFIG_FILE: &str = "etc/systemd/network/10-bramble.network";

@@ -37,7 +37,8 @@ fn plan_has_all_settings_of_the_file() {
         "the gateway is the default DNS server: {network_without_dns}"
     );
     assert!(network.contains("Name=wlan*") && network.contains("Address=fd00::3/64"), "{network}");
-    let agent: toml::Table = planned_content(&plan, plan::AGENT_CONFIG_FILE).unwrap().parse().unwrap();
+    let agent: toml::Table =
+        planned_content(&plan, agent_socket::AGENT_CONFIG_FILE).unwrap().parse().unwrap();
     assert_eq!(agent["address"].as_str(), Some("192.168.1.103"));
     assert_eq!(agent["registries"]["docker.io"]["password"].as_str(), Some("secret"));
     assert_eq!(agent["update_index"].as_str(), Some("https://updates.example/update-index.json"));
@@ -119,7 +120,7 @@ fn added_agent_settings_survive_a_second_application() {
     card.run_first_boot().unwrap();
     let added_text = format!("data_dir = \"/mnt/data\"\n{}", index("added"));
     let agent_config = added_text.clone() + &card.read_text("root/etc/bramble/config.toml");
-    fs::write(card.root_path().join(plan::AGENT_CONFIG_FILE), agent_config).unwrap();
+    fs::write(card.root_path().join(agent_socket::AGENT_CONFIG_FILE), agent_config).unwrap();
     assert_eq!(apply_again(""), format!("{added_text}[labels]\n[registries]").parse().unwrap());
     assert_eq!(apply_again(&index("card"))["update_index"].as_str(), Some("https://card.example/index.json"));
     let settings = apply_again("");
