@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::auth::password_file::{PasswordFile, PasswordSecretFormat};
 use crate::auth::password_hash::verify_password;
-use crate::routing::url_path::{PathRewrite, normalize_path};
+use crate::routing::url_path::{PathRewrite, clean_path, has_dot_segment, normalize_path};
 use crate::serving::proxy_protocol::{HeaderStart, classify_header_start, parse_client};
 use crate::serving::request_host::{host_of_authority, request_authority};
 use crate::translate::annotations::IngressAnnotations;
@@ -27,7 +27,7 @@ pub fn check_proxy_header(input: &[u8]) {
     }
 }
 
-/// A normalized path cannot name another directory, and a rewritten one is valid in a request line.
+/// A normalized or cleaned path cannot name another directory, and a rewritten one is valid in a request line.
 pub fn check_request_target(input: &[u8]) {
     let Ok(request) = Request::get(input).header("host", input).body(()) else { return };
     let _ = request_authority(&request).map(host_of_authority);
@@ -35,6 +35,11 @@ pub fn check_request_target(input: &[u8]) {
     let Some(normalized) = normalize_path(path).filter(|_| path.starts_with('/')) else { return };
     assert!(normalized.starts_with('/') && !normalized.contains("//"), "{normalized}");
     assert!(!normalized.split('/').any(|segment| matches!(segment, "." | "..")), "{normalized}");
+    let cleaned = clean_path(path).expect("a valid path");
+    assert!(
+        !has_dot_segment(&cleaned) && normalize_path(&cleaned).as_ref() == Some(&normalized),
+        "{cleaned}"
+    );
     let rewritten = PathRewrite::ReplaceFullPath(normalized).rewrite(path, None);
     assert!(rewritten.parse::<Uri>().is_ok(), "{rewritten}");
 }

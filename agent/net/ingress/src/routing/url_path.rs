@@ -2,10 +2,15 @@
 //!
 //! Routes are selected by the normalized path. Otherwise `/%61dmin` or `/x/../admin` would avoid the route of `/admin`
 //! with its access rules, although the application treats all three as the same page.
+//!
+//! Filters, authentication services and the application get the cleaned path, which is still percent-encoded. Otherwise
+//! a service that admits all of `/public/` would also admit `/public/../admin`.
+
+use std::borrow::Cow;
 
 use http::uri::PathAndQuery;
 use http::{StatusCode, Uri};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use regex::Regex;
 use resources::percent_decode;
 
@@ -31,6 +36,73 @@ const ESCAPED_IN_ENCODED_PATH: &AsciiSet = &ESCAPED_IN_PATH.remove(b'%');
 /// The variables of nginx that the target of a redirect can have, apart from groups.
 const REDIRECT_VARIABLES: [&str; 9] =
     ["scheme", "host", "http_host", "server_name", "request_uri", "uri", "args", "query_string", "is_args"];
+
+/// The separators of segments. Many applications decode a path before they split it.
+const SLASHES: [&str; 3] = ["/", "%2F", "%2f"];
+
+/// Returns the path of a request without `.`, `..`, repeated slashes and needless escapes. Other escapes stay, such as
+/// `%2F` in the name of a project. The normalized path does not change. Returns `None` if an escape is invalid or the
+/// path leaves the root.
+pub(crate) fn clean_path(path: &str) -> Option<Cow<'_, str>> {
+    let is_plain = path.starts_with('/') && !["%", "//", "/."].iter().any(|text| path.contains(text));
+    // `OPTIONS *` asks about the whole server.
+    if is_plain || path == "*" {
+        return Some(Cow::Borrowed(path));
+    }
+    let path = format!("/{}", decode_unreserved(path)?);
+    let mut segments: Vec<(&str, &str)> = Vec::new();
+    let mut follows_dots = false;
+    let mut rest = path.as_str();
+    while follows_dots || !rest.is_empty() {
+        let (slash, text) = split_slash(rest).unwrap_or(("/", ""));
+        let mut offsets = text.match_indices(['/', '%']).map(|(offset, _)| offset);
+        let name;
+        (name, rest) = text
+            .split_at(offsets.find(|offset| split_slash(&text[*offset..]).is_some()).unwrap_or(text.len()));
+        // In `/a/b/..%2Fc`, the escape must not join `a` and `c` into one name.
+        let slash = if follows_dots { "/" } else { slash };
+        follows_dots = is_dot_segment(name);
+        match name {
+            "." => {}
+            ".." => while segments.pop()?.1.is_empty() {},
+            _ => {
+                segments.pop_if(|last| slash == "/" && *last == ("/", ""));
+                segments.push((slash, name));
+            }
+        }
+    }
+    Some(segments.into_iter().flat_map(|(slash, name)| [slash, name]).collect())
+}
+
+/// Splits a text that starts with a separator into the separator and the rest.
+fn split_slash(text: &str) -> Option<(&'static str, &str)> {
+    SLASHES.into_iter().find_map(|slash| Some((slash, text.strip_prefix(slash)?)))
+}
+
+fn is_dot_segment(segment: &str) -> bool {
+    matches!(segment, "." | "..")
+}
+
+/// Whether a path has the segment `.` or `..`, with or without escapes.
+pub(crate) fn has_dot_segment(path: &str) -> bool {
+    percent_decode_str(path).decode_utf8_lossy().split('/').any(is_dot_segment)
+}
+
+/// Decodes the characters that mean the same with and without an escape (RFC 3986, section 2.3).
+fn decode_unreserved(path: &str) -> Option<String> {
+    let mut decoded = String::with_capacity(path.len());
+    let mut rest = path;
+    while let Some(offset) = rest.find('%') {
+        decoded.push_str(&rest[..offset]);
+        let escape;
+        (escape, rest) = rest[offset..].split_at_checked(3)?;
+        match percent_decode(escape)?[..] {
+            [byte] if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => decoded.push(byte.into()),
+            _ => decoded.push_str(escape),
+        }
+    }
+    Some(decoded + rest)
+}
 
 /// Decodes a path, merges slashes and resolves `.` and `..`. Returns `None` if the path is invalid or leaves the root.
 pub(crate) fn normalize_path(path: &str) -> Option<String> {
@@ -103,7 +175,7 @@ pub(crate) enum PathRewrite {
 }
 
 impl PathRewrite {
-    /// Returns the new path with the query, encoded. `path` is as the client sent it, and is valid.
+    /// Returns the new path with the query, encoded. `path` is encoded, and is valid.
     pub fn rewrite(&self, path: &str, query: Option<&str>) -> String {
         let target = match self {
             Self::ReplaceFullPath(replacement) => append_query(encode_filter_path(replacement), query),
@@ -186,17 +258,14 @@ fn replace_prefix(path: &str, prefix: &str, replacement: &str) -> String {
 /// Returns what follows the first segments of the normalized path and the next slash, with the escapes of the client.
 fn path_after_segments(path: &str, segment_count: usize) -> Option<String> {
     // An application that resolves `..` differently could leave the new prefix, so it is resolved here.
-    let decoded = percent_decode(path)?;
-    let has_dot_segments = decoded.split(|byte| *byte == b'/').any(|segment| matches!(segment, b"." | b".."));
-    let path = if has_dot_segments { encode_path(&normalize_path_bytes(path)?) } else { path.to_owned() };
+    let path = clean_path(path)?;
     // This text has the same offsets as the path.
     let with_slashes = path.replace("%2F", "///").replace("%2f", "///");
     let mut rest = with_slashes.as_str();
     for _ in 0..segment_count {
         rest = rest.trim_start_matches('/').trim_start_matches(|character| character != '/');
     }
-    let rest = &path[path.len() - rest.len()..];
-    let rest = ["/", "%2F", "%2f"].iter().find_map(|slash| rest.strip_prefix(slash))?;
+    let (_, rest) = split_slash(&path[path.len() - rest.len()..])?;
     Some(rest.trim_start_matches('/').to_owned())
 }
 
@@ -293,7 +362,43 @@ mod tests {
         }
     }
 
+    #[test]
+    fn cleaned_paths_keep_meaningful_escapes() {
+        for (path, expected) in [
+            ("/a/.b/c../", Some("/a/.b/c../")),
+            ("*", Some("*")),
+            ("", Some("/")),
+            ("a/../b", Some("/b")),
+            ("//a///b//", Some("/a/b/")),
+            ("/public/../admin", Some("/admin")),
+            ("/public/%2e%2E/%61dmin%7e", Some("/admin~")),
+            ("/public/..%2fadmin", Some("/admin")),
+            ("/a/b%2F..%2Fc", Some("/a/c")),
+            ("/a/%2F../b", Some("/b")),
+            ("/a/b/..", Some("/a/")),
+            ("/a//.", Some("/a/")),
+            ("/a%2Fb/./c%2fd/x/..", Some("/a%2Fb/c%2fd/")),
+            ("/to/https%3A%2F%2Fa%3Fb%23%20%FF", Some("/to/https%3A%2F%2Fa%3Fb%23%20%FF")),
+            ("/a/%25%32%65%252e/b", Some("/a/%252e%252e/b")),
+            ("/a/%2e%2e/..", None),
+            ("/%%32e", None),
+            ("/%2é", None),
+        ] {
+            assert_eq!(clean_path(path).as_deref(), expected, "{path}");
+        }
+    }
+
     proptest! {
+        #[test]
+        fn cleaning_does_not_change_the_route(path in "/([a./]|/\\.\\.|%2[eEfF5]|%61|é){0,12}") {
+            let cleaned = clean_path(&path);
+            prop_assert_eq!(cleaned.as_deref().map(normalize_path), normalize_path(&path).map(Some));
+            if let Some(cleaned) = cleaned.as_deref() {
+                prop_assert!(!has_dot_segment(cleaned) && !cleaned.contains("//"), "{cleaned}");
+                prop_assert_eq!(clean_path(cleaned), Some(cleaned.into()));
+            }
+        }
+
         #[test]
         fn normalization_is_stable(path in "/([a-c.%/]|%2[eEfF5]|é){0,12}") {
             if let Some(normalized) = normalize_path(&path) {
@@ -319,7 +424,7 @@ mod tests {
             ("/foo/bar", "/foo", "/", "/bar"),
             ("/bar", "/", "/xyz", "/xyz/bar"),
             ("/git/a%2Fb/%FF%3f", "/git", "/", "/a%2Fb/%FF%3f"),
-            ("/git/%2F/https%3A%2F%2Fa//b", "/git", "/", "/%2F/https%3A%2F%2Fa//b"),
+            ("/git/%2F/https%3A%2F%2Fa//b", "/git", "/", "/%2F/https%3A%2F%2Fa/b"),
             ("//caf%C3%A9%2f%61%2Fb", "/café/a", "/x%20y z", "/x%20y%20z/b"),
             ("/git/a%2Fb/../../%FF", "/git", "/public", "/public/%FF"),
             ("/x/%2e%2e/git/a", "/git", "/public", "/public/a"),

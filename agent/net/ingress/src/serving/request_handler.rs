@@ -36,7 +36,7 @@ use crate::routing::filters::{RequestFilter, remove_reserved_headers};
 use crate::routing::request_matcher::RequestFacts;
 use crate::routing::route_policy::HttpsRedirect;
 use crate::routing::table::{RedirectTarget, Route, RouteAction, RoutingTable};
-use crate::routing::url_path::normalize_path;
+use crate::routing::url_path::{clean_path, normalize_path};
 use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
 use crate::serving::error_page::{error_page, preflight_response, redirect};
@@ -110,10 +110,10 @@ impl RequestHandler {
     pub async fn handle_request(
         &self,
         connection: ClientConnection,
-        request: Request<ClientBody>,
+        mut request: Request<ClientBody>,
         transfer: &Arc<Transfer>,
     ) -> Response<ResponseBody> {
-        let routed = match self.find_route(connection, &request) {
+        let routed = match self.find_route(connection, &mut request) {
             Ok(routed) => routed,
             Err(response) => return *response,
         };
@@ -139,15 +139,17 @@ impl RequestHandler {
         response
     }
 
+    /// Cleans the path of the request, so that all later steps see the path by which the route was selected.
     fn find_route(
         &self,
         connection: ClientConnection,
-        request: &Request<ClientBody>,
+        request: &mut Request<ClientBody>,
     ) -> Result<RoutedRequest, EarlyResponse> {
         if request.method() == Method::CONNECT {
             let message = "This server is not a proxy for other sites.";
             return Err(Box::new(error_page(StatusCode::METHOD_NOT_ALLOWED, message)));
         }
+        clean_uri(request.uri_mut()).ok_or_else(invalid_address)?;
         let uri = request.uri();
         let Some(authority) = request_authority(request).map(str::to_owned) else {
             return Err(Box::new(error_page(
@@ -311,6 +313,18 @@ impl RequestHandler {
         }
         set_forwarded_headers(headers, &routed.connection, routed.client, &self.trusted_proxies);
     }
+}
+
+/// Replaces the path by its cleaned form, and leaves the query as it is. Returns `None` if the path is invalid.
+fn clean_uri(uri: &mut Uri) -> Option<()> {
+    let path = clean_path(uri.path())?;
+    if path != uri.path() {
+        let target = uri.query().map_or_else(|| path.to_string(), |query| format!("{path}?{query}"));
+        let mut parts = uri.clone().into_parts();
+        parts.path_and_query = Some(target.parse().ok()?);
+        *uri = Uri::from_parts(parts).ok()?;
+    }
+    Some(())
 }
 
 /// Returns the headers that describe the certificate. There are none if the route does not ask for one.

@@ -4,7 +4,7 @@ use http::request::Parts;
 use regex::Regex;
 use resources::percent_decode;
 
-use crate::routing::url_path::{PathRewrite, encode_path, normalize_path};
+use crate::routing::url_path::{PathRewrite, encode_path, has_dot_segment, normalize_path};
 
 #[derive(Clone, Debug)]
 pub(crate) enum PathChange {
@@ -79,6 +79,6 @@ fn strip_prefix(normalized: &str, prefix: &str) -> Option<PathRewrite> {
 
 /// A part of a segment can become `..`, as in `/app../admin`. The access rules were checked for another path than that.
 fn replace_with_decoded_path(path: &str) -> Option<PathRewrite> {
-    let has_dot_segment = path.split('/').any(|segment| matches!(segment, "." | ".."));
-    (!has_dot_segment).then(|| PathRewrite::ReplaceFullPath(encode_path(path.as_bytes())))
+    let path = encode_path(path.as_bytes());
+    (!has_dot_segment(&path)).then_some(PathRewrite::ReplaceFullPath(path))
 }

@@ -22,6 +22,7 @@ use crate::routing::backend::WeightedBackend;
 use crate::routing::backend_protocol::BackendProtocol;
 use crate::routing::route_policy::{CookieAffinity, RoutePolicy};
 use crate::routing::table::RouteAction;
+use crate::routing::url_path::has_dot_segment;
 use crate::serving::endpoint_connections::EndpointKey;
 use crate::serving::error_page::error_page;
 use crate::serving::forwarded_headers::{join_cookies, remove_connection_headers};
@@ -247,7 +248,11 @@ pub(super) fn prepare_request_head(
     policy.request_headers.apply(headers);
     let mut uri = http::uri::Parts::default();
     uri.path_and_query = Some(match &policy.rewrite {
-        Some(rewrite) => PathAndQuery::try_from(rewrite.rewrite(head.uri.path(), head.uri.query())).ok()?,
+        Some(rewrite) => {
+            let target = PathAndQuery::try_from(rewrite.rewrite(head.uri.path(), head.uri.query())).ok();
+            // A part of a segment can become `..`: `/public/$1` turns `/app../admin` into `/public/../admin`.
+            target.filter(|target| !has_dot_segment(target.path()))?
+        }
         None => head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")),
     });
     if protocol.is_http2() {

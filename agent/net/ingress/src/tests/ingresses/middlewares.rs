@@ -199,6 +199,41 @@ async fn authentication_service_answers_clients_that_it_refuses() {
     );
 }
 
+#[tokio::test]
+async fn authentication_service_and_application_see_the_cleaned_path() {
+    let auth = AuthService::start().await;
+    let spec = json!({"forwardAuth": {"address": "http://auth.shop/verify"}});
+    let nginx_site = ingress("b", &[("auth-url", "http://auth.shop/")], &[("b", "Prefix", "/", "web")]);
+    let proxy =
+        start_sites(&[site_with_middlewares("a", &[spec]), vec![nginx_site], service("auth", &[auth.port])])
+            .await;
+    for (target, expected) in [
+        ("/public/../admin/secret", "/admin/secret"),
+        ("/public/%2e%2e/admin/secret", "/admin/secret"),
+        ("/public/..%2fadmin/secret", "/admin/secret"),
+        ("//%61dmin/./a%2Fb?next=//x/../%61", "/admin/a%2Fb?next=//x/../%61"),
+    ] {
+        for (host, header) in [("a", "x-forwarded-uri"), ("b", "x-original-uri")] {
+            let response = proxy.get_with(host, target, &[SESSION]).await;
+            assert!(response.has_line(&format!("GET {expected}")), "{host}{target}: {response:?}");
+            assert_eq!(auth.last_request().headers[header], expected, "{host}{target}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn redirects_and_rewrites_see_the_cleaned_path() {
+    let hide = json!({"redirectRegex": {"regex": "^http://a/admin/(.*)", "replacement": "http://login/$1"}});
+    let annotations = [("use-regex", "true"), ("rewrite-target", "/public/$1")];
+    let rewriting_site = ingress("b", &annotations, &[("b", "ImplementationSpecific", "/app/?(.*)", "web")]);
+    let proxy = start_sites(&[site_with_middlewares("a", &[hide]), vec![rewriting_site]]).await;
+    for path in ["//admin/secret", "/./admin/secret", "/%61dmin/secret", "/x/../admin/secret"] {
+        assert_eq!(proxy.get("a", path).await.header("location"), "http://login/secret", "{path}");
+    }
+    assert!(proxy.get("b", "/x/../app/y").await.has_line("GET /public/y"));
+    assert_eq!(proxy.get("b", "/app../admin").await.status, 400);
+}
+
 /// Returns whether the site `a` is refused, and the events.
 fn refusal_and_events(objects: Vec<Value>) -> (bool, Vec<String>) {
     let built = build_routes(&TestObjects([objects, service("web", &[])].concat()), PORTS);
