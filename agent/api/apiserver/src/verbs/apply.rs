@@ -21,14 +21,10 @@ impl ResourceVerbs {
     pub async fn apply(&self, context: &RequestContext, mut configuration: Value) -> Result<(bool, Value)> {
         let (target, kind) = (&context.target, &context.target.kind);
         let part = ObjectPart::of_subresource(target.subresource());
-        let force = context.field_ownership == FieldOwnership::Apply { force: true };
         prepare_applied(target, &mut configuration, part)?;
         for _ in 0..MAX_APPLY_ATTEMPTS {
             let make = |old: &Value| {
-                let new = with_field_manager(context, |manager| {
-                    apply::apply_configuration(kind.merge_schema(), Some(old), &configuration, manager, force)
-                });
-                let new = new.map_err(|error| apply_error_status(kind, &configuration, error))?;
+                let new = merge_configuration(context, Some(old), &configuration)?;
                 check_privilege_escalation(&context.user, kind, &new, Some(old), &*self.storage)?;
                 Ok(new)
             };
@@ -64,12 +60,24 @@ impl ResourceVerbs {
             );
             return Err(Status::conflict(kind, name, &message));
         }
-        let new = with_field_manager(context, |manager| {
-            apply::apply_configuration(kind.merge_schema(), None, configuration, manager, false)
-        });
-        let new = new.map_err(|error| apply_error_status(kind, configuration, error))?;
-        Ok(self.create(context, new).await?.object)
+        Ok(self.create(context, merge_configuration(context, None, configuration)?).await?.object)
     }
+}
+
+/// Returns the object after the apply, without the empty values that are not stored.
+fn merge_configuration(
+    context: &RequestContext,
+    old: Option<&Value>,
+    configuration: &Value,
+) -> Result<Value> {
+    let kind = &context.target.kind;
+    let force = context.field_ownership == FieldOwnership::Apply { force: true };
+    let new = with_field_manager(context, |manager| {
+        apply::apply_configuration(kind.merge_schema(), old, configuration, manager, force)
+    });
+    let mut new = new.map_err(|error| apply_error_status(kind, configuration, error))?;
+    remove_unknown_fields(kind, &mut new).map_err(|error| unreadable_object(kind, &error))?;
+    Ok(new)
 }
 
 /// Validates an applied object, and removes fields that this request cannot set.
@@ -78,15 +86,17 @@ fn prepare_applied(target: &ResourceTarget, configuration: &mut Value, part: Obj
     check_object_identity(target, configuration)?;
     apply::validate_apply_configuration(kind.merge_schema(), configuration)
         .map_err(|error| apply_error_status(kind, configuration, error))?;
-    if metadata_mut(configuration).contains_key("managedFields") {
+    if metadata_mut(configuration).remove("managedFields").is_some_and(|entries| !entries.is_null()) {
         return Err(apply_error_status(kind, configuration, ApplyError::ManagedFieldsNotAllowed));
     }
+    let sent_configuration = configuration.clone();
     // The schema check above ignores the content of atomic fields, so this is checked here.
     let unknown_fields =
         remove_unknown_fields(kind, configuration).map_err(|error| unreadable_object(kind, &error))?;
     if !unknown_fields.is_empty() {
         return Err(apply_error_status(kind, configuration, ApplyError::Invalid(unknown_fields)));
     }
+    restore_empty_fields(sent_configuration, configuration);
     let fields = ensure_map(configuration);
     match part {
         ObjectPart::AllButStatus if kind.has_subresource(Subresource::Status) => {
@@ -102,4 +112,25 @@ fn prepare_applied(target: &ResourceTarget, configuration: &mut Value, part: Obj
         meta.remove(field);
     }
     Ok(())
+}
+
+/// Restores the nulls, zeros and empty collections that the normalization of a configuration has removed. They reset a
+/// field, while an omitted field keeps the value of another manager.
+fn restore_empty_fields(sent: Value, normalized: &mut Value) {
+    match (sent, normalized) {
+        (Value::Object(sent), Value::Object(normalized)) => {
+            for (name, value) in sent {
+                match normalized.get_mut(&name) {
+                    Some(normalized) => restore_empty_fields(value, normalized),
+                    None => drop(normalized.insert(name, value)),
+                }
+            }
+        }
+        (Value::Array(sent), Value::Array(normalized)) => {
+            sent.into_iter()
+                .zip(normalized)
+                .for_each(|(sent, normalized)| restore_empty_fields(sent, normalized));
+        }
+        _ => {}
+    }
 }

@@ -204,6 +204,12 @@ async fn applying_an_unchanged_configuration_writes_nothing() {
             json!({"apiVersion": "v1", "kind": "Secret",
             "metadata": {"name": "a"}, "stringData": {"a": "b"}}),
         ),
+        (
+            "/api/v1/namespaces/default/services/a".to_owned(),
+            json!({"apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": "a", "annotations": null, "creationTimestamp": null, "managedFields": null},
+            "spec": {"type": "NodePort", "clusterIP": "", "externalIPs": [], "ports": [{"port": 80, "nodePort": null}]}}),
+        ),
     ];
     for (path, configuration) in &configurations {
         let apply = async || server.apply(path, "fieldManager=me", &configuration.to_string()).await;
@@ -214,5 +220,101 @@ async fn applying_an_unchanged_configuration_writes_nothing() {
         let old_object = server.patch(path, "merge", json!({"metadata": metadata})).await.expect_code(200);
         assert_eq!(old_object["metadata"]["managedFields"][0], fields[0]);
         assert_eq!(apply().await.expect_code(200), old_object, "{path}");
+    }
+}
+
+/// A Deployment in which the field at `pointer` has this value. An empty pointer changes nothing.
+fn deployment_with(pointer: &str, value: &Value) -> String {
+    let pod = json!({"hostname": "h", "nodeSelector": {"a": "b"}, "securityContext": {"runAsUser": 1},
+        "tolerations": [{"operator": "Exists"}], "volumes": [{"name": "v", "emptyDir": {}}],
+        "containers": [{"name": "c", "image": "x", "env": [{"name": "DEBUG", "value": "1"}]}]});
+    let mut deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment",
+        "metadata": {"name": "a", "labels": {"a": "b"}},
+        "spec": {"replicas": 2, "paused": true, "minReadySeconds": 9, "selector": {"matchLabels": {"a": "b"}},
+            "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod}}});
+    if let Some(field) = deployment.pointer_mut(pointer).filter(|_| !pointer.is_empty()) {
+        field.clone_from(value);
+    }
+    deployment.to_string()
+}
+
+/// The expected values are those of kube-apiserver 1.34.
+#[tokio::test]
+async fn empty_values_reset_the_fields_of_other_managers() {
+    let server = TestApiServer::new().await;
+    let path = format!("{DEPLOYMENTS_PATH}/a");
+    for (pointer, empty_value, expected) in [
+        ("/spec/paused", json!(false), None),
+        ("/spec/minReadySeconds", json!(0), None),
+        ("/spec/template/spec/hostname", json!(""), None),
+        ("/spec/template/spec/nodeSelector", json!({}), None),
+        ("/spec/template/spec/tolerations", json!([]), None),
+        ("/spec/template/spec/containers/0/env/0/value", json!(""), None),
+        ("/metadata/labels/a", json!(""), Some(json!(""))),
+        ("/spec/replicas", Value::Null, Some(json!(1))),
+    ] {
+        for value in [empty_value, Value::Null] {
+            let (original, configuration) = (deployment_with("", &value), deployment_with(pointer, &value));
+            server.apply(&path, "fieldManager=other", &original).await.expect_code(201);
+            server.apply(&path, "fieldManager=me", &configuration).await.expect_failure(409);
+            let object =
+                server.apply(&path, "fieldManager=me&force=true", &configuration).await.expect_code(200);
+            assert_eq!(object.pointer(pointer), expected.as_ref(), "{pointer}: {value}");
+            let repeated = server.apply(&path, "fieldManager=me", &configuration).await.expect_code(200);
+            assert_eq!(repeated, object, "{pointer}: {value}");
+            let (_, message) = server.apply(&path, "fieldManager=other", &original).await.expect_failure(409);
+            assert!(message.contains("1 conflict: conflict with \"me\""), "{pointer}: {message}");
+            server.delete(&path, Value::Null).await.expect_code(200);
+        }
+    }
+}
+
+/// The expected values are those of kube-apiserver 1.34.
+#[tokio::test]
+async fn empty_maps_and_keyed_lists_remove_only_the_parts_of_their_manager() {
+    let server = TestApiServer::new().await;
+    let path = format!("{DEPLOYMENTS_PATH}/a");
+    for (pointer, value, is_managed, value_without_parts) in [
+        ("/metadata/labels", json!({}), true, None),
+        ("/metadata/labels", Value::Null, true, None),
+        ("/spec/template/spec/securityContext", Value::Null, true, Some(json!({}))),
+        ("/spec/template/spec/volumes", json!([]), false, None),
+        ("/spec/template/spec/volumes", Value::Null, true, None),
+    ] {
+        for first_manager in ["other", "me"] {
+            let (original, configuration) = (deployment_with("", &value), deployment_with(pointer, &value));
+            let created = server
+                .apply(&path, &format!("fieldManager={first_manager}"), &original)
+                .await
+                .expect_code(201);
+            let object = server.apply(&path, "fieldManager=me", &configuration).await.expect_code(200);
+            let expected =
+                if first_manager == "me" { value_without_parts.as_ref() } else { created.pointer(pointer) };
+            assert_eq!(object.pointer(pointer), expected, "{pointer}: {value} after {first_manager}");
+            let entries = object["metadata"]["managedFields"].as_array().unwrap();
+            let fields = &entries.iter().find(|entry| entry["manager"] == "me").unwrap()["fieldsV1"];
+            assert_eq!(
+                fields.pointer(&pointer.replace('/', "/f:")).is_some(),
+                is_managed,
+                "{pointer}: {value}"
+            );
+            assert_eq!(server.apply(&path, "fieldManager=me", &configuration).await.expect_code(200), object);
+            server.delete(&path, Value::Null).await.expect_code(200);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_struct_that_is_applied_as_empty_stays() {
+    let server = TestApiServer::new().await;
+    let (path, pointer) = (format!("{DEPLOYMENTS_PATH}/a"), "/spec/template/spec/volumes/0");
+    for (source, code) in [(json!({"defaultMode": 256}), 201), (json!({}), 200)] {
+        let configuration = deployment_with(pointer, &json!({"name": "v", "downwardAPI": source}));
+        let object = server.apply(&path, "fieldManager=me", &configuration).await.expect_code(code);
+        let mode = source["defaultMode"].as_u64().unwrap_or(0o644);
+        assert_eq!(
+            object.pointer(pointer),
+            Some(&json!({"name": "v", "downwardAPI": {"defaultMode": mode}}))
+        );
     }
 }

@@ -57,7 +57,7 @@ pub(super) fn items_by_path_element<'v>(
 }
 
 /// Whether parts of this value can be managed separately.
-fn has_managed_parts(schema: MergeSchema<'_>, value: &Value) -> bool {
+pub(super) fn has_managed_parts(schema: MergeSchema<'_>, value: &Value) -> bool {
     match value {
         Value::Object(fields) => {
             !fields.is_empty()
@@ -89,16 +89,16 @@ pub(super) fn collect_fields(schema: MergeSchema<'_>, value: &Value) -> FieldSet
         Value::Object(map) if has_managed_parts(schema, value) => {
             for (name, value) in map {
                 let Some(inner) = schema.field_schema(name) else { continue };
-                let nested_fields = if has_managed_parts(inner, value) {
-                    collect_fields(inner, value)
-                } else {
-                    FieldSet::default()
-                };
+                // As upstream, an empty list of separately managed items sets nothing, unlike an empty map.
+                let has_parts = has_managed_parts(inner, value)
+                    || value.as_array().is_some_and(|list| has_identifiable_items(inner, list));
+                let nested_fields =
+                    if has_parts { collect_fields(inner, value) } else { FieldSet::default() };
                 set.insert_subtree(
                     field_path_element(name),
                     // A declared field with managed parts is not in the set itself, only its parts are. A map
                     // entry is in the set together with its parts.
-                    nested_fields.is_empty() || !schema.declares_field(name),
+                    !has_parts || !schema.declares_field(name),
                     nested_fields,
                 );
             }

@@ -458,7 +458,11 @@ impl ServerSideApply<'_> {
         let managed_fields = others.iter().fold(configuration_fields, |all, entry| all.union(&entry.fields));
         let abandoned_fields =
             with_ancestors(last_applied_fields).difference(&with_ancestors(&managed_fields));
-        remove_field_set(self.schema, new, &abandoned_fields);
+        if !abandoned_fields.is_empty() {
+            remove_field_set(self.schema, new, &abandoned_fields);
+            // A map or list is removed with its last part, even if it is now applied as empty.
+            *new = merge_values(self.schema, new, self.applied);
+        }
     }
 
     /// Lets `kubectl apply --server-side` take over the fields that client-side apply set, unless they

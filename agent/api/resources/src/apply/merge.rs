@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::compare::{items_by_path_element, keyed_item_path_element, value_path_element};
+use super::compare::{has_managed_parts, items_by_path_element, keyed_item_path_element, value_path_element};
 use super::field_set::{FieldSet, field_path_element};
 use super::merge_schema::{MergeSchema, MergeType};
 
@@ -28,6 +28,8 @@ pub(super) fn merge_values(schema: MergeSchema<'_>, live: &Value, applied: &Valu
                 _ => applied.clone(),
             }
         }
+        // Like an empty map or list, null sets no parts. The parts of other managers stay.
+        (_, Value::Null) if has_managed_parts(schema, live) => live.clone(),
         _ => applied.clone(),
     }
 }
