@@ -218,6 +218,30 @@ async fn custom_resources_support_patches_status_and_scale() {
 }
 
 #[tokio::test]
+async fn writes_to_status_and_scale_keep_the_metadata() {
+    let server = server_with_toys().await;
+    let path = format!("{TOYS_PATH}/a");
+    let mut toy = toy_manifest("a", json!({"color": "red"}));
+    toy["metadata"] = json!({"name": "a", "labels": {"a": "b"}, "annotations": {"c": "d"}, "finalizers": ["a.test/f"],
+        "ownerReferences": [{"apiVersion": "a.test/v1", "kind": "Box", "name": "box", "uid": "1"}]});
+    server.create_object(TOYS_PATH, toy.clone()).await;
+    // Without its finalizer, the object would disappear.
+    let deleted_toy = server.delete(&path, Value::Null).await.body;
+    let metadata = json!({"resourceVersion": deleted_toy["metadata"]["resourceVersion"]});
+    let status_path = format!("{path}/status");
+    server.put(&status_path, json!({"metadata": metadata, "status": {"replicas": 1}})).await.expect_code(200);
+    let metadata = json!({"labels": {"a": "x"}, "annotations": null, "finalizers": []});
+    let patch = json!({"metadata": metadata, "spec": {"replicas": 2}, "status": {"phase": "Ready"}});
+    server.patch(&status_path, "merge", patch.clone()).await.expect_code(200);
+    server.patch(&format!("{path}/scale"), "merge", patch).await.expect_code(200);
+    let stored_toy = server.get(&path).await.expect_code(200);
+    assert_eq!(stored_toy["status"], json!({"replicas": 1, "phase": "Ready"}));
+    for (name, value) in toy["metadata"].as_object().unwrap() {
+        assert_eq!(&stored_toy["metadata"][name], value, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn all_versions_of_a_custom_resource_show_the_same_objects() {
     let server = server_with_toys().await;
     server.create_object(TOYS_PATH, toy_manifest("a", json!({"color": "red"}))).await;

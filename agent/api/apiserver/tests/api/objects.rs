@@ -569,3 +569,24 @@ async fn head_responses_have_no_body() {
     );
     assert!(head_response.into_body().collect().await.unwrap().to_bytes().is_empty());
 }
+
+/// The expected values are those of kube-apiserver 1.34.
+#[tokio::test]
+async fn the_kind_decides_which_metadata_a_write_to_the_status_changes() {
+    let server = TestApiServer::new().await;
+    let range = json!({"metadata": {"name": "a"}, "spec": {"cidrs": ["10.9.0.0/24"]}});
+    for (path, manifest, expected) in [
+        (PODS_PATH, pod_manifest("a"), [true, true]),
+        (DEPLOYMENTS_PATH, deployment_manifest("a"), [false, true]),
+        ("/apis/networking.k8s.io/v1/servicecidrs", range, [false, false]),
+    ] {
+        server.create_object(path, manifest).await;
+        let patch = json!({"metadata": {"labels": {"new": "x"}, "annotations": {"new": "x"}}});
+        let object = server.patch(&format!("{path}/a/status"), "merge", patch).await.expect_code(200);
+        assert_eq!(
+            ["labels", "annotations"].map(|name| object["metadata"][name]["new"] == "x"),
+            expected,
+            "{path}"
+        );
+    }
+}

@@ -59,6 +59,8 @@ pub struct BuiltinKind {
     /// Objects are computed for each request and not stored, such as `PodMetrics`.
     pub computed: bool,
     pub subresources: &'static [Subresource],
+    /// The fields of `metadata` that a write to the status changes too. Upstream has a rule for each kind.
+    pub status_metadata: &'static [&'static str],
     pub columns: &'static [TableColumn],
     /// Returns all cells of a row, for columns that share a computation. Their `cell` is then not used.
     pub row_cells: Option<fn(&Value, &CellContext) -> Vec<Value>>,
@@ -114,6 +116,7 @@ pub const BASE_KIND: BuiltinKind = BuiltinKind {
     memory_only: false,
     computed: false,
     subresources: &[],
+    status_metadata: &["labels", "annotations", "finalizers"],
     columns: &[],
     row_cells: None,
     column_fields: &[],

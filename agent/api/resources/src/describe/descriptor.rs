@@ -226,6 +226,14 @@ impl KindDescriptor {
         }
     }
 
+    /// Returns the fields of `metadata` that a write to the status changes too.
+    pub fn status_metadata(&self) -> &'static [&'static str] {
+        match &self.rules {
+            KindRules::Builtin(kind) => kind.status_metadata,
+            KindRules::Custom(_) => &[],
+        }
+    }
+
     /// Whether its objects have a `metadata.generation`.
     pub fn has_generation(&self) -> bool {
         match &self.rules {

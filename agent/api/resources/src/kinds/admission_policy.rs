@@ -27,6 +27,7 @@ pub const VALIDATING_ADMISSION_POLICY: BuiltinKind = BuiltinKind {
     categories: &["api-extensions"],
     namespaced: false,
     subresources: &[Subresource::Status],
+    status_metadata: &[],
     columns: &[
         NAME_COLUMN,
         integer_column("Validations", |policy, _| array_at(policy, "/spec/validations").len().into()),

@@ -18,6 +18,7 @@ pub const API_SERVICE: BuiltinKind = BuiltinKind {
     categories: &["api-extensions"],
     namespaced: false,
     subresources: &[Subresource::Status],
+    status_metadata: &[],
     columns: &[
         NAME_COLUMN,
         string_column("Service", |api, _| match str_at(api, "/spec/service/name") {

@@ -96,6 +96,7 @@ pub const VOLUME_ATTACHMENT: BuiltinKind = BuiltinKind {
     plural: "volumeattachments",
     singular: "volumeattachment",
     subresources: &[Subresource::Status],
+    status_metadata: &[],
     columns: &[
         NAME_COLUMN,
         string_column("Attacher", |attachment, _| text_cell(attachment, "/spec/attacher")),

@@ -25,6 +25,7 @@ pub const DEPLOYMENT: BuiltinKind = BuiltinKind {
     short_names: &["deploy"],
     categories: &["all"],
     subresources: &[Subresource::Status, Subresource::Scale],
+    status_metadata: &["annotations", "finalizers"],
     columns: DEPLOYMENT_COLUMNS,
     defaults: set_deployment_defaults,
     rules: &[

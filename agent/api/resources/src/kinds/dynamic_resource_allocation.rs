@@ -36,6 +36,7 @@ pub const RESOURCE_CLAIM: BuiltinKind = BuiltinKind {
     plural: "resourceclaims",
     singular: "resourceclaim",
     subresources: &[Subresource::Status],
+    status_metadata: &[],
     columns: &[NAME_COLUMN, string_column("State", |claim, _| claim_state(claim).into()), AGE_COLUMN],
     defaults: |claim| {
         if let Some(spec) = ensure_spec(claim) {

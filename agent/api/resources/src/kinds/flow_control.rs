@@ -18,6 +18,7 @@ const BASE_FLOW_CONTROL_KIND: BuiltinKind = BuiltinKind {
     group: "flowcontrol.apiserver.k8s.io",
     namespaced: false,
     subresources: &[Subresource::Status],
+    status_metadata: &[],
     generation_field: "spec",
     no_controller: true,
     ..BASE_KIND

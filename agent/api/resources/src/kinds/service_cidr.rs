@@ -21,6 +21,7 @@ pub const SERVICE_CIDR: BuiltinKind = BuiltinKind {
     plural: "servicecidrs",
     singular: "servicecidr",
     subresources: &[Subresource::Status],
+    status_metadata: &[],
     columns: &[
         NAME_COLUMN,
         string_column("CIDRs", |range, _| {
