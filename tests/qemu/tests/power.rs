@@ -2,7 +2,7 @@
 //!
 //! One upgrade runs without interruption, and its writes to the card are recorded (see `qemu::WriteLog`). The
 //! test then creates the cards that power cuts at random moments would have left. It checks each card as the
-//! firmware and `/init` do, and boots it. `BRAMBLE_SEED` repeats the random choices of an earlier run.
+//! firmware and `/init` do, and boots it. `PROPTEST_RNG_SEED` decides the random choices.
 
 use std::ops::Range;
 
@@ -129,9 +129,8 @@ fn boot_after_power_cut(guest: &mut Guest, slots: &[Slot], wait_for_shell: bool)
 #[test]
 #[ignore = "slow: hack/test --full"]
 fn power_cut_during_upgrade_leaves_a_bootable_system() -> Result<()> {
-    let seed = std::env::var("BRAMBLE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(rand::random);
-    println!("BRAMBLE_SEED={seed}");
+    let seed: u64 = std::env::var("PROPTEST_RNG_SEED")?.parse()?;
+    println!("PROPTEST_RNG_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut guest = Guest::new("upgrade-plug", "rpi-3", MachineType::Virt, GuestNetwork::UserMode)?;
     let runs =

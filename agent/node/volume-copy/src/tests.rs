@@ -124,8 +124,8 @@ impl Fixture {
     }
 }
 
-fn random_bytes(length: usize) -> Vec<u8> {
-    let pattern: [u8; 1021] = rand::random();
+fn random_bytes(length: usize, seed: u64) -> Vec<u8> {
+    let pattern: [u8; 1021] = rand::rngs::StdRng::seed_from_u64(seed).random();
     pattern.repeat(length / pattern.len() + 1)[..length].to_vec()
 }
 
@@ -158,7 +158,7 @@ fn copy_keeps_types_links_holes_and_attributes() {
     let fixture = Fixture::new();
     let path = |name: &str| fixture.source.join(name);
     fs::create_dir_all(path("a/b\nc/empty")).unwrap();
-    fs::write(path("a/file"), random_bytes(20_000)).unwrap();
+    fs::write(path("a/file"), random_bytes(20_000, 1)).unwrap();
     fs::set_permissions(path("a/file"), fs::Permissions::from_mode(0o640)).unwrap();
     fs::hard_link(path("a/file"), path("link")).unwrap();
     std::os::unix::fs::symlink("/etc/passwd", path("symlink")).unwrap();
@@ -181,7 +181,7 @@ fn copy_keeps_types_links_holes_and_attributes() {
 #[test]
 fn only_changes_are_sent_and_written() {
     let fixture = Fixture::new();
-    fs::write(fixture.source.join("large"), random_bytes(8 << 20)).unwrap();
+    fs::write(fixture.source.join("large"), random_bytes(8 << 20, 1)).unwrap();
     fixture.copy();
     let stored_files = describe_tree(fixture.store.path());
     let statistics = fixture.copy();
@@ -219,7 +219,9 @@ fn random_changes_arrive_and_interrupted_transfers_change_nothing() {
                 3 => fs::hard_link(&path, other_path),
                 4 => file().and_then(|file| file.set_len(offset)),
                 5 => file().and_then(|file| file.write_all_at(&[0; 20_000], offset)),
-                _ => file().and_then(|file| file.write_all_at(&random_bytes(30_000), offset)),
+                _ => {
+                    file().and_then(|file| file.write_all_at(&random_bytes(30_000, random.random()), offset))
+                }
             };
         }
         if fixture.copy_at_most(random.random_range(0..60_000)).is_err() {
@@ -233,7 +235,7 @@ fn random_changes_arrive_and_interrupted_transfers_change_nothing() {
 #[test]
 fn first_copy_continues_after_an_interruption() {
     let fixture = Fixture::new();
-    fs::write(fixture.source.join("large"), random_bytes(4 << 20)).unwrap();
+    fs::write(fixture.source.join("large"), random_bytes(4 << 20, 1)).unwrap();
     assert!(fixture.copy_at_most(3 << 20).is_err());
     assert_eq!(fixture.store.read_info().unwrap(), None);
     assert!(fixture.copy().transferred_bytes < 3 << 19);

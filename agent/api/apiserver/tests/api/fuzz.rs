@@ -212,7 +212,8 @@ impl FuzzServer {
     }
 
     fn run<S: Strategy>(&self, strategy: &S, test: impl Fn(&Self, S::Value) -> Result<(), TestCaseError>) {
-        let mut runner = TestRunner::new(Cases { failure_persistence: None, ..Cases::default() });
+        // The seed of a failed case is only saved if the source file is known.
+        let mut runner = TestRunner::new(Cases { source_file: Some(file!()), ..Cases::default() });
         runner.run(strategy, |case| test(self, case)).unwrap();
     }
 }

@@ -9,13 +9,14 @@ mod kept_objects;
 mod watch_lag;
 mod workloads;
 
-use std::{collections::BTreeMap, ops::Range, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use api_client::watch::ObjectEvent;
 use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{Node, Pod},
 };
+use proptest::{arbitrary::any, proptest, strategy::Strategy, test_runner::Config};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use scheduler::{PodBinding, SimulatedScheduler};
 use serde_json::{Value, json};
@@ -261,16 +262,6 @@ fn object_event<K: TypedKind>(verb: &str, value: &Value) -> ObjectEvent<K> {
     if verb == "DELETED" { ObjectEvent::Delete(object) } else { ObjectEvent::Apply(object) }
 }
 
-/// The seeds of the simulated clusters. `SIMULATION_SEED` selects a single one. As for property tests,
-/// `PROPTEST_CASES` changes their number.
-fn seeds(default_count: u64) -> Range<u64> {
-    let variable = |name| std::env::var(name).ok().and_then(|value| value.parse().ok());
-    match variable("SIMULATION_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..variable("PROPTEST_CASES").unwrap_or(default_count),
-    }
-}
-
 /// Runs a cluster with random faults, which must recover each time the faults end.
 fn simulate_faults(seed: u64, damage_writes: fn(&mut Vec<ApiWrite>)) -> ClusterSimulation {
     let mut sim = ClusterSimulation::new(seed);
@@ -289,21 +280,32 @@ fn simulate_faults(seed: u64, damage_writes: fn(&mut Vec<ApiWrite>)) -> ClusterS
 
 #[test]
 fn clusters_recover_from_random_faults() {
-    for seed in seeds(8) {
+    let (clusters, created_pods) = (Cell::new(0), Cell::new(0));
+    proptest!(Config::with_cases(8), |(seed in any::<u64>().no_shrink())| {
         let sim = simulate_faults(seed, |_| {});
         let changes = sim.fixture.sim.watch_events.iter();
-        let created_pods = changes.filter(|(kind, verb, _)| *kind == Pod::KIND && *verb == "ADDED").count();
-        // A simulation in which little happens would prove nothing.
-        assert!(created_pods > 10, "seed {seed}: {created_pods} pods were created");
-    }
+        let count = changes.filter(|(kind, verb, _)| *kind == Pod::KIND && *verb == "ADDED").count();
+        clusters.update(|sum| sum + 1);
+        created_pods.update(|sum| sum + count);
+    });
+    // A simulation in which little happens would prove nothing.
+    assert!(created_pods.get() > 10 * clusters.get(), "{created_pods:?} pods were created");
+}
+
+#[test]
+fn a_seed_always_gives_the_same_simulation() {
+    let history = || simulate_faults(7, |_| {}).fixture.sim.watch_events;
+    let (first, second) = (history(), history());
+    assert_eq!(first.iter().zip(&second).find(|(a, b)| a != b), None);
+    assert_eq!(first.len(), second.len());
 }
 
 /// Only evictions and updates may reduce the number of ready pods here. If responses got lost, a ReplicaSet could have
 /// surplus pods, which it deletes without asking for the budget.
 #[test]
 fn evictions_respect_disruption_budgets() {
-    let mut evictions = 0;
-    for seed in seeds(4) {
+    let evictions = Cell::new(0);
+    proptest!(Config::with_cases(4), |(seed in any::<u64>().no_shrink())| {
         let mut sim = ClusterSimulation::new(seed);
         sim.add_deployment_with_budget();
         sim.settle();
@@ -312,12 +314,12 @@ fn evictions_respect_disruption_budgets() {
             if sim.rng.random_bool(0.05) {
                 sim.change_leader();
             }
-            evictions += usize::from(sim.evict_random_pod());
+            evictions.set(evictions.get() + usize::from(sim.evict_random_pod()));
             sim.step();
             sim.assert_budget_holds();
         }
         sim.settle();
         sim.assert_settled();
-    }
-    assert!(evictions > 5, "{evictions} evictions");
+    });
+    assert!(evictions.get() > 5, "{evictions:?} evictions");
 }

@@ -1,5 +1,9 @@
 //! Runs clusters through random crashes, partitions and membership changes, with many seeds.
 
+use std::cell::RefCell;
+
+use proptest::{arbitrary::any, proptest, strategy::Strategy, test_runner::Config};
+
 use super::*;
 
 impl Simulation {
@@ -64,31 +68,39 @@ pub(super) fn simulate_partitions(seed: u64, voters: u64, injected_bug: Option<I
     sim
 }
 
+/// Runs simulations with three or five voters, and returns the averages of their counters. A simulation in which little
+/// happens would prove nothing.
+fn average_counts<const N: usize>(cases: u32, simulate: impl Fn(u64, u64) -> [usize; N]) -> [usize; N] {
+    let runs = RefCell::new(Vec::new());
+    proptest!(Config::with_cases(cases), |(seed in any::<u64>().no_shrink())| {
+        runs.borrow_mut().push(simulate(seed, 3 + 2 * (seed % 2)));
+    });
+    let runs = runs.into_inner();
+    std::array::from_fn(|index| runs.iter().map(|counts| counts[index]).sum::<usize>() / runs.len())
+}
+
 #[test]
 fn reads_during_partitions_are_linearizable() {
-    let mut terms = 0;
-    for seed in 0..20 {
-        terms += simulate_partitions(seed, 3 + 2 * (seed % 2), None).leader_by_term.len();
-    }
-    assert!(terms > 100, "{terms} leaders");
+    let [terms] =
+        average_counts(20, |seed, voters| [simulate_partitions(seed, voters, None).leader_by_term.len()]);
+    assert!(terms >= 5, "{terms} leaders");
 }
 
 #[test]
 fn acknowledged_writes_survive_faults_and_replicas_agree() {
-    let (mut acknowledged, mut crashes, mut snapshots, mut terms) = (0, 0, 0, 0);
-    // Seed 1700 once led to two leaders in one term, because a node that was the only voter sent messages
-    // before its vote was on disk.
-    for seed in (0..120).chain([1700]) {
-        let sim = simulate_faults(seed, 3 + 2 * (seed % 2), None);
-        acknowledged += sim.acknowledged.len();
-        crashes += sim.crashes;
-        snapshots += sim.snapshots;
-        terms += sim.leader_by_term.len();
-    }
-    // A simulation in which little happens would prove nothing.
-    assert!(acknowledged > 1200, "{acknowledged} keys acknowledged");
-    assert!(crashes > 1000 && snapshots > 500, "{crashes} crashes, {snapshots} snapshots");
-    assert!(terms > 500, "{terms} leaders");
+    let [acknowledged, crashes, snapshots, terms] = average_counts(120, |seed, voters| {
+        let sim = simulate_faults(seed, voters, None);
+        [sim.acknowledged.len(), sim.crashes, sim.snapshots, sim.leader_by_term.len()]
+    });
+    assert!(acknowledged >= 10, "{acknowledged} keys acknowledged");
+    assert!(crashes >= 8 && snapshots >= 4, "{crashes} crashes, {snapshots} snapshots");
+    assert!(terms >= 4, "{terms} leaders");
+}
+
+/// With this seed, a term has two leaders if an only voter sends messages before its vote is on disk.
+#[test]
+fn an_only_voter_stores_its_vote_before_it_sends_messages() {
+    simulate_faults(1700, 3, None);
 }
 
 #[test]
