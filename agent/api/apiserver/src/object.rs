@@ -1,6 +1,6 @@
 //! Reads and changes fields of JSON objects.
 
-use resources::value_at;
+pub(crate) use resources::{array_at, str_at};
 use serde_json::{Map, Value, json};
 use store::Revision;
 
@@ -31,10 +31,6 @@ pub(crate) fn ensure_map(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-pub(crate) fn str_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    value_at(object, pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
 pub(crate) fn object_name(object: &Value) -> &str {
     str_at(object, "/metadata/name")
 }
@@ -45,10 +41,6 @@ pub(crate) fn is_deleting(object: &Value) -> bool {
 
 pub(crate) fn finalizers(object: &Value) -> Vec<&str> {
     array_at(object, "/metadata/finalizers").iter().filter_map(Value::as_str).collect()
-}
-
-pub(crate) fn array_at<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
-    value_at(object, pointer).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Returns the time `plus_seconds` seconds from now as `metav1.Time`.

@@ -27,7 +27,7 @@ pub mod values;
 pub use describe::builtin_kind::{BuiltinKind, CellContext, StorageVersion, TableColumn};
 pub use describe::descriptor::{KindDescriptor, api_version};
 pub use describe::subresource::{CowStr, ScalePaths, Subresource};
-pub use encoding::json::value_at;
+pub use encoding::json::{array_at, str_at, value_at};
 pub use kinds::{
     CERTIFICATE_SIGNING_REQUEST, apply_resize, builtin_kinds, computed_kinds, cron, find_pod_spec, ip_family,
     is_extended_resource, is_externally_accessible, needs_health_check, object_warnings,

@@ -143,14 +143,7 @@ fn container_resources(container: &Value, kind: &str) -> ResourceQuantities {
 
 fn parse_quantities(value: Option<&Value>) -> ResourceQuantities {
     let fields = value.and_then(Value::as_object).into_iter().flatten();
-    fields.filter_map(|(name, value)| Some((name.clone(), parse_quantity(value)?))).collect()
-}
-
-fn parse_quantity(value: &Value) -> Option<ResourceQuantity> {
-    match value {
-        Value::String(text) => ResourceQuantity::parse(text).ok(),
-        other => ResourceQuantity::parse(&other.to_string()).ok(),
-    }
+    fields.filter_map(|(name, value)| Some((name.clone(), ResourceQuantity::from_json(value)?))).collect()
 }
 
 /// Returns the resources of a whole pod. Its containers run together, so they are added up; init containers

@@ -6,7 +6,6 @@ mod autoscaling_v1;
 pub use autoscaling_v1::HORIZONTAL_POD_AUTOSCALER_V1;
 
 use super::BASE_KIND;
-use super::persistent_volume_claim::parse_quantity_value;
 use super::resource_names;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, number_cell, string_column};
 use crate::describe::field_rule::{FieldRule, validate_fields};
@@ -18,6 +17,7 @@ use crate::validation::names;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
 };
+use crate::values::quantity::ResourceQuantity;
 use crate::{BuiltinKind, CellContext, Subresource, TableColumn};
 use serde_json::{Value, json};
 
@@ -306,7 +306,7 @@ const METRIC_TARGET_RULES: &[FieldRule] = &[
 ];
 
 fn validate_positive_quantity(amount: &Value, field: &str, causes: &mut StatusCauses) {
-    if let Some(amount) = parse_quantity_value(amount).filter(|a| a.is_zero() || a.is_negative()) {
+    if let Some(amount) = ResourceQuantity::from_json(amount).filter(|a| a.is_zero() || a.is_negative()) {
         causes.push(invalid_value(field, amount.to_string(), "must be positive"));
     }
 }
@@ -337,7 +337,7 @@ const SCALING_RULES: &[FieldRule] = &[
         ],
     ),
     FieldRule::value("tolerance", |tolerance, field, causes| {
-        if let Some(tolerance) = parse_quantity_value(tolerance).filter(|t| t.is_negative()) {
+        if let Some(tolerance) = ResourceQuantity::from_json(tolerance).filter(|t| t.is_negative()) {
             causes.push(invalid_value(field, tolerance.to_string(), "must be greater than or equal to 0"));
         }
     }),

@@ -5,7 +5,8 @@ use serde_json::Value;
 use super::BASE_KIND;
 use super::pod_spec;
 use super::table_columns::{
-    AGE_COLUMN, NAME_COLUMN, integer_column, labels_cell, number_cell, string_column, text_or_none,
+    AGE_COLUMN, NAME_COLUMN, container_fields_cell, integer_column, labels_cell, number_cell, string_column,
+    text_or_none,
 };
 use super::workload::set_pod_template_defaults;
 use crate::describe::field_rule::FieldRule;
@@ -44,8 +45,8 @@ pub const POD_TEMPLATE: BuiltinKind = BuiltinKind {
     singular: "podtemplate",
     columns: &[
         NAME_COLUMN,
-        string_column("Containers", |object, _| template_container_fields_cell(object, "/name")),
-        string_column("Images", |object, _| template_container_fields_cell(object, "/image")),
+        string_column("Containers", |object, _| container_fields_cell(object, "/template", "/name")),
+        string_column("Images", |object, _| container_fields_cell(object, "/template", "/image")),
         string_column("Pod Labels", |object, _| labels_cell(object, "/template/metadata/labels")),
     ],
     defaults: |object| {
@@ -77,9 +78,4 @@ fn owning_controller_cell(revision: &Value, _: &CellContext) -> Value {
         Some((group, _)) => format!("{kind}.{group}/{name}").into(),
         None => format!("{kind}/{name}").into(),
     }
-}
-
-fn template_container_fields_cell(object: &Value, pointer: &str) -> Value {
-    let all = array_at(object, "/template/spec/containers").iter();
-    all.map(|c| str_at(c, pointer)).collect::<Vec<_>>().join(",").into()
 }

@@ -5,8 +5,8 @@ use serde_json::Value;
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
-    AGE_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, boolean_column, integer_column, string_column, text_or_none,
-    wide_column,
+    AGE_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, boolean_column, container_fields_cell, integer_column,
+    string_column, text_or_none, wide_column,
 };
 use super::workload::{set_template_defaults, validate_pod_template};
 use super::{cron, job};
@@ -15,6 +15,8 @@ use crate::encoding::json::{array_at, bool_at, ensure_object, ensure_spec, set_d
 use crate::validation::status_causes::{StatusCauses, invalid_value};
 use crate::values::time;
 use crate::{BuiltinKind, CellContext, Subresource};
+
+const POD_TEMPLATE: &str = "/spec/jobTemplate/spec/template";
 
 pub const CRON_JOB: BuiltinKind = BuiltinKind {
     group: "batch",
@@ -32,8 +34,8 @@ pub const CRON_JOB: BuiltinKind = BuiltinKind {
         integer_column("Active", |object, _| array_at(object, "/status/active").len().into()),
         string_column("Last Schedule", last_schedule_cell),
         AGE_COLUMN,
-        wide_column("Containers", |object, _| job_container_fields_cell(object, "/name")),
-        wide_column("Images", |object, _| job_container_fields_cell(object, "/image")),
+        wide_column("Containers", |object, _| container_fields_cell(object, POD_TEMPLATE, "/name")),
+        wide_column("Images", |object, _| container_fields_cell(object, POD_TEMPLATE, "/image")),
         SELECTOR_COLUMN,
     ],
     defaults: set_cron_job_defaults,
@@ -66,11 +68,6 @@ fn last_schedule_cell(object: &Value, context: &CellContext) -> Value {
         "" => text_or_none(""),
         schedule_time => time::format_age(schedule_time, context.now).into(),
     }
-}
-
-fn job_container_fields_cell(object: &Value, pointer: &str) -> Value {
-    let all = array_at(object, "/spec/jobTemplate/spec/template/spec/containers").iter();
-    all.map(|c| str_at(c, pointer)).collect::<Vec<_>>().join(",").into()
 }
 
 fn set_cron_job_defaults(object: &mut Value) {
@@ -130,7 +127,7 @@ mod tests {
         set_cron_job_defaults(&mut object);
         assert_eq!(CRON_JOB.validate(&object, None), []);
         assert_eq!(object["spec"]["successfulJobsHistoryLimit"], 3);
-        assert_eq!(job_container_fields_cell(&object, "/image"), "a");
+        assert_eq!(container_fields_cell(&object, POD_TEMPLATE, "/image"), "a");
         object["spec"]["schedule"] = "*/5 * *".into();
         object["spec"]["concurrencyPolicy"] = "Maybe".into();
         object["spec"]["jobTemplate"]["spec"]["selector"] = json!({});

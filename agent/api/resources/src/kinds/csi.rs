@@ -6,7 +6,6 @@ use std::collections::HashSet;
 use serde_json::{Value, json};
 
 use super::BASE_KIND;
-use super::persistent_volume_claim::parse_quantity_value;
 use super::pod_spec::TOKEN_EXPIRATION_RULES;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, boolean_column, integer_column, string_column, text_cell,
@@ -18,6 +17,7 @@ use crate::validation::status_causes::{
     validate_text, value_too_long,
 };
 use crate::validation::{metadata, names};
+use crate::values::quantity::ResourceQuantity;
 use crate::{BuiltinKind, Subresource};
 
 const BASE_STORAGE_KIND: BuiltinKind =
@@ -138,7 +138,7 @@ pub const CSI_STORAGE_CAPACITY: BuiltinKind = BuiltinKind {
         FieldRule::value("nodeTopology", metadata::validate_label_selector),
         FieldRule::text("storageClassName", names::validate_dns_subdomain),
         FieldRule::value("capacity", |capacity, field, causes| {
-            if parse_quantity_value(capacity).is_some_and(|quantity| quantity.is_negative()) {
+            if ResourceQuantity::from_json(capacity).is_some_and(|quantity| quantity.is_negative()) {
                 causes.push(invalid_value(field, capacity.clone(), "must be greater than or equal to 0"));
             }
         }),

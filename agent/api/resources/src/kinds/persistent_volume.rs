@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::BASE_KIND;
-use super::persistent_volume_claim::{VOLUME_MODES, parse_quantity_value, validate_access_modes};
+use super::persistent_volume_claim::{VOLUME_MODES, validate_access_modes};
 use super::pod_spec::{
     VOLUME_SOURCES, set_volume_source_defaults, validate_node_selector, validate_volume_source,
 };
@@ -17,6 +17,7 @@ use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
 };
 use crate::validation::{metadata, names};
+use crate::values::quantity::ResourceQuantity;
 use crate::{BuiltinKind, Subresource};
 
 pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
@@ -133,7 +134,7 @@ fn validate_volume_capacity(capacity: &Value, field: &str, causes: &mut StatusCa
         causes.push(unsupported_value(field, capacity.clone(), &["storage"]));
     }
     for (name, value) in amounts {
-        if parse_quantity_value(value).is_none_or(|q| q.is_zero() || q.is_negative()) {
+        if ResourceQuantity::from_json(value).is_none_or(|q| q.is_zero() || q.is_negative()) {
             let field = format!("{field}[{name}]");
             causes.push(invalid_value(field, value.clone(), "must be greater than zero"));
         }

@@ -80,7 +80,7 @@ fn validate_claim_update(new: &Value, old: Option<&Value>, causes: &mut StatusCa
 /// can be replaced but not removed.
 fn validate_claim_size_and_class_update(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let Some(old) = old else { return };
-    let size = |claim: &Value, pointer| claim.pointer(pointer).and_then(parse_quantity_value);
+    let size = |claim: &Value, pointer| claim.pointer(pointer).and_then(ResourceQuantity::from_json);
     let request_pointer = "/spec/resources/requests/storage";
     if let (Some(new_size), Some(old_size)) = (size(new, request_pointer), size(old, request_pointer))
         && new_size < old_size
@@ -129,7 +129,9 @@ pub fn validate_volume_claim_spec(spec: &Value, field: &str, causes: &mut Status
         FieldRule::value("resources.requests.storage", |size, field, causes| {
             if size.is_null() {
                 causes.push(required_value(field, ""));
-            } else if parse_quantity_value(size).is_some_and(|size| size.is_zero() || size.is_negative()) {
+            } else if ResourceQuantity::from_json(size)
+                .is_some_and(|size| size.is_zero() || size.is_negative())
+            {
                 causes.push(invalid_value(field, size.clone(), "must be greater than zero"));
             }
         })
@@ -138,14 +140,6 @@ pub fn validate_volume_claim_spec(spec: &Value, field: &str, causes: &mut Status
         FieldRule::supported("volumeMode", &VOLUME_MODES).if_not_empty(),
     ];
     validate_fields(CLAIM_RULES, spec, field, causes);
-}
-
-/// Parses a quantity, which can be a JSON string or number.
-pub fn parse_quantity_value(value: &Value) -> Option<ResourceQuantity> {
-    match value {
-        Value::String(text) => ResourceQuantity::parse(text).ok(),
-        other => ResourceQuantity::parse(&other.to_string()).ok(),
-    }
 }
 
 /// Validates the access modes of a volume. `empty_detail` explains the error if there are none.

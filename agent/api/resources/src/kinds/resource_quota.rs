@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::BASE_KIND;
-use super::persistent_volume_claim::parse_quantity_value;
 use super::resource_names;
 use super::table_columns::{AGE_COLUMN, CREATED_AT_COLUMN, NAME_COLUMN, string_column};
 use crate::describe::field_rule::FieldRule;
@@ -94,7 +93,7 @@ fn validate_hard_limits(limits: &Value, field: &str, causes: &mut StatusCauses) 
     for (name, value) in limits.as_object().into_iter().flatten() {
         let field = format!("{field}[{name}]");
         resource_names::validate_quota_resource_name(name, &field, causes);
-        if let Some(amount) = parse_quantity_value(value) {
+        if let Some(amount) = ResourceQuantity::from_json(value) {
             resource_names::validate_resource_quantity(name, &amount, &field, causes);
         }
     }
@@ -265,7 +264,7 @@ const LIMIT_ORDER: [([&str; 2], [&str; 2], [&str; 2]); 6] = [
 fn validate_limit_order(item: &Value, field: &str, causes: &mut StatusCauses) {
     for ([lower_list, upper_list], [lower_name, upper_name], [shown_list, path_list]) in LIMIT_ORDER {
         for (name, _) in object_at(item, &format!("/{lower_list}")).into_iter().flatten() {
-            let amount_in = |list: &str| parse_quantity_value(&item[list][name]);
+            let amount_in = |list: &str| ResourceQuantity::from_json(&item[list][name]);
             if let (Some(lower_amount), Some(upper_amount)) = (amount_in(lower_list), amount_in(upper_list))
                 && lower_amount > upper_amount
             {
@@ -286,7 +285,7 @@ fn validate_limit_order(item: &Value, field: &str, causes: &mut StatusCauses) {
 /// Validates `maxLimitRequestRatio`: how many times its request a limit can be.
 fn validate_limit_request_ratios(item: &Value, field: &str, causes: &mut StatusCauses) {
     for (name, value) in object_at(item, "/maxLimitRequestRatio").into_iter().flatten() {
-        let Some(ratio) = parse_quantity_value(value) else { continue };
+        let Some(ratio) = ResourceQuantity::from_json(value) else { continue };
         let field_path = format!("{field}.maxLimitRequestRatio[{name}]");
         if ratio < ResourceQuantity::from_value(1) {
             causes.push(invalid_value(
@@ -295,8 +294,9 @@ fn validate_limit_request_ratios(item: &Value, field: &str, causes: &mut StatusC
                 &format!("ratio {ratio} is less than 1"),
             ));
         }
-        let milli_amount_in =
-            |list: &str| parse_quantity_value(&item[list][name]).map(|amount| amount.milli_value() as f64);
+        let milli_amount_in = |list: &str| {
+            ResourceQuantity::from_json(&item[list][name]).map(|amount| amount.milli_value() as f64)
+        };
         if let (Some(min), Some(max)) = (milli_amount_in("min"), milli_amount_in("max"))
             && ratio.milli_value() as f64 / 1000.0 > max / min
         {

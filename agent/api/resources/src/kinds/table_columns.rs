@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::encoding::json::{array_at, int_at, object_at, str_at};
+use crate::encoding::json::{array_at, int_at, object_at, str_at, value_at};
 use crate::values::time;
 use crate::{CellContext, TableColumn};
 
@@ -19,11 +19,11 @@ pub const AGE_COLUMN: TableColumn =
 
 /// The container names in the pod template. Only `-o wide` shows them.
 pub const CONTAINERS_COLUMN: TableColumn =
-    wide_column("Containers", |object, _| container_fields_cell(object, "/name"));
+    wide_column("Containers", |object, _| container_fields_cell(object, "/spec/template", "/name"));
 
 /// The container images in the pod template. Only `-o wide` shows them.
 pub const IMAGES_COLUMN: TableColumn =
-    wide_column("Images", |object, _| container_fields_cell(object, "/image"));
+    wide_column("Images", |object, _| container_fields_cell(object, "/spec/template", "/image"));
 
 /// The `LabelSelector` in `spec.selector`. Only `-o wide` shows it.
 pub const SELECTOR_COLUMN: TableColumn =
@@ -108,9 +108,11 @@ pub fn label_selector_cell(object: &Value, pointer: &str) -> Value {
     }
 }
 
-fn container_fields_cell(object: &Value, pointer: &str) -> Value {
-    let all = array_at(object, "/spec/template/spec/containers").iter();
-    all.map(|c| str_at(c, pointer)).collect::<Vec<_>>().join(",").into()
+/// Joins a field of all containers in the pod template at the JSON pointer `template`.
+pub fn container_fields_cell(object: &Value, template: &str, field: &str) -> Value {
+    let containers =
+        value_at(object, template).map_or(&[][..], |template| array_at(template, "/spec/containers"));
+    containers.iter().map(|container| str_at(container, field)).collect::<Vec<_>>().join(",").into()
 }
 
 /// Joins the first `max` items and counts the others: `a,b + 3 more...`. An empty list gives `<none>`.

@@ -298,12 +298,7 @@ fn zero_value(schema: &StructuralSchema) -> Value {
 /// Whether a value is a valid quantity. A valid one is converted to the canonical form in which quantities
 /// are stored.
 fn normalize_quantity(value: &mut Value) -> bool {
-    let parse_result = match &*value {
-        Value::String(text) => ResourceQuantity::parse(text),
-        Value::Number(number) => ResourceQuantity::parse(&number.to_string()),
-        _ => return false,
-    };
-    let Ok(quantity) = parse_result else { return false };
+    let Some(quantity) = ResourceQuantity::from_json(value) else { return false };
     let quantity_text = quantity.to_string();
     if value.as_str() != Some(&quantity_text) {
         *value = quantity_text.into();

@@ -7,6 +7,8 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::str::FromStr;
 
+use serde_json::Value;
+
 /// All calculations use billionths, the finest unit that upstream stores.
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
 /// The largest quantity, as upstream caps it.
@@ -33,6 +35,15 @@ pub struct ResourceQuantity {
 }
 
 impl ResourceQuantity {
+    /// Parses a JSON string or number. Returns `None` for other values and for invalid quantities.
+    pub fn from_json(value: &Value) -> Option<Self> {
+        match value {
+            Value::String(text) => Self::parse(text).ok(),
+            Value::Number(number) => Self::parse(&number.to_string()).ok(),
+            _ => None,
+        }
+    }
+
     pub fn parse(text: &str) -> Result<Self, ParseQuantityError> {
         let (is_negative, body) = match text.as_bytes().first() {
             Some(b'-') => (true, &text[1..]),

@@ -39,7 +39,11 @@ pub fn validate_requests_and_limits(
             }
             continue;
         };
-        let (Some(request), Some(limit)) = (parse_quantity(request), parse_quantity(limit)) else { continue };
+        let (Some(request), Some(limit)) =
+            (ResourceQuantity::from_json(request), ResourceQuantity::from_json(limit))
+        else {
+            continue;
+        };
         let relation = match request.cmp(&limit) {
             Ordering::Less | Ordering::Greater if !can_overcommit => "equal to",
             Ordering::Greater => "less than or equal to",
@@ -52,10 +56,6 @@ pub fn validate_requests_and_limits(
     if names().any(|name| name.starts_with("hugepages-")) && !names().any(|n| n == "cpu" || n == "memory") {
         causes.push(forbidden_field(field, "HugePages require cpu or memory"));
     }
-}
-
-fn parse_quantity(value: &Value) -> Option<ResourceQuantity> {
-    ResourceQuantity::parse(value.as_str()?).ok()
 }
 
 /// Validates amounts of resources by their names. `field` is their path.
@@ -72,7 +72,7 @@ fn validate_amounts(
     for (name, amount) in list.into_iter().flatten() {
         let field_path = format!("{field}[{name}]");
         check_name(name, &field_path, causes);
-        match parse_quantity(amount) {
+        match ResourceQuantity::from_json(amount) {
             Some(amount) => resource_names::validate_resource_quantity(name, &amount, &field_path, causes),
             None => causes.push(invalid_value(
                 field_path,
