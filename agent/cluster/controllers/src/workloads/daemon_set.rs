@@ -18,14 +18,14 @@ use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome};
+use crate::pod;
 use crate::workloads::shared::ownership::{
-    self, count_to_i32, duration_from_seconds, is_namespace_terminating, omit_zero, owner_reference,
-    scale_int_or_percent,
+    self, count_name_collision, count_to_i32, duration_from_seconds, is_namespace_terminating, omit_zero,
+    owner_reference, scale_int_or_percent,
 };
 use crate::workloads::shared::revision::{
     self, CONTROLLER_REVISION_HASH_LABEL, RevisionAction, RevisionManager,
 };
-use crate::{pod, selector};
 use node_placement::DaemonPlacement;
 
 const COMPONENT: &str = "daemonset-controller";
@@ -88,17 +88,11 @@ pub(crate) static DAEMON_SET_CONTROLLER: Controller = Controller {
     kind: Some(DaemonSet::KIND),
     owns: &[Pod::KIND, ControllerRevision::KIND],
     watches: &[
-        &Watch(adopting_daemon_sets::<Pod>),
-        &Watch(adopting_daemon_sets::<ControllerRevision>),
+        &Watch(ownership::find_adopters::<DaemonSet, Pod>),
+        &Watch(ownership::find_adopters::<DaemonSet, ControllerRevision>),
         &Watch(all_daemon_sets),
     ],
 };
-
-fn adopting_daemon_sets<K: TypedKind>(change: &ObjectChange<'_, K>) -> Vec<ObjectName> {
-    ownership::find_adopters(change, &change.cluster.daemon_sets, |set, labels| {
-        selector::non_empty_selector_matches(set.spec.as_ref().map(|spec| &spec.selector), labels)
-    })
-}
 
 fn all_daemon_sets(change: &ObjectChange<'_, Node>) -> Vec<ObjectName> {
     names_of(change.cluster.daemon_sets.all())
@@ -129,7 +123,11 @@ fn reconcile_daemon_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'
     match revision_manager.next_action(&history, cx.cluster) {
         RevisionAction::UpToDate => {}
         RevisionAction::Write(write) => return ReconcileOutcome::new(vec![*write]),
-        RevisionAction::NameCollision => return ReconcileOutcome::new(vec![count_name_collision(set)]),
+        RevisionAction::NameCollision => {
+            let write =
+                count_name_collision(set, |set| &mut set.status.get_or_insert_default().collision_count);
+            return ReconcileOutcome::new(vec![write]);
+        }
     }
     let Some(current) = history.current else { return ReconcileOutcome::default() };
     let hash = revision::revision_label(&current.metadata).unwrap_or_default();
@@ -168,15 +166,6 @@ fn time_until_next_available(view: &DaemonSetView<'_>, cx: &ReconcileContext<'_>
         .map(|p| ownership::time_until_available(p, view.min_ready, cx))
         .filter(|wait| !wait.is_zero())
         .min()
-}
-
-/// Increases the collision count, because another object already has the name for the next revision. The next
-/// attempt then uses a different name.
-fn count_name_collision(set: &DaemonSet) -> ApiWrite {
-    let mut set = set.clone();
-    let status = set.status.get_or_insert_default();
-    status.collision_count = Some(status.collision_count.unwrap_or(0).saturating_add(1));
-    ApiWrite::update_status(set)
 }
 
 fn build_daemon_set_view<'a>(

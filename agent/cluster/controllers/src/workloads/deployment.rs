@@ -24,10 +24,12 @@ use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
+use crate::pod;
 use crate::workloads::shared::generated_names::pod_template_hash;
-use crate::workloads::shared::ownership::{self, creation_time, is_namespace_terminating, owner_reference};
+use crate::workloads::shared::ownership::{
+    self, count_name_collision, creation_time, is_namespace_terminating, owner_reference,
+};
 use crate::workloads::shared::pod_template;
-use crate::{pod, selector};
 
 pub(crate) const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 pub(crate) const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
@@ -74,14 +76,8 @@ pub(crate) static DEPLOYMENT_CONTROLLER: Controller = Controller {
     reconcile: reconcile_deployment,
     kind: Some(Deployment::KIND),
     owns: &[ReplicaSet::KIND],
-    watches: &[&Watch(adopting_deployments), &Watch(deployments_of_pod)],
+    watches: &[&Watch(ownership::find_adopters::<Deployment, ReplicaSet>), &Watch(deployments_of_pod)],
 };
-
-fn adopting_deployments(change: &ObjectChange<'_, ReplicaSet>) -> Vec<ObjectName> {
-    ownership::find_adopters(change, &change.cluster.deployments, |deployment, labels| {
-        selector::non_empty_selector_matches(deployment.spec.as_ref().map(|spec| &spec.selector), labels)
-    })
-}
 
 /// Returns the deployments whose replica sets own a pod. With the strategy Recreate, they wait for the last old
 /// pod to end.
@@ -131,7 +127,7 @@ fn next_writes(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Vec<ApiWrite
         }
         return writes;
     }
-    if let Some(write) = count_name_collision(rollout, cx) {
+    if let Some(write) = resolve_name_collision(rollout, cx) {
         return vec![write];
     }
     let mut writes = sync_revision_annotations(rollout);
@@ -257,16 +253,15 @@ fn was_deployment_scaled(rollout: &Rollout<'_>) -> bool {
 
 /// If another replica set already has the name for the new one, increases the collision count, which changes
 /// that name.
-fn count_name_collision(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
+fn resolve_name_collision(rollout: &Rollout<'_>, cx: &ReconcileContext<'_>) -> Option<ApiWrite> {
     if rollout.current_replica_set.is_some() {
         return None;
     }
     let namespace = rollout.deployment.metadata.namespace.as_deref()?;
     cx.cluster.replica_sets.get(namespace, &new_replica_set_name(rollout))?;
-    let mut deployment = rollout.deployment.clone();
-    let status = deployment.status.get_or_insert_default();
-    status.collision_count = Some(status.collision_count.unwrap_or(0).saturating_add(1));
-    Some(ApiWrite::update_status(deployment))
+    Some(count_name_collision(rollout.deployment, |deployment| {
+        &mut deployment.status.get_or_insert_default().collision_count
+    }))
 }
 
 fn collision_count(deployment: &Deployment) -> i32 {

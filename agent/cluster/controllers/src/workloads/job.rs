@@ -90,7 +90,7 @@ pub(crate) static JOB_CONTROLLER: Controller = Controller {
     reconcile: reconcile_job,
     kind: Some(Job::KIND),
     owns: &[Pod::KIND],
-    watches: &[&Watch(adopting_jobs)],
+    watches: &[&Watch(ownership::find_adopters::<Job, Pod>)],
 };
 
 /// Removes the finalizer of a deleted job from its pods.
@@ -101,13 +101,6 @@ pub(crate) static ORPHANED_JOB_POD_CONTROLLER: Controller = Controller {
     owns: &[],
     watches: &[&Watch(pods_without_job), &Watch(pods_of_deleted_job)],
 };
-
-fn adopting_jobs(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    ownership::find_adopters(change, &change.cluster.jobs, |job, labels| {
-        let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-        selector::non_empty_selector_matches(selector, labels)
-    })
-}
 
 /// Returns a pod if it has the finalizer, but its job does not exist.
 fn pods_without_job(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {

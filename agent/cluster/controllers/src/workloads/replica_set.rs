@@ -14,7 +14,7 @@ use k8s_openapi::{
 };
 
 use crate::cache::kind::TypedKind;
-use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch};
+use crate::framework::controller::{Controller, Watch};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome};
 use crate::workloads::shared::generated_names::random_name;
@@ -50,7 +50,7 @@ pub(crate) static REPLICA_SET_CONTROLLER: Controller = Controller {
     reconcile: reconcile_replica_set,
     kind: Some(ReplicaSet::KIND),
     owns: &[Pod::KIND],
-    watches: &[&Watch(adopting_replica_sets)],
+    watches: &[&Watch(ownership::find_adopters::<ReplicaSet, Pod>)],
 };
 
 pub(crate) static REPLICATION_CONTROLLER_CONTROLLER: Controller = Controller {
@@ -58,20 +58,8 @@ pub(crate) static REPLICATION_CONTROLLER_CONTROLLER: Controller = Controller {
     reconcile: reconcile_replication_controller,
     kind: Some(ReplicationController::KIND),
     owns: &[Pod::KIND],
-    watches: &[&Watch(adopting_replication_controllers)],
+    watches: &[&Watch(ownership::find_adopters::<ReplicationController, Pod>)],
 };
-
-fn adopting_replica_sets(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    ownership::find_adopters(change, &change.cluster.replica_sets, |set, labels| {
-        selector::non_empty_selector_matches(set.spec.as_ref().map(|spec| &spec.selector), labels)
-    })
-}
-
-fn adopting_replication_controllers(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
-    ownership::find_adopters(change, &change.cluster.replication_controllers, |rc, labels| {
-        selector::contains_labels(rc.spec.as_ref().and_then(|s| s.selector.as_ref()), labels)
-    })
-}
 
 fn reconcile_replica_set(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> ReconcileOutcome {
     let Some(set) = cx.cluster.replica_sets.get(namespace, name) else { return ReconcileOutcome::default() };

@@ -18,13 +18,13 @@ use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome};
+use crate::pod;
 use crate::workloads::shared::ownership::{
-    self, duration_from_seconds, is_namespace_terminating, owner_reference,
+    self, count_name_collision, duration_from_seconds, is_namespace_terminating, owner_reference,
 };
 use crate::workloads::shared::revision::{
     self, RevisionAction, RevisionHistory, RevisionManager, revision_name,
 };
-use crate::{pod, selector};
 
 const COMPONENT: &str = "statefulset-controller";
 /// The label in which the revisions of stateful sets store their hash. The label of their pods contains the
@@ -98,17 +98,11 @@ pub(crate) static STATEFUL_SET_CONTROLLER: Controller = Controller {
     kind: Some(StatefulSet::KIND),
     owns: &[Pod::KIND, ControllerRevision::KIND],
     watches: &[
-        &Watch(adopting_stateful_sets::<Pod>),
-        &Watch(adopting_stateful_sets::<ControllerRevision>),
+        &Watch(ownership::find_adopters::<StatefulSet, Pod>),
+        &Watch(ownership::find_adopters::<StatefulSet, ControllerRevision>),
         &Watch(stateful_sets_of_claim),
     ],
 };
-
-fn adopting_stateful_sets<K: TypedKind>(change: &ObjectChange<'_, K>) -> Vec<ObjectName> {
-    ownership::find_adopters(change, &change.cluster.stateful_sets, |set, labels| {
-        selector::non_empty_selector_matches(set.spec.as_ref().map(|spec| &spec.selector), labels)
-    })
-}
 
 /// Returns the stateful sets to which a claim may belong. The names of their claims are
 /// `TEMPLATE-SET-ORDINAL`.
@@ -150,7 +144,11 @@ fn reconcile_stateful_set(namespace: &str, name: &str, cx: &mut ReconcileContext
     match revision_manager.next_action(&history, cx.cluster) {
         RevisionAction::UpToDate => {}
         RevisionAction::Write(write) => return ReconcileOutcome::new(vec![*write]),
-        RevisionAction::NameCollision => return ReconcileOutcome::new(vec![count_name_collision(set)]),
+        RevisionAction::NameCollision => {
+            let write =
+                count_name_collision(set, |set| &mut set.status.get_or_insert_default().collision_count);
+            return ReconcileOutcome::new(vec![write]);
+        }
     }
     let Some(update_revision) = history.current else { return ReconcileOutcome::default() };
     let view = build_stateful_set_view(set, spec, &history, update_revision, cx);
@@ -194,15 +192,6 @@ fn sync_stateful_set(
         outcome.requeue_within(wait);
     }
     outcome
-}
-
-/// Increases the collision count, because another object already has the name for the next revision. The next
-/// attempt then uses a different name.
-fn count_name_collision(set: &StatefulSet) -> ApiWrite {
-    let mut set = set.clone();
-    let status = set.status.get_or_insert_default();
-    status.collision_count = Some(status.collision_count.unwrap_or(0).saturating_add(1));
-    ApiWrite::update_status(set)
 }
 
 fn build_stateful_set_view<'a>(

@@ -13,7 +13,7 @@ use k8s_openapi::{
 use serde_json::json;
 
 use crate::cache::cluster_state::{Cache, ClusterState};
-use crate::cache::kind::TypedKind;
+use crate::cache::kind::{TypedKind, typed};
 use crate::framework::controller::{ObjectChange, ObjectName, names_of};
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, DeletionPropagation, TargetObject};
@@ -53,19 +53,59 @@ pub(crate) fn long_running_containers(spec: &PodSpec) -> impl Iterator<Item = &C
     spec.containers.iter().chain(sidecars)
 }
 
+/// A kind whose objects adopt the objects that match their selector.
+pub(crate) trait SelectingOwner: TypedKind {
+    fn cache(cluster: &ClusterState) -> &Cache<Self>;
+    fn selects(&self, labels: Option<&BTreeMap<String, String>>) -> bool;
+}
+
+macro_rules! selecting_owners {
+    ($($kind:ident in $cache:ident: $matches:ident),* $(,)?) => {
+        $(impl SelectingOwner for typed::$kind {
+            fn cache(cluster: &ClusterState) -> &Cache<Self> {
+                &cluster.$cache
+            }
+
+            fn selects(&self, labels: Option<&BTreeMap<String, String>>) -> bool {
+                // The selector is optional in some kinds.
+                selector::$matches(self.spec.as_ref().and_then(|spec| (&spec.selector).into()), labels)
+            }
+        })*
+    };
+}
+
+selecting_owners! {
+    DaemonSet in daemon_sets: non_empty_selector_matches,
+    Deployment in deployments: non_empty_selector_matches,
+    Job in jobs: non_empty_selector_matches,
+    ReplicaSet in replica_sets: non_empty_selector_matches,
+    ReplicationController in replication_controllers: contains_labels,
+    StatefulSet in stateful_sets: non_empty_selector_matches,
+}
+
 /// Returns the owners that may adopt a changed object: those that select its labels, if it has no managing
 /// controller.
-pub(crate) fn find_adopters<K: TypedKind, Owner: TypedKind>(
+pub(crate) fn find_adopters<Owner: SelectingOwner, K: TypedKind>(
     change: &ObjectChange<'_, K>,
-    owners: &Cache<Owner>,
-    selects: impl Fn(&Owner, Option<&BTreeMap<String, String>>) -> bool,
 ) -> Vec<ObjectName> {
     let orphans = change.versions().map(K::meta).filter(|meta| pod::controller_of(meta).is_none());
     let adopters = |meta: &ObjectMeta| {
-        let owners = owners.in_namespace(meta.namespace.as_deref().unwrap_or_default());
-        names_of(owners.filter(|owner| selects(owner, meta.labels.as_ref())))
+        let owners = Owner::cache(change.cluster).in_namespace(meta.namespace.as_deref().unwrap_or_default());
+        names_of(owners.filter(|owner| owner.selects(meta.labels.as_ref())))
     };
     orphans.flat_map(adopters).collect()
+}
+
+/// Increases the collision count in the status of an owner, because another object already has the name of its next
+/// revision or ReplicaSet. The next attempt then uses a different name.
+pub(crate) fn count_name_collision<K: TypedKind>(
+    owner: &K,
+    count_of: fn(&mut K) -> &mut Option<i32>,
+) -> ApiWrite {
+    let mut owner = owner.clone();
+    let count = count_of(&mut owner).get_or_insert(0);
+    *count = count.saturating_add(1);
+    ApiWrite::update_status(owner)
 }
 
 /// Adopts matching objects that have no controller, if `adopts` allows it, and releases those that no longer
