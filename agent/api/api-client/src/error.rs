@@ -28,6 +28,14 @@ pub enum ApiError {
 }
 
 impl ApiError {
+    /// The text for events and conditions. For a refused request, it is only the server's message.
+    pub fn user_message(&self) -> String {
+        match self {
+            Self::Status(status) => status.message.clone(),
+            error => error.to_string(),
+        }
+    }
+
     /// The HTTP status of the server's error response. `None` if the error is not a response of the server.
     pub fn status_code(&self) -> Option<u16> {
         match self {

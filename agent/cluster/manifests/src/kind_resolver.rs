@@ -14,7 +14,7 @@ pub enum ObjectError {
     /// Its CustomResourceDefinition may be created later.
     #[error("the API has no kind {kind} in {api_version}")]
     UnknownKind { api_version: String, kind: String },
-    #[error("{}", describe_api_error(.0))]
+    #[error("{}", .0.user_message())]
     Api(#[from] ApiError),
 }
 
@@ -107,13 +107,5 @@ impl KindResolver {
             }
             false => ResourceApi::all_with(self.client.clone(), &kind.resource),
         }
-    }
-}
-
-/// The message for users. It names the field if the API refuses one.
-pub(crate) fn describe_api_error(error: &ApiError) -> String {
-    match error {
-        ApiError::Status(status) => status.message.clone(),
-        error => error.to_string(),
     }
 }

@@ -9,7 +9,7 @@ pub(super) enum AutoscalerError {
     /// The context of another error.
     #[error("{action}: {source}")]
     Failed { action: String, source: Box<AutoscalerError> },
-    #[error("{}", api_error_message(.0))]
+    #[error("{}", .0.user_message())]
     Api(#[source] Arc<ApiError>),
     #[error("no matches for kind {kind:?} in group {group:?}")]
     UnknownKind { group: String, kind: String },
@@ -43,12 +43,5 @@ impl AutoscalerError {
 impl From<ApiError> for AutoscalerError {
     fn from(error: ApiError) -> Self {
         Self::Api(Arc::new(error))
-    }
-}
-
-fn api_error_message(error: &ApiError) -> String {
-    match error {
-        ApiError::Status(status) => status.message.clone(),
-        error => error.to_string(),
     }
 }
