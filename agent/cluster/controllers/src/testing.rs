@@ -107,12 +107,15 @@ impl SimulatedApi {
     ) -> Result<Value, ApiStatusError> {
         let key = (kind, namespace.to_owned(), name.to_owned());
         let old = self.objects.get(&key).ok_or((404, "NotFound"))?.clone();
-        let version = &patch["metadata"]["resourceVersion"];
-        if !version.is_null() && *version != old["metadata"]["resourceVersion"] {
-            return Err((409, "Conflict"));
-        }
-        let mut new = old;
+        let mut new = old.clone();
         apply_merge_patch(&mut new, patch);
+        for precondition in ["uid", "resourceVersion"] {
+            let (expected, actual) = (&mut new["metadata"][precondition], &old["metadata"][precondition]);
+            if !expected.is_null() && *expected != "" && expected != actual {
+                return Err((409, "Conflict"));
+            }
+            expected.clone_from(actual);
+        }
         resources::validation::normalization::normalize_object(&mut new);
         Ok(self.store_object(key, new))
     }
@@ -239,8 +242,7 @@ impl SimulatedApi {
                 return self.execute_delete(target, grace_seconds, propagation);
             }
             ApiWrite::DeletePod { target, status, grace_seconds, .. } => {
-                let patch =
-                    json!({"metadata": {"resourceVersion": target.resource_version}, "status": status});
+                let patch = target.status_patch(&status);
                 if let Err(error @ (409, _)) =
                     self.patch(target.kind, &target.namespace, &target.name, &patch)
                 {

@@ -405,6 +405,22 @@ async fn outdated_writes_fail_with_a_conflict() {
     assert_eq!(api.with_api(|sim| sim.get::<Pod>("d", "p")).unwrap().status, None);
 }
 
+#[tokio::test]
+async fn the_deletion_of_a_pod_does_not_change_its_successor() {
+    let api = SimulatedApiServer::new(0);
+    let (mut old_pod, kinds) = api.with_api(|sim| {
+        (sim.add::<Pod>(json!({"metadata": {"name": "p", "namespace": "d"}})), sim.kinds.clone())
+    });
+    let successor = old_pod.clone();
+    (old_pod.metadata.uid, old_pod.metadata.resource_version) = (Some("old".to_owned()), None);
+    let write = ApiWrite::delete_pod(&old_pod, None, true, jiff::Timestamp::UNIX_EPOCH, None);
+    let events = EventRecorder::new(api.client()).0;
+    let executor = WriteExecutor { client: api.client(), kinds: Arc::new(kinds), events };
+    assert!(executor.execute(vec![write.clone()]).await.1.is_err_and(|error| error.is_conflict()));
+    assert_eq!(api.with_api(|sim| sim.execute(vec![write]).1), Err((409, "Conflict")));
+    assert_eq!(api.with_api(|sim| sim.get::<Pod>("d", "p")), Some(successor));
+}
+
 #[tokio::test(start_paused = true)]
 async fn nodes_get_time_to_report_after_a_stall_of_the_controllers() {
     let api = SimulatedApiServer::new(0);
