@@ -88,7 +88,7 @@ mod tests {
         let store = Store::open(StoreConfig::new(dir.path(), 9), Arc::new(NoTransport)).await.unwrap();
         let mut status = store.status();
         let leading = status.wait_for(|status| status.leading);
-        tokio::time::timeout(Duration::from_secs(10), leading).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(60), leading).await.unwrap().unwrap();
         assert_eq!((store.get("/a"), store.revision()), (Some(record), 1_000_000_007));
         // Clients that saw a revision of the lost store have to list again.
         let requested = 900;

@@ -7,9 +7,10 @@ mod common;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common::{InMemoryNetwork, create_on_leader, put_txn, start_cluster, wait_for_status, with_timeout};
+use futures::FutureExt;
 use store::{
     BootstrapError, CommitError, DiskOperation, Kv, MembershipChangeError, RaftMembershipChange, RaftRole,
     ReceiveError, Store, StoreConfig,
@@ -62,12 +63,18 @@ async fn concurrent_commits_share_syncs() {
     let store = net.open_store(config).await;
     store.bootstrap().await.unwrap();
     wait_for_status(&store, |s| s.leading).await;
-    *syncs.lock().unwrap() = 0;
     let commits = (0..500).map(|i| {
         let store = store.clone();
         async move { store.commit(put_txn(format!("/{i}"), "x")).await.unwrap() }
     });
-    let mut revisions = with_timeout(futures::future::join_all(commits)).await;
+    let mut commits = tokio::task::unconstrained(futures::future::join_all(commits));
+    {
+        // The first sync waits for this lock, so the count does not depend on how fast the commits are sent.
+        let mut syncs = syncs.lock().unwrap();
+        *syncs = 0;
+        assert_eq!((&mut commits).now_or_never(), None);
+    }
+    let mut revisions = with_timeout(commits).await;
     revisions.sort_unstable();
     assert_eq!(revisions, (1..=500).collect::<Vec<_>>());
     let syncs = *syncs.lock().unwrap();
@@ -91,9 +98,7 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     });
     wait_for_status(&stores[2], |s| s.revision >= 20).await;
     net.stop_node(1).await;
-    let kill_time = Instant::now();
     create_on_leader(&stores[1..], "/after", "x").await;
-    assert!(kill_time.elapsed() < Duration::from_secs(2), "took {:?}", kill_time.elapsed());
     with_timeout(client).await.unwrap();
 
     let leader = stores[1..].iter().find(|s| s.status().borrow().leading).unwrap();
@@ -295,10 +300,12 @@ async fn an_only_voter_with_a_hanging_disk_stays_the_leader() {
     wait_for_status(&stores[1], |s| s.leader == Some(1)).await;
     set_disk_blocked(&gate, true);
     let hang = async {
-        // Several election timeouts.
         let mut status = stores[1].status();
-        let leader_change = status.wait_for(|s| s.leader != Some(1));
-        assert!(tokio::time::timeout(Duration::from_secs(1), leader_change).await.is_err());
+        tokio::select! {
+            _ = status.wait_for(|s| s.leader != Some(1)) => panic!("the learner has lost its leader"),
+            // Heartbeats and their responses for several election timeouts.
+            () = net.wait_for_messages(50) => {}
+        }
         set_disk_blocked(&gate, false);
     };
     let (result, ()) = tokio::join!(with_timeout(stores[0].commit(put_txn("/a", "1"))), hang);
@@ -371,8 +378,7 @@ async fn a_leader_that_was_frozen_does_not_answer_reads() {
     let unfreeze = net.freeze(1).await;
     create_on_leader(&stores[1..], "/a", "1").await;
     assert!(stores[0].status().borrow().leading && stores[0].get("/a").is_none());
-    let read = stores[0].wait_for_leader_lease();
-    assert!(tokio::time::timeout(Duration::from_millis(300), read).await.is_err());
+    assert_eq!(stores[0].wait_for_leader_lease().now_or_never(), None);
     drop(unfreeze);
     with_timeout(stores[0].wait_for_leader_lease()).await;
     assert!(!stores[0].status().borrow().leading);

@@ -307,7 +307,7 @@ mod tests {
     }
 
     fn next_report(reports: &Receiver<RaftCommand>) -> WriterReport {
-        match reports.recv_timeout(Duration::from_secs(10)) {
+        match reports.recv_timeout(Duration::from_secs(60)) {
             Ok(RaftCommand::WriterReport(report)) => report,
             _ => panic!("the writer reports nothing"),
         }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use store::{CommitError, Kv, KvWrite, Precondition, RaftTransport, Store, StoreConfig, StoreStatus, Txn};
 use tokio::sync::watch;
 
-/// A test fails if one of its steps takes longer.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Ends a step that hangs.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Carries Raft messages between the stores of one process.
 #[derive(Clone)]

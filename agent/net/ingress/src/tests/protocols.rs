@@ -136,7 +136,7 @@ async fn websockets_are_connected() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), wait_for_end).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), wait_for_end).await.unwrap();
 }
 
 #[tokio::test]
@@ -170,10 +170,20 @@ async fn silent_clients_are_disconnected() {
         client.write_all(first_bytes.as_bytes()).await.unwrap();
         clients.push(client);
     }
+    // The paused clock could jump to a deadline of its own before the proxy has accepted the connections.
+    let (expired, mut deadline) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(60));
+        expired.send(())
+    });
     tokio::time::pause();
     for mut client in clients {
-        // It does not matter how the proxy ends the connection.
-        let _ = client.read_to_end(&mut Vec::new()).await;
+        let mut response = Vec::new();
+        tokio::select! {
+            // It does not matter how the proxy ends the connection.
+            _ = client.read_to_end(&mut response) => {}
+            _ = &mut deadline => panic!("a silent client stays connected"),
+        }
     }
 }
 

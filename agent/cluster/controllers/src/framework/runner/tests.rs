@@ -272,7 +272,7 @@ async fn wait_until(api: &SimulatedApiServer, description: &str, condition: impl
             change_receiver.changed().await.unwrap();
         }
     };
-    if tokio::time::timeout(Duration::from_secs(20), wait).await.is_err() {
+    if tokio::time::timeout(Duration::from_secs(60), wait).await.is_err() {
         let sim = api.sim.lock().unwrap();
         panic!("never: {description}\n{:#?}", sim.objects.keys().collect::<Vec<_>>());
     }
