@@ -316,6 +316,7 @@ async fn failure_policy_applies_to_unreachable_webhooks() {
     // First the CA bundle does not match the certificate, then the service does not exist.
     let other_webhook = FakeWebhook::new(|_| allow_response()).await;
     let bundle_patch = json!([{"op": "replace", "path": "/webhooks/0/failurePolicy", "value": "Fail"},
+        {"op": "replace", "path": "/webhooks/0/timeoutSeconds", "value": 30},
         {"op": "replace", "path": "/webhooks/0/clientConfig/caBundle", "value": other_webhook.client_config["caBundle"]}]);
     server.patch(&path, "json", bundle_patch).await.expect_code(200);
     let (_, message) = server.post(CONFIG_MAPS_PATH, config_map_manifest("n", "v")).await.expect_failure(500);
@@ -325,7 +326,7 @@ async fn failure_policy_applies_to_unreachable_webhooks() {
     server.patch(&path, "json", service_patch).await.expect_code(200);
     let (_, message) = server.post(CONFIG_MAPS_PATH, config_map_manifest("n", "v")).await.expect_failure(500);
     assert!(
-        message.ends_with("Post \"https://none.default.svc:443/?timeout=1s\": service \"none\" not found"),
+        message.ends_with("Post \"https://none.default.svc:443/?timeout=30s\": service \"none\" not found"),
         "{message}"
     );
     // Webhooks are not called for webhook configurations, so a broken one can be deleted.

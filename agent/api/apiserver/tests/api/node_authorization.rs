@@ -194,7 +194,7 @@ async fn node_cannot_change_its_restricted_labels_and_taints() {
     assert!(message.ends_with("is not allowed to modify taints"), "{message}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_lists_and_watches_only_summaries_of_workloads_and_claims() {
     let server = TestApiServer::new().await;
     let mut set = deployment_manifest("db");

@@ -76,7 +76,7 @@ async fn long_protobuf_lists_are_complete() {
     assert_eq!(lengths, (20_000..20_030).collect::<Vec<_>>());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watch_events_are_sent_as_protobuf() {
     let server = TestApiServer::new().await;
     server.create_object(CONFIG_MAPS_PATH, config_map_manifest("a", "1")).await;
