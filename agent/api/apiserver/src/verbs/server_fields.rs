@@ -148,7 +148,7 @@ pub(super) fn prepare_for_update(
             copy_field(new.get("status"), object::ensure_map(&mut base), "status");
             let sent_meta = metadata_mut(new).clone();
             let base_meta = metadata_mut(&mut base);
-            for field in kind.status_metadata() {
+            for &field in kind.status_metadata() {
                 copy_field(sent_meta.get(field), base_meta, field);
             }
             *new = base;
