@@ -19,7 +19,6 @@ pub(crate) const WIPEFS: SystemProgram = SystemProgram { name: "wipefs", package
 pub(crate) const MKFS: SystemProgram = SystemProgram { name: "mkfs.ext4", package: "e2fsprogs" };
 pub(crate) const E2FSCK: SystemProgram = SystemProgram { name: "e2fsck", package: "e2fsprogs" };
 pub(crate) const CP: SystemProgram = SystemProgram { name: "cp", package: "coreutils" };
-pub(crate) const DU: SystemProgram = SystemProgram { name: "du", package: "coreutils" };
 
 impl SystemProgram {
     /// Runs the program and returns its output, whatever its exit code.

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use crate::directory::{MARKER_FILE, sync_file_system};
 use crate::error::{DataDiskError, Result, file_error};
-use crate::program::{CP, DU};
+use crate::program::CP;
 
 /// Entries at the top of a data disk that belong to the disk and not to the node.
 const DISK_ENTRIES: [&str; 2] = ["lost+found", MARKER_FILE];
@@ -22,10 +22,9 @@ const MAX_XATTR_BYTES: usize = 1 << 16;
 
 /// Returns the space that a tree occupies, with hard links counted once.
 pub(crate) fn used_bytes(path: &Path) -> Result<u64> {
-    // du also prints its result if running pods delete files meanwhile.
-    let output = DU.output(|du| du.args(["--summarize", "--one-file-system", "--block-size=1"]).arg(path))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    text.split('\t').next().and_then(|size| size.parse().ok()).ok_or_else(|| DU.failure(&output))
+    // A missing tree would otherwise count as empty.
+    fs::symlink_metadata(path).map_err(file_error("examine", path))?;
+    Ok(sys::measure_disk_usage(&[path]).bytes)
 }
 
 pub(crate) fn list_data_entries(directory: &Path) -> Result<Vec<OsString>> {

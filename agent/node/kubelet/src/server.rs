@@ -21,7 +21,6 @@ use tracing::Instrument;
 
 use crate::container::spec::label;
 use crate::error_message::ErrorMessage;
-use crate::metrics::disk_usage_cache::DiskUsageCache;
 use crate::node::local_node::LocalNode;
 
 mod exec;
@@ -57,7 +56,8 @@ pub(crate) fn create_api_router(node: Arc<LocalNode>) -> Router {
         .route("/logs/{*path}", get(node_logs::serve_node_logs))
         .route(
             "/stats/summary",
-            get(stats_summary::serve_stats_summary).layer(Extension(DiskUsageCache::default())),
+            get(stats_summary::serve_stats_summary)
+                .layer(Extension(stats_summary::DirectorySizeCache::default())),
         )
         .route("/metrics", get(metrics::serve_kubelet_metrics))
         .route("/metrics/resource", get(metrics::serve_resource_metrics))

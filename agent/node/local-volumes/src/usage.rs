@@ -1,22 +1,10 @@
 //! Measures how much of the disk a volume uses.
 
-use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::path::Path;
 
-use volume_copy::SourceTree;
-
-use crate::guards::lock;
 use crate::quota::read_quota;
-
-const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// A volume is measured for at most the time divided by this number.
-const REFRESH_TIME_DIVISOR: u32 = 100;
-/// The usage of a volume is dropped if it was not measured for this long.
-const MAX_IDLE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageAmounts {
@@ -50,47 +38,10 @@ pub(crate) fn measure_directory(path: &Path) -> io::Result<DirectoryUsage> {
         let bytes = limit(bytes, quota.limit_bytes(), quota.used_bytes);
         return Ok(DirectoryUsage { bytes, inodes: limit(inodes, quota.inode_limit, quota.used_inodes) });
     }
-    let mut linked_inodes = HashSet::new();
-    SourceTree::open(path)?.walk(|entry| {
-        if entry.status.stx_nlink <= 1 || linked_inodes.insert(entry.status.stx_ino) {
-            bytes.used += entry.status.stx_blocks * 512;
-            inodes.used += 1;
-        }
-        Ok(())
-    })?;
+    // The path of a volume can be a symbolic link to a directory on another disk.
+    let usage = sys::measure_disk_usage(&[path.canonicalize()?]);
+    (bytes.used, inodes.used) = (usage.bytes, usage.inodes);
     Ok(DirectoryUsage { bytes, inodes })
-}
-
-#[derive(Debug)]
-struct CachedUsage {
-    usage: Option<DirectoryUsage>,
-    /// `None` during a measurement.
-    due_at: Option<Instant>,
-}
-
-/// A node whose metrics are not read measures nothing.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct UsageCache(Arc<Mutex<HashMap<PathBuf, CachedUsage>>>);
-
-impl UsageCache {
-    pub(crate) fn get_and_refresh(&self, path: &Path) -> Option<DirectoryUsage> {
-        let (mut entries, now) = (lock(&self.0), Instant::now());
-        entries.retain(|_, entry| entry.due_at.is_none_or(|time| now < time + MAX_IDLE_TIME));
-        let entry = entries.entry(path.to_owned()).or_insert(CachedUsage { usage: None, due_at: Some(now) });
-        if entry.due_at.is_some_and(|time| time <= now) {
-            let (cache, path) = (self.clone(), path.to_owned());
-            let measure = move || {
-                let usage = measure_directory(&path).ok();
-                let due_at =
-                    Some(Instant::now() + MIN_REFRESH_INTERVAL.max(now.elapsed() * REFRESH_TIME_DIVISOR));
-                lock(&cache.0).insert(path, CachedUsage { usage, due_at });
-            };
-            if sys::spawn_at_low_priority("volume-usage", measure).is_ok() {
-                entry.due_at = None;
-            }
-        }
-        entry.usage
-    }
 }
 
 #[cfg(test)]

@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube_core::ResourceExt;
 use resources::rules::local_volumes::LocalVolume;
+use sys::DiskUsageCache;
 
 use crate::directories::{VolumeDirectories, VolumeHistory};
 use crate::error::LocalVolumeError;
 use crate::guards::{VolumeGuards, lock};
-use crate::usage::{DirectoryUsage, UsageCache};
+use crate::usage::{DirectoryUsage, measure_directory};
 use crate::{handover, quota};
 
 pub(crate) fn revision_of(volume: &PersistentVolume) -> u64 {
@@ -24,7 +25,7 @@ pub(crate) fn revision_of(volume: &PersistentVolume) -> u64 {
 pub struct LocalVolumes {
     pub directories: VolumeDirectories,
     guards: Arc<Mutex<HashMap<String, Arc<VolumeGuards>>>>,
-    usage: UsageCache,
+    usage: DiskUsageCache<PathBuf, Option<DirectoryUsage>>,
 }
 
 impl LocalVolumes {
@@ -32,7 +33,7 @@ impl LocalVolumes {
         Self {
             directories: VolumeDirectories::new(state_dir),
             guards: Arc::default(),
-            usage: UsageCache::default(),
+            usage: DiskUsageCache::default(),
         }
     }
 
@@ -92,6 +93,9 @@ impl LocalVolumes {
     pub fn recent_usage(&self, path: &Path) -> Option<DirectoryUsage> {
         let is_provisioned =
             self.directories.is_in_default_location(path) || self.directories.is_provisioned(path).ok()?;
-        is_provisioned.then(|| self.usage.get_and_refresh(path))?
+        if !is_provisioned {
+            return None;
+        }
+        self.usage.get_and_refresh(path.to_owned(), |path| measure_directory(path).ok())?
     }
 }

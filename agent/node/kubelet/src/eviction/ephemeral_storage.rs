@@ -13,12 +13,13 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube_core::ResourceExt;
 use resources::values::quantity::ResourceQuantity;
+use sys::measure_disk_usage;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::container::resource_limits::{container_limit, quantity_integer_value, sum_container_limits};
 use crate::container::spec::label;
-use crate::eviction::disk_usage::{container_files, disk_backed_empty_dirs, measure_disk_usage};
+use crate::eviction::disk_usage::{container_files, disk_backed_empty_dirs};
 use crate::node::local_node::LocalNode;
 use crate::node::pressure::EVICTED_REASON;
 use crate::pod::files::PodDir;

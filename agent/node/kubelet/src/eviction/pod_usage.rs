@@ -6,13 +6,14 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use resources::values::quantity::ResourceQuantity;
+use sys::{DiskUsage, measure_disk_usage};
 
 use super::message::ContainerUsage;
 use super::ranking::PodUsage;
 use super::signal::StarvedResource;
 use crate::container::resource_limits;
 use crate::container::spec::label;
-use crate::eviction::disk_usage::{DiskUsage, container_files, disk_backed_empty_dirs, measure_disk_usage};
+use crate::eviction::disk_usage::{container_files, disk_backed_empty_dirs};
 use crate::node::local_node::LocalNode;
 use crate::node::stats;
 use crate::pod::containers::find_container;

@@ -2,7 +2,6 @@
 //! from the kernel for each request.
 
 pub(crate) mod counters;
-pub(crate) mod disk_usage_cache;
 pub(crate) mod instrumented_runtime;
 pub(crate) mod node_stats;
 pub(crate) mod proc_files;

@@ -1,6 +1,7 @@
 //! Serves `/stats/summary`: what the node, its pods and their containers use, in the format of upstream's summary API.
 //! The field `windowSeconds` is an addition: the time over which a CPU rate was measured.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,14 +13,12 @@ use kube_core::ResourceExt;
 use runtime::{CgroupStats, PressureStall, StallTime, StatsDetail};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sys::{DiskUsage, DiskUsageCache, measure_disk_usage};
 
 use crate::container::resource_limits::PODS_CGROUP;
 use crate::container::spec::container_start_time;
 use crate::eviction::FileSystemStats;
-use crate::eviction::disk_usage::{
-    DiskUsage, container_dir, disk_backed_empty_dirs, log_files, measure_disk_usage,
-};
-use crate::metrics::disk_usage_cache::{DiskUsageByPath, DiskUsageCache};
+use crate::eviction::disk_usage::{container_dir, disk_backed_empty_dirs, log_files};
 use crate::metrics::node_stats::{NodeStats, PodStats, container_name, read_cgroup_stats, read_node_stats};
 use crate::metrics::proc_files::{self, AgentProcessStats, InterfaceStats};
 use crate::node::local_node::LocalNode;
@@ -29,6 +28,10 @@ use crate::volumes::usage::list_volume_usage;
 
 const DEFAULT_INTERFACE: &str = "eth0";
 
+type DiskUsageByPath = HashMap<PathBuf, DiskUsage>;
+/// All directories share one key, so that one thread measures them and the limit of its time applies to their sum.
+pub(super) type DirectorySizeCache = DiskUsageCache<(), Arc<DiskUsageByPath>>;
+
 #[derive(Deserialize)]
 pub(super) struct SummaryQuery {
     #[serde(default)]
@@ -37,7 +40,7 @@ pub(super) struct SummaryQuery {
 
 pub(super) async fn serve_stats_summary(
     State(node): State<Arc<LocalNode>>,
-    Extension(disk_usage_cache): Extension<DiskUsageCache>,
+    Extension(disk_usage_cache): Extension<DirectorySizeCache>,
     Query(query): Query<SummaryQuery>,
 ) -> Json<Value> {
     let detail = if query.only_cpu_and_memory { StatsDetail::CpuAndMemory } else { StatsDetail::All };
@@ -197,7 +200,7 @@ struct StorageReport<'a> {
 }
 
 impl<'a> StorageReport<'a> {
-    fn read(node: &'a LocalNode, stats: &NodeStats, cache: &DiskUsageCache, now: &'a str) -> Self {
+    fn read(node: &'a LocalNode, stats: &NodeStats, cache: &DirectorySizeCache, now: &'a str) -> Self {
         let mut paths = Vec::new();
         for pod in &stats.pods {
             paths
@@ -205,7 +208,11 @@ impl<'a> StorageReport<'a> {
             paths.extend(list_empty_dirs(node, &pod.pod).map(|(_, path)| path));
         }
         let file_system = FileSystemStats::read(&node.config.state_dir);
-        StorageReport { node, file_system, directories: cache.get_and_refresh(paths), now }
+        let measure = move |(): &()| {
+            Arc::new(paths.into_iter().map(|path| (path.clone(), measure_disk_usage(&[path]))).collect())
+        };
+        let directories = cache.get_and_refresh((), measure).unwrap_or_default();
+        StorageReport { node, file_system, directories, now }
     }
 
     fn add_to_node(&self, entry: &mut Value) {

@@ -43,7 +43,7 @@ fn ignore_missing(result: Result<(), Errno>) -> Result<(), Errno> {
     if result == Err(Errno::NOENT) { Ok(()) } else { result }
 }
 
-fn open_dir(
+pub(crate) fn open_dir(
     dir: BorrowedFd<'_>,
     name: impl rustix::path::Arg,
     resolve: ResolveFlags,

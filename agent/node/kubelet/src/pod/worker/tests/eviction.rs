@@ -264,3 +264,23 @@ async fn writable_layer_and_logs_count_towards_the_storage_limit() {
         "Pod ephemeral local storage usage exceeds the total limit of containers 256Ki. "
     );
 }
+
+/// The limits of volumes are checked in the order of the spec, so the message names the first volume that is too full.
+#[tokio::test(start_paused = true)]
+async fn hard_links_count_once_against_the_size_limit_of_a_volume() {
+    let harness = KubeletHarness::new();
+    let mut spec = single_container_spec("serve");
+    let volume = |name| json!({"name": name, "emptyDir": {"sizeLimit": "200Ki"}});
+    spec["volumes"] = json!([volume("links"), volume("full")]);
+    harness.create_pod(spec);
+    harness.wait_until_pod_ready().await;
+    let volumes = harness.state.path().join("pods/u1/volumes");
+    let file = volumes.join("links/file");
+    std::fs::write(&file, vec![1; 50 << 10]).unwrap();
+    for number in 0..10 {
+        std::fs::hard_link(&file, volumes.join(format!("links/{number}"))).unwrap();
+    }
+    std::fs::write(volumes.join("full/file"), vec![1; 500 << 10]).unwrap();
+    let pod = harness.api.wait_until(POD_PATH, "failed", |pod| pod["status"]["phase"] == "Failed").await;
+    assert_eq!(pod["status"]["message"], "Usage of EmptyDir volume \"full\" exceeds the limit \"200Ki\". ");
+}
