@@ -43,6 +43,7 @@ use error_message::ErrorMessage;
 pub use eviction::image_usage::find_pods_by_image;
 pub use eviction::{EvictionConfig, EvictionSettings, EvictionSettingsError, EvictionSignal};
 use k8s_openapi::api::core::v1::{Pod, Taint};
+pub use metrics::workload_usage::{PodCgroupUsage, WorkloadName};
 pub use node::allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
 pub use node::plugins::clean_up_kubelet_directory;
 pub use node::shutdown::NodeShutdown;
@@ -276,6 +277,16 @@ impl Kubelet {
 
     pub fn local_volumes(&self) -> local_volumes::LocalVolumes {
         self.node.local_volumes.clone()
+    }
+
+    /// Reads the CPU time and memory of the pods, as `/metrics/resource` reports them.
+    pub async fn read_pod_usage(&self) -> BTreeMap<WorkloadName, PodCgroupUsage> {
+        metrics::workload_usage::read_pod_usage(&self.node).await
+    }
+
+    /// Returns the last known usage of the mounted claims, as `/metrics` reports it.
+    pub async fn read_claim_usage(&self) -> BTreeMap<WorkloadName, csi::VolumeUsage> {
+        metrics::workload_usage::read_claim_usage(&self.node).await
     }
 
     /// The cgroups that contain those of pods.

@@ -147,9 +147,9 @@ impl NodeStarter<'_> {
             client: self.client.clone(),
             node_name: self.state.member.name.clone(),
         };
-        let routes = kubelet_server.router().merge(self.start_volume_copies(&kubelet_server));
-        let statistics =
-            KubeletStatistics { routes: routes.clone(), local_volumes: kubelet_server.local_volumes() };
+        let volume_copies = self.start_volume_copies(&kubelet_server);
+        let routes = kubelet_server.router().merge(volume_copies.router());
+        let statistics = KubeletStatistics { kubelet: kubelet_server.clone(), volume_copies };
         self.spawner.spawn_until_shutdown(usage_report.clone().run(statistics));
         self.spawner.tasks.spawn(kubelet_port::serve_kubelet_port(
             listener,
@@ -169,7 +169,7 @@ impl NodeStarter<'_> {
     }
 
     /// Returns the routes for the kubelet's port.
-    fn start_volume_copies(&self, kubelet: &Kubelet) -> axum::Router {
+    fn start_volume_copies(&self, kubelet: &Kubelet) -> Arc<local_volumes::VolumeCopyService> {
         let service = local_volumes::VolumeCopyService::new(
             self.state.member.name.clone(),
             kubelet.local_volumes(),
@@ -178,7 +178,7 @@ impl NodeStarter<'_> {
             kubelet.pod_cgroup_parents(),
         );
         self.spawner.spawn_until_shutdown(service.clone().run(accept_volume_streams(self.plane)));
-        service.router()
+        service
     }
 
     /// Starts the upgrader and the check for updates, and removes the cordon of a drain that was interrupted.

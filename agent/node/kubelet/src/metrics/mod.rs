@@ -5,3 +5,4 @@ pub(crate) mod counters;
 pub(crate) mod instrumented_runtime;
 pub(crate) mod node_stats;
 pub(crate) mod proc_files;
+pub(crate) mod workload_usage;

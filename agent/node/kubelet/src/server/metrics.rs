@@ -17,6 +17,7 @@ use kube_core::ResourceExt;
 use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 
 use crate::metrics::proc_files::AgentProcessStats;
+use crate::metrics::workload_usage::read_claim_usage;
 use crate::node::local_node::LocalNode;
 
 pub(super) use cadvisor::serve_cadvisor_metrics;
@@ -133,15 +134,7 @@ fn append_process_metrics(process: Option<AgentProcessStats>, text: &mut Metrics
 type VolumeSelector = fn(&VolumeUsage) -> Option<i64>;
 
 async fn append_volume_metrics(node: &LocalNode, text: &mut MetricsText) {
-    // Pods that share a claim must not repeat its samples.
-    let mut claims = BTreeMap::new();
-    for pod in node.pods() {
-        for usage in crate::volumes::usage::list_volume_usage(node, &pod).await {
-            let (Some(namespace), Some(claim)) = (&pod.metadata.namespace, &usage.claim) else { continue };
-            claims
-                .insert(format_labels(&[("namespace", namespace), ("persistentvolumeclaim", claim)]), usage);
-        }
-    }
+    let claims = read_claim_usage(node).await;
     let metrics: [(&str, &str, VolumeSelector); 6] = [
         ("kubelet_volume_stats_capacity_bytes", "Size of the volume.", |usage| Some(usage.bytes?.capacity)),
         ("kubelet_volume_stats_used_bytes", "Used space of the volume.", |usage| Some(usage.bytes?.used)),
@@ -155,8 +148,11 @@ async fn append_volume_metrics(node: &LocalNode, text: &mut MetricsText) {
         }),
     ];
     for (name, help, select) in metrics {
-        let samples =
-            claims.iter().filter_map(|(labels, usage)| Some((labels.clone(), select(usage)? as f64)));
+        let samples = claims.iter().filter_map(|(claim, usage)| {
+            let labels =
+                format_labels(&[("namespace", &claim.namespace), ("persistentvolumeclaim", &claim.name)]);
+            Some((labels, select(usage)? as f64))
+        });
         text.append_metric(MetricDescriptor::gauge(name, help), samples);
     }
 }

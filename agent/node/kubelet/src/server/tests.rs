@@ -18,6 +18,7 @@ mod websocket;
 
 struct TestKubeletServer {
     api: FakeApiServer,
+    kubelet: std::sync::Arc<Kubelet>,
     runtime: std::sync::Arc<FakeRuntime>,
     address: std::net::SocketAddr,
     state: tempfile::TempDir,
@@ -47,14 +48,14 @@ async fn start_wrapped_server(wrap: impl FnOnce(Router) -> Router) -> TestKubele
     let address = listener.local_addr().unwrap();
     let router = wrap(kubelet.router());
     tokio::spawn(async move { axum::serve(listener, router).await });
-    tokio::spawn(kubelet.run(CancellationToken::new()));
+    tokio::spawn(kubelet.clone().run(CancellationToken::new()));
     let pod = json!({
         "metadata": {"name": "p", "namespace": "default", "uid": "u1"},
         "spec": {"containers": [{"name": "c", "image": "img"}]},
     });
     api.put(POD_PATH, pod);
     api.wait_until(POD_PATH, "running", |pod| pod["status"]["phase"] == "Running").await;
-    TestKubeletServer { api, runtime, address, state }
+    TestKubeletServer { api, kubelet, runtime, address, state }
 }
 
 async fn get_path(server: &TestKubeletServer, path: &str) -> (u16, String) {

@@ -50,6 +50,17 @@ fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBu
 }
 
 impl VolumeCopyService {
+    /// Lists the data of volumes on this node, with the last known usage of their directories. Blocks.
+    pub fn list_stored_volumes_with_recent_usage(&self) -> Vec<StoredVolume> {
+        let mut stored_volumes = self.list_stored_volumes();
+        for stored in &mut stored_volumes {
+            if matches!(stored.kind, StoredVolumeKind::Directory { .. }) {
+                stored.used_bytes = self.volumes.recent_usage(&stored.path).map(|usage| usage.bytes.used);
+            }
+        }
+        stored_volumes
+    }
+
     fn list_stored_volumes(&self) -> Vec<StoredVolume> {
         let mut stored_volumes = Vec::new();
         let mut add = |volume, path, kind, problem| {

@@ -1,0 +1,48 @@
+//! What the node's pods and their claims use, for other parts of the agent and for the kubelet's metrics.
+
+use std::collections::BTreeMap;
+
+use csi::VolumeUsage;
+use kube_core::ResourceExt;
+use runtime::StatsDetail;
+
+use crate::metrics::node_stats::read_node_stats;
+use crate::node::local_node::LocalNode;
+use crate::volumes::usage::list_volume_usage;
+
+/// Identifies a pod or a claim.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WorkloadName {
+    pub namespace: String,
+    pub name: String,
+}
+
+/// The counters of a pod's cgroup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PodCgroupUsage {
+    pub cpu_nanos: u64,
+    pub working_set_bytes: u64,
+}
+
+/// Leaves out the pods for which one of the counters is unknown.
+pub(crate) async fn read_pod_usage(node: &LocalNode) -> BTreeMap<WorkloadName, PodCgroupUsage> {
+    let pods = read_node_stats(node, StatsDetail::CpuAndMemory).await.pods;
+    let usages = pods.into_iter().filter_map(|stats| {
+        let (cpu_nanos, working_set_bytes) = (stats.cgroup.cpu_nanos?, stats.cgroup.working_set_bytes?);
+        let name = WorkloadName { namespace: stats.pod.namespace()?, name: stats.pod.name_any() };
+        Some((name, PodCgroupUsage { cpu_nanos, working_set_bytes }))
+    });
+    usages.collect()
+}
+
+/// Returns the last known usage of each mounted claim. A claim that several pods share appears once.
+pub(crate) async fn read_claim_usage(node: &LocalNode) -> BTreeMap<WorkloadName, VolumeUsage> {
+    let mut claims = BTreeMap::new();
+    for pod in node.pods() {
+        for usage in list_volume_usage(node, &pod).await {
+            let (Some(namespace), Some(name)) = (pod.namespace(), usage.claim.clone()) else { continue };
+            claims.insert(WorkloadName { namespace, name }, usage);
+        }
+    }
+    claims
+}
