@@ -23,5 +23,6 @@ mod runner;
 pub use address_check::ensure_addresses_are_free;
 pub use error::AddressError;
 pub use frames::MacAddress;
+pub use link_sockets::send_gratuitous_arp;
 pub use plan::{AddressKind, AddressPlan, AddressStatus, AddressStatuses, PlannedAddress, Suitability};
 pub use runner::{ElectionConfig, run_address_election};

@@ -1,6 +1,5 @@
 //! Connects pods to the node's bridge.
 
-pub(crate) mod gratuitous_arp;
 pub(crate) mod ipam;
 pub(crate) mod pod_links;
 pub(crate) mod probe_pod;

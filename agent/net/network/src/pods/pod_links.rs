@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use floating_address::{MacAddress, send_gratuitous_arp};
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth};
 use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
@@ -10,7 +11,6 @@ use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth
 use crate::error::NetlinkContext;
 use crate::kernel::links::{self, INTERFACE_PREFIX, is_pod_link, mac_address_for};
 use crate::kernel::netns::NetworkNamespace;
-use crate::pods::gratuitous_arp;
 use crate::pods::ipam::PodIpam;
 use crate::pods::probe_pod::is_probe_pod;
 use crate::{NetworkError, NodeNetwork, ipv6};
@@ -81,7 +81,7 @@ pub(crate) async fn isolate_existing_pods(
         }
     }
     // An earlier version connected the pods of a node directly, so they know each other's MAC addresses.
-    let result = gratuitous_arp::announce_addresses(bridge_index, mac_address_for(gateway), &addresses);
+    let result = send_gratuitous_arp(bridge_index, MacAddress(mac_address_for(gateway)), &addresses);
     if let Err(error) = result {
         tracing::warn!(%error, "cannot announce the addresses of pods, they may not reach each other for a minute");
     }
