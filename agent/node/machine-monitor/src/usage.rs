@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use sys::{CpuTicks, MachineMemory};
+use sys::{CpuTicks, InterfaceStats, MachineMemory};
 
 use crate::disk_writes::{DiskWrites, read_disk_writes};
 use crate::history::UsageSample;
@@ -43,11 +43,10 @@ pub(crate) struct UsageCounters {
 impl UsageCounters {
     pub(crate) fn read(system_root: &Path, data_dir: &Path) -> Self {
         let proc_dir = system_root.join("proc");
-        let read = |path: &str| fs::read_to_string(proc_dir.join(path)).ok();
         let memory = MachineMemory::read(&proc_dir);
-        let transferred = read("net/dev")
-            .zip(read("net/route"))
-            .map(|(devices, routes)| parse_transferred_bytes(&devices, &routes));
+        let transferred = InterfaceStats::read_all(&proc_dir)
+            .zip(fs::read_to_string(proc_dir.join("net/route")).ok())
+            .map(|(interfaces, routes)| sum_transferred_bytes(&interfaces, &routes));
         let disk = rustix::fs::statvfs(data_dir).ok();
         Self {
             taken_at: Instant::now(),
@@ -98,7 +97,7 @@ fn percent(part: u64, total: u64) -> u8 {
 /// Returns the bytes that the machine has received from and sent to its network. Only interfaces with a default
 /// route count, because traffic of pods also passes the bridge and their own interfaces. Without a default route, all
 /// interfaces but the loopback count.
-fn parse_transferred_bytes(devices: &str, routes: &str) -> [u64; 2] {
+fn sum_transferred_bytes(interfaces: &[InterfaceStats], routes: &str) -> [u64; 2] {
     let default_interfaces: BTreeSet<&str> = routes
         .lines()
         .filter_map(|line| {
@@ -108,15 +107,10 @@ fn parse_transferred_bytes(devices: &str, routes: &str) -> [u64; 2] {
         })
         .collect();
     let mut sums = [0, 0];
-    for line in devices.lines() {
-        let Some((name, counters)) = line.split_once(':') else { continue };
-        let name = name.trim();
-        let is_counted =
-            if default_interfaces.is_empty() { name != "lo" } else { default_interfaces.contains(name) };
-        let counters: Vec<u64> = counters.split_whitespace().map_while(|field| field.parse().ok()).collect();
-        if let (true, [received, .., sent, _, _, _, _, _, _, _]) = (is_counted, &counters[..]) {
-            sums[0] += received;
-            sums[1] += sent;
+    for interface in interfaces {
+        if default_interfaces.is_empty() || default_interfaces.contains(interface.name.as_str()) {
+            sums[0] += interface.received.bytes;
+            sums[1] += interface.transmitted.bytes;
         }
     }
     sums
@@ -126,18 +120,19 @@ fn parse_transferred_bytes(devices: &str, routes: &str) -> [u64; 2] {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
+    use sys::TrafficCounters;
 
-    const NET_DEV: &str = "Inter-|   Receive                                                |  Transmit\n \
-        face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed\n    \
-        lo: 500 1 0 0 0 0 0 0 500 1 0 0 0 0 0 0\n  eth0: 1000 16 1 2 0 0 0 3 4096 17 5 6 0 0 0 0\n \
-        vethab: 70 16 1 2 0 0 0 3 80 17 5 6 0 0 0 0\n";
+    use super::*;
 
     #[test]
     fn traffic_of_pods_is_not_counted_twice() {
+        let counters = |bytes| TrafficCounters { bytes, ..TrafficCounters::default() };
+        let interfaces = [("eth0", 1000, 4096), ("vethab", 70, 80)].map(|(name, received, sent)| {
+            InterfaceStats { name: name.into(), received: counters(received), transmitted: counters(sent) }
+        });
         let routes = "Iface\tDestination\tGateway\neth0\t00000000\t0101A8C0\nbramble0\t0000010A\t00000000\n";
-        assert_eq!(parse_transferred_bytes(NET_DEV, routes), [1000, 4096]);
-        assert_eq!(parse_transferred_bytes(NET_DEV, ""), [1070, 4176]);
+        assert_eq!(sum_transferred_bytes(&interfaces, routes), [1000, 4096]);
+        assert_eq!(sum_transferred_bytes(&interfaces, ""), [1070, 4176]);
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub use files::disk_usage_cache::DiskUsageCache;
 pub use files::remove_tree::remove_tree;
 pub use files::write_back::{BATCH_BYTES, FileWriteBack, WriteBack, write_dirty_pages};
 pub use low_priority::{NormalPriority, run_at_low_priority, spawn_at_low_priority};
-pub use machine_usage::{CpuTicks, MachineMemory};
+pub use machine_usage::{CpuTicks, InterfaceStats, MachineMemory, TrafficCounters};
 pub use mounts::table::{MountEntry, parse_mountinfo};
 pub use mounts::{
     is_mount_point, is_mount_shared, isolate_from_host_mounts, make_mount_shared, unmount_below,

@@ -1,15 +1,17 @@
 //! Reads the current statistics of the node, its pods and their running containers.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use runtime::{CgroupStats, RuntimeContainer, StatsDetail};
+use sys::{InterfaceStats, MachineMemory};
 use tokio::time::Instant;
 
 use crate::container::resource_limits;
 use crate::container::spec::label;
-use crate::metrics::proc_files::{self, InterfaceStats, SwapSpace};
+use crate::metrics::proc_files;
 use crate::node::local_node::LocalNode;
 use crate::node::machine_info::MachineInfo;
 use crate::node::stats::{self, CpuUsage};
@@ -19,7 +21,7 @@ pub struct NodeStats {
     /// The root cgroup, with the machine's values for CPU time, working set, swap and OOM kills.
     pub root: CgroupStats,
     pub cpu_rate: Option<CpuUsage>,
-    pub swap: Option<SwapSpace>,
+    pub memory: Option<MachineMemory>,
     pub interfaces: Vec<InterfaceStats>,
     pub pods: Vec<PodStats>,
 }
@@ -54,17 +56,17 @@ pub async fn read_node_stats(node: &LocalNode, detail: StatsDetail) -> NodeStats
     let config = node.config.clone();
     let mut root = node.runtime.get_cgroup_stats(None, detail).await.unwrap_or_default();
     let read_machine = move || {
-        let (machine, swap) = (MachineInfo::read(&config), proc_files::read_swap_space());
+        let (machine, memory) = (MachineInfo::read(&config), MachineMemory::read(Path::new("/proc")));
         root.cpu_nanos = Some(stats::machine_cpu_nanos());
         root.working_set_bytes = Some(machine.used_memory_bytes);
         root.memory_limit_bytes = Some(machine.memory_bytes);
-        root.swap_bytes = swap.map(|swap| swap.total_bytes.saturating_sub(swap.free_bytes));
+        root.swap_bytes = memory.map(|memory| memory.total_swap_bytes.saturating_sub(memory.free_swap_bytes));
         root.processes = None;
         let mut interfaces = Vec::new();
         if detail == StatsDetail::All {
             (root.oom_kills, interfaces) = (proc_files::read_oom_kills(), proc_files::read_node_interfaces());
         }
-        NodeStats { machine, root, cpu_rate: None, swap, interfaces, pods: Vec::new() }
+        NodeStats { machine, root, cpu_rate: None, memory, interfaces, pods: Vec::new() }
     };
     let mut node_stats = sys::run_blocking(read_machine).await;
     let measure_rate = |nanos| node.cpu_usage_history.machine_usage(Instant::now(), nanos);

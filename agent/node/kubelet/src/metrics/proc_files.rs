@@ -1,31 +1,17 @@
 //! Reads statistics of the machine, of network namespaces and of the agent from `/proc`.
 
 use std::fs;
+use std::path::Path;
 
 use jiff::Timestamp;
+use sys::InterfaceStats;
 
 /// The network crate gives this prefix to the bridge, the tunnels and the node's ends of the links to pods.
 const CLUSTER_INTERFACE_PREFIX: &str = "bram";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TrafficCounters {
-    pub bytes: u64,
-    pub packets: u64,
-    pub errors: u64,
-    pub dropped_packets: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InterfaceStats {
-    pub name: String,
-    pub received: TrafficCounters,
-    pub transmitted: TrafficCounters,
-}
-
 /// Returns the interfaces in the network namespace of a process, without the loopback interface.
 pub fn read_interfaces(pid: u32) -> Vec<InterfaceStats> {
-    let text = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
-    text.lines().filter_map(parse_interface).filter(|interface| interface.name != "lo").collect()
+    InterfaceStats::read_all(Path::new(&format!("/proc/{pid}"))).unwrap_or_default()
 }
 
 /// Leaves out the interfaces of the pod network, whose traffic is also counted for pods or for another interface.
@@ -35,16 +21,6 @@ pub fn read_node_interfaces() -> Vec<InterfaceStats> {
     interfaces
 }
 
-fn parse_interface(line: &str) -> Option<InterfaceStats> {
-    let (name, rest) = line.split_once(':')?;
-    let fields: Vec<u64> = rest.split_whitespace().map_while(|field| field.parse().ok()).collect();
-    let counters = |start: usize| {
-        let [bytes, packets, errors, dropped_packets] = *fields.get(start..)?.first_chunk()?;
-        Some(TrafficCounters { bytes, packets, errors, dropped_packets })
-    };
-    Some(InterfaceStats { name: name.trim().to_owned(), received: counters(0)?, transmitted: counters(8)? })
-}
-
 /// Finds the number after a key in a file with one key on each line.
 fn find_number(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| {
@@ -52,18 +28,6 @@ fn find_number(text: &str, key: &str) -> Option<u64> {
         words.next().filter(|word| *word == key)?;
         words.next()?.parse().ok()
     })
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SwapSpace {
-    pub total_bytes: u64,
-    pub free_bytes: u64,
-}
-
-pub fn read_swap_space() -> Option<SwapSpace> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let bytes = |key| Some(find_number(&text, key)? << 10);
-    Some(SwapSpace { total_bytes: bytes("SwapTotal:")?, free_bytes: bytes("SwapFree:")? })
 }
 
 /// Returns how many processes the OOM killer has ended since the boot.
@@ -110,23 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interface_counters_are_parsed() {
-        let expected = InterfaceStats {
-            name: "eth0".into(),
-            received: TrafficCounters { bytes: 1296, packets: 16, errors: 1, dropped_packets: 2 },
-            transmitted: TrafficCounters { bytes: 4096, packets: 17, errors: 5, dropped_packets: 6 },
-        };
-        assert_eq!(parse_interface("  eth0: 1296 16 1 2 0 0 0 3 4096 17 5 6 0 0 0 0"), Some(expected));
-        assert_eq!(parse_interface("Inter-|   Receive"), None);
-        assert_eq!(parse_interface(" face |bytes    packets: x"), None);
-    }
-
-    #[test]
     fn files_of_the_running_kernel_are_understood() {
         let process = AgentProcessStats::read().unwrap();
         let age = Timestamp::now().duration_since(process.started_at).as_secs();
         assert!((0..3600).contains(&age), "{process:?}");
         assert!((1 << 20..process.virtual_bytes).contains(&process.resident_bytes), "{process:?}");
-        assert!(read_swap_space().is_some() && read_oom_kills().is_some());
+        assert!(read_oom_kills().is_some());
     }
 }

@@ -13,14 +13,14 @@ use kube_core::ResourceExt;
 use runtime::{CgroupStats, PressureStall, StallTime, StatsDetail};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use sys::{DiskUsage, DiskUsageCache, measure_disk_usage};
+use sys::{DiskUsage, DiskUsageCache, InterfaceStats, measure_disk_usage};
 
 use crate::container::resource_limits::PODS_CGROUP;
 use crate::container::spec::container_start_time;
 use crate::eviction::FileSystemStats;
 use crate::eviction::disk_usage::{container_dir, disk_backed_empty_dirs, log_files};
 use crate::metrics::node_stats::{NodeStats, PodStats, container_name, read_cgroup_stats, read_node_stats};
-use crate::metrics::proc_files::{self, AgentProcessStats, InterfaceStats};
+use crate::metrics::proc_files::{self, AgentProcessStats};
 use crate::node::local_node::LocalNode;
 use crate::node::stats::CpuUsage;
 use crate::pod::files::PodDir;
@@ -107,8 +107,8 @@ fn describe_node(node: &LocalNode, stats: &NodeStats, all_pods: &CgroupStats, no
     entry["startTime"] = boot_time;
     entry["systemContainers"] = agent_entry.into_iter().chain([pods_entry]).collect();
     entry["network"] = describe_network(&stats.interfaces, now);
-    if let Some(swap) = stats.swap {
-        entry["swap"]["swapAvailableBytes"] = swap.free_bytes.into();
+    if let Some(memory) = stats.memory {
+        entry["swap"]["swapAvailableBytes"] = memory.free_swap_bytes.into();
     }
     entry["rlimit"] =
         json!({"time": now, "maxpid": stats.machine.max_pids, "curproc": stats.machine.used_pids});

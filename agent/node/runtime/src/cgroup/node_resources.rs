@@ -164,6 +164,7 @@ mod tests {
         let memory = machine_memory(MachineMemory {
             total_bytes: 948_304 << 10,
             available_bytes: Some(512_000 << 10),
+            ..MachineMemory::default()
         });
         assert_eq!(memory, ResourceAmount { capacity: 948_304 << 10, available: 512_000 << 10 });
         assert_eq!(memory.used(), (948_304 - 512_000) << 10);

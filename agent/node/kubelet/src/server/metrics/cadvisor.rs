@@ -12,13 +12,13 @@ use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 use runtime::{CgroupStats, DiskIo, PressureStall, RuntimeContainer, StatsDetail};
+use sys::{InterfaceStats, TrafficCounters};
 
 use super::{append_optional_value, metrics_response, nanos_to_seconds, seconds_since_epoch};
 use crate::container::resource_limits::{BEST_EFFORT_CGROUP, BURSTABLE_CGROUP, PODS_CGROUP};
 use crate::container::spec::{container_start_time, label};
 use crate::eviction::FileSystemStats;
 use crate::metrics::node_stats::{NodeStats, container_name, read_cgroup_stats, read_node_stats};
-use crate::metrics::proc_files::{InterfaceStats, TrafficCounters};
 use crate::node::local_node::LocalNode;
 use crate::node::stats::container_cgroup_path;
 
@@ -107,7 +107,11 @@ pub(in crate::server) async fn serve_cadvisor_metrics(State(node): State<Arc<Loc
     for (name, help, value) in [
         ("machine_cpu_cores", "Number of logical CPU cores.", Some(stats.machine.cpus)),
         ("machine_memory_bytes", "Memory of the machine.", Some(stats.machine.memory_bytes)),
-        ("machine_swap_bytes", "Swap space of the machine.", stats.swap.map(|swap| swap.total_bytes)),
+        (
+            "machine_swap_bytes",
+            "Swap space of the machine.",
+            stats.memory.map(|memory| memory.total_swap_bytes),
+        ),
     ] {
         append_optional_value(
             &mut text,
