@@ -22,7 +22,7 @@ impl ErrorMessage {
 /// Whether the text of an error is sufficient without the texts of its sources. API errors already contain
 /// those, and for errors of HTTP clients they are only details.
 fn is_self_contained(error: &(dyn Error + 'static)) -> bool {
-    error.is::<ApiError>() || error.is::<hyper::Error>() || error.is::<reqwest::Error>()
+    error.is::<ApiError>() || error.is::<hyper::Error>()
 }
 
 impl fmt::Display for ErrorMessage {

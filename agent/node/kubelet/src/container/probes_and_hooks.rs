@@ -2,9 +2,7 @@
 
 mod http_get;
 
-use std::error::Error;
 use std::io;
-use std::iter::successors;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -146,11 +144,8 @@ pub enum ProbeError {
     InvalidRequest(#[from] http::Error),
     #[error("{0}")]
     Http(#[from] hyper::Error),
-    #[error("{0}")]
-    InvalidHttpsRequest(#[source] reqwest::Error),
-    /// The field is not a source, because its text would only add the URL to the cause.
-    #[error("ServiceError: {}", find_cause(.0))]
-    Https(reqwest::Error),
+    #[error("ServiceError: client error ({step})")]
+    Https { step: &'static str },
     #[error("HTTP probe failed with statuscode: {0}")]
     HttpStatus(u16),
     #[error("{0:?} is not a valid HTTP or HTTPS URL")]
@@ -161,12 +156,6 @@ pub enum ProbeError {
     NotServing,
     #[error("service unhealthy: rpc failed")]
     Rpc(#[from] GrpcError),
-}
-
-/// Returns the error that made a request fail, below those of `reqwest` itself.
-fn find_cause(error: &reqwest::Error) -> &dyn Error {
-    let mut causes = successors(Some(error as &dyn Error), |&error| error.source());
-    causes.find(|error| !error.is::<reqwest::Error>()).unwrap_or(error)
 }
 
 async fn run_and_count_probe(

@@ -1,14 +1,22 @@
 //! Sends the request of an `httpGet` probe or hook, and follows redirects as upstream's kubelet does.
 
-use std::pin::pin;
+use std::error::Error;
+use std::io;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::{BodyExt, Empty};
-use hyper::body::Body;
+use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{HTTPGetAction, HTTPHeader};
-use reqwest::Url;
+use rustls::client::Resumption;
+use rustls::pki_types::ServerName;
 use tcp_connections::send_http_request;
+use tls_trust::{AcceptAnyServerCertificate, client_config_builder};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use url::Url;
 
 use super::{PROBE_USER_AGENT, ProbeError, connect_tcp};
 
@@ -18,6 +26,15 @@ const MAX_REDIRECTS: usize = 10;
 const MAX_READ_BODY_BYTES: usize = 64 << 10;
 /// The part of a body that an event can contain, as upstream.
 const MAX_REPORTED_BODY_BYTES: usize = 10 << 10;
+
+/// Accepts any certificate: a probe checks whether a server responds, not its identity.
+static TLS_CONNECTOR: LazyLock<TlsConnector> = LazyLock::new(|| {
+    let mut config = client_config_builder(AcceptAnyServerCertificate::default()).with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    // A resumed session would hide that a server cannot complete the handshake of a new client.
+    config.resumption = Resumption::disabled();
+    Arc::new(config).into()
+});
 
 #[derive(Debug)]
 pub(super) struct HttpGetResponse {
@@ -98,23 +115,37 @@ async fn send_request(url: &Url, headers: &[&HTTPHeader]) -> Result<HttpGetRespo
         request = request.header(&header.name, &header.value);
     }
     let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-    if url.scheme() == "https" {
-        let request = request.uri(format!("https://{host}:{port}{path}")).body("")?;
-        Ok(read_response(send_without_tls_verification(request).await?).await)
+    let (request, host) = (request.uri(path).body(Empty::<Bytes>::new())?, host.trim_matches(['[', ']']));
+    let response = if url.scheme() == "https" {
+        let stream = connect_tls(host, port).await.map_err(|error| https_error("Connect", &error))?;
+        send_http_request(stream, request).await.map_err(|error| https_error("SendRequest", &error))?
     } else {
-        let request = request.uri(path).body(Empty::<Bytes>::new())?;
-        let stream = connect_tcp(host.trim_matches(['[', ']']), port).await?;
-        Ok(read_response(send_http_request(stream, request).await?).await)
-    }
+        send_http_request(connect_tcp(host, port).await?, request).await?
+    };
+    Ok(read_response(response).await)
+}
+
+async fn connect_tls(host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let stream = connect_tcp(host, port).await.map_err(io::Error::other)?;
+    // The request would otherwise wait until the server acknowledges the end of the handshake.
+    stream.set_nodelay(true)?;
+    TLS_CONNECTOR.connect(name, stream).await
+}
+
+/// The event names only the step that has failed, so the cause is logged.
+fn https_error(step: &'static str, error: &(dyn Error + 'static)) -> ProbeError {
+    tracing::debug!(step, error, "HTTPS request of probe or hook failed");
+    ProbeError::Https { step }
 }
 
 /// Reads a response to its end. The server would see a connection reset otherwise. Read errors are ignored.
-async fn read_response<B: Body<Data = Bytes>>(response: http::Response<B>) -> HttpGetResponse {
+async fn read_response(response: http::Response<Incoming>) -> HttpGetResponse {
     let status = response.status();
     let is_redirect = matches!(status.as_u16(), 301..=303 | 307 | 308);
     let location = response.headers().get("location").filter(|value| is_redirect && !value.is_empty());
     let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let (mut frames, mut body) = (pin!(response.into_body()), Vec::new());
+    let (mut frames, mut body) = (response.into_body(), Vec::new());
     while body.len() < MAX_READ_BODY_BYTES {
         let Some(Ok(frame)) = frames.frame().await else { break };
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
@@ -123,26 +154,8 @@ async fn read_response<B: Body<Data = Bytes>>(response: http::Response<B>) -> Ht
     HttpGetResponse { status, location, body }
 }
 
-/// Sends a request without verifying the server's certificate: a probe checks whether a server responds, not
-/// its identity.
-async fn send_without_tls_verification(
-    request: http::Request<&'static str>,
-) -> Result<http::Response<reqwest::Body>, ProbeError> {
-    let client = reqwest::Client::builder()
-        .tls_danger_accept_invalid_certs(true)
-        .http1_only()
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-        .build();
-    let request = reqwest::Request::try_from(request).map_err(ProbeError::InvalidHttpsRequest)?;
-    let client = client.map_err(ProbeError::InvalidHttpsRequest)?;
-    Ok(client.execute(request).await.map_err(ProbeError::Https)?.into())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::super::tests::format_error;
@@ -237,11 +250,10 @@ mod tests {
 
     #[tokio::test]
     async fn https_probe_accepts_any_certificate() {
-        // In the agent, the container runtime installs this provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let pair = rcgen::generate_simple_self_signed(vec!["elsewhere.example".to_owned()]).unwrap();
         let key = rustls::pki_types::PrivateKeyDer::try_from(pair.signing_key.serialize_der()).unwrap();
-        let config = rustls::ServerConfig::builder().with_no_client_auth();
+        let config = rustls::ServerConfig::builder_with_provider(tls_trust::crypto_provider());
+        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = config.with_single_cert(vec![pair.cert.der().clone()], key).unwrap();
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -259,6 +271,9 @@ mod tests {
                 let response = format!("HTTP/1.1 {code}\r\nContent-Length: 0\r\n\r\n");
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
+            // The last connection ends without a response.
+            let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+            stream.read_u8().await.unwrap();
         });
         let action: HTTPGetAction =
             serde_json::from_value(serde_json::json!({"port": port, "scheme": "HTTPS",
@@ -266,6 +281,7 @@ mod tests {
             .unwrap();
         assert_eq!(probe(port, &action).await, Ok(None));
         assert_eq!(probe(port, &action).await.unwrap_err(), "HTTP probe failed with statuscode: 503");
+        assert_eq!(probe(port, &action).await.unwrap_err(), "ServiceError: client error (SendRequest)");
         server.await.unwrap();
         assert_eq!(probe(port, &action).await.unwrap_err(), "ServiceError: client error (Connect)");
     }
