@@ -138,18 +138,14 @@ impl CardStorage for MountedCard {
     }
 
     fn read_cmdline(&mut self, slot: Slot) -> io::Result<String> {
-        match fs::read(self.boot_directory(slot).join("cmdline.txt")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-            result => Ok(String::from_utf8_lossy(&result?).into_owned()),
-        }
+        let bytes = sys::ignore_missing(fs::read(self.boot_directory(slot).join("cmdline.txt")))?;
+        Ok(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
     }
 
     fn clear_boot_files(&mut self, slot: Slot) -> io::Result<()> {
         let directory = self.boot_directory(slot);
-        match fs::remove_dir_all(&directory) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => fs::create_dir(&directory)?,
-        }
+        sys::ignore_missing(fs::remove_dir_all(&directory))?;
+        fs::create_dir(&directory)?;
         self.unsynced = vec![directory, self.boot_mount.clone()];
         Ok(())
     }

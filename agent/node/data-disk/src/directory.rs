@@ -41,11 +41,8 @@ impl DiskMarker {
     }
 
     fn parse(file: io::Result<File>) -> io::Result<Option<Self>> {
-        match file {
-            Ok(file) => Ok(Some(serde_json::from_str(&io::read_to_string(file)?)?)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let Some(file) = sys::ignore_missing(file)? else { return Ok(None) };
+        Ok(Some(serde_json::from_str(&io::read_to_string(file)?)?))
     }
 
     pub(crate) fn write(&self, path: &Path) -> Result<()> {
@@ -221,8 +218,5 @@ pub(crate) fn sync_file_system(path: &Path) -> Result<()> {
 }
 
 pub(crate) fn remove_file_if_exists(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error("delete", path)(error)),
-        _ => Ok(()),
-    }
+    sys::ignore_missing(fs::remove_file(path)).map(drop).map_err(file_error("delete", path))
 }

@@ -97,12 +97,8 @@ impl DeviceManager {
             return Ok(());
         }
         let path = self.assignments_path(uid);
-        match tokio::fs::remove_file(&path).await {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(file_error("remove", &path)(error));
-            }
-            _ => self.table.send_modify(|table| drop(table.assignments.remove(uid))),
-        }
+        sys::ignore_missing(tokio::fs::remove_file(&path).await).map_err(file_error("remove", &path))?;
+        self.table.send_modify(|table| drop(table.assignments.remove(uid)));
         Ok(())
     }
 

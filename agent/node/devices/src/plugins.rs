@@ -30,10 +30,7 @@ pub(crate) fn remove_plugin_sockets(directory: &Path) -> std::io::Result<()> {
     let mut sockets = std::fs::read_dir(directory)?
         .flatten()
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket()));
-    sockets.try_for_each(|socket| match std::fs::remove_file(socket.path()) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    })
+    sockets.try_for_each(|socket| sys::ignore_missing(std::fs::remove_file(socket.path())).map(drop))
 }
 
 pub(crate) struct RegistrationService(pub(crate) mpsc::Sender<RegisterRequest>);

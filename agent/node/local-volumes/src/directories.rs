@@ -19,6 +19,7 @@ use resources::rules::local_volumes::initial_revision;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
 use sys::{FileReplacement, is_mount_point};
+use sys::{ignore_missing, list_directory};
 
 use crate::error::{LocalVolumeError, file_error};
 
@@ -93,7 +94,7 @@ impl VolumeDirectories {
 
     /// Returns the directories in which this node has or had provisioned volumes.
     pub(crate) fn list_parent_directories(&self) -> BTreeSet<PathBuf> {
-        let records = list_directory(&self.state_dir.join(RECORDS_DIR).join(CUSTOM_PATHS_DIR));
+        let records = list_directory(&self.state_dir.join(RECORDS_DIR).join(CUSTOM_PATHS_DIR)).into_iter();
         let custom_parents =
             records.filter_map(|record| Some(read_path_from_file(&record).ok()??.parent()?.to_owned()));
         custom_parents.chain([self.provisioned_dir.clone(), self.nominal_dir.clone()]).collect()
@@ -185,7 +186,8 @@ impl VolumeDirectories {
             let file = self.state_dir.join(RECORDS_DIR).join(FIRST_REVISION_FILE);
             replace_file(&file, revision.to_string().as_bytes()).map_err(file_error(&file))?;
         }
-        let paths = list_directory(&self.provisioned_dir).chain(list_directory(&self.nominal_dir));
+        let paths =
+            list_directory(&self.provisioned_dir).into_iter().chain(list_directory(&self.nominal_dir));
         for path in paths.filter(|path| path.is_dir()) {
             if self.read_record(&path)?.is_none() {
                 self.record_directory(&path)?;
@@ -226,8 +228,8 @@ impl VolumeDirectories {
     /// Returns the directories of the pods that have a link to a volume.
     pub(crate) fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
         let leads_to_volume = move |link: PathBuf| fs::read_link(link).is_ok_and(|target| target == path);
-        let pods = list_directory(&self.state_dir.join("pods"));
-        pods.filter(move |pod| list_directory(&pod.join("claims")).any(leads_to_volume))
+        let pods = list_directory(&self.state_dir.join("pods")).into_iter();
+        pods.filter(move |pod| list_directory(&pod.join("claims")).into_iter().any(leads_to_volume))
     }
 
     /// Returns the mount point of the file system of a path, unless the records are below it too.
@@ -267,15 +269,8 @@ fn is_named_after_volume(path: &Path, volume: &str) -> bool {
 }
 
 fn read_path_from_file(file: &Path) -> Result<Option<PathBuf>, LocalVolumeError> {
-    match fs::read(file) {
-        Ok(bytes) => Ok(Some(OsString::from_vec(bytes).into())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(file_error(file)(error)),
-    }
-}
-
-pub(crate) fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    let bytes = ignore_missing(fs::read(file)).map_err(file_error(file))?;
+    Ok(bytes.map(|bytes| OsString::from_vec(bytes).into()))
 }
 
 fn create_volume_directory(path: &Path) -> io::Result<()> {

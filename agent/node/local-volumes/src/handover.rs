@@ -38,10 +38,8 @@ fn record_path(directories: &VolumeDirectories, name: &str) -> PathBuf {
 
 fn read_record(directories: &VolumeDirectories, name: &str) -> Result<Option<EpochRecord>, LocalVolumeError> {
     let path = record_path(directories, name);
-    match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        record => record.map(Some).map_err(file_error(&path)),
-    }
+    let record = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    sys::ignore_missing(record).map_err(file_error(&path))
 }
 
 fn write_new_record(

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use runtime::CgroupFreezer;
 use volume_copy::VolumeWriters;
 
-use crate::directories::{VolumeDirectories, list_directory};
+use crate::directories::VolumeDirectories;
 use crate::guards::lock;
 
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -38,7 +38,9 @@ impl PodFreezer {
     /// Resumes the pods that an agent has left frozen when it was killed.
     pub(crate) fn thaw_all_pods(&self, state_dir: &Path) -> io::Result<()> {
         let _lock = lock(&self.may_freeze);
-        let pods = list_directory(&state_dir.join("pods")).filter(|pod| pod.join("claims").exists());
+        let pods = sys::list_directory(&state_dir.join("pods"))
+            .into_iter()
+            .filter(|pod| pod.join("claims").exists());
         self.find_cgroups(pods)?.iter().try_for_each(|cgroup| cgroup.set_frozen(false))
     }
 

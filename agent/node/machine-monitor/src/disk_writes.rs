@@ -5,8 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use sys::list_directory;
 
-use crate::sensors::{list_directory, read_text};
+use crate::sensors::read_text;
 
 /// The kernel counts in this unit, whatever the sectors of the disk are.
 const SECTOR_BYTES: u64 = 512;

@@ -8,6 +8,7 @@ use boot_slots::Slot;
 use nix::libc;
 use rustix::fs::StatVfsMountFlags;
 use serde::{Deserialize, Serialize};
+use sys::list_directory;
 
 /// An eMMC chip should be replaced from this part of its life time, in percent.
 const WORN_PERCENT: u8 = 90;
@@ -164,14 +165,6 @@ pub(crate) fn read_storage_health(system_root: &Path, data_dir: &Path) -> Storag
             .ok()
             .map(|file_system| file_system.f_flag.contains(StatVfsMountFlags::RDONLY)),
     }
-}
-
-/// Returns the paths in a directory, sorted by name. If it does not exist, there are none.
-pub(crate) fn list_directory(path: &Path) -> Vec<PathBuf> {
-    let mut paths: Vec<PathBuf> =
-        fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
 }
 
 pub(crate) fn read_text(path: &Path) -> Option<String> {

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use prost::Message;
 use rustix::fs::FileType;
+use sys::ignore_missing;
 
 use crate::block::{
     BLOCK_BYTES, SEGMENT_BLOCKS, ZERO_BLOCK, ZERO_BLOCK_HASH, block_count, find_data_block, hash_block,
@@ -15,8 +16,7 @@ use crate::block::{
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{BlockData, CopyChannel, CopyOrigin, Inode, SegmentQuery, SenderRequest};
 use crate::store::{
-    CommitJournal, CopyInfo, CopyStore, ObjectPatch, create_private_directory, ignore_missing,
-    open_for_writing, shard_of,
+    CommitJournal, CopyInfo, CopyStore, ObjectPatch, create_private_directory, open_for_writing, shard_of,
 };
 
 /// A copy leaves free a tenth of the disk, or this much, so that it does not cause the eviction of pods.

@@ -15,6 +15,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use sys::ignore_missing;
 
 use crate::block::{ZERO_BLOCK, read_block, write_block};
 use crate::error::{CopyError, Result, file_error};
@@ -77,13 +78,6 @@ pub(crate) fn shard_of(id: u64) -> u64 {
 #[derive(Clone, Debug)]
 pub struct CopyStore {
     pub(crate) path: PathBuf,
-}
-
-pub(crate) fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 pub(crate) fn open_for_writing(path: &Path) -> io::Result<File> {

@@ -30,10 +30,8 @@ pub trait GrpcService: Send + Sync + 'static {
 
 /// Listens on a socket, and replaces the one that an earlier process has left.
 pub fn bind_socket(path: &Path) -> io::Result<UnixListener> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => UnixListener::bind(path),
-    }
+    sys::ignore_missing(std::fs::remove_file(path))?;
+    UnixListener::bind(path)
 }
 
 /// Serves until the future is dropped, which closes all connections.

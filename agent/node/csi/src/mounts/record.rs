@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use resources::rules::storage::{CsiVolumeId, sha256_hex};
 use serde::{Deserialize, Serialize};
+use sys::ignore_missing;
 
 use crate::error::{CsiError, file_error};
 
@@ -33,7 +34,7 @@ pub fn remove_empty_directories(root: &Path) {
     let parents = [BLOCK_DIRECTORY, STAGING_DIRECTORY].map(|name| root.join(name));
     let others =
         ["plugins/kubernetes.io", "plugins", PODS_DIRECTORY, REGISTRY_DIRECTORY].map(|name| root.join(name));
-    let children = parents.iter().flat_map(|parent| list_directory(parent).chain([parent.clone()]));
+    let children = parents.iter().flat_map(|parent| list_subdirectories(parent).chain([parent.clone()]));
     for directory in children.chain(others).chain([root.to_owned()]) {
         let _ = fs::remove_dir(directory);
     }
@@ -174,10 +175,11 @@ impl MountRecord {
 
     /// Reads all records. Those that another kubelet has left are reported and skipped.
     pub(crate) fn load_all(root: &Path) -> Vec<Self> {
-        let pods = list_directory(&root.join(PODS_DIRECTORY)).map(|pod| pod.join(POD_VOLUMES_DIRECTORY));
-        let parents = pods.chain(list_directory(&root.join(STAGING_DIRECTORY)));
-        let paths =
-            parents.flat_map(|parent| list_directory(&parent)).map(|directory| directory.join(RECORD_FILE));
+        let pods = list_subdirectories(&root.join(PODS_DIRECTORY)).map(|pod| pod.join(POD_VOLUMES_DIRECTORY));
+        let parents = pods.chain(list_subdirectories(&root.join(STAGING_DIRECTORY)));
+        let paths = parents
+            .flat_map(|parent| list_subdirectories(&parent))
+            .map(|directory| directory.join(RECORD_FILE));
         let read = |path: PathBuf| match read_record(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(path = %path.display(), %error, "cannot read record of CSI volume");
@@ -193,13 +195,9 @@ fn read_record(path: &Path) -> io::Result<MountRecord> {
     Ok(serde_json::from_slice(&fs::read(path)?)?)
 }
 
-fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn list_subdirectories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
-}
-
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sys::list_directory;
+
 use super::settings::{BuiltinDeviceKind, DeviceSettings};
 use crate::table::{DeviceMap, NodeDevice, UsbConnection};
 
@@ -38,7 +40,9 @@ pub(crate) fn find_builtin_devices(
                 .insert(id, NodeDevice { is_healthy: true, connection, paths });
         }
     };
-    for device in list_directory(&sysfs.join("bus/usb/devices")).filter_map(|path| UsbDevice::read(&path)) {
+    for device in
+        list_directory(&sysfs.join("bus/usb/devices")).iter().filter_map(|path| UsbDevice::read(path))
+    {
         let connection = Some(UsbConnection { boot_id: boot_id.to_owned(), address: device.address.clone() });
         if let Some(name) = settings.find_name(&device.usb_id, device.serial.as_deref()) {
             add_device(name, device.port.clone(), connection, &device.file_names);
@@ -122,10 +126,6 @@ fn collect_file_names(directory: &Path, depth: usize, names: &mut Vec<String>) {
 fn read_file_name(directory: &Path) -> Option<String> {
     let uevent = fs::read_to_string(directory.join("uevent")).ok()?;
     uevent.lines().find_map(|line| line.strip_prefix("DEVNAME=")).map(str::to_owned)
-}
-
-fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 #[cfg(test)]

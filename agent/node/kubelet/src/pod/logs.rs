@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use runtime::RuntimeContainer;
+use sys::{ignore_missing, list_directory};
 
 use crate::container::spec::label;
 
@@ -127,11 +128,8 @@ impl LogDirectories {
             return Ok(());
         }
         for log in list_directory(old_dir).iter().flat_map(|container| list_directory(container)) {
-            match fs::set_permissions(log, Permissions::from_mode(runtime::LOG_FILE_MODE)) {
-                // The container's log was rotated in the meantime.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => result?,
-            }
+            // The container's log may be rotated in the meantime.
+            ignore_missing(fs::set_permissions(log, Permissions::from_mode(runtime::LOG_FILE_MODE)))?;
         }
         match fs::rename(old_dir, &new_dir) {
             // The new directory is on a different file system. The logs stay where they are until the
@@ -165,10 +163,6 @@ impl LogDirectories {
         }
         Ok(())
     }
-}
-
-fn list_directory(directory: &Path) -> Vec<PathBuf> {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
 /// Removes all characters that could lead to a different directory. The API should already have rejected

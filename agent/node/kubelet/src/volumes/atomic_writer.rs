@@ -137,10 +137,7 @@ fn replace_symlink(volume: &Path, name: &OsStr, target: &Path) -> io::Result<()>
 
 fn remove_file_or_dir(path: &Path) -> io::Result<()> {
     let is_dir = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
-    match if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    sys::ignore_missing(if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) }).map(drop)
 }
 
 /// Counts the files in a directory and its subdirectories.

@@ -139,10 +139,7 @@ impl VolumeMounter<'_> {
         let replace_link = move || {
             mount_options::store_mount_options(&pod_dir, &name, &options)?;
             fs::create_dir_all(link.parent().unwrap_or(&link))?;
-            match fs::remove_file(&link) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            sys::ignore_missing(fs::remove_file(&link))?;
             std::os::unix::fs::symlink(path, link)
         };
         Ok(sys::run_blocking(replace_link).await?)

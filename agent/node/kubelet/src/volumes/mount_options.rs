@@ -56,10 +56,7 @@ pub fn store_mount_options(pod_dir: &PodDir, volume: &str, options: &str) -> io:
 }
 
 fn read_stored_options(pod_dir: &PodDir, volume: &str) -> io::Result<String> {
-    match fs::read_to_string(pod_dir.mount_options_file(volume)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        result => result,
-    }
+    Ok(sys::ignore_missing(fs::read_to_string(pod_dir.mount_options_file(volume)))?.unwrap_or_default())
 }
 
 #[cfg(test)]

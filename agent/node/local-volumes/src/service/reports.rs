@@ -10,7 +10,6 @@ use resources::rules::local_volumes::{StoredVolume, StoredVolumeKind};
 use volume_copy::CopyStore;
 
 use super::VolumeCopyService;
-use crate::directories::list_directory;
 use crate::guards::lock;
 use crate::handover::{COPIES_DIR, REPLACED_DIR, read_epoch};
 use crate::usage::measure_directory;
@@ -42,7 +41,7 @@ pub(super) async fn serve_copy(
 
 /// Returns the entries of a directory that belong to volumes, with the name of the volume.
 fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    list_directory(directory).filter_map(|path| {
+    sys::list_directory(directory).into_iter().filter_map(|path| {
         let volume =
             path.file_name()?.to_str()?.split(['_', '.']).next().filter(|name| name.starts_with("pvc-"))?;
         Some((volume.to_owned(), path.clone()))

@@ -65,10 +65,8 @@ impl BlobStore {
     /// Opens a directory, and deletes uploads that an earlier agent has not finished.
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir.join("blobs/sha256"))?;
-        match fs::remove_dir_all(dir.join("uploads")) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => fs::create_dir(dir.join("uploads"))?,
-        }
+        sys::ignore_missing(fs::remove_dir_all(dir.join("uploads")))?;
+        fs::create_dir(dir.join("uploads"))?;
         Ok(Self::new(dir))
     }
 

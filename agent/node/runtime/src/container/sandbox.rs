@@ -138,10 +138,7 @@ impl PodSandboxStore {
         for name in ["net", "ipc", "uts", "user", "shm"] {
             unmount_all(&sandbox_dir.join(name))?;
         }
-        match fs::remove_dir_all(&sandbox_dir) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        sys::ignore_missing(fs::remove_dir_all(&sandbox_dir))?;
         let _lock = self.mount_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if fs::read_dir(&self.dir)?.next().is_none() {
             // Removes the bind mount that `ensure_shared_mounts` may have created.

@@ -474,10 +474,7 @@ fn remove_container_files(entry: &ContainerEntry, hierarchy: &CgroupHierarchy) -
     let _ = fs::remove_file(entry.job.fallback_exit_path());
     // `job.json` is deleted first. If the agent is killed here, the next one removes directories without that
     // file.
-    match fs::remove_file(entry.dir.join("job.json")) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    sys::ignore_missing(fs::remove_file(entry.dir.join("job.json")))?;
     remove_tree(entry.dir.path())
 }
 

@@ -9,6 +9,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::files::missing::ignore_missing;
+
 /// Replaces a file through one with the extension `tmp`.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(FileReplacement::new(path, &path.with_extension("tmp")).write(bytes)?)
@@ -93,10 +95,8 @@ impl<'a> FileReplacement<'a> {
         if !self.is_exclusive {
             return options.create(true).truncate(true).open(self.temporary_path);
         }
-        match fs::remove_file(self.temporary_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => options.create_new(true).open(self.temporary_path),
-        }
+        ignore_missing(fs::remove_file(self.temporary_path))?;
+        options.create_new(true).open(self.temporary_path)
     }
 }
 
