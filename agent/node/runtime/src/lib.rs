@@ -56,6 +56,7 @@ pub use image::layers::shared_layers::{SHARED_LAYER_LIFETIME, SharedLayers};
 pub use image::layers::source::{LayerContent, LayerSource};
 pub use image::manifest::{format_sha256_digest, is_sha256_digest, sha256_digest};
 pub use image::reference::repository_name;
+pub use image::reference_parser::{is_valid_repository_name, is_valid_tag};
 
 use cgroup::CgroupHierarchy;
 use cgroup::join_cgroup_path;

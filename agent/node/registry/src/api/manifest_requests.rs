@@ -13,7 +13,6 @@ use jiff::Timestamp;
 use crate::api::blob_requests::{DIGEST_HEADER, to_header_value};
 use crate::api::error::RegistryApiError;
 use crate::api::pushed_manifest::{MAX_MANIFEST_BYTES, PushedManifest};
-use crate::api::repository_name::is_valid_tag;
 use crate::api::router::{ImageRegistry, header_text};
 use crate::objects::image_repository::ImageRepositorySpec;
 
@@ -25,7 +24,7 @@ impl ImageRegistry {
         parts: &Parts,
         body: Body,
     ) -> Result<Response, RegistryApiError> {
-        if !is_valid_tag(reference) && !runtime::is_sha256_digest(reference) {
+        if !runtime::is_valid_tag(reference) && !runtime::is_sha256_digest(reference) {
             let message = format!("{reference:?} is neither a tag nor a sha256 digest");
             return Err(RegistryApiError::new(StatusCode::BAD_REQUEST, "TAG_INVALID", message));
         }

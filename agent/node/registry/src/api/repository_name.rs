@@ -1,32 +1,7 @@
-//! Validates the names of repositories and tags, and finds them in the paths of requests.
+//! Finds the names of repositories in the paths of requests, and derives the names of their Kubernetes objects.
 
-/// Maximum length of a repository's name. Clients have the same limit.
-const MAX_REPOSITORY_NAME_LENGTH: usize = 255;
-const MAX_TAG_LENGTH: usize = 128;
 /// Longer names of Kubernetes objects would exceed their limit together with the hash.
 const MAX_PLAIN_OBJECT_NAME_LENGTH: usize = 200;
-
-/// Whether the OCI distribution specification allows this name of a repository.
-pub(crate) fn is_valid_repository_name(name: &str) -> bool {
-    name.len() <= MAX_REPOSITORY_NAME_LENGTH && name.split('/').all(is_valid_path_component)
-}
-
-/// Lower-case letters and digits, with a period, one or two underscores, or hyphens between them.
-fn is_valid_path_component(component: &str) -> bool {
-    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_separator =
-        |text: &str| matches!(text, "" | "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
-    component.starts_with(is_alphanumeric)
-        && component.ends_with(is_alphanumeric)
-        && component.split(is_alphanumeric).all(is_separator)
-}
-
-pub(crate) fn is_valid_tag(tag: &str) -> bool {
-    let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    tag.len() <= MAX_TAG_LENGTH
-        && tag.bytes().next().is_some_and(is_word)
-        && tag.bytes().all(|byte| is_word(byte) || matches!(byte, b'.' | b'-'))
-}
 
 /// The name of the Kubernetes object of a repository. It is the repository's name, or similar to it if that
 /// contains characters which Kubernetes does not allow.
@@ -110,19 +85,6 @@ impl<'a> RegistryResource<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_follow_the_distribution_specification() {
-        for name in ["app", "team/app", "a.b_c__d-e---f/0", "blobs/uploads"] {
-            assert!(is_valid_repository_name(name), "{name}");
-        }
-        for name in ["", "App", "a//b", "/a", "a/", "a..b", "a___b", "-a", "a-", "a._b", "ä", "../a"] {
-            assert!(!is_valid_repository_name(name), "{name}");
-        }
-        assert!(is_valid_tag("v1.2-rc_3") && is_valid_tag("_") && is_valid_tag(&"a".repeat(128)));
-        assert!(!is_valid_tag("") && !is_valid_tag(".a") && !is_valid_tag("a/b"));
-        assert!(!is_valid_tag(&"a".repeat(129)));
-    }
 
     #[test]
     fn repositories_have_unique_valid_object_names() {

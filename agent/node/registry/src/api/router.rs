@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::api::access::{AccessControl, RegistryConnection, RepositoryAccess, TOKEN_PATH};
 use crate::api::error::RegistryApiError;
-use crate::api::repository_name::{RegistryResource, is_valid_repository_name};
+use crate::api::repository_name::RegistryResource;
 use crate::api::upload_sessions::UploadSessions;
 use crate::blobs::copies::BlobCopies;
 use crate::blobs::store::BlobStore;
@@ -172,7 +172,7 @@ impl ImageRegistry {
             RegistryApiError::new(StatusCode::NOT_FOUND, "UNSUPPORTED", message)
         })?;
         if let Some(repository) = resource.repository() {
-            if !is_valid_repository_name(repository) {
+            if !runtime::is_valid_repository_name(repository) {
                 return Err(RegistryApiError::invalid_name(repository));
             }
             let access = required_access(&resource, &parts.method);

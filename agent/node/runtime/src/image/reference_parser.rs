@@ -26,7 +26,7 @@ pub(crate) fn parse_reference(text: &str) -> Result<Reference, ParseError> {
     if name.is_empty() {
         return Err(ParseError::NameEmpty);
     }
-    if !is_image_name(name) || !tag.is_none_or(is_tag) {
+    if !is_image_name(name) || !tag.is_none_or(is_valid_tag) {
         return Err(ParseError::ReferenceInvalidFormat);
     }
     digest.map_or(Ok(()), check_digest)?;
@@ -58,9 +58,17 @@ fn split_registry(name: &str) -> (String, String) {
 }
 
 fn is_image_name(name: &str) -> bool {
-    let is_repository = |path: &str| path.split('/').all(is_repository_component);
-    is_repository(name)
-        || name.split_once('/').is_some_and(|(host, path)| is_host(host) && is_repository(path))
+    is_repository_path(name)
+        || name.split_once('/').is_some_and(|(host, path)| is_host(host) && is_repository_path(path))
+}
+
+/// Whether the OCI distribution specification allows this name of a repository, without a registry.
+pub fn is_valid_repository_name(name: &str) -> bool {
+    name.len() <= MAX_REPOSITORY_LENGTH && is_repository_path(name)
+}
+
+fn is_repository_path(path: &str) -> bool {
+    path.split('/').all(is_repository_component)
 }
 
 /// Whether this is a part of a repository's path: lower case letters and digits, with separators in between.
@@ -91,7 +99,8 @@ fn is_host(text: &str) -> bool {
     is_valid_host && port.is_none_or(|port| !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit()))
 }
 
-fn is_tag(tag: &str) -> bool {
+/// Whether the OCI distribution specification allows this tag.
+pub fn is_valid_tag(tag: &str) -> bool {
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     tag.len() <= MAX_TAG_LENGTH
         && tag.bytes().next().is_some_and(is_word)
@@ -142,5 +151,18 @@ mod tests {
             assert_eq!(parse_reference(&text).is_ok(), is_valid, "{text}");
             assert_eq!(text.parse::<Reference>().is_ok(), is_valid, "{text}");
         }
+    }
+
+    #[test]
+    fn names_follow_the_distribution_specification() {
+        for name in ["app", "team/app", "a.b_c__d-e---f/0", "blobs/uploads"] {
+            assert!(is_valid_repository_name(name), "{name}");
+        }
+        for name in ["", "App", "a//b", "/a", "a/", "a..b", "a___b", "-a", "a-", "a._b", "ä", "../a"] {
+            assert!(!is_valid_repository_name(name), "{name}");
+        }
+        assert!(is_valid_tag("v1.2-rc_3") && is_valid_tag("_") && is_valid_tag(&"a".repeat(128)));
+        assert!(!is_valid_tag("") && !is_valid_tag(".a") && !is_valid_tag("a/b"));
+        assert!(!is_valid_tag(&"a".repeat(129)));
     }
 }
