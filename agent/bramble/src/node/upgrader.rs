@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::process::Command;
 use upgrade::{
     UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress, UpgradeRequest,
-    UpgradeStatus,
+    UpgradeStatus, parse_annotation,
 };
 
 /// Pause between two checks of an upgrade that has not finished.
@@ -157,10 +157,6 @@ fn new_status(
     progress: UpgradeProgress,
 ) -> UpgradeStatus {
     UpgradeStatus { id: request.id.clone(), boot, slot, progress }
-}
-
-fn parse_annotation<T: serde::de::DeserializeOwned>(node: &Node, name: &str) -> Option<T> {
-    serde_json::from_str(node.metadata.annotations.as_ref()?.get(name)?).ok()
 }
 
 /// Runs `kube-config upgrade` and then reboots.

@@ -6,6 +6,8 @@
 //! reboot.
 
 use boot_slots::{BootState, Slot, SpareSlot};
+use k8s_openapi::api::core::v1::Node;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -16,6 +18,12 @@ pub const UPGRADE_STATUS_ANNOTATION: &str = "bramble.io/upgrade-result";
 /// The annotation that marks a node as cordoned for its upgrade. A node that a user cordoned does not have
 /// it, and stays cordoned after the upgrade.
 pub const UPGRADE_CORDON_ANNOTATION: &str = "bramble.io/upgrade-cordoned";
+
+/// Returns the JSON value of an annotation. `None` if the annotation is missing or invalid.
+#[must_use]
+pub fn parse_annotation<T: DeserializeOwned>(node: &Node, name: &str) -> Option<T> {
+    serde_json::from_str(node.metadata.annotations.as_ref()?.get(name)?).ok()
+}
 
 /// Returns the merge patch that cordons a Node for its upgrade, or uncordons it.
 #[must_use]

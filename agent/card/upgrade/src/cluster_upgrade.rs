@@ -34,7 +34,7 @@ pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id};
 use self::targets::{NodeTarget, select_targets};
 use crate::annotations::{
     UPGRADE_CORDON_ANNOTATION, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeProgress,
-    UpgradeRequest, UpgradeStatus, cordon_patch,
+    UpgradeRequest, UpgradeStatus, cordon_patch, parse_annotation,
 };
 use crate::drain::{DrainError, drain_node};
 use crate::host::print_warning;
@@ -342,8 +342,4 @@ fn current_attempt_id(bundle_id: &str, statuses: &[UpgradeStatus]) -> String {
 
 fn bundle_id_of_attempt(id: &str) -> &str {
     id.rsplit_once('#').map_or(id, |(bundle, _)| bundle)
-}
-
-fn parse_annotation<T: serde::de::DeserializeOwned>(node: &Node, name: &str) -> Option<T> {
-    serde_json::from_str(node.metadata.annotations.as_ref()?.get(name)?).ok()
 }
