@@ -77,7 +77,8 @@ impl YamlDocument {
     }
 }
 
-fn remove_null_fields(value: &mut Value) {
+/// Removes the fields that are null, at any depth. Items of arrays that are null stay.
+pub fn remove_null_fields(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());

@@ -10,6 +10,7 @@ use axum::{Extension, Json};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
+use resources::encoding::yaml::remove_null_fields;
 use runtime::{CgroupStats, PressureStall, StallTime, StatsDetail};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -67,22 +68,11 @@ pub(super) async fn serve_stats_summary(
         }
         let mut summary = json!({});
         (summary["node"], summary["pods"]) = (node_entry, pods.into());
-        remove_nulls(&mut summary);
+        // Upstream leaves out what is unknown.
+        remove_null_fields(&mut summary);
         summary
     };
     Json(sys::run_blocking(build_summary).await)
-}
-
-/// Upstream leaves out what is unknown.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
 }
 
 fn format_time(time: Option<Timestamp>) -> Value {
