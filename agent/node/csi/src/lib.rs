@@ -25,4 +25,4 @@ pub use mounts::record::{force_unmount_all, remove_empty_directories};
 pub use mounts::table::{UsageCounts, VolumeUsage};
 pub use operations::mount::PublishedVolume;
 pub use sources::{SourceError, VolumeSources};
-pub use volume_spec::PodVolume;
+pub use volume_spec::{PodVolume, claim_of_volume};

@@ -13,7 +13,8 @@ use crate::error::CsiError;
 use crate::messages::{AccessMode, EnumValue, MountVolume, NodeCapability, StringMap, VolumeCapability};
 use crate::mounts::record::{MountRecord, PodReference, VolumeMode};
 
-pub(crate) fn claim_of_volume(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaimVolumeSource> {
+/// Returns the claim that a volume of a pod names, or the claim of a generic ephemeral volume.
+pub fn claim_of_volume(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaimVolumeSource> {
     let ephemeral_claim =
         volume.ephemeral.as_ref().map(|_| ephemeral_volume_claim(&pod.name_any(), &volume.name));
     volume.persistent_volume_claim.clone().or(ephemeral_claim)

@@ -1,10 +1,9 @@
 //! Collects the usage of a pod's persistent volumes, for statistics and metrics.
 
-use csi::{UsageCounts, VolumeUsage};
+use csi::{UsageCounts, VolumeUsage, claim_of_volume};
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use local_volumes::UsageAmounts;
-use resources::rules::storage::ephemeral_volume_claim;
 
 use crate::node::local_node::LocalNode;
 use crate::pod::files::PodDir;
@@ -22,9 +21,7 @@ pub async fn list_volume_usage(node: &LocalNode, pod: &Pod) -> Vec<VolumeUsage> 
     let uid = pod.uid().unwrap_or_default();
     let mut usages = node.csi.volume_usage(&uid);
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-        let ephemeral_claim =
-            volume.ephemeral.as_ref().map(|_| ephemeral_volume_claim(&pod.name_any(), &volume.name));
-        let Some(claim) = volume.persistent_volume_claim.clone().or(ephemeral_claim) else { continue };
+        let Some(claim) = claim_of_volume(pod, volume) else { continue };
         let (link, volumes) = (
             PodDir::new(&node.config.state_dir, &uid).claimed_volume_link(&volume.name),
             node.local_volumes.clone(),
