@@ -117,7 +117,7 @@ impl VolumeSettings {
             copy_interval,
             unused_setting: unused_setting.map(|(name, _)| name),
             copy_node: copy_node.map(|(_, node)| node.to_owned()),
-            recover_after: parse_duration(annotation(RECOVER_AFTER_ANNOTATION))?,
+            recover_after: Self::parse_recover_after(claim)?,
             enforces_size: match parameter(ENFORCE_SIZE_PARAMETER) {
                 None => false,
                 Some((_, value)) => {
@@ -125,6 +125,13 @@ impl VolumeSettings {
                 }
             },
         })
+    }
+
+    /// Reads only the time after which the volume is recovered, so that the other settings may be invalid.
+    pub fn parse_recover_after(
+        claim: &PersistentVolumeClaim,
+    ) -> Result<Option<Duration>, VolumeSettingsError> {
+        parse_duration(find_value(claim.metadata.annotations.as_ref(), RECOVER_AFTER_ANNOTATION))
     }
 }
 

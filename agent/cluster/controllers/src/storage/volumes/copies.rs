@@ -7,8 +7,8 @@ use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
 use resources::rules::local_volumes::{
-    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, RECOVER_AFTER_ANNOTATION,
-    TRANSFER_ANNOTATION, VolumeSettings, choose_copy_node, list_setting_annotations,
+    COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, VolumeSettings,
+    choose_copy_node, list_setting_annotations,
 };
 use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, storage_class_name};
 use serde_json::json;
@@ -80,18 +80,12 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
         Ok(settings) => apply_settings(&context, claim, &settings),
         // The copies continue as before, and a mistake in another setting must not prevent a recovery.
         Err(error) => {
-            let mut outcome = recover_if_due(&context, claim, read_recover_after(claim));
+            let recover_after = VolumeSettings::parse_recover_after(claim).unwrap_or_default();
+            let mut outcome = recover_if_due(&context, claim, recover_after);
             outcome.writes.extend(warn(claim, error.to_string()).writes);
             outcome
         }
     }
-}
-
-/// Reads this setting regardless of the others.
-fn read_recover_after(claim: &PersistentVolumeClaim) -> Option<Duration> {
-    let mut claim = claim.clone();
-    claim.annotations_mut().retain(|name, _| name == RECOVER_AFTER_ANNOTATION);
-    VolumeSettings::parse(&claim, None).ok()?.recover_after
 }
 
 fn warn(claim: &PersistentVolumeClaim, message: String) -> ReconcileOutcome {

@@ -1,4 +1,6 @@
-use resources::rules::local_volumes::{TransferStep, VolumeTransfer, initial_revision};
+use resources::rules::local_volumes::{
+    RECOVER_AFTER_ANNOTATION, TransferStep, VolumeTransfer, initial_revision,
+};
 use serde_json::Value;
 use tokio::time::Instant;
 
