@@ -24,7 +24,8 @@ pub enum CertificatePurpose {
     Server,
 }
 
-/// A certificate signing request with the subject that its author chose.
+/// A certificate signing request with the subject that its author chose. The default value has no key, and
+/// cannot be signed.
 #[derive(Default)]
 pub struct SigningRequest {
     /// The common name of the subject.
@@ -44,12 +45,6 @@ struct EncodedSigningRequest {
 }
 
 impl SigningRequest {
-    /// A request without a key, for tests of the rules. It cannot be signed.
-    pub fn without_key(user: &str, groups: &[&str], subject_alt_name_count: usize) -> Self {
-        let groups = groups.iter().map(|group| (*group).to_owned()).collect();
-        Self { user: user.to_owned(), groups, subject_alt_name_count, encoded: None }
-    }
-
     /// Parses a request in PEM and verifies its signature.
     pub fn parse_pem(request: &str) -> Result<Self, PkiError> {
         let der = CertificateSigningRequestDer::from_pem_slice(request.as_bytes())?;

@@ -291,8 +291,12 @@ mod tests {
 
     #[test]
     fn signers_enforce_subject_and_usages() {
-        let signing_request =
-            |user: &str, group: &str, names| SigningRequest::without_key(user, &[group], names);
+        let signing_request = |user: &str, group: &str, names| {
+            let mut request = SigningRequest::default();
+            (request.user, request.groups) = (user.to_owned(), vec![group.to_owned()]);
+            request.subject_alt_name_count = names;
+            request
+        };
         let client = ["digital signature", "client auth"];
         let serving = ["digital signature", "key encipherment", "server auth"];
         assert!(validate_for_signer(CLIENT_SIGNER, &signing_request("eve", "people", 0), &client).is_ok());
