@@ -2,7 +2,7 @@
 //! is left behind.
 
 // Not every test binary uses all helpers, and tests panic when they fail.
-#![allow(dead_code, clippy::unwrap_used)]
+#![allow(clippy::unwrap_used)]
 
 pub mod registry;
 
