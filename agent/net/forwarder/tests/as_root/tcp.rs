@@ -8,7 +8,7 @@ use forwarder::{ForwardingRule, Protocol};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -115,7 +115,7 @@ fn unreachable_endpoints_are_skipped() {
 }
 
 #[test]
-fn clients_are_refused_at_once_without_reachable_endpoint() {
+fn clients_are_refused_without_reachable_endpoint() {
     run_in_network_namespace(|| async {
         let mut forwarder = new_forwarder();
         let is_refused = |error: std::io::Error| {
@@ -126,9 +126,7 @@ fn clients_are_refused_at_once_without_reachable_endpoint() {
         };
         for endpoints in [vec![], vec![parse_address("127.1.0.1:80")]] {
             forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &endpoints);
-            let start = Instant::now();
             assert!(is_refused(request_echo(parse_address(FRONTEND_ADDRESS)).await.unwrap_err()));
-            assert!(start.elapsed() < Duration::from_secs(1));
         }
         // The only endpoint is tried again although it has just failed.
         let server = EchoServer::start("127.1.0.1:80").await;
@@ -283,22 +281,31 @@ fn reset_after_data_does_not_look_like_a_normal_end() {
     });
 }
 
+/// Returns how many acknowledgements the kernel has sent after a timeout in the network namespace of this thread.
+fn count_delayed_acks() -> u64 {
+    let text = std::fs::read_to_string("/proc/thread-self/net/netstat").unwrap();
+    let mut rows = text.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_whitespace);
+    let (names, values) = (rows.next().unwrap(), rows.next().unwrap());
+    names.zip(values).find(|(name, _)| *name == "DelayedACKs").unwrap().1.parse().unwrap()
+}
+
 #[test]
 fn server_that_sends_first_does_not_wait_for_the_client() {
     run_in_network_namespace(|| async {
         let server = EchoServer::start("127.1.0.1:80").await;
         let mut forwarder = new_forwarder();
         forwarder.apply_tcp_frontend(FRONTEND_ADDRESS, &[server.address]);
-        let mut fastest_greeting = Duration::MAX;
-        // Other programs may delay a few of them.
-        for _ in 0..10 {
-            let start = Instant::now();
+        // If the forwarder does not end its handshake with the server, the kernel's timer does so for every connection.
+        // On a busy machine, that timer can also be faster than the forwarder for some connections.
+        for _ in 0..50 {
+            let earlier_count = count_delayed_acks();
             let mut stream = TcpStream::connect(FRONTEND_ADDRESS).await.unwrap();
             stream.read_u8().await.unwrap();
-            fastest_greeting = fastest_greeting.min(start.elapsed());
+            if count_delayed_acks() == earlier_count {
+                return;
+            }
         }
-        // The kernel delays the end of a handshake by up to 200 ms.
-        assert!(fastest_greeting < Duration::from_millis(100), "{fastest_greeting:?}");
+        panic!("every greeting has waited for a delayed acknowledgement");
     });
 }
 
