@@ -24,7 +24,7 @@ use crate::pod::files::{self, HostnameTooLong, InvalidHostnameOverride, PodDir};
 use crate::pod::security::{self, PodSecurityError};
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::{
-    ContainerStartError, ContainerTermination, KubernetesEvent, NODE_SHUTDOWN_REASON,
+    ContainerInstance, ContainerStartError, ContainerTermination, KubernetesEvent, NODE_SHUTDOWN_REASON,
 };
 use crate::volumes::sync::volume_mounter;
 use crate::volumes::{BindMountOptions, MountVolumeError};
@@ -162,9 +162,7 @@ enum ContainerConfigError {
 
 /// What the pod's status shows of a container that has started.
 pub struct StartedContainer {
-    pub id: String,
-    pub image_id: String,
-    pub started_at: Timestamp,
+    pub instance: ContainerInstance,
     pub user: Option<ProcessUser>,
 }
 
@@ -195,7 +193,8 @@ pub async fn start_container(job: StartContainerJob) -> Result<StartedContainer,
             record_container_event(&job, false, "Created", format!("Created container: {name}"));
             record_container_event(&job, false, "Started", format!("Started container {name}"));
             let started_at = container_start_time(&container).unwrap_or_else(Timestamp::now);
-            Ok(StartedContainer { id: container.id, image_id, started_at, user: container.user })
+            let instance = ContainerInstance { id: container.id, image_id, started_at };
+            Ok(StartedContainer { instance, user: container.user })
         }
         Err(RuntimeError::StartFailed(message)) => {
             record_container_event(&job, true, "Failed", format!("Error: {message}"));

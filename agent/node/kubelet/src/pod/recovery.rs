@@ -19,7 +19,9 @@ use crate::pod::files::PodDir;
 use crate::pod::source::{is_static_pod, is_static_pod_uid};
 use crate::pod::status::to_api_user;
 use crate::state_machine::pod_settings::namespaced_name;
-use crate::state_machine::types::{ContainerTermination, RecoveredContainer, RecoveredPod};
+use crate::state_machine::types::{
+    ContainerInstance, ContainerTermination, RecoveredContainer, RecoveredPod,
+};
 
 const DEFAULT_GRACE_SECONDS: u64 = 30;
 
@@ -43,7 +45,7 @@ pub async fn recover_pod_state(node: &LocalNode, pod: &Pod, dir: &PodDir) -> Rec
         if let Some(newest) = instances.last() {
             let reported_count =
                 api_status.map_or(0, |status| u32::try_from(status.restart_count).unwrap_or(0));
-            let running = newest.exit.is_none().then(|| running_container_info(newest));
+            let running = newest.exit.is_none().then(|| running_instance(newest));
             let ended_instance = match running {
                 Some(_) => instances.iter().rev().nth(1),
                 None => instances.last(),
@@ -121,13 +123,13 @@ pub async fn publish_pod_logs(node: &LocalNode, pod: &Arc<Pod>, dir: &PodDir) ->
     sys::run_blocking(publish).await
 }
 
-fn running_container_info(container: &RuntimeContainer) -> (String, String, Timestamp) {
+fn running_instance(container: &RuntimeContainer) -> ContainerInstance {
     let start = container_start_time(container);
     // The API stores whole seconds. With fractions, the status would seem to have changed.
     let start = start.and_then(|start| Timestamp::from_second(start.as_second()).ok());
-    let image =
+    let image_id =
         container.labels.get(label::IMAGE_ID_LABEL).cloned().unwrap_or_else(|| container.image_id.clone());
-    (container.id.clone(), image, start.unwrap_or_else(Timestamp::now))
+    ContainerInstance { id: container.id.clone(), image_id, started_at: start.unwrap_or_else(Timestamp::now) }
 }
 
 fn all_container_statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {

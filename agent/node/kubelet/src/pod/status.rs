@@ -160,8 +160,8 @@ fn container_status(machine: &PodStateMachine, container: &ContainerState) -> Co
             Some(termination) => (terminated_state(termination), None),
             None => (waiting_state(waiting_reason(machine, container, "ContainerCreating"), ""), None),
         },
-        (ContainerPhase::Running { started_at, .. }, _) => {
-            let running = ContainerStateRunning { started_at: Some(Time(*started_at)) };
+        (ContainerPhase::Running { instance, .. }, _) => {
+            let running = ContainerStateRunning { started_at: Some(Time(instance.started_at)) };
             (
                 ApiContainerState { running: Some(running), ..ApiContainerState::default() },
                 container.last_termination.as_ref(),
@@ -176,7 +176,7 @@ fn container_status(machine: &PodStateMachine, container: &ContainerState) -> Co
         ),
     };
     let (id, image_id) = match &container.phase {
-        ContainerPhase::Running { id, image_id, .. } => (Some(id), Some(image_id)),
+        ContainerPhase::Running { instance, .. } => (Some(&instance.id), Some(&instance.image_id)),
         ContainerPhase::Terminated(termination) => {
             (Some(&termination.container_id), Some(&termination.image_id))
         }

@@ -292,14 +292,10 @@ impl PodWorker {
                 self.handle_event(StateMachineEvent::SandboxCreated(Err(message.as_str().into())));
             }
             TaskResult::ContainerStarted { name, started } => {
-                let StartedContainer { id, image_id, started_at, user } = started;
+                let StartedContainer { instance, user } = started;
+                let id = instance.id.clone();
                 self.container_users.extend(user.map(|user| (name.clone(), status::to_api_user(user))));
-                self.handle_event(StateMachineEvent::ContainerStarted {
-                    container: name.clone(),
-                    id: id.clone(),
-                    image_id,
-                    started_at,
-                });
+                self.handle_event(StateMachineEvent::ContainerStarted { container: name.clone(), instance });
                 // The same problem is new if it occurs again later.
                 self.last_problems.remove(&Some(name.clone()));
                 self.watch_for_exit(&name, &id);

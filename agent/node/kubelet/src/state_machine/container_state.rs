@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use crate::container::resources::ContainerResources;
 use crate::error_message::ErrorMessage;
 use crate::state_machine::retryable_operation::{OperationState, RetryableOperation};
 use crate::state_machine::types::{
-    ClockReading, ContainerKind, ContainerSettings, ContainerStartError, ContainerTermination,
-    KubernetesEvent, ProbeThresholds, ProbeType, RecoveredContainer, StateMachineAction,
+    ClockReading, ContainerInstance, ContainerKind, ContainerSettings, ContainerStartError,
+    ContainerTermination, KubernetesEvent, ProbeThresholds, ProbeType, RecoveredContainer,
+    StateMachineAction,
 };
 
 /// Delay before the first retry of a crashed container or a failed image pull. Each further failure doubles
@@ -38,10 +37,7 @@ pub enum ContainerPhase {
     /// The worker pulls the images and creates the container.
     Starting,
     Running {
-        id: String,
-        image_id: String,
-        /// Time of the start by the wall clock, for the status.
-        started_at: Timestamp,
+        instance: ContainerInstance,
         /// Time of the start by the monotonic clock, which does not jump.
         started_at_monotonic: Duration,
         stop: Option<StopProgress>,
@@ -138,18 +134,14 @@ impl ContainerState {
         let doublings = recovered_container.attempt.min(6);
         self.crash_backoff = (1..=doublings).fold(Duration::ZERO, |delay, _| next_backoff(delay));
         match (recovered_container.running, recovered_container.last_termination) {
-            (Some((id, image_id, started_at)), termination) => {
+            (Some(instance), termination) => {
                 self.last_termination = termination;
                 // Zero if the clock was set back since the container started.
                 self.run_time_before_recovery =
-                    Duration::try_from(now.wall_clock.duration_since(started_at)).unwrap_or_default();
-                self.phase = ContainerPhase::Running {
-                    id,
-                    image_id,
-                    started_at,
-                    started_at_monotonic: now.monotonic,
-                    stop: None,
-                };
+                    Duration::try_from(now.wall_clock.duration_since(instance.started_at))
+                        .unwrap_or_default();
+                self.phase =
+                    ContainerPhase::Running { instance, started_at_monotonic: now.monotonic, stop: None };
                 // Earlier probe results are valid until the probes run again.
                 self.has_passed_startup_probe =
                     self.settings.startup_probe.is_none() || recovered_container.started;
@@ -186,7 +178,7 @@ impl ContainerState {
 
     pub(crate) fn running_id(&self) -> Option<&str> {
         match &self.phase {
-            ContainerPhase::Running { id, .. } => Some(id),
+            ContainerPhase::Running { instance, .. } => Some(&instance.id),
             _ => None,
         }
     }
@@ -275,23 +267,11 @@ impl ContainerState {
         }
     }
 
-    pub(crate) fn handle_started(
-        &mut self,
-        now: ClockReading,
-        id: String,
-        image_id: String,
-        started_at: Timestamp,
-    ) {
+    pub(crate) fn handle_started(&mut self, now: ClockReading, instance: ContainerInstance) {
         self.attempt = Some(self.next_attempt());
         self.reset_probes();
         (self.start_retry_backoff, self.run_time_before_recovery) = (Duration::ZERO, Duration::ZERO);
-        self.phase = ContainerPhase::Running {
-            id,
-            image_id,
-            started_at,
-            started_at_monotonic: now.monotonic,
-            stop: None,
-        };
+        self.phase = ContainerPhase::Running { instance, started_at_monotonic: now.monotonic, stop: None };
     }
 
     fn reset_probes(&mut self) {
@@ -346,12 +326,12 @@ impl ContainerState {
         actions: &mut Vec<StateMachineAction>,
     ) {
         let run_time = self.run_time(now).unwrap_or_default();
-        let ContainerPhase::Running { id, image_id, started_at, .. } = &self.phase else { return };
-        if *id != termination.container_id {
+        let ContainerPhase::Running { instance, .. } = &self.phase else { return };
+        if instance.id != termination.container_id {
             return;
         }
-        let termination =
-            ContainerTermination { image_id: image_id.clone(), started_at: Some(*started_at), ..termination };
+        let (image_id, started_at) = (instance.image_id.clone(), Some(instance.started_at));
+        let termination = ContainerTermination { image_id, started_at, ..termination };
         self.record_termination(now, termination, run_time, is_terminating, pod, actions);
     }
 
@@ -407,7 +387,7 @@ impl ContainerState {
 
     /// Applies changed resources to the running container, or restarts it if its resize policy requires that.
     pub(crate) fn resize_if_needed(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
-        let ContainerPhase::Running { id, stop: None, .. } = &self.phase else { return };
+        let ContainerPhase::Running { instance, stop: None, .. } = &self.phase else { return };
         if self.applied_resources == self.settings.resources {
             return;
         }
@@ -415,7 +395,11 @@ impl ContainerState {
             self.needs_restart = true;
         } else if self.resize_operation.begin_if_due(now) {
             let (container, resources) = (self.settings.name.clone(), self.settings.resources.clone());
-            actions.push(StateMachineAction::ResizeContainer { container, id: id.clone(), resources });
+            actions.push(StateMachineAction::ResizeContainer {
+                container,
+                id: instance.id.clone(),
+                resources,
+            });
         }
     }
 
@@ -446,12 +430,12 @@ impl ContainerState {
         actions: &mut Vec<StateMachineAction>,
     ) {
         let (container, pre_stop) = (self.settings.name.clone(), self.settings.has_pre_stop_hook);
-        let ContainerPhase::Running { id, stop, .. } = &mut self.phase else { return };
+        let ContainerPhase::Running { instance, stop, .. } = &mut self.phase else { return };
         if let Some(stop) = stop {
             stop.deadline = stop.deadline.min(deadline);
             return;
         }
-        let id = id.clone();
+        let id = instance.id.clone();
         let timeout = deadline.saturating_sub(now.monotonic);
         let phase =
             if pre_stop && !timeout.is_zero() { StopPhase::PreStopHook } else { StopPhase::StopSignalSent };
@@ -469,20 +453,24 @@ impl ContainerState {
         actions: &mut Vec<StateMachineAction>,
     ) {
         let container = self.settings.name.clone();
-        if let ContainerPhase::Running { id, stop: Some(stop), .. } = &mut self.phase
-            && id == container_id
+        if let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase
+            && instance.id == container_id
             && stop.phase == StopPhase::PreStopHook
         {
             stop.phase = StopPhase::StopSignalSent;
-            actions.push(StateMachineAction::SignalContainer { container, id: id.clone(), is_kill: false });
+            actions.push(StateMachineAction::SignalContainer {
+                container,
+                id: instance.id.clone(),
+                is_kill: false,
+            });
         }
     }
 
     /// Sends SIGKILL once the grace period has passed, and repeats it until the container exits.
     pub(crate) fn advance_stop(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
         let container = self.settings.name.clone();
-        let ContainerPhase::Running { id, stop: Some(stop), .. } = &mut self.phase else { return };
-        let id = id.clone();
+        let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase else { return };
+        let id = instance.id.clone();
         let kill_time = match stop.phase {
             StopPhase::PreStopHook if now.monotonic >= stop.deadline => {
                 // The preStop hook used up the grace period. The process still gets a minimum of time to

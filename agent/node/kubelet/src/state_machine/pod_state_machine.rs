@@ -227,9 +227,9 @@ impl PodStateMachine {
         let (is_terminating, pod, grace) =
             (self.is_stopping(), self.display_name.clone(), self.termination_grace_period);
         match event {
-            StateMachineEvent::ContainerStarted { container, id, image_id, started_at } => {
+            StateMachineEvent::ContainerStarted { container, instance } => {
                 if let Some(state) = self.container_mut(&container) {
-                    state.handle_started(now, id, image_id, started_at);
+                    state.handle_started(now, instance);
                 }
             }
             StateMachineEvent::ContainerStartFailed { container, error } => {

@@ -132,14 +132,23 @@ pub struct RecoveredPod {
     pub containers: Vec<RecoveredContainer>,
 }
 
+/// One run of a container. Each restart creates a new instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerInstance {
+    pub id: String,
+    pub image_id: String,
+    /// The time that the runtime has recorded, which is also reported after a restart of the agent.
+    pub started_at: Timestamp,
+}
+
 /// A container that was started before the agent restarted.
 #[derive(Clone, Debug)]
 pub struct RecoveredContainer {
     pub name: String,
     /// The restart count.
     pub attempt: u32,
-    /// The container ID, image ID and start time, if the container still runs.
-    pub running: Option<(String, String, Timestamp)>,
+    /// `None` if the container no longer runs.
+    pub running: Option<ContainerInstance>,
     /// Whether the API says that the container passed its startup probe.
     pub started: bool,
     /// Whether the API says that the container passed its readiness probe.
@@ -219,10 +228,7 @@ pub enum StateMachineEvent {
     SandboxCreated(Result<(), ErrorMessage>),
     ContainerStarted {
         container: String,
-        id: String,
-        image_id: String,
-        /// The time that the runtime has recorded, which is also reported after a restart of the agent.
-        started_at: Timestamp,
+        instance: ContainerInstance,
     },
     ContainerStartFailed {
         container: String,

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use super::*;
 use crate::container::resources::{ContainerResources, ResizePolicy};
 use crate::state_machine::container_state::ContainerPhase;
+use crate::state_machine::types::ContainerInstance;
 
 fn container_settings(name: &str, kind: ContainerKind, restart_policy: RestartPolicy) -> ContainerSettings {
     ContainerSettings {
@@ -74,12 +75,8 @@ impl TestPod {
     fn container_started(&mut self, name: &str) -> Vec<StateMachineAction> {
         self.started_count += 1;
         let id = format!("id{}", self.started_count);
-        self.handle_event(StateMachineEvent::ContainerStarted {
-            container: name.to_owned(),
-            id,
-            image_id: "img".to_owned(),
-            started_at: clock_reading(self.clock).wall_clock,
-        })
+        let instance = new_instance(&id, clock_reading(self.clock).wall_clock);
+        self.handle_event(StateMachineEvent::ContainerStarted { container: name.to_owned(), instance })
     }
 
     fn container_exited(&mut self, name: &str, code: i32) -> Vec<StateMachineAction> {
@@ -109,6 +106,10 @@ impl TestPod {
             phase => panic!("container {name} is not waiting: {phase:?}"),
         }
     }
+}
+
+fn new_instance(id: &str, started_at: Timestamp) -> ContainerInstance {
+    ContainerInstance { id: id.to_owned(), image_id: "img".to_owned(), started_at }
 }
 
 fn clock_reading(monotonic: Duration) -> ClockReading {

@@ -7,7 +7,7 @@ fn recovered_containers_continue_after_agent_restart() {
     let recovered_container = |running: bool| RecoveredContainer {
         name: "c".into(),
         attempt: 3,
-        running: running.then(|| ("old".into(), "img".into(), Timestamp::UNIX_EPOCH)),
+        running: running.then(|| new_instance("old", Timestamp::UNIX_EPOCH)),
         started: running,
         ready: running,
         last_termination: (!running).then(|| termination("old", 7)),

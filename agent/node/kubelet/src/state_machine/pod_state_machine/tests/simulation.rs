@@ -123,9 +123,7 @@ impl PodSimulation {
                 let id = format!("id{}", self.test_pod.started_count);
                 self.handle_event(StateMachineEvent::ContainerStarted {
                     container,
-                    id,
-                    image_id: "img".into(),
-                    started_at: clock_reading(self.test_pod.clock).wall_clock,
+                    instance: new_instance(&id, clock_reading(self.test_pod.clock).wall_clock),
                 });
             }
             StateMachineAction::StartContainer { container, .. } => {

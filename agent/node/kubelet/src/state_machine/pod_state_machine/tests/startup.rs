@@ -110,12 +110,13 @@ fn start_time_is_that_of_the_runtime_even_if_it_is_reported_late() {
     test_pod.advance_seconds(3);
     test_pod.handle_event(StateMachineEvent::ContainerStarted {
         container: "m".to_owned(),
-        id: "id1".to_owned(),
-        image_id: "img".to_owned(),
-        started_at: start,
+        instance: new_instance("id1", start),
     });
     let phase = test_pod.container_state("m");
-    assert!(matches!(phase, ContainerPhase::Running { started_at, .. } if *started_at == start), "{phase:?}");
+    assert!(
+        matches!(phase, ContainerPhase::Running { instance, .. } if instance.started_at == start),
+        "{phase:?}"
+    );
     test_pod.container_exited("m", 0);
     let phase = test_pod.container_state("m");
     assert!(matches!(phase, ContainerPhase::Terminated(end) if end.started_at == Some(start)), "{phase:?}");
