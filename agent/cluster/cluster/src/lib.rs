@@ -9,8 +9,6 @@
 //! * [`members`]: the record of each member, and the choice of one, three or five voters.
 //! * [`storage_keys`]: how Secrets and private keys are encrypted in the cluster's state.
 //! * [`key_sync`]: how members get keys and certificates from the leader.
-//! * [`state_file`]: files that a power cut leaves either old or new, never half written.
-//! * [`protected_file`]: state files that are verified, and repaired from a second copy.
 
 pub mod address_ranges;
 pub mod backup;
@@ -18,6 +16,6 @@ pub mod join;
 pub mod key_sync;
 pub mod members;
 pub mod pki;
-pub mod protected_file;
-pub mod state_file;
 pub mod storage_keys;
+
+pub use state_file::{self, protected_file};

@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use cluster::protected_file::{InvalidContent, ProtectedFile, ProtectedFileError};
-use cluster::state_file::StateFileError;
 use oci_spec::distribution::Reference;
 use serde::{Deserialize, Serialize};
+use state_file::StateFileError;
+use state_file::protected_file::{InvalidContent, ProtectedFile, ProtectedFileError};
 
 use crate::api::Image;
 use crate::image::{manifest, reference};

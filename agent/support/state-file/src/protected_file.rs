@@ -11,8 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::pki::sha256_hex;
-use crate::state_file::{self, StateFileError};
+use crate::{StateFileError, replace_through};
 
 const COPIES_DIRECTORY: &str = "second-copies";
 /// The directory with the content that files had before their last repair.
@@ -131,7 +130,7 @@ impl ProtectedFile {
     /// Replaces the content. After a power cut, the file has the old or the new one.
     pub fn write(&self, content: &[u8]) -> Result<(), StateFileError> {
         let _write_guard = lock(&self.write_lock);
-        state_file::replace_through(&self.path, &self.checksum_path, content, self.mode)?;
+        replace_through(&self.path, &self.checksum_path, content, self.mode)?;
         *lock(&self.known_content) = Some(content.to_vec());
         // The new content is in effect. `repair` writes the copy again, and reports if that fails.
         let _ = self.update_copy_and_checksum(content);
@@ -149,7 +148,7 @@ impl ProtectedFile {
             self.keep_damaged_content();
             // The checksum has to outlast a power cut during the repair.
             let temporary_path = self.path.with_extension("repaired");
-            state_file::replace_through(&self.path, &temporary_path, &content, self.mode)?;
+            replace_through(&self.path, &temporary_path, &content, self.mode)?;
         }
         self.update_copy_and_checksum(&content)?;
         Ok(is_damaged)
@@ -194,6 +193,10 @@ impl ProtectedFile {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn sha256_hex(bytes: &[u8]) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 /// Whether content is the original with one flipped bit, or its beginning.

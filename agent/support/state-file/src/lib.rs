@@ -1,4 +1,8 @@
 //! State files that are replaced atomically: after a power cut they have either the old or the new content.
+//!
+//! [`protected_file`] adds a checksum, and a second copy from which a damaged file is repaired.
+
+pub mod protected_file;
 
 use std::fs;
 use std::io;
@@ -57,11 +61,8 @@ pub fn save_json<T: Serialize>(path: &Path, value: &T, mode: u32) -> Result<(), 
 
 /// Reads a value that [`save_json`] stored. Returns `None` if the file does not exist.
 pub fn load_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateFileError> {
-    let content = match fs::read(path) {
-        Ok(content) => content,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(StateFileError::Io { action: "read", path: path.to_owned(), source }),
-    };
+    let read_error = |source| StateFileError::Io { action: "read", path: path.to_owned(), source };
+    let Some(content) = sys::ignore_missing(fs::read(path)).map_err(read_error)? else { return Ok(None) };
     serde_json::from_slice(&content)
         .map(Some)
         .map_err(|source| StateFileError::InvalidContent { path: path.to_owned(), source })
