@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster::state_file::{self, StateFileError};
 use network::CLUSTER_IP_INTERFACE;
+use state_file::StateFileError;
 use sys::{Backoff, DirectoryWatch};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};

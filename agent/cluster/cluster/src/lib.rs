@@ -17,5 +17,3 @@ pub mod key_sync;
 pub mod members;
 pub mod pki;
 pub mod storage_keys;
-
-pub use state_file::{self, protected_file};

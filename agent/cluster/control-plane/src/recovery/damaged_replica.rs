@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use api_client::{ApiClient, ApiEvent, ResourceApi, create_event};
 use cluster::members::{new_raft_id, target_voter_count};
-use cluster::state_file;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
 //! The files in which a node stores its membership: `node.json`, keys and certificates. Each is verified when it
-//! is read, see [`cluster::protected_file`].
+//! is read, see [`state_file::protected_file`].
 
 mod verification;
 
@@ -12,9 +12,9 @@ use cluster::address_ranges::DualStackCidr;
 use cluster::join::ClusterSettings;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CertificateAndKey};
-use cluster::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
 use cluster::storage_keys::StorageKeys;
 use serde::{Deserialize, Serialize};
+use state_file::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
 
 /// The path of the keys with which Secrets are encrypted, in the data directory and in backups.
 pub const STORAGE_KEYS_FILE: &str = "pki/storage-keys.json";
@@ -431,11 +431,7 @@ impl NodeFiles {
         let damaged_directory = self.damaged_raft_directory();
         store::set_replica_aside(&self.raft_directory(), &damaged_directory)?;
         if let Ok(Some(keys)) = self.read(NodeFile::StorageKeys) {
-            cluster::state_file::write_atomically(
-                &damaged_directory.join(STORAGE_KEYS_FILE),
-                keys.as_bytes(),
-                0o600,
-            )?;
+            state_file::write_atomically(&damaged_directory.join(STORAGE_KEYS_FILE), keys.as_bytes(), 0o600)?;
         }
         for file in NodeFile::ALL.into_iter().filter(|file| *file != NodeFile::Kubeconfig) {
             self.protected(file).remove()?;
