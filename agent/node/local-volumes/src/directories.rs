@@ -18,8 +18,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use resources::rules::local_volumes::initial_revision;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
-use sys::{FileReplacement, is_mount_point};
-use sys::{ignore_missing, list_directory};
+use sys::{FileReplacement, ignore_missing, is_mount_point, list_directory};
 
 use crate::error::{LocalVolumeError, file_error};
 

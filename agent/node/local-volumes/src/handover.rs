@@ -8,7 +8,6 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -167,6 +166,7 @@ pub(crate) fn may_replace_copy(origin: &CopyOrigin, copy: &CopyOrigin) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
     use std::os::unix::net::UnixStream;
     use std::time::Instant;
 

@@ -2,7 +2,7 @@
 //! kernel does not provide the value.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use boot_slots::Slot;
 use nix::libc;
