@@ -1,6 +1,7 @@
 //! Serves `/stats/summary`: what the node, its pods and their containers use, in the format of upstream's summary API.
 //! The field `windowSeconds` is an addition: the time over which a CPU rate was measured.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -9,25 +10,28 @@ use axum::{Extension, Json};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
+use resources::encoding::yaml::remove_null_fields;
 use runtime::{CgroupStats, PressureStall, StallTime, StatsDetail};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sys::{DiskUsage, DiskUsageCache, InterfaceStats, measure_disk_usage};
 
 use crate::container::resource_limits::PODS_CGROUP;
 use crate::container::spec::container_start_time;
 use crate::eviction::FileSystemStats;
-use crate::eviction::disk_usage::{
-    DiskUsage, container_dir, disk_backed_empty_dirs, log_files, measure_disk_usage,
-};
-use crate::metrics::disk_usage_cache::{DiskUsageByPath, DiskUsageCache};
+use crate::eviction::disk_usage::{container_dir, disk_backed_empty_dirs, log_files};
 use crate::metrics::node_stats::{NodeStats, PodStats, container_name, read_cgroup_stats, read_node_stats};
-use crate::metrics::proc_files::{self, AgentProcessStats, InterfaceStats};
+use crate::metrics::proc_files::{self, AgentProcessStats};
 use crate::node::local_node::LocalNode;
 use crate::node::stats::CpuUsage;
 use crate::pod::files::PodDir;
 use crate::volumes::usage::list_volume_usage;
 
 const DEFAULT_INTERFACE: &str = "eth0";
+
+type DiskUsageByPath = HashMap<PathBuf, DiskUsage>;
+/// All directories share one key, so that one thread measures them and the limit of its time applies to their sum.
+pub(super) type DirectorySizeCache = DiskUsageCache<(), Arc<DiskUsageByPath>>;
 
 #[derive(Deserialize)]
 pub(super) struct SummaryQuery {
@@ -37,7 +41,7 @@ pub(super) struct SummaryQuery {
 
 pub(super) async fn serve_stats_summary(
     State(node): State<Arc<LocalNode>>,
-    Extension(disk_usage_cache): Extension<DiskUsageCache>,
+    Extension(disk_usage_cache): Extension<DirectorySizeCache>,
     Query(query): Query<SummaryQuery>,
 ) -> Json<Value> {
     let detail = if query.only_cpu_and_memory { StatsDetail::CpuAndMemory } else { StatsDetail::All };
@@ -64,22 +68,11 @@ pub(super) async fn serve_stats_summary(
         }
         let mut summary = json!({});
         (summary["node"], summary["pods"]) = (node_entry, pods.into());
-        remove_nulls(&mut summary);
+        // Upstream leaves out what is unknown.
+        remove_null_fields(&mut summary);
         summary
     };
     Json(sys::run_blocking(build_summary).await)
-}
-
-/// Upstream leaves out what is unknown.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
 }
 
 fn format_time(time: Option<Timestamp>) -> Value {
@@ -104,8 +97,8 @@ fn describe_node(node: &LocalNode, stats: &NodeStats, all_pods: &CgroupStats, no
     entry["startTime"] = boot_time;
     entry["systemContainers"] = agent_entry.into_iter().chain([pods_entry]).collect();
     entry["network"] = describe_network(&stats.interfaces, now);
-    if let Some(swap) = stats.swap {
-        entry["swap"]["swapAvailableBytes"] = swap.free_bytes.into();
+    if let Some(memory) = stats.memory {
+        entry["swap"]["swapAvailableBytes"] = memory.free_swap_bytes.into();
     }
     entry["rlimit"] =
         json!({"time": now, "maxpid": stats.machine.max_pids, "curproc": stats.machine.used_pids});
@@ -197,7 +190,7 @@ struct StorageReport<'a> {
 }
 
 impl<'a> StorageReport<'a> {
-    fn read(node: &'a LocalNode, stats: &NodeStats, cache: &DiskUsageCache, now: &'a str) -> Self {
+    fn read(node: &'a LocalNode, stats: &NodeStats, cache: &DirectorySizeCache, now: &'a str) -> Self {
         let mut paths = Vec::new();
         for pod in &stats.pods {
             paths
@@ -205,7 +198,11 @@ impl<'a> StorageReport<'a> {
             paths.extend(list_empty_dirs(node, &pod.pod).map(|(_, path)| path));
         }
         let file_system = FileSystemStats::read(&node.config.state_dir);
-        StorageReport { node, file_system, directories: cache.get_and_refresh(paths), now }
+        let measure = move |(): &()| {
+            Arc::new(paths.into_iter().map(|path| (path.clone(), measure_disk_usage(&[path]))).collect())
+        };
+        let directories = cache.get_and_refresh((), measure).unwrap_or_default();
+        StorageReport { node, file_system, directories, now }
     }
 
     fn add_to_node(&self, entry: &mut Value) {
