@@ -22,14 +22,14 @@ validate_board() {
 limit_cpu() {
   local mount path quota
   quota=$((CPU_PERIOD_MICROSECONDS * $(board_cpu_percent "$BOARD") / 100))
-  while read -r mount; do
+  for mount in "${CGROUP_MOUNTS[@]}"; do
     path="$mount/$(node_cgroup "$1")"
     if [ -e "$path/cpu.max" ]; then
       echo "$quota $CPU_PERIOD_MICROSECONDS" >"$path/cpu.max" && return
     elif [ -e "$path/cpu.cfs_quota_us" ]; then
       echo "$CPU_PERIOD_MICROSECONDS" >"$path/cpu.cfs_period_us" && echo "$quota" >"$path/cpu.cfs_quota_us" && return
     fi
-  done < <(cgroup_mounts)
+  done
   die "cannot limit the CPU time of node $1" "the kernel needs the cgroup controller cpu with CONFIG_CFS_BANDWIDTH"
 }
 
@@ -75,7 +75,7 @@ start_card() {
     cd /
     exec setsid python3 "$REPO/hack/lib/sd-card" "$node/disk.img" "$node/card" "$node/card.trace" </dev/null >>"$node.log" 2>&1
   ) &
-  wait_for 15 test -s "$node/card" || die "the card of node $1 did not start: $(tail -n 1 "$node.log")" "see $node.log"
+  wait_for "$WAIT_TIMEOUT" test -s "$node/card" || die "the card of node $1 did not start: $(tail -n 1 "$node.log")" "see $node.log"
 }
 
 # mount_card I: mounts the card of a node that is down. Nothing of the card remains in the page cache, as after a boot.

@@ -8,9 +8,25 @@ export REPO OUT
 export PATH="$OUT/tools:$PATH"
 
 START_SECONDS=$SECONDS
+current_step="" step_start_seconds=0 step_shell=""
+# If STEP_LOG names a file, the script appends the seconds and the name of each step to it. The scripts that it calls do not.
+export -n STEP_LOG
 
-# Prints a message with the seconds since the script started.
-step() { printf '%3ds  %s\n' "$((SECONDS - START_SECONDS))" "$*"; }
+# step NAME: ends the previous step, and prints the name of the next one with the seconds since the script started.
+step() {
+  end_step
+  printf '%3ds  %s\n' "$((SECONDS - START_SECONDS))" "$*"
+  current_step=$* step_start_seconds=$SECONDS step_shell=$BASHPID
+}
+
+# Prints how long the current step took, unless it was too short to matter. A subshell does not end the step of its parent.
+end_step() {
+  local seconds=$((SECONDS - step_start_seconds))
+  [ "$step_shell" = "$BASHPID" ] || return 0
+  if [ "$seconds" -gt 1 ]; then note "took $seconds s: $current_step"; fi
+  if [ -n "${STEP_LOG-}" ]; then echo "$seconds $current_step" >>"$STEP_LOG"; fi
+  step_shell=""
+}
 
 note() { printf '      %s\n' "$*"; }
 

@@ -6,7 +6,8 @@
 # A cluster consists of the directory $LAB, the network namespaces $NAME-* and the cgroups /bramble-lab.$NAME.*.
 # The directory has:
 #   cluster.env        subnet, number of nodes, ports
-#   bin/               bramble and kubectl, which nodes see in /usr/lib/bramble
+#   bin/               bramble and kubectl, which nodes see in /usr/lib/bramble. They can be hard links: replace them, never
+#                      write to them
 #   nI/disk/           the disk of node I: etc, var, root. With hack/up --disk, it is the file system in nI/disk.img
 #   nI/card            with hack/up --board: nI/disk.img at the speed of an SD card. nI/disk/programs then replaces bin/
 #   nI/pid             the process ID of the node's init on this machine
@@ -25,6 +26,8 @@ REGISTRY_PORT=5000
 export MAX_NODES=90
 # With hack/up --dual-stack, the private IPv6 networks of nodes, pods and services begin with this prefix.
 IPV6_PREFIX=fd62:7261:6d62
+# Seconds after which a wait fails. It only ends a script that hangs, so it is long enough for a busy machine.
+WAIT_TIMEOUT=180
 
 # use_cluster NAME: sets the variables of a cluster, which does not have to exist yet.
 use_cluster() {
@@ -89,11 +92,20 @@ in_lan() { nsenter --net="/run/netns/$(lan_ns)" -- "$@"; }
 
 # --- subnets -------------------------------------------------------------------------------------------------------
 
-# networks_overlap CIDR CIDR...: succeeds if the first network overlaps any of the others.
+# networks_overlap CIDR CIDR...: succeeds if the first IPv4 network overlaps any of the others.
 networks_overlap() {
-  python3 -c 'import ipaddress, sys
-nets = [ipaddress.ip_network(a, strict=False) for a in sys.argv[1:]]
-sys.exit(not any(nets[0].overlaps(n) for n in nets[1:]))' "$@"
+  local network address length first_address="" first_length
+  for network in "$@"; do
+    [[ $network =~ ^([0-9]+)\.([0-9]+)\.([0-9]+)\.([0-9]+)(/([0-9]+))?$ ]] || continue
+    address=$((BASH_REMATCH[1] << 24 | BASH_REMATCH[2] << 16 | BASH_REMATCH[3] << 8 | BASH_REMATCH[4]))
+    length=${BASH_REMATCH[6]:-32}
+    if [ -z "$first_address" ]; then
+      first_address=$address first_length=$length
+    elif (((address ^ first_address) >> (32 - (length < first_length ? length : first_length)) == 0)); then
+      return 0
+    fi
+  done
+  return 1
 }
 
 list_host_networks() {
@@ -102,9 +114,8 @@ list_host_networks() {
 }
 
 validate_subnet() {
-  [[ $1 =~ ^([0-9]{1,3}\.){3}0/24$ ]] || die "$1 is not a valid subnet for a cluster" "use a /24 such as 192.168.1.0/24"
-  python3 -c 'import ipaddress, sys; ipaddress.ip_network(sys.argv[1])' "$1" 2>/dev/null ||
-    die "$1 is not a valid network" "use a /24 such as 192.168.1.0/24"
+  local octet='(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])'
+  [[ $1 =~ ^($octet\.){3}0/24$ ]] || die "$1 is not a valid subnet for a cluster" "use a /24 such as 192.168.1.0/24"
   if networks_overlap "$1" 10.0.0.0/24 10.1.0.0/16; then
     die "$1 overlaps the cluster's own networks (services 10.0.0.0/24, pods 10.1.0.0/16)" "choose another --subnet"
   fi
@@ -139,39 +150,50 @@ refuse_nested_cgroup() {
     die "cluster $NAME was started by an older hack/up" "hack/down --name $NAME"
 }
 
+# The mount points of cgroup hierarchies: one for v2, one for each v1 controller. A machine can have more than ten, so the
+# functions below start no process for a single hierarchy.
+mapfile -t CGROUP_MOUNTS < <(awk '($3 == "cgroup" || $3 == "cgroup2") && !seen[$2]++ {print $2}' /proc/self/mounts)
+
 # Lists the cgroups that the cluster has in any hierarchy.
 list_cluster_cgroups() {
-  local mount path
-  while read -r mount; do
-    for path in "$mount/bramble-lab.$NAME".* "$mount/$(nested_cgroup)"; do
+  local mount path nested
+  nested=$(nested_cgroup)
+  for mount in "${CGROUP_MOUNTS[@]}"; do
+    for path in "$mount/bramble-lab.$NAME".* "$mount/$nested"; do
       if [ -d "$path" ]; then echo "${path#"$mount"/}"; fi
     done
-  done < <(cgroup_mounts) | sort -u
+  done | sort -u
 }
 
-# Lists the mount points of cgroup hierarchies: one for v2, one for each v1 controller.
-cgroup_mounts() { awk '($3 == "cgroup" || $3 == "cgroup2") && !seen[$2]++ {print $2}' /proc/self/mounts; }
+# cgroup_exists PATH: succeeds if any hierarchy has this cgroup.
+cgroup_exists() {
+  local mount
+  for mount in "${CGROUP_MOUNTS[@]}"; do
+    if [ -d "$mount/$1" ]; then return 0; fi
+  done
+  return 1
+}
 
 # make_cgroup PATH: creates a cgroup in every hierarchy, with all controllers enabled.
 make_cgroup() {
   local mount part path
-  while read -r mount; do
+  mkdir -p "${CGROUP_MOUNTS[@]/%//$1}"
+  for mount in "${CGROUP_MOUNTS[@]}"; do
     path=$mount
     for part in ${1//\// }; do
       delegate_controllers "$path"
       path="$path/$part"
-      [ -d "$path" ] || mkdir -p "$path"
       # A new v1 cpuset is empty, and accepts no process until it has CPUs and memory nodes.
       if [ -e "$path/cgroup.clone_children" ] && [ -e "$path/cpuset.cpus" ]; then copy_cpuset "$path"; fi
     done
-  done < <(cgroup_mounts)
+  done
 }
 
 copy_cpuset() {
   local file
   echo 1 >"$1/cgroup.clone_children"
   for file in cpuset.cpus cpuset.mems; do
-    [ -n "$(cat "$1/$file")" ] || cat "$(dirname "$1")/$file" >"$1/$file"
+    [ -n "$(<"$1/$file")" ] || echo "$(<"${1%/*}/$file")" >"$1/$file"
   done
 }
 
@@ -180,9 +202,9 @@ copy_cpuset() {
 delegate_controllers() {
   local controller
   [ -e "$1/cgroup.subtree_control" ] || return 0
-  while read -r controller; do
+  for controller in $(<"$1/cgroup.controllers"); do
     echo "+$controller" >"$1/cgroup.subtree_control" 2>/dev/null || true
-  done < <(tr ' ' '\n' <"$1/cgroup.controllers" | grep .)
+  done
 }
 
 # limit_cgroup PATH MEMORY: limits the memory of a cgroup, and the number of its threads as a kernel with this memory does. Dies if
@@ -190,13 +212,13 @@ delegate_controllers() {
 limit_cgroup() {
   local mount bytes memory_limited=no pids_limited=no
   bytes=$(numfmt --from=iec "$2")
-  while read -r mount; do
+  for mount in "${CGROUP_MOUNTS[@]}"; do
     if [ -e "$mount/$1/memory.max" ]; then echo 0 >"$mount/$1/memory.swap.max" 2>/dev/null || true; fi
     if echo "$bytes" 2>/dev/null >"$mount/$1/memory.max" || echo "$bytes" 2>/dev/null >"$mount/$1/memory.limit_in_bytes"; then
       memory_limited=yes
     fi
     if echo $((bytes / 131072)) 2>/dev/null >"$mount/$1/pids.max"; then pids_limited=yes; fi
-  done < <(cgroup_mounts)
+  done
   [ $memory_limited$pids_limited = yesyes ] ||
     die "cannot limit the memory and the number of processes of the cgroup $1" "the kernel needs the controllers memory and pids"
 }
@@ -204,45 +226,49 @@ limit_cgroup() {
 # enter_cgroup PATH: moves the calling (sub)shell into a cgroup.
 enter_cgroup() {
   local mount
-  while read -r mount; do
+  for mount in "${CGROUP_MOUNTS[@]}"; do
     echo "$BASHPID" >"$mount/$1/cgroup.procs" || die "cannot move a process into the cgroup $mount/$1"
-  done < <(cgroup_mounts)
+  done
+}
+
+# is_in_cgroup PID PATH: succeeds if a process runs in this cgroup or below it. In cgroup v2, a zombie still names its cgroup.
+is_in_cgroup() {
+  local cgroups status
+  { mapfile -t cgroups <"/proc/$1/cgroup" && read -r status <"/proc/$1/stat"; } 2>/dev/null || return 1
+  [[ $status != *") Z "* && "${cgroups[*]} " == *"/$2"[/\ ]* ]]
 }
 
 # cgroup_pids PATH: lists the processes in a cgroup and below it.
 cgroup_pids() {
-  local mounts
-  mapfile -t mounts < <(cgroup_mounts)
-  { find "${mounts[@]/%//$1}" -name cgroup.procs -exec cat {} + 2>/dev/null || true; } | sort -un
+  cgroup_exists "$1" || return 0
+  { find "${CGROUP_MOUNTS[@]/%//$1}" -name cgroup.procs -exec cat {} + 2>/dev/null || true; } | sort -un
 }
 
 # kill_cgroup PATH: kills all processes in a cgroup and below it with SIGKILL, and waits until they have ended.
 kill_cgroup() {
-  local pids mounts state deadline=$((SECONDS + 30))
-  mapfile -t mounts < <(cgroup_mounts)
+  local pids state deadline=$((SECONDS + WAIT_TIMEOUT))
+  cgroup_exists "$1" || return 0
   # A frozen process ignores SIGKILL until it is thawed.
   while read -r state; do
     echo THAWED 2>/dev/null >"$state" || true
-  done < <(find "${mounts[@]/%//$1}" -name freezer.state 2>/dev/null)
+  done < <(find "${CGROUP_MOUNTS[@]/%//$1}" -name freezer.state 2>/dev/null)
   while pids=$(cgroup_pids "$1") && [ -n "$pids" ]; do
     # shellcheck disable=SC2086 # A list of numbers.
     kill -KILL $pids 2>/dev/null || true
     [ $SECONDS -lt $deadline ] ||
       die "processes do not end after SIGKILL: $(echo "$pids" | tr '\n' ' ')" "ps shows what they are waiting for"
-    sleep 0.02
+    sleep 0.05
   done
 }
 
 remove_cgroup() {
-  local mount deadline=$((SECONDS + 10))
-  while read -r mount; do
-    while [ -d "$mount/$1" ]; do
-      find "$mount/$1" -depth -type d -exec rmdir {} + 2>/dev/null || true
-      [ -d "$mount/$1" ] || break
-      [ $SECONDS -lt $deadline ] || die "cannot remove the cgroup $mount/$1" "end the processes in it"
-      sleep 0.05
-    done
-  done < <(cgroup_mounts)
+  local deadline=$((SECONDS + WAIT_TIMEOUT))
+  while cgroup_exists "$1"; do
+    find "${CGROUP_MOUNTS[@]/%//$1}" -depth -type d -exec rmdir {} + 2>/dev/null || true
+    cgroup_exists "$1" || break
+    [ $SECONDS -lt $deadline ] || die "cannot remove the cgroup $1" "end the processes in it"
+    sleep 0.05
+  done
 }
 
 # --- bridge, registry and forwarder --------------------------------------------------------------------------------
@@ -287,8 +313,7 @@ start_service() {
 
 is_service_running() {
   local pid
-  pid=$(cat "$LAB/$1.pid" 2>/dev/null) || return 1
-  cgroup_pids "$(lan_cgroup)" | grep -qx "$pid"
+  read -r pid 2>/dev/null <"$LAB/$1.pid" && is_in_cgroup "$pid" "$(lan_cgroup)"
 }
 
 start_registry() {
@@ -304,7 +329,7 @@ storage:
 http: {addr: "$address"}
 EOF
   start_service registry nsenter --net="/run/netns/$(lan_ns)" -- "$OUT/tools/docker-registry" serve "$LAB/registry/config.yml"
-  wait_for 15 in_lan curl -sf -o /dev/null "http://$address/v2/" ||
+  wait_for "$WAIT_TIMEOUT" in_lan curl -sf -o /dev/null "http://$address/v2/" ||
     die "the registry does not answer on $address: $(tail -n 3 "$LAB/registry.log")" "see $LAB/registry.log"
 }
 
@@ -326,7 +351,7 @@ node_exists() { [[ $1 =~ ^[1-9][0-9]?$ ]] && [ "$1" -le "$NODES" ]; }
 node_pid() {
   local pid
   read -r pid 2>/dev/null <"$LAB/n$1/pid" || return 1
-  grep -qF "/$(node_cgroup "$1")/" "/proc/$pid/cgroup" 2>/dev/null || return 1
+  is_in_cgroup "$pid" "$(node_cgroup "$1")" || return 1
   echo "$pid"
 }
 
@@ -410,9 +435,12 @@ start_node() {
       unshare --mount --propagation private --uts --ipc --pid --fork \
       "$REPO/hack/lib/node-init" "$LAB" "$1" "$REPO" </dev/null >>"$LAB/n$1.log" 2>&1
   ) &
-  wait_for 15 test -s "$LAB/n$1/pid" ||
+  { wait_for "$WAIT_TIMEOUT" has_node_started_or_failed "$1" $! && [ -s "$LAB/n$1/pid" ]; } ||
     die "node $1 did not start: $(tail -n 3 "$LAB/n$1.log")" "see $LAB/n$1.log"
 }
+
+# has_node_started_or_failed I PID: PID is the process that starts the node.
+has_node_started_or_failed() { [ -s "$LAB/n$1/pid" ] || ! kill -0 "$2"; }
 
 # kill_node I: simulates a power cut. The disk stays.
 kill_node() {
@@ -425,27 +453,27 @@ kill_node() {
 }
 
 # run_on_node I COMMAND...: runs a command as root on a node, in the node's cgroup.
-run_on_node() {
+run_on_node() { (exec_on_node "$@"); }
+
+# exec_on_node I COMMAND...: like run_on_node, but the command replaces the calling shell.
+exec_on_node() {
   local node=$1 pid
   shift
   pid=$(node_pid "$node") || die "node $node of cluster $NAME does not run" "hack/node --name $NAME $node --start"
-  (
-    enter_cgroup "$(node_cgroup "$node")/system"
-    if [ -n "${LOCK_FD-}" ]; then exec {LOCK_FD}>&-; fi
-    # shellcheck disable=SC2016 # Expanded by the shell on the node.
-    exec nsenter -t "$pid" --mount --net --uts --ipc --pid -- \
-      env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root USER=root \
-      LANG=C.UTF-8 TERM="${TERM:-dumb}" BRAMBLE_KUBECTL=/usr/lib/bramble/kubectl \
-      sh -c 'cd "$0" 2>/dev/null || cd /root; exec "$@"' "$PWD" "$@"
-  )
+  enter_cgroup "$(node_cgroup "$node")/system"
+  if [ -n "${LOCK_FD-}" ]; then exec {LOCK_FD}>&-; fi
+  # shellcheck disable=SC2016 # Expanded by the shell on the node.
+  exec nsenter -t "$pid" --mount --net --uts --ipc --pid -- \
+    env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root USER=root \
+    LANG=C.UTF-8 TERM="${TERM:-dumb}" BRAMBLE_KUBECTL=/usr/lib/bramble/kubectl \
+    sh -c 'cd "$0" 2>/dev/null || cd /root; exec "$@"' "$PWD" "$@"
 }
 
 # stop_agent I COMMAND: runs a command on a node that ends the agent, whose process ID is in `$agent`. Waits for that, because an
 # agent still answers requests while it shuts down.
 stop_agent() {
-  local timeout_seconds=60
   node_pid "$1" >/dev/null || die "node $1 is not running" "hack/node $1 --start"
-  run_on_node "$1" timeout "$timeout_seconds" sh -c "agent=\$(cat /run/agent.pid) && $2 &&
+  run_on_node "$1" timeout "$WAIT_TIMEOUT" sh -c "agent=\$(cat /run/agent.pid) && $2 &&
     while kill -0 \$agent 2>/dev/null; do sleep 0.05; done" ||
     die "the agent of node $1 could not be stopped" "see $LAB/n$1.log"
 }
@@ -473,7 +501,7 @@ remove_cluster() {
     if [ "$cgroup" != "$(cards_cgroup)" ]; then kill_cgroup "$cgroup"; fi
   done
   for ns in /run/netns/"$NAME"-lan /run/netns/"$NAME"-n[0-9]*; do
-    if [ -e "$ns" ]; then ip netns del "$(basename "$ns")" || rm -f "$ns"; fi
+    if [ -e "$ns" ]; then ip netns del "${ns##*/}" || rm -f "$ns"; fi
   done
   while read -r mount; do umount -l "$mount"; done < <(awk -v p="$LAB/" 'index($2, p) == 1 {print $2}' /proc/self/mounts | sort -r)
   kill_cgroup "$(cards_cgroup)"
@@ -487,9 +515,9 @@ remove_cluster() {
 remove_shared_resources() {
   local mount
   if compgen -G "$LAB_ROOT/*" >/dev/null; then return; fi
-  while read -r mount; do
+  for mount in "${CGROUP_MOUNTS[@]}"; do
     if [ -d "$mount/bramble-lab" ]; then rmdir "$mount/bramble-lab" 2>/dev/null || true; fi
-  done < <(cgroup_mounts)
+  done
   if [ -e "$LAB_ROOT/.run-netns-is-ours" ] && [ -z "$(ls -A /run/netns 2>/dev/null)" ]; then
     umount /run/netns 2>/dev/null || true
     rmdir /run/netns 2>/dev/null || true
