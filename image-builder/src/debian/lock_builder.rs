@@ -5,8 +5,9 @@ use crate::debian::archive_client::ArchiveClient;
 use crate::debian::control::{DebianPackage, parse_package_index};
 use crate::debian::deb_archive::decompress_by_file_extension;
 use crate::debian::dependencies::{PackagePool, PackageRequest};
+use crate::debian::keyring::Keyring;
 use crate::debian::lock::{LockedRelease, PackageLock, ResolvedBoard};
-use crate::debian::release::{Keyring, SignedRelease};
+use crate::debian::release::SignedRelease;
 use crate::host::hash;
 use crate::schema::{Arch, DebianSuite, PackageSource};
 use anyhow::{Context, Result, bail};
@@ -30,7 +31,7 @@ pub struct LockInputs<'a> {
     pub requests: &'a BTreeMap<String, PackageRequest>,
     /// The lock to replace. Releases that are older than its own are refused.
     pub previous: Option<&'a PackageLock>,
-    /// Current time, to check whether signatures and releases have expired.
+    /// Current time, to check whether releases have expired.
     pub now: Timestamp,
 }
 

@@ -5,6 +5,7 @@ pub mod cache;
 pub mod control;
 pub mod deb_archive;
 pub mod dependencies;
+pub mod keyring;
 pub mod lock;
 pub mod lock_builder;
 pub mod release;

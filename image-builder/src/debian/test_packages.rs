@@ -1,46 +1,79 @@
 //! Test fixtures: OpenPGP keys that sign releases, and Debian packages.
 
-use crate::debian::release::Keyring;
-use pgp::composed::{
-    CleartextSignedMessage, KeyType, SecretKeyParamsBuilder, SignedPublicKey, SignedSecretKey,
-};
-use pgp::ser::Serialize;
-use pgp::types::Password;
+use crate::debian::keyring::Keyring;
+use crate::host::programs::run_program;
+use std::fs;
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
 
-/// An OpenPGP key that signs the releases of a test's archive.
-pub struct TestArchiveKey(SignedSecretKey);
+/// An OpenPGP key that signs the releases of a test's archive. It has its own home directory of gpg.
+pub struct TestArchiveKey {
+    home: TempDir,
+}
 
 impl TestArchiveKey {
     pub fn new(name: &str) -> Self {
-        let mut params = SecretKeyParamsBuilder::default();
-        params
-            .key_type(KeyType::Ed25519Legacy)
-            .can_sign(true)
-            .can_certify(true)
-            .primary_user_id(name.to_owned());
-        Self(params.build().unwrap().generate(rand08::thread_rng()).unwrap())
+        Self::with_lifetime(name, "never", &[])
+    }
+
+    /// `lifetime` is in gpg's notation, such as `1y`.
+    pub fn with_lifetime(name: &str, lifetime: &str, gpg_options: &[&str]) -> Self {
+        let key = Self { home: tempfile::tempdir().unwrap() };
+        // If gpg started the agent, it would wait only a few seconds for it. The agent exits when its home
+        // directory is deleted.
+        let mut agent = Command::new("gpg-agent");
+        agent.arg("--homedir").arg(key.home.path()).args(["--daemon", "--disable-scdaemon"]);
+        let status = agent.stdout(Stdio::null()).stderr(Stdio::null()).status();
+        assert!(status.expect("hack/setup --check installs gpg-agent").success());
+        key.run_gpg(
+            &[gpg_options, &["--quick-generate-key", name, "ed25519", "sign", lifetime]].concat(),
+            b"",
+        );
+        key
+    }
+
+    /// Returns the standard output.
+    pub fn run_gpg(&self, arguments: &[&str], input: &[u8]) -> Vec<u8> {
+        let input_path = self.home.path().join("input");
+        fs::write(&input_path, input).unwrap();
+        let mut gpg = Command::new("gpg");
+        gpg.arg("--homedir").arg(self.home.path());
+        gpg.args(["--batch", "--no-autostart", "--pinentry-mode=loopback", "--passphrase", ""])
+            .args(arguments);
+        run_program(gpg.stdin(fs::File::open(input_path).unwrap()), "gpg").unwrap()
+    }
+
+    pub fn fingerprint(&self) -> String {
+        let keys = String::from_utf8(self.run_gpg(&["--with-colons", "--list-keys"], b"")).unwrap();
+        keys.lines().find_map(|line| line.strip_prefix("fpr:")).unwrap().trim_matches(':').to_owned()
+    }
+
+    /// Imports the revocation certificate that gpg has created with the key.
+    pub fn revoke(&self) {
+        let path = self.home.path().join(format!("openpgp-revocs.d/{}.rev", self.fingerprint()));
+        // The colon protects against an accidental import.
+        self.run_gpg(&["--import"], fs::read_to_string(path).unwrap().replace(":-----", "-----").as_bytes());
     }
 
     /// Returns the certificate in binary form.
     pub fn certificate(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        SignedPublicKey::from(self.0.clone()).to_writer(&mut bytes).unwrap();
-        bytes
+        self.run_gpg(&["--export"], b"")
     }
 
     /// Returns a keyring that only has this key's certificate.
     pub fn keyring(&self) -> Keyring {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), self.certificate()).unwrap();
-        Keyring::read(file.path()).unwrap()
+        Keyring::parse(self.certificate()).unwrap()
     }
 
     /// Returns the text with a cleartext signature, like an `InRelease` file.
     pub fn sign(&self, text: &str) -> String {
-        let key = &self.0.primary_key;
-        let message =
-            CleartextSignedMessage::sign(rand08::thread_rng(), text, key, &Password::empty()).unwrap();
-        message.to_armored_string(Default::default()).unwrap()
+        self.sign_with_options(text, &[])
+    }
+
+    pub fn sign_with_options(&self, text: &str, gpg_options: &[&str]) -> String {
+        // The clock of a virtual machine can step back to before the creation of the key.
+        let arguments = [gpg_options, &["--ignore-time-conflict", "--clearsign"]].concat();
+        String::from_utf8(self.run_gpg(&arguments, text.as_bytes())).unwrap()
     }
 }
 

@@ -154,7 +154,7 @@ fn overlays_are_checked_against_each_device_tree() {
 fn image_whose_update_would_not_fit_is_refused() {
     let project = TestProject::new();
     let mut random_bytes = vec![0; 2 << 20];
-    rand08::RngCore::fill_bytes(&mut rand08::thread_rng(), &mut random_bytes);
+    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut random_bytes).unwrap();
     project.write_file("agent", &random_bytes);
     project.write_file("init", &random_bytes);
     // Both layouts have room for the first system.
