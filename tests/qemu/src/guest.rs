@@ -16,7 +16,7 @@ use crate::sd_card::SdCard;
 /// Maximum time from power-on to a shell. It is long because emulating a Raspberry Pi on a busy host is slow.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum time from the command `reboot` until the guest is off.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An emulated machine and its card.
 #[derive(Debug)]
@@ -248,9 +248,14 @@ impl Guest {
         result
     }
 
+    /// Types the command `reboot`. `wait_until_off` waits for the end of the shutdown.
+    pub fn start_shutdown(&mut self) -> Result<()> {
+        Ok(self.running_process()?.stdin.write_all(b"reboot\n")?)
+    }
+
     /// Shuts the system down with the command `reboot`. The guest stays off.
     pub fn shut_down(&mut self) -> Result<()> {
-        self.running_process()?.stdin.write_all(b"reboot\n")?;
+        self.start_shutdown()?;
         self.wait_until_off()
     }
 

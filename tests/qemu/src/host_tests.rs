@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -14,6 +15,48 @@ use crate::machine::{GuestNetwork, MachineType};
 const TEST_TIMEOUT: Duration = Duration::from_secs(3300);
 /// The nodes of a test cluster have their disks and copies of their programs on the card.
 const CARD_SIZE: u64 = 16 << 30;
+
+/// One test of a test program that `hack/check` has built.
+#[derive(Debug)]
+pub struct HostTest {
+    binary_id: String,
+    program: String,
+    name: String,
+}
+
+impl HostTest {
+    /// Returns the tests of all selectors. A selector is nextest's name of a test program, optionally followed by
+    /// parts of test names and by `--include-ignored`: `tests::nodes dns:: small_node`. Fails if a part matches no
+    /// test.
+    pub fn find(selectors: &[&str]) -> Result<Vec<Self>> {
+        let mut tests = Vec::new();
+        for selector in selectors {
+            let mut words = selector.split_whitespace();
+            let binary_id = words.next().context("a selector of tests is empty")?;
+            let (flags, mut filters): (Vec<_>, Vec<_>) = words.partition(|word| *word == "--include-ignored");
+            let program = find_test_program(binary_id)?;
+            let mut names = list_tests(&program, &[])?;
+            if flags.is_empty() {
+                let ignored_names = list_tests(&program, &["--ignored"])?;
+                names.retain(|name| !ignored_names.contains(name));
+            }
+            if filters.is_empty() {
+                filters.push("");
+            }
+            for filter in &filters {
+                ensure!(names.iter().any(|name| name.contains(filter)), "{binary_id} has no test {filter}");
+            }
+            names.retain(|name| filters.iter().any(|filter| name.contains(filter)));
+            let new_test = |name| Self { binary_id: binary_id.to_owned(), program: program.clone(), name };
+            tests.extend(names.into_iter().map(new_test));
+        }
+        Ok(tests)
+    }
+
+    fn uses_shared_cluster(&self) -> bool {
+        self.binary_id == "tests::shared"
+    }
+}
 
 /// A guest of the board `qemu-x86_64` whose shell has the host's files as its root.
 #[derive(Debug)]
@@ -49,26 +92,51 @@ impl HostTestGuest {
         Ok(Self { guest })
     }
 
-    /// Starts a cluster of one node for the tests of `tests::shared`.
-    pub fn start_shared_cluster(&mut self) -> Result<()> {
-        let command = "export BRAMBLE_SHARED_LAB=shared && \
-            hack/up --no-workload --nodes 1 --name shared --bin \"$BRAMBLE_BIN\" </dev/null";
-        self.guest.run_successfully(command, TEST_TIMEOUT).map(drop)
-    }
-
-    /// Runs the tests whose names contain one of `filters`. `binary_id` is nextest's name of the test program,
-    /// such as `tests::nodes`. Fails if a test fails, or if a filter matches none.
-    pub fn run_tests(&mut self, binary_id: &str, filters: &[&str]) -> Result<()> {
-        let program = find_test_program(binary_id)?;
-        for filter in filters {
-            // The console's input has the next command, which the tests must not read.
-            let command = format!("'{program}' --test-threads=1 --color=never {filter} </dev/null");
-            let output = self.guest.run_successfully(&command, TEST_TIMEOUT)?;
-            println!("{output}");
-            ensure!(!output.contains("running 0 tests"), "{binary_id} has no test {filter}");
-        }
+    /// Runs a shell command in the repository, and prints its output. `$BRAMBLE_BIN` is the host's agent.
+    pub fn run_command(&mut self, command: &str) -> Result<()> {
+        // The console's input has the next command, which this one must not read.
+        let output = self.guest.run_successfully(&format!("{{ {command}; }} </dev/null"), TEST_TIMEOUT)?;
+        println!("{output}");
         Ok(())
     }
+
+    /// Runs all tests, also after one has failed. The tests of `tests::shared` come first, and share a cluster.
+    pub fn run_tests(&mut self, tests: &[HostTest]) -> Result<()> {
+        let (shared_tests, other_tests): (Vec<_>, Vec<_>) =
+            tests.iter().partition(|test| test.uses_shared_cluster());
+        let mut failed_names = Vec::new();
+        if !shared_tests.is_empty() {
+            self.run_command("hack/up --no-workload --name shared --bin \"$BRAMBLE_BIN\"")?;
+            self.run_command("export BRAMBLE_SHARED_LAB=shared")?;
+            failed_names.extend(self.run_each_test(&shared_tests)?);
+            self.run_command("unset BRAMBLE_SHARED_LAB; hack/down --name shared")?;
+        }
+        failed_names.extend(self.run_each_test(&other_tests)?);
+        ensure!(failed_names.is_empty(), "these tests failed in the guest: {}", failed_names.join(", "));
+        Ok(())
+    }
+
+    /// Returns the names of the tests that failed.
+    fn run_each_test(&mut self, tests: &[&HostTest]) -> Result<Vec<String>> {
+        let mut failed_names = Vec::new();
+        for HostTest { program, name, .. } in tests {
+            let command = format!("'{program}' --color=never --include-ignored --exact {name} </dev/null");
+            let output = self.guest.run_command(&command, TEST_TIMEOUT)?;
+            println!("{}", output.text);
+            if output.code != 0 {
+                failed_names.push(name.clone());
+            }
+        }
+        Ok(failed_names)
+    }
+}
+
+fn list_tests(program: &str, options: &[&str]) -> Result<Vec<String>> {
+    let output = Command::new(program).args(["--list", "--format=terse"]).args(options).output();
+    let output = output.with_context(|| format!("{program}: run hack/check --all"))?;
+    ensure!(output.status.success(), "{program} --list: {}", output.status);
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
 }
 
 /// Returns the path of a test program from the list that `hack/check` writes.

@@ -24,7 +24,7 @@ pub use bake::{GREETING, bake_for_board, bake_with_layer, bake_x86_with_storage_
 pub use console::GuestOutput;
 pub use file_server::FileServer;
 pub use guest::Guest;
-pub use host_tests::HostTestGuest;
+pub use host_tests::{HostTest, HostTestGuest};
 pub use machine::{GuestNetwork, MachineType};
 pub use registry::ImageRegistry;
 pub use sd_card::SdCard;

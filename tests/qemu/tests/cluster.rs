@@ -3,14 +3,19 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use qemu::guest_checks::{MINUTE, with_output_on_error};
-use qemu::{Guest, GuestNetwork, LinkConditions, MachineType, VirtualSwitch};
+use qemu::guest_checks::{MINUTE, check_system_is_healthy, load_hello_image, with_output_on_error};
+use qemu::{Guest, GuestNetwork, LinkConditions, MachineType, VirtualSwitch, X86_BOARD};
+use serde_json::{Value, json};
 
-fn create_node(switch: &VirtualSwitch, node_number: u8, role: &str) -> Result<Guest> {
+/// This deadline only ends a test that hangs.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
+const MEMORY_LIMIT: u64 = 48 << 20;
+
+fn create_node(switch: &VirtualSwitch, board: &str, node_number: u8, role: &str) -> Result<Guest> {
     let name = format!("node{node_number}");
     let guest = Guest::new(
-        &format!("cluster-{name}"),
-        "rpi-3",
+        &format!("cluster-{board}-{name}"),
+        board,
         MachineType::Virt,
         GuestNetwork::Switch(switch.socket_path(), node_number),
     )?;
@@ -26,14 +31,87 @@ fn command_to_find_ready_node(name: &str) -> String {
     format!("kubectl get node {name} --no-headers | grep -w Ready")
 }
 
+/// The test of continuous integration for what only a card has: its boot, systemd and cgroup v2. Under emulation each
+/// start of kubectl takes seconds, so the test polls the volume's file instead of the API.
+#[test]
+#[ignore = "boots an image in QEMU: hack/image qemu-x86_64 first; hack/test --ci does both"]
+fn x86_cluster_runs_a_limited_pod_and_keeps_its_volume_across_a_reboot() -> Result<()> {
+    let switch = VirtualSwitch::new()?;
+    let mut master = create_node(&switch, X86_BOARD, 1, "master")?;
+    let mut worker = create_node(&switch, X86_BOARD, 2, "worker 10.9.0.1")?;
+    let result = check_pod_across_reboot(&mut master, &mut worker);
+    let journal = "journalctl -b -u bramble --no-pager | tail -n 30";
+    let result = with_output_on_error(result, &mut worker, journal);
+    with_output_on_error(result, &mut master, &format!("{journal}; kubectl describe pvc,pods | tail -n 50"))
+}
+
+fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()> {
+    boot_cards([master, worker])?;
+    worker.wait_for_output("kube-config info", "leader: node", WAIT_TIMEOUT)?;
+    load_hello_image(worker)?;
+    master.write_file("/root/objects.json", &pod_and_claim().to_string())?;
+    master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
+    let first_line = wait_for_line_of_this_boot(worker)?;
+
+    worker.start_shutdown()?;
+    master.start_shutdown()?;
+    worker.wait_until_off()?;
+    master.wait_until_off()?;
+    boot_cards([master, worker])?;
+    let second_line = wait_for_line_of_this_boot(worker)?;
+    assert_ne!(first_line, second_line);
+    // The log comes through the master's API from the worker's kubelet, so the cluster has formed again.
+    let log = master.wait_for_output("kubectl logs writer", &second_line, WAIT_TIMEOUT)?;
+    assert!(log.contains(&first_line), "the volume has lost {first_line:?}: {log}");
+    Ok(())
+}
+
+fn boot_cards(mut guests: [&mut Guest; 2]) -> Result<()> {
+    guests.iter_mut().try_for_each(|guest| guest.power_on())?;
+    for guest in guests {
+        guest.wait_for_shell()?;
+        check_system_is_healthy(guest)?;
+    }
+    Ok(())
+}
+
+/// A pod on the worker. At each start, it appends the boot's ID and its memory limit to a file in its volume, and
+/// prints the file.
+fn pod_and_claim() -> Value {
+    let script = "echo $(</proc/sys/kernel/random/boot_id) $(</sys/fs/cgroup/memory.max) >>/data/starts; \
+                  echo \"$(</data/starts)\"; trap exit TERM; exec 3<> <(:); while :; do read -t 1 -u 3; done";
+    let container = json!({"name": "c", "image": "example.org/hello:1", "imagePullPolicy": "Never",
+        "command": ["/bin/bash", "-c", script], "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+        "resources": {"limits": {"memory": MEMORY_LIMIT.to_string()}}});
+    json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "4Mi"}}}},
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "writer"}, "spec": {
+            "containers": [container], "nodeSelector": {"kubernetes.io/hostname": "node2"},
+            // A slow reboot must not get the pod evicted.
+            "tolerations": [{"operator": "Exists", "effect": "NoExecute"}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}},
+    ]})
+}
+
+/// Waits until the pod has started since the worker booted, checks its limit, and returns its line.
+fn wait_for_line_of_this_boot(worker: &mut Guest) -> Result<String> {
+    let boot_id = worker.run_successfully("cat /proc/sys/kernel/random/boot_id", WAIT_TIMEOUT)?;
+    let boot_id = boot_id.trim();
+    let find_line = format!("grep -hm1 {boot_id} /var/lib/bramble/volumes/pvc-*/starts");
+    let line = worker.wait_for_output(&find_line, boot_id, WAIT_TIMEOUT)?.trim().to_owned();
+    assert_eq!(line, format!("{boot_id} {MEMORY_LIMIT}"));
+    Ok(line)
+}
+
 /// A node needs only the master's address to join. The cluster has to detect and survive a lost connection,
 /// and to work over a bad one.
 #[test]
 #[ignore = "slow: hack/test --full"]
 fn two_cards_with_one_secret_form_a_cluster() -> Result<()> {
     let switch = VirtualSwitch::new()?;
-    let mut master = create_node(&switch, 1, "master")?;
-    let mut worker = create_node(&switch, 2, "worker 10.9.0.1")?;
+    let mut master = create_node(&switch, "rpi-3", 1, "master")?;
+    let mut worker = create_node(&switch, "rpi-3", 2, "worker 10.9.0.1")?;
     master.power_on()?;
     worker.power_on()?;
     println!("a shell after {:?}", master.wait_for_shell()?);

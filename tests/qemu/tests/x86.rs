@@ -245,11 +245,3 @@ fn x86_failed_boot_leaves_its_reason_on_the_boot_partition() -> Result<()> {
     assert!(report.starts_with("Bramble could not boot: bramble.card= names sdz"), "{report}");
     Ok(())
 }
-
-#[test]
-#[ignore = "slow: hack/test --full"]
-fn x86_pod_traffic_is_encrypted() -> Result<()> {
-    let mut guest = qemu::HostTestGuest::start("encryption")?;
-    guest.run_tests("network::as_root", &["--include-ignored encryption::"])?;
-    guest.run_tests("tests::nodes", &["pods_of_nodes_on_a_vpn_reach_each_other"])
-}
