@@ -27,7 +27,10 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      - run: .ci/run
+      # What .ci/run runs, and the image of a Pi 3.
+      - run: hack/test --ci --card
+        env:
+          CARGO_INCREMENTAL: 0
 
   # hack/check runs actionlint only where micromamba can install it.
   workflows:

@@ -5,6 +5,8 @@
 AGENT_SOURCES=(Cargo.toml Cargo.lock agent image-builder systemd)
 # JSON list of the test programs that cargo has built.
 TEST_BINARIES="$OUT/test-binaries.json"
+# The test programs that passed, which hack/check skips until they change.
+PASSED_TESTS="$(target_dir dev)/passed-tests.json"
 
 # cargo_build PROFILE ARGUMENTS...: runs `cargo build` and shows the remaining time. Callers can set `progress_options`, the
 # options of hack/lib/progress.
@@ -12,20 +14,18 @@ cargo_build() {
   local profile=$1 color=never
   shift
   if [ -t 2 ]; then color=always; fi
-  # With huge pages, the compiler's allocator causes fewer page faults.
-  MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always} \
+  MALLOC_CONF=$COMPILER_MALLOC_CONF \
     run_cargo --color "$color" --config 'term.progress.when="always"' --config term.progress.width=1000 \
     build --profile "$profile" --locked --message-format json-render-diagnostics "$@" 2>&1 |
     python3 "$REPO/hack/lib/progress" --profile "$profile" ${progress_options[@]+"${progress_options[@]}"}
 }
 
-# build_agent PROFILE. Other workspace crates can enable features of dependencies that the agent alone does not need. If the
-# tests have been built, this uses the same features and the same compiler, so that dependencies are not built again.
+# build_agent PROFILE
 build_agent() {
   local profile=$1 source_ids
   source_ids=$(agent_source_ids || true)
-  if compgen -G "$(target_dir "$profile")/deps/libtests-*.rlib" >/dev/null; then
-    RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo_build "$profile" --workspace --bin bramble
+  if has_built_tests "$profile"; then
+    RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo_build "$profile" "${WITH_FEATURES_OF_TESTS[@]}" --bin bramble
   else
     cargo_build "$profile" -p bramble
   fi
@@ -48,7 +48,7 @@ build_workspace() {
 run_tests() {
   local profile=$1 drop_capabilities=()
   shift
-  if [ "$profile" = unit ]; then
+  if [ "$profile" = unit ] || [ "$profile" = search ]; then
     # Many unit tests wait for timeouts, so three times as many run as there are cores.
     export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
     # Otherwise nextest starts itself again for each test, which takes longer than most of them.
@@ -60,6 +60,8 @@ run_tests() {
   fi
   "${drop_capabilities[@]}" cargo nextest run --workspace --locked --profile "$profile" --no-tests="${NO_TESTS-pass}" "$@"
 }
+
+record_passed_unit_tests() { "$REPO/hack/lib/test-results" record "$TEST_BINARIES" "$PASSED_TESTS" "$(junit_file unit)"; }
 
 # junit_file PROFILE: prints the path of nextest's results.
 junit_file() { echo "$REPO/target/nextest/$1/junit.xml"; }

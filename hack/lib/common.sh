@@ -7,6 +7,9 @@ export REPO OUT
 # hack/setup downloads programs to out/tools.
 export PATH="$OUT/tools:$PATH"
 
+# With huge pages, the compiler's allocator causes fewer page faults.
+export COMPILER_MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always}
+
 START_SECONDS=$SECONDS
 current_step="" step_start_seconds=0 step_shell=""
 # If STEP_LOG names a file, the script appends the seconds and the name of each step to it. The scripts that it calls do not.
@@ -96,4 +99,20 @@ target_dir() {
   local directory=$1
   case $1 in dev | test) directory=debug ;; bench) directory=release ;; esac
   echo "${CARGO_TARGET_DIR:-$REPO/target}/$directory"
+}
+
+# has_built_tests PROFILE: succeeds if hack/check has built the workspace. Later builds then have to use its compiler and its
+# features, or cargo compiles everything a second time.
+has_built_tests() { compgen -G "$(target_dir "$1")/deps/libtests-*.rlib" >/dev/null; }
+
+# Arguments of `cargo build`. Cargo only enables the features of dev-dependencies if it builds a test, so they name a small one.
+WITH_FEATURES_OF_TESTS=(--workspace --test boards)
+
+# build_host_program NAME: builds a program of the workspace for this machine, with the profile `dev`.
+build_host_program() {
+  if has_built_tests dev; then
+    RUSTC_WORKSPACE_WRAPPER=clippy-driver run_cargo build -q --locked "${WITH_FEATURES_OF_TESTS[@]}" --bin "$1"
+  else
+    run_cargo build -q --locked --workspace --bin "$1"
+  fi
 }

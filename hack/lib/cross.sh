@@ -84,7 +84,7 @@ native_build() {
   local target=$1 board=$2
   [ "$(uname -m)" = x86_64 ] || die "$board can only be built on x86_64"
   step "$board: building the agent and /init for this machine"
-  run_cargo build -q --locked --workspace --bin bramble
+  build_host_program bramble
   run_cargo rustc -q --locked --target-dir "$CROSS/native" -p bramble-init --bin bramble-init -- -C target-feature=+crt-static
   mkdir -p "$CROSS/$target/$PROFILE"
   strip -o "$(cross_program_path "$target" bramble)" "$(host_target_dir)/debug/bramble"
@@ -113,7 +113,8 @@ cross_build() {
   lower_target=${target//-/_}
   upper_target=$(echo "$lower_target" | tr '[:lower:]' '[:upper:]')
   cross_cargo() {
-    env -u RUSTC_WORKSPACE_WRAPPER CARGO_INCREMENTAL=0 RUSTC="$cross_rustc" CARGO_TARGET_DIR="$CROSS" RUSTFLAGS="$flags" \
+    env -u RUSTC_WORKSPACE_WRAPPER CARGO_INCREMENTAL=0 MALLOC_CONF="$COMPILER_MALLOC_CONF" \
+      RUSTC="$cross_rustc" CARGO_TARGET_DIR="$CROSS" RUSTFLAGS="$flags" \
       "CARGO_TARGET_${upper_target}_LINKER=$gnu-gcc" "CC_$lower_target=$gnu-gcc" "AR_$lower_target=$gnu-ar" \
       LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$CACHE/sysroot/usr/lib/$gnu" \
       cargo --config "paths=[${paths%,}]" "$1" -q --locked --profile "$PROFILE" --target "$target" "${@:2}"

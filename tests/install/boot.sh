@@ -98,10 +98,10 @@ boot_system() {
       bash -c "$BOOT_IN_CGROUPS" "$BOOT_SCRIPT" boot "$ROOT" "$BOOT_ADDRESS" "$(cgroup_mounts)" node1 "${INIT[@]}"
   ) </dev/null >"$scratch/boot.log" 2>&1 &
   UNSHARE_PID=$!
-  wait_until 20 print_init_pid || die "the system did not boot" "$(cat "$scratch/boot.log")"
+  wait_until print_init_pid || die "the system did not boot" "$(cat "$scratch/boot.log")"
   BOOTED_PID=$(print_init_pid)
   [ "${INIT[0]}" = /sbin/init ] || return 0
-  wait_until 60 is_systemd_running || {
+  wait_until is_systemd_running || {
     run_in_system systemctl --failed --no-legend || true
     die "systemd did not finish booting" "$(cat "$scratch/boot.log")"
   }
@@ -118,10 +118,9 @@ print_init_pid() {
 
 is_systemd_running() { [ "$(run_in_system systemctl is-system-running 2>/dev/null)" = running ]; }
 
-# wait_until SECONDS COMMAND...: repeats a command until it succeeds. Fails after this time.
+# wait_until COMMAND...: repeats a command until it succeeds. The deadline only ends a test that hangs.
 wait_until() {
-  local deadline=$((SECONDS + $1))
-  shift
+  local deadline=$((SECONDS + 180))
   until "$@" >/dev/null; do
     [ "$SECONDS" -lt "$deadline" ] || return 1
     sleep 0.2
@@ -139,5 +138,5 @@ power_off() {
   # This also ends the system's init, and with it all processes of the PID namespace.
   if [ -n "${UNSHARE_PID-}" ]; then kill -KILL "$UNSHARE_PID" 2>/dev/null || true; fi
   wait 2>/dev/null || true
-  wait_until 10 remove_cgroups || note "could not remove the cgroups named $NAME"
+  wait_until remove_cgroups || note "could not remove the cgroups named $NAME"
 }
