@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from benchmarks import failover
+from benchmarks.faults import failover
 from benchmarks.harness import lab, report, upstream
 from benchmarks.harness.lab import ApiClient, agent_processes, first_match
 from benchmarks.harness.report import BRAMBLE, UPSTREAM, Comparison

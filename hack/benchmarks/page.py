@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from benchmarks.harness import lab
 from benchmarks.harness.report import format_limited_table
-from benchmarks.store import stop_at_end
+from benchmarks.storage.store import stop_at_end
 
 DEPLOYMENTS = 8
 PODS = 40

@@ -6,11 +6,11 @@ import time
 from collections import Counter
 from typing import Any
 
-from benchmarks import failover
 from benchmarks.board import workloads
 from benchmarks.board.card_trace import EXT4_JOURNAL, EXT4_METADATA, CardTrace
 from benchmarks.board.connection import NodeApi, bramble_api, read_metric, retry_until_true
 from benchmarks.board.workloads import CORE_API, DEPLOYMENTS, PODS
+from benchmarks.faults import failover
 from benchmarks.harness import lab
 
 NODE_TITLES = {1: "node 1", 2: "node 2, with the crash loop", 3: "node 3"}

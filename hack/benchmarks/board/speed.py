@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from benchmarks import failover
 from benchmarks.board import helm_chart, workloads
 from benchmarks.board.connection import NodeApi, StepError, bramble_api, entered_lan, read_metric
 from benchmarks.board.control_planes import compare_control_planes, record_step
 from benchmarks.board.workloads import DEPLOYMENTS, PODS
 from benchmarks.clients.large_image import push_image
+from benchmarks.faults import failover
 from benchmarks.harness import lab, upstream
 from benchmarks.harness.report import BRAMBLE, Comparison
 

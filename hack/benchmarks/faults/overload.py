@@ -11,10 +11,10 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from benchmarks.faults.pressure import CONFIG_MAPS, PODS, PressureReport, pod_manifest, wait_for_pods
 from benchmarks.harness import lab
 from benchmarks.harness.lab import ApiClient, run_command
 from benchmarks.harness.sampler import Sampler
-from benchmarks.pressure import CONFIG_MAPS, PODS, PressureReport, pod_manifest, wait_for_pods
 
 NODES = (1, 2, 3)
 DEFAULT_LOAD = 20

@@ -8,8 +8,8 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from benchmarks import failover
 from benchmarks.cluster import process_usage
+from benchmarks.faults import failover
 from benchmarks.harness import lab
 from benchmarks.harness.lab import ApiClient, agent_processes
 from benchmarks.harness.report import format_limited_table

@@ -18,8 +18,8 @@ from benchmarks.harness.conda_programs import install_conda_packages
 from benchmarks.harness.debian_programs import TOOLS, ProgramDirectory
 from benchmarks.harness.lab import ApiClient, first_match, in_lan, node_file, run_command
 from benchmarks.harness.report import BRAMBLE, format_spread
-from benchmarks.proxy import NGINX_CONFIG as ENDPOINT_CONFIG
-from benchmarks.proxy import format_row
+from benchmarks.network.proxy import NGINX_CONFIG as ENDPOINT_CONFIG
+from benchmarks.network.proxy import format_row
 
 MAX_ROUNDS = 11
 SECONDS = 2

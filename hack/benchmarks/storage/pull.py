@@ -20,7 +20,7 @@ from benchmarks.harness.debian_programs import unpack_program
 from benchmarks.harness.lab import REPO, run_command
 from benchmarks.harness.programs import measured_program
 from benchmarks.harness.sampler import Sampler
-from benchmarks.store import DISK_DIRECTORY, free_port, stop_at_end, wait_until_listening
+from benchmarks.storage.store import DISK_DIRECTORY, free_port, stop_at_end, wait_until_listening
 
 sys.path.append(str(REPO / "tests/images"))
 

@@ -14,7 +14,7 @@ from benchmarks.harness import lab
 from benchmarks.harness.debian_programs import unpack_program
 from benchmarks.harness.lab import REPO, run_command
 from benchmarks.harness.programs import load_generator
-from benchmarks.store import stop_at_end
+from benchmarks.storage.store import stop_at_end
 
 # The names that dns-bench resolves.
 NAME_COUNT = 100

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from benchmarks.harness import lab
 from benchmarks.harness.debian_programs import ProgramDirectory
 from benchmarks.harness.lab import ApiClient, first_match, run_command, run_on_node
-from benchmarks.pull import proportional_memory
+from benchmarks.storage.pull import proportional_memory
 
 MAX_ROUNDS = 11
 SECONDS = 2

@@ -1,0 +1,1 @@
+"""Benchmarks of nodes that fail, or lack resources."""

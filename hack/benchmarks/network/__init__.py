@@ -1,0 +1,1 @@
+"""Benchmarks of services, DNS and the ingress."""

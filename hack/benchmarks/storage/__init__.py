@@ -1,0 +1,1 @@
+"""Benchmarks of the store, of images and of volumes."""
