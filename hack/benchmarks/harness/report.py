@@ -114,6 +114,7 @@ SECTION_TITLES = {
     "pod-start": "Pod start",
     "failover": "Failover",
     "overload": "Overloaded nodes",
+    "delays": "Delays",
     "pressure": "Resource pressure",
     "pull": "Image pulls",
     "page": "Status page",

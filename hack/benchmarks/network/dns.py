@@ -10,6 +10,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.board.connection import retry_until_true
 from benchmarks.harness import lab
 from benchmarks.harness.debian_programs import unpack_program
 from benchmarks.harness.lab import REPO, run_command
@@ -22,6 +23,9 @@ QUERIES_PER_SECOND = 5000
 SECONDS = 5
 ROUNDS = 7
 MAX_P99_MS = 1
+MAX_FALLBACK_MS = 1000
+# Only dnsmasq knows this name.
+EXTERNAL_NAME = "external.example"
 # Both servers answer on the loopback interface of the node.
 AGENT_ADDRESS = "127.0.0.98:53"
 DNSMASQ_ADDRESS = "127.0.0.99"
@@ -60,6 +64,8 @@ def run_dnsmasq(program: Path, addresses: dict[str, str]) -> Generator[Server]:
         command = [program, "--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--user=root"]
         command += ["--pid-file", f"--addn-hosts={hosts.name}", "--local=/cluster.local/", "--bind-interfaces"]
         command += [f"--listen-address={DNSMASQ_ADDRESS}", "--log-facility=-"]
+        # The agent does not change a resolv.conf whose name server has a loopback address.
+        command += [f"--listen-address={lab.node_address(1)}", f"--host-record={EXTERNAL_NAME},192.0.2.1,2001:db8::1"]
         with stop_at_end(subprocess.Popen(on_node(*command), cwd=REPO, stderr=subprocess.PIPE, text=True)) as process:
             # It writes the first line when its sockets are bound.
             assert process.stderr
@@ -83,11 +89,24 @@ def measure_server(program: Path, server: Server, rate: int) -> dict[str, float]
     return result | {"cpu": (cpu_seconds(server) - cpu_before) * 1e6 / max(1, result["responses"])}
 
 
+def measure_fallback() -> float:
+    """Kills the agent, and returns the milliseconds in which the node's resolver gets an answer from its next name server."""
+    replace_file = f"echo nameserver {lab.node_address(1)} >/etc/resolv.conf.new && mv /etc/resolv.conf.new /etc/resolv.conf"
+    lab.run_on_node(1, "sh", "-c", replace_file)
+    retry_until_true(
+        "the agent in resolv.conf", lambda: AGENT_ADDRESS.split(":")[0] in lab.run_on_node(1, "cat", "/etc/resolv.conf")
+    )
+    # One script does both, because the node starts the agent again after a second.
+    script = "pid=$(cat /run/agent.pid); kill -KILL $pid; while kill -0 $pid 2>/dev/null; do sleep 0.01; done; "
+    script += f"TIMEFORMAT=%R; {{ time getent ahostsv4 {EXTERNAL_NAME} >/dev/null; }} 2>&1"
+    return float(lab.run_on_node(1, "bash", "-c", script)) * 1000
+
+
 def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Queries of pods for 100 services: addresses of both families, and names outside the cluster with a search domain. The
     agent of a node and `dnsmasq` of Debian answer them in turn, on the loopback interface of the node. The rate is
     5,000 queries per second, except in the last column. Lost queries are the total of all rounds; the other values are
-    medians."""
+    medians. Then the agent is killed, and a program on the node has to resolve a name outside the cluster within a second."""
     dnsmasq_program = unpack_program("dnsmasq-base", "dnsmasq")
     program = load_generator("dns-bench", args.client)
     results: dict[str, dict[int, list[dict[str, float]]]] = {}
@@ -102,6 +121,7 @@ def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
                 for rate in (QUERIES_PER_SECOND, 0):
                     result = measure_server(program, servers[name], rate)
                     results.setdefault(name, {}).setdefault(rate, []).append(result)
+        fallback_ms = measure_fallback()
     columns = ["", "p50", "p99", "lost", "CPU per query", "most queries per second"]
     lines = [f"| {' | '.join(columns)} |", "|---" * len(columns) + "|"]
     medians: dict[str, float] = {}
@@ -113,4 +133,6 @@ def measure_dns(args: argparse.Namespace) -> tuple[str, list[str]]:
         lines.append(f"| {name} | {latencies} | {lost:.0f} | {at_rate['cpu']:.0f} µs | {most:.0f} |")
         medians[name] = at_rate["p99"]
     missed = ["p99 of DNS queries"] if medians["Bramble"] > MAX_P99_MS else []
-    return "\n".join(lines), missed
+    if fallback_ms >= MAX_FALLBACK_MS:
+        missed.append("lookup without the agent")
+    return "\n".join([*lines, "", f"The lookup without the agent took {fallback_ms:.0f} ms."]), missed

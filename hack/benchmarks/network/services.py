@@ -25,6 +25,9 @@ PROBE_NAME = "probe"
 PAUSE = 75
 MEMORY_LIMIT_MIB = 128
 DELAY_LIMIT_MS = 100
+REFUSAL_LIMIT_MS = 1000
+# A port of the same address on which no program listens.
+CLOSED_PORT = 7003
 
 
 def configure_network() -> None:
@@ -116,21 +119,36 @@ def measure_changes(api: ApiClient, rounds: int) -> list[float]:
     return delays
 
 
+def create_unreachable_services(api: ApiClient) -> list[str]:
+    """Returns the cluster IPs of a service without endpoints, and of a service whose endpoint does not listen."""
+    empty_service = api.request("POST", "/api/v1/namespaces/default/services", service_manifest("empty"))
+    closed_ip = create_service(api, None, "closed", endpoints_manifest("closed", [lan_address()], CLOSED_PORT))
+    return [empty_service["spec"]["clusterIP"], closed_ip]
+
+
+def measure_refusal(cluster_ip: str) -> float:
+    """The milliseconds until a request from a node fails."""
+    command = ["curl", "--silent", "--max-time", "10", "-w", "%{time_total}", f"http://{cluster_ip}/"]
+    return float(lab.run_on_node(1, *command, check=False)) * 1000
+
+
 def measure_services(args: argparse.Namespace) -> tuple[str, list[str]]:
     """Three nodes with services of five endpoints each, which exist only in the API. The memory is that of the agent and its
     forwarder on each node. The delay is the time from the request that changes an endpoint until the last node connects to the
-    new one."""
+    new one. A service without endpoints, or whose endpoint does not listen, has to refuse a client within a second."""
     with lab.temporary_cluster(args.bin, "--no-workload", prepare=configure_network):
         failover.wait_until_ready()
         api, memory_before = ApiClient(), agent_memory()
         start_time = time.monotonic()
         create_services(api, args.services)
         creation_rate = args.services / (time.monotonic() - start_time)
+        unreachable_ips = create_unreachable_services(api)
         time.sleep(PAUSE)
         results: list[tuple[str, list[float], float | None]] = [
             ("memory without services, MiB", memory_before, None),
             ("services created per second", [creation_rate], None),
             (f"memory with {args.services} services, MiB", agent_memory(), MEMORY_LIMIT_MIB),
             ("endpoint changed -> used by all nodes, ms", measure_changes(api, args.rounds), DELAY_LIMIT_MS),
+            ("no reachable endpoint -> client refused, ms", [measure_refusal(ip) for ip in unreachable_ips], REFUSAL_LIMIT_MS),
         ]
     return format_limited_table(results)
