@@ -1,29 +1,48 @@
-//! The current agent boots from the disk of a node that an older agent has written. The script `record` in
-//! `tests/compatibility/fixtures/node` creates such a fixture, and `workload.yaml` beside it has the pods.
+//! The current agent boots from the disks of nodes that an older agent has written. The scripts `record` and
+//! `record-volumes` in `tests/compatibility/fixtures/node` create these fixtures.
 
+use std::time::Instant;
+
+use agent_socket::{VolumeList, VolumeRequest, VolumeSummary};
+use api_client::node::is_node_ready;
+use api_client::pod::is_pod_ready;
+use k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod};
+use kube_core::ResourceExt;
 use serde_json::Value;
 use tests::TestCluster;
+
+/// The claims of `record-volumes`. Each has a Deployment of the same name.
+const CLAIMS: [&str; 2] = ["moved", "unmoved"];
 
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the images of the fixture are for amd64")]
 fn node_of_df7a8769_keeps_its_images_containers_and_volumes() {
-    let cluster = &boot_fixture("df7a8769");
+    let cluster = &boot_fixture("old-node", "df7a8769", 1);
     check_container_restarts_with_its_volumes(cluster);
     check_failed_container_is_remembered(cluster);
     check_images(cluster);
     check_removal(cluster);
-    let log = std::fs::read_to_string(cluster.host_directory().join("n1.log")).expect("the agent logs");
-    assert!(!log.contains("damaged") && !log.contains("node-init: the agent exited"), "{log}");
+    check_agent_log(cluster, 1);
 }
 
-/// The registry of the cluster lacks the fixture's images, so the node cannot pull them again. The agent must not
-/// set the machine's clock to a time from the fixture.
-fn boot_fixture(commit: &str) -> TestCluster {
-    let cluster = TestCluster::not_started("old-node");
+/// Both boots are in one test, because they need the same name for their cluster.
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the images of the fixture are for amd64")]
+fn volumes_of_f4480a1e_are_used_and_recovered_from_their_copies() {
+    check_volumes_are_used_and_copied(&boot_fixture("old-volumes", "f4480a1e-volumes", 2));
+    // The node with the volumes never starts, so the current agent cannot replace the old copies.
+    check_recovery_from_old_copies(&boot_fixture("old-volumes", "f4480a1e-volumes", 1));
+}
+
+/// Starts the first `nodes` nodes of a fixture. The registry of the cluster lacks the fixture's images, so the nodes
+/// cannot pull them again. The agent must not set the machine's clock to a time from the fixture.
+fn boot_fixture(name: &str, fixture: &str, nodes: usize) -> TestCluster {
+    let cluster = TestCluster::not_started(name);
     let output = cluster.run_on_host(&format!(
         "mkdir -p {directory} &&
-         tar -xzf tests/compatibility/fixtures/node/{commit}.tar.gz --xattrs --xattrs-include='*' \
+         tar -xzf tests/compatibility/fixtures/node/{fixture}.tar.gz --xattrs --xattrs-include='*' \
            --numeric-owner -C {directory} &&
+         sed -i 's/^NODES=[0-9]*/NODES={nodes}/' {directory}/cluster.env &&
          setpriv --bounding-set -sys_time hack/up --no-enable --name {name} --bin {agent}",
         directory = cluster.host_directory().display(),
         name = cluster.cluster_name(),
@@ -31,23 +50,94 @@ fn boot_fixture(commit: &str) -> TestCluster {
     ));
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
     // The administrator's certificate in the fixture expires after a year.
-    cluster.wait_for_output(1, "kube-config kubeconfig && kubectl get node node1", " Ready ", 60);
+    cluster.wait_for_success(1, "kube-config kubeconfig");
     cluster
 }
 
+fn check_agent_log(cluster: &TestCluster, node: usize) {
+    let log = std::fs::read_to_string(cluster.host_directory().join(format!("n{node}.log")));
+    let log = log.expect("the agent logs");
+    assert!(!log.contains("damaged") && !log.contains("node-init: the agent exited"), "{log}");
+}
+
+/// The status in the fixture also says that the container runs, but has no restart.
+fn is_running_after_restart(status: &ContainerStatus) -> bool {
+    status.restart_count == 1 && status.state.as_ref().is_some_and(|state| state.running.is_some())
+}
+
+fn check_volumes_are_used_and_copied(cluster: &TestCluster) {
+    let booted_at = Instant::now();
+    for claim in CLAIMS {
+        let pod = wait_for_pod_on(cluster, claim, "node2");
+        cluster.wait_for_container(&pod, "has restarted", is_running_after_restart);
+        check_recorded_files(cluster, claim, &pod);
+    }
+    let list = wait_for_volumes(cluster, "have new copies on node1", |volume| {
+        let is_copy_new = age_of_copy_on_node1(volume).is_some_and(|age| age < booted_at.elapsed().as_secs());
+        volume.node == "node2" && volume.problem.is_none() && is_copy_new
+    });
+    assert!(list.other_data.is_empty(), "{list:#?}");
+    check_agent_log(cluster, 1);
+    check_agent_log(cluster, 2);
+}
+
+fn check_recovery_from_old_copies(cluster: &TestCluster) {
+    cluster.api::<Node>().wait_for("node2", "is not ready", |node| !is_node_ready(node));
+    cluster.wait_for_ready_node(1);
+    wait_for_volumes(cluster, "have their old copies on node1", |volume| {
+        volume.node == "node2" && age_of_copy_on_node1(volume).is_some()
+    });
+    for claim in CLAIMS {
+        cluster.run(1, &format!("kube-config volume recover {claim}"));
+        check_recorded_files(cluster, claim, &wait_for_pod_on(cluster, claim, "node1"));
+    }
+    check_agent_log(cluster, 1);
+}
+
+/// Waits for a ready pod of a claim's Deployment, and returns the pod's name.
+fn wait_for_pod_on(cluster: &TestCluster, claim: &str, node: &str) -> String {
+    let pods = cluster.api::<Pod>().with_labels(&format!("app={claim}"));
+    let pods = pods.with_fields(&format!("spec.nodeName={node}"));
+    pods.wait_for_any(&format!("a pod of {claim} is ready on {node}"), is_pod_ready).name_any()
+}
+
+/// Waits until all volumes in the list of `kube-config volume ls` meet a condition.
+fn wait_for_volumes(
+    cluster: &TestCluster,
+    condition: &str,
+    is_met: impl Fn(&VolumeSummary) -> bool,
+) -> VolumeList {
+    cluster.wait_until_ok(&format!("the volumes {condition}"), |cluster| {
+        let list: VolumeList = cluster.call_agent(1, "/volumes", &VolumeRequest::List)?;
+        let claims = list.volumes.iter().filter(|volume| is_met(volume)).map(|volume| &volume.claim.name);
+        if claims.eq(CLAIMS) { Ok(list) } else { Err(format!("the last list: {list:#?}")) }
+    })
+}
+
+fn age_of_copy_on_node1(volume: &VolumeSummary) -> Option<u64> {
+    volume.copy.as_ref().filter(|copy| copy.node == "node1")?.age_seconds
+}
+
+/// Compares the names, contents, owners, permissions, times and links of the files with those before the power cut.
+fn check_recorded_files(cluster: &TestCluster, claim: &str, pod: &str) {
+    let recorded = std::fs::read_to_string(cluster.host_directory().join(format!("{claim}.txt")));
+    let listed =
+        cluster.wait_for_success(1, &format!("kubectl exec {pod} -- /busybox sh -c 'eval \"$LIST_FILES\"'"));
+    assert_eq!(listed, recorded.expect("a fixture"), "This breaks the compatibility promise");
+}
+
 fn check_container_restarts_with_its_volumes(cluster: &TestCluster) {
+    cluster.wait_for_container("running", "has restarted", is_running_after_restart);
     let read = |files: &str| format!("kubectl exec running -- /busybox cat {files}");
     for file in ["/claim/starts", "/scratch/starts"] {
-        assert_eq!(cluster.wait_for_output(1, &read(file), "start\nstart\n", 60), "start\nstart\n");
+        cluster.wait_for_stdout(1, &read(file), "start\nstart\n");
     }
     assert_eq!(cluster.run(1, &read("/settings/value /password/value")), "from a ConfigMap\nfrom a Secret\n");
-    let restarts = "kubectl get pod running -o jsonpath='<{.status.containerStatuses[0].restartCount}>'";
-    cluster.wait_for_output(1, restarts, "<1>", 30);
     assert_eq!(cluster.run(1, "kubectl logs --previous running"), "start\n");
 }
 
 fn check_failed_container_is_remembered(cluster: &TestCluster) {
-    assert_eq!(cluster.wait_for_output(1, "kubectl logs failed", "pulled", 30), "pulled\n");
+    assert_eq!(cluster.wait_for_log_line("failed", "pulled"), "pulled\n");
     assert_eq!(tests::pods::wait_for_container_exit(cluster, "failed"), "Error 7");
 }
 
@@ -102,10 +192,11 @@ fn assert_contains_fields(actual: &Value, recorded: &Value) {
 
 /// The agent can only remove the files that it has recognized.
 fn check_removal(cluster: &TestCluster) {
-    cluster.run(1, "kubectl delete pods,persistentvolumeclaims --all --timeout=60s");
+    cluster.run(1, "kubectl delete pods,persistentvolumeclaims --all --wait=false");
+    cluster.api::<Pod>().wait_for_list("all are deleted", <[_]>::is_empty);
+    cluster.api::<PersistentVolumeClaim>().wait_for_deletion("data");
     for image in ["loaded", "pulled"] {
-        let remove = format!("kube-config image rm fixture/{image}:1 && echo done");
-        cluster.wait_for_output(1, &remove, "done", 30);
+        cluster.wait_for_success(1, &format!("kube-config image rm fixture/{image}:1"));
     }
     let list_files = "cd /var/lib/bramble && find containers pods layers images/blobs/sha256 volumes \
                       /var/log/pods /var/log/containers -mindepth 1 -maxdepth 1";
