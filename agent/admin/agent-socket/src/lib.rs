@@ -6,6 +6,7 @@
 mod addon_messages;
 mod address_messages;
 mod backup_messages;
+mod catch_up_messages;
 mod client;
 mod faults;
 mod image_messages;
@@ -19,6 +20,7 @@ mod volume_messages;
 pub use addon_messages::{AddonInfo, AddonRequest, AddonWorkload};
 pub use address_messages::{FloatingAddressInfo, FloatingAddressList, FloatingAddressRequest};
 pub use backup_messages::{BackupRequest, RestoreRequest, describe_age};
+pub use catch_up_messages::{CatchUpReport, CatchUpRequest, PartProgress};
 pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, request_agent_info};
 pub use faults::no_leader_fault;
 pub use image_messages::{ImageCommand, NodeImage};

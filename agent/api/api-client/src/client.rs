@@ -11,13 +11,16 @@ use serde::de::DeserializeOwned;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::ApiError;
+use crate::{ApiError, WatchProgress};
 
 pub(crate) type ResponseBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// Sends requests to the Kubernetes API. Clones share the transport.
 #[derive(Clone, Debug)]
-pub struct ApiClient(BoxCloneSyncService<Request<Full<Bytes>>, Response<ResponseBody>, BoxError>);
+pub struct ApiClient {
+    transport: BoxCloneSyncService<Request<Full<Bytes>>, Response<ResponseBody>, BoxError>,
+    progress: WatchProgress,
+}
 
 impl ApiClient {
     /// Creates a client that sends requests through `transport`. The URIs of requests have a path and no
@@ -35,7 +38,18 @@ impl ApiClient {
                 response.map(|body| body.map_err(Into::into).boxed_unsync())
             })
             .map_err(|error: S::Error| error.into());
-        Self(BoxCloneSyncService::new(transport))
+        Self { transport: BoxCloneSyncService::new(transport), progress: WatchProgress::default() }
+    }
+
+    /// Returns a client with the same transport, whose watches report to `progress`.
+    #[must_use]
+    pub fn with_progress(&self, progress: &WatchProgress) -> Self {
+        Self { transport: self.transport.clone(), progress: progress.clone() }
+    }
+
+    /// The progress of all watches that use this client or its clones.
+    pub fn progress(&self) -> &WatchProgress {
+        &self.progress
     }
 
     /// Sends a request and decodes the JSON response.
@@ -52,7 +66,8 @@ impl ApiClient {
     }
 
     pub(crate) async fn request_stream(&self, request: Request<Vec<u8>>) -> Result<ResponseBody, ApiError> {
-        let response = self.0.clone().oneshot(request.map(Full::from)).await.map_err(ApiError::Service)?;
+        let response =
+            self.transport.clone().oneshot(request.map(Full::from)).await.map_err(ApiError::Service)?;
         let code = response.status();
         let body = response.into_body();
         if code.is_client_error() || code.is_server_error() {

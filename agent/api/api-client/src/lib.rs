@@ -4,7 +4,7 @@
 //!
 //! [`ApiClient`] sends requests through any HTTP transport. [`ResourceApi`] reads and writes the objects of
 //! one kind. Request builders and common types come from `kube_core`. For long-running watches use
-//! [`watch`].
+//! [`watch`]. [`WatchProgress`] tells when a component has applied what its watches return.
 //!
 //! [`EventRecorder`] writes events. Lost events do no harm: nothing depends on them, and nothing is stored on
 //! disk. The public modules contain pure functions that several components need, such as label selectors.
@@ -21,7 +21,10 @@ mod raw_resource;
 mod resource;
 pub mod selector;
 pub mod taints;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 pub mod watch;
+mod watch_progress;
 mod watch_response;
 
 pub use client::ApiClient;
@@ -33,6 +36,7 @@ pub use events::recorder::{EventRecorder, create_event};
 pub use json::convert_json;
 pub use raw_resource::RawResourceApi;
 pub use resource::ResourceApi;
+pub use watch_progress::{Checkpoint, ProgressEntry, WatchProgress};
 pub use watch_response::{EventLines, decode_watch_event};
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! use this module.
 //!
 //! It corresponds to client-go's `Reflector.ListAndWatch`. In addition it reports to [`WatchHealth`] whether
-//! the watch works.
+//! the watch works, and to the client's [`WatchProgress`](crate::WatchProgress) how far the watch has come.
 
 mod event;
 mod event_queue;
@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
-use crate::{ApiError, EventLines, RawResourceApi, ResourceApi};
+use crate::{ApiError, EventLines, ProgressEntry, RawResourceApi, ResourceApi};
 
 pub use event::{ListWatchError, ObjectEvent};
 use event_queue::EventQueue;
@@ -46,6 +46,8 @@ const WATCH_TIMEOUT_SECONDS: u32 = 290;
 const WATCH_SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u64 + 10);
 /// A watch without events counts as working after this time, because servers report errors immediately.
 const WATCH_CONFIRM_DELAY: Duration = Duration::from_secs(1);
+/// If a requested bookmark takes longer, the server is too old to send it, and a new list brings the current revision.
+const BOOKMARK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The next phase, and the error if the current phase failed.
 type PhaseResult = Result<ListWatchPhase, (ListWatchPhase, ListWatchError)>;
@@ -76,8 +78,16 @@ where
 {
     /// Watches all objects that `api` covers.
     pub fn new(api: ResourceApi<K>) -> Self {
+        let api = api.to_raw();
         let requests = RawListWatch {
-            api: api.to_raw(),
+            progress: api
+                .client
+                .progress()
+                .hold(api.requests.url_path.rsplit('/').next().unwrap_or_default()),
+            api,
+            reached_revision: None,
+            awaited_revision: None,
+            is_optional: false,
             field_selector: None,
             reporter: None,
             phase: ListWatchPhase::List { next_page: None },
@@ -107,6 +117,14 @@ where
     #[must_use]
     pub fn report_health_to(mut self, health: &WatchHealth, watch_name: &str) -> Self {
         self.requests.reporter = Some(health.new_reporter(watch_name));
+        self
+    }
+
+    /// Lets the component catch up while the API refuses the list with 403 or 404: the kind may not be installed, or an
+    /// older leader may not let nodes read it.
+    #[must_use]
+    pub fn optional(mut self) -> Self {
+        self.requests.is_optional = true;
         self
     }
 
@@ -174,6 +192,12 @@ struct RawListWatch {
     api: RawResourceApi,
     field_selector: Option<String>,
     reporter: Option<WatchReporter>,
+    progress: ProgressEntry,
+    /// All events up to this revision are queued. `None` before the first list.
+    reached_revision: Option<u64>,
+    /// The revision for which the open watch has requested a bookmark.
+    awaited_revision: Option<u64>,
+    is_optional: bool,
     phase: ListWatchPhase,
     list_resource_version: String,
     consecutive_failures: u32,
@@ -190,6 +214,8 @@ impl RawListWatch {
         events: &'a mut dyn EventQueue,
     ) -> BoxFuture<'a, Result<(), ListWatchError>> {
         Box::pin(async move {
+            // The caller asks for more only after it has handled all queued events.
+            self.progress.set_revision(self.reached_revision);
             if self.must_delay_retry {
                 sleep(retry_delay(self.consecutive_failures)).await;
                 self.must_delay_retry = false;
@@ -231,10 +257,25 @@ impl RawListWatch {
                 let revision = revision.clone();
                 self.start_watch(revision).await
             }
-            ListWatchPhase::ReadWatch { changes, settled, .. } => {
-                let limit = if *settled { WATCH_SILENCE_TIMEOUT } else { WATCH_CONFIRM_DELAY };
-                let change = timeout(limit, changes.next()).await;
-                self.handle_watch_event(change.ok(), events)
+            ListWatchPhase::ReadWatch { revision, changes, settled } => {
+                let awaits_bookmark = self.awaited_revision > self.reached_revision;
+                let limit = match (awaits_bookmark, *settled) {
+                    (true, _) => BOOKMARK_TIMEOUT,
+                    (false, true) => WATCH_SILENCE_TIMEOUT,
+                    (false, false) => WATCH_CONFIRM_DELAY,
+                };
+                let expected_revision = self.awaited_revision.max(self.reached_revision);
+                tokio::select! {
+                    biased;
+                    change = timeout(limit, changes.next()) => match change {
+                        Err(_) if awaits_bookmark => Ok(ListWatchPhase::List { next_page: None }),
+                        change => self.handle_watch_event(change.ok(), events),
+                    },
+                    // Only a new request can ask for a bookmark.
+                    () = self.progress.wait_for_request_after(expected_revision) => {
+                        Ok(ListWatchPhase::StartWatch { revision: revision.clone() })
+                    }
+                }
             }
         };
         let (phase, result) = match phase_result {
@@ -253,8 +294,14 @@ impl RawListWatch {
             continue_token: page.clone(),
             ..ListParams::default()
         };
+        let requested_revision = self.progress.requested_revision();
         let response =
             timeout(LIST_TIMEOUT, self.api.list(&params)).await.unwrap_or_else(|_| Err(no_response_error()));
+        if self.is_optional
+            && response.as_ref().is_err_and(|error| matches!(error.status_code(), Some(403 | 404)))
+        {
+            self.reached_revision = self.reached_revision.max(requested_revision);
+        }
         let list = response.and_then(|response| events.add_list_page(page.is_none(), &response));
         let list = list.map_err(|error| restart_list(ListWatchError::InitialListFailed(error)))?;
         let next_page = list.continue_.filter(|token| !token.is_empty());
@@ -264,6 +311,7 @@ impl RawListWatch {
         let revision = list.resource_version.filter(|revision| !revision.is_empty());
         let revision = revision.ok_or_else(|| restart_list(ListWatchError::NoResourceVersion))?;
         self.list_resource_version.clone_from(&revision);
+        self.reached_revision = revision.parse().ok();
         events.end_list();
         Ok(ListWatchPhase::StartWatch { revision })
     }
@@ -274,7 +322,13 @@ impl RawListWatch {
             timeout: Some(WATCH_TIMEOUT_SECONDS),
             ..WatchParams::default()
         };
-        let response = timeout(WATCH_START_TIMEOUT, self.api.watch(&params, &revision)).await;
+        let requested_revision = self.progress.requested_revision();
+        let response = if requested_revision > self.reached_revision {
+            timeout(WATCH_START_TIMEOUT, self.api.watch_with_bookmark(&params, &revision)).await
+        } else {
+            timeout(WATCH_START_TIMEOUT, self.api.watch(&params, &revision)).await
+        };
+        self.awaited_revision = requested_revision;
         match response.unwrap_or_else(|_| Err(no_response_error())) {
             Ok(changes) => Ok(ListWatchPhase::ReadWatch { revision, changes, settled: false }),
             Err(error) => Err((phase_after_error(&error, revision), ListWatchError::WatchStartFailed(error))),
@@ -299,7 +353,10 @@ impl RawListWatch {
             Some(Some(event)) => {
                 let event = event.map_err(ListWatchError::WatchFailed);
                 match event.and_then(|event| events.add_change(&event)) {
-                    Ok(Some(new_revision)) => revision = new_revision,
+                    Ok(Some(new_revision)) => {
+                        self.reached_revision = new_revision.parse().ok();
+                        revision = new_revision;
+                    }
                     Ok(None) => return Ok(ListWatchPhase::ReadWatch { revision, changes, settled }),
                     Err(ListWatchError::WatchFailed(error)) => {
                         return Err((
@@ -362,5 +419,7 @@ fn describe_error(error: &ListWatchError) -> String {
     format!("the API server answers {} {}: {}", status.code, status.reason, status.message)
 }
 
+#[cfg(test)]
+mod progress_tests;
 #[cfg(test)]
 mod tests;

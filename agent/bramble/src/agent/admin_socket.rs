@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use agent_socket::{
-    AddonRequest, AgentResponseLine, BackupRequest, DisableNodeRequest, EnableMasterRequest,
+    AddonRequest, AgentResponseLine, BackupRequest, CatchUpRequest, DisableNodeRequest, EnableMasterRequest,
     EnableWorkerRequest, FloatingAddressRequest, ImageCommand, KeyCommand, KubeconfigRequest,
     LoadImagesRequest, ProgressReporter, RestoreRequest, VolumeRequest,
 };
@@ -56,6 +56,7 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .route("/key-command", post(key_command))
         .route("/addons", post(addon_command))
         .route("/services", post(list_services))
+        .route("/catch-up", post(catch_up))
         .route("/pod-paths", post(probe_pod_paths))
         .route("/volumes", post(volume_command))
         .route("/release-data", post(release_data))
@@ -144,6 +145,13 @@ async fn addon_command(
 
 async fn list_services(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {
     run_command(move |_| async move { agent.list_services().await })
+}
+
+async fn catch_up(
+    State(agent): State<Arc<NodeAgent>>,
+    Json(command): Json<CatchUpRequest>,
+) -> Response<Body> {
+    run_command(move |_| async move { agent.catch_up(command).await })
 }
 
 async fn probe_pod_paths(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {

@@ -1,6 +1,8 @@
-//! The agent's part of `kube-config services`.
+//! The agent's part of `kube-config services`, and its answer to whether the node has caught up.
 
-use agent_socket::{ServiceEndpoint, ServiceListener};
+use std::time::Duration;
+
+use agent_socket::{CatchUpRequest, ServiceEndpoint, ServiceListener};
 use anyhow::{Context, Result};
 use proxy::FrontendReport;
 use serde_json::Value;
@@ -14,6 +16,15 @@ impl NodeAgent {
         let report = node.proxy_metrics.read_report().await.context("the service proxy does not respond")?;
         let listeners: Vec<ServiceListener> = report.frontends.iter().map(describe_frontend).collect();
         Ok(serde_json::to_value(listeners)?)
+    }
+
+    pub async fn catch_up(&self, request: CatchUpRequest) -> Result<Value> {
+        let node = self.running_node().context("this node is not running in a cluster")?;
+        let progress = node.progress.clone();
+        // The node must be able to stop during the wait.
+        drop(node);
+        let timeout = Duration::from_secs(request.timeout_seconds.into());
+        Ok(serde_json::to_value(progress.catch_up(timeout).await?)?)
     }
 }
 

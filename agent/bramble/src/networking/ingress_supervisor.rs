@@ -16,7 +16,7 @@ use sys::Backoff;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::config::AgentConfig;
 use crate::networking::ingress_process::{
@@ -32,8 +32,13 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The ports that Ingresses and Gateways ask for. `None` until the API has answered.
 type IngressDemand = Option<BTreeSet<u16>>;
 
+/// Clones share the state.
+#[derive(Clone)]
 pub struct IngressSupervisor {
     settings: IngressProcessSettings,
+    demand: watch::Sender<IngressDemand>,
+    /// Whether a process with this program and these settings runs. `None` while a process is started, replaced or stopped.
+    is_serving: watch::Sender<Option<bool>>,
     site_ports: watch::Sender<SitePorts>,
 }
 
@@ -52,6 +57,8 @@ impl IngressSupervisor {
         let (http, https) = (config.ingress.http_port, config.ingress.https_port);
         Self {
             settings,
+            demand: watch::Sender::new(None),
+            is_serving: watch::Sender::new(None),
             site_ports: watch::Sender::new(SitePorts { http, https, served: [http, https].into() }),
         }
     }
@@ -62,19 +69,52 @@ impl IngressSupervisor {
     }
 
     pub async fn run(self, client: ApiClient) {
-        let (demand_sender, demand) = watch::channel(None);
+        let (demand_sender, demand) = (self.demand.clone(), self.demand.subscribe());
         tokio::select! {
             () = ingress::watch_ingress_demand(client, self.settings.ingress.ports(), demand_sender) => {}
-            () = self.publish_ports(demand.clone()) => {}
+            () = self.keep_ports_published(demand.clone()) => {}
             () = self.follow_demand(demand) => {}
         }
     }
 
-    async fn publish_ports(&self, mut demand: watch::Receiver<IngressDemand>) {
+    async fn keep_ports_published(&self, mut demand: watch::Receiver<IngressDemand>) {
         while demand.changed().await.is_ok() {
-            let Some(mut served) = demand.borrow_and_update().clone() else { continue };
+            self.publish_ports();
+        }
+    }
+
+    /// Passes the ports of the current demand on to the subscribers.
+    pub fn publish_ports(&self) {
+        self.site_ports.send_if_modified(|ports| {
+            let Some(mut served) = self.demand.borrow().clone() else { return false };
             served.retain(|port| !self.settings.reserved_ports.contains(port));
-            self.site_ports.send_modify(|ports| ports.served = served);
+            std::mem::replace(&mut ports.served, served) != ports.served
+        });
+    }
+
+    /// Waits until the process serves all objects up to `revision`, and returns the revision that it has applied. If the
+    /// current demand needs no process, waits until none runs, and returns `None`.
+    pub async fn wait_until_applied(&self, revision: u64) -> Option<u64> {
+        let (mut demand, mut is_serving) = (self.demand.subscribe(), self.is_serving.subscribe());
+        loop {
+            let state = (is_process_needed(&demand.borrow_and_update()), *is_serving.borrow_and_update());
+            let ask_process = async {
+                loop {
+                    match ingress::wait_until_ingress_applied(&self.settings.control_socket, revision).await {
+                        Ok(applied) => return applied,
+                        Err(error) => tracing::debug!(%error, "cannot ask ingress process for its revision"),
+                    }
+                    sleep(MIN_RETRY_DELAY).await;
+                }
+            };
+            if state == (Some(false), Some(false)) {
+                return None;
+            }
+            tokio::select! {
+                applied = ask_process, if state == (Some(true), Some(true)) => return Some(applied),
+                _ = demand.changed() => {}
+                _ = is_serving.changed() => {}
+            }
         }
     }
 
@@ -90,9 +130,11 @@ impl IngressSupervisor {
                 self.run_process(&mut demand).await
             } else {
                 self.stop_process().await;
+                self.is_serving.send_replace(Some(false));
                 let _ = demand.wait_for(|ports| is_process_needed(ports) == Some(true)).await;
                 Ok(())
             };
+            self.is_serving.send_replace(None);
             match result {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
@@ -114,6 +156,7 @@ impl IngressSupervisor {
                 self.find_process(&description).await.context("the ingress process has ended")?
             }
         };
+        self.is_serving.send_replace(Some(true));
         tokio::select! {
             () = process.wait_until_finished() => {}
             _ = demand.wait_for(|ports| is_process_needed(ports) == Some(false)) => {}

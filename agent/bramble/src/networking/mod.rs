@@ -11,3 +11,4 @@ pub(crate) mod pod_encryption;
 pub(crate) mod pod_network;
 pub(crate) mod pod_paths;
 pub(crate) mod service_connections;
+pub(crate) mod start_gate;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use api_client::node::is_node_ready;
 use api_client::watch::{ListWatch, ObjectStore, WatchHealth};
-use api_client::{ApiClient, ResourceApi};
+use api_client::{ApiClient, ResourceApi, WatchProgress};
 use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use cluster::address_ranges::{DualStackCidr, Ipv6Ranges};
@@ -33,6 +33,7 @@ use crate::networking::client_addresses::TunnelNetworks;
 use crate::networking::forwarder_process;
 use crate::networking::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
 use crate::networking::pod_encryption::{ENCRYPTION_CHECK, PodEncryption, public_key_of_node};
+use crate::networking::start_gate::PodStartGate;
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";
@@ -57,6 +58,7 @@ pub struct NodePodNetwork {
     /// The network namespace in which cluster IPs are served.
     pub service_namespace: ClusterIpNamespace,
     policy_enforcer: PolicyEnforcerHandle,
+    pub start_gate: PodStartGate,
     /// The service ranges that this node can serve, IPv4 first.
     pub service_cidrs: Vec<IpNet>,
     /// The node's IPv6 address, if it has one for clients outside the cluster.
@@ -94,6 +96,13 @@ impl proxy::BindNamespace for ServiceNamespace {
 #[async_trait::async_trait]
 impl kubelet::PodNetwork for NodePodNetwork {
     async fn attach(&self, pod_uid: &str, netns: &Path) -> Result<Vec<IpAddr>, PodNetworkError> {
+        // Static pods start without the API. A pod that has an address is from before a restart of the agent, and runs.
+        if !kubelet::is_static_pod_uid(pod_uid)
+            && !self.start_gate.is_open()
+            && !self.attached_pods().await.iter().any(|uid| uid == pod_uid)
+        {
+            self.start_gate.wait_until_open().await;
+        }
         let (network, ipv4_address) = loop {
             let network = self.wait_until_up().await?;
             match network.attach_pod(pod_uid, netns).await {
@@ -229,6 +238,7 @@ impl PodNetworkController {
             network: receiver,
             service_namespace: service_namespace.clone(),
             policy_enforcer,
+            start_gate: PodStartGate::default(),
             service_cidrs: state.settings.service_cidrs(),
             secondary_address,
         };
@@ -301,14 +311,14 @@ impl PodNetworkController {
     /// Updates the network when Node objects change. One update covers all changes since the previous one.
     pub async fn run(self, client: ApiClient, watch_health: WatchHealth, faults: FaultRegistry) {
         let (nodes, nodes_changed) = (ObjectStore::default(), Notify::new());
-        let node_api = ResourceApi::<Node>::all(client);
+        let node_api = ResourceApi::<Node>::all(client.clone());
         let changes = ListWatch::new(node_api.clone())
             .with_transform(remove_unused_fields)
             .report_health_to(&watch_health, "nodes (pod network)")
             .store_in(&nodes);
         tokio::select! {
             () = changes.for_each(|()| async { nodes_changed.notify_one() }) => {}
-            () = self.follow_nodes(&nodes, &nodes_changed, node_api, faults) => {}
+            () = self.follow_nodes(&nodes, &nodes_changed, node_api, client.progress(), faults) => {}
         }
     }
 
@@ -317,15 +327,18 @@ impl PodNetworkController {
         nodes: &ObjectStore<Node>,
         nodes_changed: &Notify,
         node_api: ResourceApi<Node>,
+        progress: &WatchProgress,
         faults: FaultRegistry,
     ) {
         loop {
             tokio::select! {
                 () = nodes_changed.notified() => {}
+                () = progress.wait_until_checkpoint_is_due() => {}
                 () = tokio::time::sleep(RESYNC_INTERVAL) => {}
                 monitor = wait_for_address_change(&mut self.ipv6_monitor) => monitor.read_addresses().await,
                 Ok(()) = self.encryption_state.changed() => {}
             }
+            let checkpoint = progress.checkpoint();
             if !nodes.is_ready() {
                 continue;
             }
@@ -342,6 +355,10 @@ impl PodNetworkController {
                 self.encryption.find_fault(&nodes.state(), &self.encryption_state.borrow()),
             );
             self.node_changes.send_replace(());
+            // A new node has no network until the leader has assigned its pod range.
+            if self.network.borrow().is_some() {
+                checkpoint.mark_applied();
+            }
             tokio::time::sleep(UPDATE_PAUSE_PER_NODE * nodes.state().len() as u32).await;
         }
     }

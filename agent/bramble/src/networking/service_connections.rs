@@ -28,6 +28,8 @@ pub enum ServiceConnections {
 #[derive(Debug)]
 pub struct PodConnectProgram {
     program: ConnectProgram,
+    /// Whether the cgroup of the pods had processes when the agent started.
+    had_running_pods: bool,
     /// Why the program could not be attached.
     attach_error: Mutex<Option<String>>,
 }
@@ -41,9 +43,7 @@ impl ServiceConnections {
             Err(anyhow!("direct_service_connections is false in config.toml"))
         };
         match program {
-            Ok(program) => {
-                Self::Direct(Arc::new(PodConnectProgram { program, attach_error: Mutex::default() }))
-            }
+            Ok(program) => Self::Direct(Arc::new(program)),
             Err(reason) => {
                 // The programs of an earlier agent would always connect to the endpoints that it knew.
                 if let Err(error) = detach_connect_program(config) {
@@ -83,10 +83,16 @@ fn pods_cgroup(config: &AgentConfig) -> Result<Option<PathBuf>> {
         .context("cannot find the cgroup of the pods")
 }
 
-fn open_connect_program(config: &AgentConfig) -> Result<ConnectProgram> {
+fn open_connect_program(config: &AgentConfig) -> Result<PodConnectProgram> {
     let cgroup = pods_cgroup(config)?.context("the machine has only cgroups of version 1")?;
     std::fs::create_dir_all(&cgroup).with_context(|| format!("cannot create {}", cgroup.display()))?;
-    Ok(ConnectProgram::new(cgroup)?)
+    let events = std::fs::read_to_string(cgroup.join("cgroup.events")).unwrap_or_default();
+    let had_running_pods = !events.lines().any(|line| line == "populated 0");
+    Ok(PodConnectProgram {
+        program: ConnectProgram::new(cgroup)?,
+        had_running_pods,
+        attach_error: Mutex::default(),
+    })
 }
 
 /// Lets pods connect to services themselves again, also pods that are still running.
@@ -95,6 +101,10 @@ pub fn detach_connect_program(config: &AgentConfig) -> Result<()> {
 }
 
 impl ConnectMap for PodConnectProgram {
+    fn may_be_in_use(&self) -> bool {
+        self.had_running_pods
+    }
+
     fn replace_services(&self, services: &DirectServices) -> Result<(), ConnectMapError> {
         let result = self.program.replace_services(services).map_err(anyhow::Error::from);
         let attach_error = result.as_ref().err().map(|error| format!("{error:#}"));

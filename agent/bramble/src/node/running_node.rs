@@ -26,9 +26,12 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
+use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::ServiceConnections;
+use crate::networking::start_gate;
+use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
 use crate::ports::listeners::NodeListeners;
@@ -50,6 +53,7 @@ pub struct RunningNode {
     pub raft_status: watch::Receiver<RaftStatus>,
     pub roster: MemberRoster,
     pub health_check: NodeHealthCheck,
+    pub progress: NodeProgress,
     pub state_fetcher: StateFetcher,
     pub kubelet: Arc<kubelet::Kubelet>,
     pub proxy_metrics: Arc<proxy::ProxyMetrics>,
@@ -90,6 +94,9 @@ impl RunningNode {
         // Stops everything that was started if a later step fails.
         let stop_on_error = plane.shutdown.clone().drop_guard();
         let floating_addresses = FloatingAddresses::new(state.address()?);
+        let client = ApiClient::new(plane.client.clone());
+        let ingress = IngressSupervisor::new(&config, &state.member.name, state.settings.cluster_cidr);
+        let progress = NodeProgress::new(client.clone(), ingress);
         let starter = NodeStarter {
             floating_addresses: &floating_addresses,
             config: &config,
@@ -97,11 +104,13 @@ impl RunningNode {
             state: &state,
             plane: &plane,
             spawner: plane.task_spawner(),
-            client: ApiClient::new(plane.client.clone()),
+            client,
+            progress: &progress,
             membership: MembershipStatus::default(),
             watch_health: WatchHealth::default(),
         };
 
+        starter.spawner.faults.record(start_gate::starting_fault());
         starter.start_member_files();
         starter.start_member_discovery();
         let raft_status = starter.start_raft_status_monitor();
@@ -119,6 +128,7 @@ impl RunningNode {
         let metrics = starter.start_metrics();
         let site_ports = starter.start_ingress();
         let (pod_network, client_address_networks) = starter.start_pod_network(site_ports).await?;
+        starter.start_pod_gate(&pod_network);
         let (health_check, reports) = starter.create_health_check(&pod_network, &metrics, &raft_status);
         let pod_path_prober = PodPathProber::new(pod_network.clone(), reports.clone());
         let node_routes = reports.own_report.clone().into_router().merge(pod_path_prober.clone().router());
@@ -141,6 +151,7 @@ impl RunningNode {
             raft_status,
             roster: plane.roster.clone(),
             health_check,
+            progress,
             state_fetcher,
             kubelet,
             proxy_metrics: metrics.proxy,
@@ -190,7 +201,8 @@ impl RunningNode {
         NodeDrain::new(client, self.kubelet.clone(), self.state.member.name.clone(), !self.is_only_member())
     }
 
-    /// Waits until the leader has created the system objects, such as the namespace `default` and the roles.
+    /// Waits until the leader has created the system objects, such as the namespace `default` and the roles, and until
+    /// this node starts pods.
     pub async fn wait_until_api_is_ready(&self) -> Result<()> {
         let deadline = Instant::now() + API_READY_TIMEOUT;
         while Instant::now() < deadline {
@@ -199,6 +211,7 @@ impl RunningNode {
                 .send_request(Request::get("/readyz?exclude=pods&exclude=store").body(Body::empty())?)
                 .await;
             if response.is_ok_and(|response| response.status().is_success()) {
+                self.pod_network.start_gate.wait_until_open().await;
                 return Ok(());
             }
             tokio::time::sleep(API_READY_POLL_INTERVAL).await;
@@ -252,6 +265,19 @@ struct NodeStarter<'a> {
     floating_addresses: &'a FloatingAddresses,
     spawner: TaskSpawner<'a>,
     client: ApiClient,
+    progress: &'a NodeProgress,
     membership: MembershipStatus,
     watch_health: WatchHealth,
+}
+
+impl NodeStarter<'_> {
+    fn start_pod_gate(&self, pod_network: &NodePodNetwork) {
+        let progress = self.progress.clone();
+        let catch_up = move |timeout| {
+            let progress = progress.clone();
+            async move { progress.catch_up_services(timeout).await }
+        };
+        let gate = pod_network.start_gate.clone();
+        self.spawner.spawn_until_shutdown(gate.open_when_caught_up(catch_up, self.spawner.faults.clone()));
+    }
 }

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::Checkpoint;
 use hickory_proto::rr::{Name, RecordType};
 
 use crate::{
@@ -20,6 +21,8 @@ pub(crate) enum NameUpdate {
     ZoneComplete,
     ConfigMap(CustomCorefile),
     MemberNames(CustomNames),
+    /// Follows the updates that the checkpoint covers.
+    Checkpoint(Checkpoint),
 }
 
 #[derive(Clone, Debug)]
@@ -51,6 +54,7 @@ impl LocalNames {
             NameUpdate::ZoneComplete => self.is_zone_complete = true,
             NameUpdate::ConfigMap(corefile) => self.config_map = corefile,
             NameUpdate::MemberNames(names) => self.member_names = names,
+            NameUpdate::Checkpoint(checkpoint) => checkpoint.mark_applied(),
         }
     }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use api_client::watch::{ListWatch, ObjectEvent, ObjectStore, WatchHealth};
-use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi};
+use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, WatchProgress};
 use futures::StreamExt;
 use k8s_openapi::api::{
     core::v1::{ConfigMap, Service},
@@ -35,10 +35,21 @@ pub(crate) async fn follow_cluster(
     let slices = ListWatch::<EndpointSlice>::new(ResourceApi::all(client.clone()))
         .report_health_to(watch_health, "endpointslices (dns)");
     let incomplete_lists = AtomicUsize::new(2);
+    let progress = client.progress().clone();
     tokio::select! {
         () = follow_zone_objects(services, &updates, &incomplete_lists) => {}
         () = follow_zone_objects(slices, &updates, &incomplete_lists) => {}
         () = follow_custom_config_map(client, node_name, &updates) => {}
+        () = send_checkpoints(&progress, &updates) => {}
+    }
+}
+
+async fn send_checkpoints(progress: &WatchProgress, updates: &mpsc::Sender<NameUpdate>) {
+    loop {
+        progress.wait_until_checkpoint_is_due().await;
+        if updates.send(NameUpdate::Checkpoint(progress.checkpoint())).await.is_err() {
+            return;
+        }
     }
 }
 
@@ -161,7 +172,8 @@ async fn follow_custom_config_map(client: ApiClient, node_name: &str, updates: &
     let (recorder, write_events) = EventRecorder::new(client.clone());
     let store = ObjectStore::<ConfigMap>::default();
     let list_watch = ListWatch::new(ResourceApi::namespaced(client, CUSTOM_CONFIG_MAP_NAMESPACE))
-        .with_field_selector(&format!("metadata.name={CUSTOM_CONFIG_MAP}"));
+        .with_field_selector(&format!("metadata.name={CUSTOM_CONFIG_MAP}"))
+        .optional();
     let follow_changes = async {
         let mut changes = pin!(list_watch.store_in(&store));
         while changes.next().await.is_some() {

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use api_client::WatchProgress;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -27,16 +28,26 @@ pub(crate) enum ControlCommand {
     HandOver,
     /// End after the open connections.
     Stop,
+    /// Answer with the applied revision as soon as it is at least this one. Released versions close the connection instead.
+    CatchUp(u64),
 }
 
 impl ControlCommand {
-    const ALL: [Self; 3] = [Self::Describe, Self::HandOver, Self::Stop];
-
-    fn as_str(self) -> &'static str {
+    fn to_line(self) -> String {
         match self {
-            Self::Describe => "describe",
-            Self::HandOver => "hand-over",
-            Self::Stop => "stop",
+            Self::Describe => "describe\n".to_owned(),
+            Self::HandOver => "hand-over\n".to_owned(),
+            Self::Stop => "stop\n".to_owned(),
+            Self::CatchUp(revision) => format!("catch-up {revision}\n"),
+        }
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        match line.trim_end() {
+            "describe" => Some(Self::Describe),
+            "hand-over" => Some(Self::HandOver),
+            "stop" => Some(Self::Stop),
+            other => other.strip_prefix("catch-up ")?.parse().ok().map(Self::CatchUp),
         }
     }
 }
@@ -66,8 +77,7 @@ impl ControlServer {
             let is_complete = timeout(RESPONSE_TIMEOUT, reader.read_line(&mut line))
                 .await
                 .is_ok_and(|result| result.is_ok());
-            let command = ControlCommand::ALL.into_iter().find(|command| command.as_str() == line.trim_end());
-            if let Some(command) = command.filter(|_| is_complete) {
+            if let Some(command) = ControlCommand::parse(&line).filter(|_| is_complete) {
                 return (command, reader.into_inner().into_inner());
             }
         }
@@ -126,6 +136,26 @@ pub async fn stop_ingress_proxy(control_socket: &Path) -> io::Result<()> {
     send_command(control_socket, ControlCommand::Stop).await.map(drop)
 }
 
+/// Waits until the process that owns a control socket serves all objects up to `revision`. Returns the revision that the
+/// process has applied.
+pub async fn wait_until_ingress_applied(control_socket: &Path, revision: u64) -> io::Result<u64> {
+    let stream = send_command(control_socket, ControlCommand::CatchUp(revision)).await?;
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line).await?;
+    line.trim_end().parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Answers [`ControlCommand::CatchUp`], unless the client disconnects first.
+pub(crate) async fn report_when_applied(mut stream: UnixStream, progress: WatchProgress, revision: u64) {
+    tokio::select! {
+        applied = progress.wait_until_applied(revision) => {
+            // The client may no longer wait.
+            let _ = stream.write_all(format!("{applied}\n").as_bytes()).await;
+        }
+        _ = stream.read_u8() => {}
+    }
+}
+
 /// Takes over the listening sockets of the process that owns a control socket.
 pub(crate) async fn take_over_sockets(mut predecessor: UnixStream) -> io::Result<BTreeMap<u16, OwnedFd>> {
     write_command(&mut predecessor, ControlCommand::HandOver).await?;
@@ -139,7 +169,7 @@ async fn send_command(control_socket: &Path, command: ControlCommand) -> io::Res
 }
 
 async fn write_command(stream: &mut UnixStream, command: ControlCommand) -> io::Result<()> {
-    stream.write_all(format!("{}\n", command.as_str()).as_bytes()).await
+    stream.write_all(command.to_line().as_bytes()).await
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::watch::{ListWatch, ObjectStore};
-use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, object_reference};
+use api_client::{ApiClient, ApiEvent, EventRecorder, ResourceApi, WatchProgress, object_reference};
 use futures::stream::{BoxStream, StreamExt, select_all};
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::{EventSource, Node, ObjectReference, Pod, Service};
@@ -21,12 +21,14 @@ use tcp_connections::ConnectionLimiter;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::EVENT_COMPONENT;
 use crate::auth::password_cache::PasswordCache;
-use crate::control_socket::{ControlCommand, ControlServer, send_sockets, take_over_sockets};
+use crate::control_socket::{
+    ControlCommand, ControlServer, report_when_applied, send_sockets, take_over_sockets,
+};
 use crate::ingress_service::ipv4_pod_gateway;
 use crate::limits::request_limiter::RequestLimiter;
 use crate::routing::service_endpoints::ServiceIndex;
@@ -99,6 +101,8 @@ pub async fn run_ingress_proxy(
     stop: impl Future<Output = ()>,
     is_ready: impl FnOnce(),
 ) -> Result<(), IngressProxyError> {
+    let progress = WatchProgress::default();
+    let client = client.with_progress(&progress);
     let (events, event_writer) = EventRecorder::new(client.clone());
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
     let (table_sender, table) = watch::channel(Arc::<RoutingTable>::default());
@@ -132,6 +136,7 @@ pub async fn run_ingress_proxy(
         listeners: PortListeners::new(Arc::new(handler), default_certificate, connection_limiter),
         events,
         config,
+        progress: progress.clone(),
         reported_ports: BTreeSet::new(),
     };
     let mut stop = pin!(stop);
@@ -150,7 +155,8 @@ pub async fn run_ingress_proxy(
     loop {
         tokio::select! {
             change = updater.wait_for_change() => change?,
-            () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
+            () = progress.wait_until_checkpoint_is_due() => {}
+            () = sys::sleep_until_deadline(retry_at) => {}
             () = stop.as_mut() => {
                 max_finish_time = MAX_STOP_TIME;
                 break;
@@ -162,8 +168,12 @@ pub async fn run_ingress_proxy(
                 }
             }
         }
+        let checkpoint = progress.checkpoint();
+        // The tasks that watch Secrets and Gateways may have changes whose notification is still unread.
+        updater.is_table_outdated |= checkpoint.is_awaited();
         updater.update_table();
         retry_at = updater.update_ports();
+        checkpoint.mark_applied();
     }
     drop(control_task);
     if !is_replaced {
@@ -237,6 +247,7 @@ struct TableUpdater {
     has_unread_objects: bool,
     listeners: PortListeners,
     events: EventRecorder,
+    progress: WatchProgress,
     /// The ports and objects for which an event says that the port is not served.
     reported_ports: BTreeSet<(u16, String)>,
 }
@@ -407,6 +418,10 @@ impl TableUpdater {
                 true
             }
             ControlCommand::Stop => true,
+            ControlCommand::CatchUp(revision) => {
+                tokio::spawn(report_when_applied(stream, self.progress.clone(), revision));
+                false
+            }
         }
     }
 }

@@ -35,7 +35,7 @@ mod tests;
 mod translate;
 mod watches;
 
-pub use control_socket::{RunningIngressProxy, stop_ingress_proxy};
+pub use control_socket::{RunningIngressProxy, stop_ingress_proxy, wait_until_ingress_applied};
 pub use default_classes::create_ingress_class;
 pub use ingress_controller::run_ingress_controller;
 pub use ingress_proxy::{IngressProxyConfig, IngressProxyError, run_ingress_proxy};

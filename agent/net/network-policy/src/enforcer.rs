@@ -20,7 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::ResourceExt;
 use network::filtering::nft::{RulesetNotifications, wait_for_ruleset_change};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::ingress_peer::{IngressPeer, SitePorts};
 use crate::nft_table::{self, remove_policy_rules};
@@ -140,7 +140,7 @@ impl PolicyEnforcer {
 
     /// Runs until the future is dropped. The rules remain in the kernel.
     pub async fn run(mut self, client: ApiClient, mut site_ports: watch::Receiver<SitePorts>) {
-        let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone()));
+        let policy_watch = ListWatch::<NetworkPolicy>::new(ResourceApi::all(client.clone())).optional();
         let mut policy_events = pin!(policy_watch.into_stream());
         let mut ruleset_changes = RulesetNotifications::subscribe()
             .inspect_err(|error| tracing::debug!(%error, "cannot watch nf_tables rules"))
@@ -157,9 +157,10 @@ impl PolicyEnforcer {
                     }
                 }
                 () = wait_for_peer_change(&mut peers) => {}
+                () = client.progress().wait_until_checkpoint_is_due() => self.check_rules().await,
                 Ok(()) = site_ports.changed() => {}
                 Some(pod) = self.requests.recv() => self.add_starting_pod(pod),
-                () = wait_until(self.next_check) => {
+                () = sys::sleep_until_deadline(self.next_check) => {
                     self.next_check = None;
                     self.check_rules().await;
                 }
@@ -172,8 +173,11 @@ impl PolicyEnforcer {
                 }
                 () = &mut event_writer => continue,
             }
+            let checkpoint = client.progress().checkpoint();
             let ports = site_ports.borrow_and_update().clone();
-            self.synchronize(&client, &mut peers, ports, &events).await;
+            if self.synchronize(&client, &mut peers, ports, &events).await {
+                checkpoint.mark_applied();
+            }
         }
     }
 
@@ -189,22 +193,24 @@ impl PolicyEnforcer {
         self.are_rules_current &= nft_table::are_tables_intact(networks).await.unwrap_or(false);
     }
 
-    /// Installs what has changed.
+    /// Installs what has changed. Returns whether the kernel has the rules of all known policies.
     async fn synchronize(
         &mut self,
         client: &ApiClient,
         peers: &mut Option<PeerWatches>,
         site_ports: SitePorts,
         events: &EventRecorder,
-    ) {
+    ) -> bool {
         // Until the policies are known, the rules from before a restart remain.
         let Some(policies) = self.policies.current() else {
             // A leader with an older version does not let nodes read policies, and pods must start nevertheless. If the
             // node has rules, the cluster has policies, and the refusal has another reason.
-            if self.policies.is_forbidden && nft_table::are_tables_intact(&[]).await.unwrap_or(false) {
+            let needs_no_rules =
+                self.policies.is_forbidden && nft_table::are_tables_intact(&[]).await.unwrap_or(false);
+            if needs_no_rules {
                 self.starting_pods.drain(..).for_each(StartingPod::start);
             }
-            return;
+            return needs_no_rules;
         };
         if policies.is_empty() {
             let had_policies = peers.take().is_some();
@@ -215,7 +221,7 @@ impl PolicyEnforcer {
                 self.finish(result, &policies, events);
             }
             self.starting_pods.drain(..).for_each(StartingPod::start);
-            return;
+            return self.are_rules_current;
         }
         let peers = peers.get_or_insert_with(|| {
             // The next change replaces the table.
@@ -223,7 +229,7 @@ impl PolicyEnforcer {
             PeerWatches::start(client)
         });
         if !peers.pods.is_ready() || !peers.namespaces.is_ready() || !peers.nodes.is_ready() {
-            return;
+            return false;
         }
         let namespaces = peers.namespaces.state();
         let (change, known_pods) = self.update_state(PolicyObjects {
@@ -239,6 +245,7 @@ impl PolicyEnforcer {
             self.finish(result, &policies, events);
         }
         self.start_protected_pods(known_pods);
+        self.are_rules_current
     }
 
     /// Without current rules, the pods that a policy selects wait for the next attempt.
@@ -343,13 +350,6 @@ async fn wait_for_peer_change(peers: &mut Option<PeerWatches>) {
             peers.changes.next().await;
             while let Some(Some(())) = peers.changes.next().now_or_never() {}
         }
-        None => std::future::pending().await,
-    }
-}
-
-async fn wait_until(time: Option<Instant>) {
-    match time {
-        Some(time) => sleep_until(time).await,
         None => std::future::pending().await,
     }
 }

@@ -11,6 +11,7 @@ mod endpoint_checks;
 
 use crate::ProxyConfig;
 use crate::frontends::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};
+use api_client::Checkpoint;
 use endpoint_checks::EndpointChecks;
 use forwarder::RuleChanges;
 use futures::FutureExt;
@@ -38,6 +39,9 @@ pub type ConnectMapError = Box<dyn std::error::Error + Send + Sync>;
 /// The services whose addresses the kernel replaces by those of endpoints when a pod connects. It stays in use while no
 /// agent runs.
 pub trait ConnectMap: std::fmt::Debug + Send + Sync {
+    /// Whether running pods may use the map of an earlier agent. After a boot, no pods run.
+    fn may_be_in_use(&self) -> bool;
+
     /// Replaces all services in one step, also those of an earlier agent.
     fn replace_services(&self, services: &DirectServices) -> Result<(), ConnectMapError>;
 
@@ -57,12 +61,14 @@ pub(crate) struct ConnectRedirect {
 }
 
 /// Changes of the services that pods can connect to directly while all endpoints respond.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CandidateChanges {
     /// By the address of the service. `None` for one that is no longer a candidate.
     services: Vec<(SocketAddr, Option<Arc<Backends>>)>,
     /// Whether all other services are no longer candidates.
     replaces_all: bool,
+    /// Is applied when the map has no endpoint that these or earlier changes remove.
+    checkpoint: Checkpoint,
 }
 
 impl ConnectRedirect {
@@ -90,7 +96,23 @@ impl ConnectRedirect {
         let services: Vec<_> = tcp_frontends.map(candidate).collect();
         if changes.replaces_all || !services.is_empty() {
             // This fails if the map cannot be changed.
-            let _ = self.changes.send(CandidateChanges { services, replaces_all: changes.replaces_all });
+            let _ = self.changes.send(CandidateChanges {
+                services,
+                replaces_all: changes.replaces_all,
+                ..CandidateChanges::default()
+            });
+        }
+    }
+
+    /// Marks the checkpoint as applied when the map no longer contradicts the table. The forwarder serves a service that the
+    /// map does not list yet.
+    pub(crate) fn finish_update(&self, checkpoint: Checkpoint) {
+        if checkpoint.is_awaited()
+            && let Err(unsent) =
+                self.changes.send(CandidateChanges { checkpoint, ..CandidateChanges::default() })
+        {
+            // No map is in use.
+            unsent.0.checkpoint.mark_applied();
         }
     }
 }
@@ -144,13 +166,23 @@ async fn maintain_map(map: Arc<dyn ConnectMap>, mut changes: mpsc::UnboundedRece
     loop {
         if !is_map_of_earlier_agent {
             candidates.update_map(&*map);
-        } else if !candidates.checks.are_pending() || replacement_deadline.is_elapsed() {
+        } else if !map.may_be_in_use()
+            || !candidates.checks.are_pending()
+            || replacement_deadline.is_elapsed()
+        {
             if let Err(error) = candidates.replace_map(map.clone()).await {
                 let error = &*error as &dyn std::error::Error;
                 tracing::warn!(error, "pods cannot connect to endpoints directly, forwarding all services");
-                return;
+                changes.close();
+                while let Some(change) = changes.recv().await {
+                    candidates.checkpoints.push(change.checkpoint);
+                }
+                return candidates.checkpoints.into_iter().for_each(Checkpoint::mark_applied);
             }
             is_map_of_earlier_agent = false;
+        }
+        if !is_map_of_earlier_agent && candidates.outdated_services.is_empty() {
+            candidates.checkpoints.drain(..).for_each(Checkpoint::mark_applied);
         }
         tokio::select! {
             change = changes.recv() => match change {
@@ -174,6 +206,8 @@ struct Candidates {
     /// Services in the map that are no longer candidates, or have other endpoints now.
     outdated_services: BTreeSet<SocketAddr>,
     checks: EndpointChecks,
+    /// The checkpoints of changes that the map may not have yet.
+    checkpoints: Vec<Checkpoint>,
 }
 
 #[derive(Debug)]
@@ -190,7 +224,8 @@ impl Candidate {
 }
 
 impl Candidates {
-    fn apply(&mut self, CandidateChanges { services, replaces_all }: CandidateChanges) {
+    fn apply(&mut self, CandidateChanges { services, replaces_all, checkpoint }: CandidateChanges) {
+        self.checkpoints.extend(Some(checkpoint).filter(Checkpoint::is_awaited));
         let mut old_services =
             if replaces_all { std::mem::take(&mut self.services) } else { BTreeMap::new() };
         for (service, backends) in services {

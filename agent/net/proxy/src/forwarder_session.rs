@@ -37,7 +37,7 @@ impl ForwarderSession {
         }
         let launcher = self.launcher.clone();
         let connection = run_blocking(move || launcher.connect()).await?;
-        self.process = Some(watch_process(connection.open_process()?)?);
+        self.process = Some(sys::register_async_fd(connection.open_process()?, Interest::READABLE)?);
         self.connection = Some(connection);
         self.settings = None;
         Ok(true)
@@ -106,10 +106,4 @@ async fn run_blocking<T: Send + 'static>(
 ) -> Result<T, ForwarderError> {
     let result = tokio::task::spawn_blocking(work).await;
     result.unwrap_or_else(|error| Err(io::Error::other(error).into()))
-}
-
-#[allow(unsafe_code)]
-fn watch_process(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` is a valid descriptor, and the only owner of it, for as long as it lives.
-    Ok(unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?)
 }

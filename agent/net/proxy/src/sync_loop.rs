@@ -34,6 +34,7 @@ pub(crate) async fn run_sync_loop(
     shutdown: CancellationToken,
 ) -> Result<(), ProxyError> {
     let mut changes = watch_objects(&config, &client);
+    let progress = client.progress().clone();
     let mut report_requests = config.metrics.receive_requests();
     let mut addresses = NodeAddresses::new(&config);
     let (events, event_writer) = EventRecorder::new(client);
@@ -48,6 +49,7 @@ pub(crate) async fn run_sync_loop(
                 Some(change) => sync.apply_change(change),
                 None => return Err(ProxyError::WatchEnded),
             },
+            () = progress.wait_until_checkpoint_is_due() => {}
             () = addresses.wait_for_change() => {}
             () = wait_for_networks(&mut config.client_address_networks) => {}
             // No routes exist without external addresses, and a failed attempt already has a scheduled retry.
@@ -63,6 +65,7 @@ pub(crate) async fn run_sync_loop(
             }
         }
         sync.apply_waiting_changes(&mut changes).await?;
+        let checkpoint = progress.checkpoint();
         if !sync.objects.are_complete() {
             continue;
         }
@@ -83,6 +86,9 @@ pub(crate) async fn run_sync_loop(
                 config
                     .load_balancer_addresses
                     .send_if_modified(|current| std::mem::replace(current, addresses) != *current);
+                if !sync.must_set_routes {
+                    sync.connect_redirect.finish_update(checkpoint);
+                }
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;

@@ -36,7 +36,8 @@ pub(crate) fn watch_objects(config: &ProxyConfig, client: &ApiClient) -> BoxStre
     let pods = ListWatch::new(ResourceApi::all(client.clone()))
         .with_field_selector(&format!("spec.nodeName={node_name}"));
     let node = ListWatch::new(ResourceApi::all(client.clone()))
-        .with_field_selector(&format!("metadata.name={node_name}"));
+        .with_field_selector(&format!("metadata.name={node_name}"))
+        .optional();
     let node_events = node.report_health_to(&config.watch_health, "node (proxy)").into_stream();
     select_all([
         start_watch(config, services, "services (proxy)", ObjectChange::Service),

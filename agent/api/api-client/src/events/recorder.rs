@@ -1,6 +1,5 @@
 //! Writes events to the API in the background. All components of the agent use it.
 
-use std::future::pending;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -8,7 +7,7 @@ use k8s_openapi::api::core::v1::Event;
 use kube_core::params::Patch;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::events::aggregator::{EventAggregator, EventWrite, single_event};
 use crate::{ApiClient, ApiError, ApiEvent, ResourceApi};
@@ -62,19 +61,11 @@ async fn write_events(client: ApiClient, mut events: mpsc::Receiver<(Timestamp, 
                 Some((time, event)) => aggregator.add(event, time, Instant::now()),
                 None => return,
             },
-            () = wait_until(aggregator.next_write_at()) => {}
+            () = sys::sleep_until_deadline(aggregator.next_write_at()) => {}
         }
         while let Some(write) = aggregator.take_due_write(Instant::now()) {
             write_event(&client, write, &mut aggregator).await;
         }
-    }
-}
-
-/// Waits until `time`, or forever if it is `None`.
-async fn wait_until(time: Option<Instant>) {
-    match time {
-        Some(time) => sleep_until(time).await,
-        None => pending().await,
     }
 }
 

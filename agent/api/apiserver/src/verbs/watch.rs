@@ -40,6 +40,8 @@ pub(crate) struct ObjectWatch {
     budget: ProcessingBudget,
     /// The revision after which changes are reported.
     pub start_revision: Revision,
+    /// The newest revision of the store when the watch was requested.
+    pub store_revision: Revision,
     watch: Box<dyn Watch>,
 }
 
@@ -85,6 +87,7 @@ impl ResourceVerbs {
             existing: existing_records.into_iter(),
             budget: ProcessingBudget::default(),
             start_revision,
+            store_revision: current,
             watch,
         })
     }

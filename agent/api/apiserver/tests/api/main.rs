@@ -39,6 +39,7 @@ mod server_side_apply;
 mod service_account_tokens;
 mod services;
 mod store_space;
+mod watch_progress;
 mod watches;
 mod websockets;
 

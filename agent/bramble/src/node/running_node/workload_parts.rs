@@ -21,7 +21,6 @@ use super::NodeStarter;
 use crate::names::cluster_dns::ClusterDns;
 use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
-use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::node::drain;
@@ -71,7 +70,8 @@ impl NodeStarter<'_> {
         if let Some(network) = pod_network.current_network() {
             policy_enforcer.add_existing_pods(network.addresses_of_pods());
         }
-        self.spawner.spawn_until_shutdown(policy_enforcer.run(self.client.clone(), site_ports));
+        let policy_client = self.client.with_progress(&self.progress.policies);
+        self.spawner.spawn_until_shutdown(policy_enforcer.run(policy_client, site_ports));
         let client_address_networks = watch::Sender::default();
         let client_address_receiver = client_address_networks.subscribe();
         let (network, probe_port) = (pod_network.clone(), self.config.kubelet_port);
@@ -92,7 +92,7 @@ impl NodeStarter<'_> {
             pod_network_controller.subscribe_to_node_changes(),
         ));
         self.spawner.spawn_until_shutdown(pod_network_controller.run(
-            self.client.clone(),
+            self.client.with_progress(&self.progress.peers),
             self.watch_health.clone(),
             self.spawner.faults.clone(),
         ));
@@ -193,10 +193,10 @@ impl NodeStarter<'_> {
     }
 
     pub(super) fn start_ingress(&self) -> watch::Receiver<SitePorts> {
-        let supervisor =
-            IngressSupervisor::new(self.config, &self.state.member.name, self.state.settings.cluster_cidr);
+        let supervisor = self.progress.ingress.clone();
         let site_ports = supervisor.subscribe_to_ports();
-        self.spawner.spawn_until_shutdown(supervisor.run(self.client.clone()));
+        self.spawner
+            .spawn_until_shutdown(supervisor.run(self.client.with_progress(&self.progress.ingress_demand)));
         site_ports
     }
 
@@ -235,7 +235,7 @@ impl NodeStarter<'_> {
                 self.state.member.addresses.clone(),
             )
         };
-        let (network, proxy_client) = (pod_network.clone(), self.client.clone());
+        let (network, proxy_client) = (pod_network.clone(), self.client.with_progress(&self.progress.proxy));
         self.spawner.spawn_with_restart("proxy", move |shutdown| {
             let (network, mut config, client) = (network.clone(), proxy_config.clone(), proxy_client.clone());
             async move {
@@ -261,7 +261,7 @@ impl NodeStarter<'_> {
             settings: settings.clone(),
             node_name: name.clone(),
             network: pod_network.clone(),
-            client: self.client.clone(),
+            client: self.client.with_progress(&self.progress.dns),
             roster: self.plane.roster.clone(),
             watch_health: self.watch_health.clone(),
             metrics: metrics.dns.clone(),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use machine_monitor::NodeFault;
+use machine_monitor::{FaultImpact, NodeFault};
 use tokio::sync::watch;
 
 /// It is cheap to clone.
@@ -10,11 +10,13 @@ use tokio::sync::watch;
 pub struct FaultRegistry(Arc<watch::Sender<Vec<NodeFault>>>);
 
 impl FaultRegistry {
-    /// Records a fault in the place of an earlier one with the same name. Logs it if it or its impact is new.
+    /// Records a fault in the place of an earlier one with the same name. Logs it if it or its impact is new, unless it is
+    /// part of each start.
     pub fn record(&self, fault: NodeFault) {
         self.0.send_if_modified(|faults| {
             let known = faults.iter_mut().find(|known| known.name == fault.name);
-            if known.as_ref().is_none_or(|known| known.impact != fault.impact) {
+            let is_new = known.as_ref().is_none_or(|known| known.impact != fault.impact);
+            if is_new && fault.impact != FaultImpact::Starting {
                 tracing::warn!(name = %fault.name, fault = fault.to_string(), "found fault");
             }
             match known {
@@ -30,10 +32,11 @@ impl FaultRegistry {
     pub fn clear(&self, name: &str) {
         self.0.send_if_modified(|faults| {
             let position = faults.iter().position(|fault| fault.name == name);
-            position
-                .map(|position| faults.remove(position))
-                .inspect(|_| tracing::info!(%name, "fault ended"))
-                .is_some()
+            let Some(fault) = position.map(|position| faults.remove(position)) else { return false };
+            if fault.impact != FaultImpact::Starting {
+                tracing::info!(%name, "fault ended");
+            }
+            true
         });
     }
 
@@ -52,8 +55,6 @@ impl FaultRegistry {
 
 #[cfg(test)]
 mod tests {
-    use machine_monitor::FaultImpact;
-
     use super::*;
 
     #[test]

@@ -30,13 +30,14 @@ pub fn api_readiness(
 }
 
 /// Load balancers stop to use the API when `/readyz` fails, and all nodes give the leader's answer. So the leader's pods
-/// count only if no other node could run them.
+/// count only if no other node could run them, or during its start, which takes a limited time.
 fn failed_check(fault: &NodeFault, is_only_node: bool) -> Option<ReadinessCheck> {
     match fault.impact {
         FaultImpact::Api | FaultImpact::Unknown => Some(ReadinessCheck::Agent),
         FaultImpact::Writes => Some(ReadinessCheck::Store),
         FaultImpact::Pods => is_only_node.then_some(ReadinessCheck::Pods),
-        FaultImpact::Starting | FaultImpact::Warning => None,
+        FaultImpact::Starting => Some(ReadinessCheck::Pods),
+        FaultImpact::Warning => None,
     }
 }
 
@@ -70,5 +71,11 @@ mod tests {
         let fault = NodeFault::with_log_remedy("kubelet", FaultImpact::Pods, "it has stopped");
         assert_eq!(failed_check(&fault, true), Some(ReadinessCheck::Pods));
         assert_eq!(failed_check(&fault, false), None);
+    }
+
+    #[test]
+    fn starting_leader_is_not_ready() {
+        let fault = NodeFault::with_log_remedy("services", FaultImpact::Starting, "they do not work yet");
+        assert_eq!(failed_check(&fault, false), Some(ReadinessCheck::Pods));
     }
 }

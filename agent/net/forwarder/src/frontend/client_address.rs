@@ -4,11 +4,11 @@
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
-use nix::errno::Errno;
 use nix::libc;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+use sys::set_socket_option;
 
 use crate::protocol::settings::ForwarderSettings;
 
@@ -37,7 +37,7 @@ pub(crate) fn open_endpoint_socket(
     if let Some(source) = settings.preserved_client_address(client, endpoint.ip()) {
         bind_to_client_address(&socket, source, settings.client_address_mark)?;
     } else if let Some(mark) = settings.pod_mark(client, endpoint.ip()) {
-        set_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
+        set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
     }
     Ok(socket)
 }
@@ -45,29 +45,12 @@ pub(crate) fn open_endpoint_socket(
 /// Binds a socket to the address of another machine. Replies to that address must be routed back to this node.
 fn bind_to_client_address(socket: &OwnedFd, client: IpAddr, mark: u32) -> io::Result<()> {
     match client {
-        IpAddr::V4(_) => set_option(socket, libc::SOL_IP, libc::IP_TRANSPARENT, 1)?,
-        IpAddr::V6(_) => set_option(socket, libc::SOL_IPV6, libc::IPV6_TRANSPARENT, 1)?,
+        IpAddr::V4(_) => set_socket_option(socket, libc::SOL_IP, libc::IP_TRANSPARENT, 1)?,
+        IpAddr::V6(_) => set_socket_option(socket, libc::SOL_IPV6, libc::IPV6_TRANSPARENT, 1)?,
     }
-    // The kernel chooses the port later, when it knows the endpoint. One port can then serve many endpoints.
-    set_option(socket, libc::SOL_IP, libc::IP_BIND_ADDRESS_NO_PORT, 1)?;
+    sys::defer_port_selection(socket)?;
     if mark != 0 {
-        set_option(socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
+        set_socket_option(socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
     }
     Ok(rustix::net::bind(socket, &SocketAddr::new(client, 0))?)
-}
-
-#[allow(unsafe_code)]
-fn set_option(socket: &OwnedFd, level: libc::c_int, option: libc::c_int, value: u32) -> io::Result<()> {
-    // SAFETY: the kernel reads an integer of that size, which outlives the call.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            option,
-            (&raw const value).cast(),
-            size_of_val(&value) as libc::socklen_t,
-        )
-    };
-    Errno::result(result)?;
-    Ok(())
 }

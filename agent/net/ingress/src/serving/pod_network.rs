@@ -2,15 +2,10 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsRawFd;
 use std::sync::{PoisonError, RwLock};
 
 use ipnet::Ipv4Net;
-use nix::libc;
 use tokio::net::{TcpSocket, TcpStream};
-
-/// The names of the pods' bridge and of the tunnels begin with this.
-const POD_INTERFACE_PREFIX: &str = "bram";
 
 /// Selects the source address of connections, so that applications and policies see addresses of one range, whichever
 /// node has received the request. With IPv6, the routes to pods do this.
@@ -34,28 +29,10 @@ impl PodConnector {
             _ => return TcpStream::connect(address).await,
         };
         let socket = TcpSocket::new_v4()?;
-        defer_port_selection(&socket)?;
+        sys::defer_port_selection(&socket)?;
         socket.bind((gateway, 0).into())?;
         socket.connect(address).await
     }
-}
-
-/// Lets the kernel select the port when it knows the endpoint, so that one port can serve many endpoints.
-#[allow(unsafe_code)]
-fn defer_port_selection(socket: &TcpSocket) -> io::Result<()> {
-    let value: libc::c_int = 1;
-    // SAFETY: the pointer is valid during the call, and the length is that of the value.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_IP,
-            libc::IP_BIND_ADDRESS_NO_PORT,
-            (&raw const value).cast(),
-            size_of_val(&value) as libc::socklen_t,
-        )
-    };
-    nix::errno::Errno::result(result)?;
-    Ok(())
 }
 
 /// Whether the client is a pod that uses its link-local address, by which NetworkPolicies do not recognize it.
@@ -63,7 +40,7 @@ pub(crate) fn is_link_local_pod(stream: &TcpStream, client: SocketAddr) -> bool 
     let SocketAddr::V6(client) = client else { return false };
     client.ip().is_unicast_link_local()
         && rustix::net::netdevice::index_to_name(stream, client.scope_id())
-            .map_or(true, |name| name.starts_with(POD_INTERFACE_PREFIX))
+            .map_or(true, |name| name.starts_with(sys::CLUSTER_INTERFACE_PREFIX))
 }
 
 #[cfg(test)]

@@ -18,13 +18,21 @@ pub async fn watch_ingress_demand(
     demand: watch::Sender<Option<BTreeSet<u16>>>,
 ) {
     let (objects, mut changes) = RouteObjectWatch::start(&client);
-    while changes.next().await.is_some() {
+    loop {
+        tokio::select! {
+            change = changes.next() => if change.is_none() { return },
+            () = client.progress().wait_until_checkpoint_is_due() => {}
+        }
+        let checkpoint = client.progress().checkpoint();
         let ports = objects
             .current_objects()
             // A pending list may contain the Gateways that the running process serves.
             .filter(|objects| !(objects.is_empty() && objects.gateways.has_pending_lists))
             .map(|objects| requested_ports(&objects, ingress_ports));
         demand.send_if_modified(|value| std::mem::replace(value, ports.clone()) != ports);
+        if ports.is_some() {
+            checkpoint.mark_applied();
+        }
     }
 }
 

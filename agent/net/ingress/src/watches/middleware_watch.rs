@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api_client::watch::{ListWatch, ObjectStore};
+use api_client::watch::ListWatch;
 use api_client::{ApiClient, ResourceApi};
 use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
@@ -29,7 +29,15 @@ impl MiddlewareWatch {
     pub fn start(client: &ApiClient) -> (Self, BoxStream<'static, ()>) {
         let (sender, groups) = watch::channel(GroupObjects::default());
         let tasks = std::array::from_fn(|index| {
-            AbortOnDropHandle::new(tokio::spawn(watch_group(client.clone(), index, sender.clone())))
+            // This object exists while a definition of the group is installed.
+            let selector = format!("metadata.name={VERSION}.{}", MIDDLEWARE_GROUPS[index]);
+            let api_service = ListWatch::new(ResourceApi::all(client.clone())).with_field_selector(&selector);
+            AbortOnDropHandle::new(tokio::spawn(watch_group(
+                client.clone(),
+                api_service,
+                index,
+                sender.clone(),
+            )))
         });
         let changes = unfold(groups.clone(), |mut groups| async move {
             groups.changed().await.ok()?;
@@ -50,16 +58,18 @@ pub(crate) fn middleware_api(client: &ApiClient, group: &str) -> ResourceApi<Dyn
     ResourceApi::all_with(client.clone(), &ApiResource::from_gvk_with_plural(&kind, "middlewares"))
 }
 
-async fn watch_group(client: ApiClient, index: usize, groups: watch::Sender<GroupObjects>) {
+async fn watch_group(
+    client: ApiClient,
+    api_service: ListWatch<APIService>,
+    index: usize,
+    groups: watch::Sender<GroupObjects>,
+) {
     let group = MIDDLEWARE_GROUPS[index];
     let publish = |objects| groups.send_modify(|groups| groups[index] = Some(objects));
-    // This object exists while a definition of the group is installed.
-    let selector = format!("metadata.name={VERSION}.{group}");
-    let (api_service, mut api_changes): (ObjectStore<APIService>, _) =
-        start_watch(ListWatch::new(ResourceApi::all(client.clone())).with_field_selector(&selector));
+    let (api_service, mut api_changes) = start_watch(api_service.optional());
     while api_changes.next().await.is_some() {
         if !api_service.state().is_empty() {
-            let (store, mut changes) = start_watch(ListWatch::new(middleware_api(&client, group)));
+            let (store, mut changes) = start_watch(ListWatch::new(middleware_api(&client, group)).optional());
             loop {
                 tokio::select! {
                     Some(()) = changes.next() => publish(store.state()),

@@ -25,7 +25,7 @@ pub struct NodeIpv6Addresses {
 }
 
 /// All interfaces of this crate on the host have names with this prefix. In those of pods, a hash follows.
-pub(crate) const INTERFACE_PREFIX: &str = "bram";
+pub(crate) const INTERFACE_PREFIX: &str = sys::CLUSTER_INTERFACE_PREFIX;
 /// The kernel's limit for interface names, without the terminating zero.
 pub(crate) const INTERFACE_NAME_LEN: usize = 15;
 

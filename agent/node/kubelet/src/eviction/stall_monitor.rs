@@ -44,7 +44,5 @@ fn create_trigger() -> io::Result<AsyncFd<OwnedFd>> {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::open(MEMORY_PRESSURE_FILE, flags, Mode::empty())?;
     rustix::io::write(&file, STALL_TRIGGER)?;
-    // SAFETY: The `AsyncFd` owns the descriptor, and `OwnedFd` neither replaces nor closes it while it exists.
-    #[allow(unsafe_code)]
-    Ok(unsafe { AsyncFd::register_with_interest(file, Interest::PRIORITY) }?)
+    sys::register_async_fd(file, Interest::PRIORITY)
 }

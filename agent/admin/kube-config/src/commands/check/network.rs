@@ -15,8 +15,6 @@ const DEFAULT_HOSTNAMES: [&str; 5] = ["raspberrypi", "raspberry", "debian", "ubu
 pub(super) const NAME_REMEDY: &str =
     "give each node a name of its own, for example `hostnamectl set-hostname node2`";
 
-/// The names of the agent's network interfaces begin with this.
-const OWN_INTERFACE_PREFIX: &str = "bram";
 /// The interface of routes that reject packets. The agent has such a route for services.
 const NO_INTERFACE: &str = "*";
 
@@ -53,7 +51,7 @@ impl ConnectedNetworks {
         let is_connected = |route: &&procfs::net::RouteEntry| {
             route.gateway.is_unspecified()
                 && !route.mask.is_unspecified()
-                && !route.iface.starts_with(OWN_INTERFACE_PREFIX)
+                && !route.iface.starts_with(sys::CLUSTER_INTERFACE_PREFIX)
                 && route.iface != NO_INTERFACE
         };
         let networks = routes.iter().filter(is_connected);

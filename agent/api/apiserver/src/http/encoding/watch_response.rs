@@ -34,6 +34,9 @@ struct WatchParams {
     /// Send a bookmark after the existing objects.
     bookmark_initial_events: bool,
     bookmarks: bool,
+    /// Send a bookmark after the changes that the store already has. With this extension of Bramble, a client learns at once
+    /// that a quiet kind has not changed.
+    bookmark_progress: bool,
     timeout: Duration,
 }
 
@@ -64,7 +67,8 @@ impl WatchParams {
             None if revision.is_none() => (WatchStart::Existing { min_revision: None }, false),
             _ => (WatchStart::After(revision), false),
         };
-        Ok(Self { start, bookmark_initial_events, bookmarks, timeout })
+        let bookmark_progress = bookmarks && query.get_bool("sendProgressBookmark");
+        Ok(Self { start, bookmark_initial_events, bookmarks, bookmark_progress, timeout })
     }
 }
 
@@ -110,6 +114,8 @@ struct WatchStream {
     watch: ObjectWatch,
     /// Revision of the bookmark after the existing objects; `None` if there is none or it was sent.
     initial_bookmark: Option<Revision>,
+    /// A bookmark is due when the watch has reached this revision; `None` if none was requested or it was sent.
+    progress_bookmark: Option<Revision>,
     encoded_events: VecDeque<Bytes>,
     is_leader: watch::Receiver<bool>,
     bookmarks: Option<Interval>,
@@ -140,6 +146,7 @@ impl WatchStream {
             kind,
             format,
             initial_bookmark: params.bookmark_initial_events.then_some(watch.start_revision),
+            progress_bookmark: params.bookmark_progress.then_some(watch.store_revision),
             last_bookmark: watch.start_revision,
             watch,
             encoded_events: VecDeque::new(),
@@ -197,11 +204,14 @@ impl WatchStream {
         enum WatchStep {
             Event(Option<Arc<KvEvent>>),
             Bookmark,
+            CheckProgress,
             End,
         }
         let next = tokio::select! {
             event = self.watch.next_event() => WatchStep::Event(event),
             () = wait_for_bookmark(&mut self.bookmarks) => WatchStep::Bookmark,
+            // `next_event` does not return after it has skipped the last event that the selectors exclude.
+            () = tokio::task::yield_now(), if self.progress_bookmark.is_some() => WatchStep::CheckProgress,
             _ = self.is_leader.wait_for(|is_leader| !is_leader) => WatchStep::End,
             () = tokio::time::sleep_until(self.deadline) => WatchStep::End,
         };
@@ -218,6 +228,12 @@ impl WatchStream {
                 let revision = self.watch.progress_revision();
                 if revision > self.last_bookmark && self.push_bookmark_event(revision, false).is_err() {
                     self.is_finished = true;
+                }
+            }
+            WatchStep::CheckProgress => {
+                let revision = self.watch.progress_revision();
+                if self.progress_bookmark.take_if(|due_revision| revision >= *due_revision).is_some() {
+                    self.is_finished = self.push_bookmark_event(revision, false).is_err();
                 }
             }
             WatchStep::Event(None) | WatchStep::End => self.is_finished = true,

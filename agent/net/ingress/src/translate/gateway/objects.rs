@@ -56,6 +56,8 @@ pub(crate) async fn watch_gateway_objects(
         }
         let publish_objects = publish_changes(&client, &objects);
         tokio::select! {
+            // The new watches have to exist before the watch of the APIService reports its progress.
+            biased;
             () = publish_objects => return,
             () = async {
                 while api_changes.next().await.is_some() && !api_service.state().is_empty() {}
@@ -66,15 +68,17 @@ pub(crate) async fn watch_gateway_objects(
 }
 
 async fn publish_changes(client: &ApiClient, objects: &watch::Sender<Option<Arc<GatewayObjects>>>) {
+    let mut first_lists_hold = Some(client.progress().hold("definitions of the Gateway API"));
     let (classes, class_changes) =
-        start_watch(ListWatch::<GatewayClass>::new(gateway_api(client, "GatewayClass")));
-    let (gateways, gateway_changes) = start_watch(ListWatch::<Gateway>::new(gateway_api(client, "Gateway")));
+        start_watch(ListWatch::<GatewayClass>::new(gateway_api(client, "GatewayClass")).optional());
+    let (gateways, gateway_changes) =
+        start_watch(ListWatch::<Gateway>::new(gateway_api(client, "Gateway")).optional());
     let (http_routes, http_changes) =
-        start_watch(ListWatch::<GatewayRoute>::new(gateway_api(client, "HTTPRoute")));
+        start_watch(ListWatch::<GatewayRoute>::new(gateway_api(client, "HTTPRoute")).optional());
     let (grpc_routes, grpc_changes) =
-        start_watch(ListWatch::<GatewayRoute>::new(gateway_api(client, "GRPCRoute")));
+        start_watch(ListWatch::<GatewayRoute>::new(gateway_api(client, "GRPCRoute")).optional());
     let (grants, grant_changes) =
-        start_watch(ListWatch::<ReferenceGrant>::new(gateway_api(client, "ReferenceGrant")));
+        start_watch(ListWatch::<ReferenceGrant>::new(gateway_api(client, "ReferenceGrant")).optional());
     let (namespaces, namespace_changes) =
         start_watch(ListWatch::<Namespace>::new(ResourceApi::all(client.clone())));
     let mut changes = select_all([
@@ -114,6 +118,9 @@ async fn publish_changes(client: &ApiClient, objects: &watch::Sender<Option<Arc<
                 grants: grants.state(),
                 namespaces: namespaces.state(),
             })));
+        }
+        if !has_pending_lists {
+            drop(first_lists_hold.take());
         }
     }
 }
