@@ -27,7 +27,7 @@ pub struct NodeProgress {
 
 impl NodeProgress {
     pub fn new(client: ApiClient, ingress: IngressSupervisor) -> Self {
-        let [peers, proxy, policies, dns, ingress_demand] = Default::default();
+        let [peers, proxy, policies, dns, ingress_demand]: [WatchProgress; 5] = Default::default();
         Self { client, peers, proxy, policies, dns, ingress_demand, ingress }
     }
 

@@ -174,7 +174,7 @@ async fn maintain_map(map: Arc<dyn ConnectMap>, mut changes: mpsc::UnboundedRece
                 let error = &*error as &dyn std::error::Error;
                 tracing::warn!(error, "pods cannot connect to endpoints directly, forwarding all services");
                 changes.close();
-                while let Some(change) = changes.recv().await {
+                while let Ok(change) = changes.try_recv() {
                     candidates.checkpoints.push(change.checkpoint);
                 }
                 return candidates.checkpoints.into_iter().for_each(Checkpoint::mark_applied);
