@@ -7,6 +7,7 @@ mod addon_messages;
 mod address_messages;
 mod agent_defaults;
 mod backup_messages;
+mod catch_up_messages;
 mod client;
 mod faults;
 mod image_messages;
@@ -24,6 +25,7 @@ pub use agent_defaults::{
     DEFAULT_STATUS_PORT, NODE_STATE_FILE, node_name_or_hostname,
 };
 pub use backup_messages::{BackupRequest, RestoreRequest, describe_age};
+pub use catch_up_messages::{CatchUpReport, CatchUpRequest, PartProgress};
 pub use client::{AGENT_SOCKET, AgentRequestError, call_agent, request_agent_info};
 pub use faults::no_leader_fault;
 pub use image_messages::{ImageCommand, NodeImage};
