@@ -2,7 +2,7 @@
 //! it.
 
 mod logging;
-pub(crate) mod poll_monitor;
+mod poll_monitor;
 pub(crate) mod preconditions;
 pub(crate) mod recent_log;
 

@@ -2,4 +2,3 @@
 
 mod api_outage;
 mod damaged_files;
-mod poll_time;

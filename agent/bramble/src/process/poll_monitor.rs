@@ -28,10 +28,10 @@ const KIND_FIELDS: [&str; 5] = ["future", "controller", "kind", "verb", "resourc
 /// What a thread did during a poll. This does not depend on other processes, because the time in which the thread
 /// waited for a processor is not part of it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PollTime {
-    pub computing: Duration,
+struct PollTime {
+    computing: Duration,
     /// How long the thread slept, for example until a file was on disk or another thread released a lock.
-    pub blocked: Duration,
+    blocked: Duration,
 }
 
 impl PollTime {
@@ -53,7 +53,7 @@ impl PollTime {
 }
 
 /// The clocks of the calling thread.
-pub struct ThreadClocks {
+struct ThreadClocks {
     wall_time: Duration,
     cpu_time: Duration,
     /// How long the thread waited for a processor.
@@ -62,7 +62,7 @@ pub struct ThreadClocks {
 }
 
 impl ThreadClocks {
-    pub fn read() -> Self {
+    fn read() -> Self {
         let read_clock = |id| clock_gettime(id).try_into().unwrap_or_default();
         Self {
             wall_time: read_clock(ClockId::Monotonic),
@@ -74,7 +74,7 @@ impl ThreadClocks {
     }
 
     /// What the thread did since these clocks were read.
-    pub fn elapsed(&self) -> PollTime {
+    fn elapsed(&self) -> PollTime {
         let now = Self::read();
         let computing = now.cpu_time.saturating_sub(self.cpu_time);
         let run_queue_time = now.run_queue_time.saturating_sub(self.run_queue_time);
@@ -118,11 +118,11 @@ thread_local! {
 
 /// What a span tells about its task.
 #[derive(Clone, Debug, Default)]
-pub struct TaskDescription {
+struct TaskDescription {
     /// The name of the span, and the fields that all tasks of the same kind share.
-    pub kind: String,
+    kind: String,
     /// The other fields.
-    pub details: String,
+    details: String,
 }
 
 impl Visit for TaskDescription {
@@ -137,8 +137,8 @@ type ReportPoll = dyn Fn(&TaskDescription, PollTime) + Send + Sync;
 /// Reports all polls that take longer than `limit`.
 #[derive(Clone)]
 pub struct PollMonitor {
-    pub limit: PollTime,
-    pub report: Arc<ReportPoll>,
+    limit: PollTime,
+    report: Arc<ReportPoll>,
 }
 
 /// Returns a monitor that logs long polls if `BRAMBLE_MAX_POLL_MS` is set.
@@ -236,5 +236,44 @@ impl<S: tracing::Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanLayer {
         {
             (self.0.report)(description, time);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use tracing_subscriber::layer::SubscriberExt;
+
+    use super::*;
+
+    /// Runs one poll in a span, and returns the tasks with a span that were reported.
+    fn reported_tasks(limit: Duration) -> Vec<(String, String)> {
+        let (sender, reports) = mpsc::channel();
+        let report =
+            move |task: &TaskDescription, _| drop(sender.send((task.kind.clone(), task.details.clone())));
+        let monitor =
+            PollMonitor { limit: PollTime { computing: limit, blocked: limit }, report: Arc::new(report) };
+        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(monitor.layer()));
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        monitor.watch_threads(builder.enable_time());
+        builder.build().unwrap().block_on(async {
+            // A thread is measured after it has slept once.
+            while THREAD_STATE.with_borrow(|thread| thread.gap_start.is_none()) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            tracing::trace_span!("task", verb = "get", number = 7)
+                .in_scope(|| std::thread::sleep(Duration::from_millis(1)));
+        });
+        reports.try_iter().filter(|(kind, _)| kind != TASKS_WITHOUT_SPAN).collect()
+    }
+
+    #[test]
+    fn poll_above_the_limit_is_reported_with_its_task() {
+        assert_eq!(
+            reported_tasks(Duration::ZERO),
+            [("task verb=\"get\"".to_owned(), " number=7".to_owned())]
+        );
+        assert_eq!(reported_tasks(Duration::MAX), []);
     }
 }
