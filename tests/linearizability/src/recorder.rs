@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio_rustls::rustls::ClientConfig;
 
 use crate::history::{FaultRecord, History, Micros, Operation, Revision, WatchStream};
-pub use api_connection::ClientCredentials;
 use object_client::ObjectClient;
 use object_watcher::ObjectWatcher;
 
@@ -30,14 +30,15 @@ const CLIENTS_PER_NODE: usize = 2;
 const KEYS: usize = 3;
 /// After the last fault ended, each client has to write this often.
 const FINAL_WRITES_PER_CLIENT: u64 = 5;
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Without faults, timeouts grow by the elapsed time divided by this number.
+const TIMEOUT_GROWTH_DIVISOR: u64 = 4;
 
 /// Where the clients connect to, and which objects they use.
 #[derive(Clone, Debug)]
 pub struct RecorderConfig {
     /// The API address of each node. The first is node 1.
     pub addresses: Vec<SocketAddr>,
-    pub credentials: ClientCredentials,
+    pub tls: Arc<ClientConfig>,
     pub namespace: String,
     /// Keys begin with this name. It must be new for each recording.
     pub name: String,
@@ -50,6 +51,8 @@ struct SharedState {
     config: RecorderConfig,
     start: Instant,
     is_stopping: AtomicBool,
+    /// The time since which no fault is injected. `Micros::MAX` while faults are injected.
+    undisturbed_since: AtomicU64,
     /// Number of successful writes of each client.
     write_counts: Vec<AtomicU64>,
     next_write: AtomicU64,
@@ -60,6 +63,13 @@ struct SharedState {
 impl SharedState {
     fn now(&self) -> Micros {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(Micros::MAX)
+    }
+
+    /// During faults, timeouts are short, so that clients soon try again. Before and after the faults, requests have
+    /// to succeed, so timeouts grow until they suffice for a slow machine.
+    fn extend_timeout(&self, timeout: Duration) -> Duration {
+        let undisturbed_time = self.now().saturating_sub(self.undisturbed_since.load(Ordering::Relaxed));
+        timeout + Duration::from_micros(undisturbed_time / TIMEOUT_GROWTH_DIVISOR)
     }
 
     fn keys(&self) -> Vec<String> {
@@ -85,6 +95,7 @@ impl Recording {
             config,
             start: Instant::now(),
             is_stopping: AtomicBool::new(false),
+            undisturbed_since: AtomicU64::new(0),
             write_counts: (0..client_count).map(|_| AtomicU64::new(0)).collect(),
             next_write: AtomicU64::new(1),
             last_revision: AtomicU64::new(Revision::MAX),
@@ -102,6 +113,7 @@ impl Recording {
         });
         // If the thread has failed, `finish` returns its error.
         let _ = has_started.recv();
+        shared.undisturbed_since.store(Micros::MAX, Ordering::Relaxed);
         Ok(Self { shared, thread, faults: Vec::new() })
     }
 
@@ -115,15 +127,16 @@ impl Recording {
 
     /// Waits until each client has written successfully several times, stops them, and returns what they saw.
     pub fn finish(self) -> Result<History, String> {
+        self.shared.undisturbed_since.store(self.now(), Ordering::Relaxed);
         let counts = || self.shared.write_counts.iter().map(|count| count.load(Ordering::Relaxed));
         let final_counts: Vec<u64> = counts().map(|count| count + FINAL_WRITES_PER_CLIENT).collect();
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        while !self.thread.is_finished() && counts().zip(&final_counts).any(|(count, last)| count < *last) {
-            if Instant::now() > deadline {
-                return Err(format!("after {RECOVERY_TIMEOUT:?}, not every client can write again"));
+        tests::poll_until(|| {
+            let is_behind = counts().zip(&final_counts).any(|(count, last)| count < *last);
+            if is_behind && !self.thread.is_finished() {
+                return Err("not every client can write after the last fault".to_owned());
             }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            Ok(())
+        })?;
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         let mut history = self.thread.join().map_err(|_| "a client panicked".to_owned())??;
         history.faults = self.faults;

@@ -1,17 +1,18 @@
 //! Clients of a real cluster read, write and watch while nodes fail. What they saw has to be possible in a
 //! cluster that never fails.
 //!
-//! The faults are random. `BRAMBLE_FAULT_SEED` repeats those of an earlier run, and `BRAMBLE_FAULT_ROUNDS` sets
-//! the number of rounds.
+//! A seed determines the faults: `BRAMBLE_FAULT_SEED`, or else `PROPTEST_RNG_SEED` as for the property tests. Without
+//! both, the seed is random. `BRAMBLE_FAULT_ROUNDS` sets the number of rounds.
 
 use std::fs::{self, File};
 use std::io::BufWriter;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use linearizability::faults::{Fault, FaultChooser, FaultyCluster, NODES, isolated_frozen_leader};
 use linearizability::history::FaultRecord;
-use linearizability::recorder::{ClientCredentials, RecorderConfig, Recording};
+use linearizability::recorder::{RecorderConfig, Recording};
 use linearizability::{History, check_history};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -36,16 +37,19 @@ fn number_from_environment(name: &str) -> Option<u64> {
 }
 
 fn run_rounds(name: &str, default_rounds: u64) {
-    let seed = number_from_environment("BRAMBLE_FAULT_SEED").unwrap_or_else(|| rand::rng().random());
+    let seed = number_from_environment("BRAMBLE_FAULT_SEED")
+        .or_else(|| number_from_environment("PROPTEST_RNG_SEED"))
+        .unwrap_or_else(|| rand::rng().random());
     let rounds = number_from_environment("BRAMBLE_FAULT_ROUNDS").unwrap_or(default_rounds);
     println!("BRAMBLE_FAULT_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let cluster = FaultyCluster::start(name);
-    let kubeconfig = cluster.cluster.run(1, "kubectl config view --raw -o json");
-    let kubeconfig = serde_json::from_str(&kubeconfig).expect("kubectl prints JSON");
+    let kubeconfig = cluster.cluster.run(1, "cat /var/lib/bramble/kubeconfig");
     let mut config = RecorderConfig {
         addresses: cluster.api_addresses(),
-        credentials: ClientCredentials::from_kubeconfig(&kubeconfig).expect("a kubeconfig with certificates"),
+        tls: Arc::new(
+            tests::tls_config_from_kubeconfig(&kubeconfig).expect("a kubeconfig with certificates"),
+        ),
         namespace: "default".to_owned(),
         name: String::new(),
         seed,

@@ -1,11 +1,8 @@
 //! An HTTP/1.1 connection to the Kubernetes API. It never repeats a request, unlike most client libraries.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -16,41 +13,15 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use super::SharedState;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Short, so that clients soon ask another leader. A request that times out may still have an effect.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
-
-/// The certificates of a kubeconfig.
-#[derive(Clone, Debug)]
-pub struct ClientCredentials(Arc<ClientConfig>);
-
-impl ClientCredentials {
-    /// Reads the first cluster and user of a kubeconfig in JSON form.
-    pub fn from_kubeconfig(kubeconfig: &Value) -> Result<Self, AnyError> {
-        let read_pem = |pointer: &str| -> Result<Vec<u8>, AnyError> {
-            let text = kubeconfig.pointer(pointer).and_then(Value::as_str);
-            Ok(BASE64_STANDARD.decode(text.ok_or_else(|| format!("the kubeconfig has no {pointer}"))?)?)
-        };
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(&read_pem(
-            "/clusters/0/cluster/certificate-authority-data",
-        )?)?)?;
-        let certificate = read_pem("/users/0/user/client-certificate-data")?;
-        let chain = CertificateDer::pem_slice_iter(&certificate).collect::<Result<Vec<_>, _>>()?;
-        let key = PrivateKeyDer::from_pem_slice(&read_pem("/users/0/user/client-key-data")?)?;
-        let config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)?;
-        Ok(Self(Arc::new(config)))
-    }
-}
 
 #[derive(Debug)]
 pub(super) enum RequestError {
@@ -70,17 +41,19 @@ pub(super) struct ApiResponse {
 pub(super) struct ApiConnection(SendRequest<Full<Bytes>>);
 
 impl ApiConnection {
-    pub async fn connect(address: SocketAddr, credentials: &ClientCredentials) -> Result<Self, AnyError> {
+    /// `node` is an index of [`super::RecorderConfig::addresses`].
+    pub async fn connect(shared: &SharedState, node: usize) -> Result<Self, AnyError> {
+        let address = shared.config.addresses[node];
         let connect = async {
             let tcp = TcpStream::connect(address).await?;
             tcp.set_nodelay(true)?;
-            let connector = TlsConnector::from(Arc::clone(&credentials.0));
+            let connector = TlsConnector::from(Arc::clone(&shared.config.tls));
             let tls = connector.connect(ServerName::from(address.ip()), tcp).await?;
             let (sender, connection) = http1::handshake(TokioIo::new(tls)).await?;
             tokio::spawn(connection);
             Ok(Self(sender))
         };
-        timeout(CONNECT_TIMEOUT, connect).await?
+        timeout(shared.extend_timeout(CONNECT_TIMEOUT), connect).await?
     }
 
     /// Whether the server has kept the connection open.
@@ -91,6 +64,7 @@ impl ApiConnection {
     /// Sends a request and reads the whole response.
     pub async fn request(
         &mut self,
+        shared: &SharedState,
         method: Method,
         uri: &str,
         body: Option<&Value>,
@@ -104,7 +78,7 @@ impl ApiConnection {
             let body = serde_json::from_slice(&bytes).unwrap_or_default();
             Ok(ApiResponse { status, has_retry_after, body })
         };
-        let result = timeout(REQUEST_TIMEOUT, exchange).await;
+        let result = timeout(shared.extend_timeout(REQUEST_TIMEOUT), exchange).await;
         result.unwrap_or_else(|_| Err(RequestError::OutcomeUnknown("no response in time".to_owned())))
     }
 

@@ -18,8 +18,6 @@ use crate::history::{Micros, ObjectVersion, Operation, Request, Response, Revisi
 /// Average time between two requests of a client. It limits the load on the cluster.
 const AVERAGE_PAUSE: Duration = Duration::from_millis(40);
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
-/// Time for the last operations of a recording, when no fault is left.
-const FINAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct ObjectClient {
     shared: Arc<SharedState>,
@@ -80,23 +78,20 @@ impl ObjectClient {
         let shared = Arc::clone(&self.shared);
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => {
-                let address = shared.config.addresses[self.node];
-                match ApiConnection::connect(address, &shared.config.credentials).await {
-                    Ok(connection) => connection,
-                    Err(_) => {
-                        tokio::time::sleep(RECONNECT_DELAY).await;
-                        return None;
-                    }
+            None => match ApiConnection::connect(&shared, self.node).await {
+                Ok(connection) => connection,
+                Err(_) => {
+                    tokio::time::sleep(RECONNECT_DELAY).await;
+                    return None;
                 }
-            }
+            },
         };
         if !connection.is_ready().await {
             return None;
         }
         let (method, uri, body) = build_request(&shared, &request);
         let start = shared.now();
-        let response = match connection.request(method, &uri, body.as_ref()).await {
+        let response = match connection.request(&shared, method, &uri, body.as_ref()).await {
             Ok(response) => {
                 self.connection = Some(connection);
                 interpret_response(&request, &response)
@@ -159,7 +154,7 @@ impl ObjectClient {
         create_request: impl Fn(&SharedState) -> Request,
         is_expected: impl Fn(&Response) -> bool,
     ) -> Result<Response, String> {
-        let deadline = Instant::now() + FINAL_TIMEOUT;
+        let deadline = Instant::now() + tests::WAIT_DEADLINE;
         let mut last_response = None;
         while Instant::now() < deadline {
             let request = create_request(&self.shared);

@@ -23,8 +23,6 @@ use crate::history::{
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// Without an event for this long, the watcher resumes its watch over a new connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A watcher that does not reach the last revision within this time has lost its watch.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_EVENTS_PER_STREAM: usize = 200;
 /// How many events a resumed watch repeats at most.
 const MAX_REPEATED_EVENTS: usize = 5;
@@ -47,6 +45,7 @@ pub(super) struct ObjectWatcher {
 struct EventReader {
     body: Incoming,
     buffer: Vec<u8>,
+    idle_timeout: Duration,
 }
 
 impl EventReader {
@@ -57,7 +56,7 @@ impl EventReader {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return serde_json::from_slice(&line).ok();
             }
-            let frame = timeout(IDLE_TIMEOUT, self.body.frame()).await.ok()??.ok()?;
+            let frame = timeout(self.idle_timeout, self.body.frame()).await.ok()??.ok()?;
             self.buffer.extend_from_slice(frame.data_ref()?);
         }
     }
@@ -79,7 +78,7 @@ impl ObjectWatcher {
 
     /// Reads the existing objects, so that the watch covers everything that happens from now on.
     pub async fn list_and_watch(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let deadline = Instant::now() + tests::WAIT_DEADLINE;
         while self.next_revision.is_none() {
             if Instant::now() > deadline {
                 return Err(format!("a watch through node {} does not begin", self.node + 1));
@@ -98,7 +97,7 @@ impl ObjectWatcher {
                 return Ok((self.lists, self.streams));
             }
             if last_revision != Revision::MAX {
-                let deadline = *deadline.get_or_insert_with(|| Instant::now() + CATCH_UP_TIMEOUT);
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + tests::WAIT_DEADLINE);
                 if Instant::now() > deadline {
                     return Err(format!(
                         "a watch through node {} stays at revision {}, before {last_revision}",
@@ -114,8 +113,7 @@ impl ObjectWatcher {
     /// Watches until the stream ends, or for a random number of events.
     async fn watch_once(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let address = shared.config.addresses[self.node];
-        let Ok(mut connection) = ApiConnection::connect(address, &shared.config.credentials).await else {
+        let Ok(mut connection) = ApiConnection::connect(&shared, self.node).await else {
             tokio::time::sleep(RECONNECT_DELAY).await;
             return;
         };
@@ -125,13 +123,14 @@ impl ObjectWatcher {
         };
         let uri = format!("{}&watch=true&allowWatchBookmarks=true&{parameters}", collection_uri(&shared));
         let start = shared.now();
-        let response = timeout(IDLE_TIMEOUT, connection.send(Method::GET, &uri, None)).await;
+        let idle_timeout = shared.extend_timeout(IDLE_TIMEOUT);
+        let response = timeout(idle_timeout, connection.send(Method::GET, &uri, None)).await;
         let Ok(Ok(response)) = response else { return };
         if response.status() != StatusCode::OK {
             tokio::time::sleep(RECONNECT_DELAY).await;
             return;
         }
-        let mut reader = EventReader { body: response.into_body(), buffer: Vec::new() };
+        let mut reader = EventReader { body: response.into_body(), buffer: Vec::new(), idle_timeout };
         let after_revision = match self.next_revision {
             Some(revision) => revision,
             None => match self.read_initial_objects(&mut reader, start).await {
