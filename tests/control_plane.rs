@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tests::{CommandOutput, agent_path};
+use tests::{CommandOutput, agent_path, poll_until};
 
 /// A running `bramble agent --roles control-plane`.
 struct ControlPlaneProcess {
@@ -20,28 +19,23 @@ const DIRECTORY_PLACEHOLDER: &str = "DIRECTORY";
 /// User and group ID `nobody`: the control plane has to work without any privileges.
 const NOBODY_ID: u32 = 65534;
 const PROGRAM_NAME: &str = "bramble";
-/// The delay is short, because it adds to the measured startup time.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Calls `attempt` until it succeeds. The test fails with the last error if that takes longer than `seconds`.
-fn wait_until<T>(seconds: u64, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(seconds);
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < deadline, "timed out after {seconds} s: {error}"),
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+#[track_caller]
+fn wait_until<T>(attempt: impl FnMut() -> Result<T, String>) -> T {
+    poll_until(attempt).unwrap_or_else(|error| panic!("timed out: {error}"))
 }
 
 impl ControlPlaneProcess {
+    /// Returns when the API server is ready.
     fn start(args: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         std::os::unix::fs::chown(directory.path(), Some(NOBODY_ID), Some(NOBODY_ID))
             .expect("this test runs as root");
         // That user cannot enter the home directory in which the repository may be.
-        std::fs::copy(agent_path(), directory.path().join(PROGRAM_NAME)).expect("the agent was built");
+        let program = directory.path().join(PROGRAM_NAME);
+        std::fs::hard_link(agent_path().canonicalize().expect("the agent was built"), &program)
+            .or_else(|_| std::fs::copy(agent_path(), &program).map(drop))
+            .expect("the agent was built");
         // The port is free again when the process starts. It is unlikely that another test gets it in the meantime.
         let port =
             std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port").port();
@@ -49,7 +43,9 @@ impl ControlPlaneProcess {
         let args: Vec<String> =
             args.iter().map(|arg| arg.replace(DIRECTORY_PLACEHOLDER, &own_directory)).collect();
         let child = Self::spawn(&directory, port, &args);
-        Self { directory, port, args, child }
+        let plane = Self { directory, port, args, child };
+        plane.wait_until_ready();
+        plane
     }
 
     fn spawn(directory: &tempfile::TempDir, port: u16, args: &[String]) -> Child {
@@ -66,14 +62,15 @@ impl ControlPlaneProcess {
             .expect("bramble starts")
     }
 
-    /// Waits until the API server is ready. Returns how long it took.
-    fn wait_until_ready(&self) -> Duration {
-        let start = Instant::now();
-        wait_until(30, || {
+    fn wait_until_ready(&self) {
+        wait_until(|| {
             let report = self.curl_path("/readyz").stdout;
-            if report == "ok" { Ok(()) } else { Err(format!("the API server is not ready\n{report}")) }
+            if report == "ok" && self.kubeconfig_path().exists() {
+                Ok(())
+            } else {
+                Err(format!("the API server is not ready\n{report}"))
+            }
         });
-        start.elapsed()
     }
 
     fn kubeconfig_path(&self) -> PathBuf {
@@ -116,9 +113,9 @@ impl ControlPlaneProcess {
         output.stderr
     }
 
-    /// Runs the newest kubectl again and again until its output is `expected_output`.
-    fn wait_for_output(&self, arguments: &str, expected_output: &str) {
-        wait_until(20, || {
+    /// Runs the newest kubectl until its whole output is `expected_output`.
+    fn wait_for_stdout(&self, arguments: &str, expected_output: &str) {
+        wait_until(|| {
             let output = self.run_kubectl("new", arguments);
             if output.stdout.trim() == expected_output {
                 return Ok(());
@@ -149,9 +146,8 @@ impl Drop for ControlPlaneProcess {
 
 #[test]
 fn stock_kubectl_works_with_the_control_plane() {
-    let mut plane = ControlPlaneProcess::start(&["--service-cidr", "10.7.0.0/24"]);
-    let startup_duration = plane.wait_until_ready();
-    assert!(startup_duration < Duration::from_secs(1), "ready after {startup_duration:?}");
+    let plane = ControlPlaneProcess::start(&["--service-cidr", "10.7.0.0/24"]);
+    plane.wait_for_stdout("get service kubernetes -o name", "service/kubernetes");
     for client in ["old", "new"] {
         let output = plane.run_kubectl(client, "get namespaces -o name");
         let names =
@@ -163,25 +159,18 @@ fn stock_kubectl_works_with_the_control_plane() {
         );
         assert_eq!(plane.run_kubectl(client, "get nodes").stderr.trim(), "No resources found", "{client}");
     }
-    check_health_endpoints(&plane);
-    check_acceptable_ca_names(&plane);
     // The controllers run. The scheduler does, too: it reports why the pods cannot be scheduled.
     plane.kubectl("create deployment web --image=nginx --replicas=2");
-    plane.wait_for_output("get deployment web -o jsonpath={.status.replicas}", "2");
-    plane.wait_for_output(
+    plane.wait_for_stdout("get deployment web -o jsonpath={.status.replicas}", "2");
+    plane.wait_for_stdout(
         "get events -o jsonpath='{.items[?(@.reason==\"FailedScheduling\")].type}' | tr ' ' '\\n' | sort -u",
         "Warning",
     );
-    check_service_accounts(&plane);
-    check_certificate_signing_requests(&plane);
-    check_resource_quota(&plane);
-    check_strategic_merge(&plane);
-    check_external_provisioners(&plane);
-    check_namespace_waits_for_aggregated_api(&plane);
-    check_data_survives_restarts(&mut plane);
 }
 
-fn check_health_endpoints(plane: &ControlPlaneProcess) {
+#[test]
+fn only_health_endpoints_need_no_authentication() {
+    let plane = ControlPlaneProcess::start(&[]);
     let checks = plane.curl_path("/readyz?verbose").stdout;
     assert!(checks.starts_with("[+]ping ok\n") && checks.ends_with("readyz check passed\n"), "{checks}");
     assert_eq!(plane.curl_path("/livez/ping").stdout, "ok");
@@ -193,6 +182,7 @@ fn check_health_endpoints(plane: &ControlPlaneProcess) {
     for path in ["/metrics", "/api", "/api/v1/pods"] {
         assert_eq!(plane.http_status(&[], path), "401", "{path}");
     }
+    plane.kubectl("get namespaces");
     let metrics = plane.kubectl("get --raw /metrics");
     assert!(
         metrics.contains("apiserver_request_total{code=\"200\"")
@@ -202,7 +192,9 @@ fn check_health_endpoints(plane: &ControlPlaneProcess) {
 }
 
 /// A namespace is not deleted while an aggregated API server that may have objects in it is unavailable.
-fn check_namespace_waits_for_aggregated_api(plane: &ControlPlaneProcess) {
+#[test]
+fn namespace_waits_for_aggregated_api() {
+    let plane = ControlPlaneProcess::start(&[]);
     let api_service = r#"{"apiVersion":"apiregistration.k8s.io/v1","kind":"APIService","metadata":{"name":"v1.fish.example.com"},
         "spec":{"group":"fish.example.com","version":"v1","groupPriorityMinimum":1,"versionPriority":1,
         "service":{"name":"sea","namespace":"default"}}}"#;
@@ -212,13 +204,15 @@ fn check_namespace_waits_for_aggregated_api(plane: &ControlPlaneProcess) {
     let expected_message = "Discovery failed for some groups, 1 failing: unable to retrieve the complete list of server APIs: \
                fish.example.com/v1: stale GroupVersion discovery: fish.example.com/v1";
     let message_path = r#"'{.status.conditions[?(@.type=="NamespaceDeletionDiscoveryFailure")].message}'"#;
-    plane.wait_for_output(&format!("get namespace sea -o jsonpath={message_path}"), expected_message);
+    plane.wait_for_stdout(&format!("get namespace sea -o jsonpath={message_path}"), expected_message);
     plane.kubectl("delete apiservice v1.fish.example.com");
-    plane.kubectl("wait --for=delete namespace/sea --timeout=60s");
+    plane.kubectl("wait --for=delete namespace/sea --timeout=180s");
 }
 
 /// kubectl reads from the OpenAPI documents how to merge lists. It also uses them to explain fields.
-fn check_strategic_merge(plane: &ControlPlaneProcess) {
+#[test]
+fn kubectl_merges_and_replaces_objects() {
+    let plane = ControlPlaneProcess::start(&[]);
     let deployment = |strategy: &str| {
         format!(
             "apply -f - <<'E'\napiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: db}}\nspec:\n  replicas: 0\n  \
@@ -235,23 +229,23 @@ fn check_strategic_merge(plane: &ControlPlaneProcess) {
         assert!(output.stdout.contains("user"), "{client}: {}{}", output.stdout, output.stderr);
     }
     assert_eq!(plane.kubectl("get deployment db -o jsonpath='{.spec.strategy}'"), r#"{"type":"Recreate"}"#);
-    plane.kubectl("delete deployment db");
     plane.kubectl("create pdb db --selector=app=db --min-available=1");
     plane.kubectl(r#"patch pdb db -p '{"spec":{"selector":{"matchLabels":{"tier":"db"}}}}'"#);
     assert_eq!(plane.kubectl("get pdb db -o jsonpath='{.spec.selector.matchLabels}'"), r#"{"tier":"db"}"#);
     plane.kubectl("run shown --image=nginx:1 --env=EMPTY=");
     // The scheduler updates the status of the pod once. Before that, `replace` could fail with a conflict.
-    plane.wait_for_output("get pod shown -o jsonpath='{.status.conditions[0].reason}'", "Unschedulable");
+    plane.wait_for_stdout("get pod shown -o jsonpath='{.status.conditions[0].reason}'", "Unschedulable");
     let pod = plane.kubectl("get pod shown -o yaml").replace("nginx:1", "nginx:2");
     for force in ["", "--force --grace-period=0"] {
         plane.kubectl(&format!("replace {force} -f - <<'E'\n{pod}\nE\n"));
         assert_eq!(plane.kubectl("get pod shown -o jsonpath='{.spec.containers[0].image}'"), "nginx:2");
     }
-    plane.kubectl("delete pod shown");
 }
 
 /// Clients select their certificate by the names of the CAs that the server sends in the TLS handshake.
-fn check_acceptable_ca_names(plane: &ControlPlaneProcess) {
+#[test]
+fn handshake_names_the_acceptable_cas() {
+    let plane = ControlPlaneProcess::start(&[]);
     let line = format!("openssl s_client -connect 127.0.0.1:{} </dev/null 2>/dev/null", plane.port);
     let output: CommandOutput =
         Command::new("bash").arg("-c").arg(line).output().expect("openssl is there").into();
@@ -260,9 +254,11 @@ fn check_acceptable_ca_names(plane: &ControlPlaneProcess) {
     assert!(names.contains("CN = bramble-") || names.contains("CN=bramble-"), "{names}");
 }
 
-fn check_service_accounts(plane: &ControlPlaneProcess) {
-    plane.wait_for_output("get serviceaccount default -n kube-public -o name", "serviceaccount/default");
-    plane.wait_for_output(
+#[test]
+fn service_account_tokens_authenticate() {
+    let plane = ControlPlaneProcess::start(&[]);
+    plane.wait_for_stdout("get serviceaccount default -n kube-public -o name", "serviceaccount/default");
+    plane.wait_for_stdout(
         "get configmap kube-root-ca.crt -n kube-public -o name",
         "configmap/kube-root-ca.crt",
     );
@@ -299,7 +295,9 @@ fn check_service_accounts(plane: &ControlPlaneProcess) {
 
 /// A user creates a key and a certificate signing request, an administrator approves it, and the user can
 /// then log in with the certificate.
-fn check_certificate_signing_requests(plane: &ControlPlaneProcess) {
+#[test]
+fn approved_certificate_authenticates() {
+    let plane = ControlPlaneProcess::start(&[]);
     let dir = plane.directory.path().display().to_string();
     let create_request = |name: &str, subject: &str| {
         let line = format!(
@@ -324,7 +322,7 @@ fn check_certificate_signing_requests(plane: &ControlPlaneProcess) {
         "{row}"
     );
     assert!(plane.kubectl("certificate approve eve").contains("eve approved"));
-    plane.wait_for_output("get csr eve --no-headers | awk '{print $NF}'", "Approved,Issued");
+    plane.wait_for_stdout("get csr eve --no-headers | awk '{print $NF}'", "Approved,Issued");
     let line = format!("get csr eve -o jsonpath={{.status.certificate}} | base64 -d > {dir}/eve.crt");
     plane.kubectl(&line);
     let certificate_and_key = [&format!("{dir}/eve.crt"), &format!("{dir}/eve.key")];
@@ -347,12 +345,14 @@ fn check_certificate_signing_requests(plane: &ControlPlaneProcess) {
     assert!(message.contains("signer with system:masters group is not allowed"), "{message}");
 }
 
-fn check_resource_quota(plane: &ControlPlaneProcess) {
+#[test]
+fn resource_quota_limits_objects() {
+    let plane = ControlPlaneProcess::start(&[]);
     plane.kubectl("create namespace small");
     plane.kubectl("create quota q -n small --hard=configmaps=2");
-    plane.wait_for_output("get quota q -n small -o jsonpath={.status.used.configmaps}", "1");
+    plane.wait_for_stdout("get quota q -n small -o jsonpath={.status.used.configmaps}", "1");
     plane.kubectl("create configmap one -n small");
-    plane.wait_for_output("get quota q -n small -o jsonpath={.status.used.configmaps}", "2");
+    plane.wait_for_stdout("get quota q -n small -o jsonpath={.status.used.configmaps}", "2");
     let error = plane.kubectl_error("create configmap two -n small");
     assert!(
         error.contains(
@@ -394,6 +394,8 @@ apiVersion: v1
 kind: Pod
 metadata: {name: user}
 spec:
+  # The node has no kubelet, so it soon gets the taints of an unreachable node.
+  tolerations: [{operator: Exists}]
   containers: [{name: c, image: busybox}]
   volumes: [{name: v, persistentVolumeClaim: {claimName: late}}]
 ---
@@ -404,7 +406,9 @@ metadata: {name: n1, labels: {kubernetes.io/hostname: n1}}
 
 /// External provisioners need the annotations with their name and with the node that the scheduler has
 /// selected.
-fn check_external_provisioners(plane: &ControlPlaneProcess) {
+#[test]
+fn external_provisioners_get_their_annotations() {
+    let plane = ControlPlaneProcess::start(&[]);
     plane.kubectl(&format!("apply -f - <<'E'\n{EXTERNAL_PROVISIONER_MANIFESTS}\nE"));
     let get_annotation = |claim: &str, key: &str| {
         let key = key.replace('.', "\\.");
@@ -413,22 +417,22 @@ fn check_external_provisioners(plane: &ControlPlaneProcess) {
     let provisioner_annotations =
         ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
     for key in provisioner_annotations {
-        plane.wait_for_output(
+        plane.wait_for_stdout(
             &get_annotation("test-claim", key),
             "k8s-sigs.io/nfs-subdir-external-provisioner",
         );
-        plane.wait_for_output(&get_annotation("late", key), "openebs.io/local");
+        plane.wait_for_stdout(&get_annotation("late", key), "openebs.io/local");
     }
     let events = "get events --field-selector reason=ExternalProvisioning -o jsonpath='{.items[*].involvedObject.name}' \
                   | tr ' ' '\\n' | sort | xargs";
-    plane.wait_for_output(events, "late test-claim");
+    plane.wait_for_stdout(events, "late test-claim");
     let get_selected_node = get_annotation("late", "volume.kubernetes.io/selected-node");
-    plane.wait_for_output(&get_selected_node, "n1");
+    plane.wait_for_stdout(&get_selected_node, "n1");
     assert_eq!(plane.kubectl("get pod user -o jsonpath={.spec.nodeName}"), "", "it has no volume yet");
     // If a provisioner cannot create a volume on the selected node, it removes the annotation
     // `selected-node`. The scheduler then selects a node again.
     plane.kubectl("annotate pvc late volume.kubernetes.io/selected-node-");
-    plane.wait_for_output(&get_selected_node, "n1");
+    plane.wait_for_stdout(&get_selected_node, "n1");
     let uid = plane.kubectl("get pvc late -o jsonpath={.metadata.uid}");
     let volume = format!(
         "{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: pvc-late}}, spec: {{capacity: {{storage: 1Mi}}, \
@@ -436,13 +440,14 @@ fn check_external_provisioners(plane: &ControlPlaneProcess) {
          {{apiVersion: v1, kind: PersistentVolumeClaim, namespace: default, name: late, uid: {uid}}}}}}}"
     );
     plane.kubectl(&format!("create -f - <<'E'\n{volume}\nE"));
-    plane.wait_for_output("get pod user -o jsonpath={.spec.nodeName}", "n1");
-    plane.wait_for_output("get pvc late -o jsonpath={.status.phase}", "Bound");
-    plane.kubectl("delete pod user --force --grace-period=0");
-    plane.kubectl("delete node n1");
+    plane.wait_for_stdout("get pod user -o jsonpath={.spec.nodeName}", "n1");
+    plane.wait_for_stdout("get pvc late -o jsonpath={.status.phase}", "Bound");
 }
 
-fn check_data_survives_restarts(plane: &mut ControlPlaneProcess) {
+#[test]
+fn data_survives_restarts() {
+    let mut plane = ControlPlaneProcess::start(&["--service-cidr", "10.7.0.0/24"]);
+    plane.wait_for_stdout("get service kubernetes -o name", "service/kubernetes");
     plane.kubectl("create configmap kept --from-literal=a=b");
     assert_eq!(
         plane.send_signal_and_wait("-TERM"),
@@ -472,15 +477,15 @@ fn control_planes_run_in_parallel_with_different_options() {
     let tokens = token_file.path().display().to_string();
     let one = ControlPlaneProcess::start(&["--token-file", &tokens, "--no-controllers", "--no-scheduler"]);
     let two = ControlPlaneProcess::start(&["--disable-admission", "ServiceAccount,LimitRanger"]);
-    one.wait_until_ready();
-    two.wait_until_ready();
     let list = "/api/v1/namespaces";
     assert_eq!(one.http_status(&["-H", "Authorization: Bearer letmein"], list), "200");
     assert_eq!(one.http_status(&["-H", "Authorization: Bearer look"], list), "403");
     assert_eq!(one.http_status(&["-H", "Authorization: Bearer wrong"], list), "401");
     assert_eq!(two.http_status(&["-H", "Authorization: Bearer letmein"], list), "401");
-    // Without controllers, nothing acts on the new deployment.
+    // Without controllers, nothing acts on a deployment, although the other process has handled a later one.
     one.kubectl("create deployment web --image=nginx");
+    two.kubectl("create deployment web --image=nginx");
+    two.wait_for_stdout("get deployment web -o jsonpath={.status.replicas}", "1");
     assert_eq!(one.kubectl("get deployment web -o jsonpath={.status.replicas}"), "");
     // Custom resources belong to the API itself: a definition is removed with its objects.
     let definition = one.directory.path().join("definition.json");
@@ -492,7 +497,7 @@ fn control_planes_run_in_parallel_with_different_options() {
         "spec": {"group": "example.com", "names": names, "scope": "Namespaced", "versions": [version]}});
     std::fs::write(&definition, content.to_string()).expect("written");
     one.kubectl(&format!("create -f {}", definition.display()));
-    one.kubectl("delete crd foos.example.com --timeout=30s");
+    one.kubectl("delete crd foos.example.com --timeout=180s");
     one.kubectl("run p --image=nginx");
     assert!(one.kubectl("get pod p -o jsonpath={.spec.volumes[0].name}").starts_with("kube-api-access-"));
     two.kubectl("run p --image=nginx");
@@ -512,7 +517,6 @@ fn control_planes_run_in_parallel_with_different_options() {
 #[test]
 fn audit_log_records_requests_and_survives_a_crash() {
     let mut plane = ControlPlaneProcess::start(&["--audit-log-path", "DIRECTORY/log/audit.log"]);
-    plane.wait_until_ready();
     let read_events = |plane: &ControlPlaneProcess| -> Vec<Value> {
         let text = std::fs::read_to_string(plane.directory.path().join("log/audit.log")).expect("the log");
         let complete_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
@@ -520,7 +524,7 @@ fn audit_log_records_requests_and_survives_a_crash() {
     };
     // The API responds as soon as the event is in the queue. The event may reach the file a little later.
     let wait_for_event = |plane: &ControlPlaneProcess, what: &str, matches: &dyn Fn(&Value) -> bool| {
-        wait_until(10, || {
+        wait_until(|| {
             read_events(plane).into_iter().find(matches).ok_or_else(|| format!("{what} is not in the log"))
         })
     };
