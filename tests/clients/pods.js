@@ -24,7 +24,7 @@ function newPod(name, image, command) {
 
 async function waitUntilReady(name) {
   const { promise, resolve, reject } = Promise.withResolvers();
-  const query = { fieldSelector: `metadata.name=${name}`, timeoutSeconds: 120 };
+  const query = { fieldSelector: `metadata.name=${name}`, timeoutSeconds: 180 };
   let status;
   const onEvent = (_, object) => {
     status = object.status;
@@ -44,7 +44,7 @@ before(async () => {
   await core.createNamespacedPod({ namespace, body: newPod('box', 'busybox', ['sh', '-c', 'echo one; echo two; exec cat']) });
   const webPod = newPod('web', 'luxas/nginx-test');
   // Without a probe, the pod is ready before nginx listens.
-  webPod.spec.containers[0].readinessProbe = { tcpSocket: { port: 80 }, periodSeconds: 1 };
+  webPod.spec.containers[0].startupProbe = { tcpSocket: { port: 80 }, periodSeconds: 1, failureThreshold: 600 };
   await core.createNamespacedPod({ namespace, body: webPod });
   await Promise.all(['box', 'web'].map(waitUntilReady));
 });

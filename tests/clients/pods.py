@@ -12,6 +12,8 @@ from kubernetes import client, config, utils, watch
 from kubernetes.stream import portforward, stream
 
 NAMESPACE = "python-pods"
+# Only ends a wait that hangs.
+DEADLINE_SECONDS = 180
 
 
 def new_pod(name: str, image: str, *command: str, **spec_fields: Any) -> dict[str, Any]:
@@ -22,12 +24,12 @@ def new_pod(name: str, image: str, *command: str, **spec_fields: Any) -> dict[st
 
 def wait_until_ready(core: Any, name: str) -> Any:
     watcher = watch.Watch()
-    filters = {"namespace": NAMESPACE, "field_selector": f"metadata.name={name}", "timeout_seconds": 120}
+    filters = {"namespace": NAMESPACE, "field_selector": f"metadata.name={name}", "timeout_seconds": DEADLINE_SECONDS}
     for event in watcher.stream(core.list_namespaced_pod, **filters):
         if any(c.type == "Ready" and c.status == "True" for c in event["object"].status.conditions or []):
             watcher.stop()
             return event["object"]
-    raise AssertionError(f"pod {name} is not ready after 120 s")
+    raise AssertionError(f"pod {name} is not ready")
 
 
 def setUpModule() -> None:
@@ -37,7 +39,7 @@ def setUpModule() -> None:
     core.create_namespaced_pod(NAMESPACE, new_pod("box", "busybox", "sh", "-c", "echo one; echo two; exec sleep 1000000"))
     web_pod = new_pod("web", "luxas/nginx-test")
     # Without a probe, the pod is ready before nginx listens.
-    web_pod["spec"]["containers"][0]["readinessProbe"] = {"tcpSocket": {"port": 80}, "periodSeconds": 1}
+    web_pod["spec"]["containers"][0]["startupProbe"] = {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 600}
     core.create_namespaced_pod(NAMESPACE, web_pod)
     wait_until_ready(core, "box")
     wait_until_ready(core, "web")
@@ -62,18 +64,18 @@ class RunningPodTest(unittest.TestCase):
         shell = self.exec_in_box("sh", stdin=True, _preload_content=False)
         for line, output in (("echo a\n", "a"), ("echo $((6 * 7))\n", "42")):
             shell.write_stdin(line)
-            self.assertEqual(shell.readline_stdout(timeout=10), output)
+            self.assertEqual(shell.readline_stdout(timeout=DEADLINE_SECONDS), output)
         shell.write_stdin("echo wrong >&2\n")
-        self.assertEqual(shell.readline_stderr(timeout=10), "wrong")
+        self.assertEqual(shell.readline_stderr(timeout=DEADLINE_SECONDS), "wrong")
         shell.write_stdin("exit 3\n")
-        shell.run_forever(timeout=10)
+        shell.run_forever(timeout=DEADLINE_SECONDS)
         self.assertEqual(shell.returncode, 3)
 
     def test_exec_with_resized_terminal(self) -> None:
         shell = self.exec_in_box("sh", stdin=True, tty=True, _preload_content=False)
         shell.write_channel(4, json.dumps({"Width": 101, "Height": 42}))
         shell.write_stdin("until stty size | grep '42 101'; do sleep 0.1; done; exit\n")
-        shell.run_forever(timeout=20)
+        shell.run_forever(timeout=DEADLINE_SECONDS)
         self.assertEqual(shell.returncode, 0)
         self.assertIn("42 101", shell.read_all())
 
@@ -86,7 +88,7 @@ class RunningPodTest(unittest.TestCase):
         copy = self.exec_in_box("tar", "xf", "-", "-C", "/tmp", stdin=True, binary=True, _preload_content=False)
         copy.write_stdin(archive.getvalue())
         copy.close_channel(0)
-        copy.run_forever(timeout=20)
+        copy.run_forever(timeout=DEADLINE_SECONDS)
         self.assertEqual(copy.returncode, 0)
         content = self.exec_in_box("cat", "/tmp/copied", binary=True)
         self.assertEqual(content, bytes(range(250)) * 1200)
@@ -97,7 +99,7 @@ class RunningPodTest(unittest.TestCase):
         attach_stream = stream(
             self.core.connect_get_namespaced_pod_attach, "heard", NAMESPACE, stdout=True, _preload_content=False
         )
-        self.assertEqual(attach_stream.readline_stdout(timeout=10), "on")
+        self.assertEqual(attach_stream.readline_stdout(timeout=DEADLINE_SECONDS), "on")
         attach_stream.close()
 
     def test_port_forward(self) -> None:
@@ -108,7 +110,7 @@ class RunningPodTest(unittest.TestCase):
         self.assertIn(b"WELCOME TO NGINX", connection.getresponse().read())
         self.assertIsNone(port_forward.error(80))
         port_forward = portforward(self.core.connect_get_namespaced_pod_portforward, "web", NAMESPACE, ports="81")
-        port_forward.socket(81).settimeout(10)
+        port_forward.socket(81).settimeout(DEADLINE_SECONDS)
         self.assertEqual(port_forward.socket(81).recv(100), b"")
         self.assertIn("refused", port_forward.error(81))
 
@@ -126,7 +128,7 @@ class RunningPodTest(unittest.TestCase):
         template = {"spec": new_pod("", "busybox", "sh", "-c", "echo 3.14", restartPolicy="Never")["spec"]}
         batch.create_namespaced_job(NAMESPACE, {"metadata": {"name": "pi"}, "spec": {"template": template}})
         watcher = watch.Watch()
-        for event in watcher.stream(batch.list_namespaced_job, NAMESPACE, timeout_seconds=60):
+        for event in watcher.stream(batch.list_namespaced_job, NAMESPACE, timeout_seconds=DEADLINE_SECONDS):
             if event["object"].status.succeeded:
                 watcher.stop()
         pods = self.core.list_namespaced_pod(NAMESPACE, label_selector="job-name=pi").items
@@ -139,12 +141,12 @@ class RunningPodTest(unittest.TestCase):
         version = wait_until_ready(self.core, "moved").metadata.resource_version
         self.core.create_namespaced_pod_eviction("moved", NAMESPACE, client.V1Eviction(metadata={"name": "moved"}))
         watcher = watch.Watch()
-        filters = {"field_selector": "metadata.name=moved", "resource_version": version, "timeout_seconds": 30}
+        filters = {"field_selector": "metadata.name=moved", "resource_version": version, "timeout_seconds": DEADLINE_SECONDS}
         for event in watcher.stream(self.core.list_namespaced_pod, NAMESPACE, **filters):
             if event["type"] == "DELETED":
                 watcher.stop()
                 return
-        self.fail("the evicted pod still exists after 30 s")
+        self.fail("the evicted pod still exists")
 
     def test_patch_node(self) -> None:
         node = self.core.list_node().items[0].metadata.name
@@ -155,7 +157,7 @@ class RunningPodTest(unittest.TestCase):
         self.assertEqual((node_object.metadata.labels.get("tests/mark"), node_object.spec.unschedulable), (None, None))
 
     def test_node_metrics(self) -> None:
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + DEADLINE_SECONDS
         while not (items := utils.get_nodes_metrics(client.ApiClient())["items"]):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.2)

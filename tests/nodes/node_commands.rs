@@ -1,4 +1,4 @@
-//! Commands of `kube-config` that describe a node: `check`, `support-bundle` and all with `--json`.
+//! Commands of `kube-config` that describe a node: `check` and `support-bundle`.
 
 use serde_json::Value;
 use tests::TestCluster;
@@ -25,6 +25,7 @@ fn check_finds_problems_before_a_node_joins() {
     let cluster = TestCluster::start("check", "--nodes 2 --no-enable");
     assert_eq!(check(&cluster, 2, "", "ports"), ["ok: 6443, 10250, 8080 are free"]);
     cluster.run(1, "kube-config enable-master");
+    cluster.wait_for_ready_node(1);
     assert_eq!(check(&cluster, 1, "", "ports"), ["ok: 6443, 10250, 8080 are used by the agent"]);
     let network = check(&cluster, 1, "", "network");
     assert!(matches!(&network[..], [result] if result.starts_with("ok: ")), "{network:?}");
@@ -37,7 +38,7 @@ fn check_finds_problems_before_a_node_joins() {
 
     let occupy_port = "setsid python3 -m http.server 8080 >/dev/null 2>&1 & echo $! > /tmp/taker";
     cluster.run(2, occupy_port);
-    cluster.wait_for_output(2, "ss -Hltn 'sport = :8080'", "8080", 10);
+    cluster.wait_for_success(2, "ss -Hltn 'sport = :8080' | grep -q .");
     assert_eq!(check(&cluster, 2, "", "ports"), ["problem: python3 uses port 8080"]);
     let output = cluster.try_run(2, "kube-config check");
     assert_eq!(output.code, 1, "{output:?}");
@@ -65,7 +66,7 @@ fn support_bundle_has_state_without_secrets() {
     cluster.run(1, &format!("kubectl create secret generic db --from-literal=password={SECRET}-secret"));
     let run_pod = "kubectl run web --image=example.org/none --image-pull-policy=Never";
     cluster.run(1, &format!("{run_pod} --env=DB_PASSWORD={SECRET}-env -- --password={SECRET}-argument"));
-    cluster.wait_for_output(1, "kubectl get events", "ErrImageNeverPull", 30);
+    cluster.wait_for_event("web", "ErrImageNeverPull");
 
     let output = cluster.run(1, "rm -rf bundle && mkdir bundle && kube-config support-bundle bundle.tar.gz");
     assert!(output.contains("bundle.tar.gz: "), "{output}");
@@ -82,44 +83,4 @@ fn support_bundle_has_state_without_secrets() {
     let document = run_json(&cluster, 1, command);
     let missing = document["missing"].to_string();
     assert!(missing.contains("state of the agent") && !missing.contains("cluster/"), "{document}");
-}
-
-#[test]
-fn results_and_errors_are_json_documents() {
-    let cluster = TestCluster::start("json", "--nodes 1");
-    let info = run_json(&cluster, 1, "kube-config info --json");
-    assert!(info["role"] == "master" && info["node"] == "node1", "{info}");
-    let token = run_json(&cluster, 1, "kube-config --json token");
-    assert!(token["token"].as_str().is_some_and(|token| token.contains('.')), "{token}");
-    let kubeconfig = run_json(&cluster, 1, "kube-config kubeconfig --print --json");
-    assert!(
-        kubeconfig["kubeconfig"].as_str().is_some_and(|text| text.starts_with("apiVersion: v1")),
-        "{kubeconfig}"
-    );
-    cluster.run(1, "kube-config backup /tmp/backup");
-    let backup = run_json(&cluster, 1, "kube-config restore --check --json /tmp/backup");
-    assert!(backup["revision"].as_u64().is_some_and(|revision| revision > 0), "{backup}");
-
-    for (command, code, text) in [
-        ("kube-config enable-master --json", 1, "already"),
-        ("kube-config enable-worker nowhere --json", 2, "nowhere"),
-        ("kube-config --socket /run/none token --json", 1, "/run/none"),
-    ] {
-        assert_eq!(cluster.try_run(1, command).code, code, "{command}");
-        let document = run_json(&cluster, 1, command);
-        assert!(
-            document["error"].as_str().is_some_and(|error| error.contains(text)),
-            "{command}: {document}"
-        );
-    }
-}
-
-#[test]
-fn closed_output_is_no_error() {
-    let cluster = TestCluster::start("pipe", "--nodes 1 --no-enable");
-    for command in ["kube-config info", "kube-config --help", "kube-config check --json"] {
-        let script = format!("{command} 2>errors | true; echo ${{PIPESTATUS[0]}}; cat errors");
-        let output = cluster.run(1, &format!("bash -c '{script}'"));
-        assert!(output == "0\n" || (command.contains("check") && output == "1\n"), "{command}: {output}");
-    }
 }

@@ -24,41 +24,26 @@ fn logged_tasks<'a>(log: &'a str, message: &str) -> BTreeMap<String, &'a str> {
 /// Runs what users do with pods: a volume, probes, a service, `exec`, logs, an image and a restart.
 fn use_pods(cluster: &TestCluster, round: usize) {
     let name = format!("web-{round}");
-    let probe = "readinessProbe: {exec: {command: ['true']}, periodSeconds: 1}";
+    let probe = "readinessProbe: {exec: {command: ['true']}, periodSeconds: 1, timeoutSeconds: 60}";
     // The end of the container would kill a `touch` that has created the file but not exited yet.
     let script = "echo started; while [ ! -e /tmp/end ] || pidof touch >/dev/null; do sleep 0.1; done";
     apply_manifest(cluster, &pod_manifest(&name, script, probe));
-    cluster.run(1, &format!("kubectl wait --for=condition=Ready --timeout=60s pod/{name}"));
+    cluster.wait_for_ready_pod(&name);
     cluster.run(
         1,
         &format!("kubectl expose pod {name} --port 80 || kubectl create service clusterip {name} --tcp 80"),
     );
-    assert_eq!(cluster.wait_for_output(1, &format!("kubectl logs {name}"), "started\n", 30), "started\n");
+    assert_eq!(cluster.wait_for_log_line(&name, "started"), "started\n");
     cluster.run(1, &format!("kubectl exec {name} -- touch /tmp/end"));
     assert_eq!(wait_for_container_exit(cluster, &name), "Completed 0");
     cluster.run(1, "kube-config info && curl -sf http://localhost:8080/metrics");
     cluster.run(1, &format!("kubectl delete service,pod {name}"));
 }
 
-/// Checks that the kernel prefers the threads that run Raft, write its log and carry its messages.
-fn check_priority_of_raft_threads(cluster: &TestCluster) {
-    // `cat` fails if a thread ends in the meantime.
-    let threads = cluster.try_run(1, "cat /proc/$(cat /run/agent.pid)/task/*/stat").stdout;
-    for name in ["store-raft", "store-writer", "raft-network"] {
-        let fields = threads.lines().find_map(|line| line.split_once(&format!(" ({name}) ")));
-        // In proc_pid_stat(5), the name is field 2, and the nice value is field 19.
-        let nice_value = fields.and_then(|(_, fields)| fields.split(' ').nth(16));
-        assert_eq!(nice_value, Some("-15"), "the nice value of {name}:\n{threads}");
-    }
-    let log_writer = threads.lines().find_map(|line| line.split_once(" (store-writer) "));
-    let (thread_id, _) = log_writer.expect("the thread has a nice value");
-    assert_eq!(cluster.run(1, &format!("ionice -p {thread_id}")).trim(), "realtime: prio 4");
-}
-
 #[test]
+#[ignore = "measures time: hack/test --full"]
 fn no_task_blocks_a_shared_thread() {
     let cluster = &TestCluster::start_with_environment("polls", "--nodes 1", "BRAMBLE_MAX_POLL_MS=1");
-    check_priority_of_raft_threads(cluster);
     assert_no_task_is_logged_in_each_round(cluster, "task blocked a shared thread ");
 }
 

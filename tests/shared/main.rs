@@ -1,20 +1,11 @@
 //! Tests that run in parallel on one shared cluster of three nodes. Each uses a namespace of its own. None of
 //! them stops, renames or reconfigures a node.
 
-mod autoscaling;
+mod api;
 mod clients;
-mod conformance;
 mod containers;
-mod custom_resources;
-mod kubectl;
-mod metrics;
-mod placement;
-mod service_accounts;
+mod nodes;
 mod services;
-mod session;
 mod status_page;
-mod storage;
-mod streams;
-mod upgrade_request;
-mod webhooks_and_proxy;
+mod waits;
 mod workloads;

@@ -1,9 +1,13 @@
 //! Services: DNS names, ports that nodes also use, addresses of nodes and load balancers, UDP.
 
+use k8s_openapi::api::core::v1::Service;
 use tests::TestCluster;
+use tests::pods::apply_manifest;
 
-/// The endpoint of `echo` is a program on node 1. The test replaces NODE with the address of node 1.
-const SERVICE_MANIFESTS: &str = r#"
+use crate::waits::{CURL, assert_nginx_answers, assert_nginx_answers_pod, wait_for_web_servers};
+
+/// Port 8080 of the nodes belongs to the status page. MetalLB assigns an address that no interface has.
+const LOAD_BALANCERS: &str = r#"
 apiVersion: v1
 kind: Service
 metadata: {name: unifi}
@@ -20,7 +24,10 @@ spec:
   loadBalancerClass: metallb.io/metallb
   selector: {app: web}
   ports: [{port: 8080, targetPort: 80}]
----
+"#;
+
+/// The endpoint is a program on node 1. The test replaces NODE with the address of node 1.
+const UDP_SERVICE: &str = r#"
 apiVersion: v1
 kind: Service
 metadata: {name: echo}
@@ -41,80 +48,128 @@ while True:
     s.sendto(b'echo of ' + data, client)
 ";
 
-#[test]
-fn services_are_reached_by_name_and_address() {
-    let cluster = TestCluster::shared("services", "");
+const HOST_PORT_POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  nodeSelector: {kubernetes.io/hostname: node1}
+  terminationGracePeriodSeconds: 0
+  containers: [{name: web, image: luxas/nginx-test, ports: [{containerPort: 80, hostPort: 8088}]}]
+";
+
+/// The test replaces ADDRESS with the address of a pod.
+const SERVICE_WITHOUT_SELECTOR: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: own}
+spec: {ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Endpoints
+metadata: {name: own}
+subsets: [{addresses: [{ip: ADDRESS}], ports: [{port: 80}]}]
+";
+
+/// Starts the Deployment `web` with two replicas, and the pod `client`.
+fn start_web_and_client(cluster: &TestCluster) {
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=2");
-    cluster.run(1, "kubectl expose deployment web --name my-nginx --port=80");
-    cluster.run(1, "kubectl run client --image=bramble/curl --restart=Never -- sleep 1000000");
-    cluster.wait_for_deployment("web", 2);
-    cluster.run(1, "kubectl wait pod client --for=condition=Ready --timeout=60s");
-    let wait_for_page_in_pod = |url: &str| {
-        let line = format!("kubectl exec client -- curl -s --max-time 5 {url}");
-        cluster.wait_for_output(1, &line, "WELCOME TO NGINX", 15);
-    };
-    for name in ["my-nginx", "my-nginx.services", "my-nginx.services.svc.cluster.local"] {
-        wait_for_page_in_pod(name);
-    }
-    for name in ["my-nginx.services", "my-nginx.services.svc.cluster.local"] {
-        cluster.wait_for_output(2, &format!("curl -s --max-time 5 {name}"), "WELCOME TO NGINX", 15);
-    }
-    // Port 8080 of the nodes is the status page's. A service's cluster IP can use the same port.
-    cluster.run(1, "kubectl expose deployment web --name same --port=8080 --target-port=80");
-    wait_for_page_in_pod("same:8080");
-    // A load balancer service is served at the nodes' own addresses.
-    cluster.run(1, "kubectl expose deployment web --name front --port=80 --type=LoadBalancer");
-    cluster.wait_for_output(
-        2,
-        &format!("curl -s --max-time 5 {}", cluster.node_address(1)),
-        "WELCOME TO NGINX",
-        15,
-    );
-    cluster.wait_for_output(1, "kubectl get service front", &cluster.node_address(2), 15);
-    let error = cluster.try_run(1, "kubectl exec client -- curl -sS --max-time 5 no-such-service");
-    assert!(error.stderr.contains("Could not resolve host"), "{error:?}");
-    check_special_addresses(&cluster);
+    cluster.run(1, "kubectl run client --image=luxas/nginx-test");
+    wait_for_web_servers(cluster, "app=web", 2);
+    cluster.wait_for_ready_pod("client");
 }
 
-/// Checks services whose ports or addresses are special: port 8080 is taken by the status page, one node has
-/// a second address, and MetalLB assigns an address that no interface has.
-fn check_special_addresses(cluster: &TestCluster) {
-    let (node1_address, second_address, announced_address) =
-        (cluster.node_address(1), "192.168.250.2", "192.168.250.3");
-    cluster.write_file("services.yaml", &SERVICE_MANIFESTS.replace("NODE", &node1_address));
-    cluster.write_file("echo.py", UDP_ECHO_SERVER);
-    cluster.run(1, "setsid timeout 120 python3 echo.py >/dev/null 2>&1 & kubectl apply -f services.yaml");
-    cluster.wait_for_output(
-        "lan",
-        &format!("curl -s --max-time 5 {node1_address}:8443"),
-        "WELCOME TO NGINX",
-        15,
-    );
-    cluster.wait_for_output(
-        1,
-        "kubectl describe service unifi",
-        "port 8080 (TCP) is not served: used by the nodes' status page",
-        15,
-    );
+#[test]
+fn services_are_reached_by_name() {
+    let cluster = &TestCluster::shared("services", "");
+    start_web_and_client(cluster);
+    cluster.run(1, "kubectl expose deployment web --name my-nginx --port=80");
+    // Port 8080 of the nodes is the status page's. A service's cluster IP can use the same port.
+    cluster.run(1, "kubectl expose deployment web --name same --port=8080 --target-port=80");
+    cluster.wait_for_endpoint_slices("same", 2);
+    cluster.wait_for_service("my-nginx", 2);
+    for name in ["my-nginx", "my-nginx.services", "my-nginx.services.svc.cluster.local", "same:8080"] {
+        assert_nginx_answers_pod(cluster, "client", name);
+    }
+    for name in ["my-nginx.services", "my-nginx.services.svc.cluster.local"] {
+        assert_nginx_answers(cluster, 2, name);
+    }
+    let error = cluster.expect_failure(1, &format!("kubectl exec client -- {CURL} no-such-service"));
+    assert!(error.contains("Could not resolve host"), "{error}");
+}
 
-    cluster.run(2, &format!("ip address add {second_address}/32 dev eth0"));
-    cluster.run("lan", &format!("ip route replace {second_address} via {}", cluster.node_address(2)));
-    // This socket is connected, so it accepts only responses from the address to which it sent the request.
-    let udp_request = format!(
-        "python3 -c \"import socket; s = socket.socket(2, 2); s.settimeout(2); s.connect(('{second_address}', 30007)); \
-         s.send(b'hello'); print(s.recv(100))\""
-    );
-    cluster.wait_for_output("lan", &udp_request, "echo of hello", 20);
-
+#[test]
+fn load_balancers_are_served_at_addresses_of_nodes_and_of_other_controllers() {
+    let cluster = &TestCluster::shared("load-balancers", "");
+    start_web_and_client(cluster);
+    apply_manifest(cluster, LOAD_BALANCERS);
+    let node_addresses = [1, 2, 3].map(|node| cluster.node_address(node));
+    cluster.api::<Service>().wait_for("unifi", "has the addresses of all nodes", |service| {
+        let ingress =
+            service.status.clone().and_then(|status| status.load_balancer?.ingress).unwrap_or_default();
+        node_addresses.iter().all(|address| ingress.iter().any(|entry| entry.ip.as_ref() == Some(address)))
+    });
+    let announced_address = "192.168.250.3";
     let status =
         format!(r#"{{"status": {{"loadBalancer": {{"ingress": [{{"ip": "{announced_address}"}}]}}}}}}"#);
     cluster.run(1, &format!("kubectl patch service metal --subresource=status --type=merge -p '{status}'"));
-    cluster.run("lan", &format!("ip route replace {announced_address} via {node1_address}"));
-    let http_request = format!("curl -s --max-time 5 {announced_address}:8080");
-    for client in ["lan", "1", "2"] {
-        cluster.wait_for_output(client, &http_request, "WELCOME TO NGINX", 15);
+    cluster.wait_for_endpoint_slices("metal", 2);
+    cluster.wait_for_service("unifi", 2);
+
+    for client in ["lan", "2"] {
+        assert_nginx_answers(cluster, client, &format!("{}:8443", node_addresses[0]));
     }
-    cluster.wait_for_output(1, &format!("kubectl exec client -- {http_request}"), "WELCOME TO NGINX", 15);
+    let message = cluster.wait_for_event("unifi", "PortUnavailable");
+    assert!(message.contains("port 8080 (TCP) is not served: used by the nodes' status page"), "{message}");
+
+    cluster.run("lan", &format!("ip route replace {announced_address} via {}", node_addresses[0]));
+    let url = format!("{announced_address}:8080");
+    for client in ["lan", "1", "2"] {
+        assert_nginx_answers(cluster, client, &url);
+    }
+    assert_nginx_answers_pod(cluster, "client", &url);
+    cluster.run("lan", &format!("ip route del {announced_address}"));
+}
+
+#[test]
+fn udp_node_port_answers_from_the_second_address_of_a_node() {
+    let cluster = &TestCluster::shared("second-address", "kill $(cat echo.pid)");
+    cluster.write_file("echo.py", UDP_ECHO_SERVER);
+    cluster.run(1, "setsid python3 echo.py >/dev/null 2>&1 & echo $! >echo.pid");
+    cluster.wait_for_success(1, "ss -Hlun 'sport = :7007' | grep -q .");
+    let second_address = "192.168.250.2";
+    cluster.run(2, &format!("ip address replace {second_address}/32 dev eth0"));
+    cluster.run("lan", &format!("ip route replace {second_address} via {}", cluster.node_address(2)));
+    apply_manifest(cluster, &UDP_SERVICE.replace("NODE", &cluster.node_address(1)));
+    cluster.wait_for_service("echo", 1);
+    // This socket is connected, so it accepts only responses from the address to which it sent the request.
+    let request = format!(
+        "python3 -c \"import socket; s = socket.socket(2, 2); s.settimeout(180); s.connect(('{second_address}', 30007)); \
+         s.send(b'hello'); print(s.recv(100).decode())\""
+    );
+    assert_eq!(cluster.run("lan", &request), "echo of hello\n");
     cluster.run(2, &format!("ip address del {second_address}/32 dev eth0"));
-    cluster.run("lan", &format!("ip route del {second_address}; ip route del {announced_address}"));
+    cluster.run("lan", &format!("ip route del {second_address}"));
+}
+
+#[test]
+fn pod_is_reached_through_host_port_and_service_without_selector() {
+    let cluster = &TestCluster::shared("host-port", "");
+    apply_manifest(cluster, HOST_PORT_POD);
+    let pod = wait_for_web_servers(cluster, "app=web", 1).remove(0);
+    let pod_address = pod.status.and_then(|status| status.pod_ip).expect("a running pod has an address");
+    apply_manifest(cluster, &SERVICE_WITHOUT_SELECTOR.replace("ADDRESS", &pod_address));
+    cluster.wait_for_service("own", 1);
+    assert_nginx_answers(cluster, 1, &cluster.cluster_ip("own"));
+
+    let node_address = cluster.node_address(1);
+    for (client, host) in [("1", node_address.as_str()), ("1", "127.0.0.1"), ("lan", &node_address)] {
+        assert_nginx_answers(cluster, client, &format!("{host}:8088"));
+    }
+    // The pod sees the client's own address, not the node's.
+    let route = cluster.run("lan", &format!("ip -o route get {node_address}"));
+    let client = route.split("src ").nth(1).and_then(|rest| rest.split(' ').next()).expect("an address");
+    cluster.wait_for_log("web", &format!("has a request of {client}"), |log| {
+        log.lines().any(|line| line.starts_with(&format!("{client} - - ")))
+    });
 }

@@ -2,8 +2,14 @@
 
 use std::process::Command;
 
-use tests::TestCluster;
+use k8s_openapi::api::core::v1::Event;
+use kube_core::ResourceExt;
 use tests::pods::apply_manifest;
+use tests::{CommandOutput, TestCluster};
+
+use crate::waits::wait_for_waiting_reason;
+
+const READ_PAGE: &str = "curl -sS --max-time 180 http://127.0.0.1:8080";
 
 /// A pod whose claim stays unbound, because its storage class does not exist.
 const POD_WITH_UNBOUND_CLAIM: &str = "
@@ -50,6 +56,19 @@ spec:
     http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: missing, port: {number: 80}}}}]}
 ";
 
+/// Waits until the page that a command prints has all these texts. A node starts to list the objects when it gets its
+/// first viewer, and does not report how far it is.
+#[track_caller]
+fn wait_for_page(
+    cluster: &TestCluster,
+    client: impl std::fmt::Display,
+    command: &str,
+    texts: &[&str],
+) -> String {
+    let has_texts = |output: &CommandOutput| texts.iter().all(|text| output.stdout.contains(text));
+    cluster.wait_for_command(client, command, &format!("shows {texts:?}"), has_texts).stdout
+}
+
 #[test]
 fn status_page_shows_the_cluster() {
     let cluster = TestCluster::shared("pages", "");
@@ -60,11 +79,13 @@ fn status_page_shows_the_cluster() {
 
     // Without JavaScript, every node serves the whole page.
     for node in 1..=3 {
-        let line = format!("curl -s --max-time 10 http://{}:8080/", cluster.node_address(node));
-        for text in ["node1", "node2", "node3", "seen-", "Leader", "SuccessfulCreate"] {
-            // A node starts to list the objects when it gets its first viewer.
-            cluster.wait_for_output("lan", &line, text, 30);
-        }
+        let line = format!("curl -sS --max-time 180 http://{}:8080/", cluster.node_address(node));
+        wait_for_page(
+            &cluster,
+            "lan",
+            &line,
+            &["node1", "node2", "node3", "seen-", "Leader", "SuccessfulCreate"],
+        );
     }
     let status: serde_json::Value =
         serde_json::from_str(&cluster.run(2, "curl -s http://127.0.0.1:8080/api/status")).expect("JSON");
@@ -104,53 +125,50 @@ fn status_page_explains_problems_and_shows_machines() {
         "kubectl create serviceaccount viewer && \
          kubectl create rolebinding viewer --clusterrole=view --serviceaccount=problems:viewer",
     );
-    let page = "curl -s --max-time 10 http://127.0.0.1:8080";
+    wait_for_waiting_reason(&cluster, "crashing", "CrashLoopBackOff");
     for (pod, explanation, next_step) in [
         ("unknown", "The image or its tag does not exist.", "Correct <code>image:</code>"),
         ("greedy", "as much free memory as the pod requests", "Lower <code>resources.requests.memory</code>"),
         ("unbound", "PersistentVolumeClaim has no volume.", "<code>kubectl describe pvc</code> shows why."),
         ("crashing", "The program ended with exit code 3.", "The log of the container shows why."),
     ] {
-        let html = cluster.wait_for_output(2, &format!("{page}/pods/problems/{pod}"), explanation, 60);
+        let html = wait_for_page(&cluster, 2, &format!("{READ_PAGE}/pods/problems/{pod}"), &[explanation]);
         assert!(html.contains(next_step), "{html}");
         assert!(!html.contains("line 300"), "the log is visible without a token: {html}");
     }
-    for text in [
+    let texts = [
         "The Deployment cannot create pods.",
         "The PersistentVolumeClaim has no volume.",
         "The Service has no endpoints.",
         "A backend of the Ingress does not exist.",
         "href=\"http://no-backend.test/\"",
-    ] {
-        cluster.wait_for_output(2, &format!("{page}/?namespace=problems"), text, 30);
-    }
+    ];
+    wait_for_page(&cluster, 2, &format!("{READ_PAGE}/?namespace=problems"), &texts);
     // After signing in, the page of the crashing pod also has the last 200 lines of its log.
     let token = cluster.run(1, "kubectl create token viewer");
-    let sign_in = format!("{page}/login --cookie-jar cookies --data-urlencode 'token={}'", token.trim());
+    let sign_in = format!("{READ_PAGE}/login --cookie-jar cookies --data-urlencode 'token={}'", token.trim());
     cluster.run(2, &sign_in);
-    let read_page = format!("{page}/pods/problems/crashing --cookie cookies");
-    let html = cluster.wait_until("the explanation of the crash with its log", |cluster| {
-        let html = cluster.try_run(2, &read_page).stdout;
-        (html.contains("exit code 3.") && html.contains("line 299\nline 300\n")).then_some(html)
-    });
+    let read_page = format!("{READ_PAGE}/pods/problems/crashing --cookie cookies");
+    let html = wait_for_page(&cluster, 2, &read_page, &["exit code 3.", "line 299\nline 300\n"]);
     assert!(html.contains("line 101\n") && !html.contains("line 100\n"), "{html}");
     // Each node shows the machines of all nodes.
     for node in 1..=3 {
         cluster.wait_until("reports of three machines", |cluster| {
-            let status = cluster.try_run(node, &format!("{page}/api/status")).stdout;
+            let status = cluster.try_run(node, &format!("{READ_PAGE}/api/status")).stdout;
             let status: serde_json::Value = serde_json::from_str(&status).ok()?;
             (status["machines"].as_array()?.len() == 3).then_some(())
         });
     }
     // If a node is late with one report, its machine is missing until the next one.
-    cluster.wait_for_output(1, &format!("{page}/nodes/node2"), "Last day", 30);
+    wait_for_page(&cluster, 1, &format!("{READ_PAGE}/nodes/node2"), &["Last day"]);
 }
 
 #[test]
 fn log_on_the_status_page_needs_a_permission() {
     let cluster = TestCluster::shared("page-logs", "");
     cluster.run(1, "kubectl run talker --image=busybox --restart=Never -- sh -c 'echo hello from the log'");
-    cluster.wait_for_output(1, "kubectl logs talker", "hello from the log", 60);
+    cluster.wait_for_pod_phase("talker", "Succeeded");
+    cluster.wait_for_log_line("talker", "hello from the log");
     cluster.run(
         1,
         "kubectl create serviceaccount viewer; kubectl create serviceaccount guest; \
@@ -161,8 +179,7 @@ fn log_on_the_status_page_needs_a_permission() {
     // The leader answers in its own process, the other nodes over the network.
     for node in 1..=3 {
         let path = "http://127.0.0.1:8080/pods/page-logs/talker";
-        // A node starts to list the pods when it gets its first viewer.
-        cluster.wait_for_output(node, &format!("curl -s {path}"), "to read the log", 30);
+        wait_for_page(&cluster, node, &format!("curl -s {path}"), &["to read the log", "Completed"]);
         let read_page =
             |token: &str| cluster.run(node, &format!("curl -s -H 'Authorization: Bearer {token}' {path}"));
         assert!(read_page(&create_token("viewer")).contains("hello from the log"), "node {node}");
@@ -195,11 +212,8 @@ fn check_sign_in_from_another_machine(cluster: &TestCluster, token: &str) {
 /// Moves an event with this reason into the future. The page shows only the newest 50 events, and other tests cause
 /// events too.
 fn keep_event_on_page(cluster: &TestCluster, reason: &str) {
-    let name = cluster.wait_until(&format!("an event with the reason {reason}"), |cluster| {
-        let events = cluster.kubectl_get("events");
-        let event = events["items"].as_array()?.iter().find(|event| event["reason"] == reason)?;
-        event["metadata"]["name"].as_str().map(str::to_owned)
-    });
+    let has_reason = |event: &Event| event.reason.as_deref() == Some(reason);
+    let name = cluster.api().wait_for_any(&format!("one has the reason {reason}"), has_reason).name_any();
     let patch = r#"{"lastTimestamp": "2100-01-01T00:00:00Z"}"#;
     cluster.run(1, &format!("kubectl patch event {name} --type merge -p '{patch}'"));
 }
@@ -212,7 +226,7 @@ fn check_page_in_browser(cluster: &TestCluster) {
     let run_chromium = |arguments: &[String]| {
         let output = Command::new("timeout")
             .args([
-                "60",
+                "180",
                 "chromium",
                 "--headless",
                 "--no-sandbox",
@@ -245,7 +259,7 @@ fn check_page_in_browser(cluster: &TestCluster) {
     cluster.run(1, "kubectl create deployment later --image=luxas/nginx-test");
     // Chromium prints the page as soon as it is loaded, and any node may serve it.
     for node in 1..=3 {
-        cluster.wait_for_output(node, "curl -s --max-time 10 http://127.0.0.1:8080/", "later-", 30);
+        wait_for_page(cluster, node, &format!("{READ_PAGE}/"), &["node3", "later-"]);
     }
     let dom = run_chromium(&["--dump-dom".into(), url]);
     assert!(dom.contains("node3") && dom.contains("later-"), "{dom}");

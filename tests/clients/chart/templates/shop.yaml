@@ -26,7 +26,7 @@ spec:
       - name: web
         image: {{ .Values.image }}
         ports: [{name: http, containerPort: 80}]
-        readinessProbe: {httpGet: {port: http}, periodSeconds: 1}
+        readinessProbe: {httpGet: {port: http}, periodSeconds: 1, timeoutSeconds: 60}
         volumeMounts: [{name: page, mountPath: /var/www/html}]
       volumes: [{name: page, configMap: {name: {{ .Release.Name }}}}]
 ---

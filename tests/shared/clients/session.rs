@@ -3,9 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use api_client::pod::assigned_node;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::ResourceExt;
 use tests::{NEWEST_KUBECTL, OLDEST_KUBECTL, TestCluster};
 
-const NGINX_PAGE: &str = "<p>WELCOME TO NGINX</p>";
+use crate::waits::{CURL, assert_nginx_answers, assert_nginx_answers_pod, wait_for_web_servers};
 
 #[test]
 fn commands_of_the_2016_talk_work() {
@@ -16,9 +19,7 @@ fn commands_of_the_2016_talk_work() {
         run_and_reach_my_nginx(&cluster);
         expose_hello_kube_at_external_ip(&cluster);
         cluster.run(1, "kubectl delete service,deployment my-nginx");
-        cluster.wait_until("no pods left", |cluster| {
-            cluster.running_pod_names("run=my-nginx").is_empty().then_some(())
-        });
+        cluster.wait_for_ready_pods("run=my-nginx", 0);
     }
 }
 
@@ -47,7 +48,6 @@ fn run_and_reach_my_nginx(cluster: &TestCluster) {
     assert_eq!(output, "service/my-nginx created\ndeployment.apps/my-nginx created\n");
     cluster.wait_for_deployment("my-nginx", 3);
     let pods = cluster.run(1, "kubectl get pods");
-    // Pods of the round with the other kubectl may still terminate.
     let running_pods = pods.lines().filter(|l| l.starts_with("my-nginx-") && l.contains("Running"));
     assert_eq!(running_pods.filter(|l| l.contains("1/1")).count(), 3, "{pods}");
     let services = cluster.run(1, "kubectl get svc");
@@ -63,61 +63,58 @@ fn run_and_reach_my_nginx(cluster: &TestCluster) {
     );
     let deployments = cluster.run(1, "kubectl get deployments");
     assert!(deployments.contains("3/3"), "{deployments}");
+    let pods = wait_for_web_servers(cluster, "run=my-nginx", 3);
+    cluster.wait_for_service("my-nginx", 3);
     for node in 1..=3 {
-        let output = cluster.wait_for_output(node, &format!("curl -s --max-time 5 {ip}"), NGINX_PAGE, 10);
-        assert_eq!(output.trim(), NGINX_PAGE, "node {node}");
+        assert_nginx_answers(cluster, node, &ip);
     }
-    let pod = &cluster.running_pod_names("run=my-nginx")[0];
-    // The pods have no readiness probe, so some of the servers may not listen yet.
-    let line = format!("kubectl exec {pod} -- curl -s --max-time 5 {ip}");
-    let output = cluster.wait_for_output(1, &line, NGINX_PAGE, 10);
-    assert_eq!(output.trim(), NGINX_PAGE, "from a pod");
+    assert_nginx_answers_pod(cluster, &pods[0].name_any(), &ip);
 }
 
 fn expose_hello_kube_at_external_ip(cluster: &TestCluster) {
     let output =
         cluster.run(1, "kubectl run hello-kube --image=hypriot/rpi-nano-httpd --replicas=3 --port=80");
     assert_eq!(output, "deployment.apps/hello-kube created\n");
-    cluster.wait_for_deployment("hello-kube", 3);
+    let pods = wait_for_web_servers(cluster, "run=hello-kube", 3);
     let external_ip = cluster.node_address(1);
     cluster.run(
         1,
         &format!("kubectl expose deployment hello-kube --port=8300 --target-port=80 --type=\"LoadBalancer\" --external-ip=\"{external_ip}\""),
     );
+    cluster.wait_for_service("hello-kube", 3);
     let ip = cluster.cluster_ip("hello-kube");
     for (client, address) in
         [("1", ip.as_str()), ("2", &ip), ("1", &external_ip), ("3", &external_ip), ("lan", &external_ip)]
     {
-        let output =
-            cluster.wait_for_output(client, &format!("curl -s --max-time 5 {address}:8300"), "html", 15);
+        let output = cluster.run(client, &format!("{CURL} {address}:8300"));
         assert!(output.to_lowercase().contains("<html"), "{client} -> {address}: {output}");
     }
-    check_pods_across_nodes(cluster);
+    check_pods_across_nodes(cluster, &pods);
     let output = cluster.run(1, "kubectl delete service,deployment hello-kube");
     assert!(
         output.contains("service \"hello-kube\" deleted") && output.contains("hello-kube\" deleted"),
         "{output}"
     );
-    cluster.wait_until("no pods left", |cluster| {
-        cluster.running_pod_names("run=hello-kube").is_empty().then_some(())
-    });
-    cluster.wait_until("the external address closes", |cluster| {
-        (cluster.try_run("lan", &format!("curl -s --max-time 2 {external_ip}:8300")).code != 0).then_some(())
-    });
+    cluster.wait_for_ready_pods("run=hello-kube", 0);
+    cluster.wait_until_caught_up();
+    let error = cluster.expect_failure("lan", &format!("{CURL} {external_ip}:8300"));
+    assert!(error.contains("curl: (7)"), "the connection is not refused: {error}");
 }
 
 /// The pods run on more than one node, and can be reached from every node.
-fn check_pods_across_nodes(cluster: &TestCluster) {
+fn check_pods_across_nodes(cluster: &TestCluster, pods: &[Pod]) {
     let table = cluster.run(1, "kubectl get pods -o wide");
     assert!(table.contains("NODE"), "{table}");
-    let list = cluster.kubectl_get("pods -l run=hello-kube");
-    let items = list["items"].as_array().expect("a list");
-    let nodes: BTreeSet<&str> = items.iter().filter_map(|p| p["spec"]["nodeName"].as_str()).collect();
+    let nodes: BTreeSet<&str> = pods.iter().filter_map(assigned_node).collect();
     assert!(nodes.len() > 1, "all pods are on {nodes:?}");
-    for pod in items {
-        let ip = pod["status"]["podIP"].as_str().expect("a running pod has an address");
+    for pod in pods {
+        let ip = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.pod_ip.as_ref())
+            .expect("a running pod has an address");
         for node in 1..=3 {
-            let output = cluster.wait_for_output(node, &format!("curl -s --max-time 5 {ip}"), "html", 15);
+            let output = cluster.run(node, &format!("{CURL} {ip}"));
             assert!(output.to_lowercase().contains("<html"), "node {node} -> {ip}: {output}");
         }
     }

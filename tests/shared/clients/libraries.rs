@@ -1,20 +1,21 @@
-//! Runs the documented examples of Kubernetes client libraries, and helm.
+//! Runs the documented examples of Kubernetes client libraries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use tests::pods::wait_for_container_exit;
 use tests::{CommandOutput, TestCluster, repository_root};
 
 /// Python of the host. A pod can use it by mounting `/usr`.
 const PYTHON_PATH: &str = "/usr/bin/python3";
 
 /// The client libraries and programs that `hack/setup --test` has installed.
-fn clients_directory() -> PathBuf {
+pub(super) fn clients_directory() -> PathBuf {
     repository_root().join("out/clients")
 }
 
 /// Runs a program on the host, with the kubeconfig that `hack/up` has written.
-fn run_client(cluster: &TestCluster, program: impl AsRef<Path>, args: &[&str]) -> CommandOutput {
+pub(super) fn run_client(cluster: &TestCluster, program: impl AsRef<Path>, args: &[&str]) -> CommandOutput {
     let output = Command::new(program.as_ref())
         .args(args)
         .current_dir(repository_root().join("tests/clients"))
@@ -104,86 +105,11 @@ fn run_client_in_pod(cluster: &TestCluster) {
     let script =
         std::fs::read_to_string(repository_root().join("tests/clients/in_cluster.py")).expect("the script");
     cluster.write_file("in_cluster.py", &script);
+    cluster.wait_until_caught_up();
     cluster
         .run(1, "kubectl create configmap script --from-file in_cluster.py && kubectl apply -f visitor.yaml");
-    cluster.run(1, "kubectl wait pod visitor --for jsonpath='{.status.phase}'=Succeeded --timeout 60s || { kubectl logs visitor; exit 1; }");
-    assert_eq!(
-        cluster.run(1, "kubectl logs visitor"),
-        "system:serviceaccount:libraries:visitor ['visitor']\n"
-    );
-}
-
-#[test]
-// Package registries offer helm for this architecture only.
-#[cfg(target_arch = "x86_64")]
-fn helm_installs_upgrades_and_rolls_back_a_chart() {
-    let cluster = TestCluster::shared(
-        "helm",
-        "kubectl delete namespace shops --wait=false; kubectl delete crd wares.shop.example.com",
-    );
-    let try_helm = |line: &str| -> CommandOutput {
-        let line = format!("{line} --namespace shops");
-        run_client(&cluster, clients_directory().join("helm"), &line.split(' ').collect::<Vec<_>>())
-    };
-    let run_helm = |line: &str| {
-        let output = try_helm(line);
-        assert_eq!(output.code, 0, "{line}\n{}{}", output.stdout, output.stderr);
-        output.stdout
-    };
-    let assert_greeting = |greeting: &str| {
-        // The chart's test sends a single request from any node, and helm does not wait for the nodes' proxies.
-        for node in 1..=3 {
-            cluster.wait_for_output(node, "curl -s --max-time 5 shop.shops.svc.cluster.local", greeting, 15);
-        }
-        assert!(run_helm("test shop --timeout 60s").contains("Succeeded"));
-        let data = cluster.run(1, "kubectl get configmap shop -n shops -o jsonpath='{.data.index\\.html}'");
-        assert_eq!(data, greeting);
-    };
-    let output = run_helm("install shop chart --create-namespace --wait --timeout 90s");
-    assert!(output.contains("STATUS: deployed"), "{output}");
-    assert_greeting("hello");
-    run_helm("upgrade shop chart --set greeting=welcome --set replicas=2 --wait --timeout 90s");
-    assert_greeting("welcome");
-    assert_eq!(
-        cluster.run(1, "kubectl get deployment shop -n shops -o jsonpath={.status.availableReplicas}"),
-        "2"
-    );
-    assert_eq!(cluster.run(1, "kubectl get ware shop -n shops -o jsonpath={.spec.price}"), "5");
-    // An upgrade that does not become ready is rolled back. The rollback has the same short timeout, so the
-    // number of replicas stays, and no pod has to start.
-    let output = try_helm(
-        "upgrade shop chart --set image=no-such --set replicas=2 --rollback-on-failure --wait --timeout 6s",
-    );
-    assert!(
-        output.code != 0 && output.stderr.contains("has been rolled back"),
-        "{}{}",
-        output.stdout,
-        output.stderr
-    );
-    run_helm("rollback shop 1 --wait --timeout 90s");
-    assert_greeting("hello");
-    let history = run_helm("history shop -o json");
-    let history: serde_json::Value = serde_json::from_str(&history).expect("JSON");
-    let revision_states =
-        history.as_array().expect("a list").iter().map(|entry| entry["status"].as_str().unwrap_or_default());
-    assert_eq!(
-        revision_states.collect::<Vec<_>>(),
-        ["superseded", "superseded", "failed", "superseded", "deployed"]
-    );
-    assert!(run_helm("list").contains("shop-1.0.0"));
-    run_helm("uninstall shop --wait --timeout 60s");
-    let remaining_objects =
-        cluster.run(1, "kubectl get deployments,services,configmaps,wares -n shops -o name");
-    assert_eq!(remaining_objects, "configmap/kube-root-ca.crt\n");
-    // Without hooks, the chart's manifests also work with `kubectl apply`.
-    let manifest = run_helm("template plain chart --no-hooks");
-    cluster.write_file("plain.yaml", &manifest);
-    cluster.run(1, "kubectl apply -n shops -f plain.yaml");
-    cluster.run(1, "kubectl rollout status deployment plain -n shops --timeout 60s");
-    assert!(
-        cluster.run(1, "kubectl apply -n shops -f plain.yaml").contains("deployment.apps/plain unchanged")
-    );
-    // The cleanup script removes an API group.
-    let _lock = cluster.lock_cluster("definitions");
-    drop(cluster);
+    let exit = wait_for_container_exit(cluster, "visitor");
+    let log = cluster.run(1, "kubectl logs visitor");
+    assert_eq!(exit, "Completed 0", "{log}");
+    assert_eq!(log, "system:serviceaccount:libraries:visitor ['visitor']\n");
 }

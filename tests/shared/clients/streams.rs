@@ -3,6 +3,8 @@
 
 use tests::{NEWEST_KUBECTL, OLDEST_KUBECTL, TestCluster};
 
+use crate::waits::wait_for_web_servers;
+
 /// Runs kubectl on one node and the pods `box` and `web` on another. Neither node leads.
 struct CrossNodeStreams {
     cluster: TestCluster,
@@ -25,7 +27,7 @@ fn streams_across_nodes_work_with_oldest_kubectl() {
 #[test]
 fn slow_reader_receives_the_whole_log() {
     let streams = CrossNodeStreams::new("slow-reader", NEWEST_KUBECTL);
-    streams.cluster.wait_for_output(streams.client_node, "kubectl logs box --tail 1", "400000", 60);
+    streams.cluster.wait_for_stdout(streams.client_node, "kubectl logs box --tail 1", "400000");
     let checksum = streams.run_on_client_node("kubectl logs box | sha256sum");
     let slow_checksum = streams.run_on_client_node("kubectl logs box | (sleep 45; sha256sum)");
     assert_eq!(slow_checksum, checksum);
@@ -39,16 +41,15 @@ impl CrossNodeStreams {
         let (client_node, pod_node) = cluster.two_followers();
         let pod = |name: &str, image: &str, command: &str| {
             format!(
-                "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  nodeName: node{pod_node}\n  \
+                "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{app: {name}}}}}\nspec:\n  nodeName: node{pod_node}\n  \
                  terminationGracePeriodSeconds: 1\n  containers:\n  - name: main\n    image: {image}\n    {command}\n"
             )
         };
         let writer = pod("box", "busybox", "command: [sh, -c, \"seq 1 400000; exec sleep 1000000\"]");
         cluster.write_file("pods.yaml", &(writer + "---\n" + &pod("web", "luxas/nginx-test", "")));
-        cluster.run(
-            1,
-            "kubectl apply -f pods.yaml && kubectl wait --for=condition=Ready --timeout=60s pod/box pod/web",
-        );
+        cluster.run(1, "kubectl apply -f pods.yaml");
+        cluster.wait_for_ready_pod("box");
+        wait_for_web_servers(&cluster, "app=web", 1);
         Self { cluster, client_node, pod_node }
     }
 
@@ -72,7 +73,7 @@ impl CrossNodeStreams {
     fn check_copied_files(&self) {
         self.run_on_client_node("head -c 50000000 /dev/urandom > file");
         self.run_on_client_node(
-            "timeout 120 kubectl cp file box:/tmp/file && timeout 120 kubectl cp box:/tmp/file back",
+            "timeout 300 kubectl cp file box:/tmp/file && timeout 300 kubectl cp box:/tmp/file back",
         );
         self.run_on_client_node("cmp file back && kubectl exec box -- rm /tmp/file && rm file back");
     }
@@ -82,7 +83,7 @@ impl CrossNodeStreams {
         let line = "kubectl port-forward web :80 > forward & pid=$!; trap 'kill $pid' EXIT; \
             while ! grep -qs Forwarding forward; do kill -0 $pid || exit 1; sleep 0.1; done; \
             port=$(sed -n 's/.*127.0.0.1:\\([0-9]*\\) .*/\\1/p' forward | head -n 1); \
-            for i in 1 2 3; do curl -sS --max-time 20 -H 'Connection: close' http://127.0.0.1:$port/ || exit 1; done";
+            for i in 1 2 3; do curl -sS --max-time 180 -H 'Connection: close' http://127.0.0.1:$port/ || exit 1; done";
         let output = self.run_on_client_node(line);
         assert_eq!(output.matches("WELCOME TO NGINX").count(), 3, "{output}");
     }
@@ -91,7 +92,7 @@ impl CrossNodeStreams {
     /// stream has to continue.
     fn slow_command_gets_all_input(&self) {
         let output = self.run_on_client_node(
-            "head -c 20000000 /dev/zero | timeout 60 kubectl exec -i box -- sh -c 'sleep 12; head -c 15000000 | wc -c; exit 0'",
+            "head -c 20000000 /dev/zero | timeout 300 kubectl exec -i box -- sh -c 'sleep 12; head -c 15000000 | wc -c; exit 0'",
         );
         assert_eq!(output.trim(), "15000000");
     }

@@ -1,5 +1,6 @@
 //! Uses a CustomResourceDefinition and its objects with the oldest and the newest upstream kubectl.
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use tests::{NEWEST_KUBECTL, OLDEST_KUBECTL, TestCluster};
 
 const CRONTAB_DEFINITION: &str = r#"
@@ -72,7 +73,7 @@ fn custom_resources_work_with_old_and_new_kubectl() {
 fn check_common_commands(cluster: &TestCluster, is_old_kubectl: bool) {
     let output = cluster.run(1, "kubectl apply -f definition.yaml");
     assert_eq!(output, "customresourcedefinition.apiextensions.k8s.io/crontabs.stable.example.com created\n");
-    cluster.run(1, "kubectl wait --for condition=established --timeout 20s crd/crontabs.stable.example.com");
+    cluster.run(1, "kubectl wait --for condition=established --timeout 180s crd/crontabs.stable.example.com");
     // As soon as the definition is established, every node serves the resource.
     cluster.run(2, "kubectl get crontabs");
     assert_eq!(cluster.run(1, "kubectl apply -f object.yaml"), "crontab.stable.example.com/mine created\n");
@@ -88,8 +89,9 @@ fn check_common_commands(cluster: &TestCluster, is_old_kubectl: bool) {
     assert!(table.contains("* * * * */5"), "{table}");
     assert!(cluster.run(1, "kubectl get tables -o name").contains("crontab.stable.example.com/mine"));
     // The old kubectl fails if another test deletes a CustomResourceDefinition at the same time.
-    let list = "kubectl api-resources --api-group=stable.example.com";
-    let kinds = cluster.run(1, &format!("{list} || {list}"));
+    let lock = cluster.lock_cluster("definitions");
+    let kinds = cluster.run(1, "kubectl api-resources --api-group=stable.example.com");
+    drop(lock);
     assert!(kinds.contains("crontabs") && kinds.contains("CronTab"), "{kinds}");
 
     let error = cluster.expect_failure(1, "kubectl create -f bad.yaml --validate=false");
@@ -128,10 +130,8 @@ fn check_cascading_deletion(cluster: &TestCluster) {
     cluster.run(1, "kubectl create namespace custom-side");
     cluster.run(1, "kubectl -n custom-side apply -f object.yaml");
     cluster.run(1, "kubectl delete ct mine");
-    cluster.wait_until("the dependent is deleted", |cluster| {
-        cluster.try_run(1, "kubectl get configmap owned").stderr.contains("NotFound").then_some(())
-    });
-    cluster.run(1, "kubectl delete namespace custom-side --timeout 30s");
+    cluster.api::<ConfigMap>().wait_for_deletion("owned");
+    cluster.run(1, "kubectl delete namespace custom-side --timeout 180s");
     assert_eq!(cluster.run(1, "kubectl get ct -A -o name"), "");
     cluster.run(1, "kubectl apply -f object.yaml");
 }

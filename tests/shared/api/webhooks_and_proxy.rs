@@ -59,7 +59,7 @@ spec:
     image: luxas/nginx-test
     args: [-c, /conf/nginx.conf]
     ports: [{containerPort: 80}]
-    readinessProbe: {tcpSocket: {port: 443}, periodSeconds: 1}
+    startupProbe: {tcpSocket: {port: 443}, periodSeconds: 1, failureThreshold: 600}
     volumeMounts: [{name: conf, mountPath: /conf}, {name: tls, mountPath: /tls}]
   volumes:
   - {name: conf, configMap: {name: judge}}
@@ -78,6 +78,7 @@ webhooks:
   rules: [{operations: [CREATE], apiGroups: [""], apiVersions: [v1], resources: [configmaps]}]
   objectSelector: {matchLabels: {judged: "yes"}}
   sideEffects: None
+  timeoutSeconds: 30
   admissionReviewVersions: [v1]
 "#;
 
@@ -98,7 +99,7 @@ fn leader_reaches_webhooks_and_proxied_pods() {
     cluster.run(1, "kubectl create secret tls judge --cert tls.crt --key tls.key");
     cluster.run(1, "kubectl create configmap judge --from-file nginx.conf");
     cluster.run(1, "kubectl apply -f all.yaml");
-    cluster.run(1, "kubectl wait pod judge --for=condition=Ready --timeout=90s");
+    cluster.wait_for_service("judge", 1);
     check_webhook(&cluster);
     check_proxy_subresources(&cluster, &node);
 }
@@ -111,11 +112,7 @@ fn check_webhook(cluster: &TestCluster) {
         "map.yaml",
         "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, labels: {judged: \"yes\"}}}",
     );
-    let error = cluster.wait_until("the API server knows the webhook's endpoint", |cluster| {
-        let output = cluster.try_run(1, "kubectl create -f map.yaml");
-        assert_ne!(output.code, 0, "{}", output.stdout);
-        (!output.stderr.contains("no endpoints available")).then_some(output.stderr)
-    });
+    let error = cluster.expect_failure(1, "kubectl create -f map.yaml");
     let denial = "admission webhook \"judge.example.com\" denied the request: not in this cluster";
     assert!(error.contains(denial), "{error}");
     cluster.run(1, "kubectl create configmap other");
@@ -146,8 +143,8 @@ fn check_proxy_subresources(cluster: &TestCluster, node: &str) {
     let info = cluster.run(1, "kubectl cluster-info");
     assert!(info.contains("is running at"), "{info}");
     // `kubectl proxy` gives a browser on the same machine access to the service.
-    let line = "kubectl proxy --port 8001 >/dev/null & P=$!; \
-        for i in 1 2 3 4 5 6 7 8 9; do curl -s 127.0.0.1:8001/version >/dev/null && break; sleep 1; done; \
-        curl -sL 127.0.0.1:8001/api/v1/namespaces/reach/services/judge:web/proxy/away; kill $P";
+    let line = "kubectl proxy --port 8001 >proxy.log & pid=$!; trap 'kill $pid' EXIT; \
+        until grep -qs 'Starting to serve' proxy.log; do kill -0 $pid || exit 1; sleep 0.1; done; \
+        curl -sSL 127.0.0.1:8001/api/v1/namespaces/reach/services/judge:web/proxy/away";
     assert_eq!(cluster.run(1, line), "hello\n");
 }

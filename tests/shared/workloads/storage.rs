@@ -1,6 +1,8 @@
 //! Persistent volume claims: the volume is created on the first node of the pod, can be resized, and is
 //! deleted with the claim.
 
+use api_client::pod::assigned_node;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tests::TestCluster;
 
 const DATABASE_STATEFUL_SET: &str = r#"
@@ -22,45 +24,49 @@ spec:
     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 "#;
 
+fn volume_of_claim(cluster: &TestCluster, claim: &str) -> String {
+    let claim = cluster.api::<PersistentVolumeClaim>().wait_for(claim, "is bound", |claim| {
+        claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
+    });
+    claim.spec.and_then(|spec| spec.volume_name).expect("a bound claim has a volume")
+}
+
 #[test]
 fn claims_are_provisioned_resized_and_reclaimed() {
-    let cluster =
-        TestCluster::shared("storage", "kubectl delete pv disk-1 disk-2; kubectl delete storageclass disks");
+    let cluster = TestCluster::shared("storage", "");
     cluster.write_file("db.yaml", DATABASE_STATEFUL_SET);
     let output = cluster.try_run(1, "kubectl apply -f db.yaml");
     assert!(output.code == 0 && output.stderr.is_empty(), "{output:?}");
-    let wait_until_ready = "kubectl rollout status statefulset/db --timeout=90s";
-    cluster.run(1, wait_until_ready);
-    cluster.wait_for_output(1, "kubectl get pvc data-db-0", "Bound", 10);
+    let first_pod = cluster.wait_for_ready_pod("db-0");
+    let node = assigned_node(&first_pod).expect("a running pod has a node");
+    let volume = volume_of_claim(&cluster, "data-db-0");
     cluster.run(1, "kubectl exec db-0 -- sh -c 'echo precious > /data/file'");
-    let node_of_pod = "kubectl get pod db-0 -o jsonpath='{.spec.nodeName}'";
-    let node = cluster.run(1, node_of_pod);
     // The pod has to return to the node with its volume, although the scheduler would otherwise prefer a
     // different node.
-    cluster.run(1, &format!("kubectl delete pod db-0 && {wait_until_ready}"));
-    // The status of the StatefulSet may still have counted the deleted pod.
-    let content = cluster.wait_for_output(1, "kubectl exec db-0 -- cat /data/file", "precious", 90);
-    assert_eq!(content, "precious\n");
-    assert_eq!(cluster.run(1, node_of_pod), node);
+    cluster.run(1, "kubectl delete pod db-0");
+    assert_eq!(assigned_node(&cluster.wait_for_ready_pod("db-0")), Some(node));
+    assert_eq!(cluster.run(1, "kubectl exec db-0 -- cat /data/file"), "precious\n");
     let number: usize = node.trim_start_matches("node").parse().expect("nodeN");
-    let volume = cluster.run(1, "kubectl get pvc data-db-0 -o jsonpath={.spec.volumeName}");
     let count_volume_directories = format!("ls /var/lib/bramble/volumes | grep -c {volume}");
     assert_eq!(cluster.run(number, &count_volume_directories), "1\n");
     // A volume can grow, but not beyond the size of the disk.
     let size_patch =
         |size: &str| format!(r#"-p '{{"spec":{{"resources":{{"requests":{{"storage":"{size}"}}}}}}}}'"#);
     cluster.run(1, &format!("kubectl patch pvc data-db-0 {}", size_patch("2Gi")));
-    cluster.wait_for_output(1, "kubectl get pvc data-db-0 -o jsonpath={.status.capacity.storage}", "2Gi", 20);
+    let claims = cluster.api::<PersistentVolumeClaim>();
+    claims.wait_for("data-db-0", "has grown", |claim| {
+        let capacity = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
+        capacity.is_some_and(|size| size.0 == "2Gi")
+    });
     cluster.run(1, &format!("kubectl patch pvc data-db-0 {}", size_patch("900Ti")));
-    cluster.wait_for_output(1, "kubectl describe pvc data-db-0", "VolumeResizeFailed", 20);
-    check_local_volumes(&cluster);
+    cluster.wait_for_event("data-db-0", "VolumeResizeFailed");
     // A claim that a pod uses is deleted after that pod, and its volume with it.
     cluster
         .run(1, "kubectl delete pvc data-db-0 --wait=false && kubectl get pvc data-db-0 | grep Terminating");
     assert_eq!(cluster.run(1, "kubectl exec db-0 -- cat /data/file"), "precious\n");
-    cluster.run(1, "kubectl delete statefulset db --cascade=foreground --timeout=60s");
-    cluster.wait_for_output(1, "kubectl get pvc 2>&1", "No resources found", 60);
-    cluster.wait_for_output(1, &format!("kubectl get pv {volume} 2>&1"), "NotFound", 60);
+    cluster.run(1, "kubectl delete statefulset db --cascade=foreground --timeout=180s");
+    claims.wait_for_deletion("data-db-0");
+    cluster.api::<PersistentVolume>().wait_for_deletion(&volume);
     assert_eq!(cluster.try_run(number, &count_volume_directories).stdout, "0\n");
 }
 
@@ -115,16 +121,17 @@ spec:
 
 /// Volumes that an administrator has created. The claim gets the volume on the node where its pod can run,
 /// although the other volume is the better match by size.
-fn check_local_volumes(cluster: &TestCluster) {
+#[test]
+fn claim_gets_the_local_volume_on_the_node_of_its_pod() {
+    let cleanup_script = "kubectl delete pv disk-1 disk-2 --wait=false; kubectl delete storageclass disks";
+    let cluster = &TestCluster::shared("local-volumes", cleanup_script);
     cluster.write_file("disks.yaml", LOCAL_VOLUMES);
     cluster.run(1, "kubectl apply -f disks.yaml");
-    cluster.wait_for_output(1, "kubectl describe pvc disk", "WaitForFirstConsumer", 20);
+    cluster.wait_for_event("disk", "WaitForFirstConsumer");
     cluster.write_file("user.yaml", LOCAL_VOLUME_POD);
-    cluster.run(
-        1,
-        "kubectl apply -f user.yaml && kubectl wait pod disk-user --for=condition=Ready --timeout=60s",
-    );
-    assert_eq!(cluster.run(1, "kubectl get pvc disk -o jsonpath={.spec.volumeName}"), "disk-2");
+    cluster.run(1, "kubectl apply -f user.yaml");
+    cluster.wait_for_ready_pod("disk-user");
+    assert_eq!(volume_of_claim(cluster, "disk"), "disk-2");
     let patch = r#"kubectl patch pvc disk -p '{"spec":{"resources":{"requests":{"storage":"2Gi"}}}}'"#;
     assert!(cluster.expect_failure(1, patch).contains("only dynamically provisioned pvc can be resized"));
     cluster.run(

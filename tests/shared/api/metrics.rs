@@ -1,5 +1,6 @@
 //! The metrics of the API server, the controllers and the scheduler in a cluster of several nodes.
 
+use k8s_openapi::api::core::v1::Service;
 use tests::TestCluster;
 
 #[test]
@@ -26,10 +27,13 @@ fn scraper_of_all_nodes_gets_the_counters_once() {
         assert!(scrapes.iter().all(|text| text.contains("kubernetes_build_info{")), "{scrapes:?}");
         (scrapes.iter().filter(|text| has_counters(text)).count() == 1).then_some(())
     });
-    assert!(has_counters(&read_metrics(&cluster.cluster_ip("kubernetes -n default"), scraper)));
+    let service = cluster.api::<Service>().in_namespace("default").get("kubernetes");
+    let service_address = service.spec.and_then(|spec| spec.cluster_ip).expect("a cluster IP");
+    cluster.wait_until_caught_up();
+    assert!(has_counters(&read_metrics(&service_address, scraper)));
     assert!(nodes.iter().all(|node| has_counters(&read_metrics(node, ""))));
 
-    let text = cluster.run(1, "kubectl get --raw /metrics");
+    let text = cluster.get_from_api(1, "/metrics").expect("the metrics");
     for series in [
         "apiserver_client_certificate_expiration_seconds_count",
         r#"workqueue_adds_total{name="deployment-controller"}"#,

@@ -39,7 +39,8 @@ fn pod_token_is_valid_until_its_pod_ends() {
     let cluster = TestCluster::shared("accounts", "");
     cluster.write_file("all.yaml", SERVICE_ACCOUNT_MANIFESTS);
     cluster.run(1, "kubectl apply -f all.yaml");
-    cluster.run(1, "kubectl wait pod client --for=condition=Ready --timeout=90s");
+    cluster.wait_for_ready_pod("client");
+    cluster.wait_until_caught_up();
     let request_status = |resource: &str| {
         let line = format!("{API_REQUEST}{resource}").replace('\'', "'\\''");
         cluster.run(1, &format!("kubectl exec client -- sh -c '{line}'"))

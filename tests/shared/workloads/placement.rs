@@ -1,7 +1,13 @@
 //! Tests on which nodes pods run: drained nodes, architectures, topology spread constraints, and affinity to
 //! pods of other namespaces.
 
+use api_client::pod::{assigned_node, is_pod_ready};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::ResourceExt;
 use tests::TestCluster;
+
+use crate::waits::wait_for_waiting_reason;
 
 const AFFINITY_MANIFESTS: &str = r#"
 apiVersion: apps/v1
@@ -74,24 +80,18 @@ fn job_continues_on_another_node_after_drain() {
     let cluster = TestCluster::shared("drain", "");
     cluster.write_file("guarded.yaml", DISRUPTION_TOLERANT_JOB);
     cluster.run(1, "kubectl apply -f guarded.yaml");
-    let wait_for_node_of_job = |cluster: &TestCluster, excluded_node: &str| {
-        cluster.wait_until("the job's pod runs", |cluster| {
-            let [name] = &cluster.running_pod_names("job-name=guarded")[..] else { return None };
-            let node = cluster.run(1, &format!("kubectl get pod {name} -o jsonpath={{.spec.nodeName}}"));
-            (node != excluded_node).then_some(node)
-        })
-    };
-    let node = wait_for_node_of_job(&cluster, "");
+    let pods = cluster.api::<Pod>().with_labels("job-name=guarded");
+    let first_pod = pods.wait_for_any("the job's pod runs", is_pod_ready);
+    let node = assigned_node(&first_pod).expect("a running pod has a node");
     let lock = cluster.lock_cluster("cordon");
-    cluster.run(1, &format!("kubectl drain {node} --pod-selector=job-name=guarded --timeout=60s"));
-    wait_for_node_of_job(&cluster, &node);
-    assert_eq!(
-        cluster.run(1, "kubectl get job guarded -o jsonpath='{.status.failed}{.status.conditions}'"),
-        ""
-    );
+    cluster.run(1, &format!("kubectl drain {node} --pod-selector=job-name=guarded --timeout=180s"));
+    pods.wait_for_any("one runs on another node", |pod| {
+        is_pod_ready(pod) && assigned_node(pod) != Some(node)
+    });
+    let status = cluster.api::<Job>().get("guarded").status.unwrap_or_default();
+    assert!(status.failed.is_none() && status.conditions.is_none(), "{status:?}");
     cluster.run(1, &format!("kubectl uncordon {node}"));
     drop(lock);
-    cluster.run(1, "kubectl delete job guarded --timeout=60s");
 }
 
 /// No variant of the image fits these nodes. The pod has to move to a node whose label names the image's
@@ -100,25 +100,26 @@ fn job_continues_on_another_node_after_drain() {
 fn pod_moves_to_node_with_architecture_of_its_image() {
     let cluster = TestCluster::shared("architecture", "");
     cluster.run(1, "kubectl create deployment armed --image=bramble/arm-placement");
-    cluster.wait_for_output(1, "kubectl get pods -l app=armed", "ImagePull", 60);
-    let nodes = "kubectl get pods -l app=armed -o jsonpath='{.items[*].spec.nodeName}'";
-    let target_node = if cluster.run(1, nodes) == "node2" { "node3" } else { "node2" };
-    let label =
-        format!("kubectl get node {target_node} -o jsonpath='{{.metadata.labels.kubernetes\\.io/arch}}'");
-    let architecture = cluster.run(1, &label);
-    cluster.wait_until("the pod is on the other node", |cluster| {
+    let pods = cluster.api::<Pod>().with_labels("app=armed");
+    let first_pod = pods.wait_for_any("one has a node", |pod| assigned_node(pod).is_some());
+    wait_for_waiting_reason(&cluster, &first_pod.name_any(), "ImagePullBackOff");
+    let target_node =
+        cluster.wait_for_ready_node(if assigned_node(&first_pod) == Some("node2") { 3 } else { 2 });
+    let target_name = target_node.name_any();
+    let set_architecture = |architecture: &str| {
+        cluster.run(
+            1,
+            &format!("kubectl label node {target_name} kubernetes.io/arch={architecture} --overwrite"),
+        );
+    };
+    cluster.wait_until("the pod is on the other node", |_| {
         // The agent restores this label periodically, so it is set again.
-        cluster.run(1, &format!("kubectl label node {target_node} kubernetes.io/arch=arm --overwrite"));
-        (cluster.run(1, nodes) == target_node).then_some(())
+        set_architecture("arm");
+        pods.list().iter().any(|pod| assigned_node(pod) == Some(&target_name)).then_some(())
     });
-    cluster
-        .run(1, &format!("kubectl label node {target_node} kubernetes.io/arch={architecture} --overwrite"));
-    cluster.wait_for_output(
-        1,
-        "kubectl get events --field-selector reason=ImagePlatformMismatch",
-        "bramble/arm-placement",
-        20,
-    );
+    set_architecture(&target_node.labels()["kubernetes.io/arch"]);
+    let message = cluster.wait_for_event(&first_pod.name_any(), "ImagePlatformMismatch");
+    assert!(message.contains("bramble/arm-placement"), "{message}");
 }
 
 /// Nodes that a pod's affinity excludes do not count as topology domains. The pod `near` has to join the pod
@@ -130,10 +131,7 @@ fn scheduler_respects_topology_spread_and_affinity() {
     let _lock = cluster.lock_cluster("cordon");
     cluster.write_file("placed.yaml", AFFINITY_MANIFESTS);
     cluster.run(1, "kubectl apply -f placed.yaml");
-    cluster.wait_for_deployment("spread", 3);
-    cluster.run(1, "kubectl wait --for=condition=Ready pod/near --timeout=60s");
-    let get_node_names =
-        |pods: &str| cluster.run(1, &format!("kubectl get {pods} -o jsonpath='{{..spec.nodeName}}'"));
-    assert_eq!(get_node_names("pods -l app=spread"), "node1 node1 node1");
-    assert_eq!(get_node_names("pod near"), "node1");
+    let mut pods = cluster.wait_for_ready_pods("app=spread", 3);
+    pods.push(cluster.wait_for_ready_pod("near"));
+    assert_eq!(pods.iter().filter_map(assigned_node).collect::<Vec<_>>(), ["node1"; 4]);
 }

@@ -1,0 +1,50 @@
+//! The output of `kube-config`: JSON documents, and a reader that has closed its pipe.
+
+use serde_json::Value;
+use tests::TestCluster;
+
+fn run_json(cluster: &TestCluster, command: &str) -> Value {
+    let output = cluster.run(1, command);
+    serde_json::from_str(&output).unwrap_or_else(|error| panic!("{command}: {error}: {output}"))
+}
+
+#[test]
+fn results_and_errors_are_json_documents() {
+    let cluster = TestCluster::shared("json-output", "");
+    let info = run_json(&cluster, "kube-config info --json");
+    assert!(info["role"] == "master" && info["node"] == "node1", "{info}");
+    let token = run_json(&cluster, "kube-config --json token");
+    assert!(token["token"].as_str().is_some_and(|token| token.contains('.')), "{token}");
+    let kubeconfig = run_json(&cluster, "kube-config kubeconfig --print --json");
+    assert!(
+        kubeconfig["kubeconfig"].as_str().is_some_and(|text| text.starts_with("apiVersion: v1")),
+        "{kubeconfig}"
+    );
+    cluster.run(1, "kube-config backup $PWD/backup");
+    let backup = run_json(&cluster, "kube-config restore --check --json $PWD/backup");
+    assert!(backup["revision"].as_u64().is_some_and(|revision| revision > 0), "{backup}");
+
+    for (command, code, text) in [
+        ("kube-config enable-master --json", 1, "already"),
+        ("kube-config enable-worker nowhere --json", 2, "nowhere"),
+        ("kube-config --socket /run/none token --json", 1, "/run/none"),
+    ] {
+        let output = cluster.try_run(1, command);
+        assert_eq!(output.code, code, "{command}");
+        let document: Value = serde_json::from_str(&output.stdout).expect(command);
+        assert!(
+            document["error"].as_str().is_some_and(|error| error.contains(text)),
+            "{command}: {document}"
+        );
+    }
+}
+
+#[test]
+fn closed_output_is_no_error() {
+    let cluster = TestCluster::shared("closed-output", "");
+    for command in ["kube-config info", "kube-config --help", "kube-config check --json"] {
+        let script = format!("{command} 2>errors | true; echo ${{PIPESTATUS[0]}}; cat errors");
+        let output = cluster.run(1, &format!("bash -c '{script}'"));
+        assert!(output == "0\n" || (command.contains("check") && output == "1\n"), "{command}: {output}");
+    }
+}

@@ -1,0 +1,6 @@
+//! Controllers and the scheduler with real pods.
+
+mod autoscaling;
+mod controllers;
+mod placement;
+mod storage;
