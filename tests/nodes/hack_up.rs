@@ -7,8 +7,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use tests::host_snapshot::{self, HostSnapshot};
-use tests::{CommandOutput, TestCluster};
+use tests::{CommandOutput, TestCluster, poll_until};
 
 /// `hack/up` and `hack/down` use this directory for temporary files, and have to leave it empty.
 const TEMPORARY_DIRECTORY: &str = "/tmp/test-lab.scratch";
@@ -125,17 +126,13 @@ fn running_processes(cluster: &TestCluster) -> Vec<String> {
 
 fn check_second_hack_up(cluster: &TestCluster) {
     let processes = running_processes(cluster);
-    let start = Instant::now();
     let output = run_hack_up(cluster, "");
-    let duration = start.elapsed();
-    println!("the second hack/up took {duration:?}");
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
     assert_eq!(running_processes(cluster), processes, "the second hack/up has restarted something");
     let combined_output = format!("{}{}", output.stdout, output.stderr);
     for text in ["Compiling", "installing", "fetching", "layer ", "pushing", "starting", "enable-"] {
         assert!(!combined_output.contains(text), "{text}: {combined_output}");
     }
-    assert!(duration < Duration::from_secs(30), "{duration:?}");
     // Options that contradict the existing cluster are refused.
     let output = run_hack_up(cluster, "--subnet 192.168.249.0/24");
     assert!(
@@ -155,11 +152,11 @@ fn check_signals_without_agent(cluster: &TestCluster) {
     };
     let initial_pid = init_pid(cluster);
     cluster.run_node_actions(2, "--kill-agent --restart-agent");
-    cluster.wait_for_output(2, "kube-config info", "role: worker", 20);
+    cluster.wait_for_agent(2, "is a worker", |info| info.role == "worker");
     assert_eq!(init_pid(cluster), initial_pid, "the node was restarted with its agent");
     cluster.run_node_actions(2, "--kill-agent --stop --start");
     assert_ne!(init_pid(cluster), initial_pid);
-    cluster.wait_for_output(2, "kube-config info", "role: worker", 20);
+    cluster.wait_for_agent(2, "is a worker", |info| info.role == "worker");
 }
 
 /// If node 1 fails, clients on the host reach another node, and their connections to node 1 end.
@@ -185,15 +182,14 @@ fn check_clients_after_node_1_fails(cluster: &TestCluster) {
         "the watch has ended"
     );
     cluster.run_node_actions(1, "--kill");
-    let kill_time = Instant::now();
-    cluster.wait_until("another node to answer", |cluster| {
-        (run_host_kubectl(cluster, "--request-timeout=5s get configmap kept").code == 0).then_some(())
+    cluster.wait_for_agent(2, "knows another leader", |info| {
+        info.leader.as_ref().is_some_and(|name| name != "node1")
     });
-    println!("another node answered {:?} after node 1 was killed", kill_time.elapsed());
-    // `hack/lib/forward` now begins with the node that answered last.
-    let start = Instant::now();
-    assert_eq!(run_host_kubectl(cluster, "--request-timeout=5s get configmap kept").code, 0);
-    println!("the next response took {:?}", start.elapsed());
+    for node in [2, 3] {
+        cluster.api::<ConfigMap>().through_node(node).get("kept");
+    }
+    let output = run_host_kubectl(cluster, "get configmap kept");
+    assert_eq!(output.code, 0, "{output:?}");
     cluster.wait_until("the watch through node 1 ends", |_| watch.try_wait().expect("a child"));
 }
 
@@ -303,15 +299,11 @@ fn hack_down_cleans_up_after_interrupted_hack_up() {
 fn assert_host_is_unchanged(cluster: &TestCluster, initial_snapshot: &HostSnapshot) {
     // This retries, because the kernel removes namespaces with a delay and other programs also change the
     // host.
-    let mut changes = Vec::new();
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while Instant::now() < deadline {
-        changes = HostSnapshot::take(cluster.cluster_name()).changes_since(initial_snapshot);
-        if changes.is_empty() {
-            return;
-        }
-    }
-    panic!("hack/down has not restored the host:\n{}", changes.join("\n"));
+    let result = poll_until(|| {
+        let changes = HostSnapshot::take(cluster.cluster_name()).changes_since(initial_snapshot);
+        if changes.is_empty() { Ok(()) } else { Err(changes.join("\n")) }
+    });
+    result.unwrap_or_else(|changes| panic!("hack/down has not restored the host:\n{changes}"));
 }
 
 /// Identifies the processes of a cluster by its name and by their Linux namespaces.

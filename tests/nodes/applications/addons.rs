@@ -1,5 +1,9 @@
 //! `kube-config enable-addon`, with the store of the monitoring add-on. Grafana's image is only on the internet.
 
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube_core::ResourceExt;
 use serde_json::Value;
 use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer, read_busybox};
@@ -17,10 +21,10 @@ fn load_sleep_image(cluster: &TestCluster) {
 
 /// Returns the PromQL expressions of all charts that Grafana would show.
 fn read_dashboard_queries(cluster: &TestCluster) -> Vec<String> {
-    let config_map = cluster.kubectl_get("configmap grafana-dashboards -n monitoring");
+    let config_map = cluster.api::<ConfigMap>().in_namespace("monitoring").get("grafana-dashboards");
     let mut queries = Vec::new();
-    for file in config_map["data"].as_object().expect("dashboards").values() {
-        let dashboard: Value = serde_json::from_str(file.as_str().expect("a file")).expect("JSON");
+    for file in config_map.data.expect("dashboards").values() {
+        let dashboard: Value = serde_json::from_str(file).expect("JSON");
         for panel in dashboard["panels"].as_array().expect("panels") {
             for target in panel["targets"].as_array().expect("targets") {
                 queries.push(target["expr"].as_str().expect("an expression").to_owned());
@@ -30,11 +34,20 @@ fn read_dashboard_queries(cluster: &TestCluster) -> Vec<String> {
     queries
 }
 
+/// Waits until the Service of VictoriaMetrics works, and returns its address.
+fn wait_for_store(cluster: &TestCluster) -> String {
+    let slices = cluster.api::<EndpointSlice>().in_namespace("monitoring");
+    slices.with_labels("kubernetes.io/service-name=victoria-metrics").wait_for_any("one is ready", |slice| {
+        let mut endpoints = slice.endpoints.iter().flatten();
+        endpoints.any(|endpoint| endpoint.conditions.as_ref().and_then(|c| c.ready) == Some(true))
+    });
+    cluster.wait_until_caught_up();
+    let service = cluster.api::<Service>().in_namespace("monitoring").get("victoria-metrics");
+    service.spec.and_then(|spec| spec.cluster_ip).expect("the service has a cluster IP")
+}
+
 /// Sends each query of the dashboards to VictoriaMetrics, which has to accept it and find data.
-fn check_dashboard_queries(cluster: &TestCluster) {
-    let address =
-        cluster.run(1, "kubectl get service victoria-metrics -n monitoring -o jsonpath={.spec.clusterIP}");
-    cluster.wait_for_output(1, &format!("curl -s --max-time 5 http://{address}:8428/health"), "OK", 20);
+fn check_dashboard_queries(cluster: &TestCluster, address: &str) {
     let has_data = |query: &str| {
         // Without `nocache`, VictoriaMetrics hides the samples of the last 30 s.
         let line = format!(
@@ -63,8 +76,7 @@ fn check_dashboard_queries(cluster: &TestCluster) {
 }
 
 /// Clients without the key can neither change the data nor use the administrative endpoints.
-fn check_store_is_read_only(cluster: &TestCluster) {
-    let address = cluster.cluster_ip("victoria-metrics -n monitoring");
+fn check_store_is_read_only(cluster: &TestCluster, address: &str) {
     let request = |path: &str, options: &str| {
         cluster.run(1, &format!("curl -gsS -w ' %{{http_code}}' 'http://{address}:8428/{path}' {options}"))
     };
@@ -102,10 +114,8 @@ fn check_store_is_read_only(cluster: &TestCluster) {
 
 /// A rate needs two scrapes, so the values are known within two minutes.
 fn check_two_weeks_on_status_page(cluster: &TestCluster) {
-    let pod = cluster.run(
-        1,
-        "kubectl get pods -n monitoring -l app=victoria-metrics -o jsonpath={.items[0].metadata.name}",
-    );
+    let pods = cluster.api::<Pod>().in_namespace("monitoring").with_labels("app=victoria-metrics").list();
+    let pod = pods[0].name_any();
     for (path, chart_count) in [(format!("pods/monitoring/{pod}"), 2), ("nodes/node1".to_owned(), 4)] {
         cluster.wait_until(&format!("two weeks on the page {path}"), |cluster| {
             let page =
@@ -134,9 +144,9 @@ fn addons_are_started_and_stopped() {
     cluster.expect_failure(1, "kubectl get namespace monitoring");
     let output = cluster.run(1, "kube-config enable-addon monitoring");
     assert!(output.contains("Started addon: monitoring") && output.contains(":3000"), "{output}");
-    cluster.run(1, "kubectl rollout status deployment victoria-metrics -n monitoring --timeout 120s");
-    check_dashboard_queries(&cluster);
-    check_store_is_read_only(&cluster);
+    let address = wait_for_store(&cluster);
+    check_dashboard_queries(&cluster, &address);
+    check_store_is_read_only(&cluster, &address);
     check_two_weeks_on_status_page(&cluster);
     let addons: Value = serde_json::from_str(&cluster.run(1, "kube-config addons --json")).expect("JSON");
     let monitoring =
@@ -147,16 +157,17 @@ fn addons_are_started_and_stopped() {
 
     load_sleep_image(&cluster);
     cluster.run(1, "kube-config enable-addon sleep dns");
-    cluster.run(1, "kubectl rollout status statefulset sleep --timeout 60s");
+    cluster.api::<StatefulSet>().wait_for("sleep", "has a ready pod", |set| {
+        set.status.as_ref().and_then(|status| status.ready_replicas) == Some(1)
+    });
+    cluster.wait_until_caught_up();
     let page = "kubectl exec sleep-0 -- wget -q -O - http://victoria-metrics.monitoring:8428/health";
-    cluster.wait_for_output(1, page, "OK", 20);
+    assert_eq!(cluster.run(1, page), "OK");
     assert!(cluster.run(1, "kube-config addons").contains("sleep        running"));
 
     let error = cluster.expect_failure(1, "kube-config enable-addon heapster");
     assert!(error.contains("this addon doesn't exist: heapster"), "{error}");
     cluster.run(1, "kube-config disable-addon monitoring sleep");
-    cluster.wait_until("the namespace is deleted", |cluster| {
-        cluster.try_run(1, "kubectl get namespace monitoring").stderr.contains("NotFound").then_some(())
-    });
+    cluster.api::<Namespace>().wait_for_deletion("monitoring");
     assert_eq!(cluster.run(1, "kube-config addons | grep -c disabled").trim(), "5");
 }

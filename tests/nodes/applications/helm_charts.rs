@@ -3,6 +3,8 @@
 // Package registries offer helm for this architecture only.
 #![cfg(target_arch = "x86_64")]
 
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer, read_busybox};
@@ -70,6 +72,13 @@ fn check_exported_manifests(cluster: &TestCluster) {
     assert!(output.code == 1 && output.stdout.contains(message), "{output:?}");
 }
 
+#[track_caller]
+fn wait_for_greeting(cluster: &TestCluster, greeting: &str) {
+    cluster.api::<ConfigMap>().in_namespace("shops").wait_for("shop", &format!("has {greeting:?}"), |map| {
+        map.data.as_ref().and_then(|data| data.get("index.html")).is_some_and(|text| text == greeting)
+    });
+}
+
 #[test]
 fn chart_is_installed_upgraded_and_uninstalled() {
     let cluster = TestCluster::start("helm-charts", "--nodes 1");
@@ -82,14 +91,12 @@ fn chart_is_installed_upgraded_and_uninstalled() {
     cluster.write_file("shop.json", &chart.to_string());
     // A chart in the manifests directory is installed without further commands.
     cluster.run(1, "mv shop.json /var/lib/bramble/manifests/");
-    let greeting = "kubectl get configmap shop -n shops -o jsonpath='{.data.index\\.html}'";
-    cluster.wait_for_output(1, greeting, "hello", 120);
-    cluster.run(
-        1,
-        "kubectl wait helmchart shop -n kube-system --for jsonpath='{.status.jobName}'=helm-install-shop",
-    );
-    cluster
-        .run(1, "kubectl wait job helm-install-shop -n kube-system --for condition=complete --timeout 60s");
+    wait_for_greeting(&cluster, "hello");
+    let charts = cluster.custom_api("helm.cattle.io", "v1", "helmcharts").in_namespace("kube-system");
+    charts.wait_for("shop", "names its Job", |chart| chart["status"]["jobName"] == "helm-install-shop");
+    cluster.api::<Job>().in_namespace("kube-system").wait_for("helm-install-shop", "has succeeded", |job| {
+        job.status.as_ref().is_some_and(|status| status.completion_time.is_some())
+    });
     check_exported_manifests(&cluster);
 
     let config = json!({
@@ -104,16 +111,16 @@ fn chart_is_installed_upgraded_and_uninstalled() {
     chart["spec"]["chart"] = "https://%{KUBERNETES_API}%/static/charts/shop.tgz".into();
     cluster.write_file("shop.json", &chart.to_string());
     cluster.run(1, "mv shop.json /var/lib/bramble/manifests/");
-    cluster.wait_for_output(1, "kubectl get helmchart shop -n kube-system -o yaml", "Chart not found", 60);
+    charts.wait_for("shop", "lacks its archive", |chart| {
+        let mut conditions = chart["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["reason"] == "Chart not found")
+    });
     cluster.run(1, "kubectl apply -f config.json");
     cluster.run(1, "mkdir /var/lib/bramble/static/charts && base64 -d shop.base64 >/var/lib/bramble/static/charts/shop.tgz");
-    cluster.wait_for_output(1, greeting, "welcome", 120);
+    wait_for_greeting(&cluster, "welcome");
 
     cluster.run(1, "rm /var/lib/bramble/manifests/shop.json");
-    cluster.wait_until("the chart is uninstalled", |cluster| {
-        let charts = cluster.run(1, "kubectl get helmcharts -A -o name");
-        charts.is_empty().then_some(())
-    });
+    charts.wait_for_deletion("shop");
     assert_eq!(cluster.run(1, "kubectl get deployments,services -n shops -o name"), "");
     assert_eq!(cluster.run(1, "kubectl get clusterrolebindings -o name | grep helm- || true"), "");
 }

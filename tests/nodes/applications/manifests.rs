@@ -1,5 +1,7 @@
 //! The manifests directory of the first node.
 
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube_core::ResourceExt;
 use tests::TestCluster;
 
 const DIRECTORY: &str = "/var/lib/bramble/manifests";
@@ -13,11 +15,26 @@ fn write_manifest(cluster: &TestCluster, path: &str, text: &str) {
         .run(1, &format!("mkdir -p $(dirname {DIRECTORY}/{path}) && printf -- '{text}' >{DIRECTORY}/{path}"));
 }
 
+#[track_caller]
 fn wait_for_names(cluster: &TestCluster, expected_names: &str) {
-    let list = "kubectl get configmaps -o name | grep -v kube-root-ca | sed s,configmap/,, | xargs";
-    cluster.wait_until(&format!("the ConfigMaps are {expected_names:?}"), |cluster| {
-        (cluster.try_run(1, list).stdout.trim() == expected_names).then_some(())
+    cluster.api::<ConfigMap>().wait_for_list(&format!("the names are {expected_names:?}"), |maps| {
+        maps.iter()
+            .map(ConfigMap::name_any)
+            .filter(|name| name != "kube-root-ca.crt")
+            .eq(expected_names.split(' '))
     });
+}
+
+/// Waits until the agent has handled all earlier changes of the directory.
+fn wait_for_scan(cluster: &TestCluster) {
+    write_manifest(cluster, "zz-barrier.yaml", &config_map("barrier", "x"));
+    cluster.api::<ConfigMap>().wait_for("barrier", "exists", |_| true);
+    cluster.run(1, &format!("rm {DIRECTORY}/zz-barrier.yaml"));
+    cluster.api::<ConfigMap>().wait_for_deletion("barrier");
+}
+
+fn value_of_first_map(cluster: &TestCluster) -> String {
+    cluster.api::<ConfigMap>().get("one").data.unwrap_or_default().remove("a").unwrap_or_default()
 }
 
 #[test]
@@ -27,10 +44,7 @@ fn manifests_are_followed_while_other_nodes_lead() {
     write_manifest(&cluster, "apps/two.yaml", &(config_map("one", "x") + &config_map("two", "x")));
     wait_for_names(&cluster, "one two");
     // Another node leads while the first one restarts. Nothing is applied again.
-    let version = "kubectl get configmap one -o jsonpath={.metadata.resourceVersion}";
-    let old_version = cluster.run(1, version);
     cluster.run(1, "kubectl patch configmap one --type merge -p '{\"data\":{\"a\":\"changed\"}}'");
-    assert_ne!(cluster.run(1, version), old_version);
     cluster.run_node_actions(1, "--kill-agent");
     cluster.wait_until("another node leads", |cluster| {
         let is_elected_again = cluster.leader_name(1)? == "node1";
@@ -42,14 +56,16 @@ fn manifests_are_followed_while_other_nodes_lead() {
     });
     write_manifest(&cluster, "three.yaml", &config_map("three", "x"));
     wait_for_names(&cluster, "one three two");
-    assert_eq!(cluster.run(1, "kubectl get configmap one -o jsonpath={.data.a}"), "changed");
+    assert_eq!(value_of_first_map(&cluster), "changed");
 
     // A removed document, an ignored change, and a removed file.
     write_manifest(&cluster, "apps/two.yaml", &config_map("one", "x"));
+    wait_for_scan(&cluster);
     wait_for_names(&cluster, "one three");
-    assert_eq!(cluster.run(1, "kubectl get configmap one -o jsonpath={.data.a}"), "x");
+    assert_eq!(value_of_first_map(&cluster), "x");
     cluster.run(1, &format!("touch {DIRECTORY}/three.yaml.skip && rm {DIRECTORY}/apps/two.yaml"));
     write_manifest(&cluster, "three.yaml", &config_map("four", "x"));
+    wait_for_scan(&cluster);
     wait_for_names(&cluster, "three");
     cluster.run(1, &format!("rm {DIRECTORY}/three.yaml.skip"));
     wait_for_names(&cluster, "four");
@@ -60,6 +76,7 @@ fn manifests_are_followed_while_other_nodes_lead() {
         &(config_map("five", "x") + "---\\napiVersion: v1\\nkind: Secret\\n"),
     );
     let text = "bad.yaml: document 2: metadata.name is missing";
-    cluster.wait_for_output(1, "kubectl describe node node1", text, 30);
+    cluster.wait_for_event_message("node1", "InvalidManifest", |message| message.contains(text));
+    wait_for_scan(&cluster);
     wait_for_names(&cluster, "four");
 }

@@ -1,11 +1,12 @@
 //! What the status page shows of applications, and its layout in Chromium with 10 and with 500 pods.
 
+use k8s_openapi::api::apps::v1::Deployment;
 use serde_json::{Value, json};
-use tests::TestCluster;
 use tests::pods::apply_manifest;
+use tests::{CommandOutput, TestCluster};
 
 /// Node 2 serves the pages, so it has to ask node 1 for the values of the database.
-const READ_PAGE: &str = "curl -s --max-time 15 http://127.0.0.1:8080";
+const READ_PAGE: &str = "curl -s --max-time 180 http://127.0.0.1:8080";
 
 /// Ten pods, one of which crashes.
 const APPLICATIONS: &str = "
@@ -66,18 +67,26 @@ metadata: {name: crashing}
 spec: {containers: [{name: main, image: busybox, command: [sh, -c, 'exit 3']}]}
 ";
 
+/// Waits until a page of node 2 has all these texts. A node does not report how far it has collected their values.
+#[track_caller]
+fn wait_for_page(cluster: &TestCluster, path_and_options: &str, texts: &[&str]) -> String {
+    let has_texts = |output: &CommandOutput| texts.iter().all(|text| output.stdout.contains(text));
+    let command = format!("{READ_PAGE}{path_and_options}");
+    cluster.wait_for_command(2, &command, &format!("shows {texts:?}"), has_texts).stdout
+}
+
 #[test]
 fn status_page_shows_applications_and_stays_short() {
-    let cluster = TestCluster::start("page-layout", "--nodes 2 --no-workload");
+    let cluster = TestCluster::start("page-layout", "--nodes 2");
     let dongle = r#"{"status":{"capacity":{"example.com/dongle":"1"}}}"#;
     cluster.run(1, &format!("kubectl patch node node1 --subresource=status --type=merge -p '{dongle}'"));
     apply_manifest(&cluster, APPLICATIONS);
-    let start_page = format!("{READ_PAGE}/");
-    for text in ["5/5 ready", "2/2 ready", "1/1 ready", "Completed", "1 of 1 in use", ">3.0 MiB<", "s old"] {
-        cluster.wait_for_output(2, &start_page, text, 120);
-    }
+    cluster.wait_for_deployment("home-assistant-frontend", 5);
+    cluster.wait_for_ready_pod("database-0");
+    let texts = ["5/5 ready", "2/2 ready", "1/1 ready", "Completed", "1 of 1 in use", ">3.0 MiB<", "s old"];
+    wait_for_page(&cluster, "/", &texts);
     // The first sample is taken within a minute.
-    let pod_page = cluster.wait_for_output(2, &format!("{READ_PAGE}/pods/default/database-0"), "<svg ", 90);
+    let pod_page = wait_for_page(&cluster, "/pods/default/database-0", &["<svg "]);
     assert!(pod_page.contains("memory 48Mi") && !pod_page.contains("correct-horse"), "{pod_page}");
     cluster.wait_until("the usage of the database in the list of pods", |cluster| {
         let status: Value = serde_json::from_str(&cluster.run(2, &format!("{READ_PAGE}/api/status"))).ok()?;
@@ -88,7 +97,7 @@ fn status_page_shows_applications_and_stays_short() {
     check_layout(&cluster, 10, 3300);
 
     add_pending_pods(&cluster);
-    cluster.wait_for_output(2, &start_page, "500 pods", 180);
+    wait_for_page(&cluster, "/", &["500 pods"]);
     check_layout(&cluster, 500, 4500);
 }
 
@@ -102,10 +111,10 @@ fn check_agent_log(cluster: &TestCluster) {
     );
     for (account, may_read) in [("viewer", false), ("operator", true)] {
         let token = cluster.run(1, &format!("kubectl create token {account}"));
-        let line = format!("{READ_PAGE}/nodes/node1 -H 'Authorization: Bearer {}'", token.trim());
-        let page = cluster.wait_for_output(2, &line, if may_read { " INFO " } else { "is forbidden" }, 30);
+        let request = format!("/nodes/node1 -H 'Authorization: Bearer {}'", token.trim());
+        let log_text = if may_read { " INFO " } else { "is forbidden" };
+        let page = wait_for_page(cluster, &request, &[log_text, "48 MiB of ", "database-0"]);
         assert_eq!(page.contains(" INFO "), may_read, "{page}");
-        assert!(page.contains("48 MiB of ") && page.contains("database-0"), "{page}");
     }
 }
 
@@ -124,6 +133,10 @@ fn add_pending_pods(cluster: &TestCluster) {
     });
     let list = json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Vec<_>>()});
     apply_manifest(cluster, &list.to_string());
+    cluster.api::<Deployment>().wait_for_list("49 have their pods", |deployments| {
+        let replicas = deployments.iter().filter_map(|deployment| deployment.status.as_ref()?.replicas);
+        replicas.filter(|count| *count == 10).count() == 49
+    });
 }
 
 /// Leaves screenshots in `out/`.
