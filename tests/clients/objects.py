@@ -261,12 +261,12 @@ class WatchTest(unittest.TestCase):
                 leading, name = threading.Event(), lock.__name__.lower()
 
                 def run(lock: Any = lock, name: str = name, leading: threading.Event = leading) -> None:
-                    settings = electionconfig.Config(lock(name, NAMESPACE, uuid.uuid4()), 17, 15, 5, leading.set, lambda: None)
+                    settings = electionconfig.Config(lock(name, NAMESPACE, uuid.uuid4()), 600, 500, 5, leading.set, lambda: None)
                     leaderelection.LeaderElection(settings).run()
 
                 threading.Thread(target=run, daemon=True).start()
-                self.assertTrue(leading.wait(20))
-                settings = electionconfig.Config(lock(name, NAMESPACE, "late"), 17, 15, 5, leading.set, lambda: None)
+                self.assertTrue(leading.wait(DEADLINE_SECONDS))
+                settings = electionconfig.Config(lock(name, NAMESPACE, "late"), 600, 500, 5, leading.set, lambda: None)
                 self.assertFalse(leaderelection.LeaderElection(settings).try_acquire_or_renew())
 
 
