@@ -8,6 +8,7 @@ mod containers;
 mod custom_resources;
 mod kubectl;
 mod metrics;
+mod network;
 mod placement;
 mod service_accounts;
 mod services;

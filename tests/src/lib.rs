@@ -24,6 +24,7 @@ mod object_api;
 mod object_waits;
 pub mod pods;
 mod waits;
+pub mod web;
 
 use std::path::PathBuf;
 

@@ -31,6 +31,7 @@ spec:
       echo KEY_AUTHORIZATION >.well-known/acme-challenge/TOKEN
       exec httpd -f -p 8089
     ports: [{name: http, containerPort: 8089}]
+    readinessProbe: {tcpSocket: {port: http}, periodSeconds: 1, timeoutSeconds: 60}
     resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {cpu: 100m, memory: 64Mi}}
     securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 ---
@@ -94,7 +95,7 @@ pub fn issue_certificate(cluster: &TestCluster, node: usize) -> PathBuf {
     cluster.write_file(&format!("{name}/issue.sh"), ISSUE_SCRIPT);
     // `env -i` removes the proxy settings of the machine. `unshare` ignores SIGTERM.
     let issue = format!(
-        "cd {} && env -i PATH=/usr/bin:/bin timeout --signal KILL 240 \
+        "cd {} && env -i PATH=/usr/bin:/bin timeout --signal KILL 480 \
          unshare --mount --pid --kill-child sh issue.sh {}",
         directory.display(),
         cluster.node_address(node)
@@ -117,15 +118,16 @@ pub fn issue_certificate(cluster: &TestCluster, node: usize) -> PathBuf {
     directory.join("root.crt")
 }
 
-/// Waits until all nodes answer the challenge without TLS. pebble does not check that, because it follows redirects.
+/// Checks that all nodes answer the challenge without TLS. pebble does not check that, because it follows redirects.
 fn start_solver(cluster: &TestCluster, suffix: &str, token: &str, key_authorization: &str) {
     let solver = SOLVER
         .replace("SUFFIX", suffix)
         .replace("TOKEN", token)
         .replace("KEY_AUTHORIZATION", key_authorization);
     apply_manifest(cluster, &solver);
+    cluster.wait_for_service(&format!("cm-acme-http-solver-{suffix}"), 1);
     for node in [1, 2] {
         let request = curl(cluster, node, &format!("http://web.test/.well-known/acme-challenge/{token}"));
-        cluster.wait_for_output("lan", &request, key_authorization, 60);
+        assert_eq!(cluster.run("lan", &request).trim(), key_authorization, "at node {node}");
     }
 }

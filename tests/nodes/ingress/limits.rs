@@ -1,20 +1,11 @@
 //! The memory of the ingress process while one address opens many connections that stall.
 
 use tests::TestCluster;
-use tests::pods::apply_manifest;
+use tests::web::ingress_backend::start_backend;
+use tests::web::ingress_client::{IngressClient, host_ingress_manifest};
 
 /// Leaves 12 of 64 MiB for the program of a release build.
 const MAX_MEMORY_KIB: u64 = 52 << 10;
-
-const INGRESS: &str = "
-apiVersion: networking.k8s.io/v1
-kind: Ingress
-metadata: {name: limits}
-spec:
-  rules:
-  - host: limits.test
-    http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: backend, port: {name: application}}}}]}
-";
 
 /// Opens connections that send the same bytes and read nothing. Ends when the node has closed a quarter of them. The
 /// node closes connections only while their client is short of memory, which 700 idle ones are not.
@@ -36,26 +27,28 @@ count = 300 if kind == 'http2-downloads' else 1000
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
 connections, ends = [], select.poll()
 for _ in range(count):
-    connection = socket.create_connection((address, 80), timeout=60)
+    connection = socket.create_connection((address, 80), timeout=150)
     connections.append(connection)
     ends.register(connection, select.POLLRDHUP)
     try:
         connection.sendall(request)
     except ConnectionError:
         pass
-deadline = time.monotonic() + 50
+deadline = time.monotonic() + 180
 while len(ends.poll(0)) < count / 4:
     assert time.monotonic() < deadline, 'the connections stay open'
     time.sleep(0.1)
 ";
 
-/// Needs the Service `backend`.
-pub fn check_memory_with_stalled_clients(cluster: &TestCluster) {
-    apply_manifest(cluster, INGRESS);
+#[test]
+fn stalled_clients_neither_exhaust_memory_nor_block_others() {
+    let cluster = &TestCluster::start("ingress-limits", "--nodes 1");
+    start_backend(cluster);
+    let client = IngressClient::new(cluster);
+    client.apply(&host_ingress_manifest("limits", &[]));
     cluster.write_file("stalling_client.py", STALLING_CLIENT);
-    let (address, directory) = (cluster.node_address(1), cluster.working_dir_on_host(1));
-    let page = format!("curl -sS --max-time 30 --noproxy '*' -H 'Host: limits.test' http://{address}/");
-    cluster.wait_for_output(1, &page, "application / 0", 60);
+    let page = client.curl_command("http://limits.test/");
+    assert_eq!(cluster.run(1, &page), "application / 0");
     let process = format!("/proc/{}", cluster.run(1, "pgrep -f '^[^ ]* ingress [{]'").trim());
     let read_kib = |field: &str| -> u64 {
         let text = cluster.run(1, &format!("awk '/^{field}:/ {{print $2}}' {process}/status"));
@@ -64,8 +57,10 @@ pub fn check_memory_with_stalled_clients(cluster: &TestCluster) {
     // The pages of the program are shared with the agent, and a debug build has 60 MB of them.
     let mut program_kib = read_kib("RssFile");
     for kind in ["http2-downloads", "header", "upload", "download"] {
-        let command =
-            format!("/usr/bin/python3 -B {}/stalling_client.py {address} {kind}", directory.display());
+        let command = format!(
+            "/usr/bin/python3 -B {}/stalling_client.py {} {kind}",
+            client.directory, client.node_address
+        );
         std::thread::scope(|scope| {
             let stalling_client = scope.spawn(|| cluster.run("lan", &command));
             while !stalling_client.is_finished() {

@@ -1,9 +1,11 @@
 //! Ingresses that were written for ingress-nginx and Traefik, as far as they need the API: their classes, the kind
 //! Middleware, and the Secrets that nodes have to read for them.
 
-use tests::pods::apply_manifest;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use tests::web::ingress_client::IngressClient;
 
-use super::client::IngressClient;
+use super::wait_for_ingress_addresses;
 
 /// The service for `auth-url` answers 401 for the path `/refuse`. The class `traefik` is left from another cluster.
 const OBJECTS: &str = r#"
@@ -62,18 +64,19 @@ spec: {basicAuth: {secret: traefik-users}}
 ";
 
 /// Before version 3.2, OpenSSL gives the client a certificate of X.509 version 1.
-const CREATE_CERTIFICATES: &str = "
+const CREATE_CREDENTIALS: &str = "
 key='-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes'
 openssl req -x509 $key -days 2 -subj /CN=clients -keyout ca.key -out ca.crt
 openssl req $key -subj /CN=alice -keyout alice.key | openssl x509 -req -days 2 -CA ca.crt -CAkey ca.key -out alice.crt
 openssl req -x509 $key -days 2 -subj /CN=sso.test -addext subjectAltName=DNS:sso.test -keyout sso.test.key -out sso.test.crt
+hash=$(openssl passwd -apr1 correct)
+echo \"alice:$hash\" > auth
 ";
 
-/// The working directory needs the file `auth` with the user `alice`.
+/// Needs the Service `backend`.
 pub fn check_ingresses_of_other_controllers(client: &IngressClient<'_>) {
     let cluster = client.cluster;
-    let output = cluster.run_on_host(&format!("set -e; cd {}{CREATE_CERTIFICATES}", client.directory));
-    assert_eq!(output.code, 0, "{output:?}");
+    client.create_files(CREATE_CREDENTIALS);
     cluster.run(
         1,
         "kubectl create secret generic client-ca --from-file ca.crt && \
@@ -81,11 +84,8 @@ pub fn check_ingresses_of_other_controllers(client: &IngressClient<'_>) {
          kubectl -n kube-system create secret tls fallback --cert sso.test.crt --key sso.test.key && \
          kubectl annotate ingressclass bramble bramble.io/default-certificate=kube-system/fallback",
     );
-    let pod = cluster.kubectl_get("pod backend");
-    apply_manifest(
-        cluster,
-        &OBJECTS.replace("POD_ADDRESS", pod["status"]["podIP"].as_str().expect("an address")),
-    );
+    let address = cluster.api::<Pod>().get("backend").status.and_then(|status| status.pod_ip);
+    client.apply(&OBJECTS.replace("POD_ADDRESS", &address.expect("a ready pod has an address")));
     check_nginx_class(client);
     check_traefik_class(client);
 }
@@ -93,8 +93,8 @@ pub fn check_ingresses_of_other_controllers(client: &IngressClient<'_>) {
 fn check_nginx_class(client: &IngressClient<'_>) {
     let identity = format!("--cert {0}/alice.crt --key {0}/alice.key", client.directory);
     let request = |path: &str| format!("{identity} {}", client.https_arguments("sso.test", path));
-    client.wait_for_page(&request("/"), "application / 0");
-    client.wait_for_page(&format!("--tls-max 1.2 {}", request("/")), "application / 0");
+    client.assert_page(&request("/"), "application / 0");
+    client.assert_page(&format!("--tls-max 1.2 {}", request("/")), "application / 0");
     assert_eq!(client.fetch_status(&client.https_arguments("sso.test", "/")), "400");
     let response = client.fetch(&format!("-i {}", request("/?refuse"))).to_lowercase();
     for line in [
@@ -103,25 +103,26 @@ fn check_nginx_class(client: &IngressClient<'_>) {
     ] {
         assert!(response.contains(line), "{line}: {response}");
     }
-    client.cluster.wait_for_output(
-        1,
-        "kubectl describe ingress sso",
-        "no controller for the class nginx",
-        60,
-    );
-    client.cluster.wait_for_output(1, "kubectl get ingress sso", &client.node_address, 60);
+    let message = client.cluster.wait_for_event("sso", "ClassAdopted");
+    assert!(message.contains("no controller for the class nginx"), "{message}");
+    wait_for_ingress_addresses(client.cluster, "sso", &[&client.node_address]);
 }
 
 fn check_traefik_class(client: &IngressClient<'_>) {
     let (cluster, page) = (client.cluster, "-u alice:correct http://k3s.test/app/x");
-    cluster.wait_for_output(1, "kubectl describe ingress k3s", "kubectl delete ingressclass traefik", 60);
+    let message = cluster.wait_for_event("k3s", "ClassOfOtherController");
+    assert!(message.contains("kubectl delete ingressclass traefik"), "{message}");
     assert_eq!(client.fetch_status(page), "404");
     cluster.run(1, "kubectl delete ingressclass traefik");
-    client.wait_for_response(page, "503 Service Unavailable");
+    cluster.wait_until_caught_up();
+    assert_eq!(client.fetch_status(page), "503");
     cluster.run(1, "kube-config enable-addon traefik-middlewares");
-    apply_manifest(cluster, MIDDLEWARES);
-    client.wait_for_page(page, "application /x 0");
+    client.apply(MIDDLEWARES);
+    client.assert_page(page, "application /x 0");
     assert_eq!(client.fetch_status("http://k3s.test/app/x"), "401");
     cluster.run(1, "kube-config disable-addon traefik-middlewares");
-    client.wait_for_response(page, "503 Service Unavailable");
+    let definitions = cluster.api::<CustomResourceDefinition>();
+    definitions.wait_for_list("are deleted", <[_]>::is_empty);
+    cluster.wait_until_caught_up();
+    assert_eq!(client.fetch_status(page), "503");
 }

@@ -1,10 +1,14 @@
 //! Pods see the addresses of their clients, also if another node accepts the connection.
 
 use tests::TestCluster;
+use tests::pods::apply_manifest;
+use tests::web::CURL;
 
-use crate::network::dual_stack::{IPV6_SETTINGS, add_lan_addresses, addresses};
+use crate::network::dual_stack::{
+    IPV6_SETTINGS, add_lan_addresses, pod_gateways, wait_for_dual_stack_service, wait_for_load_balancer,
+};
 
-/// The pod runs a script with Python of its node.
+/// The pod runs a script with Python of its node. The script has to open TCP port 80 after its other ports.
 const POD_MANIFEST: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -17,6 +21,7 @@ spec:
     image: busybox
     command: [chroot, /host, python3, -c, SCRIPT]
     ports: [{containerPort: 80, hostPort: HOST_PORT}, {containerPort: 80, hostPort: HOST_PORT, protocol: UDP}]
+    readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1, timeoutSeconds: 60}
     volumeMounts: [{name: host, mountPath: /host}]
   volumes: [{name: host, hostPath: {path: /}}]
 ---
@@ -47,10 +52,10 @@ def answer_connection(connection, client):
         connection.recv(9)
         connection.sendall(address_text(client))
 
-tcp = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True)
 udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
 udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
 udp.bind(('', 80))
+tcp = socket.create_server(('', 80), family=socket.AF_INET6, dualstack_ipv6=True)
 threading.Thread(target=answer_datagrams).start()
 while True:
     threading.Thread(target=answer_connection, args=tcp.accept()).start()
@@ -72,11 +77,13 @@ class Udp(socketserver.BaseRequestHandler):
 
 class Tcp(socketserver.StreamRequestHandler):
     def handle(self):
-        message = answer(self.rfile.read(int.from_bytes(self.rfile.read(2), 'big')), 'tcp', self.client_address)
-        self.wfile.write(len(message).to_bytes(2, 'big') + message)
+        # Probes send nothing.
+        if length := int.from_bytes(self.rfile.read(2), 'big'):
+            message = answer(self.rfile.read(length), 'tcp', self.client_address)
+            self.wfile.write(len(message).to_bytes(2, 'big') + message)
 
-threading.Thread(target=socketserver.ThreadingTCPServer(('', 80), Tcp).serve_forever).start()
-socketserver.UDPServer(('', 80), Udp).serve_forever()
+threading.Thread(target=socketserver.UDPServer(('', 80), Udp).serve_forever).start()
+socketserver.ThreadingTCPServer(('', 80), Tcp).serve_forever()
 ";
 
 /// The path of a request is its password. Like fail2ban, the server bans an address after three failures.
@@ -134,7 +141,7 @@ spec: {type: NodePort, selector: {app: login}, ports: [{port: 80, nodePort: 3008
 /// Prints the client's own address and the one that the pod has seen.
 fn request_address(protocol: &str, address: &str, port: u16) -> String {
     format!(
-        "python3 -c \"import socket; s = socket.socket(socket.AF_{}, socket.SOCK_{}); s.settimeout(5); \
+        "python3 -c \"import socket; s = socket.socket(socket.AF_{}, socket.SOCK_{}); s.settimeout(150); \
          s.connect(('{address}', {port})); s.send(b'x'); print(s.getsockname()[0], s.recv(99).decode())\"",
         if address.contains(':') { "INET6" } else { "INET" },
         if protocol == "tcp" { "STREAM" } else { "DGRAM" }
@@ -150,12 +157,9 @@ fn assert_client_is_seen(
 ) {
     for protocol in ["tcp", "udp"] {
         let script = format!("{command_prefix}{}", request_address(protocol, address, port));
-        cluster.wait_until(&format!("{script} on {machine} gets an answer"), |cluster| {
-            let output = cluster.try_run(machine, &script).stdout;
-            let (own_address, seen_address) = output.trim().split_once(' ')?;
-            assert_eq!(seen_address, own_address, "{script} on {machine}");
-            Some(())
-        });
+        let output = cluster.run(machine, &script);
+        let (own_address, seen_address) = output.trim().split_once(' ').expect(&output);
+        assert_eq!(seen_address, own_address, "{script} on {machine}");
     }
 }
 
@@ -170,16 +174,20 @@ fn pods_see_the_addresses_of_their_clients() {
         script_pod_manifest("login", "node2", "8103", LOGIN_SERVER_SCRIPT),
         SERVICE_MANIFESTS.replace("EXTERNAL_IPS", &EXTERNAL_IPS.join(", ")),
     ];
-    cluster.write_file("pods.yaml", &manifests.concat());
-    cluster
-        .run(1, "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s");
+    apply_manifest(cluster, &manifests.concat());
+    for pod in ["neighbor", "remote"] {
+        cluster.wait_for_ready_pod(pod);
+    }
+    for service in ["external", "dns", "login"] {
+        cluster.wait_for_endpoint_slices(service, 1);
+    }
     let ipv4_nodes = [1, 2].map(|node| cluster.node_address(node));
     let ipv6_nodes = add_lan_addresses(cluster, [1, 2]);
     for (external_ip, node) in EXTERNAL_IPS.into_iter().zip(&ipv4_nodes) {
         cluster.run("lan", &format!("ip route add {external_ip} via {node}"));
     }
-    let cluster_ips = addresses(&cluster.kubectl_get("service who")["spec"]["clusterIPs"]);
-    assert_eq!(cluster_ips.len(), 2);
+    let cluster_ips = wait_for_dual_stack_service(cluster, "who", 1);
+    wait_for_load_balancer(cluster, "who", &[ipv4_nodes[0].clone(), ipv6_nodes[0].clone()]);
     let check_all_clients = || {
         // The pod runs on node 2. Node 1 has to send the replies to clients that connect to it.
         for [node1, node2] in [&ipv4_nodes, &ipv6_nodes] {
@@ -201,24 +209,22 @@ fn pods_see_the_addresses_of_their_clients() {
     check_dns_log(cluster, &ipv4_nodes[0]);
     check_ban(cluster, &ipv4_nodes);
     // A node cannot receive packets with its own address, and a pod cannot either.
-    let pod_cidrs = |node: &str| addresses(&cluster.kubectl_get(&format!("node {node}"))["spec"]["podCIDRs"]);
-    for (address, pod_cidr) in [&ipv4_nodes[0], &ipv6_nodes[0]].into_iter().zip(pod_cidrs("node1")) {
-        let gateway = pod_cidr.replace(".0/24", ".1").replace("::/64", "::1");
-        cluster.wait_for_output(2, &request_address("tcp", address, 30098), &format!(" {gateway}\n"), 30);
+    for (address, gateway) in [&ipv4_nodes[0], &ipv6_nodes[0]].into_iter().zip(pod_gateways(cluster, 1)) {
+        let output = cluster.run(2, &request_address("tcp", address, 30098));
+        assert!(output.ends_with(&format!(" {gateway}\n")), "{output}");
     }
     let own_service = request_address("tcp", &cluster_ips[0], 8098);
     let connect_to_itself = format!("kubectl exec server -- chroot /host {own_service}");
     // The pod sees its own address if the kernel connects it directly, and that of its node otherwise.
-    let node_network = format!(" {}", pod_cidrs("node2")[0].trim_end_matches("0/24"));
-    cluster.wait_for_output(1, &connect_to_itself, &node_network, 30);
+    let node_network = format!(" {}", pod_gateways(cluster, 2)[0].trim_end_matches('1'));
+    let output = cluster.run(1, &connect_to_itself);
+    assert!(output.contains(&node_network), "{output}");
 
     std::thread::scope(|scope| {
         let restarts = scope.spawn(|| {
             cluster.run_node_actions(1, "--restart-agent");
             cluster.run_node_actions(2, "--kill-agent");
-            for node in [1, 2] {
-                cluster.wait_for_output(node, "kube-config services", ":30098", 60);
-            }
+            cluster.wait_until_caught_up();
         });
         while !restarts.is_finished() {
             for address in [&ipv4_nodes[0], &ipv6_nodes[0]] {
@@ -226,12 +232,16 @@ fn pods_see_the_addresses_of_their_clients() {
             }
         }
     });
-    cluster.wait_for_output(1, "kubectl get nodes", " Ready", 60);
+    for pod in ["neighbor", "remote"] {
+        // A node can serve services before its kubelet has listed its pods.
+        cluster.wait_for_success(1, &format!("kubectl exec {pod} -- true"));
+    }
+    wait_for_dual_stack_service(cluster, "who", 1);
     check_all_clients();
 }
 
 /// An address in the network of the nodes. `lan` has the host number 1.
-fn lan_address(cluster: &TestCluster, host_number: u8) -> String {
+pub(super) fn lan_address(cluster: &TestCluster, host_number: u8) -> String {
     cluster.cluster_setting("SUBNET").replace(".0/24", &format!(".{host_number}"))
 }
 
@@ -239,9 +249,9 @@ fn lan_address(cluster: &TestCluster, host_number: u8) -> String {
 fn check_dns_log(cluster: &TestCluster, node_address: &str) {
     let client = lan_address(cluster, 1);
     for (protocol, option) in [("udp", "+notcp"), ("tcp", "+tcp")] {
-        let query = format!("dig +short +time=2 +tries=1 {option} -p 30053 @{node_address} example.org");
-        cluster.wait_for_output("lan", &query, "192.0.2.1\n", 30);
-        cluster.wait_for_output(1, "kubectl logs dns", &format!("{protocol} query from {client}\n"), 30);
+        let query = format!("dig +short +time=150 +tries=1 {option} -p 30053 @{node_address} example.org");
+        assert_eq!(cluster.run("lan", &query), "192.0.2.1\n");
+        cluster.wait_for_log_line("dns", &format!("{protocol} query from {client}"));
     }
 }
 
@@ -250,12 +260,10 @@ fn check_ban(cluster: &TestCluster, node_addresses: &[String; 2]) {
     let [banned_client, other_client] = [1, 2].map(|host_number| lan_address(cluster, host_number));
     cluster.run("lan", &format!("ip address add {other_client}/24 dev br0"));
     let login = |client: &str, node: &str, password: &str| {
-        format!(
-            "curl -sS --noproxy '*' --max-time 10 --interface {client} -w '%{{http_code}}' {node}:30080/{password}"
-        )
+        format!("{CURL} --interface {client} -w '%{{http_code}}' {node}:30080/{password}")
     };
     for node in node_addresses {
-        cluster.wait_for_output("lan", &login(&banned_client, node, "correct"), "200", 30);
+        assert_eq!(cluster.run("lan", &login(&banned_client, node, "correct")), "200", "at {node}");
     }
     for _ in 0..3 {
         assert_eq!(cluster.run("lan", &login(&banned_client, &node_addresses[0], "wrong")), "401");

@@ -1,59 +1,31 @@
 //! The kernel passes connections from outside to the only endpoint of a port, if it is on the same node.
 
+use agent_socket::ServiceListener;
 use tests::TestCluster;
+use tests::pods::apply_manifest;
+use tests::web::{CURL, WebWorkload};
 
-use crate::network::forwarder::wait_for_endpoints;
+use crate::network::client_addresses::lan_address;
+use crate::network::stop_file::StopFile;
 
-const MANIFESTS: &str = r#"
-apiVersion: v1
-kind: ConfigMap
-metadata: {name: web}
-data:
-  nginx.conf: |
-    daemon off;
-    pid /run/nginx.pid;
-    error_log /dev/stderr;
-    events {}
-    http {
-        access_log off;
-        keepalive_timeout 1h;
-        client_header_timeout 1h;
-        server { listen 80; return 200 "client $remote_addr\n"; }
-    }
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: web}
-spec:
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec:
-      containers:
-      - name: nginx
-        image: luxas/nginx-test
-        volumeMounts: [{name: config, mountPath: /etc/nginx/nginx.conf, subPath: nginx.conf}]
-        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
-      volumes: [{name: config, configMap: {name: web}}]
----
+const SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: web}
 spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, nodePort: 30080}]}
-"#;
+";
 
 /// Keeps a connection open until the file `stop` exists, and then uses it again. The arguments are the node's address and
 /// the directory of the files.
 const KEPT_CONNECTION: &str = r"
 import http.client, os, sys, time
 
-connection = http.client.HTTPConnection(sys.argv[1], 30080, timeout=30)
-connection.request('GET', '/')
+connection = http.client.HTTPConnection(sys.argv[1], 30080, timeout=150)
+connection.request('GET', '/client')
 connection.getresponse().read()
-deadline = time.monotonic() + 600
-while not os.path.exists(sys.argv[2] + '/stop') and time.monotonic() < deadline:
+while not os.path.exists(sys.argv[2] + '/stop'):
     time.sleep(0.1)
-connection.request('GET', '/')
+connection.request('GET', '/client')
 print(connection.getresponse().read().decode(), end='')
 ";
 
@@ -62,13 +34,12 @@ const LIST_TABLE: &str = "nft list table ip bramble-dnat";
 #[test]
 fn kernel_passes_connections_to_the_only_endpoint() {
     let cluster = &TestCluster::start("dnat", "--nodes 1");
-    cluster.write_file("web.yaml", MANIFESTS);
-    cluster.run(1, "kubectl apply -f web.yaml");
-    cluster.wait_for_deployment("web", 1);
+    apply_manifest(cluster, &(WebWorkload::deployment("web", 1).manifest() + SERVICE));
+    cluster.wait_for_service("web", 1);
     wait_for_translation(cluster, true);
     let node = cluster.node_address(1);
-    let page = format!("client {}.1\n", node.rsplit_once('.').expect("an IPv4 address").0);
-    let request = format!("curl -sS --max-time 5 {node}:30080");
+    let page = lan_address(cluster, 1) + "\n";
+    let request = format!("{CURL} {node}:30080/client");
     for _ in 0..3 {
         assert_eq!(cluster.run("lan", &request), page);
     }
@@ -79,23 +50,22 @@ fn kernel_passes_connections_to_the_only_endpoint() {
     let kept_connection = format!("python3 {0}/kept.py {node} {0}", directory.display());
     std::thread::scope(|scope| {
         let client = scope.spawn(|| cluster.try_run("lan", &kept_connection));
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            wait_for_counts(cluster, 4, 1);
-            let forwarded_connections = cluster.run(1, "ss -Htn state established sport = :30080");
-            assert_eq!(forwarded_connections, "", "the node has no socket for the client");
-            check_second_endpoint(cluster, &request, &page);
-            check_firewall(cluster, &request, &page);
-            check_restarts(cluster, &request, &page);
-        }));
-        cluster.write_file("stop", "");
+        let stop_file = StopFile::in_directory(&directory);
+        wait_for_counts(cluster, 4, 1);
+        let forwarded_connections = cluster.run(1, "ss -Htn state established sport = :30080");
+        assert_eq!(forwarded_connections, "", "the node has no socket for the client");
+        check_second_endpoint(cluster, &request, &page);
+        check_firewall(cluster, &request, &page);
+        check_restarts(cluster, &request, &page);
+        drop(stop_file);
         let output = client.join().expect("the client ends");
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         assert_eq!(output.stdout, page, "the connection has survived all changes: {}", output.stderr);
     });
     cluster.run(1, "kube-config disable-node --skip-drain");
     cluster.expect_failure(1, LIST_TABLE);
 }
 
+/// The rules also follow the firewall of the node, for which the agent reports no revision.
 fn wait_for_translation(cluster: &TestCluster, is_translated: bool) {
     cluster.wait_until(&format!("translation of the node port is {is_translated}"), |cluster| {
         (cluster.try_run(1, LIST_TABLE).stdout.contains("tcp dport 30080") == is_translated).then_some(())
@@ -103,14 +73,18 @@ fn wait_for_translation(cluster: &TestCluster, is_translated: bool) {
 }
 
 fn wait_for_counts(cluster: &TestCluster, connections: u64, open_connections: u64) {
-    let labels = r#"{namespace="default",service="web"}"#;
-    for line in [
-        format!("bramble_proxy_service_connections_total{labels} {connections}\n"),
-        format!("bramble_proxy_service_open_connections{labels} {open_connections}\n"),
-    ] {
-        cluster.wait_for_output(1, "curl -s localhost:8080/metrics | grep bramble_proxy_service", &line, 30);
+    let condition = format!("{open_connections} of {connections} connections are open");
+    let listeners = cluster.wait_until_ok(&condition, |cluster| {
+        let listeners = cluster.service_listeners(1, "web")?;
+        let sum = |count: fn(&ServiceListener) -> u64| listeners.iter().map(count).sum::<u64>();
+        let counts = (sum(|listener| listener.connections), sum(|listener| listener.open_connections));
+        if counts == (connections, open_connections) { Ok(listeners) } else { Err(format!("{listeners:?}")) }
+    });
+    let metrics = cluster.run(1, &format!("{CURL} localhost:8080/metrics | grep bramble_proxy_service"));
+    for (name, value) in [("connections_total", connections), ("open_connections", open_connections)] {
+        let sample = format!(r#"bramble_proxy_service_{name}{{namespace="default",service="web"}} {value}"#);
+        assert!(metrics.lines().any(|line| line == sample), "{sample}: {metrics}");
     }
-    let listeners = cluster.service_listeners(1, "web").expect("the agent responds");
     let endpoints = listeners.iter().flat_map(|listener| &listener.endpoints);
     let open_at_endpoints: u64 = endpoints.map(|endpoint| endpoint.open_connections).sum();
     assert_eq!(open_at_endpoints, open_connections, "{listeners:?}");
@@ -122,12 +96,13 @@ fn check_second_endpoint(cluster: &TestCluster, request: &str, page: &str) {
     let keep_pod = "controller.kubernetes.io/pod-deletion-cost=1";
     cluster.run(1, &format!("kubectl annotate pod {first_pod} {keep_pod}"));
     cluster.run(1, "kubectl scale deployment web --replicas=2");
-    cluster.wait_for_deployment("web", 2);
-    wait_for_endpoints(cluster, 1, "web", 2);
+    cluster.wait_for_service("web", 2);
     cluster.expect_failure(1, LIST_TABLE);
     assert_eq!(cluster.run("lan", request), page);
     wait_for_counts(cluster, 5, 1);
     cluster.run(1, "kubectl scale deployment web --replicas=1");
+    cluster.wait_for_ready_pods("app=web", 1);
+    cluster.wait_for_service("web", 1);
     wait_for_translation(cluster, true);
 }
 
@@ -151,14 +126,14 @@ fn check_firewall(cluster: &TestCluster, request: &str, page: &str) {
 fn check_restarts(cluster: &TestCluster, request: &str, page: &str) {
     cluster.run_node_actions(1, "--kill-agent");
     cluster.run(1, LIST_TABLE);
-    cluster.wait_for_output(1, "kube-config services", "default/web", 60);
+    cluster.wait_until_caught_up();
     for (setting, is_translated) in [("false", false), ("true", true)] {
         cluster.run(1, "sed -i '/^direct_service_connections/d' /etc/bramble/config.toml");
         cluster
             .run(1, &format!("sed -i '1i direct_service_connections = {setting}' /etc/bramble/config.toml"));
         cluster.run_node_actions(1, "--kill-agent");
         assert_eq!(cluster.run("lan", request), page);
-        cluster.wait_for_output(1, "kube-config services", "default/web", 60);
+        cluster.wait_until_caught_up();
         wait_for_translation(cluster, is_translated);
         assert_eq!(cluster.run("lan", request), page);
     }

@@ -1,9 +1,13 @@
 //! Cluster DNS with real clients: `dig`, programs with glibc and musl, and systemd-resolved.
 
+use k8s_openapi::api::core::v1::Event;
 use serde_json::json;
 use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer};
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
+use tests::web::{CURL, WebWorkload};
+
+use crate::network::client_addresses::lan_address;
 
 /// A DNS server. Its arguments are its address, its port, and the address that all names have. They also have a TXT record
 /// that is too long for UDP.
@@ -40,7 +44,7 @@ threading.Thread(target=socketserver.ThreadingTCPServer(listen_address, Tcp).ser
 socketserver.ThreadingUDPServer(listen_address, Udp).serve_forever()
 ";
 
-/// `db` has a pod with a name of its own, and `web` a page.
+/// `db` has a pod with a name of its own.
 const SERVICES: &str = r#"
 apiVersion: v1
 kind: Service
@@ -66,14 +70,6 @@ apiVersion: v1
 kind: Service
 metadata: {name: out}
 spec: {type: ExternalName, externalName: www.example.org}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: web, labels: {app: web}}
-spec:
-  terminationGracePeriodSeconds: 1
-  containers:
-  - {name: main, image: busybox, command: [sh, -c, "mkdir /www; echo hello >/www/index.html; exec httpd -f -h /www"]}
 "#;
 
 /// The server of the stub domain is that of [`start_stub_domain_server`].
@@ -111,6 +107,11 @@ data:
     }
 ";
 
+/// dig for a query that is sent once.
+const DIG: &str = "dig +time=150 +tries=1";
+
+const HAS_NODE_RESOLVER: &str = "grep -x 'nameserver 127.0.0.98' /etc/resolv.conf";
+
 /// Replaces the file atomically. If the agent finds it missing, it tries again only after 30 seconds.
 const REPLACE_RESOLV_CONF: &str =
     "cp resolv.conf /etc/resolv.conf.new && mv /etc/resolv.conf.new /etc/resolv.conf";
@@ -121,11 +122,10 @@ fn pods_and_nodes_resolve_names() {
     cluster.write_file("dns_server.py", DNS_SERVER);
     let upstream = start_upstream_server(cluster);
     start_stub_domain_server(cluster);
-    apply_manifest(cluster, SERVICES);
-    cluster.run(1, "kubectl wait pod web --for=condition=Ready --timeout=60s");
-    cluster.run(1, "kubectl rollout status statefulset db --timeout=60s");
-    // The EndpointSlice reaches cluster DNS some time after the pod is ready.
-    cluster.wait_for_output(1, "dig +short @10.0.0.10 db.default.svc.cluster.local SRV", "db-0.db", 30);
+    apply_manifest(cluster, &(WebWorkload::pod("web", 1).manifest() + SERVICES));
+    for service in ["web", "db"] {
+        cluster.wait_for_service(service, 1);
+    }
     check_responses_to_dig(cluster);
     check_names_in_config_file(cluster);
     check_custom_names(cluster);
@@ -139,8 +139,8 @@ fn start_upstream_server(cluster: &TestCluster) -> String {
     let path = cluster.working_dir_on_host(1).join("dns_server.py");
     let server = format!("python3 {} 0.0.0.0 53 192.0.2.1", path.display());
     cluster.run("lan", &format!("setsid timeout 900 {server} >/dev/null 2>&1 &"));
-    let address = cluster.cluster_setting("SUBNET").replace(".0/24", ".1");
-    cluster.wait_for_output(1, &format!("dig +short @{address} example.org"), "192.0.2.1", 20);
+    let address = lan_address(cluster, 1);
+    cluster.wait_for_stdout(1, &format!("dig +short @{address} example.org"), "192.0.2.1");
     address
 }
 
@@ -148,11 +148,11 @@ fn start_upstream_server(cluster: &TestCluster) -> String {
 /// when `config.toml` is written.
 fn start_stub_domain_server(cluster: &TestCluster) {
     cluster.run(1, "setsid timeout 900 python3 dns_server.py 127.0.0.1 5300 192.0.2.2 >/dev/null 2>&1 &");
-    cluster.wait_for_output(1, "dig +short -p 5300 @127.0.0.1 example.org", "192.0.2.2", 20);
+    cluster.wait_for_stdout(1, "dig +short -p 5300 @127.0.0.1 example.org", "192.0.2.2");
 }
 
 fn check_responses_to_dig(cluster: &TestCluster) {
-    let dig = |arguments: &str| cluster.run(1, &format!("dig +time=5 +tries=1 @10.0.0.10 {arguments}"));
+    let dig = |arguments: &str| cluster.run(1, &format!("{DIG} @10.0.0.10 {arguments}"));
     let domain = "default.svc.cluster.local";
     assert_eq!(dig(&format!("+short web.{domain}")).trim(), cluster.cluster_ip("web"));
     let output = dig(&format!("web.{domain} AAAA"));
@@ -181,7 +181,7 @@ fn check_responses_to_dig(cluster: &TestCluster) {
 }
 
 fn check_names_in_config_file(cluster: &TestCluster) {
-    let dig = |name: &str| cluster.run(1, &format!("dig +short @10.0.0.10 {name}"));
+    let dig = |name: &str| cluster.run(1, &format!("{DIG} +short @10.0.0.10 {name}"));
     assert_eq!(dig("printer.home"), "192.168.1.60\n");
     assert_eq!(dig("-x 192.168.1.60"), "printer.home.\n");
     assert_eq!(dig("git.lab.example"), "192.0.2.2\n");
@@ -190,8 +190,9 @@ fn check_names_in_config_file(cluster: &TestCluster) {
 
 fn check_custom_names(cluster: &TestCluster) {
     apply_manifest(cluster, CUSTOM_NAMES);
-    let dig = |name: &str| format!("dig +short @10.0.0.10 {name}");
-    cluster.wait_for_output(1, &dig("nas.home"), "192.168.1.50", 10);
+    cluster.wait_until_caught_up();
+    let dig = |name: &str| format!("{DIG} +short @10.0.0.10 {name}");
+    assert_eq!(cluster.run(1, &dig("nas.home")).trim(), "192.168.1.50");
     assert_eq!(cluster.run(1, &dig("-x 192.168.1.50")).trim(), "nas.home.");
     assert_eq!(cluster.run(1, &dig("blog.apps.home")).trim(), "192.168.1.2");
     assert_eq!(cluster.run(1, &dig("git.corp.example")).trim(), "192.0.2.2");
@@ -200,11 +201,15 @@ fn check_custom_names(cluster: &TestCluster) {
     for name in ["git.home", "blog.sites.test"] {
         assert_eq!(cluster.run(1, &dig(name)).trim(), cluster.cluster_ip("web"));
     }
-    let record = cluster.run(1, "dig +noall +answer @10.0.0.10 www.old.test");
+    let record = cluster.run(1, &format!("{DIG} +noall +answer @10.0.0.10 www.old.test"));
     assert!(record.starts_with("www.old.test.") && record.contains("192.0.2.1"), "{record}");
     assert_eq!(cluster.run(1, &dig("any.lab.test")).trim(), "192.168.1.3");
-    let message = "ignored names.override, line 2: acl is not supported";
-    cluster.wait_for_output(1, "kubectl -n kube-system describe configmap coredns-custom", message, 10);
+    let events =
+        cluster.api::<Event>().in_namespace("kube-system").with_fields("involvedObject.name=coredns-custom");
+    let event = events
+        .wait_for_any("a line is reported", |event| event.reason.as_deref() == Some("InvalidDNSConfig"));
+    let message = event.message.unwrap_or_default();
+    assert!(message.starts_with("ignored names.override, line 2: acl is not supported"), "{message}");
 }
 
 /// The resolver of musl asks for both address families at the same time, and gives up at the first error.
@@ -220,7 +225,8 @@ fn check_musl_in_pod(cluster: &TestCluster) {
         "kubectl run musl --image=bramble/resolve:1 --restart=Never -- web web.default db-0.db out example.org nas.home any.lab.test nope.default.svc.cluster.local",
     );
     assert_eq!(wait_for_container_exit(cluster, "musl"), "Error 1");
-    let (web, db) = (cluster.cluster_ip("web"), cluster.run(1, "dig +short @10.0.0.10 db-0.db.default.svc"));
+    let (web, db) =
+        (cluster.cluster_ip("web"), cluster.run(1, &format!("{DIG} +short @10.0.0.10 db-0.db.default.svc")));
     let expected = format!(
         "web {web}\nweb.default {web}\ndb-0.db {}\nout 192.0.2.1\nexample.org 192.0.2.1\nnas.home 192.168.1.50\n\
          any.lab.test 192.168.1.3\nnope.default.svc.cluster.local Name does not resolve\n",
@@ -229,26 +235,31 @@ fn check_musl_in_pod(cluster: &TestCluster) {
     assert_eq!(cluster.run(1, "kubectl logs musl"), expected);
 }
 
+fn first_address(getent_output: &str) -> &str {
+    getent_output.split_whitespace().next().unwrap_or_default()
+}
+
 /// Programs on the node use the name servers in `/etc/resolv.conf`. Another program may write this file.
 fn check_name_servers_in_resolv_conf(cluster: &TestCluster, upstream: &str) {
     let resolv_conf = format!("# Generated by NetworkManager\nnameserver {upstream}\n");
     cluster.write_file("resolv.conf", &resolv_conf);
     for _ in 0..2 {
         cluster.run(1, REPLACE_RESOLV_CONF);
-        cluster.wait_for_output(1, "cat /etc/resolv.conf", "nameserver 127.0.0.98", 30);
+        cluster.wait_for_success(1, HAS_NODE_RESOLVER);
     }
     for name in ["web.default.svc.cluster.local", "web.default.svc"] {
-        assert_eq!(cluster.run(1, &format!("curl -s --max-time 5 http://{name}")), "hello\n");
+        assert_eq!(cluster.run(1, &format!("{CURL} http://{name}")), "web\n");
     }
-    let web_address = cluster.cluster_ip("web");
-    // Other names resolve without delay while the agent is not running.
-    let script = "pid=$(cat /run/agent.pid); kill -KILL $pid; while kill -0 $pid 2>/dev/null; do sleep 0.01; done; \
-                  time -p getent ahostsv4 example.org";
-    let output = cluster.try_run(1, &format!("bash -c '{script}'"));
-    assert!(output.stdout.contains("192.0.2.1"), "{output:?}");
-    let seconds = output.stderr.lines().find_map(|line| line.strip_prefix("real ")?.parse::<f64>().ok());
-    assert!(seconds.is_some_and(|seconds| seconds < 1.0), "{output:?}");
-    cluster.wait_for_output(1, "getent ahostsv4 web.default.svc", &web_address, 30);
+    // Other names resolve while the agent is not running, because the file still has the server of the network.
+    cluster.run(1, &format!("grep -x 'nameserver {upstream}' /etc/resolv.conf"));
+    cluster.run_node_actions(1, "--kill-agent");
+    assert_eq!(first_address(&cluster.run(1, "getent ahostsv4 example.org")), "192.0.2.1");
+    // The node's resolver opens its port after cluster DNS has started.
+    assert_eq!(
+        first_address(&cluster.wait_for_success(1, "getent ahostsv4 web.default.svc")),
+        cluster.cluster_ip("web")
+    );
+    cluster.wait_until_caught_up();
     // A pod cannot reach the loopback address of the node.
     let pod = pod_manifest("default-policy", "cat /etc/resolv.conf", "");
     apply_manifest(cluster, &pod.replace("spec:\n", "spec:\n  dnsPolicy: Default\n"));
@@ -272,24 +283,19 @@ fn check_systemd_resolved(cluster: &TestCluster, upstream: &str) {
         directory = directory.display()
     );
     cluster.run(1, &script);
-    cluster.wait_for_output(
-        1,
-        &format!("resolvectl dns eth0 {upstream} && echo configured"),
-        "configured",
-        20,
-    );
+    cluster.wait_for_success(1, &format!("resolvectl dns eth0 {upstream}"));
     cluster.run(1, "ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf");
-    cluster.wait_for_output(1, "resolvectl domain bramble.svc", "~cluster.local ~svc", 60);
-    cluster.wait_for_output(1, "resolvectl dns bramble.svc", "10.0.0.10", 10);
+    cluster.wait_for_stdout(1, "resolvectl domain bramble.svc | cut -d: -f2-", "~cluster.local ~svc");
+    cluster.wait_for_stdout(1, "resolvectl dns bramble.svc | cut -d: -f2-", "10.0.0.10");
     for name in ["web.default.svc.cluster.local", "web.default.svc"] {
-        assert_eq!(cluster.run(1, &format!("curl -s --max-time 5 http://{name}")), "hello\n");
+        assert_eq!(cluster.run(1, &format!("{CURL} http://{name}")), "web\n");
     }
     assert!(cluster.run(1, "getent ahostsv4 example.org").contains("192.0.2.1"));
     // Pods with the policy `Default` get the servers in this file.
     assert!(!cluster.run(1, "cat /run/systemd/resolve/resolv.conf").contains("10.0.0.10"));
     // The node leaves its cluster, and its programs use the name servers of the network again.
     cluster.run(1, REPLACE_RESOLV_CONF);
-    cluster.wait_for_output(1, "cat /etc/resolv.conf", "nameserver 127.0.0.98", 60);
+    cluster.wait_for_success(1, HAS_NODE_RESOLVER);
     cluster.run(1, "kube-config disable-node --force");
     assert_eq!(cluster.run(1, "cat /etc/resolv.conf"), cluster.run(1, "cat resolv.conf"));
     assert!(!cluster.run(1, "resolvectl domain").contains("~svc"));

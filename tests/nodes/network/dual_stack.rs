@@ -1,26 +1,79 @@
 //! Pods, services, node ports and DNS with IPv4 and IPv6.
 
-use serde_json::Value;
+use api_client::endpoint_slice::SERVICE_NAME_LABEL;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tests::TestCluster;
-use tests::pods::{apply_manifest, pod_manifest};
+use tests::pods::apply_manifest;
+use tests::web::{CURL, WebWorkload};
 
 pub const IPV6_SETTINGS: &str =
     "cluster_cidr = \"10.1.0.0/16,fd01::/56\"\nservice_cidr = \"10.0.0.0/24,fd02::/112\"\n";
-const IPV6_NODE_PORT: u16 = 30080;
 
-/// A pod that answers HTTP requests with its name.
-pub fn web_pod_manifest(node: usize) -> String {
-    let script = "mkdir /www && hostname > /www/index.html && exec httpd -f -p 80 -h /www";
-    let name = format!("web-{node}");
-    let readiness_probe = "readinessProbe: {httpGet: {port: 80}, periodSeconds: 1}";
-    pod_manifest(&name, script, readiness_probe)
-        .replace(&format!("{{name: {name}}}"), &format!("{{name: {name}, labels: {{app: web}}}}"))
-        .replace("hostname: node1", &format!("hostname: node{node}"))
+const SERVICE: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: NodePort, ipFamilyPolicy: PreferDualStack, selector: {app: web}, ports: [{port: 80, nodePort: 30080}]}
+";
+
+/// Waits until a pod is ready, and returns its addresses.
+pub fn pod_addresses(cluster: &TestCluster, name: &str) -> Vec<String> {
+    let addresses = cluster.wait_for_ready_pod(name).status.and_then(|status| status.pod_ips);
+    addresses.into_iter().flatten().map(|address| address.ip).collect()
 }
 
-pub fn addresses(list: &Value) -> Vec<String> {
-    let text = |item: &Value| item.as_str().or_else(|| item["ip"].as_str()).unwrap_or_default().to_owned();
-    list.as_array().into_iter().flatten().map(text).collect()
+/// The first address of each pod range of a node.
+pub fn pod_gateways(cluster: &TestCluster, node: usize) -> Vec<String> {
+    let ranges = cluster.api::<Node>().get(&format!("node{node}")).spec.and_then(|spec| spec.pod_cidrs);
+    ranges.iter().flatten().map(|range| range.replace(".0/24", ".1").replace("::/64", "::1")).collect()
+}
+
+/// Waits until the nodes have this many endpoints of a Service for each IP version. Returns both cluster IPs.
+pub fn wait_for_dual_stack_service(cluster: &TestCluster, service: &str, endpoints: usize) -> Vec<String> {
+    let slices = cluster.api::<EndpointSlice>().with_labels(&format!("{SERVICE_NAME_LABEL}={service}"));
+    for family in ["IPv4", "IPv6"] {
+        slices.wait_for_any(&format!("{service} has one for {family}"), |slice| slice.address_type == family);
+    }
+    cluster.wait_for_service(service, endpoints);
+    let cluster_ips =
+        cluster.api::<Service>().get(service).spec.and_then(|spec| spec.cluster_ips).unwrap_or_default();
+    assert!(cluster_ips.len() == 2 && cluster_ips[1].starts_with("fd02:"), "{cluster_ips:?}");
+    cluster_ips
+}
+
+/// Whether the status of a load balancer has an address. The nodes serve only these addresses.
+pub fn has_load_balancer_address(service: &Service, address: &str) -> bool {
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let mut entries = balancer.iter().flat_map(|balancer| balancer.ingress.iter().flatten());
+    entries.any(|entry| entry.ip.as_deref() == Some(address))
+}
+
+pub fn wait_for_load_balancer(cluster: &TestCluster, name: &str, addresses: &[String]) {
+    cluster.api().wait_for(name, &format!("has the addresses {addresses:?}"), |service| {
+        addresses.iter().all(|address| has_load_balancer_address(service, address))
+    });
+    cluster.wait_until_caught_up();
+}
+
+/// Gives the machine `lan` the address `fd77::1`, and each node another one. Returns those of the nodes.
+pub fn add_lan_addresses<const N: usize>(cluster: &TestCluster, nodes: [usize; N]) -> [String; N] {
+    cluster.run("lan", "ip address add fd77::1/64 dev br0 nodad");
+    let addresses = nodes.map(|node| {
+        let address = format!("fd77::10{node}");
+        cluster.run(node, &format!("ip address add {address}/64 dev eth0 nodad"));
+        cluster.api::<Node>().wait_for(
+            &format!("node{node}"),
+            &format!("has the address {address}"),
+            |node| {
+                let addresses = node.status.iter().flat_map(|status| &status.addresses);
+                addresses.flatten().any(|entry| entry.address == address)
+            },
+        );
+        address
+    });
+    cluster.wait_until_caught_up();
+    addresses
 }
 
 /// The URL of a host that is an IPv4 or IPv6 address.
@@ -28,114 +81,72 @@ pub fn url(address: &str) -> String {
     if address.contains(':') { format!("http://[{address}]") } else { format!("http://{address}") }
 }
 
+fn web_pod_manifest(node: usize) -> String {
+    WebWorkload::pod(&format!("web-{node}"), node).with_label("app", "web").manifest()
+}
+
 #[test]
 fn pods_and_services_are_reached_by_both_ip_versions() {
     let cluster = &TestCluster::start_with_settings("dual-stack", "--nodes 2", IPV6_SETTINGS);
-    for node in [1, 2] {
-        apply_manifest(cluster, &web_pod_manifest(node));
-    }
-    cluster.run(1, "kubectl wait --for=condition=Ready --timeout=90s pod/web-1 pod/web-2");
-    check_pods(cluster);
-    apply_manifest(
-        cluster,
-        &format!(
-            "apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec:\n  type: NodePort\n  ipFamilyPolicy: \
-             PreferDualStack\n  selector: {{app: web}}\n  ports: [{{port: 80, nodePort: {IPV6_NODE_PORT}}}]\n"
-        ),
-    );
-    check_service(cluster);
-    check_node_port(cluster);
-}
-
-fn check_pods(cluster: &TestCluster) {
+    apply_manifest(cluster, &([1, 2].map(web_pod_manifest).concat() + SERVICE));
+    let cluster_ips = wait_for_dual_stack_service(cluster, "web", 2);
     for (client, server) in [(1, 2), (2, 1)] {
-        let pod_ips = addresses(&cluster.kubectl_get(&format!("pod web-{server}"))["status"]["podIPs"]);
+        let in_pod = format!("kubectl exec web-{client} -- ");
+        let pod_ips = pod_addresses(cluster, &format!("web-{server}"));
         assert!(pod_ips.len() == 2 && pod_ips[1].starts_with("fd01:"), "{pod_ips:?}");
         for address in pod_ips {
-            let request = format!("wget -qO- {}/", url(&address));
-            cluster.wait_for_output(
-                1,
-                &format!("kubectl exec web-{client} -- {request}"),
-                &format!("web-{server}\n"),
-                20,
+            assert_eq!(
+                cluster.run(1, &format!("{in_pod}{CURL} {}", url(&address))),
+                format!("web-{server}\n")
             );
         }
-    }
-}
-
-/// Sends requests until both pods have answered.
-fn wait_for_both_pods(cluster: &TestCluster, node: &str, command: &str) {
-    let mut has_answered = [false; 2];
-    cluster.wait_until(&format!("{command} reaches both pods"), |cluster| {
-        let output = cluster.try_run(node, command).stdout;
-        for (i, name) in ["web-1\n", "web-2\n"].iter().enumerate() {
-            has_answered[i] |= output.contains(name);
-        }
-        (has_answered == [true; 2]).then_some(())
-    });
-}
-
-fn check_service(cluster: &TestCluster) {
-    let service = cluster.kubectl_get("service web");
-    let cluster_ips = addresses(&service["spec"]["clusterIPs"]);
-    assert!(cluster_ips.len() == 2 && cluster_ips[1].starts_with("fd02:"), "{cluster_ips:?}");
-    for address in &cluster_ips {
-        // The kernel selects the endpoint of a direct connection at random, and a busy node has time for few commands.
-        let requests = format!("for i in 1 2 3 4 5 6 7 8; do wget -qO- {}/ || exit 1; done", url(address));
-        for client in [1, 2] {
-            let command = format!("kubectl exec web-{client} -- sh -c '{requests}'");
-            wait_for_both_pods(cluster, "1", &command);
+        for address in &cluster_ips {
+            assert_both_pods_answer(cluster, "1", &in_pod, &url(address));
         }
     }
     for (record_type, address) in ["A", "AAAA"].iter().zip(&cluster_ips) {
-        let query = format!("nslookup -type={record_type} web.default.svc.cluster.local");
-        cluster.wait_for_output(1, &format!("kubectl exec web-1 -- {query}"), address, 20);
+        let query = format!("nslookup -timeout=60 -type={record_type} web.default.svc.cluster.local");
+        let output = cluster.run(1, &format!("kubectl exec web-1 -- {query}"));
+        assert!(output.lines().any(|line| line == format!("Address: {address}")), "{output}");
     }
-}
-
-/// Gives the machine `lan` the address `fd77::1`, and each node another one. Returns those of the nodes.
-pub fn add_lan_addresses<const N: usize>(cluster: &TestCluster, nodes: [usize; N]) -> [String; N] {
-    cluster.run("lan", "ip address add fd77::1/64 dev br0 nodad");
-    nodes.map(|node| {
-        let address = format!("fd77::10{node}");
-        cluster.run(node, &format!("ip address add {address}/64 dev eth0 nodad"));
-        cluster.wait_for_output(1, &format!("kubectl get node node{node} -o yaml"), &address, 30);
-        address
-    })
-}
-
-fn check_node_port(cluster: &TestCluster) {
     let ipv6_addresses = add_lan_addresses(cluster, [1, 2]);
     for address in [1, 2].map(|node| cluster.node_address(node)).iter().chain(&ipv6_addresses) {
-        let command = format!("curl -gsS -m 5 {}:{IPV6_NODE_PORT}/", url(address));
-        wait_for_both_pods(cluster, "lan", &command);
+        assert_both_pods_answer(cluster, "lan", "", &format!("{}:30080", url(address)));
     }
+}
+
+/// The kernel selects the endpoint of a direct connection at random, so one in 2^39 series reaches only one pod.
+fn assert_both_pods_answer(cluster: &TestCluster, machine: &str, command_prefix: &str, url: &str) {
+    let urls = format!(" {url}").repeat(40);
+    let pages =
+        cluster.run(machine, &format!("{command_prefix}{CURL} --fail-early -H 'Connection: close'{urls}"));
+    assert!(["web-1", "web-2"].iter().all(|pod| pages.lines().any(|page| page == *pod)), "{url}: {pages}");
 }
 
 #[test]
 fn existing_cluster_can_become_dual_stack() {
     let cluster = &TestCluster::start("add-ipv6", "--nodes 1");
     apply_manifest(cluster, &web_pod_manifest(1));
-    cluster.run(1, "kubectl wait --for=condition=Ready --timeout=90s pod/web-1");
+    cluster.wait_for_ready_pod("web-1");
     let add_settings = format!(
         "printf '{}' | cat - /etc/bramble/config.toml > /tmp/config.toml && cp /tmp/config.toml /etc/bramble/config.toml",
         IPV6_SETTINGS.replace('\n', "\\n")
     );
     cluster.run(1, &add_settings);
     cluster.run_node_actions(1, "--restart-agent");
-    cluster.wait_for_output(1, "kubectl get node node1 -o jsonpath='{.spec.podCIDRs}'", "fd01::/64", 60);
+    cluster.api::<Node>().wait_for("node1", "has an IPv6 range", |node| {
+        node.spec.iter().flat_map(|spec| &spec.pod_cidrs).flatten().any(|range| range == "fd01::/64")
+    });
     // The API can answer before the kubelet has listed its pods.
-    let hostname = cluster.wait_for_output(1, "kubectl exec web-1 -- hostname", "web-1", 30);
+    let hostname = cluster.wait_for_success(1, "kubectl exec web-1 -- hostname");
     assert_eq!(hostname, "web-1\n", "containers keep running");
     cluster.run(1, "kubectl delete pod web-1");
-    // The pod network has its own watch of Nodes. A pod that starts before it sees the range has only an IPv4 address.
-    cluster.wait_for_output(1, "ip -6 -o address show bramble0", " fd01::1/64 ", 30);
+    // A pod that starts before the pod network has the range gets only an IPv4 address.
+    cluster.wait_until_caught_up();
     apply_manifest(cluster, &web_pod_manifest(1));
     cluster.run(1, "kubectl expose pod web-1 --name web --port 80");
     cluster.run(1, "kubectl patch service web -p '{\"spec\":{\"ipFamilyPolicy\":\"RequireDualStack\"}}'");
-    let cluster_ips = addresses(&cluster.kubectl_get("service web")["spec"]["clusterIPs"]);
-    assert_eq!(cluster_ips.len(), 2);
-    for address in cluster_ips {
-        cluster.wait_for_output(1, &format!("curl -gsS -m 5 {}/", url(&address)), "web-1\n", 60);
+    for address in wait_for_dual_stack_service(cluster, "web", 1) {
+        assert_eq!(cluster.run(1, &format!("{CURL} {}", url(&address))), "web-1\n");
     }
 }

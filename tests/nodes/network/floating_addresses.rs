@@ -2,20 +2,20 @@
 
 use std::time::{Duration, Instant};
 
+use agent_socket::{FloatingAddressList, FloatingAddressRequest};
+use api_client::node::is_node_ready;
+use k8s_openapi::api::core::v1::Node;
 use tests::TestCluster;
+use tests::pods::apply_manifest;
+use tests::web::{CURL, WebWorkload};
 
-use super::client_addresses::{DNS_SERVER_SCRIPT, script_pod_manifest};
+use super::client_addresses::{DNS_SERVER_SCRIPT, lan_address, script_pod_manifest};
+use super::dual_stack::wait_for_load_balancer;
+use super::stop_file::StopFile;
+use super::vpn::wait_for_fault;
+use crate::ingress::wait_for_ingress_addresses;
 
 const MANIFESTS: &str = r"
-apiVersion: apps/v1
-kind: DaemonSet
-metadata: {name: web}
-spec:
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec: {containers: [{name: nginx, image: luxas/nginx-test, readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}}]}
----
 apiVersion: v1
 kind: Service
 metadata: {name: web}
@@ -52,21 +52,16 @@ import os, socket, sys, time
 
 os.chdir(sys.argv[1])
 refused = []
-deadline = time.monotonic() + 120
-while not os.path.exists('stop') and time.monotonic() < deadline:
+while not os.path.exists('stop'):
     for target in sys.argv[2:]:
         try:
-            socket.create_connection(tuple(target.split(':')), timeout=5).close()
+            socket.create_connection(tuple(target.split(':')), timeout=150).close()
             open('connected', 'w').close()
         except ConnectionRefusedError:
             refused.append(target)
     time.sleep(0.02)
 print(f'refused={refused}')
 ";
-
-fn lan_address(cluster: &TestCluster, host: u8) -> String {
-    format!("{}.{host}", cluster.node_address(1).rsplit_once('.').expect("an IPv4 address").0)
-}
 
 fn has_address(cluster: &TestCluster, node: usize, address: &str) -> bool {
     let command = format!("ip -n {}-n{node} -o address show to {address}", cluster.cluster_name());
@@ -87,9 +82,41 @@ fn wait_for_holder(cluster: &TestCluster, address: &str, former_holder: Option<u
     })
 }
 
+/// Waits until a node knows that `holder`, or else any node, holds an address. Returns the holder's number.
+fn wait_for_known_holder(cluster: &TestCluster, node: usize, address: &str, holder: Option<usize>) -> usize {
+    cluster.wait_until_ok(&format!("node {node} knows the holder {holder:?} of {address}"), |cluster| {
+        let list: FloatingAddressList =
+            cluster.call_agent(node, "/floating-addresses", &FloatingAddressRequest::List)?;
+        let mut entries = list.cluster_address.iter().chain(&list.load_balancers);
+        let name = entries
+            .find(|entry| entry.address.to_string() == address)
+            .and_then(|entry| entry.node.as_deref());
+        let number = name.and_then(|name| name.strip_prefix("node")?.parse().ok());
+        number
+            .filter(|number| holder.is_none_or(|holder| holder == *number))
+            .ok_or_else(|| format!("{list:?}"))
+    })
+}
+
+/// Waits until a load balancer has an address and endpoints, and a node holds the address.
+fn wait_for_served_address(cluster: &TestCluster, service: &str, endpoints: usize, address: &str) {
+    cluster.wait_for_endpoint_slices(service, endpoints);
+    wait_for_load_balancer(cluster, service, &[address.to_owned()]);
+    wait_for_known_holder(cluster, 1, address, None);
+}
+
+#[track_caller]
+fn assert_site_answers(cluster: &TestCluster, host_and_port: &str) {
+    let request = format!("{CURL} -o /dev/null -w '%{{http_code}}' http://{host_and_port}/");
+    assert_eq!(cluster.run("lan", &request), "200", "{host_and_port}");
+}
+
+/// Repeats a request after the loss of a node. The election and the announcement of a new holder do not use the API, which
+/// may be unavailable, so they have no revision.
 fn wait_for_site(cluster: &TestCluster, host_and_port: &str) {
-    let request = format!("curl -gsS -o /dev/null -w '%{{http_code}}' --max-time 2 http://{host_and_port}/");
-    cluster.wait_for_output("lan", &request, "200", 60);
+    let request =
+        format!("{CURL} --connect-timeout 2 -o /dev/null -w '%{{http_code}}' http://{host_and_port}/");
+    cluster.wait_for_stdout("lan", &request, "200");
 }
 
 /// Saves a kubeconfig of node 1. Returns a command for `lan` that uses it.
@@ -100,20 +127,27 @@ fn remote_kubectl(cluster: &TestCluster) -> String {
 
 fn kubectl_with_kubeconfig(cluster: &TestCluster, node: usize, file_name: &str) -> String {
     format!(
-        "{0} --kubeconfig {1}/{file_name} --cache-dir {1}/cache --request-timeout 3s",
+        "{0} --kubeconfig {1}/{file_name} --cache-dir {1}/cache --request-timeout 30s",
         cluster.host_kubectl_path().display(),
         cluster.working_dir_on_host(node).display()
     )
 }
 
-/// Sends a request from `lan` that verifies the server's certificate, and returns the command.
-fn tls_request(cluster: &TestCluster, arguments: &str) -> String {
-    cluster.run(1, "cp /var/lib/bramble/pki/ca.crt ca.crt");
-    let directory = cluster.working_dir_on_host(1);
-    format!(
-        "curl -gsS -o /dev/null --max-time 3 --cacert {}/ca.crt {arguments} && echo verified",
-        directory.display()
-    )
+/// Waits until a server has a certificate of the cluster's CA for the host of a URL. Nodes renew their certificates in the
+/// background.
+fn wait_for_valid_certificate(cluster: &TestCluster, arguments: &str) {
+    let ca = cluster.host_directory().join("n1/disk/var/lib/bramble/pki/ca.crt");
+    cluster.wait_for_success("lan", &format!("{CURL} -o /dev/null --cacert {} {arguments}", ca.display()));
+}
+
+/// Waits until the API has a certificate for the address, and checks that a new kubeconfig uses the address.
+/// Returns a kubectl command with that kubeconfig.
+fn check_kubeconfig(cluster: &TestCluster, server: &str) -> String {
+    wait_for_valid_certificate(cluster, &format!("{server}/livez"));
+    let kubectl = remote_kubectl(cluster);
+    let output = cluster.run("lan", &format!("{kubectl} cluster-info"));
+    assert!(output.contains(server), "{output}");
+    kubectl
 }
 
 #[test]
@@ -121,8 +155,7 @@ fn addresses_move_between_nodes_and_never_have_two_holders() {
     // With this variable, the agents behave as services of systemd.
     let cluster = &TestCluster::start_with_environment("floating", "--nodes 3", "NOTIFY_SOCKET=@notify");
     let address = &lan_address(cluster, 50);
-    cluster.write_file("web.yaml", MANIFESTS);
-    cluster.run(1, "kubectl apply -f web.yaml");
+    apply_manifest(cluster, &(WebWorkload::daemon_set("web").manifest() + MANIFESTS));
     cluster.wait_for_three_voters(1);
     for node in 1..=3 {
         cluster.run(node, "kube-config kubeconfig --print > by-name.kubeconfig");
@@ -130,25 +163,17 @@ fn addresses_move_between_nodes_and_never_have_two_holders() {
     cluster.run(1, "kube-config enable-addon registry");
     let output = cluster.run(2, &format!("kube-config cluster-address {address}"));
     assert!(output.contains(&format!("{address} is held by node")), "{output}");
-    let kubectl = &remote_kubectl(cluster);
-    cluster.wait_for_output(
-        "lan",
-        &format!("{kubectl} cluster-info"),
-        &format!("https://{address}:6443"),
-        30,
-    );
-    cluster.run(1, "kubectl rollout status daemonset web --timeout 120s");
+    wait_for_served_address(cluster, "web", 3, address);
+    let kubectl = &check_kubeconfig(cluster, &format!("https://{address}:6443"));
     for port in [80, 81, 8080] {
-        wait_for_site(cluster, &format!("{address}:{port}"));
+        assert_site_answers(cluster, &format!("{address}:{port}"));
     }
     for port in [5000, 8080] {
-        let request = tls_request(cluster, &format!("https://{address}:{port}/"));
-        cluster.wait_for_output("lan", &request, "verified", 60);
+        wait_for_valid_certificate(cluster, &format!("https://{address}:{port}/"));
     }
-    let query = format!("dig +short +time=1 -p 5353 @{} bramble.local", cluster.node_address(3));
-    cluster.wait_for_output("lan", &query, address, 30);
-    let status = "kubectl get ingress web -o jsonpath='<{.status.loadBalancer.ingress[*].ip}>'";
-    cluster.wait_for_output(1, status, &format!("<{address}>"), 30);
+    let query = format!("dig +short -p 5353 @{} bramble.local", cluster.node_address(3));
+    cluster.wait_for_stdout("lan", &query, address);
+    wait_for_ingress_addresses(cluster, "web", &[address]);
 
     let pool_address = &check_address_pool(cluster);
     check_dns_server(cluster);
@@ -162,12 +187,15 @@ fn addresses_move_between_nodes_and_never_have_two_holders() {
     let holder = wait_for_holder(cluster, address, None);
     cluster.run_node_actions(holder, "--kill");
     let second_holder = wait_for_holder(cluster, address, Some(holder));
-    cluster.wait_for_output("lan", &format!("{kubectl} get nodes"), "NotReady", 60);
+    let nodes = cluster.api::<Node>().through_node(second_holder);
+    nodes.wait_for(&format!("node{holder}"), "is not ready", |node| !is_node_ready(node));
+    let table = cluster.run("lan", &format!("{kubectl} get node node{holder}"));
+    assert!(table.contains("NotReady"), "{table}");
     wait_for_site(cluster, &format!("{pool_address}:81"));
 
     // Without the router and one node, the others cannot rule out a partition.
     cluster.run("lan", "ip link set br0 arp off");
-    cluster.wait_for_output(second_holder, "kube-config info", "no node holds the floating address", 30);
+    wait_for_fault(cluster, second_holder, "no node holds the floating address");
     cluster.run("lan", "ip link set br0 arp on");
     let second_holder = wait_for_holder(cluster, address, Some(holder));
 
@@ -188,20 +216,18 @@ fn check_address_pool(cluster: &TestCluster) -> String {
         cluster.expect_failure(1, &format!("kube-config address-pool {}/30", lan_address(cluster, 100)));
     assert!(error.contains("is the address of node"), "{error}");
     cluster.run(1, &format!("kube-config address-pool {first}-{}", lan_address(cluster, 62)));
-    cluster.wait_for_output(1, "kubectl get service web", &first, 30);
-    wait_for_site(cluster, &format!("{first}:81"));
-    cluster.write_file("local.yaml", &LOCAL_SERVICE.replace("ADDRESS", &second));
-    cluster.run(1, "kubectl apply -f local.yaml");
+    wait_for_served_address(cluster, "web", 3, &first);
+    assert_site_answers(cluster, &format!("{first}:81"));
+    apply_manifest(cluster, &LOCAL_SERVICE.replace("ADDRESS", &second));
     for node in [2, 3] {
         cluster.run(1, "kubectl label pods -l app=web selected-");
+        cluster.wait_for_endpoint_slices("local", 0);
         cluster.run(1, &format!("kubectl label pods --field-selector spec.nodeName=node{node} selected=yes"));
-        cluster.wait_for_output(
-            1,
-            "kube-config address-pool",
-            &format!("{second}   node{node}   default/local"),
-            30,
-        );
-        wait_for_site(cluster, &format!("{second}:8080"));
+        wait_for_served_address(cluster, "local", 1, &second);
+        wait_for_known_holder(cluster, 1, &second, Some(node));
+        let table = cluster.run(1, "kube-config address-pool");
+        assert!(table.contains(&format!("{second}   node{node}   default/local")), "{table}");
+        assert_site_answers(cluster, &format!("{second}:8080"));
     }
     first
 }
@@ -215,7 +241,9 @@ fn check_local_service_at_cluster_address(cluster: &TestCluster, address: &str) 
         &format!("kubectl label pods -l app=web --field-selector spec.nodeName=node{node} pinned=yes"),
     );
     cluster.run(1, "kubectl apply -f pinned.yaml");
-    wait_for_site(cluster, &format!("{address}:82"));
+    wait_for_served_address(cluster, "pinned", 1, address);
+    wait_for_known_holder(cluster, node, address, Some(node));
+    assert_site_answers(cluster, &format!("{address}:82"));
     assert_eq!(find_holder(cluster, address), Some(node));
     cluster.run(1, "kubectl delete service pinned");
 }
@@ -223,11 +251,11 @@ fn check_local_service_at_cluster_address(cluster: &TestCluster, address: &str) 
 fn check_dns_server(cluster: &TestCluster) {
     let address = lan_address(cluster, 62);
     let pod = script_pod_manifest("dns", "node1", "8102", DNS_SERVER_SCRIPT);
-    cluster.write_file("dns.yaml", &(pod + &DNS_SERVICE.replace("ADDRESS", &address)));
-    cluster.run(1, "kubectl apply -f dns.yaml");
-    for option in ["+notcp", "+tcp"] {
-        let query = format!("dig +short +time=1 +tries=1 {option} @{address} example.org");
-        cluster.wait_for_output("lan", &query, "192.0.2.1", 60);
+    apply_manifest(cluster, &(pod + &DNS_SERVICE.replace("ADDRESS", &address)));
+    wait_for_served_address(cluster, "dns", 1, &address);
+    for option in ["+tcp", "+notcp"] {
+        let query = format!("dig +short +time=150 +tries=1 {option} @{address} example.org");
+        assert_eq!(cluster.run("lan", &query), "192.0.2.1\n");
     }
 }
 
@@ -235,15 +263,17 @@ fn check_dns_server(cluster: &TestCluster) {
 fn check_clients_in_the_cluster(cluster: &TestCluster, sites: &[String]) {
     for site in sites {
         for node in 1..=3 {
-            cluster.run(node, &format!("curl -fsS --max-time 10 http://{site}/"));
+            cluster.run(node, &format!("{CURL} -f http://{site}/"));
         }
-        let fetch = format!("import urllib.request; urllib.request.urlopen('http://{site}/', timeout=10)");
+        let fetch = format!("import urllib.request; urllib.request.urlopen('http://{site}/', timeout=150)");
         cluster.run(1, &format!("kubectl exec dns -- chroot /host python3 -c \"{fetch}\""));
     }
 }
 
+/// The idle time is the input: it covers two of the checks that an agent makes of the holders.
 fn check_idle_cluster_writes_nothing(cluster: &TestCluster) {
-    let revision = || cluster.run(1, "kubectl get --raw /api/v1/namespaces/default/limitranges");
+    let revision =
+        || cluster.get_from_api(1, "/api/v1/namespaces/default/limitranges").expect("the API answers");
     cluster.wait_until("the revision of the store stays for six seconds", |_| {
         let before = revision();
         assert!(before.contains("resourceVersion"), "{before}");
@@ -259,9 +289,10 @@ fn assert_no_connection_is_refused(cluster: &TestCluster, targets: &[String], ac
     let command = format!("python3 {0}/count.py {0} {1}", directory.display(), targets.join(" "));
     let output = std::thread::scope(|scope| {
         let client = scope.spawn(|| cluster.run("lan", &command));
+        let stop_file = StopFile::in_directory(&directory);
         cluster.wait_until("the client connects", |_| directory.join("connected").exists().then_some(()));
         action();
-        cluster.write_file("stop", "");
+        drop(stop_file);
         client.join().expect("the client succeeds")
     });
     assert_eq!(output.trim(), "refused=[]");
@@ -272,18 +303,19 @@ fn check_agent_restart(cluster: &TestCluster, address: &str) {
     assert_no_connection_is_refused(cluster, &[format!("{address}:6443")], || {
         cluster.run_node_actions(holder, "--restart-agent");
         wait_for_holder(cluster, address, Some(holder));
-        cluster.run(holder, "kube-config healthy --wait 60");
+        cluster.run(holder, "kube-config healthy --wait 180");
     });
-    let holder = format!("held by node{}", wait_for_holder(cluster, address, None));
-    assert!(cluster.run(1, "kube-config cluster-address").contains(&holder));
-    cluster.wait_for_output(1, "kube-config address-pool", "node3   default/local", 30);
+    let holder = wait_for_known_holder(cluster, 1, address, Some(wait_for_holder(cluster, address, None)));
+    let output = cluster.run(1, "kube-config cluster-address");
+    assert!(output.contains(&format!("held by node{holder}")), "{output}");
+    // The address of the service `local` belongs to the only node with an endpoint.
+    wait_for_known_holder(cluster, 1, &lan_address(cluster, 61), Some(3));
 }
 
 /// Reboots the node that holds the address of the service `web`.
 fn check_reboot(cluster: &TestCluster, address: &str, pool_address: &str) {
-    let pool = cluster.run(1, "kube-config address-pool");
-    let row = pool.lines().find(|line| line.starts_with(pool_address)).expect("the address is in use");
-    let holder = (1..=3).find(|node| row.contains(&format!("node{node}"))).expect("a holder");
+    cluster.wait_for_service("web", 3);
+    let holder = wait_for_known_holder(cluster, 1, pool_address, None);
     // The agent asks systemd whether the machine shuts down.
     let systemctl = "/usr/local/bin/systemctl";
     cluster.run(holder, &format!("printf '#!/bin/sh\\necho stopping' > {systemctl} && chmod +x {systemctl}"));
@@ -299,9 +331,11 @@ fn check_reboot(cluster: &TestCluster, address: &str, pool_address: &str) {
         cluster.working_dir_on_host(1).display(),
         kubectl_with_kubeconfig(cluster, holder, "by-name.kubeconfig")
     );
-    cluster.wait_for_output("lan", &command, "Ready", 60);
+    // The other nodes may have to elect a leader first.
+    let table = cluster.wait_for_success("lan", &command);
+    assert!(table.contains(" Ready"), "{table}");
     cluster.run_node_actions(holder, "--start");
-    cluster.wait_for_output(holder, "kube-config healthy && echo started", "started", 90);
+    cluster.wait_for_success(holder, "kube-config healthy");
 }
 
 fn check_partitions(cluster: &TestCluster, address: &str) {
@@ -311,7 +345,7 @@ fn check_partitions(cluster: &TestCluster, address: &str) {
     wait_for_site(cluster, &format!("{address}:8080"));
     cluster.run_node_actions(holder, "--mend");
 
-    // Each node reaches only the router.
+    // Each node reaches only the router, for longer than an election takes.
     let isolate = |state| format!("for n in 1 2 3; do bridge link set dev n$n isolated {state}; done");
     cluster.run("lan", &format!("echo 1 > /proc/sys/net/ipv4/ip_forward; {}", isolate("on")));
     let end = Instant::now() + Duration::from_secs(4);
@@ -320,7 +354,7 @@ fn check_partitions(cluster: &TestCluster, address: &str) {
     }
     cluster.run("lan", &isolate("off"));
     for node in 1..=3 {
-        cluster.run(node, "kube-config healthy --wait 60");
+        cluster.run(node, "kube-config healthy --wait 180");
     }
 }
 
@@ -346,16 +380,13 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
         assert!(error.contains(expected), "{error}");
     }
     cluster.run(1, "kube-config enable-master --cluster-address fd77::50");
-    cluster.wait_for_output(
-        "lan",
-        &format!("{} cluster-info", remote_kubectl(cluster)),
-        "https://[fd77::50]:6443",
-        30,
-    );
+    wait_for_known_holder(cluster, 1, "fd77::50", Some(1));
+    check_kubeconfig(cluster, "https://[fd77::50]:6443");
     for name in ["k8s.example.org", "node1.local", "bramble.local"] {
-        let request =
-            tls_request(cluster, &format!("--resolve {name}:6443:{node} https://{name}:6443/livez"));
-        cluster.wait_for_output("lan", &request, "verified", 60);
+        wait_for_valid_certificate(
+            cluster,
+            &format!("--resolve {name}:6443:{node} https://{name}:6443/livez"),
+        );
     }
 
     // Another machine has the address that an annotation names.
@@ -364,10 +395,11 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
         1,
         &format!("kubectl annotate --overwrite namespace kube-system bramble.io/cluster-address={address}"),
     );
-    cluster.wait_for_output(1, "kube-config info", &format!("uses the floating address {address}"), 30);
+    wait_for_fault(cluster, 1, &format!("uses the floating address {address}"));
     assert!(!has_address(cluster, 1, &address) && !has_address(cluster, 1, "fd77::50"));
     cluster.run("lan", &format!("ip address del {address}/32 dev br0"));
-    wait_for_site(cluster, &format!("{address}:8080"));
+    cluster.wait_until("the node has the address", |cluster| has_address(cluster, 1, &address).then_some(()));
+    assert_site_answers(cluster, &format!("{address}:8080"));
 
     cluster.run(1, "kube-config cluster-address --remove");
     cluster

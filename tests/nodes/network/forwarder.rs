@@ -3,9 +3,25 @@
 mod soak;
 
 use tests::TestCluster;
+use tests::pods::apply_manifest;
+use tests::web::{CURL, WebWorkload};
 
-/// Uses a service until the file `stop` exists: short connections, one that stays open, and DNS queries. Prints the number
-/// of requests. Fails if one of them has failed.
+use crate::network::stop_file::StopFile;
+
+const SERVICES: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, nodePort: 30080}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: sticky}
+spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, nodePort: 30081}], sessionAffinity: ClientIP}
+";
+
+/// Uses a service until the file `stop` exists: short connections, one that stays open, and DNS queries. Creates the file
+/// `started-PORT`, and prints the number of requests. Fails if one of them has failed.
 const CLIENT: &str = r#"
 import http.client, os, socket, sys, threading, time
 
@@ -28,21 +44,23 @@ def fetch(connection):
     assert connection.getresponse().read()
 
 def fetch_once():
-    connection = http.client.HTTPConnection(host, port, timeout=10)
+    connection = http.client.HTTPConnection(host, port, timeout=150)
     fetch(connection)
     connection.close()
 
-kept_connection = http.client.HTTPConnection(host, port, timeout=10)
+kept_connection = http.client.HTTPConnection(host, port, timeout=150)
+fetch(kept_connection)
+open(f'started-{port}', 'w').close()
 
 # kubernetes.default.svc.cluster.local, type A
 QUERY = (b'\x12\x34\1\0\0\1\0\0\0\0\0\0\x0akubernetes\7default\3svc\7cluster\5local\0\0\1\0\1')
 
 def resolve():
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 150
     while True:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dns:
             # Queries are not repeated while the server is silent.
-            dns.settimeout(20)
+            dns.settimeout(150)
             dns.connect(('10.0.0.10', 53))
             dns.send(QUERY)
             answer = dns.recv(512)
@@ -64,27 +82,12 @@ sys.exit('\n'.join(failures[:20]) or None)
 "#;
 
 /// The process ID of a node's forwarder.
-pub fn forwarder_process(cluster: &TestCluster, node: usize) -> String {
-    cluster.wait_for_output(node, "pgrep -x bramble-forward", "\n", 20).trim().to_owned()
-}
-
-/// Waits until the agent of a node has a current table of services.
-fn wait_for_agent(cluster: &TestCluster, node: usize) {
-    cluster.wait_for_output(node, "kube-config services", "default/web", 60);
-}
-
-/// Waits until the forwarder of a node has `count` endpoints for a service. Returns their addresses with ports.
-pub fn wait_for_endpoints(cluster: &TestCluster, node: usize, service: &str, count: usize) -> Vec<String> {
-    cluster.wait_until(&format!("node {node} has {count} endpoints of {service}"), |cluster| {
-        let listeners = cluster.service_listeners(node, service).ok()?;
-        let endpoints = listeners.first()?.endpoints.iter();
-        let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
-        (addresses.len() == count).then_some(addresses)
-    })
+fn forwarder_process(cluster: &TestCluster, node: usize) -> String {
+    cluster.wait_for_success(node, "pgrep -x bramble-forward").trim().to_owned()
 }
 
 /// Replaces the agent's program on all nodes by a copy, as an upgrade does.
-pub fn replace_program(cluster: &TestCluster) {
+fn replace_program(cluster: &TestCluster) {
     let program = cluster.host_directory().join("bin/bramble");
     let copy = program.with_extension("copy");
     std::fs::copy(&program, &copy).expect("the program can be copied");
@@ -94,31 +97,33 @@ pub fn replace_program(cluster: &TestCluster) {
 #[test]
 fn services_outlive_agent_and_forwarder() {
     let cluster = &TestCluster::start("forwarder", "--nodes 2");
-    cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=2");
-    cluster.run(1, "kubectl expose deployment web --port=80 --type=NodePort");
-    cluster.wait_for_deployment("web", 2);
+    apply_manifest(cluster, &(WebWorkload::daemon_set("web").manifest() + SERVICES));
+    for service in ["web", "sticky"] {
+        cluster.wait_for_service(service, 2);
+    }
     let cluster_ip = cluster.cluster_ip("web");
-    let node_port = cluster.run(1, "kubectl get service web -o jsonpath='{.spec.ports[0].nodePort}'");
     for node in [1, 2] {
-        cluster.wait_for_output(node, &format!("curl -s --max-time 5 {cluster_ip}"), "WELCOME TO NGINX", 30);
         std::fs::write(cluster.working_dir_on_host(node).join("client.py"), CLIENT)
             .expect("a file of the node");
     }
     let node2_address = cluster.node_address(2);
-    let client_lines = [
-        ("1", format!("cd /root; python3 client.py {cluster_ip} 80")),
-        ("2", format!("cd /root; python3 client.py {cluster_ip} 80")),
-        ("1", format!("cd /root; python3 client.py {node2_address} {node_port} no-dns")),
-    ];
+    let clients = [(1, &cluster_ip, 80, ""), (2, &cluster_ip, 80, ""), (1, &node2_address, 30080, "no-dns")];
     std::thread::scope(|scope| {
-        let clients = client_lines.map(|(node, line)| scope.spawn(move || cluster.try_run(node, &line)));
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| restart_agents(cluster)));
-        for node in [1, 2] {
-            std::fs::write(cluster.working_dir_on_host(node).join("stop"), "").expect("a file of the node");
-        }
-        let outputs = clients.map(|client| client.join().expect("the client ends"));
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        for output in outputs {
+        let stop_files = [1, 2].map(|node| StopFile::in_directory(&cluster.working_dir_on_host(node)));
+        let clients = clients.map(|(node, address, port, option)| {
+            let client = scope.spawn(move || {
+                cluster.try_run(node, &format!("python3 client.py {address} {port} {option}"))
+            });
+            let start_file = cluster.working_dir_on_host(node).join(format!("started-{port}"));
+            cluster.wait_until("the client has started", |_| {
+                (start_file.exists() || client.is_finished()).then_some(())
+            });
+            client
+        });
+        restart_agents(cluster);
+        drop(stop_files);
+        for client in clients {
+            let output = client.join().expect("the client ends");
             assert_eq!(output.code, 0, "a request failed: {output:?}");
         }
     });
@@ -126,27 +131,40 @@ fn services_outlive_agent_and_forwarder() {
     check_disabled_node(cluster);
 }
 
-/// Restarts, kills and replaces the agent of each node.
+/// Restarts, kills and replaces the agent of each node. Clients with session affinity keep their pods.
 fn restart_agents(cluster: &TestCluster) {
+    let request = format!("{CURL} {}:30081", cluster.node_address(1));
+    let sessions = ["lan", "1"].map(|machine| (machine, cluster.run(machine, &request)));
+    assert_ne!(sessions[0].1, sessions[1].1, "new clients are distributed over the pods");
+    let assert_same_pods = |moment: &str| {
+        // In the original order, a forwarder without the earlier selections would select the same pods again.
+        for (machine, pod) in sessions.iter().rev() {
+            assert_eq!(&cluster.run(machine, &request), pod, "the pod of {machine} {moment}");
+        }
+    };
+    assert_same_pods("at its second connection");
     for node in [1, 2] {
         let process = forwarder_process(cluster, node);
         for action in ["--restart-agent", "--kill-agent"] {
             cluster.run_node_actions(node, action);
-            wait_for_agent(cluster, node);
+            cluster.wait_until_node_caught_up(node);
             assert_eq!(forwarder_process(cluster, node), process, "the forwarder stays after {action}");
         }
     }
+    assert_same_pods("after the agents were killed");
+    // The next agent replaces the forwarder if the program is another file.
     replace_program(cluster);
     for node in [1, 2] {
         let old_process = forwarder_process(cluster, node);
         cluster.run_node_actions(node, "--restart-agent");
-        wait_for_agent(cluster, node);
+        cluster.wait_until_node_caught_up(node);
         wait_for_new_forwarder(cluster, node, &old_process);
     }
+    assert_same_pods("after the forwarders were replaced");
 }
 
 /// The old forwarder exits after the handover, and the agent does not wait for that.
-pub fn wait_for_new_forwarder(cluster: &TestCluster, node: usize, old_process: &str) {
+fn wait_for_new_forwarder(cluster: &TestCluster, node: usize, old_process: &str) {
     cluster.wait_until("only a new forwarder runs", |cluster| {
         let process = forwarder_process(cluster, node);
         (process != old_process && !process.contains('\n')).then_some(())
@@ -155,10 +173,14 @@ pub fn wait_for_new_forwarder(cluster: &TestCluster, node: usize, old_process: &
 
 /// The agent starts a killed forwarder again.
 fn check_killed_forwarder(cluster: &TestCluster, cluster_ip: &str) {
-    cluster.run(1, "pkill -KILL -x bramble-forward");
-    cluster.wait_for_output(1, &format!("curl -s --max-time 5 {cluster_ip}"), "WELCOME TO NGINX", 10);
-    let dns_query = "getent ahostsv4 web.default.svc.cluster.local";
-    cluster.wait_for_output(1, dns_query, cluster_ip, 10);
+    let old_process = forwarder_process(cluster, 1);
+    cluster.run(1, &format!("kill -KILL {old_process}"));
+    wait_for_new_forwarder(cluster, 1, &old_process);
+    // The API has not changed, so no revision shows when the new forwarder has its sockets.
+    let page = cluster.wait_for_success(1, &format!("{CURL} {cluster_ip}"));
+    assert!(page.starts_with("web-"), "{page}");
+    let addresses = cluster.wait_for_success(1, "getent ahostsv4 web.default.svc.cluster.local");
+    assert_eq!(addresses.split_whitespace().next(), Some(cluster_ip));
 }
 
 /// A node that leaves its cluster has neither a forwarder nor the namespace of the cluster IPs.

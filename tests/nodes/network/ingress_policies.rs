@@ -1,32 +1,18 @@
 //! NetworkPolicies for requests of the ingress, and for connections of pods to it.
 
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
+use tests::web::{CURL, WebWorkload};
 
-/// The application responds with the addresses of its peer and of the client. `tunnel` runs on the other node.
+use crate::network::dual_stack::{has_load_balancer_address, pod_addresses, pod_gateways};
+
+/// curl's exit code.
+const CONNECTION_REFUSED: i32 = 7;
+
+/// The target port closes each connection, because policies do not apply to connections that are already open.
 const SITE: &str = r#"
-apiVersion: v1
-kind: Pod
-metadata: {name: site, labels: {app: site}}
-spec:
-  nodeName: node2
-  terminationGracePeriodSeconds: 0
-  containers:
-  - name: main
-    image: busybox
-    command:
-    - sh
-    - -c
-    - |
-      mkdir -p /tmp/cgi-bin && cd /tmp
-      printf '#!/bin/sh\necho; echo "peer=$REMOTE_ADDR client=$HTTP_X_FORWARDED_FOR."' > cgi-bin/who
-      chmod +x cgi-bin/who && exec httpd -f -p 0.0.0.0:8080
----
-apiVersion: v1
-kind: Pod
-metadata: {name: tunnel, labels: {app: tunnel}}
-spec: {nodeName: node1, terminationGracePeriodSeconds: 0, containers: [{name: main, image: bramble/web}]}
----
 apiVersion: v1
 kind: Service
 metadata: {name: site}
@@ -43,59 +29,64 @@ const TRAEFIK: &str = "{namespaceSelector: {matchLabels: {kubernetes.io/metadata
 
 /// Needs two nodes without policies, and leaves none.
 pub fn check_ingress_as_peer(cluster: &TestCluster) {
-    apply_manifest(cluster, SITE);
-    cluster.run(1, "kubectl wait pod site tunnel --for=condition=Ready --timeout=90s");
-    let gateway = |node: usize| {
-        let cidr = &cluster.kubectl_get(&format!("node node{node}"))["spec"]["podCIDR"];
-        cidr.as_str().expect("a pod CIDR").replace(".0/24", ".1")
-    };
-    let request = |host: &str| format!("curl -gs --max-time 5 http://{host}/cgi-bin/who; echo exit=$?");
+    let pods = [("site", 2), ("tunnel", 1)].map(|(name, node)| WebWorkload::pod(name, node).manifest());
+    apply_manifest(cluster, &(pods.concat() + SITE));
+    let tunnel_address = pod_addresses(cluster, "tunnel").remove(0);
+    cluster.api::<EndpointSlice>().in_namespace("kube-system").wait_for(
+        "ingress",
+        "has both nodes",
+        |slice| slice.endpoints.iter().flatten().count() == 2,
+    );
+    cluster.wait_for_service("site", 1);
+    let gateway = |node: usize| pod_gateways(cluster, node).remove(0);
     for node in [1, 2] {
-        let expected = format!("peer={} ", gateway(node));
-        cluster.wait_for_output("lan", &request(&cluster.node_address(node)), &expected, 60);
+        let peer = cluster.run("lan", &format!("{CURL} {}/client", cluster.node_address(node)));
+        assert_eq!(peer.trim(), gateway(node));
     }
-    let expect_in_pod = |host: &str, expected: &str| {
-        cluster.wait_for_output(
-            1,
-            &format!("kubectl exec tunnel -- sh -c '{}'", request(host)),
-            expected,
-            30,
-        );
-    };
-    let pod_address = cluster.kubectl_get("pod tunnel")["status"]["podIP"].clone();
-    expect_in_pod("ingress.kube-system", &format!("client={}.", pod_address.as_str().expect("an address")));
+    let request_in_pod =
+        |arguments: &str| cluster.try_run(1, &format!("kubectl exec tunnel -- {CURL} {arguments}"));
+    let output = request_in_pod("ingress.kube-system/forwarded-for");
+    assert_eq!(output.stdout.trim(), tunnel_address, "{output:?}");
 
     // The remaining requests show that the Service does not take the ports of the ingress as a load balancer.
     let own_service = "service ingress -n kube-system";
+    let (own_node, other_node) = (cluster.node_address(1), cluster.node_address(2));
     cluster.run(1, &format!(r#"kubectl patch {own_service} -p '{{"spec": {{"type": "LoadBalancer"}}}}'"#));
-    cluster.wait_for_output(1, &format!("kubectl get {own_service}"), &cluster.node_address(1), 30);
+    let service = cluster.api::<Service>().in_namespace("kube-system").wait_for(
+        "ingress",
+        "has an address",
+        |service| has_load_balancer_address(service, &own_node),
+    );
 
     let apply_policy = |app: &str, rules: &str| {
         let spec = format!("{{podSelector: {{matchLabels: {{app: {app}}}}}, {rules}}}");
         let header = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy";
         apply_manifest(cluster, &format!("{header}\nmetadata: {{name: {app}}}\nspec: {spec}\n"));
+        cluster.wait_until_caught_up();
     };
-    let (own_node, other_node) = (cluster.node_address(1), cluster.node_address(2));
+    let status = || cluster.run("lan", &format!("{CURL} -o /dev/null -w '%{{http_code}}' {own_node}"));
     for peer in [&format!("{{ipBlock: {{cidr: {own_node}/32}}}}"), TRAEFIK] {
         apply_policy("site", "ingress: [{from: [{podSelector: {}}]}]");
-        cluster.wait_for_output("lan", &request(&own_node), "502 Bad Gateway", 30);
+        assert_eq!(status(), "502");
         apply_policy("site", &format!("ingress: [{{from: [{peer}], ports: [{{port: 8080}}]}}]"));
-        cluster.wait_for_output("lan", &request(&own_node), "peer=", 30);
+        assert_eq!(status(), "200", "from {peer}");
     }
 
-    // curl's exit code 7: the connection is refused.
-    let service = cluster.kubectl_get(own_service)["spec"]["clusterIP"].clone();
-    let hosts = [&own_node, &other_node, &gateway(1), service.as_str().expect("an address")];
+    let cluster_ip = service.spec.and_then(|spec| spec.cluster_ip).expect("the service has a cluster IP");
+    let hosts = [&own_node, &other_node, &gateway(1), &cluster_ip];
     apply_policy("tunnel", "policyTypes: [Egress]");
-    hosts.iter().for_each(|host| expect_in_pod(host, "exit=7"));
-    expect_in_pod(&format!("{own_node}:8080"), "exit=0");
+    for host in hosts {
+        assert_eq!(request_in_pod(host).code, CONNECTION_REFUSED, "{host}");
+    }
+    assert_eq!(request_in_pod(&format!("{own_node}:8080")).code, 0);
     // The link-local address of the pods' router.
-    expect_in_pod("[fe80::62%25eth0]:8080", "exit=0");
-    let output = cluster.run(1, &format!("kubectl exec tunnel -- sh -c '{}'", request("[fe80::62%25eth0]")));
-    assert!(!output.contains("exit=0"), "{output}");
+    assert_eq!(request_in_pod("'http://[fe80::62%25eth0]:8080'").code, 0);
+    assert_ne!(request_in_pod("--connect-timeout 3 'http://[fe80::62%25eth0]'").code, 0);
     apply_policy("tunnel", &format!("policyTypes: [Egress], egress: [{{to: [{TRAEFIK}]}}]"));
-    hosts.iter().for_each(|host| expect_in_pod(host, "peer="));
-    expect_in_pod(&format!("{}:8080", gateway(2)), "exit=7");
+    for host in hosts {
+        assert_eq!(request_in_pod(host).stdout, "site\n", "{host}");
+    }
+    assert_eq!(request_in_pod(&format!("{}:8080", gateway(2))).code, CONNECTION_REFUSED);
     cluster.run(1, "kubectl delete networkpolicy site tunnel");
     cluster.run(1, &format!(r#"kubectl patch {own_service} -p '{{"spec": {{"type": "ClusterIP"}}}}'"#));
 }

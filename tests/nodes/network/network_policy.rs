@@ -1,35 +1,17 @@
 //! NetworkPolicies apply within a node, between nodes, and through services, with IPv4 and IPv6.
 
+use api_client::pod::is_pod_ready;
 use tests::TestCluster;
+use tests::pods::{apply_manifest, wait_for_container_exit};
+use tests::web::{CURL, WebWorkload};
 
-use crate::network::dual_stack::{IPV6_SETTINGS, add_lan_addresses, addresses, url};
+use crate::network::client_addresses::lan_address;
+use crate::network::dual_stack::{
+    IPV6_SETTINGS, add_lan_addresses, pod_addresses, url, wait_for_dual_stack_service, wait_for_load_balancer,
+};
 use crate::network::ingress_policies::check_ingress_as_peer;
 
-/// All pods have curl. The server also listens on IPv6, unlike the nginx of the image.
-const MANIFESTS: &str = r#"
-apiVersion: v1
-kind: Pod
-metadata: {name: server, labels: {app: server}}
-spec:
-  nodeName: node2
-  terminationGracePeriodSeconds: 1
-  containers:
-  - name: main
-    image: bramble/web
-    command: [httpd, -f, -p, "80", -h, /var/www/html]
-    ports: [{name: http, containerPort: 80}]
-    readinessProbe: {httpGet: {port: http}, periodSeconds: 1}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: friend, labels: {role: friend}}
-spec: {nodeName: node1, terminationGracePeriodSeconds: 1, containers: [{name: main, image: bramble/web}]}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: neighbor}
-spec: {nodeName: node2, terminationGracePeriodSeconds: 1, containers: [{name: main, image: bramble/web}]}
----
+const SERVICES: &str = r#"
 apiVersion: v1
 kind: Service
 metadata: {name: server}
@@ -102,7 +84,7 @@ spec:
   nodeName: node2
   restartPolicy: Never
   terminationGracePeriodSeconds: 1
-  containers: [{name: main, image: bramble/web, command: [curl, -skS, --max-time, "5", "https://SERVER:6443/"]}]
+  containers: [{name: main, image: bramble/web, command: [curl, -skS, --max-time, "150", "https://SERVER:6443/"]}]
 "#;
 
 struct PolicyTest<'a> {
@@ -114,66 +96,87 @@ struct PolicyTest<'a> {
 }
 
 impl<'a> PolicyTest<'a> {
-    /// Starts two nodes with the pods of [`MANIFESTS`].
+    /// Starts the pod `server` with its Services, and clients on both nodes.
     fn start(cluster: &'a TestCluster) -> Self {
-        cluster.write_file("pods.yaml", MANIFESTS);
-        cluster.run(
-            1,
-            "kubectl apply -f pods.yaml && kubectl wait pod --all --for=condition=Ready --timeout=90s",
-        );
-        let mut server_addresses = addresses(&cluster.kubectl_get("pod server")["status"]["podIPs"]);
-        server_addresses.extend(addresses(&cluster.kubectl_get("service server")["spec"]["clusterIPs"]));
+        let pods = [
+            WebWorkload::pod("server", 2),
+            WebWorkload::pod("friend", 1).with_label("role", "friend"),
+            WebWorkload::pod("neighbor", 2),
+        ];
+        apply_manifest(cluster, &(pods.map(|pod| pod.manifest()).concat() + SERVICES));
+        for client in ["friend", "neighbor"] {
+            cluster.wait_for_ready_pod(client);
+        }
+        let mut server_addresses = pod_addresses(cluster, "server");
+        server_addresses.extend(wait_for_dual_stack_service(cluster, "server", 1));
+        wait_for_dual_stack_service(cluster, "forwarded", 1);
         assert_eq!(server_addresses.len(), 4, "{server_addresses:?}");
         let mut node_addresses: Vec<String> = [1, 2].map(|node| cluster.node_address(node)).into();
         node_addresses.extend(add_lan_addresses(cluster, [1, 2]));
         Self { cluster, server_addresses, node_addresses }
     }
 
-    /// Connects until the result is the expected one for all URLs.
-    fn expect(&self, client: &str, urls: &[String], is_allowed: bool) {
+    /// Connects once to each URL, and returns whether each request has succeeded.
+    fn connect(&self, client: &str, urls: &[String]) -> Vec<bool> {
         let curl = format!(
-            "for url in {}; do curl -gsko /dev/null --max-time 5 $url && echo yes || echo no; done",
+            "for url in {}; do {CURL} -ko /dev/null $url && echo yes || echo no; done",
             urls.join(" ")
         );
         let (machine, script) = match client {
             "lan" | "1" | "2" => (client, curl),
             pod => ("1", format!("kubectl exec {pod} -- sh -c '{curl}'")),
         };
-        let expected_output = if is_allowed { "yes\n" } else { "no\n" }.repeat(urls.len());
-        let expectation = if is_allowed { "can" } else { "cannot" };
-        self.cluster.wait_until(&format!("{client} {expectation} connect to {urls:?}"), |cluster| {
-            (cluster.try_run(machine, &script).stdout == expected_output).then_some(())
-        });
+        self.cluster.run(machine, &script).lines().map(|line| line == "yes").collect()
     }
 
+    #[track_caller]
+    fn expect(&self, client: &str, urls: &[String], is_allowed: bool) {
+        assert_eq!(self.connect(client, urls), vec![is_allowed; urls.len()], "from {client} to {urls:?}");
+    }
+
+    fn server_urls(&self) -> Vec<String> {
+        self.server_addresses.iter().map(|address| url(address)).collect()
+    }
+
+    #[track_caller]
     fn expect_server(&self, client: &str, is_allowed: bool) {
-        let urls: Vec<String> = self.server_addresses.iter().map(|address| url(address)).collect();
-        self.expect(client, &urls, is_allowed);
+        self.expect(client, &self.server_urls(), is_allowed);
     }
 
+    #[track_caller]
     fn expect_from_pods(&self, is_friend_allowed: bool, is_neighbor_allowed: bool) {
         self.expect_server("friend", is_friend_allowed);
         self.expect_server("neighbor", is_neighbor_allowed);
     }
 
+    #[track_caller]
     fn expect_from_lan(&self, is_allowed: bool) {
         let node_port_urls = |address: &String| [30080, 30081].map(|port| format!("{}:{port}", url(address)));
         let urls: Vec<String> = self.node_addresses.iter().flat_map(node_port_urls).collect();
         self.expect("lan", &urls, is_allowed);
     }
 
+    #[track_caller]
     fn expect_dns(&self, pod: &str, is_allowed: bool) {
-        let resolve = format!("kubectl exec {pod} -- timeout 4 nslookup server.default.svc.cluster.local");
-        let expectation = if is_allowed { "can" } else { "cannot" };
-        self.cluster.wait_until(&format!("{pod} {expectation} resolve names"), |cluster| {
-            ((cluster.try_run(1, &resolve).code == 0) == is_allowed).then_some(())
-        });
+        // nslookup ignores the ICMP error for a refused query, and waits for its timeout.
+        let seconds = if is_allowed { 150 } else { 2 };
+        let resolve =
+            format!("kubectl exec {pod} -- nslookup -timeout={seconds} server.default.svc.cluster.local");
+        let output = self.cluster.try_run(1, &resolve);
+        assert_eq!(output.code == 0, is_allowed, "DNS query of {pod}: {output:?}");
+    }
+
+    /// Runs a command that changes objects, and waits until the nodes have applied the change.
+    fn change(&self, command: &str) {
+        self.cluster.run(1, command);
+        self.cluster.wait_until_caught_up();
     }
 
     fn apply(&self, manifest: &str) {
         self.cluster.write_file("policy.yaml", manifest);
         let output = self.cluster.try_run(1, "kubectl apply -f policy.yaml");
         assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{}", output.stdout);
+        self.cluster.wait_until_caught_up();
     }
 }
 
@@ -183,47 +186,38 @@ fn network_policies_are_enforced() {
     let test = PolicyTest::start(cluster);
     test.expect_from_pods(true, true);
     test.expect_from_lan(true);
+    check_examples_of_the_kubernetes_manual(&test);
 
     test.apply(INGRESS_POLICY);
     test.expect_from_pods(true, false);
     test.expect_from_lan(false);
     // The node of a pod can always reach it, as its probes do.
-    test.expect(
-        "2",
-        &test.server_addresses[..2].iter().map(|address| url(address)).collect::<Vec<_>>(),
-        true,
-    );
-    let route = cluster.run("lan", &format!("ip -o route get {}", cluster.node_address(1)));
-    let lan_client = route.split(" src ").nth(1).and_then(|text| text.split_whitespace().next());
-    let lan_client = lan_client.expect("a source address");
+    test.expect("2", &test.server_urls()[..2], true);
+    let lan_client = &lan_address(cluster, 1);
     test.apply(&LAN_POLICY.replace("LAN_CLIENT", lan_client));
     test.expect_from_lan(true);
     test.expect_from_pods(true, false);
 
     // The labels of a running pod change.
-    cluster.run(1, "kubectl label pod neighbor role=friend && kubectl label pod friend role-");
+    test.change("kubectl label pod neighbor role=friend && kubectl label pod friend role-");
     test.expect_from_pods(false, true);
 
     check_saved_ruleset(&test);
     check_rules_during_agent_restart(&test);
     test.apply(EGRESS_POLICY);
-    for (role, result) in [("open", "Completed"), ("closed", "Error")] {
+    for (role, result) in [("open", "Completed 0"), ("closed", "Error 7")] {
         test.apply(&CLIENT_POD.replace("ROLE", role).replace("SERVER", &cluster.node_address(1)));
-        cluster.wait_for_output(1, &format!("kubectl get pod {role}"), result, 60);
+        assert_eq!(wait_for_container_exit(cluster, role), result);
     }
 
     check_egress_to_ipv6_host(&test);
 
-    cluster.run(1, "kubectl delete networkpolicy --all");
+    test.change("kubectl delete networkpolicy --all");
     test.expect_from_pods(true, true);
-    let wait_for_removal = |node| {
-        cluster.wait_until("the rules are removed", |cluster| {
-            (!cluster.run(node, "nft list tables").contains("bramble-policy")).then_some(())
-        });
-    };
-    [1, 2].into_iter().for_each(wait_for_removal);
+    let has_policy_table = |node| cluster.run(node, "nft list tables").contains("bramble-policy");
+    assert!(!has_policy_table(1) && !has_policy_table(2));
     cluster.run(2, "nft -f saved.nft");
-    wait_for_removal(2);
+    cluster.wait_until("the loaded rules are removed", |_| (!has_policy_table(2)).then_some(()));
     assert!(!cluster.run(2, "kube-config info").contains("network policies:"));
     check_source_ranges(&test, lan_client);
     check_ingress_as_peer(cluster);
@@ -234,11 +228,15 @@ fn network_policies_are_enforced() {
 fn check_saved_ruleset(test: &PolicyTest<'_>) {
     let cluster = test.cluster;
     cluster.run(2, "{ echo flush ruleset; nft list ruleset; } > saved.nft");
-    cluster.run(1, "kubectl label pod neighbor role-");
+    test.change("kubectl label pod neighbor role-");
     test.expect_from_pods(false, false);
     cluster.run(2, "nft -f saved.nft");
+    // The API has not changed, so no revision shows when the agent has replaced the tables.
+    cluster.wait_until("the loaded rules are replaced", |_| {
+        (!test.connect("neighbor", &test.server_urls()).contains(&true)).then_some(())
+    });
     test.expect_from_pods(false, false);
-    cluster.run(1, "kubectl label pod neighbor role=friend");
+    test.change("kubectl label pod neighbor role=friend");
     test.expect_from_pods(false, true);
 }
 
@@ -247,7 +245,7 @@ fn check_egress_to_ipv6_host(test: &PolicyTest<'_>) {
     test.apply(&HOST_SERVICE.replace("ADDRESS", &test.node_addresses[3]));
     let urls = [format!("{}/healthz", url(&test.cluster.cluster_ip("host")))];
     test.expect("friend", &urls, true);
-    test.cluster.run(1, "kubectl label pod friend role=closed");
+    test.change("kubectl label pod friend role=closed");
     test.expect("friend", &urls, false);
 }
 
@@ -256,6 +254,8 @@ fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
         test.node_addresses.iter().map(|address| format!("{}:8099", url(address))).collect();
     let (ipv4_urls, ipv6_urls) = urls.split_at(2);
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!(" {lan_client}/32 , fd77::1/128")));
+    wait_for_dual_stack_service(test.cluster, "restricted", 1);
+    wait_for_load_balancer(test.cluster, "restricted", &test.node_addresses);
     test.expect("lan", &urls, true);
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!("{lan_client}/32")));
     test.expect("lan", ipv6_urls, false);
@@ -263,7 +263,7 @@ fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
     // An address without a prefix length is no range.
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", lan_client));
     test.expect("lan", &urls, false);
-    test.cluster.wait_for_output(1, "kubectl describe service restricted", "InvalidSourceRange", 30);
+    test.cluster.wait_for_event("restricted", "InvalidSourceRange");
 }
 
 /// The agent adds a rule for pods to a firewall like ufw. `check` names the rule that other firewalls need.
@@ -276,9 +276,10 @@ fn check_firewall_of_node(test: &PolicyTest<'_>) {
         cluster.cluster_setting("SUBNET")
     );
     cluster.run(2, &script);
+    // TCP repeats the first packet until the agent has added its rule.
     test.expect("neighbor", &status_page, true);
     // Neither this firewall nor the policies stop the probes, of either IP version.
-    cluster.wait_for_output(2, "kube-config check | grep 'pod paths'", "exchange packets of", 60);
+    cluster.wait_for_success(2, "kube-config check | grep '^ok .*pod paths'");
     let check = || cluster.try_run(2, "kube-config check | grep 'pod network'").stdout;
     assert!(check().starts_with("ok "), "{}", check());
     let chain =
@@ -291,19 +292,20 @@ fn check_firewall_of_node(test: &PolicyTest<'_>) {
 /// The rules stay while the agent is away, and return if another program removes them.
 fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
     let cluster = test.cluster;
-    let connect = format!(
-        "kubectl exec friend -- curl -s -o /dev/null --max-time 5 {}",
-        url(&test.server_addresses[0])
-    );
     cluster.run_node_actions(2, "--kill-agent");
-    for _attempt in 0..10 {
-        assert_ne!(cluster.try_run(1, &connect).code, 0, "the pod is reachable during the restart");
-    }
-    cluster.wait_for_output(1, "kubectl get nodes node2", " Ready", 60);
-    cluster.run(2, "nft flush ruleset");
-    cluster.wait_until("the rules are restored", |cluster| {
-        cluster.run(2, "nft list tables").contains("bramble-policy").then_some(())
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| cluster.wait_until_caught_up());
+        while !restart.is_finished() {
+            test.expect("friend", &test.server_urls()[..1], false);
+        }
     });
+    // A node can enforce policies before its kubelet has listed its pods.
+    cluster.wait_for_success(1, "kubectl exec neighbor -- true");
+    let list_tables = "nft list tables | sort";
+    let tables = cluster.run(2, list_tables);
+    assert!(tables.contains("bramble-policy"), "{tables}");
+    cluster.run(2, "nft flush ruleset");
+    cluster.wait_for_stdout(2, list_tables, &tables);
     test.expect_from_pods(false, true);
 }
 
@@ -311,7 +313,7 @@ fn check_rules_during_agent_restart(test: &PolicyTest<'_>) {
 type Expectation = (&'static str, &'static str, bool);
 
 /// Policies like those in the manual of Kubernetes, each with the expected results. Each policy replaces the previous
-/// one. Its first expectation must be false under the previous one, so that the others are checked after the replacement.
+/// one.
 const EXAMPLES: &[(&str, &[Expectation])] = &[
     // Deny all ingress.
     (
@@ -395,16 +397,13 @@ const EXAMPLES: &[(&str, &[Expectation])] = &[
     ),
 ];
 
-#[test]
-fn policies_of_the_kubernetes_manual_have_the_documented_effect() {
-    let cluster = &TestCluster::start_with_settings("netpol-examples", "--nodes 2", IPV6_SETTINGS);
-    let test = PolicyTest::start(cluster);
-    cluster.run(
-        1,
-        "kubectl create namespace other && kubectl run stranger -n other --image bramble/web \
-         && kubectl wait -n other pod stranger --for=condition=Ready --timeout=60s",
-    );
+/// Needs a cluster without policies, and leaves none.
+fn check_examples_of_the_kubernetes_manual(test: &PolicyTest<'_>) {
+    let cluster = test.cluster;
+    cluster.run(1, "kubectl create namespace other && kubectl run stranger -n other --image bramble/web");
+    cluster.api().in_namespace("other").wait_for("stranger", "is ready", is_pod_ready);
     for (spec, expectations) in EXAMPLES {
+        println!("policy: {spec}");
         test.apply(&format!(
             "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: example}}\nspec: {spec}\n"
         ));
@@ -421,4 +420,5 @@ fn policies_of_the_kubernetes_manual_have_the_documented_effect() {
             }
         }
     }
+    test.change("kubectl delete networkpolicy example");
 }

@@ -1,9 +1,11 @@
 //! Nodes whose addresses are on a VPN, which `wireguard-go` provides.
 
+use k8s_openapi::api::core::v1::Node;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
+use tests::web::{CURL, WebWorkload};
 
-use crate::network::dual_stack::web_pod_manifest;
+use crate::network::dual_stack::pod_addresses;
 
 /// Creates an interface like that of Tailscale: a /32 address, the MTU 1280, and routes in a table of their own.
 fn start_vpn(cluster: &TestCluster, node: usize) {
@@ -21,13 +23,19 @@ fn start_vpn(cluster: &TestCluster, node: usize) {
 }
 
 /// The page is larger than any packet.
-fn wait_until_pods_reach_each_other(cluster: &TestCluster) {
+fn assert_pods_reach_each_other(cluster: &TestCluster) {
+    cluster.wait_until_caught_up();
     for (client, server) in [(1, 2), (2, 1)] {
-        let address = cluster.run(1, &format!("kubectl get pod web-{server} -o jsonpath={{.status.podIP}}"));
-        let download =
-            format!("kubectl exec web-{client} -- timeout 5 wget -qO- http://{address}/large | wc -c");
-        cluster.wait_for_output(1, &download, "100000", 60);
+        let address = pod_addresses(cluster, &format!("web-{server}")).remove(0);
+        let download = format!("kubectl exec web-{client} -- {CURL} -o /dev/null -w '%{{size_download}}'");
+        assert_eq!(cluster.run(1, &format!("{download} {address}/files/large")), "100000");
     }
+}
+
+pub(super) fn wait_for_fault(cluster: &TestCluster, node: usize, cause: &str) {
+    cluster.wait_for_agent(node, &format!("reports that {cause}"), |info| {
+        info.faults.iter().flatten().any(|fault| fault.message.contains(cause))
+    });
 }
 
 fn route_to_other_pod(cluster: &TestCluster, node: usize) -> String {
@@ -43,41 +51,42 @@ fn pods_of_nodes_on_a_vpn_reach_each_other() {
     for node in [1, 2] {
         start_vpn(cluster, node);
     }
-    cluster.run(1, "ip address add 198.51.100.9/32 dev eth0 valid_lft 50 preferred_lft 50");
-    let error = cluster.expect_failure(1, "kube-config enable-master --address 198.51.100.9");
+    // An address with a lifetime of at most a minute counts as floating.
+    let add_address = "ip address add 198.51.100.9/32 dev eth0 valid_lft 60 preferred_lft 60";
+    let error = cluster
+        .expect_failure(1, &format!("{add_address} && kube-config enable-master --address 198.51.100.9"));
     assert!(error.contains("is a floating address"), "{error}");
     cluster.run(1, "kube-config enable-master --address 100.64.0.1");
     cluster.run(2, "kube-config enable-worker 100.64.0.1");
     for node in [1, 2] {
-        apply_manifest(cluster, &web_pod_manifest(node));
+        apply_manifest(cluster, &WebWorkload::pod(&format!("web-{node}"), node).manifest());
     }
-    cluster.run(1, "kubectl wait --for=condition=Ready --timeout=90s pod/web-1 pod/web-2");
     for pod in ["web-1", "web-2"] {
-        let script = "head -c 100000 /dev/zero >/www/large; cat /sys/class/net/eth0/mtu";
+        cluster.wait_for_ready_pod(pod);
+        let script = "head -c 100000 /dev/zero >/tmp/large; cat /sys/class/net/eth0/mtu";
         assert_eq!(cluster.run(1, &format!("kubectl exec {pod} -- sh -c '{script}'")), "1230\n");
     }
-    wait_until_pods_reach_each_other(cluster);
+    assert_pods_reach_each_other(cluster);
     check_pod_paths(cluster);
     check_outage_of_vpn(cluster);
     check_encryption(cluster);
 }
 
-const CHECK_POD_PATHS: &str = "kube-config check | grep 'pod paths'";
+/// Repeats `kube-config check` until it has a result for the pod paths, and returns the line. The agents keep no state of
+/// the paths: each call sends new probes.
+fn wait_for_path_result(cluster: &TestCluster, node: usize, result: &str) -> String {
+    let command = "kube-config check | grep 'pod paths'";
+    cluster.wait_for_command(node, command, result, |output| output.stdout.contains(result)).stdout
+}
 
 /// `check` finds a path that loses large packets, and its remedy works.
 fn check_pod_paths(cluster: &TestCluster) {
-    cluster.wait_for_output(
-        1,
-        CHECK_POD_PATHS,
-        "the pods of node1, node2 exchange packets of 1230 bytes",
-        60,
-    );
+    wait_for_path_result(cluster, 1, "the pods of node1, node2 exchange packets of 1230 bytes");
     let chain = "chain input { type filter hook input priority filter; iifname ts0 udp length > 1180 drop; }";
     cluster.run(1, &format!("nft 'add table ip narrow {{ {chain}; }}'"));
-    let result =
-        cluster.wait_for_output(1, CHECK_POD_PATHS, "of 1230 bytes are lost from node2 to node1: ", 60);
+    let result = wait_for_path_result(cluster, 1, "of 1230 bytes are lost from node2 to node1: ");
     cluster.run(2, result.split('`').nth(1).expect(&result));
-    cluster.wait_for_output(2, CHECK_POD_PATHS, "the pods of node1, node2 exchange packets of 11", 60);
+    wait_for_path_result(cluster, 2, "the pods of node1, node2 exchange packets of 11");
     cluster.run(1, "nft delete table ip narrow");
 }
 
@@ -90,19 +99,22 @@ fn check_encryption(cluster: &TestCluster) {
     let has_wireguard = cluster.try_run(1, "unshare --net ip link add test type wireguard").code == 0;
     edit_config("1i encrypt_pod_traffic = true");
     if has_wireguard {
-        cluster.wait_for_output(2, CHECK_POD_PATHS, "exchange encrypted packets of 1220 bytes", 60);
-        wait_until_pods_reach_each_other(cluster);
+        wait_for_path_result(cluster, 2, "exchange encrypted packets of 1220 bytes");
+        assert_pods_reach_each_other(cluster);
     }
     for node in [1, 2] {
         if !has_wireguard {
-            cluster.wait_for_output(node, "kube-config info 2>&1", "the kernel has no WireGuard", 60);
+            wait_for_fault(cluster, node, "the kernel has no WireGuard");
         }
         let route = route_to_other_pod(cluster, node);
         assert!(route.contains(if has_wireguard { "dev bramble.wg" } else { "No route to host" }), "{route}");
     }
     edit_config("/encrypt_pod_traffic/d");
-    cluster.wait_for_output(2, CHECK_POD_PATHS, "exchange packets of 1230 bytes", 60);
-    assert!(!cluster.run(1, "kubectl get nodes -o yaml").contains("wireguard"));
+    wait_for_path_result(cluster, 2, "exchange packets of 1230 bytes");
+    cluster.api::<Node>().wait_for_list("have no annotations for WireGuard", |nodes| {
+        let annotations = nodes.iter().flat_map(|node| &node.metadata.annotations);
+        !annotations.flatten().any(|(key, value)| key.contains("wireguard") || value.contains("wireguard"))
+    });
 }
 
 /// Node 1 has its address from `--address`, and node 2 from the route to node 1.
@@ -113,11 +125,11 @@ fn check_outage_of_vpn(cluster: &TestCluster) {
     cluster
         .run(2, &format!("cd /var/lib/bramble && python3 -c \"{edit}\" > node.new && mv node.new node.json"));
     cluster.run_node_actions(2, "--restart-agent");
-    cluster.wait_for_output(2, "cat /var/lib/bramble/node.json", "fixed_address", 30);
+    cluster.wait_for_success(2, "grep '\"fixed_address\"' /var/lib/bramble/node.json");
     // The address must not come from a repair of the file.
     cluster.run(2, "test ! -e /var/lib/bramble/pki/damaged/node.json");
     // An agent keeps the routes from before its restart until it has listed the nodes.
-    cluster.wait_for_output(2, CHECK_POD_PATHS, "the pods of node1, node2 exchange packets", 60);
+    cluster.wait_until_caught_up();
     for node in [1, 2] {
         cluster.run(node, "ip link delete ts0");
         cluster.wait_until("no route leads to the other pod", |cluster| {
@@ -128,10 +140,18 @@ fn check_outage_of_vpn(cluster: &TestCluster) {
     }
     for node in [1, 2] {
         let fault = format!("no interface has this node's address 100.64.0.{node}");
-        cluster.wait_for_output(node, "kube-config info 2>&1", &fault, 60);
+        wait_for_fault(cluster, node, &fault);
         start_vpn(cluster, node);
     }
-    wait_until_pods_reach_each_other(cluster);
-    let addresses = cluster.run(1, "kubectl get nodes -o jsonpath={.items[*].status.addresses[0].address}");
-    assert_eq!(addresses, "100.64.0.1 100.64.0.2");
+    for node in [1, 2] {
+        cluster.wait_until("a route leads to the other pod", |cluster| {
+            route_to_other_pod(cluster, node).contains(" dev ").then_some(())
+        });
+        // The agent of the node has restarted, and its kubelet may not have listed its pods yet.
+        cluster.wait_for_success(1, &format!("kubectl exec web-{node} -- true"));
+    }
+    assert_pods_reach_each_other(cluster);
+    let nodes = cluster.api::<Node>().list().into_iter();
+    let addresses = nodes.filter_map(|node| Some(node.status?.addresses?.first()?.address.clone()));
+    assert_eq!(addresses.collect::<Vec<_>>(), ["100.64.0.1", "100.64.0.2"]);
 }

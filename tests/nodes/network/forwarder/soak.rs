@@ -2,7 +2,7 @@
 
 use tests::TestCluster;
 
-use super::{forwarder_process, wait_for_endpoints};
+use super::forwarder_process;
 
 /// Allocators keep some memory.
 const MEMORY_TOLERANCE_KIB: u64 = 2048;
@@ -70,7 +70,7 @@ mode, address, amount = sys.argv[1], (sys.argv[2], 7007), int(sys.argv[3])
 
 def connect():
     client = socket.socket()
-    client.settimeout(60)
+    client.settimeout(150)
     client.connect(address)
     return client
 
@@ -144,7 +144,7 @@ def memory():
         return next(int(line.split()[1]) for line in status if line.startswith('RssAnon'))
 
 def connect():
-    client = socket.create_connection((sys.argv[1], 7007), timeout=60)
+    client = socket.create_connection((sys.argv[1], 7007), timeout=150)
     client.send(b'x')
     assert client.recv(1) == b'x'
     return client
@@ -190,7 +190,7 @@ fn service_counter(cluster: &TestCluster, service: &str, counter: &str) -> u64 {
     serde_json::json!(listeners.first().expect("a listener"))[counter].as_u64().expect("a number")
 }
 
-fn wait_for_open_connections(cluster: &TestCluster, service: &str, count: u64, seconds: u64) {
+fn wait_for_open_connections(cluster: &TestCluster, service: &str, count: u64) {
     cluster.wait_until(&format!("{service} has {count} open connections"), |cluster| {
         (service_counter(cluster, service, "openConnections") == count).then_some(())
     });
@@ -201,11 +201,10 @@ fn create_echo_service(cluster: &TestCluster, name: &str) -> String {
     let manifest = ECHO_SERVICE.replace("NAME", name).replace("NODE", &cluster.node_address(1));
     cluster.write_file("service.yaml", &manifest);
     cluster.run(1, "kubectl apply -f service.yaml");
-    wait_for_endpoints(cluster, 1, name, 1);
+    cluster.wait_for_service(name, 1);
     let cluster_ip = cluster.cluster_ip(name);
-    let request = format!("python3 soak.py transfer {cluster_ip} 1 && echo done");
-    cluster.wait_for_output(1, &request, "done", 30);
-    wait_for_open_connections(cluster, name, 0, 30);
+    cluster.run(1, &format!("python3 soak.py transfer {cluster_ip} 1"));
+    wait_for_open_connections(cluster, name, 0);
     cluster_ip
 }
 
@@ -214,6 +213,7 @@ fn start_echo_server(cluster: &TestCluster) -> String {
     cluster.write_file("server.py", ECHO_SERVER);
     cluster.write_file("soak.py", SOAK_CLIENT);
     cluster.run(1, "setsid python3 server.py >server.log 2>&1 &");
+    cluster.wait_for_stdout(1, "ss -Hltn sport = :7007 | wc -l", "1");
     let cluster_ip = create_echo_service(cluster, "echo");
     cluster.run(1, &format!("python3 soak.py mixed {cluster_ip} 400"));
     cluster_ip
@@ -228,7 +228,7 @@ fn check_memory_of_idle_connections(cluster: &TestCluster, cluster_ip: &str) {
 
 /// Waits until no connection is open, because its descriptors would hide as many leaked ones.
 fn measure_initial_usage(cluster: &TestCluster) -> ForwarderUsage {
-    wait_for_open_connections(cluster, "echo", 0, 30);
+    wait_for_open_connections(cluster, "echo", 0);
     let usage = forwarder_usage(cluster);
     println!("initial usage: {} KiB, {} descriptors", usage.memory_kib, usage.descriptors);
     usage
@@ -236,7 +236,7 @@ fn measure_initial_usage(cluster: &TestCluster) -> ForwarderUsage {
 
 fn make_mixed_connections(cluster: &TestCluster, cluster_ip: &str, count: u64) {
     cluster.run(1, &format!("python3 soak.py mixed {cluster_ip} {count}"));
-    wait_for_open_connections(cluster, "echo", 0, 30);
+    wait_for_open_connections(cluster, "echo", 0);
     let forwarded_count = service_counter(cluster, "echo", "connections");
     assert!(forwarded_count >= count, "{forwarded_count} of {count} connections were forwarded");
 }
@@ -272,9 +272,9 @@ fn memory_and_files_are_freed_after_a_million_connections() {
 
     // The forwarder's first keepalive probe follows after 60 seconds, which pass during the other load.
     cluster.run(1, &format!("python3 soak.py vanish {half_open_ip} {HALF_OPEN_CONNECTIONS}"));
-    wait_for_open_connections(cluster, "half-open", HALF_OPEN_CONNECTIONS, 30);
+    wait_for_open_connections(cluster, "half-open", HALF_OPEN_CONNECTIONS);
     cluster.run(1, &format!("python3 soak.py transfer {cluster_ip} 1024"));
     make_mixed_connections(cluster, &cluster_ip, 1_000_000);
-    wait_for_open_connections(cluster, "half-open", 0, 120);
+    wait_for_open_connections(cluster, "half-open", 0);
     wait_for_initial_usage(cluster, &initial_usage);
 }

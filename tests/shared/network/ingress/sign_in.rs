@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 use tests::pods::apply_manifest;
-use tests::repository_root;
-
-use super::client::IngressClient;
+use tests::web::ingress_backend::start_backend;
+use tests::web::ingress_client::IngressClient;
+use tests::{TestCluster, repository_root};
 
 /// The password is `correct`.
 const HTPASSWD: &str = "alice:{SHA}MXmmXv8lI7veU8mbKZtxnBCjUjU=\n";
@@ -16,6 +16,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: oauth2-proxy, labels: {app: oauth2-proxy}}
 spec:
+  nodeName: node1
   terminationGracePeriodSeconds: 0
   containers:
   - name: main
@@ -25,7 +26,7 @@ spec:
     - /host
     - "PROGRAM"
     - --http-address=:4180
-    - --htpasswd-file=/root/htpasswd
+    - --htpasswd-file=/root/ingress-sign-in/htpasswd
     - --reverse-proxy
     - --set-xauthrequest
     - --whitelist-domain=wiki.test
@@ -36,7 +37,7 @@ spec:
     - --login-url=http://127.0.0.1:1/
     - --redeem-url=http://127.0.0.1:1/
     - --validate-url=http://127.0.0.1:1/
-    readinessProbe: {httpGet: {path: /ping, port: 4180}, periodSeconds: 1, timeoutSeconds: 30}
+    readinessProbe: {httpGet: {path: /ping, port: 4180}, periodSeconds: 1, timeoutSeconds: 60}
     volumeMounts: [{name: host, mountPath: /host}]
   volumes: [{name: host, hostPath: {path: /}}]
 ---
@@ -70,8 +71,9 @@ spec:
 /// The query has characters that get lost unless the return address is escaped exactly once.
 const PAGE_PATH: &str = "/user?title=a%26b+c&version=2";
 
-pub fn check_sign_in_with_browser(client: &IngressClient<'_>) {
-    let IngressClient { cluster, node_address, .. } = client;
+#[test]
+fn browser_signs_in_and_returns_to_its_page() {
+    let cluster = &TestCluster::shared("ingress-sign-in", "");
     let root = repository_root().canonicalize().expect("the repository exists");
     let program = root.join("out/tools/oauth2-proxy");
     if !program.exists() {
@@ -84,19 +86,19 @@ pub fn check_sign_in_with_browser(client: &IngressClient<'_>) {
     }
     cluster.write_file("htpasswd", HTPASSWD);
     apply_manifest(cluster, &MANIFEST.replace("PROGRAM", &program.display().to_string()));
-    cluster.run(
-        1,
-        "kubectl wait pod oauth2-proxy --for condition=Ready --timeout 120s || { kubectl logs oauth2-proxy; exit 1; }",
-    );
-    // The redirect needs both Ingresses and an answer of oauth2-proxy.
+    start_backend(cluster);
+    cluster.wait_for_service("oauth2-proxy", 1);
+    let client = IngressClient::new(cluster);
     let url = format!("https://wiki.test{PAGE_PATH}");
     let sign_in_url = "https://wiki.test/oauth2/sign_in?rd=";
-    client.wait_for_response(&format!("--insecure -o /dev/null -w '%{{redirect_url}}' '{url}'"), sign_in_url);
+    let redirect = client.fetch(&format!("--insecure -o /dev/null -w '%{{redirect_url}}' '{url}'"));
+    assert!(redirect.starts_with(sign_in_url), "{redirect}");
 
     let script = root.join("tests/clients/sign_in.py");
     let browse = format!(
-        "timeout 300 /usr/bin/python3 -B {} {node_address} '{url}' alice wrong correct",
-        script.display()
+        "timeout 300 /usr/bin/python3 -B {} {} '{url}' alice wrong correct",
+        script.display(),
+        client.node_address
     );
     let output = cluster.run("lan", &browse);
     let pages: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect(line)).collect();

@@ -1,7 +1,7 @@
 //! A pod that serves HTTP/1.1, WebSocket and gRPC, with its Service `backend`.
 
-use tests::TestCluster;
-use tests::pods::apply_manifest;
+use crate::TestCluster;
+use crate::pods::apply_manifest;
 
 /// Pages show the name of the port, the path, the size of the request's body and a signed-in user. `/hang` is never
 /// answered, `/big` has 1 GiB, and `/refuse` does not read the body. WebSocket and gRPC messages are echoed.
@@ -112,7 +112,7 @@ spec:
   - name: main
     image: busybox
     command: [chroot, /host, python3, -c, SCRIPT]
-    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, timeoutSeconds: 30}
+    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, timeoutSeconds: 60}
     volumeMounts: [{name: host, mountPath: /host}]
   volumes: [{name: host, hostPath: {path: /}}]
 ---
@@ -124,11 +124,9 @@ spec:
   ports: [{name: application, port: 8080}, {name: default, port: 8081}, {name: grpc, port: 9000}]
 ";
 
+/// Returns when all nodes know the endpoint of the Service.
 pub fn start_backend(cluster: &TestCluster) {
     let script = serde_json::to_string(SERVER_SCRIPT).expect("a string");
     apply_manifest(cluster, &MANIFEST.replace("SCRIPT", &script));
-    cluster.run(
-        1,
-        "kubectl wait pod backend --for condition=Ready --timeout 120s || { kubectl logs backend; exit 1; }",
-    );
+    cluster.wait_for_service("backend", 1);
 }

@@ -1,0 +1,4 @@
+//! Services and Ingresses with real clients.
+
+mod endpoint_selection;
+mod ingress;
