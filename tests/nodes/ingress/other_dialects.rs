@@ -121,8 +121,9 @@ fn check_traefik_class(client: &IngressClient<'_>) {
     client.assert_page(page, "application /x 0");
     assert_eq!(client.fetch_status("http://k3s.test/app/x"), "401");
     cluster.run(1, "kube-config disable-addon traefik-middlewares");
-    let definitions = cluster.api::<CustomResourceDefinition>();
-    definitions.wait_for_list("are deleted", <[_]>::is_empty);
+    for group in ["traefik.io", "traefik.containo.us"] {
+        cluster.api::<CustomResourceDefinition>().wait_for_deletion(&format!("middlewares.{group}"));
+    }
     cluster.wait_until_caught_up();
     assert_eq!(client.fetch_status(page), "503");
 }

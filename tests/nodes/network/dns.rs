@@ -235,8 +235,9 @@ fn check_musl_in_pod(cluster: &TestCluster) {
     assert_eq!(cluster.run(1, "kubectl logs musl"), expected);
 }
 
-fn first_address(getent_output: &str) -> &str {
-    getent_output.split_whitespace().next().unwrap_or_default()
+/// A command that prints the first IPv4 address that glibc finds for a name.
+fn resolve_command(name: &str) -> String {
+    format!("getent ahostsv4 {name} | awk 'NR == 1 {{print $1}}'")
 }
 
 /// Programs on the node use the name servers in `/etc/resolv.conf`. Another program may write this file.
@@ -253,12 +254,9 @@ fn check_name_servers_in_resolv_conf(cluster: &TestCluster, upstream: &str) {
     // Other names resolve while the agent is not running, because the file still has the server of the network.
     cluster.run(1, &format!("grep -x 'nameserver {upstream}' /etc/resolv.conf"));
     cluster.run_node_actions(1, "--kill-agent");
-    assert_eq!(first_address(&cluster.run(1, "getent ahostsv4 example.org")), "192.0.2.1");
-    // The node's resolver opens its port after cluster DNS has started.
-    assert_eq!(
-        first_address(&cluster.wait_for_success(1, "getent ahostsv4 web.default.svc")),
-        cluster.cluster_ip("web")
-    );
+    assert_eq!(cluster.run(1, &resolve_command("example.org")), "192.0.2.1\n");
+    // The server of the network answers until the new agent has opened the node's resolver.
+    cluster.wait_for_stdout(1, &resolve_command("web.default.svc"), &cluster.cluster_ip("web"));
     cluster.wait_until_caught_up();
     // A pod cannot reach the loopback address of the node.
     let pod = pod_manifest("default-policy", "cat /etc/resolv.conf", "");

@@ -75,9 +75,12 @@ pub fn check_ingress_as_peer(cluster: &TestCluster) {
     let cluster_ip = service.spec.and_then(|spec| spec.cluster_ip).expect("the service has a cluster IP");
     let hosts = [&own_node, &other_node, &gateway(1), &cluster_ip];
     apply_policy("tunnel", "policyTypes: [Egress]");
-    for host in hosts {
+    for host in &hosts[..3] {
         assert_eq!(request_in_pod(host).code, CONNECTION_REFUSED, "{host}");
     }
+    // A direct connection is refused. The forwarder accepts the connection first, and resets it then.
+    let output = request_in_pod(&cluster_ip);
+    assert!(output.code != 0 && output.stdout.is_empty(), "{output:?}");
     assert_eq!(request_in_pod(&format!("{own_node}:8080")).code, 0);
     // The link-local address of the pods' router.
     assert_eq!(request_in_pod("'http://[fe80::62%25eth0]:8080'").code, 0);

@@ -24,7 +24,7 @@ spec:
     command:
     - chroot
     - /host
-    - "PROGRAM"
+    - /root/ingress-sign-in/oauth2-proxy
     - --http-address=:4180
     - --htpasswd-file=/root/ingress-sign-in/htpasswd
     - --reverse-proxy
@@ -85,7 +85,9 @@ fn browser_signs_in_and_returns_to_its_page() {
         return;
     }
     cluster.write_file("htpasswd", HTPASSWD);
-    apply_manifest(cluster, &MANIFEST.replace("PROGRAM", &program.display().to_string()));
+    // `out` can be a link to a directory that the nodes do not see.
+    std::fs::copy(program, cluster.working_dir_on_host(1).join("oauth2-proxy")).expect("the node's disk");
+    apply_manifest(cluster, MANIFEST);
     start_backend(cluster);
     cluster.wait_for_service("oauth2-proxy", 1);
     let client = IngressClient::new(cluster);
