@@ -4,6 +4,7 @@
 mod api;
 mod clients;
 mod containers;
+mod network;
 mod nodes;
 mod services;
 mod status_page;
