@@ -4,9 +4,11 @@ hack/up limits the memory, the processes and the disk of the nodes, so this mach
 """
 
 import argparse
+import http.client
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, Self
 
 from benchmarks.harness import lab
@@ -22,16 +24,39 @@ GUARANTEED_PODS = 3
 GUARANTEED_MIB = 20
 BEST_EFFORT_PODS = 27
 BEST_EFFORT_MIB = 72
-# How long the node has time to become usable again, and how long it is observed after that.
+# The limit for the duration of a pressure, and how long a measurement observes the node afterwards.
 RECOVERY_SECONDS = 60
 STABLE_SECONDS = 10
-# How long a pressure may take from its cause to its end, in seconds. On a busy machine, pods use up their node more slowly.
-PRESSURE_TIMEOUT = 360
+# Ends a step or a request that hangs. On a busy machine, a node without free memory can stall for a minute.
+DEADLINE_SECONDS = 360
+# The API closes a connection after 10 s without a request.
+MAX_IDLE_SECONDS = 5
 # `eviction.pressure_transition_period`: how long a node reports a pressure after its end. This is not recovery time.
 TRANSITION_SECONDS = 30
 # The target for the 99th percentile of the API's response times.
 MAX_RESPONSE_MS = 100
 PRESSURE_CONDITIONS = ["MemoryPressure", "DiskPressure", "PIDPressure"]
+
+
+class KeepAliveApiClient(ApiClient):
+    """Sends its requests over one connection, because the agent ends a TLS handshake during which it has stalled."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.connection, self.last_use = self.new_connection(), time.monotonic()
+
+    def new_connection(self, timeout: float = DEADLINE_SECONDS) -> http.client.HTTPSConnection:
+        return super().new_connection(timeout)
+
+    def request(self, method: str, path: str, body: Any = None, connection: http.client.HTTPSConnection | None = None) -> Any:
+        if connection:
+            return super().request(method, path, body, connection)
+        if time.monotonic() - self.last_use > MAX_IDLE_SECONDS:
+            # The request opens it again.
+            self.connection.close()
+        response = super().request(method, path, body, self.connection)
+        self.last_use = time.monotonic()
+        return response
 
 
 class ResponseTimes(Sampler):
@@ -75,6 +100,7 @@ class PressureReport:
 
     def __init__(self, has_limits: bool = True) -> None:
         self.has_limits = has_limits
+        self.observation_seconds = STABLE_SECONDS if has_limits else 0
         self.rows: list[str] = ["| what | measured |", "|---|---|"]
         self.missed: list[str] = []
 
@@ -110,7 +136,7 @@ def true_conditions(api: ApiClient) -> set[str]:
     return {condition["type"] for condition in node["status"]["conditions"] if condition["status"] == "True"}
 
 
-def wait_for_pods(api: ApiClient, names: list[str], seconds: float = 60) -> bool:
+def wait_for_pods(api: ApiClient, names: list[str], seconds: float = DEADLINE_SECONDS) -> bool:
     """Waits until all of these pods run."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
@@ -121,10 +147,10 @@ def wait_for_pods(api: ApiClient, names: list[str], seconds: float = 60) -> bool
     return False
 
 
-def wait_for_recovery(api: ApiClient, expected_pressure: str, seconds: float) -> float | None:
+def wait_for_recovery(api: ApiClient, report: PressureReport, expected_pressure: str) -> float | None:
     """Waits for the pressure, and until the node has had none for a while. Returns how long the pressure lasted in seconds,
     without the transition period, or `None` if there was none or if it did not end."""
-    deadline = time.monotonic() + seconds
+    deadline = time.monotonic() + DEADLINE_SECONDS
     start_time = end_time = None
     while time.monotonic() < deadline:
         conditions, now = true_conditions(api), time.monotonic()
@@ -132,7 +158,7 @@ def wait_for_recovery(api: ApiClient, expected_pressure: str, seconds: float) ->
             start_time, end_time = start_time or now, None
         elif start_time and not conditions.intersection(PRESSURE_CONDITIONS):
             end_time = end_time or now
-            if now - end_time > STABLE_SECONDS:
+            if now - end_time >= report.observation_seconds:
                 return max(0, end_time - start_time - TRANSITION_SECONDS)
         time.sleep(0.5)
     return None
@@ -140,7 +166,7 @@ def wait_for_recovery(api: ApiClient, expected_pressure: str, seconds: float) ->
 
 def delete_pods(api: ApiClient, report: PressureReport, prefix: str) -> None:
     """Deletes the pods whose names begin with `prefix`, which has to succeed while they use all their resources."""
-    deadline = time.monotonic() + RECOVERY_SECONDS
+    deadline = time.monotonic() + (RECOVERY_SECONDS if report.has_limits else DEADLINE_SECONDS)
     while names := [name for pod in api.request("GET", PODS)["items"] if (name := pod["metadata"]["name"]).startswith(prefix)]:
         for name in names:
             api.request("DELETE", f"{PODS}/{name}?gracePeriodSeconds=0")
@@ -154,7 +180,7 @@ def exceed_memory(api: ApiClient, report: PressureReport, memory: str) -> None:
     """Starts pods that use 2 GB. BestEffort pods have to be evicted until the others fit."""
     for number in range(BEST_EFFORT_PODS):
         api.request("POST", PODS, pod_manifest(f"eager-{number}", use_memory(BEST_EFFORT_MIB)))
-    duration = wait_for_recovery(api, "MemoryPressure", PRESSURE_TIMEOUT)
+    duration = wait_for_recovery(api, report, "MemoryPressure")
     report.check(f"{memory}: memory pressure begins and ends", duration is not None, true_conditions(api))
     report.add(f"{memory}: memory pressure", duration or 0, "s", RECOVERY_SECONDS)
     evicted = [pod for pod in api.request("GET", PODS)["items"] if pod["status"].get("reason") == "Evicted"]
@@ -168,7 +194,7 @@ def fill_disk(api: ApiClient, report: PressureReport, memory: str) -> None:
     """Starts a pod that fills the node's disk at the speed of an SD card. It has to be evicted."""
     script = "i=0; while dd if=/dev/zero of=/data/$i bs=1M count=4 2>/dev/null; do i=$((i+1)); sleep 0.1; done; sleep 100000"
     api.request("POST", PODS, pod_manifest("full-disk", script, volumes=[{"name": "data", "emptyDir": {}}]))
-    duration = wait_for_recovery(api, "DiskPressure", PRESSURE_TIMEOUT)
+    duration = wait_for_recovery(api, report, "DiskPressure")
     report.check(f"{memory}: disk pressure begins and ends", duration is not None, true_conditions(api))
     report.add(f"{memory}: disk pressure", duration or 0, "s", RECOVERY_SECONDS)
     reason = api.request("GET", f"{PODS}/full-disk")["status"].get("reason")
@@ -176,11 +202,32 @@ def fill_disk(api: ApiClient, report: PressureReport, memory: str) -> None:
     delete_pods(api, report, "full-disk")
 
 
+def has_refused_fork() -> bool:
+    """Whether the limit of processes has stopped a fork in a cgroup of the node."""
+    node = f"bramble-lab.{lab.CLUSTER.name}.n1"
+    for root in (Path("/sys/fs/cgroup", node), Path("/sys/fs/cgroup/pids", node)):
+        # The cgroups of deleted pods disappear during the search.
+        with suppress(OSError):
+            if any(int(events.read_text().split()[1]) > 0 for events in root.rglob("pids.events")):
+                return True
+    return False
+
+
+def wait_for_refused_fork() -> bool:
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while time.monotonic() < deadline:
+        if has_refused_fork():
+            return True
+        time.sleep(0.5)
+    return False
+
+
 def start_fork_bomb(api: ApiClient, report: PressureReport, memory: str) -> None:
     """Starts a pod whose processes multiply without end. Other pods still have to start."""
     api.request("POST", PODS, pod_manifest("fork-bomb", "bomb() { bomb | bomb & }; bomb; sleep 100000"))
     report.check(f"{memory}: the fork bomb starts", wait_for_pods(api, ["fork-bomb"]))
-    time.sleep(STABLE_SECONDS)
+    report.check(f"{memory}: the fork bomb reaches its limit", wait_for_refused_fork())
+    time.sleep(report.observation_seconds)
     api.request("POST", PODS, pod_manifest("bystander", "sleep 100000"))
     report.check(f"{memory}: another pod starts beside a fork bomb", wait_for_pods(api, ["bystander"]))
     delete_pods(api, report, "fork-bomb")
@@ -192,7 +239,7 @@ def checked_node(report: PressureReport, memory: str, program: str | None) -> Ge
     """A node with Guaranteed pods. At the end, checks that these and the agent still run, and how fast the API was."""
     options = ["--nodes", "1", "--no-workload", "--memory", memory, "--disk", NODE_DISK]
     with lab.temporary_cluster(program, *options):
-        api, agents = ApiClient(), lab.agent_pids()
+        api, agents = KeepAliveApiClient(), lab.agent_pids()
         kept_pods = [f"keep-{number}" for number in range(GUARANTEED_PODS)]
         for name in kept_pods:
             api.request("POST", PODS, pod_manifest(name, use_memory(GUARANTEED_MIB), 2 * GUARANTEED_MIB))
