@@ -44,17 +44,25 @@ def open_sqlite() -> sqlite3.Connection:
     return database
 
 
+def transfer_money(database: sqlite3.Connection) -> None:
+    with database:
+        for amount in (1, -1):
+            database.execute("update accounts set balance = balance + ? where id = ?", (amount, random.randrange(ACCOUNTS)))
+
+
 def main() -> None:
     transactions, is_balanced = start_postgres().split("|")
     database = open_sqlite()
     (integrity,) = database.execute("pragma integrity_check").fetchone()
     total, changed = database.execute("select sum(balance), sum(balance != 0) from accounts").fetchone()
     print(f"checked: {is_balanced} {integrity} {total}, transactions: {transactions}, changed accounts: {changed}", flush=True)
+    run("pgbench", "--no-vacuum", "--transactions=1")
+    for _ in range(10):
+        transfer_money(database)
+    print("both databases have new transactions", flush=True)
     subprocess.Popen(["pgbench", "--no-vacuum", "--rate=30", "--time=3600"])
     while True:
-        with database:
-            for amount in (1, -1):
-                database.execute("update accounts set balance = balance + ? where id = ?", (amount, random.randrange(ACCOUNTS)))
+        transfer_money(database)
         time.sleep(0.02)
 
 

@@ -9,6 +9,7 @@ mod custom_resources;
 mod kubectl;
 mod metrics;
 mod placement;
+mod pods;
 mod service_accounts;
 mod services;
 mod session;

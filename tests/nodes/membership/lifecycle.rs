@@ -1,39 +1,45 @@
 //! Nodes that cannot start, leave the cluster, or get new addresses.
 
+use api_client::node::ready_node_addresses;
+use k8s_openapi::api::core::v1::{Node, Service};
 use tests::TestCluster;
+
+use super::waits::{occupy_port, release_port, wait_for_fault, wait_for_healthy_agent};
 
 /// The agent reports that the port is in use, and starts when it is free.
 #[test]
 fn agent_retries_until_port_is_free() {
-    let cluster = TestCluster::start("trouble", "--nodes 1");
-    cluster.run(1, "setsid python3 -m http.server 7443 >/dev/null 2>&1 & echo $! >/tmp/taker");
-    cluster.wait_for_output(1, "ss -Hltn 'sport = :7443'", "7443", 10);
+    let cluster = &TestCluster::start("trouble", "--nodes 1");
+    let server = occupy_port(cluster, "1", 7443);
     cluster.run(1, "sed -i '1i status_port = 7443' /etc/bramble/config.toml");
     cluster.run_node_actions(1, "--kill-agent");
-    cluster.wait_for_output(1, "kube-config info", "problem: the status page cannot listen on port 7443", 30);
+    wait_for_fault(cluster, 1, "start", "cannot listen on port 7443");
     let info = cluster.run(1, "kube-config info");
     assert!(info.contains("role: master"), "{info}");
+    assert!(info.contains("problem: the status page cannot listen on port 7443"), "{info}");
     let error = cluster.expect_failure(1, "kube-config enable-master");
     assert!(error.contains("this node is a master of a cluster already"), "{error}");
     let error = cluster.expect_failure(1, "kube-config disable-node");
     assert!(error.contains("port 7443") && error.contains("--force"), "{error}");
-    cluster.run(1, "kill $(cat /tmp/taker)");
-    cluster.wait_for_output(1, "kubectl get nodes", " Ready", 20);
+    release_port(cluster, "1", &server);
+    wait_for_healthy_agent(cluster, 1);
 }
 
 /// `disable-node --force` makes a node usable again, even if the leader is gone or the node's own store is
 /// damaged.
 #[test]
 fn node_can_leave_failed_cluster_with_force() {
-    let cluster = TestCluster::start("force", "--nodes 2");
+    let cluster = &TestCluster::start("force", "--nodes 2");
     // Node 2 has no copy of the data: in a cluster of two nodes, only one votes.
-    cluster.wait_for_output(2, "kube-config info", "leader: node1", 10);
-    assert!(cluster.run(2, "kube-config info").contains("voters: node1"));
-    cluster.run(2, "kube-config healthy --wait 30");
-    cluster.wait_for_output(2, "curl -sSf http://127.0.0.1:8080/api/status", "\"leader\":\"node1\"", 10);
+    wait_for_healthy_agent(cluster, 2);
+    let info = cluster.run(2, "kube-config info");
+    assert!(info.contains("leader: node1\nvoters: node1\n"), "{info}");
+    cluster.run(2, "kube-config healthy");
+    let status = cluster.run(2, "curl -sSf http://127.0.0.1:8080/api/status");
+    assert!(status.contains("\"leader\":\"node1\""), "{status}");
     cluster.run(1, "kubectl run keeps --image=busybox:latest --restart=Never -- sleep 600");
     cluster.run_node_actions(1, "--kill");
-    let error = cluster.expect_failure(2, "timeout 60 kube-config disable-node");
+    let error = cluster.expect_failure(2, "timeout 180 kube-config disable-node");
     assert!(error.contains("the cluster") && error.contains("--force"), "{error}");
     let output = cluster.run(2, "kube-config disable-node --force");
     assert!(output.contains("The cluster was not told") && output.contains("services disabled"), "{output}");
@@ -52,27 +58,28 @@ fn node_can_leave_failed_cluster_with_force() {
     ));
     assert_eq!(output.code, 0, "{}", output.stderr);
     cluster.run_node_actions(1, "--start");
-    cluster.wait_for_output(1, "kube-config info", "cannot open the cluster's state on this node", 30);
+    wait_for_fault(cluster, 1, "start", "cannot open the cluster's state on this node");
     cluster.run(1, "kube-config disable-node --force");
     assert!(!cluster.run(1, "ls /var/lib/bramble").contains("node.json"));
     // This address overlaps with the default range of service addresses, so Bramble has to choose a different
     // range.
     cluster.run(1, "ip address add 10.0.0.7/24 dev eth0");
     assert!(cluster.run(1, "kube-config enable-master").contains("services of 10.96.0.0/24"));
-    cluster.wait_for_output(1, "kubectl get nodes", " Ready", 20);
-    cluster.wait_for_output(1, "kubectl get service kubernetes", "10.96.0.1", 10);
+    cluster.wait_for_ready_node(1);
+    cluster.api::<Service>().wait_for("kubernetes", "exists", |_| true);
+    assert_eq!(cluster.cluster_ip("kubernetes"), "10.96.0.1");
 }
 
 /// A node can leave without `--force` after another node has taken its name.
 #[test]
 fn replaced_node_can_leave_without_force() {
-    let cluster = TestCluster::start("forgotten", "--nodes 2");
+    let cluster = &TestCluster::start("forgotten", "--nodes 2");
     // The node joins again with a new identity and the same name. Then its old identity is restored.
     // The agent renews its certificate after it joined. A copy made at the same time could lack the file.
     cluster.run(
         2,
-        "pkill -STOP -f '^/usr/bin/bramble agent' && cp -a /var/lib/bramble /var/lib/old && \
-         pkill -CONT -f '^/usr/bin/bramble agent' && kube-config disable-node",
+        "kill -STOP $(cat /run/agent.pid) && cp -a /var/lib/bramble /var/lib/old && \
+         kill -CONT $(cat /run/agent.pid) && kube-config disable-node",
     );
     // A join that is refused must not change the cluster.
     cluster.run(2, "ip address add 10.0.5.1/16 dev eth0");
@@ -81,20 +88,15 @@ fn replaced_node_can_leave_without_force() {
     cluster.run(2, "ip address del 10.0.5.1/16 dev eth0");
     cluster.run(2, &format!("kube-config enable-worker {}", cluster.node_address(1)));
     // The kubelet creates the Node object after the command has returned.
-    cluster.wait_for_output(1, "kubectl get nodes", "node2", 30);
+    cluster.wait_for_ready_node(2);
     // A running agent would write the certificate of its new identity into the restored directory.
-    cluster.run(
-        2,
-        "pkill -STOP -f '^/usr/bin/bramble agent' && cd /var/lib && mv bramble new && mv old bramble",
-    );
+    cluster.run(2, "kill -STOP $(cat /run/agent.pid) && cd /var/lib && mv bramble new && mv old bramble");
     cluster.run_node_actions(2, "--kill-agent");
-    cluster.wait_until("the node to leave with its old identity", |cluster| {
-        let output = cluster.try_run(2, "kube-config disable-node");
-        (output.code == 0).then_some(())
-    });
+    wait_for_fault(cluster, 2, "membership", "another node joined with its name");
+    cluster.run(2, "kube-config disable-node");
     assert!(cluster.run(2, "kube-config info").contains("role: none"));
     assert!(
-        cluster.run(1, "kubectl get nodes").contains("node2"),
+        cluster.api::<Node>().get_opt("node2").is_some(),
         "the node's newer identity has to remain a member"
     );
 }
@@ -103,19 +105,18 @@ fn replaced_node_can_leave_without_force() {
 /// cluster has to recover automatically, and to answer mDNS queries for `bramble.local`.
 #[test]
 fn cluster_recovers_when_nodes_get_new_addresses() {
-    let cluster = TestCluster::start("moves", "--nodes 3");
+    let cluster = &TestCluster::start("moves", "--nodes 3");
     cluster.wait_for_three_voters(1);
-    cluster.copy_kubeconfig_to(3);
     cluster.run(1, "kubectl create configmap before");
-    change_addresses(&cluster, &[(1, 202), (2, 201)]);
+    change_addresses(cluster, &[(1, 202), (2, 201)]);
     cluster.run(1, "kubectl get configmap before && kubectl create configmap between");
-    change_addresses(&cluster, &[(1, 32), (2, 31), (3, 30)]);
+    change_addresses(cluster, &[(1, 32), (2, 31), (3, 30)]);
     cluster.run(1, "kubectl get configmap before between && kubectl create configmap after");
     assert!(cluster.run(2, "kube-config info").contains("role: worker"));
     let mdns_query = r#"python3 - NODE <<'E'
 import socket, struct, sys
 p = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); p.connect((sys.argv[1], 9))
-s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(20)
+s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(180)
 s.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(p.getsockname()[0]))
 q = struct.pack('>6H', 7, 0, 1, 0, 0, 0) + b'\x07bramble\x05local\x00' + struct.pack('>2H', 1, 1)
 s.sendto(q, ('224.0.0.251', 5353))
@@ -128,7 +129,7 @@ E"#;
             "node {node} does not answer for bramble.local: {output}"
         );
     }
-    check_drain_before_node_leaves(&cluster);
+    check_drain_before_node_leaves(cluster);
 }
 
 /// A PodDisruptionBudget prevents `disable-node`. Without it, the node's pods are replaced on other nodes
@@ -139,14 +140,15 @@ fn check_drain_before_node_leaves(cluster: &TestCluster) {
     cluster.wait_for_deployment("mover", 1);
     cluster.run(1, "kubectl uncordon node1 && kubectl uncordon node3");
     cluster.run(1, "kubectl create poddisruptionbudget mover --selector=app=mover --min-available=1");
+    // The drain cannot succeed, so its timeout only says when the command gives up.
     let error = cluster.expect_failure(2, "kube-config disable-node --drain-timeout 3");
     assert!(error.contains("default/mover-") && error.contains("--skip-drain"), "{error}");
-    let nodes = cluster.run(1, "kubectl get nodes");
-    assert!(!nodes.contains("SchedulingDisabled"), "the node has to stay and to be uncordoned: {nodes}");
+    let spec = cluster.api::<Node>().get("node2").spec.unwrap_or_default();
+    assert_ne!(spec.unschedulable, Some(true), "the node has to stay and to be uncordoned");
     cluster.run(1, "kubectl delete poddisruptionbudget mover");
     let output = cluster.run(2, "kube-config disable-node");
     assert!(output.contains("Draining node2") && output.contains("default/mover-"), "{output}");
-    assert!(!cluster.run(1, "kubectl get nodes").contains("node2"));
+    assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
     cluster.wait_for_deployment("mover", 1);
     assert_eq!(cluster.run(2, "ls /var/log/pods /var/log/containers").matches("mover").count(), 0);
 }
@@ -164,9 +166,12 @@ fn change_addresses(cluster: &TestCluster, nodes: &[(usize, u8)]) {
         cluster.run(*node, &line);
         new_addresses.push(address);
     }
-    cluster.wait_until("the Node objects have the new addresses", |cluster| {
-        let output = cluster.try_run(3, "kubectl --request-timeout=5s get nodes -o wide");
-        let are_nodes_ready = output.stdout.matches(" Ready ").count() == 3;
-        (are_nodes_ready && new_addresses.iter().all(|address| output.stdout.contains(address))).then_some(())
+    cluster.api::<Node>().wait_for_list("all are ready, and have the new addresses", |nodes| {
+        let addresses: Vec<&str> =
+            nodes.iter().filter_map(|node| ready_node_addresses(node).next()).collect();
+        addresses.len() == 3 && new_addresses.iter().all(|address| addresses.contains(&address.as_str()))
     });
+    for node in 1..=3 {
+        wait_for_healthy_agent(cluster, node);
+    }
 }

@@ -3,6 +3,8 @@
 mod failover;
 mod joining;
 mod lifecycle;
+mod object_writer;
 mod outage;
 mod prerequisites;
 mod versions;
+pub mod waits;

@@ -1,23 +1,29 @@
 //! `enable-master` and `enable-worker` on a node that lacks something they need: they report one clear error
 //! and change nothing. Nodes without a common cluster secret join with the token that `enable-master` prints.
 
-use tests::TestCluster;
+use k8s_openapi::api::core::v1::Node;
+use tests::{TestCluster, WAIT_DEADLINE};
+
+use super::waits::{occupy_port, release_port, wait_for_agent_without_role, wait_for_ready_nodes};
 
 #[test]
 fn missing_prerequisites_are_reported_without_changes() {
-    let cluster = TestCluster::start("lacks", "--nodes 2 --no-enable");
-    check_missing_memory_cgroup(&cluster);
-    check_foreign_address(&cluster);
-    check_full_disk(&cluster);
-    remove_cluster_secrets(&cluster);
-    join_with_printed_token(&cluster);
+    let cluster = &TestCluster::start("lacks", "--nodes 2 --no-enable");
+    for node in [1, 2] {
+        wait_for_agent_without_role(cluster, node);
+    }
+    check_missing_memory_cgroup(cluster);
+    check_foreign_address(cluster);
+    check_full_disk(cluster);
+    remove_cluster_secrets(cluster);
+    join_with_printed_token(cluster);
 }
 
 /// Runs a command that must fail, print a single line with these texts, and change nothing.
 fn assert_refused(cluster: &TestCluster, node: usize, command: &str, expected_texts: &[&str]) {
     let list_cluster_files = "cd /var/lib/bramble && find . -type f -path './pki/*' -o -path './raft/*' -o -name node.json -o -name kubeconfig";
     assert_eq!(cluster.run(node, list_cluster_files), "", "before {command}");
-    let error = cluster.expect_failure(node, &format!("timeout 30 {command}"));
+    let error = cluster.expect_failure(node, &format!("timeout {} {command}", WAIT_DEADLINE.as_secs()));
     for expected_text in expected_texts {
         assert!(error.contains(expected_text), "{command}: {error}");
     }
@@ -28,7 +34,7 @@ fn assert_refused(cluster: &TestCluster, node: usize, command: &str, expected_te
 
 fn restart_agent_without_role(cluster: &TestCluster, node: usize) {
     cluster.run_node_actions(node, "--kill-agent");
-    cluster.wait_for_output(node, "kube-config info", "role: none", 20);
+    wait_for_agent_without_role(cluster, node);
 }
 
 fn remove_cluster_secrets(cluster: &TestCluster) {
@@ -46,7 +52,7 @@ fn check_missing_memory_cgroup(cluster: &TestCluster) {
     let info = cluster.run(1, "kube-config info");
     assert!(info.lines().any(|line| line.starts_with("problem: ") && line.contains("cgroup")), "{info}");
     cluster.run_node_actions(1, "--stop --start");
-    cluster.wait_for_output(1, "kube-config info", "role: none", 20);
+    wait_for_agent_without_role(cluster, 1);
     assert!(!cluster.run(1, "kube-config info").contains("problem: "));
 }
 
@@ -91,14 +97,11 @@ fn join_with_printed_token(cluster: &TestCluster) {
     );
     assert_refused(cluster, 2, &format!("kube-config enable-worker {master} --token nonsense"), &["--token"]);
     // A port that is in use is reported before the master is contacted.
-    let occupy_port = "python3 -m http.server 10250 >/dev/null 2>&1 & echo $! > /tmp/taker";
-    cluster.run(2, &format!("setsid {occupy_port}"));
-    cluster.wait_for_output(2, "ss -Hltn 'sport = :10250'", "10250", 10);
+    let server = occupy_port(cluster, "2", 10250);
     assert_refused(cluster, 2, line, &["10250", "in use"]);
-    cluster.run(2, "kill $(cat /tmp/taker)");
-    assert!(!cluster.run(1, "kubectl get nodes").contains("node2"));
-    cluster.wait_for_output(2, "ss -Hltn 'sport = :10250' | wc -l", "0", 10);
+    release_port(cluster, "2", &server);
+    assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
     let output = cluster.run(2, line);
     assert!(output.contains("knows our secret"), "{output}");
-    cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 60);
+    wait_for_ready_nodes(cluster, 1, 2);
 }

@@ -5,29 +5,17 @@
 //! `hack/old-agent 7f0586f` builds the oldest commit with which the agent has to be compatible. It has no
 //! backups, and does not report which format of the Raft log it supports. The tests of the store's `wire`
 //! module contain data that such agents have written, and need no older agent.
+//!
+//! Older agents do not report what they have applied, so this test cannot use `wait_until_caught_up`.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
 
+use super::object_writer::ObjectWriter;
+use super::waits::{wait_for_healthy_agent, wait_for_ready_nodes};
 use crate::state::certificates::wait_for_strictly_valid_certificates;
-
-/// Time after which a restarted agent has joined the others again.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Creates objects until `/root/stop` exists, and writes the names of the acknowledged ones to
-/// `/root/acknowledged`.
-const OBJECT_WRITER: &str = "i=0; while [ ! -e /root/stop ]; do i=$((i+1)); \
-    if kubectl create configmap w-$(hostname)-$i --from-literal=n=$i >/dev/null 2>&1; \
-    then echo w-$(hostname)-$i >> /root/acknowledged; fi; done; touch /root/done";
-
-fn acknowledged_names_by_node(cluster: &TestCluster) -> Vec<BTreeSet<String>> {
-    let names_of_node =
-        |node| cluster.try_run(node, "cat /root/acknowledged").stdout.lines().map(str::to_owned).collect();
-    (1..=3).map(names_of_node).collect()
-}
 
 /// Installs the agent under test on a node, and restarts the node's agent.
 fn upgrade_agent(cluster: &TestCluster, node: usize) {
@@ -35,58 +23,44 @@ fn upgrade_agent(cluster: &TestCluster, node: usize) {
     std::fs::copy(tests::agent_path(), new_agent).expect("the agent can be copied");
     cluster.run(node, "mount --bind /root/new-bramble /usr/lib/bramble/bramble");
     cluster.run_node_actions(node, "--restart-agent");
-    cluster.wait_for_output(
-        node,
-        "cmp /proc/$(cat /run/agent.pid)/exe /root/new-bramble && echo same",
-        "same",
-        60,
-    );
-    cluster.wait_for_output(node, "kube-config info", "leader: node", 60);
+    cluster.wait_for_success(node, "cmp /proc/$(cat /run/agent.pid)/exe /root/new-bramble");
+    wait_for_healthy_agent(cluster, node);
+}
+
+/// False for the oldest agents.
+fn has_backup_command(cluster: &TestCluster, node: usize) -> bool {
+    cluster.run(node, "kube-config --help").contains("\n  backup ")
 }
 
 /// Restarts the leader's agent until `node` is the leader.
 fn make_leader(cluster: &TestCluster, node: usize) {
     for _ in 0..24 {
-        let name = cluster.wait_until("a leader", |cluster| cluster.leader_name(node));
-        let leader: usize = name.trim_start_matches("node").parse().expect("nodeN");
+        let leader = cluster.wait_for_leader(node);
         if leader == node {
             return;
         }
-        cluster.run_node_actions(leader, "--restart-agent");
-        // The oldest agents do not transfer leadership before they end. If one is back before the others have
-        // elected a leader, it leads again.
-        let restart_time = Instant::now();
-        while restart_time.elapsed() < REJOIN_TIMEOUT
-            && cluster.leader_name(node).is_none_or(|current_name| current_name == name)
-        {
-            std::thread::sleep(Duration::from_millis(100));
+        // The oldest agents do not transfer leadership before they end, and would lead again if they were back before
+        // the others have elected a leader. A frozen agent stays away until then.
+        if !has_backup_command(cluster, leader) {
+            cluster.run(leader, "kill -STOP $(cat /run/agent.pid)");
+            cluster.wait_for_agent(node, "knows another leader", |info| {
+                info.leader.as_ref().is_some_and(|name| *name != format!("node{leader}"))
+            });
+            cluster.run(leader, "kill -CONT $(cat /run/agent.pid)");
         }
-        cluster.wait_for_output(leader, "kube-config info", "leader: node", 60);
+        cluster.run_node_actions(leader, "--restart-agent");
+        wait_for_healthy_agent(cluster, leader);
     }
     panic!("node {node} did not become the leader");
 }
 
-/// Checks that the leader has every acknowledged write, and that each node accepts new ones.
-fn assert_no_write_is_lost(cluster: &TestCluster, situation: &str) {
-    let earlier_names = acknowledged_names_by_node(cluster);
-    let names = cluster.wait_until(&format!("{situation}: the leader answers"), |cluster| {
-        let output =
-            cluster.try_run(1, "kubectl get configmaps --no-headers -o custom-columns=N:.metadata.name");
-        (output.code == 0)
-            .then(|| output.stdout.lines().map(|l| l.trim().to_owned()).collect::<BTreeSet<_>>())
-    });
-    for (node, acknowledged_names) in (1..).zip(&earlier_names) {
-        let lost_names: Vec<_> = acknowledged_names.difference(&names).collect();
-        assert!(lost_names.is_empty(), "{situation}: written through node {node} and lost: {lost_names:?}");
+/// Checks that each node accepts new writes, and that the leader has every acknowledged one.
+fn assert_no_write_is_lost(writers: &[ObjectWriter<'_>], situation: &str) {
+    println!("{situation}");
+    for writer in writers {
+        writer.wait_for_more_writes();
+        writer.assert_no_write_is_lost(1);
     }
-    cluster.wait_until(&format!("{situation}: writes through every node"), |cluster| {
-        let current_names = acknowledged_names_by_node(cluster);
-        current_names
-            .iter()
-            .zip(&earlier_names)
-            .all(|(current, earlier)| current.len() > earlier.len() + 2)
-            .then_some(())
-    });
 }
 
 /// The newest log format that all members support, according to a node's log.
@@ -101,70 +75,63 @@ fn supported_log_format(cluster: &TestCluster, node: usize) -> Option<String> {
 fn rolling_upgrade_loses_no_writes() {
     let old_agent =
         PathBuf::from(std::env::var_os("BRAMBLE_OLD_BIN").expect("BRAMBLE_OLD_BIN names an older agent"));
-    let cluster = TestCluster::start("versions", &format!("--nodes 3 --bin {}", old_agent.display()));
+    let cluster = &TestCluster::start("versions", &format!("--nodes 3 --bin {}", old_agent.display()));
     cluster.wait_for_three_voters(1);
     cluster.copy_kubeconfig_to(2);
     cluster.copy_kubeconfig_to(3);
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=3");
     cluster.wait_for_deployment("web", 3);
-    let pods: BTreeSet<String> = cluster.running_pod_names("app=web").into_iter().collect();
-    let has_backup = cluster.run(3, "kube-config --help").contains("\n  backup ");
+    let pods = cluster.running_pod_names("app=web");
+    let has_backup = has_backup_command(cluster, 3);
     if has_backup {
         cluster.run(3, "kube-config backup /root/old.backup");
     }
-    for node in 1..=3 {
-        cluster.run(node, &format!("setsid sh -c '{OBJECT_WRITER}' >/dev/null 2>&1 & true"));
-    }
-    assert_no_write_is_lost(&cluster, "before");
+    let writers = [1, 2, 3].map(|node| ObjectWriter::start(cluster, "upgrade", node));
+    assert_no_write_is_lost(&writers, "before");
     // The oldest agents do not report which log format they support.
-    let old_format = supported_log_format(&cluster, 1).unwrap_or_else(|| "0".to_owned());
+    let old_format = supported_log_format(cluster, 1).unwrap_or_else(|| "0".to_owned());
 
     for node in 1..=3 {
-        upgrade_agent(&cluster, node);
-        make_leader(&cluster, node);
-        assert_no_write_is_lost(&cluster, &format!("nodes 1 to {node} are new, node {node} leads"));
+        upgrade_agent(cluster, node);
+        make_leader(cluster, node);
+        assert_no_write_is_lost(&writers, &format!("nodes 1 to {node} are new, node {node} leads"));
         if node < 3 {
-            assert_eq!(supported_log_format(&cluster, node).as_ref(), Some(&old_format), "node 3 is old");
-            make_leader(&cluster, 3);
-            assert_no_write_is_lost(&cluster, &format!("nodes 1 to {node} are new, the old node 3 leads"));
+            assert_eq!(supported_log_format(cluster, node).as_ref(), Some(&old_format), "node 3 is old");
+            make_leader(cluster, 3);
+            assert_no_write_is_lost(&writers, &format!("nodes 1 to {node} are new, the old node 3 leads"));
         }
     }
     cluster.wait_until("all nodes use the newest log format", |cluster| {
         (1..=3).all(|node| supported_log_format(cluster, node).as_deref() == Some("1")).then_some(())
     });
     for node in 1..=3 {
-        make_leader(&cluster, node);
-        assert_no_write_is_lost(&cluster, &format!("all are new, node {node} leads"));
+        make_leader(cluster, node);
+        assert_no_write_is_lost(&writers, &format!("all are new, node {node} leads"));
     }
     // The oldest agents issued certificates that strict clients refuse, so these have to be replaced.
     for node in 1..=3 {
-        wait_for_strictly_valid_certificates(&cluster, node);
+        wait_for_strictly_valid_certificates(cluster, node);
     }
-    for node in 1..=3 {
-        cluster.run(node, "touch /root/stop");
-        cluster.wait_for_output(node, "ls /root", "done", 60);
-    }
-    let write_count: usize = acknowledged_names_by_node(&cluster).iter().map(BTreeSet::len).sum();
-    println!("{write_count} writes, none lost");
+    writers.iter().for_each(ObjectWriter::stop);
     cluster.wait_for_deployment("web", 3);
-    assert_eq!(
-        cluster.running_pod_names("app=web").into_iter().collect::<BTreeSet<_>>(),
-        pods,
-        "pods keep running while their agent is upgraded"
-    );
+    assert_eq!(cluster.running_pod_names("app=web"), pods, "pods keep running while their agent is upgraded");
     if has_backup {
-        restore_old_backup(&cluster);
+        restore_old_backup(cluster);
     }
 }
 
 /// Returns all nodes to the state in a backup that an older agent has created on node 3.
 fn restore_old_backup(cluster: &TestCluster) {
-    let count_objects =
-        || cluster.run(1, "kubectl get configmaps -o name | grep -c /w-; true").trim().to_owned();
-    assert_ne!(count_objects(), "0");
+    let has_written_objects = || {
+        let config_maps = cluster.api::<ConfigMap>().list().into_iter();
+        config_maps.filter_map(|object| object.metadata.name).any(|name| name.starts_with("upgrade-"))
+    };
+    assert!(has_written_objects());
     cluster.run(3, "kube-config disable-node --skip-drain && kube-config restore --force /root/old.backup");
-    cluster.wait_for_output(1, "kube-config info", "leader: node3", 60);
-    cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "3", 60);
-    assert_eq!(count_objects(), "0", "these objects are newer than the backup");
+    // Node 3 may have led the old cluster too, so only the state shows that node 1 follows the restored one.
+    cluster.wait_until("the objects that are newer than the backup are gone", |_| {
+        (!has_written_objects()).then_some(())
+    });
+    wait_for_ready_nodes(cluster, 1, 3);
     cluster.wait_for_deployment("web", 3);
 }

@@ -2,12 +2,15 @@
 
 use std::fs;
 
+use api_client::pod::pod_phase;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tests::TestCluster;
-use tests::pods::{
-    apply_manifest, plugin_manifest, pod_manifest, wait_for_container_exit, wait_for_pod_event,
-};
+use tests::pods::{apply_manifest, plugin_manifest, pod_manifest, wait_for_container_exit};
+
+use crate::membership::waits::wait_for_healthy_agent;
 
 const DRIVER: &str = "test.bramble.io";
 const DRIVER_OBJECTS: &str = "
@@ -66,26 +69,37 @@ impl CsiCluster {
         apply_manifest(&self.cluster, &pod.to_string());
     }
 
-    fn attachments_of(&self, volume: &str) -> Vec<Value> {
-        let mut attachments =
-            self.cluster.kubectl_get("volumeattachments")["items"].as_array().expect("a list").clone();
-        attachments.retain(|attachment| attachment["spec"]["source"]["persistentVolumeName"] == volume);
-        attachments
+    /// Waits until the only attachment of a volume is for this node, and returns the attachment's name.
+    fn wait_for_attachment(&self, volume: &str, node: &str) -> String {
+        let is_of_volume = |attachment: &&VolumeAttachment| {
+            attachment.spec.source.persistent_volume_name.as_deref() == Some(volume)
+        };
+        let condition = format!("{volume} has an attachment for {node}");
+        let all = self.cluster.api::<VolumeAttachment>().wait_for_list(&condition, |all| {
+            let attachments: Vec<_> = all.iter().filter(is_of_volume).collect();
+            assert!(attachments.len() <= 1, "{attachments:?}");
+            attachments.first().is_some_and(|attachment| attachment.spec.node_name == node)
+        });
+        all.iter().find(is_of_volume).and_then(|attachment| attachment.metadata.name.clone()).expect("a name")
     }
 
     fn attach(&self, volume: &str, node: &str) {
-        let name = self.cluster.wait_until(&format!("{volume} has an attachment for {node}"), |_| {
-            let attachments = self.attachments_of(volume);
-            assert!(attachments.len() <= 1, "{attachments:?}");
-            attachments
-                .first()
-                .filter(|attachment| attachment["spec"]["nodeName"] == node)
-                .map(|a| a["metadata"]["name"].clone())
-        });
+        let name = self.wait_for_attachment(volume, node);
         self.patch_status(
             &format!("volumeattachment {name}"),
             &json!({"attached": true, "attachmentMetadata": {"lun": "7"}}),
         );
+    }
+
+    /// A pod's volume can fail for several causes in a row.
+    fn wait_for_failure(&self, pod: &str, reason: &str, cause: &str) {
+        self.cluster.wait_for_event_message(pod, reason, |message| message.contains(cause));
+    }
+
+    /// Waits until a pod of `create_pod` has written its name to a new volume.
+    fn wait_for_own_log(&self, pod: &str) {
+        self.cluster.wait_for_ready_pod(pod);
+        self.cluster.wait_for_stdout(1, &format!("kubectl exec {pod} -- cat /data/log"), pod);
     }
 
     fn patch_status(&self, object: &str, status: &Value) {
@@ -128,10 +142,15 @@ impl CsiCluster {
     fn check_nothing_is_left(&self) {
         let list = "find /var/lib/kubelet/pods /var/lib/kubelet/plugins -name vol_data.json -o -name '*mount' -o -path '*/pods/*'";
         for node in [1, 2] {
-            self.cluster.wait_for_output(node, &format!("echo \"<$({list})>\""), "<>", 60);
+            self.cluster.wait_for_stdout(node, list, "");
         }
-        let status = "kubectl get nodes,volumeattachments -o jsonpath='<{..volumesInUse}{..volumesAttached}{..attacher}>'";
-        self.cluster.wait_for_output(1, status, "<>", 60);
+        self.cluster.api::<VolumeAttachment>().wait_for_list("none is left", <[_]>::is_empty);
+        self.cluster.api::<Node>().wait_for_list("none has a volume", |nodes| {
+            nodes
+                .iter()
+                .filter_map(|node| node.status.as_ref())
+                .all(|status| status.volumes_in_use.is_none() && status.volumes_attached.is_none())
+        });
     }
 }
 
@@ -148,10 +167,14 @@ fn driver_mounts_expands_and_measures_volumes() {
     let csi = &CsiCluster::start("csi");
     csi.create_volume("db", "Filesystem");
     csi.create_pod("first", "node2", claim("db"));
-    wait_for_pod_event(&csi.cluster, "first", "not found in the list of registered CSI drivers");
+    csi.wait_for_failure("first", "FailedMount", "not found in the list of registered CSI drivers");
     csi.start_driver();
-    csi.cluster.wait_for_output(1, "kubectl get csinode node2 -o yaml", "nodeID: id-node2", 90);
-    assert_eq!(csi.cluster.kubectl_get("node node2")["metadata"]["labels"]["test.bramble.io/rack"], "node2");
+    csi.cluster.api::<CSINode>().wait_for("node2", "has the driver", |node| {
+        node.spec.drivers.iter().any(|driver| driver.node_id == "id-node2")
+    });
+    let labels = csi.cluster.api::<Node>().get("node2").metadata.labels.expect("labels");
+    assert_eq!(labels["test.bramble.io/rack"], "node2");
+    csi.wait_for_attachment("db", "node2");
     assert!(csi.calls("node2", "db").is_empty(), "the volume is not attached");
     csi.attach("db", "node2");
     csi.wait_for_log("db", "first\n");
@@ -160,7 +183,10 @@ fn driver_mounts_expands_and_measures_volumes() {
     csi.wait_for_log("db", "first\nsecond\n");
     csi.cluster.run_node_actions(2, "--restart-agent");
     let metric = r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="db"} 13"#;
-    csi.cluster.wait_for_output(1, "kubectl get --raw /api/v1/nodes/node2/proxy/metrics", metric, 90);
+    csi.cluster.wait_until_ok("the kubelet has measured the volume", |cluster| {
+        let metrics = cluster.get_from_api(1, "/api/v1/nodes/node2/proxy/metrics")?;
+        metrics.lines().any(|line| line == metric).then_some(()).ok_or(metrics)
+    });
     csi.cluster.run(1, "kubectl delete pod second");
     check_expansion(csi);
     check_block_volume(csi);
@@ -175,12 +201,12 @@ fn driver_mounts_expands_and_measures_volumes() {
     let template =
         json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}});
     csi.create_pod("generic", "node2", json!({"ephemeral": {"volumeClaimTemplate": template}}));
-    csi.cluster.wait_for_output(1, "kubectl exec generic -- cat /data/log", "generic", 60);
+    csi.wait_for_own_log("generic");
 }
 
 fn check_requests(csi: &CsiCluster) {
     let [stage, publish] = &csi.wait_for_calls("node2", "db", "Stage Publish")[..] else { unreachable!() };
-    let uid = text_of(&csi.cluster.kubectl_get("pod first")["metadata"]["uid"]).to_owned();
+    let uid = csi.cluster.api::<Pod>().get("first").metadata.uid.expect("a UID");
     assert_eq!(
         (&stage["secrets"], &stage["publish_context"]),
         (&json!({"password": "sesame"}), &json!({"lun": "7"}))
@@ -219,12 +245,23 @@ fn check_expansion(csi: &CsiCluster) {
         &json!({"conditions": conditions, "allocatedResourceStatuses": {"storage": "NodeResizePending"}}),
     );
     // A failed expansion is not repeated at once, unless the size changes.
-    csi.cluster.wait_for_output(1, "kubectl get pvc db -o yaml", "the pool is full", 60);
+    let claims = csi.cluster.api::<PersistentVolumeClaim>();
+    claims.wait_for("db", "shows the driver's error", |claim| {
+        let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| {
+            condition.type_ == "NodeResizeError"
+                && condition.message.as_ref().is_some_and(|message| message.contains("the pool is full"))
+        })
+    });
     csi.set_fault("db.full", false);
     csi.cluster.run(1, r#"kubectl patch pv db -p '{"spec": {"capacity": {"storage": "3Mi"}}}'"#);
     csi.cluster.run(1, "kubectl annotate pvc db resized=again");
-    let status = "kubectl get pvc db -o jsonpath='<{.status.capacity.storage}{.status.conditions}{.status.allocatedResourceStatuses}>'";
-    csi.cluster.wait_for_output(1, status, "<3Mi>", 90);
+    claims.wait_for("db", "is expanded", |claim| {
+        let status = claim.status.clone().unwrap_or_default();
+        status.capacity.is_some_and(|capacity| capacity["storage"].0 == "3Mi")
+            && status.conditions.is_none()
+            && status.allocated_resource_statuses.is_none()
+    });
     let expand = csi.calls("node2", "db").pop().expect("a call");
     assert_eq!(
         (&expand["capacity_range"]["required_bytes"], &expand["secrets"]["password"]),
@@ -242,7 +279,7 @@ fn check_block_volume(csi: &CsiCluster) {
         "restartPolicy": "Never", "containers": [container], "volumes": [{"name": "raw", "persistentVolumeClaim": {"claimName": "raw"}}]}});
     apply_manifest(&csi.cluster, &pod.to_string());
     csi.attach("raw", "node2");
-    csi.cluster.wait_for_output(1, "kubectl get pod block", "Completed", 60);
+    assert_eq!(wait_for_container_exit(&csi.cluster, "block"), "Completed 0");
     assert!(fs::read(image).expect("the image").starts_with(b"written"));
 }
 
@@ -252,7 +289,7 @@ fn check_inline_volumes(csi: &CsiCluster) {
         "node2",
         json!({"csi": {"driver": DRIVER, "fsType": "ext4", "nodePublishSecretRef": {"name": "inline"}}}),
     );
-    csi.cluster.wait_for_output(1, "kubectl exec inline -- cat /data/log", "inline", 60);
+    csi.wait_for_own_log("inline");
     let publish = &csi.wait_for_calls("node2", "csi-", "Publish")[0];
     assert_eq!(
         (&publish["secrets"]["password"], &publish["volume_context"]["csi.storage.k8s.io/ephemeral"]),
@@ -263,14 +300,14 @@ fn check_inline_volumes(csi: &CsiCluster) {
         "node2",
         json!({"csi": {"driver": DRIVER, "volumeAttributes": {"error": "no such share"}}}),
     );
-    wait_for_pod_event(&csi.cluster, "refused", "no such share");
+    csi.wait_for_failure("refused", "FailedMount", "no such share");
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "clash"}, "spec": {"nodeName": "node2",
         "containers": [{"name": "main", "image": "busybox",
             "volumeMounts": [{"name": "db", "mountPath": "/db"}, {"name": "data", "mountPath": "/data"}]}],
         "volumes": [{"name": "db", "csi": {"driver": DRIVER}},
             {"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]}});
     apply_manifest(&csi.cluster, &pod.to_string());
-    wait_for_pod_event(&csi.cluster, "clash", "rename the inline volume");
+    csi.wait_for_failure("clash", "FailedMount", "rename the inline volume");
 }
 
 #[test]
@@ -299,12 +336,12 @@ fn volumes_survive_power_cuts_and_are_never_attached_twice() {
     csi.cluster.run_node_actions(2, "--cut");
     csi.cluster.run(1, "kubectl delete pod db --force");
     csi.create_pod("successor", "node1", claim("db"));
-    wait_for_pod_event(
-        &csi.cluster,
+    csi.wait_for_failure(
         "successor",
+        "FailedAttachVolume",
         "kubectl taint node node2 node.kubernetes.io/out-of-service:NoExecute",
     );
-    assert_eq!(csi.attachments_of("db")[0]["spec"]["nodeName"], "node2");
+    csi.wait_for_attachment("db", "node2");
     csi.cluster.run_node_actions(2, "--mend");
     csi.attach("db", "node1");
     assert_eq!(csi.calls("node2", "db").last().unwrap()["method"], "NodeUnstageVolume");
@@ -319,11 +356,11 @@ fn volumes_are_unmounted_before_their_driver_or_their_claim_goes() {
     // Other pods run while the directory for drivers cannot be created.
     csi.cluster.run(1, "cd /var/lib/kubelet && rmdir plugins_registry && touch plugins_registry");
     csi.cluster.run_node_actions(1, "--restart-agent");
-    csi.cluster.wait_for_output(1, "kubectl get nodes", "node1", 60);
+    wait_for_healthy_agent(&csi.cluster, 1);
     apply_manifest(&csi.cluster, &pod_manifest("plain", "true", ""));
     assert_eq!(wait_for_container_exit(&csi.cluster, "plain"), "Completed 0");
     csi.cluster.run(1, "rm /var/lib/kubelet/plugins_registry");
-    csi.cluster.wait_for_output(1, "ls /var/lib/kubelet", "plugins_registry", 60);
+    csi.cluster.wait_for_success(1, "test -d /var/lib/kubelet/plugins_registry");
     csi.start_driver();
     csi.create_volume("db", "Filesystem");
     csi.create_pod("db", "node2", claim("db"));
@@ -340,20 +377,18 @@ fn volumes_are_unmounted_before_their_driver_or_their_claim_goes() {
 
     csi.set_fault("node2.busy", true);
     csi.cluster.run(1, "kubectl delete --wait=false pod/db pvc/db");
-    wait_for_pod_event(&csi.cluster, "db", "the target is busy");
-    csi.cluster.wait_for_output(
-        1,
-        "kubectl get pod db -o jsonpath='{..containerStatuses[0].state}'",
-        "terminated",
-        60,
-    );
-    assert_eq!(
-        csi.cluster.run(1, "kubectl get pod/db pvc/db -o jsonpath='{.items[*].status.phase}'"),
-        "Running Bound"
-    );
+    csi.wait_for_failure("db", "FailedKillPod", "the target is busy");
+    csi.cluster.wait_for_container("db", "has terminated", |container| {
+        container.state.as_ref().is_some_and(|state| state.terminated.is_some())
+    });
+    assert_eq!(pod_phase(&csi.cluster.api().get("db")), "Running");
+    let claim_status = csi.cluster.api::<PersistentVolumeClaim>().get("db").status;
+    assert_eq!(claim_status.and_then(|status| status.phase).as_deref(), Some("Bound"));
     csi.set_fault("db.gone", true);
     csi.set_fault("node2.busy", false);
-    csi.cluster.wait_for_output(1, "kubectl get pv db", "Released", 90);
+    csi.cluster.api::<PersistentVolume>().wait_for("db", "is released", |volume| {
+        volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Released")
+    });
     csi.check_nothing_is_left();
     check_nodes_leave(csi);
 }
@@ -368,7 +403,7 @@ fn check_nodes_leave(csi: &CsiCluster) {
     apply_manifest(&csi.cluster, &daemon_set.to_string());
     let volume = csi.wait_for_calls("node1", "csi-", "Publish")[0]["volume_id"].clone();
     csi.wait_for_log(text_of(&volume), "kept\n");
-    csi.cluster.run(1, "kubectl rollout status daemonset/user --timeout=60s");
+    csi.cluster.wait_for_ready_pods("app=user", 2);
     csi.cluster.run(2, "kube-config disable-node");
     csi.wait_for_calls("node2", "csi-", "Publish Unpublish");
 

@@ -1,19 +1,19 @@
 //! Devices of the plugin in `tests/plugins`, and built-in ones. `tests/qemu/tests/hardware.rs` has a real USB device.
 
+use api_client::pod::{assigned_node, container_restarts, is_pod_ready};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::json;
 use tests::TestCluster;
-use tests::pods::{apply_manifest, plugin_manifest, wait_for_pod_event};
+use tests::pods::{apply_manifest, plugin_manifest};
 
 const RESOURCE: &str = "test.bramble.io/disk";
 
 fn wait_for_devices(cluster: &TestCluster, node: &str, resource: &str, capacity: &str, allocatable: &str) {
-    cluster.wait_until(&format!("{node} has {allocatable} of {capacity} {resource}"), |cluster| {
-        let status: serde_json::Value =
-            serde_json::from_str(&cluster.try_run(1, &format!("kubectl get node {node} -o json")).stdout)
-                .ok()?;
-        (status["status"]["capacity"][resource] == capacity
-            && status["status"]["allocatable"][resource] == allocatable)
-            .then_some(())
+    cluster.api::<Node>().wait_for(node, &format!("has {allocatable} of {capacity} {resource}"), |node| {
+        let status = node.status.clone().unwrap_or_default();
+        [(status.capacity, capacity), (status.allocatable, allocatable)].into_iter().all(|(all, expected)| {
+            all.is_some_and(|all| all.get(resource).is_some_and(|count| count.0 == expected))
+        })
     });
 }
 
@@ -32,16 +32,19 @@ fn pods_keep_the_devices_of_a_plugin() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": pod_spec(RESOURCE, script)});
         apply_manifest(cluster, &pod.to_string());
     };
-    let wait_for_log =
-        |pod: &str, text: &str| cluster.wait_for_output(1, &format!("kubectl logs {pod}"), text, 90);
+    let wait_for_device =
+        |pod: &str, device: &str| cluster.wait_for_log_line(pod, &format!("{device} node1 reads only"));
+    let plugin = cluster.wait_for_ready_pods("app=plugin", 1).remove(0).metadata.name.unwrap();
     create_pod("first");
-    wait_for_log("first", "loop1 node1 reads only");
-    wait_for_log("daemonset/plugin", "prepared loop1");
+    wait_for_device("first", "loop1");
+    cluster.wait_for_log_line(&plugin, "prepared loop1");
 
     cluster.run_node_actions(1, "--restart-agent");
-    wait_for_log("daemonset/plugin", "registered as /var/lib/kubelet");
+    cluster.wait_for_log(&plugin, "shows the second registration", |log| {
+        log.lines().any(|line| line.starts_with("registered as /var/lib/kubelet"))
+    });
     create_pod("second");
-    wait_for_log("second", "loop0");
+    wait_for_device("second", "loop0");
     let list =
         cluster.run(1, "kubectl exec daemonset/plugin -- python3 -B /scripts/device_plugin.py pod-resources");
     let list: serde_json::Value = serde_json::from_str(&list).unwrap();
@@ -51,18 +54,22 @@ fn pods_keep_the_devices_of_a_plugin() {
         json!([{"resource_name": RESOURCE, "device_ids": ["loop1"]}])
     );
     create_pod("third");
-    wait_for_pod_event(cluster, "third", "Insufficient test.bramble.io/disk");
+    cluster.wait_for_event_message("third", "FailedScheduling", |message| {
+        message.contains("Insufficient test.bramble.io/disk")
+    });
     cluster.run(1, "kubectl delete pod first");
-    wait_for_log("third", "loop1");
+    wait_for_device("third", "loop1");
+    cluster.wait_for_ready_pod("third");
+    cluster.wait_for_ready_pod("second");
 
     cluster.run_node_actions(1, "--kill --start");
     for (pod, device) in [("second", "loop0"), ("third", "loop1")] {
-        let restarts = format!(
-            "kubectl get pod {pod} -o jsonpath='{{..restartCount}} {{..containerStatuses[0].ready}}'"
-        );
-        cluster.wait_for_output(1, &restarts, "1 true", 90);
-        wait_for_log(pod, device);
+        cluster
+            .api()
+            .wait_for(pod, "is ready again", |pod| container_restarts(pod) == 1 && is_pod_ready(pod));
+        wait_for_device(pod, device);
     }
+    cluster.api().wait_for(&plugin, "is ready again", |pod| container_restarts(pod) > 0 && is_pod_ready(pod));
     cluster.run(1, "kubectl exec daemonset/plugin -- touch /tmp/loop0.broken");
     wait_for_devices(cluster, "node1", RESOURCE, "2", "1");
     cluster.run(1, "kubectl delete daemonset plugin");
@@ -87,11 +94,14 @@ fn pod_follows_its_usb_stick() {
     let replica_set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "pinned"}, "spec": {
         "selector": {"matchLabels": {"app": "pinned"}}, "template": {"metadata": {"labels": {"app": "pinned"}}, "spec": spec}}});
     apply_manifest(cluster, &replica_set.to_string());
-    cluster.wait_for_output(1, "kubectl get events", "but 0 are free and healthy", 60);
+    let pinned_pods = cluster.api::<Pod>().with_labels("app=pinned");
+    let pinned = pinned_pods.wait_for_any("a pod exists", |_| true).metadata.name.unwrap();
+    cluster
+        .wait_for_event_message(&pinned, "Failed", |message| message.contains("but 0 are free and healthy"));
     // A user namespace can mount sysfs only if the node has one without hidden files.
     cluster.run(1, &format!("mkdir /mnt/sys && mount -t sysfs sysfs /mnt/sys && {PLUG_IN} && {SEND_UEVENT}"));
-    cluster.wait_for_output(1, "kubectl logs -l app=pinned", "opened", 90);
-    assert_eq!(cluster.run(1, "kubectl get pods -l app=pinned -o name").lines().count(), 1);
+    cluster.wait_for_log_line(&pinned, "opened");
+    assert_eq!(pinned_pods.list().len(), 1);
     cluster.run(
         1,
         &format!("kubectl delete replicaset pinned --cascade=foreground && {UNPLUG} && {SEND_UEVENT}"),
@@ -99,19 +109,18 @@ fn pod_follows_its_usb_stick() {
     wait_for_devices(cluster, "node1", "bramble.io/zigbee", "0", "0");
 
     apply_manifest(cluster, &deployment.to_string());
-    let running_pods = "kubectl get pods --field-selector status.phase=Running -o jsonpath='<{..nodeName}>'";
+    let pods = cluster.api::<Pod>().with_labels("app=zigbee");
     for node in [2, 1] {
         cluster.run(node, &format!("{PLUG_IN} && {SEND_UEVENT}"));
-        cluster.wait_for_output(1, running_pods, &format!("<node{node}>"), 60);
-        let pod = cluster.running_pod_names("app=zigbee").remove(0);
-        cluster.wait_for_output(1, &format!("kubectl logs {pod}"), "opened", 30);
+        let pod = pods.wait_for_any(&format!("a pod is ready on node{node}"), |pod| {
+            is_pod_ready(pod) && assigned_node(pod) == Some(&format!("node{node}"))
+        });
+        let pod = pod.metadata.name.unwrap();
+        cluster.wait_for_log_line(&pod, "opened");
         cluster.run(node, &format!("{UNPLUG} && {SEND_UEVENT}"));
         wait_for_devices(cluster, &format!("node{node}"), "bramble.io/zigbee", "0", "0");
-        cluster.wait_for_output(
-            1,
-            &format!("kubectl get pod {pod} -o jsonpath='{{.status.reason}}'"),
-            "DeviceUnplugged",
-            60,
-        );
+        pods.wait_for(&pod, "has lost its device", |pod| {
+            pod.status.as_ref().and_then(|status| status.reason.as_deref()) == Some("DeviceUnplugged")
+        });
     }
 }

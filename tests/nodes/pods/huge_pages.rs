@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use k8s_openapi::api::core::v1::Node;
 use tests::TestCluster;
 
 const PAGE_COUNT_FILE: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
@@ -66,12 +67,11 @@ spec:
 fn pods_use_huge_pages_up_to_their_limit() {
     let pages = ReservedHugePages::reserve();
     let cluster = TestCluster::start("huge-pages", "--nodes 1");
-    let allocatable =
-        cluster.run(1, "kubectl get node node1 -o jsonpath={.status.allocatable.hugepages-2Mi}");
-    assert_eq!(allocatable, format!("{}Mi", pages.count * 2));
+    let allocatable = cluster.api::<Node>().get("node1").status.and_then(|status| status.allocatable);
+    assert_eq!(allocatable.expect("a ready node")["hugepages-2Mi"].0, format!("{}Mi", pages.count * 2));
 
     create_pod(&cluster, "user", 8);
-    cluster.wait_for_output(1, "kubectl get pod user", "Running", 60);
+    cluster.wait_for_ready_pod("user");
     let mount = cluster.run(1, "kubectl exec user -- grep ' /pages ' /proc/mounts");
     assert!(mount.contains("hugetlbfs") && mount.contains("pagesize=2M"), "{mount}");
     cluster.run(1, "kubectl exec user -- fallocate -l 8388608 /pages/file");
@@ -85,7 +85,8 @@ fn pods_use_huge_pages_up_to_their_limit() {
 
     // The scheduler knows that these pages are in use.
     create_pod(&cluster, "waiting", pages.count * 2);
-    cluster.wait_for_output(1, "kubectl describe pod waiting", "Insufficient hugepages-2Mi", 30);
+    let message = cluster.wait_for_event("waiting", "FailedScheduling");
+    assert!(message.contains("Insufficient hugepages-2Mi"), "{message}");
     cluster.run(1, "kubectl delete pod user");
-    cluster.wait_for_output(1, "kubectl get pod waiting", "Running", 60);
+    cluster.wait_for_ready_pod("waiting");
 }

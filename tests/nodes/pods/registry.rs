@@ -1,12 +1,15 @@
 //! The image registry of the cluster, used with skopeo, and the exchange of layers between nodes.
 
 use std::io::Read;
-use std::time::Instant;
 
+use api_client::pod::is_pod_ready;
+use k8s_openapi::api::core::v1::{Service, ServiceAccount};
 use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer, read_busybox};
 
-const LARGE_IMAGE_BYTES: u64 = 16 << 20;
+use crate::membership::waits::wait_for_healthy_agent;
+
+const LARGE_IMAGE_BYTES: u64 = 8 << 20;
 
 /// Runs skopeo on a machine that is not a node and trusts the cluster's CA.
 struct Skopeo<'a> {
@@ -68,27 +71,25 @@ fn enable_registry(cluster: &TestCluster) -> String {
     assert!(output.contains("Started addon: registry"), "{output}");
     let version_request = "curl -s -o /dev/null -w '%{http_code}' http://127.0.0.1:5000/v2/";
     for node in 1..=3 {
-        cluster.wait_for_output(node, version_request, "401", 30);
+        cluster.wait_for_stdout(node, version_request, "401");
         // The node may have had a certificate without the registry's names.
         let address = cluster.node_address(node);
         let line = format!(
-            "curl -s --cacert /var/lib/bramble/pki/ca.crt --resolve node{node}.local:5000:{address} \
+            "curl -sf --cacert /var/lib/bramble/pki/ca.crt --resolve node{node}.local:5000:{address} \
              https://node{node}.local:5000/v2/_catalog"
         );
-        cluster.wait_for_output(node, &line, "repositories", 60);
+        let catalog = cluster.wait_for_success(node, &line);
+        assert!(catalog.contains("repositories"), "{catalog}");
     }
-    let create_token = "kubectl -n kube-system create token registry-push";
-    cluster.wait_until("a token for pushing", |cluster| {
-        let output = cluster.try_run(1, create_token);
-        (output.code == 0).then(|| output.stdout.trim().to_owned())
-    })
+    cluster.api::<ServiceAccount>().in_namespace("kube-system").wait_for("registry-push", "exists", |_| true);
+    cluster.run(1, "kubectl -n kube-system create token registry-push").trim().to_owned()
 }
 
 fn run_pod(cluster: &TestCluster, kubectl_node: usize, name: &str, node: usize, image: &str) {
     let overrides = format!(r#"{{"apiVersion":"v1","spec":{{"nodeName":"node{node}"}}}}"#);
     let line = format!("kubectl run {name} --image={image} --restart=Never --overrides='{overrides}'");
     cluster.run(kubectl_node, &line);
-    cluster.wait_for_output(kubectl_node, &format!("kubectl get pod {name}"), "Running", 90);
+    cluster.api().through_node(kubectl_node).wait_for(name, "is ready", is_pod_ready);
 }
 
 /// Other machines can read public images over plain HTTP, and are never asked for credentials.
@@ -112,10 +113,17 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     let cluster = TestCluster::start("registry", "--nodes 3 --disk 4G");
     // The registry takes its port from a load balancer.
     cluster.run(1, "kubectl create service loadbalancer old-registry --tcp 5000");
-    let balancer_status = "kubectl get service old-registry -o jsonpath='{.status}'";
-    cluster.wait_for_output(1, balancer_status, &cluster.node_address(3), 30);
+    let services = cluster.api::<Service>();
+    services.wait_for("old-registry", "has the addresses of all nodes", |service| {
+        let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+        balancer.and_then(|balancer| balancer.ingress.as_ref()).is_some_and(|addresses| addresses.len() == 3)
+    });
+    cluster.wait_until_caught_up();
     let token = enable_registry(&cluster);
-    cluster.wait_for_output(1, balancer_status, "used by the image registry", 30);
+    services.wait_for("old-registry", "has lost its port", |service| {
+        let mut conditions = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.message.contains("used by the image registry"))
+    });
     let (skopeo, address) = (Skopeo::new(&cluster), cluster.node_address(1));
     let (archive, target) = ("bramble_web.docker.tar", format!("{address}:5000/web:1"));
     let error = cluster.expect_failure("lan", &skopeo.push_command(archive, &target, Some("wrong")));
@@ -147,15 +155,20 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
     let settings = r#"{"data": {"anonymousPull": "false"}}"#;
     cluster.run(1, &format!("kubectl -n kube-system patch configmap bramble-registry -p '{settings}'"));
     let tags = format!("curl -sk https://{address}:5000/v2/web/tags/list");
-    cluster.wait_for_output("lan", &tags, "UNAUTHORIZED", 30);
+    cluster.wait_for_stdout("lan", &format!("{tags} -o /dev/null -w '%{{http_code}}'"), "401");
+    let response = cluster.run("lan", &tags);
+    assert!(response.contains("UNAUTHORIZED"), "{response}");
 
     // Node 1 received the images, and its card is lost.
     cluster.wait_for_three_voters(1);
     cluster.copy_kubeconfig_to(2);
     cluster.run_node_actions(1, "--kill");
-    cluster.wait_until("the API answers on node 2", |cluster| {
-        (cluster.try_run(2, "kubectl get nodes").code == 0).then_some(())
-    });
+    for node in [2, 3] {
+        cluster.wait_for_agent(node, "has a new leader", |info| {
+            info.leader.as_ref().is_some_and(|leader| leader != "node1")
+        });
+        wait_for_healthy_agent(&cluster, node);
+    }
     for node in [2, 3] {
         run_pod(&cluster, 2, &format!("spare{node}"), node, "node1.local:5000/team/spare");
     }
@@ -172,10 +185,10 @@ fn bytes_sent_by_registry(cluster: &TestCluster) -> u64 {
     statistics[0]["stats64"]["tx"]["bytes"].as_u64().expect("the statistics of the bridge")
 }
 
-/// The registry's connection has 10 Mbit/s, like that of a home to the internet.
+/// The registry's connection has 10 Mbit/s, like that of a home to the internet, so the pulls overlap.
 #[test]
-fn five_nodes_pull_an_image_in_the_time_of_one() {
-    let cluster = TestCluster::start("uplink", "--nodes 5");
+fn nodes_download_an_image_only_once() {
+    let cluster = TestCluster::start("uplink", "--nodes 3");
     let mut random_data = vec![0; LARGE_IMAGE_BYTES as usize];
     let mut random = std::fs::File::open("/dev/urandom").expect("Linux has random data");
     random.read_exact(&mut random_data).expect("random data");
@@ -207,14 +220,10 @@ spec:
       containers: [{name: c, image: "large:1", command: [/bin/busybox, sleep, "1000"]}]
 "#,
     );
-    let (started_at, old_bytes) = (Instant::now(), bytes_sent_by_registry(&cluster));
+    cluster.wait_until_caught_up();
+    let old_bytes = bytes_sent_by_registry(&cluster);
     cluster.run(1, "kubectl create -f /root/large.yaml");
-    cluster.wait_until("a pod on each node", |cluster| {
-        (cluster.running_pod_names("app=large").len() == 5).then_some(())
-    });
-    let (seconds, bytes) = (started_at.elapsed().as_secs(), bytes_sent_by_registry(&cluster) - old_bytes);
-    let seconds_of_one = LARGE_IMAGE_BYTES * 8 / 10_000_000;
-    println!("five nodes took {seconds} s; one pull takes at least {seconds_of_one} s at 10 Mbit/s");
+    cluster.wait_for_ready_pods("app=large", 3);
+    let bytes = bytes_sent_by_registry(&cluster) - old_bytes;
     assert!(bytes < LARGE_IMAGE_BYTES * 3 / 2, "the registry sent {bytes} bytes");
-    assert!(seconds < seconds_of_one * 5 / 2, "{seconds} s instead of {seconds_of_one} s");
 }

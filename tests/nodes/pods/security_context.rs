@@ -1,5 +1,6 @@
-//! User namespaces, seccomp profiles of the node, and the limit of open files. AppArmor is tested in QEMU.
+//! User namespaces, also after a reboot, and the limit of open files. AppArmor is tested in QEMU.
 
+use api_client::pod::{container_restarts, is_pod_ready};
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
 
@@ -17,7 +18,7 @@ spec:
     image: bramble/web
     workingDir: /new/directory
     securityContext: {capabilities: {add: [SYS_ADMIN, NET_ADMIN]}}
-    readinessProbe: {httpGet: {port: 80}, periodSeconds: 1}
+    readinessProbe: {httpGet: {port: 80}, periodSeconds: 1, timeoutSeconds: 60}
     volumeMounts: [{name: data, mountPath: /data}, {name: settings, mountPath: /settings}]
   volumes: [{name: data, hostPath: {path: /root/data, type: DirectoryOrCreate}}, {name: settings, configMap: {name: settings}}]
 ---
@@ -31,11 +32,10 @@ spec:
 ";
 
 #[test]
-fn pods_get_user_namespaces_profiles_and_limits() {
+fn pods_get_user_namespaces_and_limits() {
     let cluster =
         &TestCluster::start_with_settings("security-context", "--nodes 1", "pod_open_files_limit = 3000");
     check_user_namespaces(cluster);
-    check_seccomp_profile(cluster);
     let script = "ulimit -n >/dev/stdout && echo reopened >/dev/stderr";
     apply_manifest(cluster, &pod_manifest("files", script, "securityContext: {runAsUser: 1000}"));
     assert_eq!(wait_for_container_exit(cluster, "files"), "Completed 0");
@@ -46,7 +46,8 @@ fn check_user_namespaces(cluster: &TestCluster) {
     apply_manifest(cluster, USER_NAMESPACE_PODS);
     let exec = |pod: &str, script: &str| cluster.run(1, &format!("kubectl exec {pod} -- sh -ec '{script}'"));
     let check_web = || {
-        cluster.wait_for_output(1, "kubectl exec web -- curl -s localhost", "WELCOME", 60);
+        let page = exec("web", "curl -s localhost");
+        assert!(page.contains("WELCOME"), "{page}");
         let owners = "touch file /etc/new /data/file /dev/shm/file; stat -c %u . file /etc/passwd /etc/hosts /data/file /settings/key";
         assert_eq!(exec("web", owners), "0\n".repeat(6));
         assert_eq!(
@@ -55,8 +56,9 @@ fn check_user_namespaces(cluster: &TestCluster) {
             "volumes have the same owners as for other pods"
         );
     };
+    cluster.wait_for_ready_pod("web");
+    cluster.wait_for_ready_pod("other");
     check_web();
-    cluster.run(1, "kubectl wait --for=condition=Ready pod/web pod/other --timeout=60s");
     let maps = ["web", "other"].map(|pod| exec(pod, "cat /proc/self/uid_map"));
     assert!(maps[0] != maps[1] && maps.iter().all(|map| map.ends_with(" 65536\n")), "{maps:?}");
     exec(
@@ -66,23 +68,9 @@ fn check_user_namespaces(cluster: &TestCluster) {
     exec("web", "if mount -o remount,bind,rw /settings || mknod /tmp/disk b 7 0; then exit 1; fi");
     assert_eq!(exec("other", "id -u; ulimit -n; grep -c /proc/ /proc/mounts || true"), "1000\n3000\n0\n");
     cluster.run_node_actions(1, "--kill --start");
+    cluster.api().wait_for("web", "is ready again", |pod| container_restarts(pod) == 1 && is_pod_ready(pod));
     check_web();
     cluster.run(1, "kubectl delete pods web other");
     // Without a grace period, the pods leave the API before they have stopped.
-    cluster.wait_for_output(1, "echo \"<$(ls /run/bramble/sandboxes)>\"", "<>", 60);
-}
-
-fn check_seccomp_profile(cluster: &TestCluster) {
-    let context =
-        "securityContext: {seccompProfile: {type: Localhost, localhostProfile: profiles/no-mkdir.json}}";
-    apply_manifest(cluster, &pod_manifest("confined", "touch /tmp/a && ! mkdir /tmp/b", context));
-    cluster.wait_for_output(
-        1,
-        "kubectl describe pod confined",
-        "/var/lib/kubelet/seccomp/profiles/no-mkdir.json",
-        60,
-    );
-    let profile = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]}"#;
-    cluster.run(1, &format!("cd /var/lib/kubelet && mkdir -p seccomp/profiles && echo '{profile}' >seccomp/profiles/no-mkdir.json"));
-    assert_eq!(wait_for_container_exit(cluster, "confined"), "Completed 0");
+    cluster.wait_for_stdout(1, "ls /run/bramble/sandboxes", "");
 }

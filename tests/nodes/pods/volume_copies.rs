@@ -1,12 +1,21 @@
 //! Copies, moves and recoveries of local volumes. Node 1 keeps running, and the volumes are on the other two.
 
+use std::process::Stdio;
+use std::time::Instant;
+
+use agent_socket::{VolumeList, VolumeRequest};
+use api_client::node::is_node_ready;
+use api_client::pod::{assigned_node, is_pod_active, is_pod_ready};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
-use tests::TestCluster;
 use tests::pods::apply_manifest;
+use tests::{CommandOutput, TestCluster};
+
+use crate::membership::waits::{wait_for_healthy_agent, wait_for_not_ready_node};
 
 /// Starts the Deployment `app` with the claim `data` on node2. Only node2 and node3 accept pods afterwards.
 fn start_application(name: &str, annotations: &Value, pod_spec: &Value) -> TestCluster {
-    let cluster = TestCluster::start(name, "--nodes 3 --no-workload");
+    let cluster = TestCluster::start(name, "--nodes 3");
     cluster.wait_for_three_voters(1);
     cluster.run(1, "kubectl cordon node1 node3");
     let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
@@ -28,51 +37,60 @@ fn pod_spec(command: &Value, grace_seconds: u32) -> Value {
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]})
 }
 
-fn query(cluster: &TestCluster, command: &str) -> Option<Value> {
-    serde_json::from_str(&cluster.try_run(1, command).stdout).ok()
-}
-
 /// Returns the name of the pod.
 fn wait_for_pod_on(cluster: &TestCluster, node: &str) -> String {
-    cluster.wait_until(&format!("the only pod runs on {node}"), |cluster| {
-        let pods = query(cluster, "kubectl get pods -l app=app -o json")?;
-        let [pod] = &pods["items"].as_array()?[..] else { return None };
-        let is_running =
-            pod["status"]["phase"] == "Running" && pod["metadata"]["deletionTimestamp"].is_null();
-        pod["metadata"]["name"]
-            .as_str()
-            .filter(|_| is_running && pod["spec"]["nodeName"] == node)
-            .map(str::to_owned)
-    })
+    let pods = cluster.api::<Pod>().with_labels("app=app");
+    let mut pods = pods.wait_for_list(&format!("the only pod runs on {node}"), |pods| {
+        matches!(pods, [pod] if is_pod_ready(pod) && is_pod_active(pod) && assigned_node(pod) == Some(node))
+    });
+    pods.remove(0).metadata.name.expect("a name")
 }
 
-fn wait_for_list(cluster: &TestCluster, description: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
-    cluster.wait_until(description, |cluster| {
-        query(cluster, "kube-config volume ls --json").filter(&is_expected)
-    })
+fn list_volumes(cluster: &TestCluster) -> Result<VolumeList, String> {
+    cluster.call_agent(1, "/volumes", &VolumeRequest::List)
 }
 
-/// Waits for a copy that has begun after this call.
+fn wait_for_list(cluster: &TestCluster, condition: &str, is_met: impl Fn(&VolumeList) -> bool) {
+    cluster.wait_until_ok(condition, |cluster| {
+        let list = list_volumes(cluster)?;
+        is_met(&list).then_some(()).ok_or_else(|| format!("{list:#?}"))
+    });
+}
+
+/// Waits for a copy that has begun after this call, which is the second one that ends after it.
 fn wait_for_new_copy(cluster: &TestCluster, node: &str) {
     for _ in 0..2 {
-        let started_at = std::time::Instant::now();
-        wait_for_list(cluster, &format!("{node} has a new copy"), |list| {
-            let copy = &list["volumes"][0]["copy"];
-            copy["node"] == node
-                && copy["ageSeconds"].as_u64().is_some_and(|age| age + 2 < started_at.elapsed().as_secs())
+        let started_at = Instant::now();
+        cluster.wait_until_ok(&format!("{node} has a new copy"), |cluster| {
+            // The clock is read first, so a slow response cannot make an old copy look new.
+            let waited_seconds = started_at.elapsed().as_secs();
+            let list = list_volumes(cluster)?;
+            let copy = list.volumes.first().and_then(|volume| volume.copy.as_ref());
+            let age = copy.filter(|copy| copy.node == node).and_then(|copy| copy.age_seconds);
+            age.filter(|age| *age < waited_seconds).ok_or_else(|| format!("{list:#?}"))
         });
     }
 }
 
-fn wait_for_node(cluster: &TestCluster, node: &str, status: &str) {
-    let command = format!("kubectl get node {node} --no-headers");
-    cluster.wait_for_output(1, &command, &format!(" {status} "), 120);
+/// Switches a node on, and waits until it can take pods and volumes.
+fn start_node(cluster: &TestCluster, node: usize) {
+    cluster.run_node_actions(node, "--start");
+    wait_for_healthy_agent(cluster, node);
+    cluster.api::<Node>().wait_for(&format!("node{node}"), "is ready and has no taint", |node| {
+        is_node_ready(node) && node.spec.iter().all(|spec| spec.taints.iter().all(Vec::is_empty))
+    });
+}
+
+/// Cuts the power of a node, and waits until the cluster has noticed that.
+fn kill_node(cluster: &TestCluster, node: usize) {
+    cluster.run_node_actions(node, "--kill");
+    wait_for_not_ready_node(cluster, 1, node);
 }
 
 /// Returns how many transactions PostgreSQL and SQLite had when the pod started.
 fn read_database_check(cluster: &TestCluster, node: &str) -> [u64; 2] {
     let pod = wait_for_pod_on(cluster, node);
-    let log = cluster.wait_for_output(1, &format!("kubectl logs {pod}"), "checked: ", 240);
+    let log = cluster.wait_for_log_line(&pod, "both databases have new transactions");
     let counts = log.split_once("checked: t ok 0, transactions: ").and_then(|(_, rest)| rest.lines().next());
     let counts = counts.and_then(|counts| counts.split_once(", changed accounts: "));
     let (transactions, accounts) = counts.unwrap_or_else(|| panic!("a database is not consistent: {log}"));
@@ -100,8 +118,7 @@ fn databases_continue_from_copies_after_power_cuts() {
         cluster.expect_failure(1, "kube-config volume recover data").contains("node2 still has the volume")
     );
 
-    cluster.run_node_actions(2, "--kill");
-    wait_for_node(&cluster, "node2", "NotReady");
+    kill_node(&cluster, 2);
     assert!(cluster.expect_failure(1, "kube-config volume move data node3").contains("volume recover"));
     let output = cluster.run(1, "kube-config volume recover default/data");
     assert!(
@@ -112,62 +129,63 @@ fn databases_continue_from_copies_after_power_cuts() {
     assert!(first_counts.iter().all(|count| *count > 0), "{first_counts:?}");
 
     // The node that returns keeps its directory, and gets the copies.
-    cluster.run_node_actions(2, "--start");
+    start_node(&cluster, 2);
     wait_for_new_copy(&cluster, "node2");
-    let list =
-        wait_for_list(&cluster, "node2 has older data", |list| list["otherData"][0]["node"] == "node2");
+    wait_for_list(&cluster, "node2 has older data", |list| !list.other_data.is_empty());
+    let list: Value = serde_json::from_str(&cluster.run(1, "kube-config volume ls --json")).unwrap();
+    assert_eq!(list["volumes"][0]["copy"]["node"], "node2");
+    assert_eq!(list["otherData"][0]["node"], "node2");
     cluster.run(2, &format!("test -s {}/sqlite.db", list["otherData"][0]["path"].as_str().unwrap()));
     assert_eq!(list["otherData"][0]["warning"], "may have changes that the volume lacks");
 
-    cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after=20s");
+    cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after=5s");
     cluster.run_node_actions(3, "--kill");
     let second_counts = read_database_check(&cluster, "node2");
     assert!(second_counts[0] > first_counts[0] && second_counts[1] > first_counts[1], "{second_counts:?}");
-    cluster.wait_for_output(
-        1,
-        "kubectl describe pvc data",
-        "Recovered the volume from its copy on node2",
-        30,
-    );
+    cluster.wait_for_event_message("data", "VolumeRecovered", |message| {
+        message.starts_with("Recovered the volume from its copy on node2")
+    });
     let table = cluster.run(1, "kube-config volume ls");
     assert!(table.contains("until you delete it") && table.contains("/.replaced/pvc-"), "{table}");
 
     // The only copy has become the volume, but node3 returns with its directory.
     cluster.run(1, "kubectl annotate pvc data bramble.io/recover-after- bramble.io/copy-interval-");
-    cluster.run_node_actions(3, "--start");
-    wait_for_node(&cluster, "node3", "Ready");
-    cluster.run_node_actions(2, "--kill");
-    wait_for_node(&cluster, "node2", "NotReady");
+    start_node(&cluster, 3);
+    kill_node(&cluster, 2);
     assert!(cluster.run(1, "kube-config volume recover data").contains("Returning default/data to node3"));
     assert!(read_database_check(&cluster, "node3")[0] >= second_counts[0]);
 }
 
-/// The pod writes until it is killed at the end of its grace period, which makes time for a power cut.
+/// Counts in the volume. After SIGTERM it continues while the volume has the file `hold`.
+const COUNTER: &str = "i=$(tail -n1 /data/count); trap 'echo ended >>/data/ends; is_ending=1' TERM; touch /started; \
+    while [ -z \"$is_ending\" ] || [ -e /data/hold ]; do i=$((i+1)); echo $i >>/data/count; sleep 0.1; done";
+
+/// Cuts the power of node3 while a move to it waits for the end of the pod. Returns the result of the command.
+fn interrupt_move(cluster: &TestCluster) -> CommandOutput {
+    let pod = wait_for_pod_on(cluster, "node2");
+    cluster.run(1, &format!("kubectl exec {pod} -- touch /data/hold"));
+    let line = format!("hack/node --name {} 1 kube-config volume move data node3", cluster.cluster_name());
+    let command = cluster.host_command(&line).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let command = command.expect("bash starts");
+    cluster.api::<Pod>().wait_for(&pod, "is being stopped", |pod| pod.metadata.deletion_timestamp.is_some());
+    cluster.run_node_actions(3, "--kill");
+    cluster.run(2, "rm /var/lib/bramble/volumes/pvc-*/hold");
+    command.wait_with_output().expect("the command ends").into()
+}
+
 #[test]
 fn moves_lose_nothing_and_survive_power_cuts() {
-    let script = "i=$(tail -n1 /data/count); trap 'echo ended >>/data/ends' TERM; \
-        while :; do i=$((i+1)); echo $i >>/data/count; sleep 0.1; done";
-    let cluster = start_application("volume-moves", &json!({}), &pod_spec(&json!(["sh", "-c", script]), 20));
+    let mut spec = pod_spec(&json!(["sh", "-c", COUNTER]), 600);
+    // The shell ignores SIGTERM until it has set its trap.
+    spec["containers"][0]["startupProbe"] = json!({"exec": {"command": ["test", "-e", "/started"]},
+        "periodSeconds": 1, "timeoutSeconds": 60, "failureThreshold": 180});
+    let cluster = start_application("volume-moves", &json!({}), &spec);
     let assert_complete = |node: &str, ends: usize| {
         let pod = wait_for_pod_on(&cluster, node);
-        let text = cluster.wait_for_output(
-            1,
-            &format!("kubectl exec {pod} -- cat /data/count /data/ends"),
-            "ended",
-            60,
-        );
+        let text = cluster.run(1, &format!("kubectl exec {pod} -- cat /data/count /data/ends"));
         let (numbers, words): (Vec<&str>, Vec<&str>) = text.lines().partition(|line| *line != "ended");
         assert!(numbers.iter().zip(1..).all(|(line, number)| line.parse() == Ok(number)), "{text}");
         assert_eq!(words.len(), ends);
-    };
-    let begin_move = |node: &str| {
-        cluster.run(
-            1,
-            &format!(
-                "(kube-config volume move data {node}; echo \"exit code $?\") >move.log 2>&1 </dev/null &"
-            ),
-        );
-        cluster.wait_for_output(1, "cat move.log", "Stopping the pods", 120);
     };
     assert!(cluster.expect_failure(1, "kube-config volume move data node9").contains("node9 does not exist"));
     assert!(
@@ -175,26 +193,23 @@ fn moves_lose_nothing_and_survive_power_cuts() {
             .expect_failure(1, "kube-config volume move other node3")
             .contains("default/other does not exist")
     );
-    let metrics = "kubectl get --raw /api/v1/nodes/node2/proxy/metrics";
-    cluster.wait_for_output(
-        1,
-        metrics,
-        r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="data"}"#,
-        60,
-    );
+    let metric = r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="data"} "#;
+    cluster.wait_until_ok("the kubelet has measured the volume", |cluster| {
+        let metrics = cluster.get_from_api(1, "/api/v1/nodes/node2/proxy/metrics")?;
+        metrics.lines().any(|line| line.starts_with(metric)).then_some(()).ok_or(metrics)
+    });
 
     assert!(cluster.expect_failure(1, "kube-config volume move data node1").contains("which has the taint"));
 
-    begin_move("node3");
-    cluster.run_node_actions(3, "--kill");
-    let log = cluster.wait_for_output(1, "cat move.log", "exit code", 180);
-    assert!(log.contains("default/data stays on node2") && log.contains("exit code 1"), "{log}");
+    let output = interrupt_move(&cluster);
+    assert!(output.code == 1 && output.stderr.contains("default/data stays on node2"), "{output:?}");
     assert_complete("node2", 1);
-    cluster.run_node_actions(3, "--start");
-    wait_for_node(&cluster, "node3", "Ready");
+    wait_for_not_ready_node(&cluster, 1, 3);
+    start_node(&cluster, 3);
 
     cluster.run(1, "kubectl annotate pvc data bramble.io/copy-interval=5");
-    cluster.wait_for_output(1, "kubectl describe pvc data", "must be a duration", 30);
+    cluster
+        .wait_for_event_message("data", "VolumeCopyFailed", |message| message.contains("must be a duration"));
     cluster.run(1, "kubectl annotate --overwrite pvc data bramble.io/copy-interval=5s");
     assert!(cluster.run(1, "kube-config volume move data node3").contains("Moved default/data to node3"));
     assert_complete("node3", 2);
@@ -212,6 +227,6 @@ fn moves_lose_nothing_and_survive_power_cuts() {
         "kubectl delete deployment app && kubectl delete pods --all --now && kubectl delete pvc data",
     );
     wait_for_list(&cluster, "the volume and its copy are deleted", |list| {
-        list["volumes"] == json!([]) && list["otherData"] == json!([]) && list["silentNodes"] == json!([])
+        list.volumes.is_empty() && list.other_data.is_empty() && list.silent_nodes.is_empty()
     });
 }

@@ -17,14 +17,16 @@ with socket.create_connection((address, int(port))) as stream, context.wrap_sock
 /// 3.13.
 pub fn wait_for_strictly_valid_certificates(cluster: &TestCluster, node: usize) {
     let ca = cluster.run(node, "cat /var/lib/bramble/pki/ca.crt");
-    let write_files =
-        format!("cat > /tmp/strict.py <<'E'\n{STRICT_CLIENT}\nE\ncat > /tmp/strict-ca.crt <<'E'\n{ca}\nE");
-    cluster.run("lan", &write_files);
+    // All test clusters share the files of `lan`, except for their own directories.
+    let directory = cluster.host_directory();
+    let (program, ca_file) = (directory.join("strict.py"), directory.join("strict-ca.crt"));
+    std::fs::write(&program, STRICT_CLIENT).expect("the cluster's directory");
+    std::fs::write(&ca_file, ca).expect("the cluster's directory");
     let address = cluster.node_address(node);
     for port in [6443, 10250] {
         for name in [&address, &format!("node{node}")] {
-            let line = format!("python3 /tmp/strict.py /tmp/strict-ca.crt {address} {port} {name}");
-            cluster.wait_for_output("lan", &line, "verified", 30);
+            let line = format!("python3 {} {} {address} {port} {name}", program.display(), ca_file.display());
+            cluster.wait_for_stdout("lan", &line, "verified");
         }
     }
 }

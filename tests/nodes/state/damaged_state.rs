@@ -2,16 +2,30 @@
 
 mod node_files;
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
-use tests::pods::{apply_manifest, pod_manifest};
 
-const INFO: &str = "kube-config info";
+use crate::membership::waits::wait_for_healthy_agent;
+use crate::pods::running_pods::{assert_container_kept_running, start_sleeping_pod};
+
 const LOG: &str = "/var/lib/bramble/raft/log";
 
 /// Overwrites some bytes of the log, and restarts the agent without a chance to write its state again.
 fn damage_log(cluster: &TestCluster, node: usize, offset: usize) {
     cluster.run(node, &format!("printf DAMAGED | dd of={LOG} bs=1 seek={offset} conv=notrunc,fsync 2>&1"));
     cluster.run_node_actions(node, "--kill-agent");
+}
+
+/// Waits until an agent reports that it has recovered from this damage.
+fn wait_for_recovery(cluster: &TestCluster, node: usize, damage: &str) {
+    cluster.wait_for_agent(node, &format!("has recovered: {damage}"), |info| {
+        info.recovery.as_ref().is_some_and(|recovery| recovery.contains(damage))
+    });
+}
+
+fn wait_for_voters(cluster: &TestCluster, nodes: [usize; 3]) {
+    let names = nodes.map(|node| format!("node{node}"));
+    cluster.wait_for_agent(1, &format!("knows the voters {names:?}"), |info| info.voters == names);
 }
 
 fn raft_id(cluster: &TestCluster, node: usize) -> u64 {
@@ -24,25 +38,20 @@ fn raft_id(cluster: &TestCluster, node: usize) -> u64 {
 fn damaged_voters_are_rebuilt_and_a_failed_one_is_replaced() {
     let cluster = &TestCluster::start_with_settings("damage", "--nodes 3", "voter_replacement_seconds = 5");
     cluster.wait_for_three_voters(1);
-    let pod = pod_manifest("steady", "exec sleep 1000000", "");
-    apply_manifest(cluster, &pod.replace("hostname: node1", "hostname: node2"));
-    cluster.wait_for_output(1, "kubectl get pod steady", "Running", 60);
-    let container = "kubectl get pod steady -o jsonpath='{.status.containerStatuses[0].containerID}'";
-    let container_id = cluster.run(1, container);
+    let steady = start_sleeping_pod(cluster, "steady", 2);
     let old_ids = [2, 3].map(|node| raft_id(cluster, node));
 
     damage_log(cluster, 2, 300);
-    cluster.wait_for_output(2, INFO, "recovered: ", 60);
+    wait_for_recovery(cluster, 2, "The damaged files are in");
     wait_for_new_voter(cluster, 2, old_ids[0]);
     // Without these files, the node knows only from the leader that it had acknowledged entries.
     cluster.run(3, "rm /var/lib/bramble/raft/log* /var/lib/bramble/raft/snapshot*");
     cluster.run_node_actions(3, "--kill-agent");
-    cluster.wait_for_output(3, INFO, "lacks acknowledged entries", 60);
+    wait_for_recovery(cluster, 3, "lacks acknowledged entries");
     wait_for_new_voter(cluster, 3, old_ids[1]);
 
-    assert_eq!(cluster.run(1, container), container_id, "the container was not restarted");
-    let events = "kubectl get events -A --field-selector reason=ClusterStateRecovered";
-    cluster.wait_for_output(1, events, "node/node2", 60);
+    assert_container_kept_running(cluster, 1, &steady);
+    cluster.wait_for_event("node2", "ClusterStateRecovered");
 
     check_failed_voter_is_replaced(cluster);
 }
@@ -55,25 +64,23 @@ fn check_failed_voter_is_replaced(cluster: &TestCluster) {
         tests::agent_path().display()
     ));
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
-    let info = cluster.run(1, INFO);
-    assert!(info.contains("voters: node1 node2 node3\n"), "{info}");
+    assert_eq!(cluster.wait_for_agent(1, "runs", |_| true).voters, ["node1", "node2", "node3"]);
     let (_, failed_node) = cluster.two_followers();
     let other_node = if failed_node == 2 { 3 } else { 2 };
     cluster.run_node_actions(failed_node, "--kill");
-    // The node first has to become NotReady, which takes 10 seconds. The default delay would be 300 seconds.
-    cluster.wait_for_output(1, INFO, &format!("voters: node1 node{other_node} node4\n"), 60);
+    wait_for_voters(cluster, [1, other_node, 4]);
     cluster.run(1, "kubectl create configmap after-replacement");
 }
 
 /// Waits until a node stores the state again, with a new Raft id.
 fn wait_for_new_voter(cluster: &TestCluster, node: usize, old_id: u64) {
-    assert_ne!(raft_id(cluster, node), old_id);
-    cluster.wait_until("the node has the state again", |cluster| {
-        let metrics = cluster.try_run(node, "curl -s http://127.0.0.1:8080/metrics").stdout;
-        let last_index = metrics.lines().find_map(|line| line.strip_prefix("bramble_raft_last_index "))?;
-        (last_index != "0").then_some(())
+    cluster.wait_for_agent(node, "has the state again", |info| {
+        info.raft
+            .as_ref()
+            .is_some_and(|raft| raft["lastIndex"].as_u64() > Some(0) && info.voters.contains(&info.node))
     });
-    cluster.wait_for_output(1, INFO, "voters: node1 node2 node3", 60);
+    assert_ne!(raft_id(cluster, node), old_id);
+    wait_for_voters(cluster, [1, 2, 3]);
     // The removal of the old Raft id can still be in joint consensus, where no other node may fail. A later write
     // is committed after the entry that ends it.
     cluster.run(1, &format!("kubectl create configmap after-rebuild-of-node{node}"));
@@ -88,14 +95,15 @@ fn a_single_node_continues_with_what_it_can_read() {
     let offset = cluster.run(1, &format!("grep -abo UNIQUE-TEXT {LOG} | head -n 1 | cut -d: -f1"));
     cluster.run(1, "kubectl create configmap later --from-literal=a=b");
     damage_log(cluster, 1, offset.trim().parse().expect("an offset"));
-    cluster.wait_for_output(1, INFO, "recovered: ", 60);
-    cluster.wait_for_output(1, "kubectl get configmaps", "kept", 60);
-    let names = cluster.run(1, "kubectl get configmaps -o name");
-    assert!(!names.contains("lost") && !names.contains("later"), "{names}");
+    wait_for_recovery(cluster, 1, "The damaged files are in");
+    wait_for_healthy_agent(cluster, 1);
+    let info = cluster.run(1, "kube-config info");
+    assert!(info.contains("recovered: "), "{info}");
+    let exists = |name| cluster.api::<ConfigMap>().get_opt(name).is_some();
+    assert_eq!(["kept", "lost", "later"].map(exists), [true, false, false]);
     let version = cluster.run(1, "kubectl create configmap new -o jsonpath='{.metadata.resourceVersion}'");
     assert!(version.parse::<u64>().is_ok_and(|version| version > 1_000_000_000), "{version}");
-    let events = "kubectl get events -A --field-selector reason=ClusterStateRecovered";
-    cluster.wait_for_output(1, events, "node/node1", 60);
+    cluster.wait_for_event("node1", "ClusterStateRecovered");
 
     node_files::check_remedies_of_a_single_node(cluster);
 }

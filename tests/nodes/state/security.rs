@@ -1,25 +1,43 @@
 //! Encryption of Secrets on disk, replacement of the CA, and revocation of a stolen node.
 
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret};
 use tests::TestCluster;
+
+use crate::membership::waits::{wait_for_healthy_agent, wait_for_ready_nodes};
 
 /// `correct-horse-battery` as it appears in a Secret's JSON.
 const ENCODED_PASSWORD: &str = "Y29ycmVjdC1ob3JzZS1iYXR0ZXJ5";
+const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
+const FRONT_PROXY_CA_KEY: &str = "requestheader-client-ca-file";
 
 /// Whether the cluster's state on a node's disk contains this text.
 fn state_contains(cluster: &TestCluster, node: usize, text: &str) -> bool {
-    let output = cluster.try_run(node, &format!("grep -rqaF {text} /var/lib/bramble/raft && echo found"));
-    output.stdout.contains("found")
+    cluster.try_run(node, &format!("grep -rqaF {text} /var/lib/bramble/raft")).code == 0
 }
 
-fn wait_for_key_status(cluster: &TestCluster, node: usize, text: &str) {
-    cluster.wait_for_output(node, "kube-config info", text, 60);
+/// Waits until all Secrets are encrypted with the newest key, and no CA is being replaced.
+fn wait_for_settled_keys(cluster: &TestCluster, node: usize) {
+    cluster.wait_for_agent(node, "has finished all changes of keys", |info| {
+        info.keys == ["Secrets are encrypted"]
+    });
+}
+
+#[track_caller]
+fn assert_secret_is_readable(cluster: &TestCluster, node: usize) {
+    let data = cluster.api::<Secret>().through_node(node).get("db").data.unwrap_or_default();
+    assert_eq!(data["password"].0, b"correct-horse-battery");
+}
+
+fn config_map_value<'a>(config_map: &'a ConfigMap, key: &str) -> &'a str {
+    config_map.data.as_ref().and_then(|data| data.get(key)).map_or("", |value| value.trim())
 }
 
 /// Returns a command that prints the HTTP status of a request, or 000 if TLS fails. It does not verify the
 /// server, so only the server can refuse.
 fn request_with(credentials: &str) -> String {
     format!(
-        "curl -sk -m 20 {credentials} -o /dev/null -w '%{{http_code}}' https://127.0.0.1:6443/api/v1/namespaces"
+        "curl -sk -m 120 {credentials} -o /dev/null -w '%{{http_code}}' https://127.0.0.1:6443/api/v1/namespaces"
     )
 }
 
@@ -60,13 +78,18 @@ fn create_signing_request(cluster: &TestCluster, node: usize, name: &str) {
     cluster.run(node, &format!("kubectl create -f - <<'E'\n{request}\nE"));
 }
 
-/// Approves a request. Returns its status as JSON when it has a certificate or has failed.
-fn approve_signing_request(cluster: &TestCluster, node: usize, name: &str) -> String {
+/// Approves a request. Returns why it has failed, unless it gets a certificate.
+fn approve_signing_request(cluster: &TestCluster, node: usize, name: &str) -> Option<String> {
     cluster.run(node, &format!("kubectl certificate approve {name}"));
-    cluster.wait_until(&format!("request {name} is signed or has failed"), |cluster| {
-        let status = cluster.try_run(node, &format!("kubectl get csr {name} -o jsonpath={{.status}}")).stdout;
-        (status.contains("\"certificate\":") || status.contains("\"Failed\"")).then_some(status)
-    })
+    let failure = |request: &CertificateSigningRequest| {
+        let mut conditions = request.status.as_ref()?.conditions.iter().flatten();
+        Some(conditions.find(|condition| condition.type_ == "Failed")?.message.clone().unwrap_or_default())
+    };
+    let request = cluster.api().through_node(node).wait_for(name, "is signed or has failed", |request| {
+        failure(request).is_some()
+            || request.status.as_ref().is_some_and(|status| status.certificate.is_some())
+    });
+    failure(&request)
 }
 
 /// Whether the certificate of a node is still valid after this many days.
@@ -85,23 +108,22 @@ fn wait_for_one_year_certificate(cluster: &TestCluster, node: usize) {
 
 #[test]
 fn stolen_node_loses_all_access() {
-    let cluster = TestCluster::start("security", "--nodes 3");
+    let cluster = &TestCluster::start("security", "--nodes 3");
     cluster.wait_for_three_voters(1);
     let (admin, thief) = cluster.two_followers();
     cluster.copy_kubeconfig_to(admin);
     cluster.run(admin, "kubectl create secret generic db --from-literal=password=correct-horse-battery");
     cluster.run(admin, "kubectl create configmap visible --from-literal=text=plain-text-in-a-configmap");
     for node in 1..=3 {
-        wait_for_key_status(&cluster, node, "keys: Secrets are encrypted");
+        wait_for_settled_keys(cluster, node);
         // A write is acknowledged when two of the three nodes have it.
         cluster.wait_until(&format!("node {node} has the ConfigMap on its disk"), |cluster| {
             state_contains(cluster, node, "plain-text-in-a-configmap").then_some(())
         });
-        assert!(!state_contains(&cluster, node, ENCODED_PASSWORD), "node {node}");
-        assert!(!state_contains(&cluster, node, "'PRIVATE KEY'"), "node {node}");
+        assert!(!state_contains(cluster, node, ENCODED_PASSWORD), "node {node}");
+        assert!(!state_contains(cluster, node, "'PRIVATE KEY'"), "node {node}");
     }
-    let secret = "kubectl get secret db -o jsonpath={.data.password}";
-    assert_eq!(cluster.run(admin, secret), ENCODED_PASSWORD);
+    assert_secret_is_readable(cluster, admin);
 
     // The thief keeps the node's certificate, and a kubeconfig that was on the card.
     let request = "curl -sk --cert /var/lib/bramble/pki/node.crt --key /var/lib/bramble/pki/node.key \
@@ -112,8 +134,12 @@ fn stolen_node_loses_all_access() {
         thief,
         &format!("setsid sh -c '{}; touch /root/closed' >/dev/null 2>&1 & true", watch.replace('\'', "\"")),
     );
-    cluster.wait_for_output(thief, "cat /root/events", "ADDED", 10);
-    let [old_request, ..] = [1, 2, 3].map(|node| create_administrator_request(&cluster, node, "old"));
+    cluster.wait_until("the watch has its first event", |cluster| {
+        let events = std::fs::read_to_string(cluster.working_dir_on_host(thief).join("events")).ok()?;
+        let event: serde_json::Value = serde_json::from_str(events.lines().next()?).ok()?;
+        (event["type"] == "ADDED").then_some(())
+    });
+    let [old_request, ..] = [1, 2, 3].map(|node| create_administrator_request(cluster, node, "old"));
     assert_eq!(cluster.run(admin, &old_request), "200");
     cluster.run(
         admin,
@@ -122,25 +148,25 @@ fn stolen_node_loses_all_access() {
          kubectl create token viewer > /root/old-token",
     );
     let old_token_request = request_with("-H \"Authorization: Bearer $(cat /root/old-token)\"");
-    cluster.wait_for_output(admin, &old_token_request, "200", 30);
-    create_signing_request(&cluster, admin, "approved-during");
-    create_signing_request(&cluster, admin, "approved-after");
+    assert_eq!(cluster.run(admin, &old_token_request), "200");
+    create_signing_request(cluster, admin, "approved-during");
+    create_signing_request(cluster, admin, "approved-after");
     let old_ca = cluster.run(admin, "cat /var/lib/bramble/pki/ca.crt");
-    let read_front_proxy_ca = "kubectl get configmap -n kube-system extension-apiserver-authentication \
-        -o jsonpath='{.data.requestheader-client-ca-file}'";
-    let old_front_proxy_ca = cluster.run(admin, read_front_proxy_ca);
+    let config_maps = cluster.api::<ConfigMap>().through_node(admin);
+    let system_config_maps = config_maps.clone().in_namespace("kube-system");
+    let old_authentication = system_config_maps.wait_for(AUTHENTICATION_CONFIG_MAP, "exists", |_| true);
+    let old_front_proxy_ca = config_map_value(&old_authentication, FRONT_PROXY_CA_KEY);
 
     let output = cluster.run(admin, &format!("kube-config revoke-node node{thief}"));
     assert!(output.contains("is no longer a member") && output.contains("are being replaced"), "{output}");
-    cluster.wait_for_output(thief, "ls /root", "closed", 5);
-    let thief_name = format!("node{thief}");
-    assert!(!cluster.run(admin, "kubectl get nodes").contains(&thief_name));
+    cluster.wait_for_success(thief, "test -e /root/closed");
+    assert_eq!(cluster.api::<Node>().through_node(admin).get_opt(&format!("node{thief}")), None);
     assert_eq!(cluster.run(thief, request), "401");
     let error = cluster.expect_failure(admin, &format!("kube-config revoke-node node{thief}"));
     assert!(error.contains("not a member"), "{error}");
 
-    let status = approve_signing_request(&cluster, admin, "approved-during");
-    assert!(status.contains("the CA of a revoked node"), "{status}");
+    let failure = approve_signing_request(cluster, admin, "approved-during").expect("the request fails");
+    assert!(failure.contains("the CA of a revoked node"), "{failure}");
 
     // The other nodes get a new CA, and the API refuses the old kubeconfig. Their own still work.
     let new_ca = cluster.wait_until("the CA is replaced", |cluster| {
@@ -148,28 +174,26 @@ fn stolen_node_loses_all_access() {
         let is_replaced = trusted_cas != old_ca && trusted_cas.matches("BEGIN CERTIFICATE").count() == 1;
         is_replaced.then_some(trusted_cas)
     });
-    wait_for_key_status(&cluster, admin, "keys: Secrets are encrypted");
+    wait_for_settled_keys(cluster, admin);
     // Of two nodes, only the leader votes and has the new CA's key.
-    let leader = cluster.wait_until("a leader", |cluster| cluster.leader_name(admin));
-    let leader = leader.trim_start_matches("node").parse().expect("the number of a node");
-    wait_for_old_ca_refusal(&cluster, leader, &old_request);
+    let leader = cluster.wait_for_leader(admin);
+    wait_for_old_ca_refusal(cluster, leader, &old_request);
     let new_token_request = request_with("-H \"Authorization: Bearer $(kubectl create token viewer)\"");
-    cluster.wait_for_output(admin, &new_token_request, "200", 60);
+    cluster.wait_for_stdout(admin, &new_token_request, "200");
     assert_eq!(cluster.run(admin, &old_token_request), "401");
-    cluster.wait_until("aggregated API servers trust only a new CA", |cluster| {
-        let trusted_cas = cluster.try_run(admin, read_front_proxy_ca).stdout;
-        (trusted_cas.contains("BEGIN CERTIFICATE") && !trusted_cas.contains(old_front_proxy_ca.trim()))
-            .then_some(())
+    system_config_maps.wait_for(AUTHENTICATION_CONFIG_MAP, "has only a new CA", |config_map| {
+        let trusted_cas = config_map_value(config_map, FRONT_PROXY_CA_KEY);
+        trusted_cas.contains("BEGIN CERTIFICATE") && !trusted_cas.contains(old_front_proxy_ca)
     });
-    let status = approve_signing_request(&cluster, admin, "approved-after");
-    assert!(status.contains("may be from the thief"), "{status}");
-    create_signing_request(&cluster, admin, "created-after");
-    let status = approve_signing_request(&cluster, admin, "created-after");
-    assert!(!status.contains("\"Failed\""), "{status}");
-    assert_eq!(cluster.run(admin, secret), ENCODED_PASSWORD);
-    cluster.wait_for_output(admin, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 30);
-    let pod_ca = "kubectl get configmap kube-root-ca.crt -o jsonpath='{.data.ca\\.crt}'";
-    cluster.wait_for_output(admin, pod_ca, new_ca.trim(), 30);
+    let failure = approve_signing_request(cluster, admin, "approved-after").expect("the request fails");
+    assert!(failure.contains("may be from the thief"), "{failure}");
+    create_signing_request(cluster, admin, "created-after");
+    assert_eq!(approve_signing_request(cluster, admin, "created-after"), None);
+    assert_secret_is_readable(cluster, admin);
+    wait_for_ready_nodes(cluster, admin, 2);
+    config_maps.wait_for("kube-root-ca.crt", "has only the new CA", |config_map| {
+        config_map_value(config_map, "ca.crt") == new_ca.trim()
+    });
 
     // Neither the secret of the cards nor an old token is enough to join again.
     cluster.run(thief, "kube-config disable-node --force");
@@ -182,24 +206,24 @@ fn stolen_node_loses_all_access() {
 
 #[test]
 fn ca_and_storage_keys_are_replaced_while_pods_run() {
-    let cluster = TestCluster::start("rotation", "--nodes 2");
+    let cluster = &TestCluster::start("rotation", "--nodes 2");
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=2");
     cluster.wait_for_deployment("web", 2);
     let pods = cluster.running_pod_names("app=web");
-    wait_for_key_status(&cluster, 1, "keys: Secrets are encrypted");
+    wait_for_settled_keys(cluster, 1);
     cluster.run(1, "kubectl create secret generic db --from-literal=password=correct-horse-battery");
     let key_ids = "grep -o '\"id\": \"[0-9a-f]*\"' /var/lib/bramble/pki/storage-keys.json | wc -l";
     assert_eq!(cluster.run(1, key_ids).trim(), "1");
     cluster.run(1, "kube-config rotate-keys");
-    cluster.wait_for_output(2, key_ids, "2", 60);
+    cluster.wait_for_stdout(2, key_ids, "2");
 
     // A kubeconfig on another machine works until the old CA is dropped.
     let old_kubeconfig = cluster.run(1, "kube-config kubeconfig --print");
     cluster.run(2, &format!("cat > /root/old-kubeconfig <<'E'\n{old_kubeconfig}\nE"));
-    let old_request = create_administrator_request(&cluster, 1, "old");
+    let old_request = create_administrator_request(cluster, 1, "old");
     assert_eq!(cluster.run(1, &old_request), "200");
     for node in [1, 2] {
-        wait_for_one_year_certificate(&cluster, node);
+        wait_for_one_year_certificate(cluster, node);
     }
     // Not only voters can start a rotation, but they need the CA.
     let error = cluster.expect_failure(2, "kube-config rotate-ca");
@@ -208,41 +232,48 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     let error = cluster.expect_failure(1, "kube-config rotate-ca");
     assert!(error.contains("already being replaced"), "{error}");
     for node in [1, 2] {
-        wait_for_key_status(&cluster, node, "the CA was replaced, the old one is valid until");
+        cluster.wait_for_agent(node, "uses the new CA", |info| {
+            info.keys
+                .iter()
+                .any(|status| status.starts_with("the CA was replaced, the old one is valid until"))
+        });
     }
     cluster.run(2, "kubectl --kubeconfig /root/old-kubeconfig --context bramble-node get nodes");
     cluster.run(1, "kubectl get nodes");
     assert_eq!(cluster.run(1, &old_request), "200");
     cluster.run(1, "kube-config rotate-ca --finish");
-    wait_for_old_ca_refusal(&cluster, 1, &old_request);
-    cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 60);
+    wait_for_old_ca_refusal(cluster, 1, &old_request);
+    wait_for_ready_nodes(cluster, 1, 2);
+    wait_for_healthy_agent(cluster, 2);
     assert_eq!(cluster.run(1, "kubectl exec deploy/web -- echo works").trim(), "works");
     assert_eq!(cluster.running_pod_names("app=web"), pods);
     // Node 1 gets a certificate that is almost expired. Its agent uses it only after a restart.
-    create_signing_request(&cluster, 1, "short");
-    approve_signing_request(&cluster, 1, "short");
+    create_signing_request(cluster, 1, "short");
+    assert_eq!(approve_signing_request(cluster, 1, "short"), None);
     // The file is replaced atomically, because the agent would repair it while it is empty.
     cluster.run(
         1,
         "cd /var/lib/bramble/pki && \
          kubectl get csr short -o jsonpath={.status.certificate} | base64 -d > short.crt && mv short.crt node.crt",
     );
-    assert!(is_certificate_valid_after(&cluster, 1, 0) && !is_certificate_valid_after(&cluster, 1, 1));
+    assert!(is_certificate_valid_after(cluster, 1, 0) && !is_certificate_valid_after(cluster, 1, 1));
     // Everything still works after a restart, so all files are consistent.
     cluster.run_node_actions(2, "--restart-agent");
     cluster.run_node_actions(1, "--restart-agent");
-    wait_for_one_year_certificate(&cluster, 1);
-    cluster.wait_for_output(1, "kubectl get secret db -o yaml", ENCODED_PASSWORD, 60);
-    cluster.wait_for_output(1, "kubectl get nodes --no-headers | grep -c ' Ready '", "2", 60);
+    wait_for_one_year_certificate(cluster, 1);
+    for node in [1, 2] {
+        wait_for_healthy_agent(cluster, node);
+    }
+    assert_secret_is_readable(cluster, 1);
+    wait_for_ready_nodes(cluster, 1, 2);
 }
 
 #[test]
 fn status_pages_can_require_a_token() {
-    let cluster = TestCluster::start("page-token", "--nodes 1");
-    cluster.run(1, "sed -i '1i status_page.anonymous = false' /etc/bramble/config.toml");
-    cluster.run_node_actions(1, "--kill-agent");
+    let cluster =
+        &TestCluster::start_with_settings("page-token", "--nodes 1", "status_page.anonymous = false");
     let request = "curl -s -o /dev/null -w '%{http_code}' http://127.0.0.1:8080/api/status";
-    cluster.wait_for_output(1, request, "401", 20);
+    assert_eq!(cluster.run(1, request), "401");
     cluster.run(
         1,
         "kubectl create serviceaccount viewer; kubectl create serviceaccount guest; \

@@ -1,11 +1,16 @@
 //! Clusters whose state reaches its quota, and whose disks become full.
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
+
+use crate::membership::waits::wait_for_fault;
 
 const NODES: [usize; 3] = [1, 2, 3];
 const FILLER: &str = "/var/lib/bramble/filler";
 const CREATE: &str = "kubectl create configmap new-$(date +%s%N)";
-const FULL_DISKS: &str = "disks of the voters are full";
+const FULL_DISKS: WriteFault = WriteFault { name: "disk-full", cause: "disks of the voters are full" };
+const EXCEEDED_QUOTA: WriteFault =
+    WriteFault { name: "store-quota", cause: "use 32 MiB of their quota of 32 MiB" };
 /// Where each node names a fault that stops the writes.
 const REPORTS: [&str; 4] = [
     "kube-config info | grep '^problem: '",
@@ -13,6 +18,12 @@ const REPORTS: [&str; 4] = [
     "kube-config healthy 2>&1 || true",
     "curl -sS http://127.0.0.1:8080/ | grep -A 40 'Needs attention'",
 ];
+
+/// A fault of the agent that stops the writes.
+struct WriteFault {
+    name: &'static str,
+    cause: &'static str,
+}
 
 fn metric(cluster: &TestCluster, node: usize, name: &str) -> f64 {
     let metrics = cluster.run(node, "curl -s http://127.0.0.1:8080/metrics");
@@ -37,28 +48,34 @@ fn fill_disk(cluster: &TestCluster, node: usize) {
     cluster.run(node, &format!("fallocate -l $(({free_bytes} - 2000000)) {FILLER}"));
     let fill_and_check = format!(
         "cat /dev/zero >>{FILLER}
-        grep -qs store-snapshot /proc/[0-9]*/task/*/comm || [ {free_bytes} -gt 500000 ] || echo full"
+        ! grep -qs store-snapshot /proc/[0-9]*/task/*/comm && [ {free_bytes} -le 500000 ]"
     );
-    cluster.wait_for_output(node, &fill_and_check, "full", 60);
+    cluster.wait_for_success(node, &fill_and_check);
 }
 
-/// Waits until new objects are refused with `reason`, and until all reports on these nodes contain it.
-fn wait_for_refused_writes(cluster: &TestCluster, nodes: &[usize], reason: &str) {
-    cluster.wait_for_output(1, &format!("{CREATE} 2>&1 || true"), reason, 60);
-    cluster.wait_for_output(1, "kubectl get --raw /readyz/store 2>&1 || true", reason, 30);
+/// Creates objects until one is refused because of this fault, and checks that all reports on these nodes name it.
+fn wait_for_refused_writes(cluster: &TestCluster, nodes: &[usize], WriteFault { name, cause }: WriteFault) {
+    cluster.wait_for_command(1, CREATE, "is refused", |output| {
+        output.code != 0 && output.stderr.contains(cause)
+    });
+    wait_for_fault(cluster, 1, name, cause);
+    let error = cluster.expect_failure(1, "kubectl get --raw /readyz/store");
+    assert!(error.contains(cause), "{error}");
     cluster.expect_failure(1, "kubectl get --raw /readyz");
     cluster.run(1, "kubectl get --raw /livez");
     for node in nodes {
+        wait_for_fault(cluster, *node, name, cause);
         for command in REPORTS {
-            cluster.wait_for_output(node, command, reason, 30);
+            let report = cluster.run(node, command);
+            assert!(report.contains(cause), "{command}: {report}");
         }
         cluster.expect_failure(node, "kube-config healthy");
     }
 }
 
 fn wait_for_accepted_writes(cluster: &TestCluster) {
-    cluster.wait_for_output(1, &format!("{CREATE} || true"), "created", 60);
-    cluster.wait_for_output(1, "kubectl get --raw /readyz || true", "ok", 30);
+    cluster.wait_for_success(1, CREATE);
+    cluster.wait_until_ok("the API is ready", |cluster| cluster.get_from_api(1, "/readyz"));
 }
 
 #[test]
@@ -68,10 +85,12 @@ fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     let (follower, _) = cluster.two_followers();
     cluster.run(1, "kubectl create namespace large && kubectl create configmap small");
     cluster.run(1, &create_large_objects(1, 28));
-    cluster.wait_for_output(follower, "kube-config info | grep '^warning: '", "of their quota of 32 MiB", 30);
-    cluster.run(follower, "kube-config healthy --wait 30");
+    wait_for_fault(cluster, follower, "store-quota", "of their quota of 32 MiB");
+    let warnings = cluster.run(follower, "kube-config info | grep '^warning: '");
+    assert!(warnings.contains("of their quota of 32 MiB"), "{warnings}");
+    cluster.run(follower, "kube-config healthy --wait 180");
     cluster.expect_failure(1, &create_large_objects(29, 40));
-    wait_for_refused_writes(cluster, &[follower], "use 32 MiB of their quota of 32 MiB");
+    wait_for_refused_writes(cluster, &[follower], EXCEEDED_QUOTA);
     cluster.run(1, "kubectl delete configmap -n large c1 c2 && kubectl create configmap below-quota");
     wait_for_accepted_writes(cluster);
 
@@ -80,7 +99,7 @@ fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     cluster.run(1, "kubectl delete configmap small");
 
     NODES.iter().for_each(|node| cluster.run_node_actions(*node, "--kill-agent"));
-    cluster.wait_for_output(1, "kubectl get configmaps", "below-quota", 60);
+    cluster.api::<ConfigMap>().get("below-quota");
     wait_for_refused_writes(cluster, &[], FULL_DISKS);
     // The space of the deleted objects is the only one that becomes free.
     cluster.run(1, "kubectl delete namespace large --wait=false");
@@ -100,8 +119,14 @@ fn only_node_restarts_on_a_full_disk_and_deletions_free_space() {
     cluster.run(1, "kubectl create namespace large && kubectl create configmap kept");
     cluster.run(1, &create_large_objects(1, 20));
     fill_disk(cluster, 1);
+    wait_for_refused_writes(cluster, &[], FULL_DISKS);
+    cluster.api::<ConfigMap>().get("kept");
+    cluster.run(1, &format!("rm {FILLER}"));
+    wait_for_accepted_writes(cluster);
+
+    fill_disk(cluster, 1);
     cluster.run_node_actions(1, "--kill-agent");
-    cluster.wait_for_output(1, "kubectl get configmaps", "kept", 60);
+    cluster.api::<ConfigMap>().get("kept");
     wait_for_refused_writes(cluster, &[1], FULL_DISKS);
     cluster.run(1, "kubectl delete --raw /api/v1/namespaces/large/configmaps >/dev/null");
     wait_for_accepted_writes(cluster);

@@ -1,14 +1,14 @@
 //! Damaged keys, certificates and other files of nodes.
 
+use k8s_openapi::api::core::v1::Secret;
 use tests::TestCluster;
-use tests::pods::{apply_manifest, pod_manifest};
 
-use super::INFO;
+use super::wait_for_recovery;
+use crate::membership::waits::{wait_for_fault, wait_for_healthy_agent, wait_for_not_ready_node};
+use crate::pods::running_pods::{assert_container_kept_running, start_sleeping_pod};
 
 const FILES: &str = "node.json kubeconfig pki/ca.crt pki/node.crt pki/node.key pki/kubelet.crt pki/storage-keys.json images/images.json";
-const READ_SECRET: &str = "kubectl get secret db -o jsonpath={.data.password}";
 const CREATE_SECRET: &str = "kubectl create secret generic db --from-literal=password=horse";
-const ENCODED_PASSWORD: &str = "aG9yc2U=";
 /// Changes the first byte of a storage key in the file that follows, which remains valid JSON.
 const DAMAGE_STORAGE_KEY: &str =
     r#"sed -i -z -E 's/("secret": ?\[\s*)0,/\11,/; t; s/("secret": ?\[\s*)[0-9]+/\10/'"#;
@@ -19,10 +19,15 @@ fn damaged_files_are_repaired_and_a_node_without_keys_does_not_lead() {
     cluster.wait_for_three_voters(1);
     cluster.run(1, CREATE_SECRET);
     check_leader_with_damaged_key(cluster);
-    apply_manifest(cluster, &pod_manifest("steady", "exec sleep 1000000", ""));
-    cluster.wait_for_output(1, "kubectl get pod steady", "Running", 60);
+    let steady = start_sleeping_pod(cluster, "steady", 1);
     check_repair_from_second_copies(cluster);
     check_node_with_lost_identity_joins_again(cluster);
+    assert_container_kept_running(cluster, 1, &steady);
+}
+
+#[track_caller]
+fn wait_for_readable_secret(cluster: &TestCluster) {
+    assert_eq!(cluster.api::<Secret>().get("db").data.unwrap_or_default()["password"].0, b"horse");
 }
 
 /// Runs a script in the data directory of a node that is off.
@@ -46,7 +51,8 @@ fn check_leader_with_damaged_key(cluster: &TestCluster) {
     let keys = cluster.run(1, read_keys);
     // Node 2 misses a write, so only node 1 can win the election between these two.
     cluster.run_node_actions(2, "--kill");
-    cluster.wait_for_output(1, "kubectl create configmap missed-$$", "created", 30);
+    // Node 2 may have been the leader.
+    cluster.wait_for_success(1, "kubectl create configmap missed-$$");
     for node in [3, 1] {
         cluster.run_node_actions(node, "--kill");
     }
@@ -54,12 +60,15 @@ fn check_leader_with_damaged_key(cluster: &TestCluster) {
     for node in [1, 2] {
         cluster.run_node_actions(node, "--start");
     }
-    cluster.wait_for_output(1, READ_SECRET, ENCODED_PASSWORD, 60);
-    cluster.wait_for_output(1, read_keys, &keys, 30);
-    cluster.wait_for_output(1, INFO, "storage-keys.json: replaced after damage", 30);
+    wait_for_readable_secret(cluster);
+    cluster.wait_for_stdout(1, read_keys, &keys);
+    wait_for_recovery(cluster, 1, "storage-keys.json: replaced after damage");
     let log = std::fs::read_to_string(cluster.host_directory().join("n1.log")).expect("the agent's log");
     assert!(log.contains("transferring leadership, because this node cannot decrypt"), "{log}");
     cluster.run_node_actions(3, "--start");
+    for node in 1..=3 {
+        wait_for_healthy_agent(cluster, node);
+    }
 }
 
 fn check_repair_from_second_copies(cluster: &TestCluster) {
@@ -68,8 +77,9 @@ fn check_repair_from_second_copies(cluster: &TestCluster) {
     for damage in ["sed -i -z 's/0/1/; t; s/A/C/' $file", ": > $file", "rm $file"] {
         cluster.run(1, &format!("cd /var/lib/bramble && for file in {FILES}; do {damage}; done"));
         cluster.run_node_actions(1, "--kill-agent");
-        cluster.wait_for_output(1, &checksums, &original_checksums, 30);
-        cluster.wait_for_output(1, READ_SECRET, ENCODED_PASSWORD, 60);
+        wait_for_healthy_agent(cluster, 1);
+        cluster.wait_for_stdout(1, &checksums, &original_checksums);
+        wait_for_readable_secret(cluster);
     }
 }
 
@@ -81,31 +91,31 @@ fn lose_node_state(cluster: &TestCluster, node: usize) {
         "cd /var/lib/bramble && mkdir node.repaired && : > node.json && : > pki/second-copies/node.json",
     );
     cluster.run_node_actions(node, "--kill-agent");
-    let error = cluster.wait_for_output(node, INFO, "node.json is damaged", 30);
-    let error = error + &cluster.expect_failure(node, "kube-config enable-master");
+    wait_for_fault(cluster, node, "start", "node.json is damaged");
+    let error =
+        cluster.run(node, "kube-config info") + &cluster.expect_failure(node, "kube-config enable-master");
     assert!(error.contains("enable-worker ADDRESS") && error.contains("--from-copy"), "{error}");
     assert!(!error.contains("disable-node"), "{error}");
     cluster.run(node, "rmdir /var/lib/bramble/node.repaired");
 }
 
 fn check_node_with_lost_identity_joins_again(cluster: &TestCluster) {
-    let container = "kubectl get pod steady -o jsonpath='{.status.containerStatuses[0].containerID}'";
-    let container_id = cluster.run(1, container);
-    cluster.wait_for_output(2, INFO, "copy of the cluster's state: ", 90);
+    cluster.wait_for_agent(2, "has a copy of the cluster's state", |info| info.state_copy_age.is_some());
     lose_node_state(cluster, 1);
     let join = format!("kube-config enable-worker {}", cluster.node_address(2));
     // The cluster refuses until it has noticed that the node is offline.
-    cluster.wait_for_output(1, &join, "services enabled", 60);
-    cluster.wait_for_output(1, "kubectl exec steady -- echo works", "works", 60);
-    assert_eq!(cluster.run(1, container), container_id, "the container was not restarted");
+    wait_for_not_ready_node(cluster, 2, 1);
+    let output = cluster.run(1, &join);
+    assert!(output.contains("services enabled"), "{output}");
     cluster.wait_for_three_voters(1);
 
     // A cluster that continued with an older copy would not know the new key of node 1.
     let state: serde_json::Value =
         serde_json::from_str(&cluster.run(1, "cat /var/lib/bramble/node.json")).expect("JSON");
     let key = state["member"]["key"].as_str().expect("a key");
-    let search = format!("tar -xzOf $(ls /var/lib/bramble/copies/*.gz | tail -n 1) state | grep -ao {key}");
-    cluster.wait_for_output(2, &search, key, 30);
+    let search =
+        format!("tar -xzOf $(ls /var/lib/bramble/copies/*.gz | tail -n 1) state | grep -aqF -e {key}");
+    cluster.wait_for_success(2, &search);
 }
 
 /// Follows the remedies on a node that has no other node to get its files from.
@@ -114,7 +124,7 @@ pub fn check_remedies_of_a_single_node(cluster: &TestCluster) {
     lose_node_state(cluster, 1);
     let output = cluster.run(1, "kube-config enable-master --from-copy");
     assert!(output.contains("the state that this node's replica has"), "{output}");
-    cluster.wait_for_output(1, READ_SECRET, ENCODED_PASSWORD, 60);
+    wait_for_readable_secret(cluster);
 
     cluster.run(1, "cd /root && kube-config backup good.backup && kube-config restore --check good.backup");
     let keys = "files/pki/storage-keys.json";
@@ -126,10 +136,10 @@ pub fn check_remedies_of_a_single_node(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--kill");
     damage_only_storage_key(cluster, 1);
     cluster.run_node_actions(1, "--start");
-    cluster.wait_for_output(1, INFO, "storage-keys.json is damaged or incomplete", 30);
+    wait_for_fault(cluster, 1, "storage-keys", "storage-keys.json is damaged or incomplete");
     cluster.expect_failure(1, "kube-config healthy");
     let error = cluster.expect_failure(1, "kube-config backup /root/good.backup");
     assert!(error.contains("storage-keys.json"), "{error}");
     cluster.run(1, &format!("tar -xzOf /root/good.backup {keys} > /var/lib/bramble/pki/storage-keys.json"));
-    cluster.wait_for_output(1, READ_SECRET, ENCODED_PASSWORD, 60);
+    wait_for_readable_secret(cluster);
 }
