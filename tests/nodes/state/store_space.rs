@@ -12,12 +12,13 @@ const FULL_DISKS: WriteFault = WriteFault { name: "disk-full", cause: "disks of 
 const EXCEEDED_QUOTA: WriteFault =
     WriteFault { name: "store-quota", cause: "use 32 MiB of their quota of 32 MiB" };
 /// Where each node names a fault that stops the writes.
-const REPORTS: [&str; 4] = [
+const REPORTS: [&str; 3] = [
     "kube-config info | grep '^problem: '",
     "kube-config check | grep '^problem  agent '",
     "kube-config healthy 2>&1 || true",
-    "curl -sS http://127.0.0.1:8080/ | grep -A 40 'Needs attention'",
 ];
+/// The status page collects the faults every ten seconds, so it lags behind the agent.
+const PAGE_REPORT: &str = "curl -sS http://127.0.0.1:8080/ | grep -A 40 'Needs attention'";
 
 /// A fault of the agent that stops the writes.
 struct WriteFault {
@@ -70,6 +71,7 @@ fn wait_for_refused_writes(cluster: &TestCluster, nodes: &[usize], WriteFault { 
             assert!(report.contains(cause), "{command}: {report}");
         }
         cluster.expect_failure(node, "kube-config healthy");
+        cluster.wait_for_command(node, PAGE_REPORT, "names the fault", |page| page.stdout.contains(cause));
     }
 }
 
