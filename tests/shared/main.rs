@@ -6,6 +6,7 @@ mod clients;
 mod containers;
 mod network;
 mod nodes;
+mod pods;
 mod services;
 mod status_page;
 mod waits;
