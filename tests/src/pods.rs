@@ -66,13 +66,3 @@ spec:
 "
     )
 }
-
-/// Removed as soon as its last caller uses `TestCluster::wait_for_event`.
-pub fn wait_for_pod_event(cluster: &TestCluster, pod: &str, text: &str) {
-    cluster.wait_for_output(
-        1,
-        &format!("kubectl get events --field-selector involvedObject.name={pod}"),
-        text,
-        90,
-    );
-}

@@ -77,9 +77,4 @@ impl TestCluster {
             if is_met(&output) { Ok(output) } else { Err(format!("its last result: {output:#?}")) }
         })
     }
-
-    /// Removed as soon as its last caller waits for state.
-    pub fn wait_for_output(&self, node: impl Display, script: &str, text: &str, _seconds: u64) -> String {
-        self.wait_for_command(node, script, text, |output| output.stdout.contains(text)).stdout
-    }
 }

@@ -1,5 +1,6 @@
 //! The pod network, services, DNS and network policies.
 
+mod caught_up;
 mod client_addresses;
 mod connect_redirect;
 mod dnat;
