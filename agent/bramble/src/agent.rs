@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use agent_socket::{EnableMasterRequest, EnableWorkerRequest, KeyCommand, ProgressReporter, command_as_root};
+use agent_socket::{EnableMasterRequest, EnableWorkerRequest, ProgressReporter, command_as_root};
 use anyhow::{Context, Result, bail, ensure};
 use bramble_control_plane::ClusterBootstrap;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
@@ -33,6 +33,7 @@ use bramble_control_plane::state::join_tokens;
 use bramble_control_plane::state::node_files::{FixedAddress, NodeFiles, NodeMembershipState};
 use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
+use cluster::key_command::KeyCommand;
 use cluster::pki::{self, CertificateAndKey};
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use serde_json::{Value, json};

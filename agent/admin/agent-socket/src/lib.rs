@@ -31,7 +31,7 @@ pub use faults::no_leader_fault;
 pub use image_messages::{ImageCommand, NodeImage};
 pub use manifest_report::{FindingStatus, ManifestFinding, ManifestReport, ManifestText};
 pub use messages::{
-    AgentInfo, AgentResponseLine, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest, KeyCommand,
+    AgentInfo, AgentResponseLine, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
     KubeconfigRequest, LoadImagesRequest, ProgressReporter,
 };
 pub use pod_path_messages::{PodPath, PodPathProbe, PodPathResult, PodTransport};

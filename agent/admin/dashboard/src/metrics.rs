@@ -103,7 +103,8 @@ fn is_this_node_leader(view: &DashboardStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::RaftStatus;
+    use cluster::raft_status::RaftStatus;
+
     use crate::data::cluster_cache::ClusterCache;
     use crate::data::machines::MachineCache;
     use crate::filter::RowFilter;

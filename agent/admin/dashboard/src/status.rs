@@ -8,10 +8,10 @@ mod workloads;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::raft_status::RaftStatus;
 use serde::{Serialize, Serializer};
 use update_bundle::UPDATE_CHECK_FAILED;
 
-use crate::RaftStatus;
 use crate::data::cluster_cache::{ApiOutage, ClusterCache, RowCache};
 use crate::data::machines::{MachineCache, MachineSummary};
 use crate::filter::RowFilter;

@@ -7,11 +7,12 @@ use std::process::ExitCode;
 
 use agent_socket::{
     AGENT_SOCKET, AgentRequestError, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
-    KeyCommand, KubeconfigRequest, LoadImagesRequest, command_as_root, is_in_sudo_path,
+    KubeconfigRequest, LoadImagesRequest, command_as_root, is_in_sudo_path,
 };
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
+use cluster::key_command::KeyCommand;
 use cluster::pki::CLUSTER_LOCAL_NAME;
 use serde_json::json;
 

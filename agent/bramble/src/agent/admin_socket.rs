@@ -9,14 +9,15 @@ use std::sync::Arc;
 
 use agent_socket::{
     AddonRequest, AgentResponseLine, BackupRequest, CatchUpRequest, DisableNodeRequest, EnableMasterRequest,
-    EnableWorkerRequest, FloatingAddressRequest, ImageCommand, KeyCommand, KubeconfigRequest,
-    LoadImagesRequest, ProgressReporter, RestoreRequest, VolumeRequest,
+    EnableWorkerRequest, FloatingAddressRequest, ImageCommand, KubeconfigRequest, LoadImagesRequest,
+    ProgressReporter, RestoreRequest, VolumeRequest,
 };
 use anyhow::{Context, Result};
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use cluster::key_command::KeyCommand;
 use http::Response;
 use serde_json::Value;
 use tokio::net::UnixListener;

@@ -15,7 +15,7 @@ use api_client::{ApiClient, ResourceApi};
 use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::peers::prioritized_runtime::start_prioritized_runtime;
 use bramble_control_plane::state::member_roster::MemberRoster;
-use dashboard::RaftStatus;
+use cluster::raft_status::RaftStatus;
 use floating_address::{AddressError, AddressPlan, AddressStatuses, ElectionConfig, Suitability};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Namespace;

@@ -17,7 +17,7 @@ use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::state::member_roster::MemberRoster;
 use bramble_control_plane::state::node_files::{NodeFiles, NodeMembershipState};
 use bramble_control_plane::{ClusterBootstrap, ControlPlane, TaskSpawner};
-use dashboard::RaftStatus;
+use cluster::raft_status::RaftStatus;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use runtime::ContainerRuntime;

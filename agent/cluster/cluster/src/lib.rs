@@ -13,7 +13,9 @@
 pub mod address_ranges;
 pub mod backup;
 pub mod join;
+pub mod key_command;
 pub mod key_sync;
 pub mod members;
 pub mod pki;
+pub mod raft_status;
 pub mod storage_keys;

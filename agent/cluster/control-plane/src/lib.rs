@@ -18,9 +18,9 @@ pub mod state;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_socket::KeyCommand;
 use anyhow::{Context, Result, ensure};
 use axum::body::Body;
+use cluster::key_command::KeyCommand;
 use cluster::pki::{self, MASTERS_GROUP};
 use futures::future::BoxFuture;
 use http::Request;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use api_client::watch::{ListWatch, ListWatchError, ObjectEvent};
 use api_client::{ApiClient, ApiError, ResourceApi};
+use cluster::raft_status::RaftStatus;
 use futures::StreamExt;
 use jiff::Timestamp;
 use machine_monitor::PodUsageHistory;
@@ -14,7 +15,6 @@ use sys::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::RaftStatus;
 use crate::data::audience::{Audience, ViewerGuard};
 use crate::data::cluster_cache::{CachedRow, ClusterCache};
 use crate::data::machines::{MachineCache, MachineReportSource, REPORT_TIMEOUT, collect_reports};

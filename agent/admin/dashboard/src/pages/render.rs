@@ -1,14 +1,15 @@
 //! Renders the page and its sections as HTML. The templates escape all text from the cluster.
 
 use askama::Template;
+use cluster::raft_status::RaftStatus;
 use jiff::Timestamp;
 
+use crate::DashboardConfig;
 use crate::data::machines::MachineSummary;
 use crate::pages::chart_panel::ChartPanel;
 use crate::pages::log::LogContent;
 use crate::rows::{EventRow, NodeRow, PodRow};
 use crate::status::{DashboardStatus, LimitedRows};
-use crate::{DashboardConfig, RaftStatus};
 
 pub(crate) const STYLE_SHEET: &str = include_str!("../../assets/style.css");
 pub(crate) const LIVE_SCRIPT: &str = include_str!("../../assets/live.js");

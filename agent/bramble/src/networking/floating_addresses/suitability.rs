@@ -7,7 +7,7 @@ use std::time::Duration;
 use api_client::node::{EXCLUDE_NODE_LABEL, is_node_ready};
 use api_client::watch::ListWatch;
 use api_client::{ApiClient, ResourceApi};
-use dashboard::RaftStatus;
+use cluster::raft_status::RaftStatus;
 use floating_address::{AddressKind, PlannedAddress, Suitability};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;

@@ -11,7 +11,7 @@ use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::{self, SuccessorFollower};
 use bramble_control_plane::recovery::state_backup::StateFetcher;
 use bramble_control_plane::recovery::state_copies::{StateCopies, StateCopyTask};
-use dashboard::RaftStatus;
+use cluster::raft_status::RaftStatus;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::membership::member_sync;
-use dashboard::RaftStatus;
+use cluster::raft_status::RaftStatus;
 use ipnet::IpNet;
 use kubelet::{CertificateExpiry, Kubelet};
 use network_policy::SitePorts;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use agent_socket::KeyCommand;
 use anyhow::{Context, Result, ensure};
 use apiserver::ApiServer;
 use axum::body::Body;
+use cluster::key_command::KeyCommand;
 use cluster::members::ClusterMember;
 use http::{Request, StatusCode};
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::body::Body;
-use dashboard::RaftStatus;
+use cluster::raft_status::RaftStatus;
 use http::Request;
 use http_body_util::BodyExt;
 use store::{MemberProgress, StoreStatus};
