@@ -5,7 +5,7 @@ use std::fs::File;
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ApiClient;
@@ -16,6 +16,7 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -71,13 +72,13 @@ impl ApiConnections {
         node: usize,
         send: impl FnOnce(ApiClient) -> F,
     ) -> Result<T, String> {
-        let open_client = self.clients.lock().expect("no thread has panicked").get(&node).cloned();
+        let open_client = self.clients.lock().get(&node).cloned();
         let client = match open_client {
             Some(client) => client,
             None => self.run_request(self.connect(node))?,
         };
         let result = self.run_request(send(client.clone()));
-        let mut clients = self.clients.lock().expect("no thread has panicked");
+        let mut clients = self.clients.lock();
         match result {
             Ok(_) => clients.insert(node, client),
             Err(_) => clients.remove(&node),
@@ -87,7 +88,7 @@ impl ApiConnections {
 
     /// An open socket would keep the network namespace of its node in the kernel.
     pub fn close_all(&self) {
-        self.clients.lock().expect("no thread has panicked").clear();
+        self.clients.lock().clear();
     }
 
     async fn connect(&self, node: usize) -> Result<ApiClient, BoxError> {

@@ -16,7 +16,7 @@ mod volume_commands;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agent_socket::{EnableMasterRequest, EnableWorkerRequest, ProgressReporter, command_as_root};
@@ -35,6 +35,7 @@ use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
 use cluster::key_command::KeyCommand;
 use cluster::pki::{self, CertificateAndKey};
+use parking_lot::RwLock;
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
@@ -90,11 +91,11 @@ impl NodeAgent {
     }
 
     fn running_node(&self) -> Option<Arc<RunningNode>> {
-        self.status.read().unwrap_or_else(PoisonError::into_inner).running_node.clone()
+        self.status.read().running_node.clone()
     }
 
     fn replace_status(&self, status: AgentStatus) -> AgentStatus {
-        std::mem::replace(&mut *self.status.write().unwrap_or_else(PoisonError::into_inner), status)
+        std::mem::replace(&mut *self.status.write(), status)
     }
 
     fn set_running(&self, node: RunningNode) -> Arc<RunningNode> {
@@ -482,7 +483,7 @@ impl NodeAgent {
     }
 
     fn describe_start_error(&self) -> String {
-        let status = self.status.read().unwrap_or_else(PoisonError::into_inner);
+        let status = self.status.read();
         status.start_error.clone().unwrap_or_else(|| "this node is still starting".into())
     }
 

@@ -9,8 +9,9 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
 
 /// Number of simultaneous downloads: enough for a home connection, and not too many for a mirror.
 const PARALLEL_DOWNLOADS: usize = 4;
@@ -65,14 +66,16 @@ impl PackageCache {
                         match self.download_package(client, deb, fallback, &bar) {
                             Ok(true) => drop(from_fallback.fetch_add(1, Ordering::Relaxed)),
                             Ok(false) => {}
-                            Err(error) => set_first_error(&failure, error),
+                            Err(error) => {
+                                failure.lock().get_or_insert(error);
+                            }
                         }
                     }
                 });
             }
         });
         bar.finish_and_clear();
-        match failure.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner) {
+        match failure.into_inner() {
             Some(error) => Err(error),
             None => Ok(DownloadSummary { count: missing.len(), from_fallback: from_fallback.into_inner() }),
         }
@@ -142,16 +145,10 @@ fn next_package<'a>(
     queue: &Mutex<std::slice::Iter<'a, &'a LockedDeb>>,
     failure: &Mutex<Option<anyhow::Error>>,
 ) -> Option<&'a LockedDeb> {
-    if failure.lock().is_ok_and(|f| f.is_some()) {
+    if failure.lock().is_some() {
         return None;
     }
-    queue.lock().ok()?.next().copied()
-}
-
-fn set_first_error(failure: &Mutex<Option<anyhow::Error>>, error: anyhow::Error) {
-    if let Ok(mut failure) = failure.lock() {
-        failure.get_or_insert(error);
-    }
+    queue.lock().next().copied()
 }
 
 fn verify_package(deb: &LockedDeb, location: &str, sha256: &str, size: u64) -> Result<()> {

@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use parking_lot::{Condvar, Mutex};
 
 /// Maximum number of lines of the console that an error shows.
 const SHOWN_LINES: usize = 60;
@@ -42,7 +43,7 @@ impl Console {
             loop {
                 let count = reader.read(&mut chunk).unwrap_or(0);
                 let _ = log.write_all(&chunk[..count]);
-                let mut state = shared_buffer.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = shared_buffer.0.lock();
                 state.closed = count == 0;
                 state.text.push_str(&String::from_utf8_lossy(&chunk[..count]).replace('\r', ""));
                 shared_buffer.1.notify_all();
@@ -55,7 +56,7 @@ impl Console {
 
     /// Length of the text so far, in bytes.
     pub fn text_len(&self) -> usize {
-        self.buffer.0.lock().unwrap_or_else(PoisonError::into_inner).text.len()
+        self.buffer.0.lock().text.len()
     }
 
     /// Waits until `find` returns a value for the text after the byte offset `start`.
@@ -67,7 +68,7 @@ impl Console {
         find: impl Fn(&str) -> Option<T>,
     ) -> Result<T> {
         let deadline = Instant::now() + timeout;
-        let mut state = self.buffer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.buffer.0.lock();
         loop {
             if let Some(value) = find(state.text.get(start..).unwrap_or_default()) {
                 return Ok(value);
@@ -81,19 +82,15 @@ impl Console {
                     last_lines(&state.text)
                 );
             }
-            state = self.buffer.1.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.buffer.1.wait_for(&mut state, remaining);
         }
     }
 
     /// Waits for `text`, which follows a message that makes `wait_for` fail.
     pub fn wait_for_despite_failure(&self, text: &str, timeout: Duration) -> Result<()> {
-        let state = self.buffer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.buffer.0.lock();
         let is_waiting = |state: &mut ConsoleBuffer| !state.closed && !state.text.contains(text);
-        let (state, _) = self
-            .buffer
-            .1
-            .wait_timeout_while(state, timeout, is_waiting)
-            .unwrap_or_else(PoisonError::into_inner);
+        self.buffer.1.wait_while_for(&mut state, is_waiting, timeout);
         if !state.text.contains(text) {
             bail!("the console has not shown {text:?}. Its last lines:\n{}", last_lines(&state.text));
         }
@@ -103,7 +100,7 @@ impl Console {
     /// Waits until the guest has closed the console, which means that it is off.
     pub fn wait_closed(&self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;
-        let mut state = self.buffer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.buffer.0.lock();
         while !state.closed {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
@@ -112,7 +109,7 @@ impl Console {
                     last_lines(&state.text)
                 );
             }
-            state = self.buffer.1.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.buffer.1.wait_for(&mut state, remaining);
         }
         Ok(())
     }

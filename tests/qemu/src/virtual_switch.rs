@@ -7,11 +7,12 @@ use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 /// An Ethernet frame is never longer, even with VLAN tags.
@@ -148,16 +149,16 @@ impl VirtualSwitch {
 
     /// Changes the quality of all connections. Frames that were sent earlier are not affected.
     pub fn set_conditions(&self, conditions: LinkConditions) {
-        lock_ignoring_poison(&self.state).conditions = conditions;
+        self.state.lock().conditions = conditions;
     }
 
     /// Disconnects all guests, or connects them again.
     pub fn set_disconnected(&self, disconnected: bool) {
-        lock_ignoring_poison(&self.state).conditions.disconnected = disconnected;
+        self.state.lock().conditions.disconnected = disconnected;
     }
 
     pub fn lost_frames(&self) -> u64 {
-        lock_ignoring_poison(&self.state).lost_frames
+        self.state.lock().lost_frames
     }
 
     /// Connects without a guest, to test the switch itself.
@@ -174,13 +175,13 @@ fn add_port(
     sender: &SyncSender<QueuedFrame>,
 ) {
     let Ok(writer) = socket.try_clone() else { return };
-    lock_ignoring_poison(ports).insert(port_number, SwitchPort::new(writer));
+    ports.lock().insert(port_number, SwitchPort::new(writer));
     let (ports, state, sender) = (ports.clone(), state.clone(), sender.clone());
     std::thread::spawn(move || {
         let mut random = PercentGenerator(port_number + 1);
         while let Some(frame) = read_frame(&mut socket) {
             let delay = {
-                let mut state = lock_ignoring_poison(&state);
+                let mut state = state.lock();
                 // Each frame uses one number, so that the same frames are lost in every run.
                 if random.next_percent() < state.conditions.loss_percent || state.conditions.disconnected {
                     state.lost_frames += 1;
@@ -193,7 +194,7 @@ fn add_port(
                 break;
             }
         }
-        lock_ignoring_poison(&ports).remove(&port_number);
+        ports.lock().remove(&port_number);
     });
 }
 
@@ -202,7 +203,7 @@ fn deliver_frames(queued_frames: &Receiver<QueuedFrame>, ports: &SwitchPorts) {
     let mut ports_by_address: HashMap<[u8; 6], u64> = HashMap::new();
     for QueuedFrame { source_port, due, frame } in queued_frames {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        let mut ports = lock_ignoring_poison(ports);
+        let mut ports = ports.lock();
         let destination_port = frame_addresses(&frame).and_then(|(destination, source)| {
             ports_by_address.insert(source, source_port);
             ports_by_address.get(&destination).copied().filter(|port| ports.contains_key(port))
@@ -230,10 +231,6 @@ impl PercentGenerator {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         u8::try_from((self.0 >> 33) % 100).unwrap_or_default()
     }
-}
-
-fn lock_ignoring_poison<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads a frame, and returns it with its length in front.

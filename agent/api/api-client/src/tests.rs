@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -12,6 +12,7 @@ use hyper::body::Frame;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube_core::params::{DeleteParams, ListParams, Patch, Preconditions, WatchParams};
 use kube_core::{ApiResource, DynamicObject, PartialObjectMeta, WatchEvent};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::watch_response::{decode_watch_event, read_events};
@@ -38,11 +39,11 @@ fn recording_client() -> (ApiClient, impl Fn() -> (String, String, String, Value
             let body = body.collect().await.unwrap().to_bytes();
             let body = if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).unwrap() };
             let line = format!("{} {}", parts.method, parts.uri);
-            requests.lock().unwrap().push((line, header("content-type"), header("accept"), body));
+            requests.lock().push((line, header("content-type"), header("accept"), body));
             Ok::<_, Infallible>(Response::new(Full::from(r#"{"metadata": {}, "items": []}"#)))
         }
     }));
-    (client, move || recorded_requests.lock().unwrap().pop().unwrap())
+    (client, move || recorded_requests.lock().pop().unwrap())
 }
 
 #[tokio::test]

@@ -10,9 +10,10 @@ pub(crate) use webhook_time::{WebhookCallTimer, WebhookTime};
 
 use crate::authorization::User;
 use crate::status::{Result, Status};
+use parking_lot::{Mutex, MutexGuard};
 use resources::KindDescriptor;
 use serde_json::{Map, Value};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -153,7 +154,7 @@ impl RequestContext {
 
     /// Adds warnings for the client.
     pub fn add_warnings(&self, warnings: impl IntoIterator<Item = String>) {
-        let mut recorded_warnings = self.lock_warnings();
+        let mut recorded_warnings = self.warnings.lock();
         // A retried write causes the same warnings again.
         let new_warnings: Vec<String> =
             warnings.into_iter().filter(|warning| !recorded_warnings.contains(warning)).collect();
@@ -161,11 +162,7 @@ impl RequestContext {
     }
 
     pub fn take_warnings(&self) -> Vec<String> {
-        std::mem::take(&mut *self.lock_warnings())
-    }
-
-    fn lock_warnings(&self) -> MutexGuard<'_, Vec<String>> {
-        self.warnings.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut *self.warnings.lock())
     }
 }
 
@@ -182,12 +179,12 @@ impl AuditAnnotations {
     pub fn add(&self, key: &str, value: &str) {
         let Some(annotations) = &self.0 else { return };
         let value = resources::truncate_str(value, MAX_ANNOTATION_BYTES);
-        annotations.lock().unwrap_or_else(PoisonError::into_inner).insert(key.to_owned(), value.into());
+        annotations.lock().insert(key.to_owned(), value.into());
     }
 
     /// Returns all annotations, or `None` if there are none.
     pub fn to_value(&self) -> Option<Value> {
-        let annotations = self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
+        let annotations = self.0.as_ref()?.lock();
         (!annotations.is_empty()).then(|| Value::Object(annotations.clone()))
     }
 }

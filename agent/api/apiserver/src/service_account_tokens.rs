@@ -11,10 +11,11 @@ use crate::status::{Result, Status, describe_error};
 use crate::storage::ObjectStorage;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use resources::StatusCause;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use store::{CommitError, KvWrite, Precondition, Revision, Txn};
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;
@@ -102,7 +103,7 @@ impl ServiceAccountTokens {
 
     fn load_signer(&self) -> std::result::Result<Arc<TokenSigner>, SigningKeyError> {
         let record = self.storage.durable().get(SERVICE_ACCOUNT_STORE_KEY).ok_or(SigningKeyError::Missing)?;
-        let mut cached_signer = self.signer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached_signer = self.signer.lock();
         if let Some((_, signer)) =
             cached_signer.as_ref().filter(|(revision, _)| *revision == record.mod_revision)
         {

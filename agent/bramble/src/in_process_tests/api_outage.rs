@@ -335,7 +335,7 @@ async fn recover_from_outage(sends_http_410: bool) {
             let _ = stream.write_all(b"hello").await;
         }
     });
-    let (_raft, status) = watch::channel(dashboard::RaftStatus::default());
+    let (_raft, status) = watch::channel(cluster::raft_status::RaftStatus::default());
     let config = dashboard::DashboardConfig {
         node_name: "node1".into(),
         version: "test".into(),

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
 use ipnet::Ipv4Net;
 use network::ConnectProgram;
+use parking_lot::Mutex;
 use proxy::{
     ConnectMap, ConnectMapError, DirectServices, DnatError, DnatRuleCounters, DnatRules, DnatStatistics,
 };
@@ -65,9 +66,7 @@ impl ServiceConnections {
     /// For `kube-config info`.
     pub fn describe(&self) -> String {
         let reason = match self {
-            Self::Direct(program) => {
-                program.attach_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
-            }
+            Self::Direct(program) => program.attach_error.lock().clone(),
             Self::Forwarded(reason) => Some(reason.clone()),
         };
         match reason {
@@ -108,7 +107,7 @@ impl ConnectMap for PodConnectProgram {
     fn replace_services(&self, services: &DirectServices) -> Result<(), ConnectMapError> {
         let result = self.program.replace_services(services).map_err(anyhow::Error::from);
         let attach_error = result.as_ref().err().map(|error| format!("{error:#}"));
-        *self.attach_error.lock().unwrap_or_else(PoisonError::into_inner) = attach_error;
+        *self.attach_error.lock() = attach_error;
         Ok(result?)
     }
 

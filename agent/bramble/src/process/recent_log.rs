@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 const MAX_LOG_BYTES: usize = 32 << 10;
 
@@ -14,11 +15,7 @@ pub(crate) struct RecentLog(Mutex<VecDeque<u8>>);
 
 impl RecentLog {
     pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(self.lock().make_contiguous()).into_owned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        String::from_utf8_lossy(self.0.lock().make_contiguous()).into_owned()
     }
 }
 
@@ -26,7 +23,7 @@ impl io::Write for &RecentLog {
     /// Drops whole lines from the beginning until the message fits.
     fn write(&mut self, message: &[u8]) -> io::Result<usize> {
         let tail = &message[message.len().saturating_sub(MAX_LOG_BYTES)..];
-        let mut log = self.lock();
+        let mut log = self.0.lock();
         while log.len() + tail.len() > MAX_LOG_BYTES {
             let line_length = log.iter().position(|byte| *byte == b'\n').map_or(log.len(), |end| end + 1);
             log.drain(..line_length);

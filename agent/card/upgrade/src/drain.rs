@@ -254,11 +254,12 @@ fn needs_eviction(pod: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use bytes::Bytes;
     use http::{Method, Request, Response};
     use http_body_util::{BodyExt, Full};
+    use parking_lot::Mutex;
     use serde_json::Value;
 
     use super::*;
@@ -293,7 +294,7 @@ mod tests {
         let service = tower::service_fn(move |request: Request<Full<Bytes>>| {
             let state = state.clone();
             async move {
-                let mut state = state.lock().unwrap();
+                let mut state = state.lock();
                 let (code, body) = if request.method() == Method::GET {
                     (200, json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": state.0}))
                 } else if let Some(code) = state.1.next() {
@@ -320,12 +321,12 @@ mod tests {
         let run = |refusals, seconds| {
             let (client, reports) = (fake_api(pods(), std::iter::repeat_n(429, refusals)), &reports);
             async move {
-                let report = |line| reports.lock().unwrap().push(line);
+                let report = |line| reports.lock().push(line);
                 drain_node(&client, "n1", Duration::from_secs(seconds), report).await
             }
         };
         run(3, 60).await.unwrap();
-        let lines = std::mem::take(&mut *reports.lock().unwrap());
+        let lines = std::mem::take(&mut *reports.lock());
         assert!(
             lines[0].contains("1 pod") && lines[0].contains("ns/replicaset (its disruption budget"),
             "{lines:?}"
@@ -362,7 +363,7 @@ mod tests {
             async move {
                 let is_patch = request.method() == Method::PATCH;
                 let patch = request.into_body().collect().await.unwrap().to_bytes();
-                let mut node = node.lock().unwrap();
+                let mut node = node.lock();
                 if is_patch {
                     let patch: Value = serde_json::from_slice(&patch).unwrap();
                     node["metadata"]["annotations"] = patch["metadata"]["annotations"].clone();
@@ -383,11 +384,11 @@ mod tests {
     async fn uncordon_reverts_only_cordons_of_accepted_processes() {
         let node = Arc::new(Mutex::new(json!({"metadata": {"name": "n1"}})));
         let client = fake_node_api(&node, None);
-        let is_cordoned = || node.lock().unwrap()["spec"]["unschedulable"] == true;
+        let is_cordoned = || node.lock()["spec"]["unschedulable"] == true;
         assert_eq!(cordon_node(&client, "n1", "old").await.unwrap(), CordonOutcome::Cordoned);
         assert!(!uncordon_node(&client, "n1", |process| process != "old").await.unwrap() && is_cordoned());
         assert!(uncordon_node(&client, "n1", |process| process != "new").await.unwrap() && !is_cordoned());
-        *node.lock().unwrap() = json!({"metadata": {"name": "n1"}, "spec": {"unschedulable": true}});
+        *node.lock() = json!({"metadata": {"name": "n1"}, "spec": {"unschedulable": true}});
         assert_eq!(
             cordon_node(&client, "n1", "new").await.unwrap(),
             CordonOutcome::Unchanged,

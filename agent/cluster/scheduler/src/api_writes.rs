@@ -234,10 +234,11 @@ pub(crate) async fn write_pod_status(client: ApiClient, pod: Pod) {
 
 #[cfg(test)]
 mod tests {
-    use std::{convert::Infallible, sync::Mutex};
+    use std::convert::Infallible;
 
     use bytes::Bytes;
     use http_body_util::{BodyExt, Full};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -254,7 +255,7 @@ mod tests {
             let methods = Arc::new(Mutex::new(Vec::new()));
             let method_log = Arc::clone(&methods);
             let client = ApiClient::new(tower::service_fn(move |request: http::Request<Full<Bytes>>| {
-                method_log.lock().unwrap().push(request.method().to_string());
+                method_log.lock().push(request.method().to_string());
                 std::future::ready(Ok::<_, Infallible>(http::Response::new(Full::<Bytes>::from(
                     live_preemptor.clone(),
                 ))))
@@ -262,7 +263,7 @@ mod tests {
             let cause = DeletionCause::PreemptedBy(Arc::new(pod("urgent", json!({}))));
             let result = delete_pod_for_cause(client, &pod("victim", json!({})), &cause, "s").await;
             assert_eq!(result.unwrap(), is_deleted, "{changes}");
-            assert_eq!(methods.lock().unwrap().len(), if is_deleted { 3 } else { 1 }, "{changes}");
+            assert_eq!(methods.lock().len(), if is_deleted { 3 } else { 1 }, "{changes}");
         }
     }
 
@@ -276,17 +277,17 @@ mod tests {
                 let (parts, body) = request.into_parts();
                 let body: serde_json::Value =
                     serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
-                request_log.lock().unwrap().push((parts.method.to_string(), body));
+                request_log.lock().push((parts.method.to_string(), body));
                 Ok::<_, Infallible>(http::Response::new(Full::from("{}")))
             }
         });
         let client = ApiClient::new(service);
         let mut pod = crate::tests::build_pod("p", &json!({}));
         remove_job_finalizer(client.clone(), &pod).await.unwrap();
-        assert!(requests.lock().unwrap().is_empty(), "the pod belongs to no Job");
+        assert!(requests.lock().is_empty(), "the pod belongs to no Job");
         pod.metadata.finalizers = Some(vec![JOB_TRACKING_FINALIZER.to_owned()]);
         remove_job_finalizer(client, &pod).await.unwrap();
         let patch = json!({"metadata": {"uid": "uid-p", "$deleteFromPrimitiveList/finalizers": [JOB_TRACKING_FINALIZER]}});
-        assert_eq!(*requests.lock().unwrap(), [("PATCH".to_owned(), patch)]);
+        assert_eq!(*requests.lock(), [("PATCH".to_owned(), patch)]);
     }
 }

@@ -1,8 +1,8 @@
 //! The metrics of the scheduler, with upstream's names and buckets.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use prometheus_text::{Histogram, MetricsText, format_labels};
 use tokio::time::Instant;
 
@@ -81,7 +81,7 @@ impl SchedulerMetrics {
     }
 
     pub(crate) fn record_result(&self, profile: &str, attempt: SchedulingAttempt, result: AttemptResult) {
-        let mut durations = self.lock();
+        let mut durations = self.labeled.lock();
         let attempts = durations.attempts.entry((profile.to_owned(), result));
         attempts.or_insert_with(|| Histogram::new(&ATTEMPT_BUCKETS)).observe(attempt.started_at.elapsed());
         if result == AttemptResult::Scheduled {
@@ -93,7 +93,7 @@ impl SchedulerMetrics {
     pub fn append_to(&self, text: &mut MetricsText) {
         let help = "Time to filter and score the nodes for a pod.";
         text.append_histogram("scheduler_scheduling_algorithm_duration_seconds", help, &self.algorithm);
-        let durations = self.lock();
+        let durations = self.labeled.lock();
         text.append_histograms(
             "scheduler_scheduling_attempt_duration_seconds",
             "Duration of an attempt to schedule a pod, including its binding.",
@@ -109,10 +109,6 @@ impl SchedulerMetrics {
                 (format_labels(&[("attempts", &format!("{count}{suffix}"))]), histogram)
             }),
         );
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LabeledDurations> {
-        self.labeled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

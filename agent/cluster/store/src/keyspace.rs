@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::RwLock;
 use tokio::sync::mpsc;
 
 use crate::disk::space::record_size;
@@ -66,28 +67,20 @@ impl Keyspace {
     }
 
     // If a thread panicked while it held the lock, reads still work.
-    fn read_state(&self) -> RwLockReadGuard<'_, KeyspaceState> {
-        self.inner.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write_state(&self) -> RwLockWriteGuard<'_, KeyspaceState> {
-        self.inner.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn get(&self, key: &str) -> Option<KvRecord> {
-        self.read_state().records.get(key).cloned()
+        self.inner.read().records.get(key).cloned()
     }
 
     pub(crate) fn revision(&self) -> Revision {
-        self.read_state().revision
+        self.inner.read().revision
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.read_state().used_bytes
+        self.inner.read().used_bytes
     }
 
     pub(crate) fn list(&self, prefix: &str, after_key: Option<&str>, limit: usize) -> RecordPage {
-        let inner = self.read_state();
+        let inner = self.inner.read();
         build_page(inner.records_after(prefix, after_key), limit, inner.revision)
     }
 
@@ -99,7 +92,7 @@ impl Keyspace {
         limit: usize,
         revision: Revision,
     ) -> Result<RecordPage, CompactedError> {
-        let inner = self.read_state();
+        let inner = self.inner.read();
         let mut previous_records: BTreeMap<&str, Option<&KvRecord>> = BTreeMap::new();
         for event in inner.history.events_after(revision)?.filter(|event| event.key.starts_with(prefix)) {
             previous_records.entry(&event.key).or_insert(event.previous.as_ref());
@@ -124,20 +117,20 @@ impl Keyspace {
 
     /// Applies transactions in order, and sends their events to the watchers.
     pub(crate) fn apply(&self, txns: impl IntoIterator<Item = Txn>) -> Vec<Result<Revision, TxnConflict>> {
-        let mut inner = self.write_state();
+        let mut inner = self.inner.write();
         let results = txns.into_iter().map(|txn| inner.apply_txn(txn)).collect();
         self.published_revision.store(inner.revision, Ordering::Release);
         results
     }
 
     pub(crate) fn snapshot(&self) -> KeyspaceSnapshot {
-        let inner = self.read_state();
+        let inner = self.inner.read();
         KeyspaceSnapshot { revision: inner.revision, records: inner.records.values().cloned().collect() }
     }
 
     /// Replaces the whole state. All watches end, because the changes in between are unknown.
     pub(crate) fn restore(&self, snapshot: KeyspaceSnapshot) {
-        let mut inner = self.write_state();
+        let mut inner = self.inner.write();
         inner.watchers = WatcherGroup::default();
         inner.history = WatchHistory { compacted_revision: snapshot.revision, ..WatchHistory::default() };
         inner.revision = snapshot.revision;
@@ -149,7 +142,7 @@ impl Keyspace {
     /// Removes the past events from before the previous call, so that a burst of writes does not keep its memory.
     /// A small history stays, with which clients of a quiet cluster resume their watches after a long time.
     pub(crate) fn compact_history(&self) {
-        let KeyspaceState { history, revision, limits, .. } = &mut *self.write_state();
+        let KeyspaceState { history, revision, limits, .. } = &mut *self.inner.write();
         let expired_revision = std::mem::replace(&mut history.next_expired_revision, *revision);
         history.remove_oldest_while(|history| {
             history.bytes > limits.max_bytes / RETAINED_HISTORY_DIVISOR
@@ -159,7 +152,7 @@ impl Keyspace {
 
     /// Ends all watches. Their readers get the events that are still queued, then `None`.
     pub(crate) fn end_watches(&self) {
-        self.write_state().watchers = WatcherGroup::default();
+        self.inner.write().watchers = WatcherGroup::default();
     }
 
     pub(crate) fn watch(
@@ -167,7 +160,7 @@ impl Keyspace {
         prefix: &str,
         after_revision: Revision,
     ) -> Result<Box<dyn Watch>, CompactedError> {
-        let mut inner = self.write_state();
+        let mut inner = self.inner.write();
         let past_events = inner.history.events_under_prefix(prefix, after_revision)?;
         let (sender, queue) = mpsc::channel(inner.limits.max_unread_events.max(1));
         let prefix: Arc<str> = Arc::from(prefix);
@@ -462,7 +455,7 @@ impl Watch for KeyspaceWatch {
 
 impl Drop for KeyspaceWatch {
     fn drop(&mut self) {
-        self.keyspace.write_state().watchers.remove_watcher(&self.prefix, self.id);
+        self.keyspace.inner.write().watchers.remove_watcher(&self.prefix, self.id);
     }
 }
 

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prometheus_text::MetricsText;
 use tokio::sync::{Semaphore, oneshot, watch};
 
@@ -412,7 +413,7 @@ impl StoreInner {
     fn stop_threads(&self) {
         self.closing.store(true, Ordering::Release);
         let _ = self.commands.send(RaftCommand::Close);
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *self.threads.lock());
         if let Some(raft_thread) = threads.raft {
             let _ = raft_thread.join();
         }

@@ -5,12 +5,13 @@
 mod common;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use common::{InMemoryNetwork, create_on_leader, put_txn, start_cluster, wait_for_status, with_timeout};
 use futures::FutureExt;
+use parking_lot::{Condvar, Mutex};
 use store::{
     BootstrapError, CommitError, DiskOperation, Kv, MembershipChangeError, RaftMembershipChange, RaftRole,
     ReceiveError, Store, StoreConfig,
@@ -56,7 +57,7 @@ async fn concurrent_commits_share_syncs() {
     let mut config = StoreConfig::new(dir.path(), 1);
     config.disk_fault = Some(Arc::new(move |operation| {
         if operation == DiskOperation::Sync {
-            *counter.lock().unwrap() += 1;
+            *counter.lock() += 1;
         }
         Ok(())
     }));
@@ -70,14 +71,14 @@ async fn concurrent_commits_share_syncs() {
     let mut commits = tokio::task::unconstrained(futures::future::join_all(commits));
     {
         // The first sync waits for this lock, so the count does not depend on how fast the commits are sent.
-        let mut syncs = syncs.lock().unwrap();
+        let mut syncs = syncs.lock();
         *syncs = 0;
         assert_eq!((&mut commits).now_or_never(), None);
     }
     let mut revisions = with_timeout(commits).await;
     revisions.sort_unstable();
     assert_eq!(revisions, (1..=500).collect::<Vec<_>>());
-    let syncs = *syncs.lock().unwrap();
+    let syncs = *syncs.lock();
     assert!(syncs <= 50, "{syncs} syncs for 500 commits");
 }
 
@@ -91,7 +92,7 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     let client = tokio::spawn(async move {
         for i in 0.. {
             match leader.commit(put_txn(format!("/{i}"), format!("{i}"))).await {
-                Ok(revision) => log.lock().unwrap().push((format!("/{i}"), revision)),
+                Ok(revision) => log.lock().push((format!("/{i}"), revision)),
                 Err(_) => return,
             }
         }
@@ -102,7 +103,7 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     with_timeout(client).await.unwrap();
 
     let leader = stores[1..].iter().find(|s| s.status().borrow().leading).unwrap();
-    let acknowledged = acknowledged.lock().unwrap();
+    let acknowledged = acknowledged.lock();
     assert!(acknowledged.len() >= 20);
     for (key, revision) in acknowledged.iter() {
         let record = leader.get(key).unwrap_or_else(|| panic!("{key} was lost"));
@@ -244,15 +245,14 @@ fn make_disk_blockable(config: &mut StoreConfig) -> Arc<(Mutex<bool>, Condvar)> 
     let gate = Arc::new((Mutex::new(false), Condvar::new()));
     let inner = Arc::clone(&gate);
     config.disk_fault = Some(Arc::new(move |_| {
-        let guard = inner.0.lock().unwrap();
-        drop(inner.1.wait_while(guard, |is_blocked| *is_blocked).unwrap());
+        inner.1.wait_while(&mut inner.0.lock(), |is_blocked| *is_blocked);
         Ok(())
     }));
     gate
 }
 
 fn set_disk_blocked(gate: &(Mutex<bool>, Condvar), is_blocked: bool) {
-    *gate.0.lock().unwrap() = is_blocked;
+    *gate.0.lock() = is_blocked;
     gate.1.notify_all();
 }
 
@@ -392,7 +392,7 @@ async fn an_idle_cluster_writes_nothing() {
     for config in &mut configs {
         let counter = Arc::clone(&operations);
         config.disk_fault = Some(Arc::new(move |operation| {
-            *counter.lock().unwrap() += usize::from(operation != DiskOperation::Reserve);
+            *counter.lock() += usize::from(operation != DiskOperation::Reserve);
             Ok(())
         }));
     }
@@ -405,9 +405,9 @@ async fn an_idle_cluster_writes_nothing() {
     // The log positions of the last write are published within half a second.
     net.wait_for_messages(20).await;
     statuses.iter_mut().for_each(|s| s.mark_unchanged());
-    let (operations_before, files_before) = (*operations.lock().unwrap(), file_sizes_and_times(&dir));
+    let (operations_before, files_before) = (*operations.lock(), file_sizes_and_times(&dir));
     net.wait_for_messages(100).await;
-    assert_eq!(*operations.lock().unwrap(), operations_before);
+    assert_eq!(*operations.lock(), operations_before);
     assert_eq!(file_sizes_and_times(&dir), files_before);
     for (status, store) in statuses.iter().zip(&stores) {
         assert!(!status.has_changed().unwrap(), "{:?}", store.status().borrow());

@@ -17,10 +17,12 @@ use rustix::event::{EventfdFlags, Timespec, eventfd};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Maximum number of events that one call of epoll_wait(2) returns.
 const MAX_EVENTS: usize = 128;
@@ -60,14 +62,14 @@ pub(crate) struct WorkerInbox {
 
 impl WorkerInbox {
     pub(crate) fn send(&self, command: WorkerCommand) {
-        self.commands.lock().unwrap_or_else(PoisonError::into_inner).push(command);
+        self.commands.lock().push(command);
         // This fails only if the worker has been woken extremely often, and has not read that yet.
         let _ = rustix::io::write(&self.wake_event, &1_u64.to_ne_bytes());
     }
 
     fn receive(&self) -> Vec<WorkerCommand> {
         let _ = rustix::io::read(&self.wake_event, &mut [0; 8]);
-        std::mem::take(&mut *self.commands.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.commands.lock())
     }
 }
 

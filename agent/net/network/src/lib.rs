@@ -60,12 +60,13 @@ use crate::routing::vxlan::TunnelUnderlay;
 use crate::services::dnat::DnatState;
 use crate::services::transparent_sockets::TransparentSocketRules;
 use ipnet::{IpNet, Ipv4Net};
+use parking_lot::Mutex;
 use rtnetlink::Handle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -423,10 +424,10 @@ impl NodeNetwork {
         namespace: NetworkNamespace,
     ) -> Result<Ipv4Addr, NetworkError> {
         let _attach_lock = self.lock_attachments().await?;
-        let (address, is_new) = self.ipam().lease_address(pod_id)?;
+        let (address, is_new) = self.ipam.lock().lease_address(pod_id)?;
         let result = pods::pod_links::attach_pod(self, pod_id, address, namespace).await;
         if result.is_err() && is_new {
-            self.ipam().release_address(pod_id);
+            self.ipam.lock().release_address(pod_id);
         }
         result.map(|()| address)
     }
@@ -436,7 +437,7 @@ impl NodeNetwork {
         pods::pod_links::validate_pod_id(pod_id)?;
         let _attach_lock = self.lock_attachments().await?;
         pods::pod_links::detach_pod(&self.handle, pod_id).await?;
-        self.ipam().release_address(pod_id);
+        self.ipam.lock().release_address(pod_id);
         Ok(())
     }
 
@@ -454,13 +455,13 @@ impl NodeNetwork {
     }
 
     pub fn pod_address(&self, pod_id: &str) -> Option<Ipv4Addr> {
-        self.ipam().pod_address(pod_id)
+        self.ipam.lock().pod_address(pod_id)
     }
 
     /// The IPv4 and IPv6 addresses of the pods, by their IDs. Leases from an earlier pod CIDR are left out, because
     /// their IPv6 addresses cannot be derived.
     pub fn addresses_of_pods(&self) -> Vec<(String, Vec<IpAddr>)> {
-        let ipam = self.ipam();
+        let ipam = self.ipam.lock();
         let with_addresses = |pod_id: String| {
             let address =
                 ipam.pod_address(&pod_id).filter(|address| self.config.pod_cidr.contains(address))?;
@@ -471,12 +472,7 @@ impl NodeNetwork {
 
     /// The IDs of all pods that have an address, for garbage collection.
     pub async fn attached_pods(&self) -> Vec<String> {
-        self.ipam().pod_ids().into_iter().filter(|id| !is_probe_pod(id)).collect()
-    }
-
-    fn ipam(&self) -> MutexGuard<'_, PodIpam> {
-        // No code can panic in the middle of a change, so the data of a poisoned lock is still valid.
-        self.ipam.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ipam.lock().pod_ids().into_iter().filter(|id| !is_probe_pod(id)).collect()
     }
 }
 

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use runtime::*;
 use tokio::sync::{mpsc, watch};
 
@@ -61,7 +62,7 @@ impl FakeRuntime {
     }
 
     pub fn lock_state(&self) -> MutexGuard<'_, FakeRuntimeState> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub fn running_container_id(&self, name: &str) -> Option<String> {
@@ -276,7 +277,7 @@ impl ContainerRuntime for FakeRuntime {
                 }
                 () = exit_sender.closed() => {
                     child.kill().await.unwrap();
-                    state.lock().unwrap().killed_commands.push(spec.command);
+                    state.lock().killed_commands.push(spec.command);
                     changed.send_replace(());
                 }
             }

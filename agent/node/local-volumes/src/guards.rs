@@ -1,7 +1,8 @@
 //! The locks of a volume, which last until the agent ends.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct VolumeGuards {
@@ -9,8 +10,4 @@ pub(crate) struct VolumeGuards {
     pub transfer: Mutex<()>,
     /// The revision of the PersistentVolume at which the last changes of a move were sent.
     pub stopped_at_revision: AtomicU64,
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -18,7 +18,7 @@ use volume_copy::{CopyOrigin, CopyStore, restore_copy};
 
 use crate::directories::{RECORDS_DIR, VolumeDirectories, replace_file};
 use crate::error::{LocalVolumeError, file_error};
-use crate::guards::{VolumeGuards, lock};
+use crate::guards::VolumeGuards;
 use crate::quota;
 
 pub(crate) const COPIES_DIR: &str = ".copies";
@@ -81,7 +81,7 @@ pub(crate) fn activate(
     if epoch == 0 || !(is_outdated(read_record(directories, &volume.name)?) || store.path().exists()) {
         return Ok(());
     }
-    let _lock = lock(&guards.transfer);
+    let _lock = guards.transfer.lock();
     let (record, restored) =
         (read_record(directories, &volume.name)?, store.path().with_extension("restored"));
     let has_older_copy = store.read_info()?.is_some_and(|info| info.origin.epoch < epoch);

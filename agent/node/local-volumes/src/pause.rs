@@ -2,14 +2,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use runtime::CgroupFreezer;
 use volume_copy::VolumeWriters;
 
 use crate::directories::VolumeDirectories;
-use crate::guards::lock;
 
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -37,7 +37,7 @@ impl PodFreezer {
 
     /// Resumes the pods that an agent has left frozen when it was killed.
     pub(crate) fn thaw_all_pods(&self, state_dir: &Path) -> io::Result<()> {
-        let _lock = lock(&self.may_freeze);
+        let _lock = self.may_freeze.lock();
         let pods = sys::list_directory(&state_dir.join("pods"))
             .into_iter()
             .filter(|pod| pod.join("claims").exists());
@@ -46,7 +46,7 @@ impl PodFreezer {
 
     /// Waits for the end of a pause, and prevents further ones.
     pub(crate) fn stop_freezing(&self) {
-        *lock(&self.may_freeze) = false;
+        *self.may_freeze.lock() = false;
     }
 
     /// Calls `on_frozen` when all processes have stopped, and thaws them when that has returned.
@@ -56,7 +56,7 @@ impl PodFreezer {
         deadline: Instant,
         on_frozen: impl FnOnce() -> bool,
     ) -> io::Result<bool> {
-        let may_freeze = lock(&self.may_freeze);
+        let may_freeze = self.may_freeze.lock();
         let freeze = || {
             cgroups.iter().try_for_each(|cgroup| cgroup.set_frozen(true))?;
             for cgroup in cgroups {

@@ -6,7 +6,7 @@ mod transfer_steps;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api_client::watch::{ListWatch, ObjectEvent};
@@ -15,6 +15,7 @@ use axum::Router;
 use axum::routing::{get, post};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
 use resources::rules::local_volumes::{CLAIM_DELETED_REASON, LocalVolume};
 use sys::{Backoff, format_error_chain};
 use tokio::sync::{Semaphore, mpsc};
@@ -23,7 +24,6 @@ use tokio_util::task::AbortOnDropHandle;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
 use self::transfer_steps::RunningStep;
 use crate::error::LocalVolumeError;
-use crate::guards::lock;
 use crate::pause::PodFreezer;
 use crate::volumes::LocalVolumes;
 use crate::{handover, quota};
@@ -55,7 +55,7 @@ struct StopOnDrop(Arc<VolumeCopyService>);
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        lock(&self.0.running_steps).clear();
+        self.0.running_steps.lock().clear();
         self.0.freezer.stop_freezing();
     }
 }
@@ -153,7 +153,7 @@ impl VolumeCopyService {
             tracing::warn!(volume = volume.name, error = message, "cannot maintain volume");
             recorder.record(ApiEvent::warning("kubelet", &claim, reason, message));
         };
-        lock(&self.copy_problems).remove(&volume.name);
+        self.copy_problems.lock().remove(&volume.name);
         if let Some(bytes) = volume.size_limit {
             let (service, volume) = (self.clone(), volume.clone());
             if let Err(error) =
@@ -172,14 +172,14 @@ impl VolumeCopyService {
             tokio::time::sleep(delay).await;
             let _permit = self.copy_permits.acquire().await;
             let Err(error) = self.copy_if_unchanged(&volume, node).await else {
-                lock(&self.copy_problems).remove(&volume.name);
+                self.copy_problems.lock().remove(&volume.name);
                 backoff.reset();
                 (delay, failures) = (interval, 0);
                 continue;
             };
             let message = format!("cannot copy the volume to {node}: {}", format_error_chain(&error));
             tracing::debug!(volume = volume.name, error = message, "cannot copy volume");
-            let old_message = lock(&self.copy_problems).insert(volume.name.clone(), message.clone());
+            let old_message = self.copy_problems.lock().insert(volume.name.clone(), message.clone());
             (delay, failures) = (backoff.next_delay(), failures + 1);
             if failures == REPORTED_FAILURE_COUNT
                 || (failures > REPORTED_FAILURE_COUNT && old_message.as_ref() != Some(&message))
@@ -202,13 +202,13 @@ impl VolumeCopyService {
     }
 
     fn handle_deleted_volume(self: &Arc<Self>, name: String, is_reclaimed: bool) {
-        lock(&self.copy_problems).remove(&name);
-        lock(&self.confirmed_copies).remove(&name);
-        lock(&self.running_steps).remove(&name);
+        self.copy_problems.lock().remove(&name);
+        self.confirmed_copies.lock().remove(&name);
+        self.running_steps.lock().remove(&name);
         let volumes = self.volumes.clone();
         let delete_copy = move || {
             let guards = volumes.guards(&name);
-            let _lock = lock(&guards.transfer);
+            let _lock = guards.transfer.lock();
             for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
                 if let Err(error) = handover::copy_store(&parent.join(&name), &name).delete() {
                     tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");

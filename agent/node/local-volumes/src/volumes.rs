@@ -2,17 +2,18 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube_core::ResourceExt;
+use parking_lot::Mutex;
 use resources::rules::local_volumes::LocalVolume;
 use sys::DiskUsageCache;
 
 use crate::directories::{VolumeDirectories, VolumeHistory};
 use crate::error::LocalVolumeError;
-use crate::guards::{VolumeGuards, lock};
+use crate::guards::VolumeGuards;
 use crate::usage::{DirectoryUsage, measure_directory};
 use crate::{handover, quota};
 
@@ -38,11 +39,11 @@ impl LocalVolumes {
     }
 
     pub(crate) fn guards(&self, name: &str) -> Arc<VolumeGuards> {
-        lock(&self.guards).entry(name.to_owned()).or_default().clone()
+        self.guards.lock().entry(name.to_owned()).or_default().clone()
     }
 
     pub(crate) fn forget_volume(&self, name: &str) {
-        lock(&self.guards).remove(name);
+        self.guards.lock().remove(name);
     }
 
     /// Returns the directory on this node for the `path` of a PersistentVolume. Uses only the data directory.

@@ -18,9 +18,10 @@ mod sensors;
 mod usage;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub use disk_writes::DiskWrites;
@@ -142,7 +143,7 @@ impl MachineMonitor {
                 self.run_blocking(MonitorState::read_alarms).await;
             }
             let Some(counters) = self.run_blocking(MonitorState::read_counters).await else { return };
-            lock(&self.0.history).add_sample(counters.usage_since(&last_counters));
+            self.0.history.lock().add_sample(counters.usage_since(&last_counters));
             last_counters = counters;
         }
     }
@@ -169,7 +170,7 @@ impl MonitorState {
     }
 
     fn add_earlier_alarms(&self, current_alarms: PowerAlarms) -> PowerAlarms {
-        let mut alarms = lock(&self.alarms);
+        let mut alarms = self.alarms.lock();
         *alarms = current_alarms.with_earlier(*alarms);
         *alarms
     }
@@ -179,7 +180,7 @@ impl MonitorState {
         let (under_voltage, throttling) = (report.under_voltage, report.throttling);
         let PowerAlarms { under_voltage, throttling } =
             self.add_earlier_alarms(PowerAlarms { under_voltage, throttling });
-        let history = lock(&self.history);
+        let history = self.history.lock();
         MachineReport {
             under_voltage,
             throttling,
@@ -190,10 +191,6 @@ impl MonitorState {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -202,7 +199,7 @@ mod tests {
     async fn report_of_a_machine_without_sensors_has_only_amounts_and_history() {
         let root = tempfile::tempdir().unwrap();
         let monitor = MachineMonitor::with_system_root(root.path(), root.path());
-        lock(&monitor.0.history).add_sample(UsageSample { cpu: Some(7), ..UsageSample::default() });
+        monitor.0.history.lock().add_sample(UsageSample { cpu: Some(7), ..UsageSample::default() });
         let report = monitor.report().await;
         assert_eq!(report.last_hour, [UsageSample { cpu: Some(7), ..UsageSample::default() }]);
         assert!(report.amounts.disk_bytes > Some(0));

@@ -1,9 +1,10 @@
 //! The CPU and memory usage of this node's pods during the last hour and day. A pod needs 1.5 kB.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Sample, UsageHistory, mean};

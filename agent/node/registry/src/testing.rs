@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use api_client::ApiClient;
 use axum::Extension;
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use runtime::ImageSharing;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -90,7 +91,7 @@ impl TestApi {
                 json!({"authenticated": is_known, "user": {"username": "bob"}, "allowed": true});
             return (StatusCode::CREATED, object);
         }
-        let mut objects = self.objects.lock().unwrap();
+        let mut objects = self.objects.lock();
         let failure = |status: StatusCode| {
             let status_object = json!({"kind": "Status", "status": "Failure", "code": status.as_u16(),
                 "reason": if status == StatusCode::NOT_FOUND { "NotFound" } else { "Conflict" }, "message": ""});

@@ -33,7 +33,7 @@ mod image;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use sys::run_blocking;
@@ -124,7 +124,7 @@ fn register_container(
     containers: &ContainerSupervisor,
     spec: ContainerSpec,
 ) -> Result<Arc<ContainerEntry>, RuntimeError> {
-    let _lock = images.use_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let _lock = images.use_lock.lock();
     let find_image_layers =
         |id: &String| images.image_layers(id).ok_or_else(|| RuntimeError::NotFound(format!("image {id}")));
     let layers = find_image_layers(&spec.image)?;
@@ -163,7 +163,7 @@ impl ContainerRuntime for LibcontainerRuntime {
         let (images, containers, id) = (self.images.clone(), self.containers.clone(), id.to_owned());
         let removal = async move {
             {
-                let _lock = images.use_lock.lock().unwrap_or_else(PoisonError::into_inner);
+                let _lock = images.use_lock.lock();
                 if containers.is_image_in_use(&id) {
                     return Err(RuntimeError::NodeFailure(format!("image {id} is used by a container")));
                 }

@@ -4,10 +4,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 
 use super::*;
@@ -22,7 +22,7 @@ struct LockedWriters {
 impl VolumeWriters for LockedWriters {
     fn run_paused(&self, _: Instant, capture: &mut dyn FnMut()) -> io::Result<bool> {
         self.is_pause_requested.store(true, Ordering::SeqCst);
-        let _lock = self.lock.lock().unwrap();
+        let _lock = self.lock.lock();
         capture();
         self.is_pause_requested.store(false, Ordering::SeqCst);
         Ok(true)
@@ -104,7 +104,7 @@ impl Fixture {
                     while self.writers.is_pause_requested.load(Ordering::SeqCst) {
                         std::thread::sleep(Duration::from_millis(1));
                     }
-                    let lock = self.writers.lock.lock().unwrap();
+                    let lock = self.writers.lock.lock();
                     write(counter);
                     drop(lock);
                     std::thread::sleep(Duration::from_millis(2));

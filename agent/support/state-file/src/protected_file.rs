@@ -9,7 +9,8 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::{StateFileError, replace_through};
 
@@ -101,7 +102,7 @@ impl ProtectedFile {
         // The checksum changes if the file is written meanwhile.
         let stored_checksum =
             self.read_checksum().filter(|checksum| Some(checksum) == first_checksum.as_ref());
-        let known_content = lock(&self.known_content).clone();
+        let known_content = self.known_content.lock().clone();
         // An earlier version deletes the directory of the copies together with the file, but not the checksum.
         let has_existed =
             copy.is_some() || stored_checksum.is_some() && self.copy_path.parent().is_some_and(Path::exists);
@@ -129,9 +130,9 @@ impl ProtectedFile {
 
     /// Replaces the content. After a power cut, the file has the old or the new one.
     pub fn write(&self, content: &[u8]) -> Result<(), StateFileError> {
-        let _write_guard = lock(&self.write_lock);
+        let _write_guard = self.write_lock.lock();
         replace_through(&self.path, &self.checksum_path, content, self.mode)?;
-        *lock(&self.known_content) = Some(content.to_vec());
+        *self.known_content.lock() = Some(content.to_vec());
         // The new content is in effect. `repair` writes the copy again, and reports if that fails.
         let _ = self.update_copy_and_checksum(content);
         Ok(())
@@ -140,9 +141,9 @@ impl ProtectedFile {
     /// Rewrites whichever of the file, its copy and its checksum is damaged or missing. Returns whether this was the
     /// file itself.
     pub fn repair(&self, validate: Validator<'_>) -> Result<bool, ProtectedFileError> {
-        let _write_guard = lock(&self.write_lock);
+        let _write_guard = self.write_lock.lock();
         let Some(content) = self.read(validate)? else { return Ok(false) };
-        *lock(&self.known_content) = Some(content.clone());
+        *self.known_content.lock() = Some(content.clone());
         let is_damaged = !has_content(&self.path, &content);
         if is_damaged {
             self.keep_damaged_content();
@@ -161,8 +162,8 @@ impl ProtectedFile {
 
     /// Deletes the file last, so that it does not count as lost after a power cut.
     pub fn remove(&self) -> Result<(), StateFileError> {
-        let _write_guard = lock(&self.write_lock);
-        *lock(&self.known_content) = None;
+        let _write_guard = self.write_lock.lock();
+        *self.known_content.lock() = None;
         for path in [&self.checksum_path, &self.copy_path, &self.path] {
             let sync_directory = |()| fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all();
             match fs::remove_file(path).and_then(sync_directory) {
@@ -189,10 +190,6 @@ impl ProtectedFile {
         let (first, second) = text.strip_suffix('\n')?.split_once('\n')?;
         (first == second && !first.is_empty()).then(|| first.to_owned())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn sha256_hex(bytes: &[u8]) -> String {

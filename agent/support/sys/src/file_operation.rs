@@ -5,9 +5,10 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinError;
 
 /// Long enough for a disk that has to spin up first.
@@ -71,7 +72,7 @@ async fn run_with_timeout<T: Send + 'static>(
 }
 
 fn get_path_lock(path: &Path) -> Arc<PathLock> {
-    let mut locks = PATH_LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut locks = PATH_LOCKS.lock();
     if let Some(lock) = locks.get(path).and_then(Weak::upgrade) {
         return lock;
     }

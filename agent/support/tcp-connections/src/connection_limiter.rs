@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
@@ -111,17 +112,13 @@ impl ConnectionLimiter {
         }
     }
 
-    fn lock_connections_by_address(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.connections_by_address.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns `None` if this address already has its maximum of connections.
     fn permit_for_address(
         &self,
         permit: OwnedSemaphorePermit,
         client_address: IpAddr,
     ) -> Option<ConnectionPermit> {
-        let mut connections = self.lock_connections_by_address();
+        let mut connections = self.connections_by_address.lock();
         let count = connections.entry(client_address).or_default();
         // The permits that other addresses do not have. One of them is `permit`.
         let remaining_permits = *count + self.free_permits.available_permits() + 1;
@@ -143,7 +140,7 @@ impl ConnectionLimiter {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.record_response();
-        let mut connections = self.limiter.lock_connections_by_address();
+        let mut connections = self.limiter.connections_by_address.lock();
         if let Some(count) = connections.get_mut(&self.client_address) {
             *count -= 1;
             if *count == 0 {
@@ -237,7 +234,7 @@ mod tests {
         assert!(take_permits(&limiter, [10, 0, 0, 1]).is_empty());
         drop(permits);
         assert_eq!(limiter.free_permits.available_permits(), 100);
-        assert!(limiter.lock_connections_by_address().is_empty());
+        assert!(limiter.connections_by_address.lock().is_empty());
         assert_eq!(take_permits(&limiter, [10, 0, 0, 1]).len(), 50);
     }
 

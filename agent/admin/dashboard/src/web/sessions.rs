@@ -2,9 +2,9 @@
 //! ports of a node, so other programs there see it.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use http::{HeaderMap, HeaderValue, header};
+use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
 use crate::VisitorAddress;
@@ -36,7 +36,7 @@ impl SessionStore {
     /// Starts a session, and returns its ID.
     pub(crate) fn start(&self, token: &str, client: Option<VisitorAddress>) -> u128 {
         let id = rand::random();
-        let mut sessions = self.lock();
+        let mut sessions = self.0.lock();
         if sessions.len() >= MAX_SESSIONS {
             sessions.pop_front();
         }
@@ -47,7 +47,7 @@ impl SessionStore {
     /// Ends the session of a request.
     pub(crate) fn end(&self, headers: &HeaderMap) {
         let Some(id) = session_id(headers) else { return };
-        self.lock().retain(|session| !session.has_id(id));
+        self.0.lock().retain(|session| !session.has_id(id));
     }
 
     /// Returns the token of a request: from the header that programs send, or from the browser's session.
@@ -61,13 +61,9 @@ impl SessionStore {
             return Some(token.trim()).filter(|token| is_token(token)).map(str::to_owned);
         }
         let id = session_id(headers)?;
-        let sessions = self.lock();
+        let sessions = self.0.lock();
         let session = sessions.iter().find(|session| session.has_id(id) && session.client == client)?;
         Some(session.token.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Session>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -121,7 +117,7 @@ mod tests {
         for _ in 0..=MAX_SESSIONS {
             sessions.start("abc", None);
         }
-        assert_eq!(sessions.lock().len(), MAX_SESSIONS);
+        assert_eq!(sessions.0.lock().len(), MAX_SESSIONS);
     }
 
     #[test]

@@ -3,9 +3,9 @@
 
 use api_client::{ApiClient, ApiError};
 use http::{Request, header};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -72,7 +72,7 @@ impl TokenClient {
         permission: RequiredPermission,
     ) -> Result<bool, TokenError> {
         let key = (token.to_owned(), permission);
-        let accepted_for = self.accepted_tokens().get(&key).map(Instant::elapsed);
+        let accepted_for = self.accepted_tokens.lock().get(&key).map(Instant::elapsed);
         if accepted_for.is_some_and(|age| age < RECHECK_INTERVAL) {
             return Ok(true);
         }
@@ -84,18 +84,14 @@ impl TokenClient {
             }
             Err(TokenError::ApiUnavailable) if accepted_for.is_some_and(|age| age < OUTAGE_GRACE) => Ok(true),
             result => {
-                self.accepted_tokens().remove(&key);
+                self.accepted_tokens.lock().remove(&key);
                 result.map(|_| false)
             }
         }
     }
 
-    fn accepted_tokens(&self) -> std::sync::MutexGuard<'_, HashMap<(String, RequiredPermission), Instant>> {
-        self.accepted_tokens.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remember_token(&self, key: (String, RequiredPermission)) {
-        let mut tokens = self.accepted_tokens();
+        let mut tokens = self.accepted_tokens.lock();
         tokens.retain(|_, accepted_at| accepted_at.elapsed() < OUTAGE_GRACE);
         if tokens.len() >= MAX_ACCEPTED_TOKENS
             && let Some(oldest) = tokens.iter().min_by_key(|(_, time)| **time).map(|(key, _)| key.clone())

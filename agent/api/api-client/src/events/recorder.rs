@@ -102,12 +102,13 @@ async fn write_event(client: &ApiClient, write: EventWrite, aggregator: &mut Eve
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use bytes::Bytes;
     use http::{Method, Request, Response};
     use http_body_util::Full;
     use k8s_openapi::api::core::v1::Pod;
+    use parking_lot::Mutex;
     use tokio::time::sleep;
 
     use super::*;
@@ -119,7 +120,7 @@ mod tests {
         let method_log = methods.clone();
         let client = ApiClient::new(tower::service_fn(move |request: Request<Full<Bytes>>| {
             let code = if request.method() == Method::PATCH { patch_code } else { 201 };
-            method_log.lock().unwrap().push(request.method().clone());
+            method_log.lock().push(request.method().clone());
             async move {
                 sleep(delay).await;
                 let body = json!({"code": code}).to_string();
@@ -147,7 +148,7 @@ mod tests {
                 recorder.record(pod_event("m".to_owned()));
             }
             sleep(Duration::from_secs(3600)).await;
-            assert_eq!(*methods.lock().unwrap(), expected, "{patch_code}");
+            assert_eq!(*methods.lock(), expected, "{patch_code}");
         }
     }
 
@@ -161,6 +162,6 @@ mod tests {
         }
         assert_eq!(recorder.queue.capacity(), 0);
         sleep(2 * WRITE_TIMEOUT - Duration::from_secs(1)).await;
-        assert_eq!(methods.lock().unwrap().len(), 2, "the second write starts after the first timeout");
+        assert_eq!(methods.lock().len(), 2, "the second write starts after the first timeout");
     }
 }

@@ -1,9 +1,10 @@
 //! Tracks the failing watches of a node, for its Ready condition.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The watches of a node that currently fail. Clones share the state.
@@ -20,7 +21,7 @@ impl WatchHealth {
     /// Describes, for users, the first watch that has failed for at least `limit`. Time before
     /// `reachable_since` does not count: no watch works while the API server is unreachable.
     pub fn describe_stalled_watch(&self, reachable_since: Instant, limit: Duration) -> Option<String> {
-        let failures = self.lock();
+        let failures = self.0.lock();
         let is_stalled = |failure: &WatchFailure| failure.since.max(reachable_since).elapsed() >= limit;
         let (watch_name, failure) = failures.iter().find(|(_, failure)| is_stalled(failure))?;
         Some(format!("the watch of {watch_name} does not work: {}", failure.reason))
@@ -28,10 +29,6 @@ impl WatchHealth {
 
     pub(crate) fn new_reporter(&self, watch_name: &str) -> WatchReporter {
         WatchReporter { health: self.clone(), watch_name: watch_name.into() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, WatchFailure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -43,7 +40,7 @@ pub(crate) struct WatchReporter {
 
 impl WatchReporter {
     pub(crate) fn report_failure(&self, reason: String) {
-        let mut failures = self.health.lock();
+        let mut failures = self.health.0.lock();
         match failures.get_mut(&self.watch_name) {
             Some(failure) => failure.reason = reason,
             None => {
@@ -53,7 +50,7 @@ impl WatchReporter {
     }
 
     pub(crate) fn report_success(&self) {
-        let failure = self.health.lock().remove(&self.watch_name);
+        let failure = self.health.0.lock().remove(&self.watch_name);
         if let Some(failure) = failure {
             let after = format_args!("{:.1?}", failure.since.elapsed());
             tracing::debug!(watch = %self.watch_name, after, "resumed watch");
@@ -63,7 +60,7 @@ impl WatchReporter {
 
 impl Drop for WatchReporter {
     fn drop(&mut self) {
-        self.health.lock().remove(&self.watch_name);
+        self.health.0.lock().remove(&self.watch_name);
     }
 }
 

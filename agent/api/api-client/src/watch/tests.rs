@@ -1,7 +1,7 @@
 //! Tests against a fake API server. Tokio's clock is paused, so waiting takes no real time.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
@@ -9,6 +9,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use k8s_openapi::api::core::v1::ConfigMap;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -91,10 +92,6 @@ impl FaultyApiServer {
         Self { state: Arc::new(Mutex::new(state)), watch_breaker: Arc::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, FaultyApiState> {
-        self.state.lock().unwrap()
-    }
-
     fn new_list_watch(&self) -> ListWatch<ConfigMap> {
         let server = self.clone();
         let service = tower::service_fn(move |request: Request<Full<Bytes>>| {
@@ -105,7 +102,7 @@ impl FaultyApiServer {
     }
 
     fn handle_request(&self, request: &Request<Full<Bytes>>) -> std::io::Result<FakeResponse> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.requests += 1;
         if let Some(fault) = state.outage {
             return fault.to_response();
@@ -138,7 +135,7 @@ impl FaultyApiServer {
 
     /// Changes the objects, and expires all older resourceVersions.
     fn replace_objects_and_history(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.object_names = vec!["b".into()];
         state.revision += 100;
         state.oldest_revision = state.revision;
@@ -179,18 +176,18 @@ async fn objects_are_current_within_ten_seconds_after_any_outage() {
             wait_for_listed_object(&mut watch, "a").await;
             // Wait until the watch is open and sends no more events.
             assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err());
-            server.lock().outage = Some(outage);
+            server.state.lock().outage = Some(outage);
             server.watch_breaker.send_replace(());
-            let (outage_start, previous_requests) = (Instant::now(), server.lock().requests);
+            let (outage_start, previous_requests) = (Instant::now(), server.state.lock().requests);
             discard_events(&mut watch, Duration::from_secs(60)).await;
             assert!(
                 health.describe_stalled_watch(outage_start, Duration::from_secs(20)).is_some(),
                 "{outage:?}"
             );
-            let requests = server.lock().requests - previous_requests;
+            let requests = server.state.lock().requests - previous_requests;
             assert!((20..60).contains(&requests), "{outage:?}: {requests} requests in a minute");
             server.replace_objects_and_history();
-            server.lock().outage = None;
+            server.state.lock().outage = None;
             let recovery = timeout(RECOVERY_TIMEOUT, wait_for_listed_object(&mut watch, "b")).await;
             assert!(recovery.is_ok(), "after {outage:?}, expired as {expired_watch_fault:?}");
             assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err(), "the watch is open");
@@ -208,22 +205,22 @@ async fn broken_watch_resumes_without_a_new_list() {
     server.watch_breaker.send_replace(());
     assert!(matches!(watch.next().await, Err(ListWatchError::WatchFailed(_))));
     assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err(), "there is nothing new");
-    assert_eq!(server.lock().requests, 3, "a list and two watches");
+    assert_eq!(server.state.lock().requests, 3, "a list and two watches");
 }
 
 #[tokio::test(start_paused = true)]
 async fn server_that_refuses_watches_is_not_flooded() {
     let server = FaultyApiServer::new(ServerFault::ErrorEvent(410));
-    server.lock().oldest_revision = u64::MAX;
+    server.state.lock().oldest_revision = u64::MAX;
     let mut watch = server.new_list_watch();
     discard_events(&mut watch, Duration::from_secs(60)).await;
-    assert!(server.lock().requests < 120, "a list and a watch every two seconds");
+    assert!(server.state.lock().requests < 120, "a list and a watch every two seconds");
 }
 
 #[tokio::test(start_paused = true)]
 async fn readers_share_one_watch_and_its_objects() {
     let server = FaultyApiServer::new(ServerFault::Status(410));
-    server.lock().object_names = (0..1000).map(|number| format!("object-{number}")).collect();
+    server.state.lock().object_names = (0..1000).map(|number| format!("object-{number}")).collect();
     let [mut first, mut second, unused] = SharedWatch::start(server.new_list_watch());
     drop(unused);
     let mut shared_objects = 0;
@@ -241,5 +238,5 @@ async fn readers_share_one_watch_and_its_objects() {
     sleep(Duration::from_secs(5)).await;
     drop((first, second));
     sleep(2 * WATCH_SILENCE_TIMEOUT).await;
-    assert_eq!(server.lock().requests, 2, "a list and a watch");
+    assert_eq!(server.state.lock().requests, 2, "a list and a watch");
 }

@@ -26,12 +26,13 @@ use event::{anonymous_user, micro_time_now, new_event};
 use http::{Request, Response, header};
 use http_body_util::BodyExt;
 use log::RotatingLogFile;
+use parking_lot::Mutex;
 use policy::{AuditDecision, AuditLevel, AuditStage};
 use serde_json::{Map, Value, json};
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 
 /// Larger events are written without the request and response objects.
@@ -166,14 +167,14 @@ impl AuditTrail {
 
     pub fn record_impersonation(&self, user: &User) {
         if let Some(record) = &self.0 {
-            record.lock_event().insert("impersonatedUser".to_owned(), user.to_user_info());
+            record.event.lock().insert("impersonatedUser".to_owned(), user.to_user_info());
         }
     }
 
     /// Adds the object that the client sent, and its name if the URL has none.
     pub fn record_request_object(&self, object: &Value) {
         let Some(record) = &self.0 else { return };
-        let mut event = record.lock_event();
+        let mut event = record.event.lock();
         if let Some(Value::Object(about)) = event.get_mut("objectRef") {
             for field in ["namespace", "name", "uid", "resourceVersion"] {
                 let value = str_at(object, &format!("/metadata/{field}"));
@@ -199,7 +200,7 @@ impl AuditTrail {
                 response_status[field] = value.clone();
             }
         }
-        record.lock_event().insert("responseStatus".to_owned(), response_status);
+        record.event.lock().insert("responseStatus".to_owned(), response_status);
         if record.is_streaming && status.is_none() {
             self.log_stage(AuditStage::ResponseStarted).await;
             // The body holds the trail, so the event is completed when the body is dropped.
@@ -219,7 +220,7 @@ impl AuditTrail {
     async fn record_response_object(&self, response: Response<Body>) -> Response<Body> {
         let wanted = |record: &Arc<AuditedRequest>| record.decision.level == AuditLevel::RequestResponse;
         let Some(record) = self.0.as_ref().filter(|record| wanted(record)) else { return response };
-        if !record.lock_event().contains_key("objectRef") {
+        if !record.event.lock().contains_key("objectRef") {
             return response;
         }
         let (parts, body) = response.into_parts();
@@ -227,7 +228,7 @@ impl AuditTrail {
         if size.is_none_or(|size| size > MAX_EVENT_BYTES as u64)
             || parts.headers.contains_key(header::CONTENT_ENCODING)
         {
-            record.lock_event().remove("requestObject");
+            record.event.lock().remove("requestObject");
             record.annotations.add(TRUNCATED_ANNOTATION, "true");
             return Response::from_parts(parts, body);
         }
@@ -242,7 +243,7 @@ impl AuditTrail {
             request_body::decode_body(&request_body::media_type(&parts.headers), &bytes, MAX_EVENT_BYTES)
         {
             let logged_object = record.copy_for_log(&object);
-            record.lock_event().insert("responseObject".to_owned(), logged_object);
+            record.event.lock().insert("responseObject".to_owned(), logged_object);
         }
         Response::from_parts(parts, Body::from(bytes))
     }
@@ -258,10 +259,6 @@ impl AuditTrail {
 const TRUNCATED_ANNOTATION: &str = "audit.k8s.io/truncated";
 
 impl AuditedRequest {
-    fn lock_event(&self) -> MutexGuard<'_, Map<String, Value>> {
-        self.event.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Copies an object, without `managedFields` if the policy omits them.
     fn copy_for_log(&self, object: &Value) -> Value {
         let mut copy = object.clone();
@@ -280,7 +277,7 @@ impl AuditedRequest {
     /// Returns the event as JSON for `stage`, or `None` if the policy omits that stage or the event was
     /// already completed.
     fn serialize_event(&self, stage: AuditStage) -> Option<Vec<u8>> {
-        let mut event = self.lock_event();
+        let mut event = self.event.lock();
         let previous_stage = event.insert("stage".to_owned(), stage.name().into());
         if previous_stage.is_some_and(|told| told == AuditStage::ResponseComplete.name()) {
             event.insert("stage".to_owned(), AuditStage::ResponseComplete.name().into());

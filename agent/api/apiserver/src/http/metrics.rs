@@ -6,10 +6,10 @@ pub use requests::ClientCertificateExpiry;
 pub(super) use requests::TerminatedRequest;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use axum::body::Body;
 use http::{HeaderValue, Request, Response, header};
+use parking_lot::Mutex;
 use procfs::process::Process;
 use prometheus_text::{MetricDescriptor, MetricsText, format_labels};
 use requests::RequestMetrics;
@@ -35,7 +35,7 @@ pub(crate) struct ApiServerMetrics {
 
 impl ApiServerMetrics {
     pub fn set_component_metrics(&self, append: AppendMetrics) {
-        *self.append_component_metrics.lock().unwrap_or_else(PoisonError::into_inner) = Some(append);
+        *self.append_component_metrics.lock() = Some(append);
     }
 
     /// Answers `/metrics`.
@@ -57,7 +57,7 @@ impl ApiServerMetrics {
             append_api_service_availability(&mut text, storage);
             append_process_metrics(&mut text);
             append_audit_metrics(&mut text, config);
-            let components = self.append_component_metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            let components = self.append_component_metrics.lock();
             if let Some(append) = components.as_ref() {
                 append(&mut text);
             }

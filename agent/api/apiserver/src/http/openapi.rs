@@ -24,8 +24,10 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufWriter};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// Media type of OpenAPI v2 as protobuf, the only one that kubectl before 1.27 accepts.
 const OPENAPI_V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
@@ -64,26 +66,26 @@ impl OpenApiDocuments {
         if let Some(gzip) = self.get_cached(name, kinds_hash) {
             return Ok(gzip);
         }
-        let _build = self.build.lock().unwrap_or_else(PoisonError::into_inner);
+        let _build = self.build.lock();
         // Another request may have built the document in the meantime.
         if let Some(gzip) = self.get_cached(name, kinds_hash) {
             return Ok(gzip);
         }
         let gzip = compress_document(write)?;
         let document = CachedDocument { kinds_hash, gzip: gzip.clone() };
-        lock_cache(&self.cache).insert(name.to_owned(), document);
+        self.cache.lock().insert(name.to_owned(), document);
         let (cache, name) = (Arc::downgrade(&self.cache), name.to_owned());
         tokio::spawn(async move {
             tokio::time::sleep(DOCUMENT_CACHE_TTL).await;
             if let Some(cache) = cache.upgrade() {
-                lock_cache(&cache).remove(&name);
+                cache.lock().remove(&name);
             }
         });
         Ok(gzip)
     }
 
     fn get_cached(&self, name: &str, kinds_hash: u64) -> Option<Bytes> {
-        let cache = lock_cache(&self.cache);
+        let cache = self.cache.lock();
         cache
             .get(name)
             .filter(|document| document.kinds_hash == kinds_hash)
@@ -165,10 +167,6 @@ impl OpenApiDocuments {
         let document = tokio::task::spawn_blocking(build).await.map_err(Status::internal_error)??;
         respond_with_document(headers, "application/json", document)
     }
-}
-
-fn lock_cache(cache: &Mutex<DocumentCache>) -> MutexGuard<'_, DocumentCache> {
-    cache.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns a hash of what documents contain of the custom kinds among these.

@@ -1,8 +1,9 @@
 //! Measures how long a request waits for admission webhooks. The server's service level excludes that time.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 tokio::task_local! {
@@ -30,11 +31,7 @@ impl WebhookTime {
     }
 
     pub fn total(&self) -> Duration {
-        self.lock().total
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WebhookCalls> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().total
     }
 }
 
@@ -42,7 +39,7 @@ impl WebhookCallTimer {
     /// Returns `None` outside a request, such as for writes at the server's start.
     pub fn start() -> Option<Self> {
         let time = CURRENT_TIME.try_with(WebhookTime::clone).ok()?;
-        let mut calls = time.lock();
+        let mut calls = time.0.lock();
         calls.running += 1;
         calls.waiting_since.get_or_insert_with(Instant::now);
         drop(calls);

@@ -1,7 +1,8 @@
 //! A cache of values that were parsed from records of the store. An entry is valid until its record changes.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use store::{KvRecord, Revision};
 
 pub(crate) struct RecordCache<T: ?Sized>(Mutex<CachedRecords<T>>);
@@ -15,20 +16,16 @@ impl<T: ?Sized> Default for RecordCache<T> {
 }
 
 impl<T: ?Sized> RecordCache<T> {
-    fn lock(&self) -> MutexGuard<'_, CachedRecords<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the cached value of a record, or calls `read` if the record is new or has changed.
     pub fn get_or_read(&self, record: &KvRecord, read: impl FnOnce() -> Arc<T>) -> Arc<T> {
         if let Some((_, cached_value)) =
-            self.lock().get(&record.key).filter(|(revision, _)| *revision == record.mod_revision)
+            self.0.lock().get(&record.key).filter(|(revision, _)| *revision == record.mod_revision)
         {
             return Arc::clone(cached_value);
         }
         // Do not hold the lock here, because large records take long to parse.
         let value = read();
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         let entry = entries
             .entry(Arc::clone(&record.key))
             .or_insert_with(|| (record.mod_revision, Arc::clone(&value)));
@@ -42,7 +39,7 @@ impl<T: ?Sized> RecordCache<T> {
 
     /// Removes the entries of deleted records. `records` are all that still exist.
     pub fn retain_existing(&self, records: &[KvRecord]) {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         if entries.len() > records.len() {
             entries.retain(|key, _| records.iter().any(|record| record.key == *key));
         }

@@ -1,8 +1,7 @@
 //! Refuses writes when a store has reached its quota or the disks are full. Deletions continue, and so do the
 //! writes that keep nodes and running applications alive.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use store::{CommitError, DiskSpace, Kv, KvWrite, Revision, StoreSpace, Txn, record_size};
 use tokio::sync::Semaphore;
 
@@ -131,7 +130,7 @@ impl WriteLimits {
 
     /// Returns the size up to which maintenance may add data, or `None` while the store is below its quota.
     fn update_headroom(&self, space: StoreSpace) -> Option<u64> {
-        let mut exceeded = self.exceeded_quota.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut exceeded = self.exceeded_quota.lock();
         let earlier_size =
             exceeded.filter(|(quota, _)| Some(*quota) == space.quota_bytes).map(|(_, size)| size);
         let smallest_size = earlier_size.unwrap_or(u64::MAX).min(space.used_bytes);

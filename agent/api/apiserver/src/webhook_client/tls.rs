@@ -1,13 +1,14 @@
 //! TLS configurations for outgoing connections. Servers are verified with a CA bundle, with the system's CAs,
 //! or, where upstream does not verify them either, not at all.
 
+use parking_lot::Mutex;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, Error};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tls_trust::{
     AcceptAnyServerCertificate, TrustError, TrustedCertificates, client_config_builder, load_certified_key,
 };
@@ -55,7 +56,7 @@ impl TlsClientConfigs {
     /// empty.
     pub fn for_ca_bundle(&self, bundle: &[u8]) -> Result<Arc<ClientConfig>, TlsConfigError> {
         let find_config = |map: &HashMap<Vec<u8>, Arc<ClientConfig>>| map.get(bundle).cloned();
-        if let Some(config) = find_config(&self.by_ca_bundle.lock().unwrap_or_else(PoisonError::into_inner)) {
+        if let Some(config) = find_config(&self.by_ca_bundle.lock()) {
             return Ok(config);
         }
         let trusted = if bundle.is_empty() {
@@ -64,7 +65,7 @@ impl TlsClientConfigs {
             TrustedCertificates::new(parse_certificates(bundle)?).map_err(TlsConfigError::InvalidRoots)?
         };
         let config = Arc::new(self.build_client_config(trusted));
-        let mut map = self.by_ca_bundle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut map = self.by_ca_bundle.lock();
         if map.len() >= MAX_CACHED_CONFIGS {
             map.clear();
         }

@@ -3,11 +3,11 @@
 use super::*;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
-use std::sync::Mutex;
 use tokio::net::TcpListener;
 
 const ADMISSION_API_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -63,7 +63,7 @@ impl FakeWebhook {
                                     std::future::pending::<()>().await;
                                 }
                                 response["uid"] = review_request["uid"].clone();
-                                requests.lock().unwrap().push(review_request);
+                                requests.lock().push(review_request);
                                 review = json!({"kind": review["kind"], "apiVersion": review["apiVersion"], "response": response});
                                 Ok::<_, hyper::Error>(http::Response::new(Body::from(review.to_string())))
                             }
@@ -91,7 +91,7 @@ impl FakeWebhook {
 
     /// Returns the review requests since the last call.
     pub(super) fn take_requests(&self) -> Vec<Value> {
-        std::mem::take(&mut *self.recorded_requests.lock().unwrap())
+        std::mem::take(&mut *self.recorded_requests.lock())
     }
 }
 

@@ -23,7 +23,7 @@ type WatchChunks = mpsc::UnboundedReceiver<Result<String, Infallible>>;
 /// Answers discovery and watch requests. The response to any other request describes that request as JSON.
 async fn handle_extension_request(
     request: Request<hyper::body::Incoming>,
-    watch_chunks: Arc<std::sync::Mutex<Option<WatchChunks>>>,
+    watch_chunks: Arc<parking_lot::Mutex<Option<WatchChunks>>>,
 ) -> http::Response<Body> {
     if request.uri().path() == "/apis/fish.example.com/v1" {
         let verbs = ["get", "list", "watch"];
@@ -33,7 +33,7 @@ async fn handle_extension_request(
         return http::Response::new(Body::from(list.to_string()));
     }
     if request.uri().query() == Some("watch=true") {
-        let chunks = watch_chunks.lock().unwrap().take().unwrap();
+        let chunks = watch_chunks.lock().take().unwrap();
         let chunks =
             futures::stream::unfold(chunks, async |mut receiver| Some((receiver.recv().await?, receiver)));
         return http::Response::new(Body::from_stream(chunks));
@@ -59,7 +59,7 @@ async fn start_extension_server(
         server_tls_config_for_clients(CertificateKind::CaSigned, "sea.default.svc", Some(client_ca));
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let (sender, chunks) = mpsc::unbounded_channel();
-    let watch_chunks = Arc::new(std::sync::Mutex::new(Some(chunks)));
+    let watch_chunks = Arc::new(parking_lot::Mutex::new(Some(chunks)));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (acceptor, watch_chunks) = (acceptor.clone(), Arc::clone(&watch_chunks));

@@ -2,8 +2,8 @@
 
 use super::*;
 use hyper::service::service_fn;
+use parking_lot::Mutex;
 use std::convert::Infallible;
-use std::sync::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A fake kubelet that records request paths, answers with a log line, and echoes upgraded streams.
@@ -19,7 +19,7 @@ impl FakeKubelet {
         self,
         mut request: Request<hyper::body::Incoming>,
     ) -> Result<http::Response<Body>, Infallible> {
-        self.requested_paths.lock().unwrap().push(format!("{} {}", request.method(), request.uri()));
+        self.requested_paths.lock().push(format!("{} {}", request.method(), request.uri()));
         assert!(!request.headers().contains_key(header::AUTHORIZATION));
         assert!(!format!("{:?}", request.headers()).contains("bearer"));
         if request.uri() == "/stats/summary?only_cpu_and_memory=true" {
@@ -74,7 +74,7 @@ async fn logs_are_read_from_the_kubelet() {
         server.get(&format!("{PODS_PATH}/web/log?follow=true&tailLines=5")).await.expect_code(200),
         "a line\n"
     );
-    let requested_paths = kubelet.requested_paths.lock().unwrap().clone();
+    let requested_paths = kubelet.requested_paths.lock().clone();
     assert_eq!(requested_paths, ["GET /containerLogs/default/web/main?follow=true&tailLines=5"]);
 }
 
@@ -142,6 +142,6 @@ async fn exec_attach_and_port_forward_relay_data_both_ways() {
         stream.read_exact(&mut word).await.unwrap();
         assert_eq!(&word, b"ping");
     }
-    let requested_paths = kubelet.requested_paths.lock().unwrap().clone();
+    let requested_paths = kubelet.requested_paths.lock().clone();
     assert_eq!(requested_paths, expected);
 }

@@ -1,7 +1,7 @@
 //! Tests of namespaces and their content.
 
 use super::*;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use store::{
     CommitError, CompactedError, Kv, KvRecord, KvWrite, Precondition, RecordPage, Revision, Txn, Watch,
@@ -79,7 +79,7 @@ impl Kv for InterruptedStore {
 
     async fn commit(&self, txn: Txn) -> Result<Revision, CommitError> {
         if txn.writes.iter().any(|w| w.key.starts_with("/registry/core/pods/home/")) {
-            let earlier_transaction = self.earlier_transaction.lock().unwrap().take();
+            let earlier_transaction = self.earlier_transaction.lock().take();
             if let Some(earlier_transaction) = earlier_transaction {
                 self.inner.commit(earlier_transaction).await?;
             }
@@ -104,7 +104,7 @@ async fn server_with_concurrent_namespace_change(new_namespace: Option<Value>) -
     server.create_object("/api/v1/namespaces", json!({"metadata": {"name": "home"}})).await;
     let key = "/registry/core/namespaces/home".to_owned();
     let value = new_namespace.map(|object| object.to_string().into());
-    *store.earlier_transaction.lock().unwrap() =
+    *store.earlier_transaction.lock() =
         Some(Txn { writes: vec![KvWrite { key, precondition: Precondition::Any, value }] });
     server
 }

@@ -255,5 +255,5 @@ async fn permission_for_logs_of_nodes_allows_only_the_log_of_the_agent() {
     for path in ["n1/proxy/pods", "n1:80/proxy/logs/bramble", "n1/proxy/pods/proxy/logs/bramble"] {
         assert_eq!(send(Method::GET, path).await, 403, "{path}");
     }
-    assert_eq!(*kubelet.requested_paths.lock().unwrap(), ["GET /logs/bramble"]);
+    assert_eq!(*kubelet.requested_paths.lock(), ["GET /logs/bramble"]);
 }

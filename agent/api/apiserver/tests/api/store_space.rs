@@ -1,7 +1,7 @@
 //! What the API accepts while the store is at its quota or the disks are full.
 
 use super::*;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use store::{CommitError, CompactedError, DiskSpace, KvRecord, RecordPage, Revision, StoreSpace, Txn, Watch};
 
 /// A store whose quota and disk the test sets.
@@ -36,7 +36,7 @@ impl Kv for LimitedStore {
     }
 
     fn space(&self) -> StoreSpace {
-        let (quota_bytes, disk) = *self.limits.lock().unwrap();
+        let (quota_bytes, disk) = *self.limits.lock();
         StoreSpace { quota_bytes, disk, ..self.inner.space() }
     }
 
@@ -66,7 +66,7 @@ async fn send_as(server: &TestApiServer, user: &User, method: Method, path: &str
 #[tokio::test]
 async fn growth_is_refused_at_the_quota_after_warnings_until_objects_are_deleted() {
     let (server, store) = server_with_limited_store().await;
-    *store.limits.lock().unwrap() = (Some(1 << 20), DiskSpace::Available);
+    *store.limits.lock() = (Some(1 << 20), DiskSpace::Available);
     let create = async |name: &str| {
         server.post(CONFIG_MAPS_PATH, config_map_manifest(name, &"x".repeat(100_000))).await
     };
@@ -107,7 +107,7 @@ async fn deletions_and_nodes_continue_without_space() {
             pod["spec"]["nodeName"] = "n1".into();
             server.create_object(PODS_PATH, pod).await;
         }
-        *store.limits.lock().unwrap() = limits;
+        *store.limits.lock() = limits;
 
         let (_, message) = server.post(PODS_PATH, pod_manifest("new")).await.expect_failure(507);
         assert!(message.contains(reason), "{message}");

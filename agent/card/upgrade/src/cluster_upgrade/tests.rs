@@ -1,11 +1,12 @@
 //! Upgrades clusters whose API and agents are simulated. The agents download and verify real bundles.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path as UrlPath, State};
 use axum::routing::get;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::source::{location_for_board, read_head};
@@ -40,7 +41,7 @@ impl SimulatedCluster {
     /// Returns the last line of the output, or the error.
     async fn upgrade(&self, source: ClusterUpdateSource) -> Result<String, String> {
         let list_nodes = |State(cluster): State<Self>| async move {
-            let items: Vec<Value> = cluster.nodes.lock().unwrap().values().cloned().collect();
+            let items: Vec<Value> = cluster.nodes.lock().values().cloned().collect();
             Json(json!({"metadata": {}, "items": items}))
         };
         let get_node = |State(cluster): State<Self>, UrlPath(name): UrlPath<String>| async move {
@@ -59,12 +60,12 @@ impl SimulatedCluster {
             allow_older: false,
         };
         let last_line = Mutex::new(String::new());
-        let result = upgrade.run(ApiClient::new(router), &|line| *last_line.lock().unwrap() = line).await;
-        result.map(|()| last_line.into_inner().unwrap()).map_err(|error| sys::format_error_chain(&error))
+        let result = upgrade.run(ApiClient::new(router), &|line| *last_line.lock() = line).await;
+        result.map(|()| last_line.into_inner()).map_err(|error| sys::format_error_chain(&error))
     }
 
     fn node(&self, name: &str) -> Value {
-        self.nodes.lock().unwrap()[name].clone()
+        self.nodes.lock()[name].clone()
     }
 
     fn os_image(&self, name: &str) -> String {
@@ -73,14 +74,14 @@ impl SimulatedCluster {
 
     fn set_request(&self, name: &str, request: &UpgradeRequest, progress: UpgradeProgress) {
         let status = UpgradeStatus { id: request.id.clone(), boot: "x".into(), slot: "b".into(), progress };
-        self.nodes.lock().unwrap().get_mut(name).unwrap()["metadata"]["annotations"] = json!({
+        self.nodes.lock().get_mut(name).unwrap()["metadata"]["annotations"] = json!({
             UPGRADE_REQUEST_ANNOTATION: json!(request).to_string(),
             UPGRADE_STATUS_ANNOTATION: json!(status).to_string(),
         });
     }
 
     fn take_requests(&self) -> Vec<(String, String)> {
-        std::mem::take(&mut self.requests.lock().unwrap())
+        std::mem::take(&mut self.requests.lock())
     }
 }
 
@@ -93,13 +94,13 @@ async fn patch_node(
     let patch: Value = serde_json::from_slice(&body).unwrap();
     if let Some(request) = patch["metadata"]["annotations"][UPGRADE_REQUEST_ANNOTATION].as_str() {
         let request: UpgradeRequest = serde_json::from_str(request).unwrap();
-        cluster.requests.lock().unwrap().push((name.clone(), request.from.clone()));
+        cluster.requests.lock().push((name.clone(), request.from.clone()));
         let os_image = cluster.os_image(&name);
         let board = os_image.trim_end_matches(')').rsplit_once('(').unwrap().1;
         let bundle = read_head(&location_for_board(&request.from, board), 1 << 24).await.unwrap();
         let manifest = update_bundle::read_signed_manifest(bundle.as_slice(), &cluster.keys).unwrap();
         assert!(manifest.board == board && bundle.len() as u64 > manifest.total_size());
-        cluster.nodes.lock().unwrap().get_mut(&name).unwrap()["status"]["nodeInfo"]["osImage"] =
+        cluster.nodes.lock().get_mut(&name).unwrap()["status"]["nodeInfo"]["osImage"] =
             format!("Bramble {} ({board})", manifest.version).into();
         cluster.set_request(&name, &request, UpgradeProgress::Done);
     }

@@ -1,9 +1,10 @@
 //! Tracks which nodes are alive. The leader derives this from the Leases that nodes renew every few seconds.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use store::Kv;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -42,7 +43,7 @@ impl NodeHealth {
 
     fn record_heartbeat(&self, name: &str) {
         let now = Instant::now();
-        let mut heartbeats = self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut heartbeats = self.heartbeats.lock();
         let entry = heartbeats
             .entry(name.to_owned())
             .or_insert(HeartbeatTimes { healthy_since: now, last_heartbeat: now });
@@ -57,7 +58,7 @@ impl NodeHealth {
     pub fn expect_first_heartbeat(&self, name: &str) {
         let now = Instant::now();
         let last_heartbeat = now.checked_sub(self.grace_period + Duration::from_millis(1)).unwrap_or(now);
-        let mut heartbeats = self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut heartbeats = self.heartbeats.lock();
         heartbeats.insert(name.to_owned(), HeartbeatTimes { healthy_since: last_heartbeat, last_heartbeat });
     }
 
@@ -65,7 +66,7 @@ impl NodeHealth {
     /// an unknown node.
     pub fn healthy_or_unhealthy_for(&self, name: &str) -> (Option<Duration>, Option<Duration>) {
         let now = Instant::now();
-        let heartbeats = self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let heartbeats = self.heartbeats.lock();
         match heartbeats.get(name) {
             Some(s) if now - s.last_heartbeat <= self.grace_period => (Some(now - s.healthy_since), None),
             Some(s) => (None, Some(now - s.last_heartbeat)),
@@ -81,7 +82,7 @@ impl NodeHealth {
     /// Follows the heartbeats while this node leads. At the start, all members count as healthy for the grace
     /// period.
     pub async fn follow_heartbeats(self, kv: Arc<dyn Kv>, member_names: Vec<String>) {
-        self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.heartbeats.lock().clear();
         for name in member_names {
             self.record_heartbeat(&name);
         }

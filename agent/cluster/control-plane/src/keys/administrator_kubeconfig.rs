@@ -2,12 +2,12 @@
 //! that `kube-config kubeconfig --print` creates for other machines are valid until the CA is replaced.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::pki::{CertificateAndKey, CertificateAuthority, MASTERS_GROUP};
+use parking_lot::Mutex;
 
 use crate::keys::ca_rotation::ClusterCas;
 use crate::state::join_tokens::current_unix_time;
@@ -42,7 +42,7 @@ pub fn write_administrator_kubeconfig(
     let authority = cas.signing_authority()?.with_limited_lifetime(current_unix_time());
     let kubeconfig =
         create_kubeconfig(cas, &authority, &[(DEFAULT_CONTEXT, &format!("https://{api_address}"))])?;
-    let _write_guard = WRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _write_guard = WRITE_LOCK.lock();
     files.save_kubeconfig(&kubeconfig)
 }
 
@@ -107,7 +107,7 @@ impl NodeKubeconfig {
     /// Replaces the file by one with a new certificate for the same server. Does nothing if the file was changed
     /// since it was loaded.
     pub fn renew(&self, files: &NodeFiles, ca_certificates: &str, client: &CertificateAndKey) -> Result<()> {
-        let _write_guard = WRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = WRITE_LOCK.lock();
         if Self::load(files).as_ref() != Some(self) {
             return Ok(());
         }

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use cluster::join::ClusterSettings;
 use cluster::key_sync::MemberKeys;
 use cluster::pki::{self, CERTIFICATE_LIFETIME, CertificateAndKey, CertificateAuthority, LOCAL_DOMAIN};
 use futures::future::select_all;
+use parking_lot::RwLock;
 use rustls::pki_types::DnsName;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -40,13 +41,12 @@ impl ServingCertificate {
     }
 
     pub fn is_available(&self) -> bool {
-        self.certified_key.read().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.certified_key.read().is_some()
     }
 
     /// Uses this certificate for all further handshakes.
     pub fn replace(&self, pair: &CertificateAndKey) -> Result<()> {
-        *self.certified_key.write().unwrap_or_else(PoisonError::into_inner) =
-            Some(pki::to_rustls_certified_key(pair)?);
+        *self.certified_key.write() = Some(pki::to_rustls_certified_key(pair)?);
         Ok(())
     }
 
@@ -137,7 +137,7 @@ pub fn validate_tls_san(entries: &[String]) -> Result<()> {
 
 impl ResolvesServerCert for ServingCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.certified_key.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.certified_key.read().clone()
     }
 }
 

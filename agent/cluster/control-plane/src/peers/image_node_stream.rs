@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -12,6 +11,7 @@ use axum::body::Body;
 use http::{Request, Response, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use registry::{NodeTransport, RequestingNode};
 use tcp_connections::{record_connection_purpose, send_http_request};
 use tokio::time::timeout;
@@ -54,16 +54,12 @@ impl ImageNodeTransport {
     pub fn new(members: MemberClient) -> Self {
         Self { members, unreachable_nodes: Mutex::default() }
     }
-
-    fn lock_unreachable_nodes(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.unreachable_nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[async_trait::async_trait]
 impl NodeTransport for ImageNodeTransport {
     fn other_nodes(&self) -> Vec<String> {
-        let mut unreachable_nodes = self.lock_unreachable_nodes();
+        let mut unreachable_nodes = self.unreachable_nodes.lock();
         unreachable_nodes.retain(|_, failed_at| failed_at.elapsed() < UNREACHABLE_NODE_PAUSE);
         self.members.other_nodes().into_iter().filter(|name| !unreachable_nodes.contains_key(name)).collect()
     }
@@ -74,7 +70,7 @@ impl NodeTransport for ImageNodeTransport {
         let stream = match connection.context("the node did not respond in time").flatten() {
             Ok(stream) => stream,
             Err(error) => {
-                self.lock_unreachable_nodes().insert(node.to_owned(), Instant::now());
+                self.unreachable_nodes.lock().insert(node.to_owned(), Instant::now());
                 return Err(io::Error::other(format!("{error:#}")));
             }
         };

@@ -1,10 +1,11 @@
 //! Accepts the streams of other members for images and volumes, in which both nodes authenticate with TLS.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tcp_connections::{ConnectionPermit, MonitoredStream};
 use tokio::net::TcpStream;
@@ -33,7 +34,7 @@ impl MemberStreamHandlers {
         kind: NodeStreamKind,
         handler: impl Fn(MemberStream) -> BoxFuture<'static, Result<()>> + Send + Sync + 'static,
     ) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(kind, Arc::new(handler));
+        self.0.lock().insert(kind, Arc::new(handler));
     }
 
     /// Serves a stream whose preface this node has accepted.
@@ -51,7 +52,7 @@ impl MemberStreamHandlers {
             bail!("the client is no member of the cluster");
         };
         let node = subject.node_name().unwrap_or_default().to_owned();
-        let handler = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
+        let handler = self.0.lock().get(&kind).cloned();
         handler.context("the node is still starting")?(MemberStream { node, stream }).await
     }
 }

@@ -3,8 +3,8 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connect, Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -140,7 +141,7 @@ impl RemoteApiClient {
 
     fn client_for_current_leader(&self) -> Client<LeaderConnector, Body> {
         let (leader, tls) = (self.dialer.raft_status.borrow().leader, self.tls.borrow().clone());
-        let mut current = self.current_connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current_connection.lock();
         match &*current {
             Some((id, used_tls, client)) if *id == leader && Arc::ptr_eq(used_tls, &tls) => client.clone(),
             _ => {

@@ -188,7 +188,9 @@ pub fn choose_next_leader(status: &StoreStatus) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -250,7 +252,7 @@ mod tests {
 
     impl std::io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -280,7 +282,7 @@ mod tests {
         tokio::time::sleep(2 * LEADERLESS_WARNING_DELAY).await;
         drop(sender);
         logging.await.unwrap();
-        let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+        let log = String::from_utf8(log.0.lock().clone()).unwrap();
         assert_eq!(
             log.lines().map(str::trim).collect::<Vec<_>>(),
             [

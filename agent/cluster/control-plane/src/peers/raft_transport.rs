@@ -2,13 +2,14 @@
 //! length-prefixed messages.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster::members::ClusterMember;
 use cluster::pki;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use store::{MAX_MESSAGE_BYTES, Store, WeakStore, is_snapshot_message};
@@ -68,7 +69,7 @@ impl RaftPeers {
     }
 
     fn message_queue(self: &Arc<Self>, peer_id: u64) -> mpsc::Sender<Bytes> {
-        let mut queues = self.message_queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.message_queues.lock();
         // Queues of members that left the cluster are deleted.
         queues.retain(|id, _| *id == peer_id || self.roster.find_by_raft_id(*id).is_some());
         let start_sender = || {

@@ -2,7 +2,7 @@
 //! acknowledged writes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -12,6 +12,7 @@ use cluster::backup::{BACKUP_FORMAT, Manifest, StateBackup};
 use cluster::storage_keys::StorageKeys;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use store::{KeyspaceSnapshot, Kv, Store};
 
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
@@ -58,7 +59,7 @@ impl ExportQueue {
     async fn run_or_share(&self, export: impl Future<Output = Result<Bytes>>) -> Result<Bytes> {
         let requested_at = Instant::now();
         let shared_export = {
-            let mut last_export = self.last_export.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_export = self.last_export.lock();
             let shared_export = last_export.upgrade().unwrap_or_default();
             *last_export = Arc::downgrade(&shared_export);
             shared_export
@@ -199,6 +200,6 @@ mod tests {
         let results = futures::future::join_all(["a", "error", "b", "c"].map(request)).await;
         let contents: Vec<Bytes> = results.into_iter().map(Result::unwrap_or_default).collect();
         assert_eq!(contents, ["a", "", "b", "b"]);
-        assert_eq!(queue.last_export.lock().unwrap().strong_count(), 0, "the backup is freed");
+        assert_eq!(queue.last_export.lock().strong_count(), 0, "the backup is freed");
     }
 }

@@ -6,12 +6,13 @@
 //! nothing is encrypted.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use apiserver::{FRONT_PROXY_STORE_KEY, SERVICE_ACCOUNT_STORE_KEY};
 use bytes::Bytes;
 use cluster::storage_keys::{StorageKeyError, StorageKeys, storage_key_id};
+use parking_lot::Mutex;
 use store::{
     CommitError, CompactedError, Kv, KvEvent, KvRecord, KvWrite, Precondition, RecordPage, Revision,
     StoreSpace, Txn, Watch,
@@ -124,7 +125,7 @@ impl EncryptedKv {
             StorageKeyError::InvalidValue => key.to_owned(),
             _ => error.to_string(),
         };
-        self.reported_errors.lock().unwrap_or_else(PoisonError::into_inner).insert(identity)
+        self.reported_errors.lock().insert(identity)
     }
 
     fn decrypt_page(&self, prefix: &str, limit: usize, mut page: RecordPage) -> RecordPage {

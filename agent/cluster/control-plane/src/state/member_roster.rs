@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use cluster::members::ClusterMember;
+use parking_lot::Mutex;
 use store::Kv;
 use tokio::sync::{broadcast, watch};
 
@@ -123,7 +124,7 @@ impl MemberRoster {
         let address = source_address.to_canonical();
         let members = self.get();
         let Some(member) = members.iter().find(|m| m.key == key_fingerprint) else { return };
-        let mut observed_addresses = self.lock_observed_addresses();
+        let mut observed_addresses = self.observed_addresses.lock();
         observed_addresses.retain(|key, _| members.iter().any(|m| m.key == *key));
         if member.addresses.contains(&address) {
             observed_addresses.remove(key_fingerprint);
@@ -134,15 +135,11 @@ impl MemberRoster {
 
     fn with_observed_address(&self, mut member: ClusterMember) -> ClusterMember {
         if let Some(address) =
-            self.lock_observed_addresses().get(&member.key).filter(|a| !member.addresses.contains(a))
+            self.observed_addresses.lock().get(&member.key).filter(|a| !member.addresses.contains(a))
         {
             member.addresses.insert(0, *address);
         }
         member
-    }
-
-    fn lock_observed_addresses(&self) -> MutexGuard<'_, HashMap<String, IpAddr>> {
-        self.observed_addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the member list. An empty list is ignored: it comes from a replica that has no data yet.

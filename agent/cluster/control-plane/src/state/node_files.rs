@@ -5,7 +5,7 @@ mod verification;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use cluster::address_ranges::DualStackCidr;
@@ -13,6 +13,7 @@ use cluster::join::ClusterSettings;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CertificateAndKey};
 use cluster::storage_keys::StorageKeys;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use state_file::protected_file::{DAMAGED_DIRECTORY, ProtectedFile, ProtectedFileError};
 
@@ -348,7 +349,7 @@ impl NodeFiles {
         &self,
         change: impl FnOnce(&mut NodeMembershipState),
     ) -> Result<Option<NodeMembershipState>> {
-        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock();
         let Some(old_state) = self.load_state()? else { return Ok(None) };
         let mut new_state = old_state.clone();
         change(&mut new_state);
@@ -427,7 +428,7 @@ impl NodeFiles {
     /// Prepares a node with a damaged identity to join again. Its replica and its storage keys move to
     /// [`Self::damaged_raft_directory`], and the files of its pods stay.
     pub fn set_membership_aside(&self) -> Result<()> {
-        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock();
         let damaged_directory = self.damaged_raft_directory();
         store::set_replica_aside(&self.raft_directory(), &damaged_directory)?;
         if let Ok(Some(keys)) = self.read(NodeFile::StorageKeys) {
@@ -442,7 +443,7 @@ impl NodeFiles {
     /// Deletes everything that belongs to the membership of the node. `node.json` goes first: if the power
     /// fails afterwards, the node is in no cluster.
     pub fn delete_cluster_files(&self) -> Result<()> {
-        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock();
         self.protected_files.iter().try_for_each(ProtectedFile::remove)?;
         self.delete_pending_stores()?;
         for name in ["raft", "raft.damaged", PKI_DIRECTORY, "pods", "network"] {

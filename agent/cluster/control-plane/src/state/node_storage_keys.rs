@@ -1,9 +1,10 @@
 //! The storage keys of this node, in memory and in `pki/storage-keys.json`.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use anyhow::Result;
 use cluster::storage_keys::{StorageKey, StorageKeys};
+use parking_lot::{Mutex, RwLock};
 
 use crate::state::join_tokens::current_unix_time;
 use crate::state::node_files::NodeFiles;
@@ -24,7 +25,7 @@ impl NodeStorageKeys {
     }
 
     pub fn get(&self) -> Arc<StorageKeys> {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.read().clone()
     }
 
     /// Adds a random key and returns its id. Like [`Self::merge`], this waits for the disk.
@@ -47,13 +48,13 @@ impl NodeStorageKeys {
 
     /// Changes the keys. They are on disk before anything is encrypted with them.
     fn update(&self, change: impl FnOnce(&mut StorageKeys)) -> Result<()> {
-        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock();
         let current = self.get();
         let mut keys = StorageKeys::clone(&current);
         change(&mut keys);
         if keys != *current {
             self.files.save_storage_keys(&keys)?;
-            *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+            *self.keys.write() = Arc::new(keys);
         }
         Ok(())
     }

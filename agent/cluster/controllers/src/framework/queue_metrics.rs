@@ -1,9 +1,9 @@
 //! The metrics of the work queue, with upstream's names. Each controller appears as a queue of its own.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_text::{Histogram, MetricDescriptor, MetricsText, format_labels};
 
 /// Upper bounds in seconds: those of upstream from a millisecond on.
@@ -29,26 +29,26 @@ impl Default for QueueCounts {
 
 impl WorkQueueMetrics {
     pub(crate) fn record_add(&self, queue: &'static str) {
-        let mut queues = self.lock();
+        let mut queues = self.0.lock();
         let counts = queues.entry(queue).or_default();
         counts.adds += 1;
         counts.depth += 1;
     }
 
     pub(crate) fn record_pop(&self, queue: &'static str, wait: Duration) {
-        let mut queues = self.lock();
+        let mut queues = self.0.lock();
         let counts = queues.entry(queue).or_default();
         counts.depth = counts.depth.saturating_sub(1);
         counts.waits.observe(wait);
     }
 
     pub(crate) fn record_retry(&self, queue: &'static str) {
-        self.lock().entry(queue).or_default().retries += 1;
+        self.0.lock().entry(queue).or_default().retries += 1;
     }
 
     /// Appends the metrics of the controllers that have queued a key.
     pub fn append_to(&self, text: &mut MetricsText) {
-        let queues = self.lock();
+        let queues = self.0.lock();
         let labeled = || queues.iter().map(|(name, counts)| (format_labels(&[("name", name)]), counts));
         text.append_metric(
             MetricDescriptor::counter("workqueue_adds_total", "Objects that were queued for a reconcile."),
@@ -67,9 +67,5 @@ impl WorkQueueMetrics {
             "Time that an object waits for its reconcile.",
             labeled().map(|(labels, counts)| (labels, &counts.waits)),
         );
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, QueueCounts>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,8 +6,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, StatVfs};
 use rustix::io::Errno;
 
@@ -54,11 +55,11 @@ pub(crate) struct DiskGauge(Arc<Mutex<DiskMeasurement>>);
 
 impl DiskGauge {
     pub(crate) fn get(&self) -> DiskMeasurement {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     pub(crate) fn set(&self, measurement: DiskMeasurement) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = measurement;
+        *self.0.lock() = measurement;
     }
 }
 

@@ -7,12 +7,13 @@
 //! and can be written again. It reads some megabytes, which does not wear out the card.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raft::eraftpb::{Entry, HardState};
 
 use crate::disk::storage::DiskStorage;
@@ -96,13 +97,8 @@ impl DiskWriter {
         }
         self.wait_for_snapshot();
         if !self.is_disk_failing {
-            let _ = self.lock_disk().seal();
+            let _ = self.disk.lock().seal();
         }
-    }
-
-    fn lock_disk(&self) -> MutexGuard<'_, DiskStorage> {
-        // A write that panicked counts as failed, and the next one replaces it.
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for the next task, and maintains the files while there is none. Returns `None` when the Raft
@@ -123,9 +119,9 @@ impl DiskWriter {
                     self.check_files();
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    self.lock_disk().check_space();
+                    self.disk.lock().check_space();
                     // The Raft thread of an only voter appends without this thread.
-                    let result = self.lock_disk().seal_if_idle(idle_time);
+                    let result = self.disk.lock().seal_if_idle(idle_time);
                     self.report_disk_health(result.as_ref().err());
                 }
             }
@@ -134,7 +130,7 @@ impl DiskWriter {
 
     fn check_files(&mut self) {
         self.last_check = Instant::now();
-        let result = self.lock_disk().find_damage();
+        let result = self.disk.lock().find_damage();
         match result {
             Ok(None) => tracing::debug!("checked files of the cluster's state"),
             Ok(Some(damage)) => {
@@ -175,7 +171,7 @@ impl DiskWriter {
             }
             WriterTask::Bootstrap(snapshot) => {
                 let hard_state = HardState { term: 1, vote: 0, commit: 1 };
-                let result = self.lock_disk().install_snapshot(&snapshot, &hard_state);
+                let result = self.disk.lock().install_snapshot(&snapshot, &hard_state);
                 self.send_report(WriterReport::Bootstrapped(result))
             }
         }
@@ -183,7 +179,7 @@ impl DiskWriter {
 
     fn start_snapshot(&mut self, snapshot: StoreSnapshot, later_entries: Vec<Entry>) {
         let at = snapshot.position;
-        let file = self.lock_disk().begin_snapshot(later_entries);
+        let file = self.disk.lock().begin_snapshot(later_entries);
         let (disk, raft_thread) = (Arc::clone(&self.disk), self.raft_thread.clone());
         let write = move || {
             // This thread inherits the priority of the writer, but must not delay the log.
@@ -215,7 +211,7 @@ impl DiskWriter {
     ) -> bool {
         loop {
             let started_at = Instant::now();
-            let result = write(&mut self.lock_disk());
+            let result = write(&mut self.disk.lock());
             self.metrics.record_log_sync(started_at.elapsed());
             self.report_disk_health(result.as_ref().err());
             if result.is_ok() {
@@ -260,7 +256,7 @@ fn finish_snapshot(
     at: LogPosition,
     write_result: io::Result<()>,
 ) {
-    let mut disk = disk.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut disk = disk.lock();
     let result = disk.finish_snapshot(at, write_result);
     let _ = raft_thread.send(RaftCommand::WriterReport(WriterReport::SnapshotWritten(result.map(|()| at))));
 }

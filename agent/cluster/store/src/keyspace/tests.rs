@@ -232,7 +232,7 @@ fn dropped_watches_leave_no_state() {
     let watches: Vec<_> = (0..1000).map(|i| keyspace.watch(["/a/", "/ä/", ""][i % 3], 0).unwrap()).collect();
     put_value(&keyspace, "/ä/1", "x");
     drop(watches);
-    let inner = keyspace.read_state();
+    let inner = keyspace.inner.read();
     assert!(inner.watchers.by_prefix.is_empty() && inner.watchers.prefixes_by_length.is_empty());
 }
 

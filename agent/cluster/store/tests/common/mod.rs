@@ -2,10 +2,11 @@
 #![allow(dead_code, reason = "each test binary uses only some of these")]
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use store::{CommitError, Kv, KvWrite, Precondition, RaftTransport, Store, StoreConfig, StoreStatus, Txn};
 use tokio::sync::watch;
 
@@ -34,10 +35,10 @@ impl RaftTransport for NodeTransport {
         drop(self.network.send_lock(self.sender_id).blocking_lock());
         self.network.sent_messages.send_modify(|n| *n += 1);
         let is_snapshot = message.starts_with(&[8, 7]);
-        let disconnected = self.network.disconnected.lock().unwrap();
+        let disconnected = self.network.disconnected.lock();
         let is_connected = !disconnected.contains(&self.sender_id) && !disconnected.contains(&recipient);
         drop(disconnected);
-        let nodes = self.network.nodes.lock().unwrap();
+        let nodes = self.network.nodes.lock();
         let target = nodes.get(&recipient).filter(|_| is_connected);
         let is_sent =
             target.is_some_and(|store| store.receive_message(message, Some(self.sender_id)).is_ok());
@@ -65,22 +66,22 @@ impl InMemoryNetwork {
         let id = config.id;
         let link = Arc::new(NodeTransport { network: self.clone(), sender_id: id });
         let store = Store::open(config, link).await.unwrap();
-        self.nodes.lock().unwrap().insert(id, store.clone());
+        self.nodes.lock().insert(id, store.clone());
         store
     }
 
     /// Stops a node without telling the other members.
     pub async fn stop_node(&self, id: u64) {
-        let store = self.nodes.lock().unwrap().remove(&id).unwrap();
+        let store = self.nodes.lock().remove(&id).unwrap();
         store.close().await;
     }
 
     pub fn disconnect(&self, id: u64) {
-        self.disconnected.lock().unwrap().insert(id);
+        self.disconnected.lock().insert(id);
     }
 
     fn send_lock(&self, id: u64) -> Arc<tokio::sync::Mutex<()>> {
-        self.send_locks.lock().unwrap().entry(id).or_default().clone()
+        self.send_locks.lock().entry(id).or_default().clone()
     }
 
     /// Stops a node's Raft thread until the returned guard is dropped.
@@ -89,7 +90,7 @@ impl InMemoryNetwork {
     }
 
     pub fn reconnect_all(&self) {
-        self.disconnected.lock().unwrap().clear();
+        self.disconnected.lock().clear();
     }
 
     /// Waits until this many more messages were sent.

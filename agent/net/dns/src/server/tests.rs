@@ -1,8 +1,4 @@
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use hickory_proto::{
     op::{Edns, Message, MessageType, ResponseCode},
@@ -11,6 +7,7 @@ use hickory_proto::{
         rdata::{A, TXT},
     },
 };
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -132,7 +129,7 @@ impl UpstreamServer {
             while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
                 let query = Message::from_vec(&buffer[..length]).unwrap();
                 let (socket, response, delay) = (socket.clone(), respond(&query), delay(&query));
-                recorded_queries.lock().unwrap().push(query);
+                recorded_queries.lock().push(query);
                 tokio::spawn(async move {
                     tokio::time::sleep(delay).await;
                     socket.send_to(&response.to_vec().unwrap(), client).await.unwrap();
@@ -143,7 +140,7 @@ impl UpstreamServer {
     }
 
     fn query_count(&self) -> usize {
-        self.queries.lock().unwrap().len()
+        self.queries.lock().len()
     }
 }
 
@@ -218,7 +215,7 @@ async fn dead_first_server_delays_only_a_few_lookups_and_only_briefly() {
         assert_eq!(server.query(&format!("host{number}.example.org.")).await.answers.len(), 1);
     }
     // A lookup that waited for the timeout of the dead server would move it to the end at once.
-    let queries = dead_server.queries.lock().unwrap();
+    let queries = dead_server.queries.lock();
     assert_eq!(queries.iter().filter(|query| query.edns.is_some()).count(), 3);
 }
 
@@ -305,7 +302,7 @@ async fn dnssec_flags_are_passed_in_both_directions() {
     edns.set_dnssec_ok(true);
     query.set_edns(edns);
     server.query_over_udp(&query).await;
-    let flags: Vec<(bool, bool)> = (upstream.queries.lock().unwrap().iter())
+    let flags: Vec<(bool, bool)> = (upstream.queries.lock().iter())
         .map(|q| (q.metadata.checking_disabled, q.edns.as_ref().unwrap().flags().dnssec_ok))
         .collect();
     assert_eq!(flags, [(false, false), (true, true)]);
@@ -334,20 +331,20 @@ async fn stub_domains_are_resolved_by_their_own_servers() {
 #[tokio::test]
 async fn upstream_servers_of_the_node_are_read_for_each_query() {
     static NODE_SERVERS: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
-    let upstream = UpstreamServers::FromNode(|| NODE_SERVERS.lock().unwrap().clone());
+    let upstream = UpstreamServers::FromNode(|| NODE_SERVERS.lock().clone());
     let server = start_empty_server(upstream, CustomNames::default());
     assert_eq!(server.query("example.org.").await.metadata.response_code, ResponseCode::Refused);
     let router = UpstreamServer::start(address_response).await;
-    NODE_SERVERS.lock().unwrap().push(router.address);
+    NODE_SERVERS.lock().push(router.address);
     assert_eq!(server.query("example.org.").await.answers.len(), 1);
 }
 
 #[tokio::test]
 async fn queries_are_not_forwarded_to_the_server_itself() {
     static OWN_ADDRESS: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
-    let upstream = UpstreamServers::FromNode(|| OWN_ADDRESS.lock().unwrap().clone());
+    let upstream = UpstreamServers::FromNode(|| OWN_ADDRESS.lock().clone());
     let server = start_empty_server(upstream, CustomNames::default());
-    OWN_ADDRESS.lock().unwrap().push(server.address);
+    OWN_ADDRESS.lock().push(server.address);
     assert_eq!(server.query("example.org.").await.metadata.response_code, ResponseCode::Refused);
 }
 

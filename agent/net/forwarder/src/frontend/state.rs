@@ -1,10 +1,11 @@
 //! The state that all clients of a frontend share. It can change while the frontend is open.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::frontend::counters::{TrafficCounters, TrafficEvent};
@@ -77,17 +78,12 @@ impl FrontendState {
         state
     }
 
-    /// Ignores that the lock may be poisoned: no code can panic in the middle of a change.
-    fn clients(&self) -> MutexGuard<'_, ClientRules> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn rule(&self) -> ForwardingRule {
-        self.clients().rule.clone()
+        self.clients.lock().rule.clone()
     }
 
     pub(crate) fn set_rule(&self, rule: ForwardingRule) {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         if clients.rule == rule {
             return;
         }
@@ -111,7 +107,7 @@ impl FrontendState {
 
     /// Decides whether a client may connect.
     pub(crate) fn admit_client(&self, client: IpAddr, settings: &ForwarderSettings) -> Admission {
-        let clients = self.clients();
+        let clients = self.clients.lock();
         let source_ranges = &clients.rule.source_ranges;
         if !source_ranges.is_empty() && !settings.matches_networks(client, source_ranges) {
             return Admission::Rejected;
@@ -125,7 +121,7 @@ impl FrontendState {
     }
 
     pub(crate) fn sends_proxy_protocol(&self) -> bool {
-        self.clients().rule.sends_proxy_protocol
+        self.clients.lock().rule.sends_proxy_protocol
     }
 
     /// Selects the endpoint for a client's next connection, except those in `tried_endpoints`.
@@ -136,7 +132,7 @@ impl FrontendState {
         settings: &ForwarderSettings,
         now: Instant,
     ) -> Option<SelectedEndpoint> {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         let is_cluster_endpoint = clients.uses_cluster_endpoints(client, settings);
         let address = clients.balancer(is_cluster_endpoint).choose_endpoint(client, tried_endpoints, now)?;
         Some(SelectedEndpoint { address, is_cluster_endpoint })
@@ -149,13 +145,13 @@ impl FrontendState {
         tried_endpoints: &[SocketAddr],
         settings: &ForwarderSettings,
     ) -> bool {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         let is_cluster_endpoint = clients.uses_cluster_endpoints(client, settings);
         clients.balancer(is_cluster_endpoint).has_untried_endpoint(tried_endpoints)
     }
 
     pub(crate) fn has_endpoint(&self, endpoint: &SelectedEndpoint) -> bool {
-        self.clients().balancer(endpoint.is_cluster_endpoint).has_endpoint(&endpoint.address)
+        self.clients.lock().balancer(endpoint.is_cluster_endpoint).has_endpoint(&endpoint.address)
     }
 
     /// Avoids the endpoint for some time, because a connection to it failed. See
@@ -167,7 +163,7 @@ impl FrontendState {
         now: Instant,
     ) {
         self.count(TrafficEvent::EndpointFailure);
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         clients.balancer(endpoint.is_cluster_endpoint).connection_failed(endpoint.address, only_client, now);
     }
 
@@ -179,14 +175,14 @@ impl FrontendState {
         age: Duration,
         now: Instant,
     ) {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         clients.balancer(endpoint.is_cluster_endpoint).restore_affinity(client, endpoint.address, age, now);
     }
 
     /// Calls `read` with the balancer for clients outside and, if there is one, with that for clients inside the
     /// cluster.
     pub(crate) fn read_balancers(&self, mut read: impl FnMut(&mut EndpointBalancer, bool)) {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         read(&mut clients.balancer, false);
         if clients.rule.cluster_endpoints.is_some() {
             read(&mut clients.cluster_balancer, true);
@@ -204,7 +200,7 @@ pub(crate) struct OpenConnection {
 impl OpenConnection {
     pub(crate) fn new(frontend: Arc<FrontendState>, endpoint: SelectedEndpoint) -> Self {
         frontend.count(TrafficEvent::Opened);
-        frontend.clients().balancer(endpoint.is_cluster_endpoint).connection_opened(endpoint.address);
+        frontend.clients.lock().balancer(endpoint.is_cluster_endpoint).connection_opened(endpoint.address);
         Self { frontend, endpoint }
     }
 }
@@ -212,7 +208,7 @@ impl OpenConnection {
 impl Drop for OpenConnection {
     fn drop(&mut self) {
         let Self { frontend, endpoint } = self;
-        frontend.clients().balancer(endpoint.is_cluster_endpoint).connection_closed(endpoint.address);
+        frontend.clients.lock().balancer(endpoint.is_cluster_endpoint).connection_closed(endpoint.address);
         frontend.count(TrafficEvent::Closed);
     }
 }

@@ -13,7 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// A thread that only waits needs little.
 const WAITER_STACK_SIZE: usize = 64 << 10;
@@ -52,7 +53,7 @@ impl ForwarderLauncher {
 
     /// Connects to the forwarder. If none runs, or if it runs another version of the program, a new one is started.
     pub fn connect(&self) -> Result<ForwarderConnection, ForwarderError> {
-        let sockets = self.sockets.lock().unwrap_or_else(PoisonError::into_inner);
+        let sockets = self.sockets.lock();
         match ForwarderConnection::connect(&self.socket) {
             Ok(connection) if self.runs_program(connection.process()) => return Ok(connection),
             Ok(connection) => {
@@ -78,7 +79,7 @@ impl ForwarderLauncher {
         let socket = self.connect()?.open_socket(protocol, address, namespace)?;
         let namespace = namespace.map(|namespace| namespace.try_clone_to_owned()).transpose()?;
         let shared_socket = SharedSocket { protocol, address, socket: socket.try_clone()?, namespace };
-        let mut sockets = self.sockets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sockets = self.sockets.lock();
         sockets.retain(|other| (other.protocol, other.address) != (protocol, address));
         sockets.push(shared_socket);
         Ok(socket)

@@ -6,8 +6,10 @@ use crate::protocol::rules::Protocol;
 use crate::protocol::settings::ForwarderSettings;
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 /// What the workers and the control thread share.
 #[derive(Debug, Default)]
@@ -31,11 +33,11 @@ pub(crate) struct TcpListener {
 
 impl ForwarderShared {
     pub(crate) fn settings(&self) -> Arc<ForwarderSettings> {
-        self.settings.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.settings.read().clone()
     }
 
     pub(crate) fn set_settings(&self, settings: ForwarderSettings) {
-        *self.settings.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(settings);
+        *self.settings.write() = Arc::new(settings);
     }
 
     pub(crate) fn traffic(&self, protocol: Protocol) -> &Arc<TrafficCounters> {
@@ -46,14 +48,14 @@ impl ForwarderShared {
     }
 
     pub(crate) fn tcp_listener(&self, id: u32) -> Option<Arc<TcpListener>> {
-        self.tcp_listeners.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.tcp_listeners.read().get(&id).cloned()
     }
 
     pub(crate) fn add_tcp_listener(&self, id: u32, listener: Arc<TcpListener>) {
-        self.tcp_listeners.write().unwrap_or_else(PoisonError::into_inner).insert(id, listener);
+        self.tcp_listeners.write().insert(id, listener);
     }
 
     pub(crate) fn remove_tcp_listener(&self, id: u32) -> Option<Arc<TcpListener>> {
-        self.tcp_listeners.write().unwrap_or_else(PoisonError::into_inner).remove(&id)
+        self.tcp_listeners.write().remove(&id)
     }
 }

@@ -4,10 +4,10 @@
 //! another `Host` than the name in the handshake, or a CA that was replaced meanwhile, gains a client nothing.
 
 use std::fmt::Write;
-use std::sync::{Mutex, PoisonError};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use regex::Regex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
@@ -69,7 +69,7 @@ impl PresentedCertificates {
     }
 
     fn is_accepted_by(&self, authority: &ClientAuthority) -> bool {
-        let mut verdict = self.verdict.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verdict = self.verdict.lock();
         if verdict.0 != authority.digest {
             *verdict = (authority.digest.clone(), authority.accepts(&self.chain, UnixTime::now()));
         }

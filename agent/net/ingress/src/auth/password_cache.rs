@@ -1,8 +1,8 @@
 //! Remembers verified passwords. A browser sends its password with each request, and hashing it takes up to a second.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rand::RngCore;
 use ring::hmac;
 use tokio::sync::Semaphore;
@@ -35,7 +35,7 @@ impl PasswordCache {
     pub async fn verify(&self, users: &PasswordFile, user: &str, password: &str) -> bool {
         let Some(hash) = users.password_hash(user).map(str::to_owned) else { return false };
         let tag = hmac::sign(&self.key, format!("{hash}\n{password}").as_bytes()).as_ref().to_vec();
-        if self.verified.lock().unwrap_or_else(PoisonError::into_inner).contains(&tag) {
+        if self.verified.lock().contains(&tag) {
             return true;
         }
         let Ok(_permit) = self.hash_permits.acquire().await else { return false };
@@ -44,7 +44,7 @@ impl PasswordCache {
         if !is_valid.unwrap_or(false) {
             return false;
         }
-        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verified = self.verified.lock();
         if verified.len() >= MAX_REMEMBERED_PASSWORDS {
             verified.clear();
         }

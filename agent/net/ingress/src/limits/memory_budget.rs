@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
@@ -135,7 +136,7 @@ impl MemoryBudget {
     ) -> Option<MemoryCharge> {
         let mut charge = self.empty_charge(client);
         let queues = {
-            let mut accounts = self.lock();
+            let mut accounts = self.accounts.lock();
             let queues = accounts.clients.get(&client).and_then(|account| account.queues.as_ref());
             // Each request that waits has a reference to the queues.
             let is_first = queues.is_none_or(|queues| Arc::strong_count(queues) == 1);
@@ -164,7 +165,7 @@ impl MemoryBudget {
 
     /// Whether the client could be charged this much. If not, the connections are told of a shortage.
     pub fn has_room(&self, client: ClientKey, purpose: ChargePurpose, bytes: usize) -> bool {
-        let has_room = self.fits(&self.lock(), client, purpose, bytes);
+        let has_room = self.fits(&self.accounts.lock(), client, purpose, bytes);
         if !has_room {
             self.shortage.notify_waiters();
         }
@@ -186,13 +187,9 @@ impl MemoryBudget {
         own_bytes + bytes <= share / 16 * purpose as usize
     }
 
-    fn lock(&self) -> MutexGuard<'_, Accounts> {
-        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     #[cfg(test)]
     pub fn used_bytes(&self) -> usize {
-        self.lock().total_bytes
+        self.accounts.lock().total_bytes
     }
 }
 
@@ -214,7 +211,7 @@ impl MemoryCharge {
 
     /// Returns false and adds nothing if the client has no room for this purpose.
     pub fn try_add(&mut self, purpose: ChargePurpose, bytes: usize) -> bool {
-        let mut accounts = self.budget.lock();
+        let mut accounts = self.budget.accounts.lock();
         let fits = self.budget.fits(&accounts, self.client, purpose, bytes);
         if fits {
             accounts.replace_charge(self.client, 0, bytes);
@@ -231,7 +228,7 @@ impl MemoryCharge {
     pub fn resize(&mut self, bytes: usize) {
         let old_bytes = std::mem::replace(&mut self.bytes, bytes);
         if bytes != old_bytes {
-            self.budget.lock().replace_charge(self.client, old_bytes, bytes);
+            self.budget.accounts.lock().replace_charge(self.client, old_bytes, bytes);
         }
         if bytes < old_bytes {
             self.budget.released.notify_waiters();
@@ -280,7 +277,7 @@ mod tests {
         let charges = addresses.map(|address| take_all(&budget, address, SingleRequest));
         assert_eq!(charges.each_ref().map(Vec::len), [76, 0, 31, 12, 0, 8]);
         drop(charges);
-        assert!(budget.used_bytes() == 0 && budget.lock().clients.is_empty());
+        assert!(budget.used_bytes() == 0 && budget.accounts.lock().clients.is_empty());
     }
 
     #[test]

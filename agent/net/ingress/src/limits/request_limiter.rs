@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::limits::memory_budget::client_network;
@@ -63,7 +64,7 @@ impl RequestLimiter {
 
     fn count_request(&self, key: CounterKey, interval: Duration, burst: u32) -> Result<(), LimitExceeded> {
         let now = Instant::now();
-        let mut times = self.recovery_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut times = self.recovery_times.lock();
         let debt = times.get(&key).map_or(Duration::ZERO, |time| *time - now) + interval;
         let retry_after = debt.saturating_sub(interval.saturating_mul(burst));
         if !retry_after.is_zero() {
@@ -79,7 +80,7 @@ impl RequestLimiter {
     }
 
     fn begin_request(&self, key: CounterKey, maximum: u32) -> Result<RequestPermit, LimitExceeded> {
-        let mut requests = self.active_requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.active_requests.lock();
         if requests.get(&key).copied().unwrap_or(0) >= maximum {
             return Err(LimitExceeded { retry_after: Duration::from_secs(1) });
         }
@@ -90,7 +91,7 @@ impl RequestLimiter {
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        let mut requests = self.active_requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.active_requests.lock();
         if let Entry::Occupied(mut count) = requests.entry(self.key.clone()) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -126,7 +127,7 @@ mod tests {
         for number in 0..2 * MAX_RATE_COUNTERS as u32 {
             assert!(limiter.admit(&limit, Ipv4Addr::from_bits(number).into()).is_ok());
         }
-        assert!(limiter.recovery_times.lock().unwrap().len() <= MAX_RATE_COUNTERS);
+        assert!(limiter.recovery_times.lock().len() <= MAX_RATE_COUNTERS);
         assert_eq!(admitted("fd00::1"), 0);
     }
 }

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tcp_connections::MonitoredStream;
@@ -125,7 +126,7 @@ impl EndpointConnections {
             self.send_http1_request(endpoint, request, max_idle_time, connect_timeout, upload_end).await;
         if result.as_ref().is_err_and(|failure| failure.is_unreachable) {
             // The other connections to this endpoint would fail as late.
-            lock(&self.idle).remove(endpoint);
+            self.idle.lock().remove(endpoint);
         }
         result
     }
@@ -205,13 +206,13 @@ impl EndpointConnections {
         connect_timeout: Duration,
     ) -> Result<Response<Incoming>, Box<SendFailure>> {
         loop {
-            let open_sender = lock(&self.http2).get(endpoint).filter(|sender| !sender.is_closed()).cloned();
+            let open_sender = self.http2.lock().get(endpoint).filter(|sender| !sender.is_closed()).cloned();
             let is_reused = open_sender.is_some();
             let mut sender = match open_sender {
                 Some(sender) => sender,
                 None => match timeout(connect_timeout, Box::pin(self.connect_http2(endpoint))).await {
                     Ok(Ok(sender)) => {
-                        lock(&self.http2).insert(endpoint.clone(), sender.clone());
+                        self.http2.lock().insert(endpoint.clone(), sender.clone());
                         sender
                     }
                     Ok(Err(error)) => return Err(SendFailure::unreachable(request, error)),
@@ -224,7 +225,7 @@ impl EndpointConnections {
             };
             match error.take_message() {
                 Some(unsent_request) if is_reused => {
-                    lock(&self.http2).remove(endpoint);
+                    self.http2.lock().remove(endpoint);
                     request = unsent_request;
                 }
                 unsent_request => return Err(SendFailure::failed(unsent_request, error.into_error())),
@@ -276,7 +277,7 @@ impl EndpointConnections {
         endpoint: &EndpointKey,
         max_idle_time: Duration,
     ) -> Option<Http1Connection> {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         let connections = idle.get_mut(endpoint)?;
         // If the last one was idle for too long, all others were too. They can serve requests that are repeatable.
         while let Some(last) = connections.pop_if(|last| last.since.elapsed() <= max_idle_time) {
@@ -288,7 +289,7 @@ impl EndpointConnections {
     }
 
     fn keep_idle_connection(&self, endpoint: EndpointKey, connection: Http1Connection) {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         let connections = idle.entry(endpoint).or_default();
         let mut shared_permit = None;
         if connections.len() >= IDLE_CONNECTIONS_PER_ENDPOINT {
@@ -302,12 +303,12 @@ impl EndpointConnections {
     pub async fn close_idle_connections(&self) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
-            lock(&self.idle).retain(|_, connections| {
+            self.idle.lock().retain(|_, connections| {
                 connections
                     .retain(|idle| idle.since.elapsed() < IDLE_TIMEOUT && idle.connection.sender.is_ready());
                 !connections.is_empty()
             });
-            lock(&self.http2).retain(|_, sender| !sender.is_closed());
+            self.http2.lock().retain(|_, sender| !sender.is_closed());
         }
     }
 }
@@ -320,10 +321,6 @@ impl SendFailure {
     fn failed(unsent_request: Option<Request<RequestBody>>, error: hyper::Error) -> Box<Self> {
         Box::new(Self { unsent_request, is_unreachable: has_peer_vanished(&error), error: error.into() })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether a connection has ended because the other machine no longer responds.

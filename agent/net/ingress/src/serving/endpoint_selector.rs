@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::time::Instant;
 
 /// The number of endpoints that a request tries.
@@ -30,7 +30,7 @@ impl EndpointSelector {
         let start = self.next_index.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
         let rotated = endpoints[start..].iter().chain(&endpoints[..start]).copied();
         let ordered = preferred.into_iter().chain(rotated.filter(|endpoint| Some(*endpoint) != preferred));
-        let failures = self.failures.read().unwrap_or_else(PoisonError::into_inner);
+        let failures = self.failures.read();
         let has_failed = |endpoint: &SocketAddr| {
             failures.get(endpoint).is_some_and(|failed_at| failed_at.elapsed() < FAILURE_PENALTY)
         };
@@ -39,7 +39,7 @@ impl EndpointSelector {
     }
 
     pub fn record_failure(&self, endpoint: SocketAddr) {
-        let mut failures = self.failures.write().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.write();
         failures.retain(|_, failed_at| failed_at.elapsed() < FAILURE_PENALTY);
         failures.insert(endpoint, Instant::now());
     }

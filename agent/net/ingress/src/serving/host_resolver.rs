@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout};
 
@@ -51,7 +52,7 @@ impl HostResolver {
     }
 
     fn cache_entry(&self, name: &str) -> Arc<tokio::sync::Mutex<CachedAddresses>> {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = self.names.lock();
         if names.len() >= MAX_CACHED_NAMES {
             names.clear();
         }

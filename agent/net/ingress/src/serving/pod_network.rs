@@ -2,9 +2,9 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{PoisonError, RwLock};
 
 use ipnet::Ipv4Net;
+use parking_lot::RwLock;
 use tokio::net::{TcpSocket, TcpStream};
 
 /// Selects the source address of connections, so that applications and policies see addresses of one range, whichever
@@ -17,13 +17,12 @@ pub(crate) struct PodConnector {
 
 impl PodConnector {
     pub fn set_source(&self, cluster_cidr: Ipv4Net, gateway: Option<Ipv4Addr>) {
-        *self.source.write().unwrap_or_else(PoisonError::into_inner) =
-            gateway.map(|gateway| (cluster_cidr, gateway));
+        *self.source.write() = gateway.map(|gateway| (cluster_cidr, gateway));
     }
 
     /// Hosts that are not pods have no route to the pod network, so they see the address of the node.
     pub async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let source = *self.source.read().unwrap_or_else(PoisonError::into_inner);
+        let source = *self.source.read();
         let gateway = match (address.ip(), source) {
             (IpAddr::V4(ip), Some((cluster_cidr, gateway))) if cluster_cidr.contains(&ip) => gateway,
             _ => return TcpStream::connect(address).await,

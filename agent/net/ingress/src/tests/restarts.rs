@@ -5,13 +5,14 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ApiClient;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::Full;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -64,15 +65,15 @@ impl FakeApi {
     }
 
     fn set_fault(&self, resource: &'static str, fault: ListFault) {
-        self.faults.lock().unwrap().insert(resource, fault);
+        self.faults.lock().insert(resource, fault);
     }
 
     fn clear_faults(&self) {
-        self.faults.lock().unwrap().clear();
+        self.faults.lock().clear();
     }
 
     fn find_fault(&self, resource: &str) -> Option<ListFault> {
-        let faults = self.faults.lock().unwrap();
+        let faults = self.faults.lock();
         faults.get(resource).or(faults.get(ALL_RESOURCES)).copied()
     }
 

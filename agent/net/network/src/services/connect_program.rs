@@ -23,10 +23,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use bpf::Register::{R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
 use bpf::{AttachMode, Function, Hook, Instruction, Map, MapKind, Program, detach_program};
+use parking_lot::Mutex;
 
 /// Maximum number of endpoints of a service that pods connect to directly.
 pub const MAX_DIRECT_ENDPOINTS: usize = 16;
@@ -132,8 +132,7 @@ impl ConnectProgram {
         &self,
         services: &BTreeMap<SocketAddr, Vec<SocketAddr>>,
     ) -> Result<(), ConnectProgramError> {
-        let unattached_programs =
-            self.unattached_programs.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let unattached_programs = self.unattached_programs.lock().take();
         let result = unattached_programs
             .map_or_else(LoadedPrograms::load, Ok)
             .map_err(ConnectProgramError::Load)
@@ -142,7 +141,7 @@ impl ConnectProgram {
             // The error that is returned says more.
             let _ = Self::detach(&self.cgroup);
         }
-        *self.services.lock().unwrap_or_else(PoisonError::into_inner) = Some(result?);
+        *self.services.lock() = Some(result?);
         Ok(())
     }
 
@@ -152,7 +151,7 @@ impl ConnectProgram {
         service: SocketAddr,
         endpoints: &[SocketAddr],
     ) -> Result<(), ConnectProgramError> {
-        match &*self.services.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.services.lock() {
             Some(services) => set_endpoints(services, service, endpoints),
             None => Ok(()),
         }
@@ -160,7 +159,7 @@ impl ConnectProgram {
 
     /// Lets pods connect to the service itself.
     pub fn remove_service(&self, service: SocketAddr) -> Result<(), ConnectProgramError> {
-        match &*self.services.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.services.lock() {
             Some(services) => services
                 .remove(&socket_key(service))
                 .map_err(|source| ConnectProgramError::ChangeMap { service, source }),

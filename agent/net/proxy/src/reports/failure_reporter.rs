@@ -181,9 +181,9 @@ mod tests {
     use bytes::Bytes;
     use http::{Request, Response};
     use http_body_util::{BodyExt, Full};
+    use parking_lot::Mutex;
     use serde_json::{Value, json};
     use std::convert::Infallible;
-    use std::sync::Mutex;
     use tokio::time::sleep;
 
     #[tokio::test(start_paused = true)]
@@ -213,7 +213,7 @@ mod tests {
             async move {
                 let (parts, body) = request.into_parts();
                 let body: Value = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
-                request_log.lock().unwrap().push((parts.method.to_string(), body["count"].clone()));
+                request_log.lock().push((parts.method.to_string(), body["count"].clone()));
                 Ok::<_, Infallible>(Response::new(Full::<Bytes>::from(r#"{"metadata": {}}"#)))
             }
         }));
@@ -236,7 +236,7 @@ mod tests {
         reporter.report_failures(&[], conflicts.iter(), &ForwardingTable::new());
         while reporter.pending_events.join_next().await.is_some() {}
         sleep(Duration::from_secs(300)).await;
-        assert_eq!(requests.lock().unwrap().len(), conflicts.len());
+        assert_eq!(requests.lock().len(), conflicts.len());
     }
 
     #[tokio::test(start_paused = true)]
@@ -251,6 +251,6 @@ mod tests {
             sleep(Duration::from_secs(300)).await;
         }
         let expected = [("POST", json!(1)), ("PATCH", json!(2)), ("PATCH", json!(3))];
-        assert_eq!(*requests.lock().unwrap(), expected.map(|(method, count)| (method.to_owned(), count)));
+        assert_eq!(*requests.lock(), expected.map(|(method, count)| (method.to_owned(), count)));
     }
 }

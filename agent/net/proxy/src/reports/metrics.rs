@@ -1,9 +1,10 @@
 //! What the service proxy has done. Upstream's kube-proxy forwards in the kernel, so it has only the duration of
 //! updates.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_text::{Histogram, MetricDescriptor, MetricsText, format_labels};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -45,23 +46,23 @@ impl ProxyMetrics {
     /// Returns the requests that the service proxy has to answer from now on.
     pub(crate) fn receive_requests(&self) -> mpsc::Receiver<ReportRequest> {
         let (sender, receiver) = mpsc::channel(MAX_PENDING_REQUESTS);
-        *lock(&self.requests) = Some(sender);
+        *self.requests.lock() = Some(sender);
         receiver
     }
 
     /// Asks the forwarder what it has done. Returns `None` if the service proxy does not run or does not respond.
     pub async fn read_report(&self) -> Option<Arc<ServiceReport>> {
-        let requests = lock(&self.requests).clone()?;
+        let requests = self.requests.lock().clone()?;
         let (response, receiver) = oneshot::channel();
         requests.try_send(response).ok()?;
         let report = Arc::new(timeout(REPORT_TIMEOUT, receiver).await.ok()?.ok()?);
-        *lock(&self.last_report) = report.clone();
+        *self.last_report.lock() = report.clone();
         Some(report)
     }
 
     /// Appends the values of the last [`ProxyMetrics::read_report`].
     pub fn append_to(&self, text: &mut MetricsText) {
-        let report = lock(&self.last_report).clone();
+        let report = self.last_report.lock().clone();
         let (tcp, udp) = (&report.tcp, &report.udp);
         let by_protocol = |tcp: u64, udp: u64| {
             [("tcp", tcp), ("udp", udp)]
@@ -133,11 +134,6 @@ fn append_service_metrics(report: &ServiceReport, text: &mut MetricsText) {
         ),
         samples(|traffic| traffic.rejected_clients + traffic.clients_without_endpoint),
     );
-}
-
-/// Ignores that the lock may be poisoned: values are only replaced.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -10,12 +10,13 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
+use parking_lot::Mutex;
 use proxy::{BindNamespace, Frontend, Protocol, ProxyConfig, RouteError};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -70,7 +71,7 @@ impl MockApiServer {
             self.events.unbounded_send(event.clone()).unwrap();
             return Response::new(json_body(&event));
         }
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let Some(lists) = &state.lists else {
             let status =
                 json!({"kind": "Status", "status": "Failure", "code": 503, "reason": "ServiceUnavailable"});
@@ -93,14 +94,14 @@ impl MockApiServer {
     fn set_objects(&self, services: Vec<Value>, slices: Vec<Value>) {
         let lists =
             BTreeMap::from([(SERVICES_PATH.to_owned(), services), (ENDPOINT_SLICES_PATH.to_owned(), slices)]);
-        self.state.lock().unwrap().lists = Some(lists);
+        self.state.lock().lists = Some(lists);
     }
 
     /// Sends a watch event as soon as the watch is open.
     async fn send_watch_event(&self, path: &str, kind: &str, object: Value) {
         let event = json!({"type": kind, "object": object});
         let try_send = || {
-            let state = self.state.lock().unwrap();
+            let state = self.state.lock();
             state.watches.get(path).is_some_and(|watch| watch.unbounded_send(event.clone()).is_ok())
         };
         while !try_send() {
@@ -109,7 +110,7 @@ impl MockApiServer {
     }
 
     fn become_unavailable(&self) {
-        *self.state.lock().unwrap() = MockApiState::default();
+        *self.state.lock() = MockApiState::default();
     }
 }
 

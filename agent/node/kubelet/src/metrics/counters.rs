@@ -1,9 +1,9 @@
 //! Counts what the kubelet has done since the agent started. Buckets and label values are those of upstream.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_text::{Counter, Histogram, MetricDescriptor, MetricsText, format_labels};
 use tokio::time::Instant;
 
@@ -38,12 +38,11 @@ struct CountersByLabels(Mutex<BTreeMap<String, u64>>);
 
 impl CountersByLabels {
     fn add(&self, labels: &[(&str, &str)], amount: u64) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(format_labels(labels)).or_default() +=
-            amount;
+        *self.0.lock().entry(format_labels(labels)).or_default() += amount;
     }
 
     fn append_to(&self, text: &mut MetricsText, name: &str, help: &str) {
-        let counters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let counters = self.0.lock();
         let samples = counters.iter().map(|(labels, count)| (labels.clone(), *count as f64));
         text.append_metric(MetricDescriptor::counter(name, help), samples);
     }
@@ -61,7 +60,7 @@ impl HistogramsByLabels {
     }
 
     fn observe(&self, labels: &[(&str, &str)], duration: Duration) {
-        let mut histograms = self.histograms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histograms = self.histograms.lock();
         histograms
             .entry(format_labels(labels))
             .or_insert_with(|| Histogram::new(self.buckets))
@@ -69,7 +68,7 @@ impl HistogramsByLabels {
     }
 
     fn append_to(&self, text: &mut MetricsText, name: &str, help: &str) {
-        let histograms = self.histograms.lock().unwrap_or_else(PoisonError::into_inner);
+        let histograms = self.histograms.lock();
         text.append_histograms(
             name,
             help,

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_client::pod::is_pod_finished;
@@ -17,6 +17,7 @@ use devices::DeviceManager;
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod, Service};
 use kube_core::{Resource, ResourceExt};
 use local_volumes::LocalVolumes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -92,10 +93,6 @@ struct PodWorkerHandle {
     probe_counters: Vec<Arc<ProbeCounters>>,
 }
 
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LocalNode {
     pub(crate) fn new(
         config: KubeletConfig,
@@ -141,12 +138,12 @@ impl LocalNode {
 
     /// Returns the pods that have a worker.
     pub(crate) fn pods(&self) -> Vec<Arc<Pod>> {
-        lock_ignoring_poison(&self.pod_workers).values().map(|handle| handle.pod.clone()).collect()
+        self.pod_workers.lock().values().map(|handle| handle.pod.clone()).collect()
     }
 
     /// Returns the pod with this name. If older pods of the same name still exist, it is the newest one.
     pub(crate) fn find_pod(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {
-        let pods = lock_ignoring_poison(&self.pod_workers);
+        let pods = self.pod_workers.lock();
         let matching_pods = pods.values().map(|handle| &handle.pod);
         let matching_pods = matching_pods.filter(|pod| pod.metadata.name.as_deref() == Some(name));
         let matching_pods = matching_pods.filter(|pod| pod.metadata.namespace.as_deref() == Some(namespace));
@@ -170,7 +167,7 @@ impl LocalNode {
 
     /// Returns the task that writes events to the API. The first caller has to run it, the others get `None`.
     pub(crate) fn take_event_writer_task(&self) -> Option<EventWriterTask> {
-        lock_ignoring_poison(&self.event_writer_task).take()
+        self.event_writer_task.lock().take()
     }
 
     /// Returns the node's main address, or an empty string if it has none.
@@ -224,11 +221,11 @@ impl LocalNode {
 
     /// Returns the path of a pod's network namespace, for connections into it.
     pub(crate) fn pod_netns(&self, uid: &str) -> Option<PathBuf> {
-        lock_ignoring_poison(&self.pod_workers).get(uid).and_then(|handle| handle.netns.clone())
+        self.pod_workers.lock().get(uid).and_then(|handle| handle.netns.clone())
     }
 
     pub(crate) fn set_pod_netns(&self, uid: &str, netns: Option<PathBuf>) {
-        if let Some(handle) = lock_ignoring_poison(&self.pod_workers).get_mut(uid) {
+        if let Some(handle) = self.pod_workers.lock().get_mut(uid) {
             handle.netns = netns;
         }
     }
@@ -240,7 +237,7 @@ impl LocalNode {
         container: &str,
         probe_type: ProbeType,
     ) -> Option<Arc<ProbeCounters>> {
-        let mut pods = lock_ignoring_poison(&self.pod_workers);
+        let mut pods = self.pod_workers.lock();
         let probes = &mut pods.get_mut(uid)?.probe_counters;
         if let Some(probe) =
             probes.iter().find(|probe| probe.container == container && probe.probe_type == probe_type)
@@ -252,7 +249,7 @@ impl LocalNode {
     }
 
     pub(crate) fn list_probe_counters(&self) -> Vec<(Arc<Pod>, Arc<ProbeCounters>)> {
-        let pods = lock_ignoring_poison(&self.pod_workers);
+        let pods = self.pod_workers.lock();
         let probes = pods
             .values()
             .flat_map(|handle| handle.probe_counters.iter().map(|probe| (handle.pod.clone(), probe.clone())));
@@ -261,7 +258,7 @@ impl LocalNode {
 
     /// Allocates the requested CPU and memory to a running pod, if the node has enough.
     pub(crate) fn allocate_requests(&self, uid: &str, requests: CpuAndMemory) -> Result<(), PendingResize> {
-        let mut pods = lock_ignoring_poison(&self.pod_workers);
+        let mut pods = self.pod_workers.lock();
         let mut used_by_others = [0, 0];
         for (_, handle) in
             pods.iter().filter(|(other_uid, handle)| *other_uid != uid && !is_pod_finished(&handle.pod))
@@ -277,7 +274,7 @@ impl LocalNode {
 
     /// Counts a pod's resources as used, without checking whether they are available.
     pub(crate) fn mark_pod_active(&self, uid: &str) {
-        if let Some(handle) = lock_ignoring_poison(&self.pod_workers).get_mut(uid) {
+        if let Some(handle) = self.pod_workers.lock().get_mut(uid) {
             handle.is_active = true;
         }
     }
@@ -288,7 +285,7 @@ impl LocalNode {
         uid: &str,
         check: impl FnOnce(Vec<Arc<Pod>>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut pods = lock_ignoring_poison(&self.pod_workers);
+        let mut pods = self.pod_workers.lock();
         let other_pods = pods.iter().filter(|(other_uid, handle)| {
             *other_uid != uid && handle.is_active && !is_pod_finished(&handle.pod)
         });
@@ -301,7 +298,7 @@ impl LocalNode {
 
     /// Frees the resources of a pod whose containers have all ended.
     pub(crate) fn release_resources(&self, uid: &str) {
-        if let Some(handle) = lock_ignoring_poison(&self.pod_workers).get_mut(uid) {
+        if let Some(handle) = self.pod_workers.lock().get_mut(uid) {
             handle.is_active = false;
         }
         self.resources_released.send_replace(());
@@ -312,9 +309,8 @@ impl LocalNode {
         let mut releases = self.resources_released.subscribe();
         loop {
             releases.borrow_and_update();
-            let is_active = |uid: &String| {
-                lock_ignoring_poison(&self.pod_workers).get(uid).is_some_and(|handle| handle.is_active)
-            };
+            let is_active =
+                |uid: &String| self.pod_workers.lock().get(uid).is_some_and(|handle| handle.is_active);
             if !uids.iter().any(is_active) || releases.changed().await.is_err() {
                 return;
             }
@@ -339,7 +335,7 @@ impl LocalNode {
 
     /// Leaves new pods pending until the next boot. Returns the pods that have a worker.
     pub(crate) fn stop_starting_pods(&self) -> Vec<Arc<Pod>> {
-        let pods = lock_ignoring_poison(&self.pod_workers);
+        let pods = self.pod_workers.lock();
         self.has_stopped_starting_pods.store(true, Ordering::Relaxed);
         pods.values().map(|handle| handle.pod.clone()).collect()
     }
@@ -351,7 +347,7 @@ impl LocalNode {
 
     /// Returns the pods that use resources of the node.
     pub(crate) fn active_pods(&self) -> Vec<Arc<Pod>> {
-        let pods = lock_ignoring_poison(&self.pod_workers);
+        let pods = self.pod_workers.lock();
         pods.values().filter(|handle| handle.is_active).map(|handle| handle.pod.clone()).collect()
     }
 
@@ -359,7 +355,7 @@ impl LocalNode {
     /// channel for a new worker, which the caller has to start.
     pub(crate) fn update_pod(&self, pod: &Arc<Pod>) -> Option<mpsc::UnboundedReceiver<PodUpdate>> {
         let uid = pod.uid().unwrap_or_default();
-        let mut pods = lock_ignoring_poison(&self.pod_workers);
+        let mut pods = self.pod_workers.lock();
         if let Some(handle) = pods.get_mut(&uid) {
             handle.pod = pod.clone();
             self.resources_released.send_replace(());
@@ -394,7 +390,7 @@ impl LocalNode {
 
     /// Forgets a pod whose worker has finished.
     pub(crate) fn remove_pod(&self, uid: &str) {
-        lock_ignoring_poison(&self.pod_workers).remove(uid);
+        self.pod_workers.lock().remove(uid);
         self.resources_released.send_replace(());
     }
 
@@ -413,7 +409,7 @@ impl LocalNode {
     }
 
     fn notify_worker(&self, uid: &str, update: PodUpdate) {
-        if let Some(handle) = lock_ignoring_poison(&self.pod_workers).get(uid) {
+        if let Some(handle) = self.pod_workers.lock().get(uid) {
             // The worker may have exited already.
             let _ = handle.updates.send(update);
         }

@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use runtime::{ContainerRuntime, RuntimeContainer};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +42,7 @@ pub struct CpuUsageHistory(Mutex<Vec<CpuSample>>);
 
 impl CpuUsageHistory {
     fn add_sample(&self, sample: CpuSample) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.0.lock();
         samples.push(sample);
         let excess_count = samples.len().saturating_sub(2);
         samples.drain(..excess_count);
@@ -67,7 +67,7 @@ impl CpuUsageHistory {
     }
 
     fn usage_since_sample(&self, key: &str, now: Instant, cpu_nanos: u64) -> Option<CpuUsage> {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.0.lock();
         let usages = samples.iter().rev().filter_map(|sample| {
             let earlier_nanos = sample.cpu_nanos.get(key)?;
             Some((cpu_nanos.saturating_sub(*earlier_nanos), now.saturating_duration_since(sample.taken_at)))

@@ -1,7 +1,7 @@
 //! The parts of an API server that the kubelet uses, in memory.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use api_client::ApiClient;
 use axum::body::Body;
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::{broadcast, watch};
 
@@ -52,7 +53,7 @@ impl FakeApiServer {
     }
 
     pub fn lock_state(&self) -> MutexGuard<'_, FakeApiState> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub fn get(&self, path: &str) -> Option<Value> {

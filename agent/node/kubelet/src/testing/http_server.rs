@@ -1,8 +1,9 @@
 //! An HTTP server on the loopback interface for probes and hooks.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
@@ -30,7 +31,7 @@ impl ScriptedHttpServer {
                 while stream.read_line(&mut request).await.is_ok_and(|length| length > "\r\n".len()) {}
                 let path = request.split(' ').nth(1).unwrap_or_default();
                 let response = responses.get(path).map_or("404 Not Found", String::as_str);
-                requests.lock().unwrap().push(request);
+                requests.lock().push(request);
                 // A probe can be cancelled at any time.
                 let _ = stream.write_all(format!("HTTP/1.0 {response}\r\n\r\ntext").as_bytes()).await;
             }
@@ -40,6 +41,6 @@ impl ScriptedHttpServer {
 
     /// Returns the request line and headers of each request so far.
     pub fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap().clone()
+        self.requests.lock().clone()
     }
 }

@@ -3,7 +3,7 @@
 //! ConfigMaps, Secrets and tokens are cached, so that containers can restart while the API is unavailable.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::watch::{ListWatch, ObjectEvent};
@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
 };
 use kube_core::Resource;
+use parking_lot::Mutex;
 use resources::rules::storage::{ClaimNotOwnedByPod, bound_volume_name, check_claim_belongs_to_pod};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -146,7 +147,7 @@ impl ApiObjectSources {
         response: Result<Option<ObjectData>, ApiError>,
     ) -> Result<ObjectData, ObjectReadError> {
         let key = (kind, namespace.to_owned(), name.to_owned());
-        let mut cache = lock_ignoring_poison(&self.cached_data);
+        let mut cache = self.cached_data.lock();
         match response {
             Ok(Some(data)) => {
                 if name == ROOT_CA_CONFIG_MAP && cache.get(&key).is_some_and(|old_data| *old_data != data) {
@@ -170,13 +171,13 @@ impl ApiObjectSources {
     }
 
     pub fn remove_tokens_of_pod(&self, pod_uid: &str) {
-        lock_ignoring_poison(&self.cached_tokens).retain(|(uid, ..), _| uid != pod_uid);
+        self.cached_tokens.lock().retain(|(uid, ..), _| uid != pod_uid);
     }
 
     /// Renews all tokens at the next check, and keeps them until then.
     fn expire_cached_tokens(&self) {
         let now = Instant::now();
-        lock_ignoring_poison(&self.cached_tokens).values_mut().for_each(|token| token.renew_at = now);
+        self.cached_tokens.lock().values_mut().for_each(|token| token.renew_at = now);
     }
 
     async fn request_token(
@@ -245,14 +246,14 @@ async fn forward_changes(
     watches: ObjectWatches,
     key: (String, ConfigObject),
 ) {
-    let Some(listeners) = lock_ignoring_poison(&watches).get(&key).cloned() else { return };
+    let Some(listeners) = watches.lock().get(&key).cloned() else { return };
     loop {
         tokio::select! {
             Some(()) = changes.next() => {
                 listeners.send_replace(true);
             }
             () = listeners.closed() => {
-                let mut watches = lock_ignoring_poison(&watches);
+                let mut watches = watches.lock();
                 // A new listener may have subscribed meanwhile.
                 if listeners.receiver_count() == 0 {
                     watches.remove(&key);
@@ -261,10 +262,6 @@ async fn forward_changes(
             }
         }
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[async_trait::async_trait]
@@ -282,7 +279,7 @@ impl csi::VolumeSources for ApiObjectSources {
 impl ObjectSources for ApiObjectSources {
     fn watch_changes(&self, namespace: &str, source: &ConfigObject) -> BoxStream<'static, ()> {
         let key = (namespace.to_owned(), source.clone());
-        let mut watches = lock_ignoring_poison(&self.watches);
+        let mut watches = self.watches.lock();
         let mut receiver = match watches.get(&key) {
             Some(listeners) => listeners.subscribe(),
             None => {
@@ -371,7 +368,7 @@ impl ObjectSources for ApiObjectSources {
         seconds: i64,
     ) -> Result<String, ServiceAccountTokenError> {
         let key = (pod.metadata.uid.clone().unwrap_or_default(), audience.to_owned(), seconds);
-        let cached_token = lock_ignoring_poison(&self.cached_tokens).get(&key).cloned();
+        let cached_token = self.cached_tokens.lock().get(&key).cloned();
         let now = Instant::now();
         if let Some(token) =
             cached_token.as_ref().filter(|t| now < t.renew_at && t.is_clock_unchanged(now, Timestamp::now()))
@@ -380,7 +377,7 @@ impl ObjectSources for ApiObjectSources {
         }
         match self.request_token(pod, audience, seconds).await {
             Ok(token) => {
-                let mut tokens = lock_ignoring_poison(&self.cached_tokens);
+                let mut tokens = self.cached_tokens.lock();
                 tokens.retain(|_, entry| now < entry.expires_at);
                 tokens.insert(key, token.clone());
                 Ok(token.text)
@@ -451,13 +448,13 @@ mod tests {
             expires_at: Instant::now() + hour,
             requested_at: (Instant::now(), Timestamp::now()),
         };
-        sources.cached_tokens.lock().unwrap().insert((String::new(), String::new(), 3600), token);
+        sources.cached_tokens.lock().insert((String::new(), String::new(), 3600), token);
         for (ca, is_token_expired) in [("old", false), ("old", false), ("new", true)] {
             let path = format!("/api/v1/namespaces/default/configmaps/{ROOT_CA_CONFIG_MAP}");
             let metadata = json!({"name": ROOT_CA_CONFIG_MAP, "namespace": "default"});
             api.put(&path, json!({"metadata": metadata, "data": {"ca.crt": ca}}));
             sources.get_config_map("default", ROOT_CA_CONFIG_MAP).await.unwrap();
-            let tokens = sources.cached_tokens.lock().unwrap();
+            let tokens = sources.cached_tokens.lock();
             assert_eq!(
                 tokens.values().all(|token| token.renew_at <= Instant::now()),
                 is_token_expired,

@@ -14,7 +14,6 @@ use volume_copy::{CopyChannel, CopyOrigin, CopyStore, receive_copy, send_copy};
 
 use super::{VolumeCopyService, spawn_task};
 use crate::error::LocalVolumeError;
-use crate::guards::lock;
 use crate::pause::PodsOfVolume;
 use crate::{handover, quota};
 
@@ -66,7 +65,7 @@ impl VolumeCopyService {
         let send = move || {
             let (volumes, path) = (&service.volumes, service.directory_of(&own_volume)?);
             let guards = volumes.guards(&own_volume.name);
-            let _lock = lock(&guards.transfer);
+            let _lock = guards.transfer.lock();
             let origin = handover::origin_of_directory(&volumes.directories, &own_volume, &path)?;
             let pods =
                 PodsOfVolume { freezer: &service.freezer, directories: &volumes.directories, path: &path };
@@ -107,12 +106,12 @@ impl VolumeCopyService {
         let (service, volume) = (self.clone(), self.authorize_sender(sender, &origin).await);
         let receive = move || {
             let guards = volume.as_ref().ok().map(|volume| service.volumes.guards(&volume.name));
-            let _lock = guards.as_ref().map(|guards| lock(&guards.transfer));
+            let _lock = guards.as_ref().map(|guards| guards.transfer.lock());
             match volume.and_then(|volume| service.open_store(&volume, &origin)) {
                 Ok(store) => {
                     let name = origin.volume.clone();
                     receive_copy(&store, origin, &mut channel)?;
-                    lock(&service.confirmed_copies).insert(name, Instant::now());
+                    service.confirmed_copies.lock().insert(name, Instant::now());
                     Ok(())
                 }
                 Err(error) => {

@@ -10,7 +10,6 @@ use resources::rules::local_volumes::{StoredVolume, StoredVolumeKind};
 use volume_copy::CopyStore;
 
 use super::VolumeCopyService;
-use crate::guards::lock;
 use crate::handover::{COPIES_DIR, REPLACED_DIR, read_epoch};
 use crate::usage::measure_directory;
 
@@ -67,7 +66,7 @@ impl VolumeCopyService {
         };
         for parent in self.volumes.directories.list_parent_directories() {
             for (volume, path) in list_volume_entries(&parent) {
-                let problem = lock(&self.copy_problems).get(&volume).cloned();
+                let problem = self.copy_problems.lock().get(&volume).cloned();
                 let epoch = read_epoch(&self.volumes.directories, &volume).unwrap_or_default();
                 add(volume, path, StoredVolumeKind::Directory { epoch }, problem);
             }
@@ -89,7 +88,7 @@ impl VolumeCopyService {
         let Ok(Some(info)) = CopyStore::new(path.to_owned()).read_info() else {
             return StoredVolumeKind::IncompleteCopy;
         };
-        let age = match lock(&self.confirmed_copies).get(volume) {
+        let age = match self.confirmed_copies.lock().get(volume) {
             Some(time) => time.elapsed(),
             None => SystemTime::UNIX_EPOCH
                 .elapsed()

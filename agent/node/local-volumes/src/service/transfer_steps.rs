@@ -13,7 +13,6 @@ use volume_copy::CopyError;
 
 use super::{VolumeCopyService, spawn_task};
 use crate::error::LocalVolumeError;
-use crate::guards::lock;
 use crate::volumes::revision_of;
 
 /// How long a request waits for the end of the step.
@@ -47,7 +46,7 @@ pub(super) async fn serve_transfer_step(
         // Another request tries again.
         let is_delayed =
             |step: &RunningStep| transfer.step == TransferStep::Activate && !step.task.is_finished();
-        lock(&service.running_steps).retain(|_, step| step.transfer != transfer || is_delayed(step));
+        service.running_steps.lock().retain(|_, step| step.transfer != transfer || is_delayed(step));
     }
     Json(progress)
 }
@@ -58,7 +57,7 @@ impl VolumeCopyService {
         name: &str,
         transfer: &VolumeTransfer,
     ) -> watch::Receiver<TransferProgress> {
-        let mut steps = lock(&self.running_steps);
+        let mut steps = self.running_steps.lock();
         if let Some(step) = steps.get(name).filter(|step| step.transfer == *transfer) {
             return step.progress.clone();
         }
@@ -146,7 +145,7 @@ impl VolumeCopyService {
 
     fn release_volume(&self, volume: &LocalVolume) -> Result<(), LocalVolumeError> {
         let guards = self.volumes.guards(&volume.name);
-        let _lock = lock(&guards.transfer);
+        let _lock = guards.transfer.lock();
         self.volumes.directories.delete_directory(&self.directory_of(volume)?)?;
         tracing::info!(volume = volume.name, node = volume.placement.node, "deleted moved volume");
         Ok(())

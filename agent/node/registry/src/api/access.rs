@@ -2,7 +2,6 @@
 //! with a client certificate of the cluster, and RBAC decides what they may do with the repository's object.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_client::{ApiClient, ResourceApi};
@@ -10,6 +9,7 @@ use base64::Engine;
 use http::{HeaderMap, HeaderValue, header};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;
@@ -147,7 +147,7 @@ impl AccessControl {
         if connection.is_local && token_hash.as_bytes().ct_eq(self.runtime_password_hash.as_bytes()).into() {
             return Ok(ClientIdentity::Runtime);
         }
-        let known_user = recent_entry(&mut lock(&self.users), &token_hash);
+        let known_user = recent_entry(&mut self.users.lock(), &token_hash);
         let user = match known_user {
             Some(user) => Some(user),
             None => self.review_token(token).await?,
@@ -158,7 +158,7 @@ impl AccessControl {
                 self.challenge(connection, headers, None),
             )
         })?;
-        lock(&self.users).entry(token_hash).or_insert_with(|| (user.clone(), Instant::now()));
+        self.users.lock().entry(token_hash).or_insert_with(|| (user.clone(), Instant::now()));
         Ok(ClientIdentity::User(user))
     }
 
@@ -198,7 +198,7 @@ impl AccessControl {
         };
         let key = (user.name.clone(), access, repository.to_owned());
         let is_recent = |granted_at: &Instant| granted_at.elapsed() < DECISION_LIFETIME;
-        if lock(&self.permissions).get(&key).is_some_and(is_recent) {
+        if self.permissions.lock().get(&key).is_some_and(is_recent) {
             return Ok(());
         }
         if !self.review_access(&user, access, repository).await? {
@@ -209,7 +209,7 @@ impl AccessControl {
                 repository_object_name(repository)
             )));
         }
-        let mut permissions = lock(&self.permissions);
+        let mut permissions = self.permissions.lock();
         permissions.retain(|_, granted_at| is_recent(granted_at));
         permissions.insert(key, Instant::now());
         Ok(())
@@ -289,10 +289,6 @@ impl AccessControl {
         }
         HeaderValue::from_str(&challenge).ok()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes outdated entries and returns a current one.

@@ -1,9 +1,10 @@
 //! The unfinished uploads of clients, which send a blob in one or several requests.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -24,21 +25,17 @@ impl UploadSessions {
         Self { store, uploads: Mutex::default(), has_started: Notify::new() }
     }
 
-    fn lock_uploads(&self) -> MutexGuard<'_, HashMap<String, (BlobUpload, Instant)>> {
-        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts an upload. Returns it with its id, which other users cannot guess.
     pub(crate) async fn start(&self) -> Result<(String, BlobUpload), BlobStoreError> {
         let upload = self.store.start_upload().await?;
         let id = format!("{:032x}", rand::random::<u128>());
-        self.lock_uploads().insert(id.clone(), (upload.clone(), Instant::now()));
+        self.uploads.lock().insert(id.clone(), (upload.clone(), Instant::now()));
         self.has_started.notify_one();
         Ok((id, upload))
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<BlobUpload> {
-        let mut uploads = self.lock_uploads();
+        let mut uploads = self.uploads.lock();
         let (upload, last_used) = uploads.get_mut(id)?;
         *last_used = Instant::now();
         Some(upload.clone())
@@ -46,7 +43,7 @@ impl UploadSessions {
 
     /// Removes a finished or cancelled upload. Returns whether it existed.
     pub(crate) fn remove(&self, id: &str) -> bool {
-        self.lock_uploads().remove(id).is_some()
+        self.uploads.lock().remove(id).is_some()
     }
 
     /// Deletes interrupted uploads when their time is over. Never returns.
@@ -61,7 +58,7 @@ impl UploadSessions {
 
     /// Returns when the next upload has to be deleted.
     fn remove_idle(&self, now: Instant) -> Option<Instant> {
-        let mut uploads = self.lock_uploads();
+        let mut uploads = self.uploads.lock();
         // A request that sends a large layer can take longer than the timeout.
         for (upload, last_used) in uploads.values_mut() {
             if upload.is_in_use() {

@@ -3,10 +3,11 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::{ApiClient, ApiError};
 use http::StatusCode;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell};
 
 use crate::blobs::store::BlobStore;
@@ -59,14 +60,10 @@ impl BlobCopies {
         Self { blobs, nodes, copies: Mutex::default(), copy_failed: Notify::new() }
     }
 
-    fn lock_copies(&self) -> MutexGuard<'_, HashMap<String, Arc<OnceCell<()>>>> {
-        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until another node has a blob of this node, if there is one that can store it. Concurrent calls
     /// share one copy, and the next call after a failure tries again.
     pub(crate) async fn ensure_copy(&self, digest: &str) {
-        let copy = self.lock_copies().entry(digest.to_owned()).or_default().clone();
+        let copy = self.copies.lock().entry(digest.to_owned()).or_default().clone();
         let make_copy = || async { self.copy_if_missing(digest).await.then_some(()).ok_or(()) };
         if copy.get_or_try_init(make_copy).await.is_err() {
             self.copy_failed.notify_one();
@@ -76,7 +73,7 @@ impl BlobCopies {
     /// Forgets which blobs have copies, after their image is complete. [`Self::repair_copies`] checks them
     /// from now on.
     pub(crate) fn forget(&self, digests: &[String]) {
-        self.lock_copies().retain(|digest, _| !digests.contains(digest));
+        self.copies.lock().retain(|digest, _| !digests.contains(digest));
     }
 
     /// Returns whether another node has the blob now.

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use runtime::LayerContent;
 use sys::{FileWriteBack, run_blocking};
@@ -97,12 +98,8 @@ impl BlobStore {
         Some(self.blobs_dir().join(hex))
     }
 
-    fn lock_last_used(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.last_used.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn last_used(&self, digest: &str) -> Option<Instant> {
-        self.lock_last_used().get(digest).copied()
+        self.last_used.lock().get(digest).copied()
     }
 
     /// The size of a blob, or `None` if this node does not have it.
@@ -126,7 +123,7 @@ impl BlobStore {
         let _no_deletion = self.deletion_lock.read().await;
         let blobs = run_blocking(read_sizes).await;
         let now = Instant::now();
-        self.lock_last_used().extend(blobs.keys().map(|digest| (digest.clone(), now)));
+        self.last_used.lock().extend(blobs.keys().map(|digest| (digest.clone(), now)));
         blobs
     }
 
@@ -183,7 +180,7 @@ impl BlobStore {
     ) -> io::Result<()> {
         let no_search = self.deletion_lock.write().await;
         digests.retain(|digest| self.last_used(digest).is_none_or(|last_used| last_used < selected_at));
-        self.lock_last_used().retain(|digest, _| !digests.contains(digest));
+        self.last_used.lock().retain(|digest, _| !digests.contains(digest));
         let paths: Vec<_> = digests.iter().filter_map(|digest| self.blob_path(digest)).collect();
         // Deleting large files takes seconds, so searches wait only until the files are renamed. After a power
         // loss, the next agent deletes them with the uploads.
@@ -261,7 +258,7 @@ impl BlobUpload {
     async fn write(&self, parts: Vec<Bytes>) -> Result<(), BlobStoreError> {
         let this = self.clone();
         let write_parts = move || {
-            let mut file = this.file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = this.file.lock();
             let length = parts.iter().map(|part| part.len() as u64).sum();
             let result = this.store.ensure_disk_space(length).and_then(|()| file.write(&parts));
             this.size.store(file.size, Ordering::Relaxed);
@@ -274,14 +271,14 @@ impl BlobUpload {
     pub(crate) async fn commit(&self, digest: &str) -> Result<(), BlobStoreError> {
         let (this, expected) = (self.clone(), digest.to_owned());
         let commit = move || {
-            let mut file = this.file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = this.file.lock();
             let actual = runtime::format_sha256_digest(&file.hasher.clone().finish());
             let path = this.store.blob_path(&expected).filter(|_| actual == expected);
             let Some(path) = path else { return Err(BlobStoreError::WrongDigest { expected, actual }) };
             file.publish_as(&path).map_err(disk_error("write the blob to disk"))
         };
         run_blocking(commit).await?;
-        self.store.lock_last_used().insert(digest.to_owned(), Instant::now());
+        self.store.last_used.lock().insert(digest.to_owned(), Instant::now());
         Ok(())
     }
 }

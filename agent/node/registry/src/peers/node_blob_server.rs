@@ -2,7 +2,7 @@
 //! cluster.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use http::StatusCode;
+use parking_lot::Mutex;
 use runtime::ImageSharing;
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -36,7 +37,7 @@ impl NodeContent {
     }
 
     pub(crate) fn choose_route(&self, digest: &str, reader: &str, failed_node: Option<&str>) -> LayerRoute {
-        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tracker = self.tracker.lock();
         tracker.choose_route(digest, reader, failed_node, Instant::now())
     }
 }

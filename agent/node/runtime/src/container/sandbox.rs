@@ -8,9 +8,10 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 
@@ -87,7 +88,7 @@ impl PodSandboxStore {
         }
         self.remove_sandbox_blocking(&spec.pod_uid)?;
         {
-            let _lock = self.mount_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let _lock = self.mount_lock.lock();
             self.ensure_shared_mounts()?;
             fs::create_dir_all(&sandbox_dir)?;
         }
@@ -139,7 +140,7 @@ impl PodSandboxStore {
             unmount_all(&sandbox_dir.join(name))?;
         }
         sys::ignore_missing(fs::remove_dir_all(&sandbox_dir))?;
-        let _lock = self.mount_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.mount_lock.lock();
         if fs::read_dir(&self.dir)?.next().is_none() {
             // Removes the bind mount that `ensure_shared_mounts` may have created.
             unmount_all(&self.dir)?;

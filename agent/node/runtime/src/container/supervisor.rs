@@ -7,9 +7,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use sys::remove_tree;
@@ -129,10 +130,6 @@ impl ContainerSupervisor {
         Ok(supervisor)
     }
 
-    fn lock_entries(&self) -> MutexGuard<'_, HashMap<String, Arc<ContainerEntry>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn recover_running(&self, dir: ContainerBundle, job: ShimJob) {
         let state = dir.read_state();
         let exit = dir.read_exit(&job);
@@ -143,7 +140,7 @@ impl ContainerSupervisor {
             run_state.user = state.as_ref().and_then(|s| s.user.clone());
             run_state.exit = exit.clone();
         });
-        self.lock_entries().insert(entry.job.spec.id.clone(), entry.clone());
+        self.entries.lock().insert(entry.job.spec.id.clone(), entry.clone());
         // The shim can still run although `exit.json` exists, because it writes the file before it cleans up.
         let shim =
             state.as_ref().filter(|s| s.boot_id == sys::read_boot_id()).and_then(|s| s.shim.open_pidfd());
@@ -186,17 +183,17 @@ impl ContainerSupervisor {
     }
 
     pub(crate) fn get(&self, id: &str) -> Result<Arc<ContainerEntry>, RuntimeError> {
-        self.lock_entries().get(id).cloned().ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))
+        self.entries.lock().get(id).cloned().ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))
     }
 
     pub(crate) fn list(&self) -> Vec<Arc<ContainerEntry>> {
-        self.lock_entries().values().cloned().collect()
+        self.entries.lock().values().cloned().collect()
     }
 
     pub(crate) fn is_image_in_use(&self, image: &str) -> bool {
         let uses =
             |spec: &ContainerSpec| spec.image == image || spec.mounted_image_ids().any(|id| id == image);
-        self.lock_entries().values().any(|e| uses(&e.job.spec))
+        self.entries.lock().values().any(|e| uses(&e.job.spec))
     }
 
     /// Writes a new container to disk. Its images cannot be removed while it exists. See [`ShimJob`] for
@@ -230,7 +227,7 @@ impl ContainerSupervisor {
             return Err(RuntimeError::NodeFailure(format!("write the container's job.json: {e}")));
         }
         let entry = ContainerEntry::new(dir, job);
-        self.lock_entries().insert(entry.job.spec.id.clone(), entry.clone());
+        self.entries.lock().insert(entry.job.spec.id.clone(), entry.clone());
         Ok(entry)
     }
 
@@ -295,7 +292,7 @@ impl ContainerSupervisor {
         let Ok(entry) = self.get(id) else { return Ok(()) };
         let hierarchy = self.hierarchy.clone();
         remove_files_of_ended(entry, move |entry| remove_container_files(entry, &hierarchy)).await?;
-        self.lock_entries().remove(id);
+        self.entries.lock().remove(id);
         Ok(())
     }
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use oci_spec::distribution::Reference;
+use parking_lot::Mutex;
 
 use crate::api::{Image, RuntimeError};
 use crate::config::{RegistryConfigs, RuntimeConfig};
@@ -78,10 +79,6 @@ impl ImageManager {
         self.dir.join("ingest")
     }
 
-    fn lock_files(&self) -> MutexGuard<'_, ()> {
-        self.file_lock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn delete_stale_downloads(&self) -> io::Result<()> {
         for file in fs::read_dir(self.ingest_dir())? {
             let file = file?;
@@ -101,7 +98,7 @@ impl ImageManager {
     /// Deletes the files of removed images. This can take seconds.
     pub(crate) fn delete_removed_images(&self) -> Result<(), RuntimeError> {
         let save = || {
-            let _lock = self.lock_files();
+            let _lock = self.file_lock.lock();
             self.store.save_removals().map_err(node_error("save the list of images"))
         };
         let first_result = save();
@@ -113,7 +110,7 @@ impl ImageManager {
     fn delete_unused_layers(&self) -> Result<(), RuntimeError> {
         let unused_dirs = {
             // No image can be added in between, so the layers of new images are not deleted.
-            let _lock = self.lock_files();
+            let _lock = self.file_lock.lock();
             let used_layers: BTreeSet<String> =
                 self.store.records().into_iter().flat_map(|r| r.layers).collect();
             self.layers.take_unused(&used_layers)
@@ -126,7 +123,7 @@ impl ImageManager {
     pub(crate) fn add_image(&self, mut record: ImageRecord, blobs: &[(&str, &[u8])]) -> io::Result<Image> {
         record.image.size = self.layers.total_size(&record.layers);
         self.layers.sync_names()?;
-        let _lock = self.lock_files();
+        let _lock = self.file_lock.lock();
         self.store.add_image(record, blobs)
     }
 
@@ -136,7 +133,7 @@ impl ImageManager {
         reference: &Reference,
         digest: &str,
     ) -> io::Result<Option<Image>> {
-        let _lock = self.lock_files();
+        let _lock = self.file_lock.lock();
         self.store.add_reference_to_existing(reference, digest)
     }
 
@@ -157,7 +154,7 @@ impl ImageManager {
 
     /// Sets whether an image is kept although nothing uses it.
     pub(crate) fn set_pinned(&self, id: &str, is_pinned: bool) -> Result<(), RuntimeError> {
-        let _lock = self.lock_files();
+        let _lock = self.file_lock.lock();
         match self.store.set_pinned(id, is_pinned).map_err(node_error("save the list of images"))? {
             true => Ok(()),
             false => Err(RuntimeError::NotFound(id.to_owned())),

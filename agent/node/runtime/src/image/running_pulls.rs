@@ -1,10 +1,11 @@
 //! Lets concurrent pulls of the same image share one download.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, WeakShared};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
 
@@ -32,7 +33,7 @@ impl RunningPulls {
         // user's pull.
         let key = format!("{reference} {auth:?}");
         let (shared_pull, mut current_progress) = {
-            let mut pulls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pulls = self.0.lock();
             pulls.retain(|_, (pull, _)| pull.upgrade().is_some_and(|p| p.peek().is_none()));
             match pulls
                 .get(&key)

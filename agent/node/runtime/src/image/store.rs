@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use oci_spec::distribution::Reference;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use state_file::StateFileError;
 use state_file::protected_file::{InvalidContent, ProtectedFile, ProtectedFileError};
@@ -69,13 +69,9 @@ impl ImageStore {
         Ok(store)
     }
 
-    fn lock_records(&self) -> MutexGuard<'_, Vec<ImageRecord>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remove_unused_blobs(&self) -> io::Result<()> {
         let used_blobs: BTreeSet<String> =
-            self.lock_records().iter().flat_map(|record| record.blobs.iter().cloned()).collect();
+            self.records.lock().iter().flat_map(|record| record.blobs.iter().cloned()).collect();
         for file in fs::read_dir(self.dir.join("blobs/sha256"))? {
             let file = file?;
             let digest = format!("sha256:{}", file.file_name().to_string_lossy());
@@ -110,7 +106,7 @@ impl ImageStore {
         let mut records = self.records();
         insert_record(&mut records, record.clone());
         self.write_list(&records)?;
-        Ok(insert_record(&mut self.lock_records(), record.clone()))
+        Ok(insert_record(&mut self.records.lock(), record.clone()))
     }
 
     /// Reads a stored manifest or config.
@@ -128,7 +124,7 @@ impl ImageStore {
         let has_digest =
             |name: &String| name.rsplit_once('@').is_some_and(|(_, name_digest)| name_digest == digest);
         let record = {
-            let records = self.lock_records();
+            let records = self.records.lock();
             let Some(existing_record) = records.iter().find(|r| r.image.digests.iter().any(has_digest))
             else {
                 return Ok(None);
@@ -158,7 +154,7 @@ impl ImageStore {
             return Ok(false);
         }
         self.write_list(&records)?;
-        Ok(set_in(&mut self.lock_records()))
+        Ok(set_in(&mut self.records.lock()))
     }
 
     /// Returns when an image was pulled or loaded.
@@ -168,7 +164,7 @@ impl ImageStore {
 
     /// Removes an image from the list in memory. Returns false if it is not in the list.
     pub(crate) fn remove_image(&self, id: &str) -> bool {
-        let mut records = self.lock_records();
+        let mut records = self.records.lock();
         let old_count = records.len();
         records.retain(|record| record.image.id != id);
         records.len() < old_count
@@ -190,15 +186,15 @@ impl ImageStore {
     }
 
     pub(crate) fn records(&self) -> Vec<ImageRecord> {
-        self.lock_records().clone()
+        self.records.lock().clone()
     }
 
     pub(crate) fn images(&self) -> Vec<Image> {
-        self.lock_records().iter().map(|record| record.image.clone()).collect()
+        self.records.lock().iter().map(|record| record.image.clone()).collect()
     }
 
     pub(crate) fn find_by_id(&self, id: &str) -> Option<ImageRecord> {
-        self.lock_records().iter().find(|record| record.image.id == id).cloned()
+        self.records.lock().iter().find(|record| record.image.id == id).cloned()
     }
 
     /// Finds an image by tag, digest or ID.
@@ -208,7 +204,7 @@ impl ImageStore {
         }
         let reference = reference::parse_image_reference(name).ok()?;
         let find = |names: fn(&Image) -> &Vec<String>, name: &String| {
-            self.lock_records().iter().find(|record| names(&record.image).contains(name)).cloned()
+            self.records.lock().iter().find(|record| names(&record.image).contains(name)).cloned()
         };
         match reference.digest() {
             Some(digest) => find(|image| &image.digests, &reference::repo_digest(&reference, digest)),

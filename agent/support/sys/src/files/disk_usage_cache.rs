@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::low_priority::spawn_at_low_priority;
 
@@ -42,7 +44,7 @@ impl<K: Clone + Eq + Hash + Send + 'static, T: Clone + Send + 'static> DiskUsage
         key: K,
         measure: impl FnOnce(&K) -> T + Send + 'static,
     ) -> Option<T> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.retain(|_, entry| entry.due_at.is_none_or(|time| now < time + MAX_IDLE_TIME));
         let entry = entries.entry(key.clone()).or_insert(CachedUsage { usage: None, due_at: Some(now) });
         if entry.due_at.is_some_and(|time| time <= now) {
@@ -52,10 +54,7 @@ impl<K: Clone + Eq + Hash + Send + 'static, T: Clone + Send + 'static> DiskUsage
                 let usage = Some(measure(&key));
                 let duration = started_at.elapsed();
                 let due_at = Some(now + duration + MIN_REFRESH_INTERVAL.max(duration * REFRESH_TIME_DIVISOR));
-                entries
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(key, CachedUsage { usage, due_at });
+                entries.lock().insert(key, CachedUsage { usage, due_at });
             };
             if spawn_at_low_priority("disk-usage", refresh).is_ok() {
                 entry.due_at = None;
@@ -75,7 +74,7 @@ mod tests {
 
     /// Returns when the next measurement is due, or `None` during a measurement.
     fn read_due_time(cache: &TestCache, key: &str) -> Option<Instant> {
-        cache.0.lock().unwrap()[key].due_at
+        cache.0.lock()[key].due_at
     }
 
     fn wait_for_measurement(cache: &TestCache, key: &str) -> Instant {

@@ -23,8 +23,10 @@ use resource_list::parse_resource_list;
 use resources::KindDescriptor;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// Maximum duration of a request for the resource list of an aggregated API server.
 const RESOURCE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,10 +48,6 @@ pub(crate) struct ApiServiceProxy {
 impl ApiServiceProxy {
     pub fn new(storage: Arc<ObjectStorage>) -> Self {
         Self { storage, tls_configs: Mutex::default(), kinds: Mutex::default() }
-    }
-
-    fn lock_kinds(&self) -> MutexGuard<'_, AggregatedKinds> {
-        self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Forwards a request to the server behind an APIService.
@@ -93,13 +91,13 @@ impl ApiServiceProxy {
         let Some(response) = response.filter(|response| response.status().is_success()) else {
             // If discovery still listed this group, clients that read the resources of all groups would fail,
             // such as the controllers when they start.
-            self.lock_kinds().remove(&key);
+            self.kinds.lock().remove(&key);
             return;
         };
         // Administrators may ask for protobuf. The controllers do not.
         if let Ok(resource_list) = serde_json::from_slice(response.body()) {
             let served_kinds = parse_resource_list(group, version, &resource_list);
-            let mut kinds = self.lock_kinds();
+            let mut kinds = self.kinds.lock();
             // Forget the kinds of deleted APIServices.
             kinds.retain(|(group, version), _| self.storage.remote_api_service(group, version).is_some());
             kinds.insert(key, served_kinds);
@@ -127,7 +125,7 @@ impl ApiServiceProxy {
     /// Returns all kinds for discovery, including those of available aggregated APIs.
     pub fn discoverable_kinds(&self) -> Vec<Arc<KindDescriptor>> {
         let mut all_kinds = self.storage.served_kinds();
-        let aggregated_kinds = self.lock_kinds().clone();
+        let aggregated_kinds = self.kinds.lock().clone();
         for ((group, version), kinds) in aggregated_kinds {
             let api = self.storage.remote_api_service(&group, &version);
             if api.is_some_and(|api| !is_unavailable(&api)) {

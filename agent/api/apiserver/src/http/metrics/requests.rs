@@ -1,11 +1,11 @@
 //! Counts requests and measures their duration.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Body;
 use http::{Method, Request, Response};
+use parking_lot::Mutex;
 use prometheus_text::{Histogram, MetricDescriptor, MetricsText, format_labels};
 use resources::CowStr;
 
@@ -94,7 +94,7 @@ pub(in crate::http) struct InFlightRequest<'a> {
 impl RequestMetrics {
     pub fn start_request(&self, request: &Request<Body>, route: &Route) -> InFlightRequest<'_> {
         let labels = request_labels(request, route);
-        *self.lock().in_flight_count(labels.verb) += 1;
+        *self.0.lock().in_flight_count(labels.verb) += 1;
         let certificate_expiry = request.extensions().get().copied();
         InFlightRequest { metrics: self, labels, certificate_expiry, started_at: Instant::now() }
     }
@@ -102,7 +102,7 @@ impl RequestMetrics {
     /// Begins at zero in each new term. A scraper of the Service `kubernetes` would otherwise take the requests of this
     /// node's earlier terms for new ones.
     pub fn enter_term(&self, term: u64) {
-        let mut counts = self.lock();
+        let mut counts = self.0.lock();
         if term > counts.term {
             counts.term = term;
             counts.series.clear();
@@ -111,13 +111,9 @@ impl RequestMetrics {
     }
 
     pub fn append_to(&self, text: &mut MetricsText) {
-        let counts = self.lock();
+        let counts = self.0.lock();
         counts.append_counters(text);
         counts.append_histograms(text);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RequestCounts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -182,7 +178,7 @@ impl InFlightRequest<'_> {
     /// Records the response when its headers are ready; the body may still follow.
     pub fn record_response(self, response: &Response<Body>, webhook_time: Duration) {
         let (duration, code) = (self.started_at.elapsed(), response.status().as_u16());
-        let mut counts = self.metrics.lock();
+        let mut counts = self.metrics.0.lock();
         if let Some(ClientCertificateExpiry(expiry)) = self.certificate_expiry {
             counts
                 .certificate_lifetimes
@@ -208,7 +204,7 @@ impl InFlightRequest<'_> {
 
 impl Drop for InFlightRequest<'_> {
     fn drop(&mut self) {
-        let mut counts = self.metrics.lock();
+        let mut counts = self.metrics.0.lock();
         let inflight = counts.in_flight_count(self.labels.verb);
         *inflight = inflight.saturating_sub(1);
     }

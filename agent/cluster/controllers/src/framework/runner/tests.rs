@@ -1,11 +1,6 @@
 //! Tests all controllers together on a simulated API, with HTTP requests like those of a real client.
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use api_client::{ApiClient, EventRecorder};
 use bytes::Bytes;
@@ -17,6 +12,7 @@ use k8s_openapi::api::{
     core::v1::{ConfigMap, Endpoints, Node, Pod, Service},
 };
 use kube_core::ApiResource;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +65,7 @@ impl SimulatedApiServer {
     }
 
     fn with_api<T>(&self, action: impl FnOnce(&mut SimulatedApi) -> T) -> T {
-        let mut sim = self.sim.lock().unwrap();
+        let mut sim = self.sim.lock();
         let result = action(&mut sim);
         self.change_signal.send_replace(sim.watch_events.len());
         result
@@ -90,7 +86,7 @@ impl SimulatedApiServer {
             return self.handle_read(&route, query);
         }
         let write_number = {
-            let mut writes = self.write_count.lock().unwrap();
+            let mut writes = self.write_count.lock();
             *writes += 1;
             *writes
         };
@@ -136,7 +132,7 @@ impl SimulatedApiServer {
             loop {
                 let mut lines = String::new();
                 {
-                    let sim = sim.lock().unwrap();
+                    let sim = sim.lock();
                     for (_, verb, object) in sim.watch_events[event_index..]
                         .iter()
                         .filter(|(k, _, v)| *k == kind && object_version(v) > start_version)
@@ -268,12 +264,12 @@ fn json_response(code: u16, value: &Value) -> Response<TestResponseBody> {
 async fn wait_until(api: &SimulatedApiServer, description: &str, condition: impl Fn(&SimulatedApi) -> bool) {
     let mut change_receiver = api.change_signal.subscribe();
     let wait = async {
-        while !condition(&api.sim.lock().unwrap()) {
+        while !condition(&api.sim.lock()) {
             change_receiver.changed().await.unwrap();
         }
     };
     if tokio::time::timeout(Duration::from_secs(60), wait).await.is_err() {
-        let sim = api.sim.lock().unwrap();
+        let sim = api.sim.lock();
         panic!("never: {description}\n{:#?}", sim.objects.keys().collect::<Vec<_>>());
     }
 }
@@ -283,7 +279,7 @@ async fn make_pods_ready(api: SimulatedApiServer) {
     let mut change_receiver = api.change_signal.subscribe();
     loop {
         let unready_pods: Vec<Pod> = {
-            let sim = api.sim.lock().unwrap();
+            let sim = api.sim.lock();
             sim.all::<Pod>().into_iter().filter(|p| !pod::is_pod_ready(p)).collect()
         };
         for (i, p) in unready_pods.into_iter().enumerate() {
@@ -375,7 +371,7 @@ async fn ensure_fields_only_writes_if_values_differ() {
     for (value, expected_writes) in [("1", 0), ("3", 1), ("3", 1)] {
         let patch = json!({"data": {"a": value}});
         executor.execute(vec![ApiWrite::EnsureFields { target: target.clone(), patch }]).await.1.unwrap();
-        assert_eq!(*api.write_count.lock().unwrap(), expected_writes, "{value}");
+        assert_eq!(*api.write_count.lock(), expected_writes, "{value}");
     }
 }
 
@@ -429,7 +425,7 @@ async fn nodes_get_time_to_report_after_a_stall_of_the_controllers() {
     let shutdown = CancellationToken::new();
     let [pods] = crate::watch_pods(api.client());
     tokio::spawn(crate::run(crate::testing::test_config(), api.client(), pods, shutdown.clone()));
-    let is_ready = || api_client::node::is_node_ready(&api.sim.lock().unwrap().get("", "n1").unwrap());
+    let is_ready = || api_client::node::is_node_ready(&api.sim.lock().get("", "n1").unwrap());
     tokio::time::sleep(Duration::from_secs(2)).await;
     // No task runs while the clock jumps.
     tokio::time::advance(Duration::from_secs(60)).await;

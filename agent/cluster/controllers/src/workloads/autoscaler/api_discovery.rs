@@ -1,10 +1,7 @@
 //! Finds out how the API serves the kinds and metrics that autoscalers name. The answers are remembered, because each
 //! autoscaler needs them every 15 seconds.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use api_client::ApiClient;
 use k8s_openapi::{
@@ -12,6 +9,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{APIGroup, APIResourceList},
 };
 use kube_core::{ApiResource, GroupVersionKind};
+use parking_lot::Mutex;
 
 use super::error::AutoscalerError;
 use crate::framework::discovery::get_json;
@@ -35,20 +33,20 @@ impl ApiDiscovery {
         reference: &CrossVersionObjectReference,
     ) -> Result<ApiResource, AutoscalerError> {
         let key = resource_key(reference);
-        if let Some(resource) = lock(&self.resources).get(&key) {
+        if let Some(resource) = self.resources.lock().get(&key) {
             return Ok(resource.clone());
         }
         let resource = discover_resource(&self.client, &key.0, &key.1).await?;
         // Users can name any number of versions that are not served.
         if resource.api_version == key.0 {
-            lock(&self.resources).insert(key, resource.clone());
+            self.resources.lock().insert(key, resource.clone());
         }
         Ok(resource)
     }
 
     /// Must be called after a request for the object has failed, because the API may serve its kind differently now.
     pub(super) fn forget_resource(&self, reference: &CrossVersionObjectReference) {
-        lock(&self.resources).remove(&resource_key(reference));
+        self.resources.lock().remove(&resource_key(reference));
     }
 
     /// Returns the preferred version of a metrics API.
@@ -57,7 +55,7 @@ impl ApiDiscovery {
         name: &'static str,
         group: &'static str,
     ) -> Result<String, AutoscalerError> {
-        if let Some(version) = lock(&self.metrics_versions).get(group) {
+        if let Some(version) = self.metrics_versions.lock().get(group) {
             return Ok(version.clone());
         }
         let api_group = match get_json::<APIGroup>(&self.client, &format!("/apis/{group}")).await {
@@ -67,23 +65,18 @@ impl ApiDiscovery {
         let version =
             api_group.and_then(|group| group.preferred_version.or(group.versions.into_iter().next()));
         let version = version.ok_or(AutoscalerError::MetricsApiNotRegistered { name, group })?.version;
-        lock(&self.metrics_versions).insert(group, version.clone());
+        self.metrics_versions.lock().insert(group, version.clone());
         Ok(version)
     }
 
     /// Must be called after a request for these metrics has failed, because another version may be served now.
     pub(super) fn forget_metrics_version(&self, group: &str) {
-        lock(&self.metrics_versions).remove(group);
+        self.metrics_versions.lock().remove(group);
     }
 }
 
 fn resource_key(reference: &CrossVersionObjectReference) -> (String, String) {
     (reference.api_version.clone().unwrap_or_else(|| "v1".to_owned()), reference.kind.clone())
-}
-
-/// Ignores that the lock may be poisoned: each change is a single operation.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn discover_resource(
@@ -139,7 +132,7 @@ mod tests {
                 _ => json!({"groupVersion": "apps/v1", "resources":
                     [{"name": "deployments", "singularName": "", "namespaced": true, "kind": "Deployment", "verbs": []}]}),
             };
-            lock(&recorded_paths).push(path);
+            recorded_paths.lock().push(path);
             async move { Ok::<_, Infallible>(Response::new(Full::<Bytes>::from(body.to_string()))) }
         }));
         let discovery = ApiDiscovery::new(client);
@@ -153,15 +146,15 @@ mod tests {
             assert_eq!(discovery.metrics_version("custom", "custom.metrics.k8s.io").await.unwrap(), "v1");
         }
         let first_paths = ["/apis/apps", "/apis/apps/v1", "/apis/custom.metrics.k8s.io"];
-        assert_eq!(std::mem::take(&mut *lock(&paths)), first_paths);
+        assert_eq!(std::mem::take(&mut *paths.lock()), first_paths);
         discovery.forget_resource(&reference);
         discovery.forget_metrics_version("custom.metrics.k8s.io");
         discovery.find_resource(&reference).await.unwrap();
         discovery.metrics_version("custom", "custom.metrics.k8s.io").await.unwrap();
-        assert_eq!(*lock(&paths), first_paths);
+        assert_eq!(*paths.lock(), first_paths);
         let old_version = Some("apps/v1beta1".to_owned());
         let old_reference = CrossVersionObjectReference { api_version: old_version, ..reference };
         assert_eq!(discovery.find_resource(&old_reference).await.unwrap().api_version, "apps/v1");
-        assert_eq!(lock(&discovery.resources).len(), 1, "a version that is not served is not remembered");
+        assert_eq!(discovery.resources.lock().len(), 1, "a version that is not served is not remembered");
     }
 }

@@ -1,13 +1,14 @@
 //! `auth-url` and its options, with the annotations that Authelia, Authentik and oauth2-proxy document.
 
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{PORTS, secret};
@@ -41,7 +42,7 @@ impl AuthService {
                 .header("location", "/login")
                 .header("www-authenticate", "Bearer")
                 .body(Full::new(Bytes::from("page of the service")));
-            recorded.lock().unwrap().push(request.into_parts().0);
+            recorded.lock().push(request.into_parts().0);
             async move { response.unwrap() }
         })
         .await;
@@ -49,7 +50,7 @@ impl AuthService {
     }
 
     pub fn last_request(&self) -> Parts {
-        self.requests.lock().unwrap().pop().expect("a request")
+        self.requests.lock().pop().expect("a request")
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::routing::{any, get};
 use axum::{Json, Router};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -30,7 +31,7 @@ fn api_server_router(kubelet: Router, upgrades: Arc<Mutex<Vec<String>>>) -> Rout
         any(async move |mut request: Request| {
             let protocol =
                 request.headers().get("upgrade").map(|value| value.to_str().unwrap().to_lowercase());
-            upgrades.lock().unwrap().extend(protocol);
+            upgrades.lock().extend(protocol);
             let query = request.uri().query().unwrap_or_default();
             *request.uri_mut() = format!("{path}?{query}").parse().unwrap();
             kubelet.oneshot(request).await
@@ -135,7 +136,7 @@ impl KubectlClient {
 impl Drop for KubectlClient {
     fn drop(&mut self) {
         // A new kubectl falls back to SPDY without an error, so check which protocol it used.
-        let upgrades = self.upgrades.lock().unwrap();
+        let upgrades = self.upgrades.lock();
         let uses_expected_protocol =
             !upgrades.is_empty() && upgrades.iter().all(|protocol| protocol == self.protocol);
         assert!(uses_expected_protocol || std::thread::panicking(), "{upgrades:?}");

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use oci_spec::distribution::Reference;
+use parking_lot::RwLock;
 
 use crate::api::RegistryAuth;
 use crate::image::layers::shared_layers::SharedLayers;
@@ -35,17 +36,17 @@ pub struct ImageSharing {
 impl ImageSharing {
     /// Asks `source` for layers until the returned value is dropped.
     pub fn connect(self: &Arc<Self>, source: Arc<dyn LayerSource>) -> ImageSharingGuard {
-        *self.layer_source.write().unwrap_or_else(PoisonError::into_inner) = Some(source);
+        *self.layer_source.write() = Some(source);
         ImageSharingGuard(self.clone())
     }
 
     /// Pulls images of the cluster's registry from there. `None` if it does not run.
     pub fn set_cluster_registry(&self, registry: Option<ClusterRegistry>) {
-        *self.cluster_registry.write().unwrap_or_else(PoisonError::into_inner) = registry;
+        *self.cluster_registry.write() = registry;
     }
 
     pub(crate) fn layer_source(&self) -> Option<Arc<dyn LayerSource>> {
-        self.layer_source.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.layer_source.read().clone()
     }
 
     /// Whether the layers that this node downloads are kept for others.
@@ -55,7 +56,7 @@ impl ImageSharing {
 
     /// Returns how to reach the cluster's registry if a reference names it.
     pub(crate) fn cluster_registry_endpoint(&self, reference: &Reference) -> Option<RegistryEndpoint> {
-        let registry = self.cluster_registry.read().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.cluster_registry.read();
         let registry = registry.as_ref().filter(|registry| registry.hosts.contains(reference.registry()))?;
         Some(RegistryEndpoint {
             mirror_of: None,
@@ -74,7 +75,7 @@ pub struct ImageSharingGuard(Arc<ImageSharing>);
 
 impl Drop for ImageSharingGuard {
     fn drop(&mut self) {
-        *self.0.layer_source.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.layer_source.write() = None;
         self.0.set_cluster_registry(None);
         self.0.layers.delete_kept_layers();
     }

@@ -12,8 +12,9 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use sys::run_blocking;
 use tokio::io::AsyncWriteExt;
 
@@ -41,7 +42,7 @@ pub(crate) struct NamedLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>
 impl NamedLocks {
     pub(crate) async fn lock(&self, name: &str) -> tokio::sync::OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(name).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(name.to_owned(), Arc::downgrade(&lock));
@@ -59,7 +60,7 @@ pub(crate) struct LayerPin<'a> {
 
 impl Drop for LayerPin<'_> {
     fn drop(&mut self) {
-        let mut pins = self.layers.pin_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pins = self.layers.pin_counts.lock();
         for name in &self.names {
             if let Some(count) = pins.get_mut(name) {
                 *count -= 1;
@@ -157,7 +158,7 @@ impl LayerStore {
     }
 
     pub(crate) fn pin(&self, names: Vec<String>) -> LayerPin<'_> {
-        let mut pins = self.pin_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pins = self.pin_counts.lock();
         for name in &names {
             *pins.entry(name.clone()).or_default() += 1;
         }
@@ -261,7 +262,7 @@ impl LayerStore {
     /// Removes all layers that are neither in `used_layers` nor pinned. Returns their directories, which the
     /// caller has to delete.
     pub(crate) fn take_unused(&self, used_layers: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
-        let pins = self.pin_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let pins = self.pin_counts.lock();
         let mut unused_dirs = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;

@@ -5,9 +5,10 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RANGE, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode, Url};
 use rustls::pki_types::CertificateDer;
@@ -46,7 +47,7 @@ pub(crate) struct RateLimits(Mutex<HashMap<(String, String), (Instant, String)>>
 
 impl RateLimits {
     fn ensure_not_rate_limited(&self, host: &str, user: &str) -> Result<(), RegistryError> {
-        let mut limits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limits = self.0.lock();
         let now = Instant::now();
         limits.retain(|_, (end, _)| *end > now);
         match limits.get(&(host.to_owned(), user.to_owned())) {
@@ -60,7 +61,7 @@ impl RateLimits {
 
     fn record_rate_limit(&self, host: &str, user: &str, wait: Duration, text: &str) {
         let end = Instant::now() + wait.min(MAX_RATE_LIMIT_DURATION);
-        let mut limits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limits = self.0.lock();
         limits.insert((host.to_owned(), user.to_owned()), (end, text.to_owned()));
     }
 }
@@ -239,7 +240,7 @@ impl RegistryClient {
             let mut request = self.http_client.request(method.clone(), url.clone()).headers(headers.clone());
             // A redirect can lead to the same host over plain HTTP, where credentials must not be sent.
             if self.may_send_credentials(&url)
-                && let Some(value) = self.lock_authorization_headers().get(&host_and_port(&url))
+                && let Some(value) = self.authorization_headers.lock().get(&host_and_port(&url))
             {
                 request = request.header(AUTHORIZATION, value.clone());
             }
@@ -257,10 +258,6 @@ impl RegistryClient {
     /// over plain HTTP.
     fn may_send_credentials(&self, url: &Url) -> bool {
         url.scheme() == "https" || self.base_url.scheme() != "https"
-    }
-
-    fn lock_authorization_headers(&self) -> std::sync::MutexGuard<'_, HashMap<String, HeaderValue>> {
-        self.authorization_headers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Answers an authentication challenge and stores the `Authorization` header for the host. The registry
@@ -297,7 +294,7 @@ impl RegistryClient {
             RegistryError::Invalid(format!("the credentials for {host} contain invalid characters"))
         })?;
         value.set_sensitive(true);
-        self.lock_authorization_headers().insert(host.to_owned(), value);
+        self.authorization_headers.lock().insert(host.to_owned(), value);
         Ok(())
     }
 }
@@ -385,7 +382,8 @@ mod tests {
             };
             let client = RegistryClient::new(endpoint, Arc::default()).unwrap();
             client
-                .lock_authorization_headers()
+                .authorization_headers
+                .lock()
                 .insert(host.clone(), HeaderValue::from_static("Bearer secret"));
             let url = Url::parse(&format!("http://{host}/v2/a/manifests/1")).unwrap();
             let serve_request = async {

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use runtime::{RegistryConfig, RegistryConfigs};
 use tokio::net::TcpSocket;
 
@@ -202,7 +203,7 @@ impl MockServer {
                     headers: parts.headers,
                     body: String::from_utf8(body.to_vec()).unwrap(),
                 };
-                log.lock().unwrap().push(format!("{} {}", received_request.method, received_request.path));
+                log.lock().push(format!("{} {}", received_request.method, received_request.path));
                 respond(&host, &received_request).map(|body| Body::from(Bytes::from(body)))
             }
         };
@@ -213,7 +214,7 @@ impl MockServer {
 
     /// Returns the method and path of each request since the last call.
     pub fn take_requests(&self) -> Vec<String> {
-        std::mem::take(&mut *self.request_log.lock().unwrap())
+        std::mem::take(&mut *self.request_log.lock())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The client certificate by which aggregated API servers recognize this server. It has its own CA, whose
 //! private key is discarded after signing, so nobody can issue another certificate.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -128,7 +128,7 @@ impl ApiServiceProxy {
     /// Returns the TLS configuration with this server's client certificate.
     pub fn front_proxy_tls(&self) -> Result<Arc<TlsClientConfigs>, FrontProxyError> {
         let record = self.storage.durable().get(FRONT_PROXY_STORE_KEY).ok_or(FrontProxyError::Missing)?;
-        let mut cache = self.tls_configs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.tls_configs.lock();
         if let Some((_, tls_configs)) =
             cache.as_ref().filter(|(revision, _)| *revision == record.mod_revision)
         {
