@@ -5,7 +5,7 @@
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::ConfigMap;
-use serde_json::json;
+use serde_json::{Value, json};
 use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer, read_busybox};
 
@@ -72,6 +72,15 @@ fn check_exported_manifests(cluster: &TestCluster) {
     assert!(output.code == 1 && output.stdout.contains(message), "{output:?}");
 }
 
+/// Replaces the file atomically. `mv` from another file system removes the old file first, which uninstalls the chart.
+fn replace_manifest(cluster: &TestCluster, chart: &Value) {
+    cluster.write_file("shop.json", &chart.to_string());
+    cluster.run(
+        1,
+        "mv shop.json /var/lib/bramble/ && mv /var/lib/bramble/shop.json /var/lib/bramble/manifests/",
+    );
+}
+
 #[track_caller]
 fn wait_for_greeting(cluster: &TestCluster, greeting: &str) {
     cluster.api::<ConfigMap>().in_namespace("shops").wait_for("shop", &format!("has {greeting:?}"), |map| {
@@ -88,9 +97,8 @@ fn chart_is_installed_upgraded_and_uninstalled() {
         "metadata": {"name": "shop", "namespace": "kube-system"},
         "spec": {"chartContent": pack_chart(&cluster), "targetNamespace": "shops", "createNamespace": true, "set": {"replicas": 1}},
     });
-    cluster.write_file("shop.json", &chart.to_string());
     // A chart in the manifests directory is installed without further commands.
-    cluster.run(1, "mv shop.json /var/lib/bramble/manifests/");
+    replace_manifest(&cluster, &chart);
     wait_for_greeting(&cluster, "hello");
     let charts = cluster.custom_api("helm.cattle.io", "v1", "helmcharts").in_namespace("kube-system");
     charts.wait_for("shop", "names its Job", |chart| chart["status"]["jobName"] == "helm-install-shop");
@@ -109,8 +117,7 @@ fn chart_is_installed_upgraded_and_uninstalled() {
     cluster.write_file("shop.base64", chart["spec"]["chartContent"].as_str().expect("a text"));
     chart["spec"]["chartContent"] = "".into();
     chart["spec"]["chart"] = "https://%{KUBERNETES_API}%/static/charts/shop.tgz".into();
-    cluster.write_file("shop.json", &chart.to_string());
-    cluster.run(1, "mv shop.json /var/lib/bramble/manifests/");
+    replace_manifest(&cluster, &chart);
     charts.wait_for("shop", "lacks its archive", |chart| {
         let mut conditions = chart["status"]["conditions"].as_array().into_iter().flatten();
         conditions.any(|condition| condition["reason"] == "Chart not found")

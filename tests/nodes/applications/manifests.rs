@@ -10,9 +10,13 @@ fn config_map(name: &str, value: &str) -> String {
     format!("---\\napiVersion: v1\\nkind: ConfigMap\\nmetadata: {{name: {name}}}\\ndata: {{a: {value}}}\\n")
 }
 
+/// Replaces the file atomically, because the agent would delete the objects of a file that it finds empty.
 fn write_manifest(cluster: &TestCluster, path: &str, text: &str) {
-    cluster
-        .run(1, &format!("mkdir -p $(dirname {DIRECTORY}/{path}) && printf -- '{text}' >{DIRECTORY}/{path}"));
+    let (path, new_file) = (format!("{DIRECTORY}/{path}"), format!("{DIRECTORY}.new"));
+    cluster.run(
+        1,
+        &format!("mkdir -p $(dirname {path}) && printf -- '{text}' >{new_file} && mv {new_file} {path}"),
+    );
 }
 
 #[track_caller]

@@ -3,25 +3,26 @@
 use serde_json::Value;
 use tests::TestCluster;
 
-fn run_json(cluster: &TestCluster, command: &str) -> Value {
-    let output = cluster.run(1, command);
+fn run_json(cluster: &TestCluster, node: usize, command: &str) -> Value {
+    let output = cluster.run(node, command);
     serde_json::from_str(&output).unwrap_or_else(|error| panic!("{command}: {error}: {output}"))
 }
 
 #[test]
 fn results_and_errors_are_json_documents() {
     let cluster = TestCluster::shared("json-output", "");
-    let info = run_json(&cluster, "kube-config info --json");
+    let info = run_json(&cluster, 1, "kube-config info --json");
     assert!(info["role"] == "master" && info["node"] == "node1", "{info}");
-    let token = run_json(&cluster, "kube-config --json token");
+    // Only the leader creates tokens.
+    let token = run_json(&cluster, cluster.wait_for_leader(1), "kube-config --json token");
     assert!(token["token"].as_str().is_some_and(|token| token.contains('.')), "{token}");
-    let kubeconfig = run_json(&cluster, "kube-config kubeconfig --print --json");
+    let kubeconfig = run_json(&cluster, 1, "kube-config kubeconfig --print --json");
     assert!(
         kubeconfig["kubeconfig"].as_str().is_some_and(|text| text.starts_with("apiVersion: v1")),
         "{kubeconfig}"
     );
     cluster.run(1, "kube-config backup $PWD/backup");
-    let backup = run_json(&cluster, "kube-config restore --check --json $PWD/backup");
+    let backup = run_json(&cluster, 1, "kube-config restore --check --json $PWD/backup");
     assert!(backup["revision"].as_u64().is_some_and(|revision| revision > 0), "{backup}");
 
     for (command, code, text) in [
