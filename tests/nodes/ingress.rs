@@ -113,7 +113,9 @@ fn ingresses_are_served_on_all_nodes_and_survive_agents() {
     let upload_path = ingress_manifest("upload", "plain.test", ("Exact", "/upload"), &[]);
     apply_manifest(cluster, &(upload_path + INGRESS));
     check_new_certificate(cluster, 1);
-    wait_for_ingress_addresses(cluster, "web", &[&cluster.node_address(1), &cluster.node_address(2)]);
+    let mut addresses = [1, 2].map(|node| cluster.node_address(node));
+    addresses.sort();
+    wait_for_ingress_addresses(cluster, "web", &[&addresses[0], &addresses[1]]);
     let lan_address = cluster.cluster_setting("SUBNET").replace(".0/24", ".1");
     for node in [1, 2] {
         let redirect = cluster.run(
