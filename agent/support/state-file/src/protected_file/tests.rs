@@ -23,7 +23,7 @@ fn directory_with(content: &str) -> tempfile::TempDir {
 
 /// Earlier versions write the file with this function.
 fn write_as_earlier_version(file: &ProtectedFile, content: &str) {
-    state_file::write_atomically(&file.path, content.as_bytes(), 0o600).unwrap();
+    crate::write_atomically(&file.path, content.as_bytes(), 0o600).unwrap();
 }
 
 #[test]
