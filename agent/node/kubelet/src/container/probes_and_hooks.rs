@@ -144,8 +144,8 @@ pub enum ProbeError {
     InvalidRequest(#[from] http::Error),
     #[error("{0}")]
     Http(#[from] hyper::Error),
-    #[error("ServiceError: client error ({step})")]
-    Https { step: &'static str },
+    #[error("TLS handshake failed")]
+    TlsHandshake(#[source] io::Error),
     #[error("HTTP probe failed with statuscode: {0}")]
     HttpStatus(u16),
     #[error("{0:?} is not a valid HTTP or HTTPS URL")]

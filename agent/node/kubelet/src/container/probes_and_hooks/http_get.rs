@@ -1,7 +1,5 @@
 //! Sends the request of an `httpGet` probe or hook, and follows redirects as upstream's kubelet does.
 
-use std::error::Error;
-use std::io;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
@@ -117,26 +115,19 @@ async fn send_request(url: &Url, headers: &[&HTTPHeader]) -> Result<HttpGetRespo
     let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     let (request, host) = (request.uri(path).body(Empty::<Bytes>::new())?, host.trim_matches(['[', ']']));
     let response = if url.scheme() == "https" {
-        let stream = connect_tls(host, port).await.map_err(|error| https_error("Connect", &error))?;
-        send_http_request(stream, request).await.map_err(|error| https_error("SendRequest", &error))?
+        send_http_request(connect_tls(host, port).await?, request).await?
     } else {
         send_http_request(connect_tcp(host, port).await?, request).await?
     };
     Ok(read_response(response).await)
 }
 
-async fn connect_tls(host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let stream = connect_tcp(host, port).await.map_err(io::Error::other)?;
+async fn connect_tls(host: &str, port: u16) -> Result<TlsStream<TcpStream>, ProbeError> {
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| ProbeError::InvalidUrl(host.to_owned()))?;
+    let stream = connect_tcp(host, port).await?;
     // The request would otherwise wait until the server acknowledges the end of the handshake.
-    stream.set_nodelay(true)?;
-    TLS_CONNECTOR.connect(name, stream).await
-}
-
-/// The event names only the step that has failed, so the cause is logged.
-fn https_error(step: &'static str, error: &(dyn Error + 'static)) -> ProbeError {
-    tracing::debug!(step, error, "HTTPS request of probe or hook failed");
-    ProbeError::Https { step }
+    stream.set_nodelay(true).map_err(ProbeError::TlsHandshake)?;
+    TLS_CONNECTOR.connect(name, stream).await.map_err(ProbeError::TlsHandshake)
 }
 
 /// Reads a response to its end. The server would see a connection reset otherwise. Read errors are ignored.
@@ -281,8 +272,9 @@ mod tests {
             .unwrap();
         assert_eq!(probe(port, &action).await, Ok(None));
         assert_eq!(probe(port, &action).await.unwrap_err(), "HTTP probe failed with statuscode: 503");
-        assert_eq!(probe(port, &action).await.unwrap_err(), "ServiceError: client error (SendRequest)");
+        assert!(matches!(send_http_get("127.0.0.1", port, &action).await, Err(ProbeError::Http(_))));
         server.await.unwrap();
-        assert_eq!(probe(port, &action).await.unwrap_err(), "ServiceError: client error (Connect)");
+        let error = probe(port, &action).await.unwrap_err();
+        assert!(error.starts_with(&format!("dial tcp 127.0.0.1:{port}: Connection refused")), "{error}");
     }
 }
