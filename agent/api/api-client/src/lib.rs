@@ -35,7 +35,7 @@ pub use events::api_event::{ApiEvent, object_reference};
 pub use events::recorder::{EventRecorder, create_event};
 pub use json::convert_json;
 pub use raw_resource::RawResourceApi;
-pub use resource::ResourceApi;
+pub use resource::{ResourceApi, resource_version_number};
 pub use watch_progress::{Checkpoint, ProgressEntry, WatchProgress};
 pub use watch_response::{EventLines, decode_watch_event};
 

@@ -157,6 +157,11 @@ impl<K: Resource + Clone + DeserializeOwned> ResourceApi<K> {
     }
 }
 
+/// The resourceVersion of an object as a number, or 0 if it has none.
+pub fn resource_version_number(object: &impl Resource) -> u64 {
+    object.meta().resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
 fn to_json(value: &impl Serialize) -> Result<Vec<u8>, request::Error> {
     serde_json::to_vec(value).map_err(request::Error::SerializeBody)
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use kube_core::ResourceExt;
 use parking_lot::Mutex;
 use resources::rules::local_volumes::LocalVolume;
 use sys::DiskUsageCache;
@@ -16,10 +15,6 @@ use crate::error::LocalVolumeError;
 use crate::guards::VolumeGuards;
 use crate::usage::{DirectoryUsage, measure_directory};
 use crate::{handover, quota};
-
-pub(crate) fn revision_of(volume: &PersistentVolume) -> u64 {
-    volume.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0)
-}
 
 /// The local volumes of this node. Methods block unless they say otherwise.
 #[derive(Clone, Debug)]
@@ -79,7 +74,8 @@ impl LocalVolumes {
     pub fn check_not_moving(&self, object: &PersistentVolume) -> Result<(), LocalVolumeError> {
         let is_moving = LocalVolume::parse(object).is_some_and(|volume| {
             volume.is_stopped()
-                || revision_of(object) < self.guards(&volume.name).stopped_at_revision.load(Ordering::SeqCst)
+                || api_client::resource_version_number(object)
+                    < self.guards(&volume.name).stopped_at_revision.load(Ordering::SeqCst)
         });
         if is_moving { Err(LocalVolumeError::Moving) } else { Ok(()) }
     }

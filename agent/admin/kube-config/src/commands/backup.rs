@@ -327,12 +327,9 @@ fn run_tar_extract(manifest: &Manifest, source: impl BufRead, directory: &Path) 
 }
 
 fn remove_directory(path: &Path) -> Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot delete {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    sys::ignore_missing(fs::remove_dir_all(path))
+        .map(drop)
+        .with_context(|| format!("cannot delete {}", path.display()))
 }
 
 #[cfg(test)]

@@ -49,12 +49,9 @@ pub(crate) fn write_new_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> 
 
 /// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("removing {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    sys::ignore_missing(fs::remove_file(path))
+        .map(drop)
+        .with_context(|| format!("removing {}", path.display()))
 }
 
 #[cfg(test)]

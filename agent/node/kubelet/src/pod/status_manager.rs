@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::pod::has_final_phase;
-use api_client::{ApiError, ResourceApi};
+use api_client::{ApiError, ResourceApi, resource_version_number};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use kube_core::ResourceExt;
 use kube_core::params::{DeleteParams, Patch, Preconditions};
@@ -251,11 +251,6 @@ pub async fn delete_pod_object(api: &ResourceApi<Pod>, pod: &Pod) -> Result<(), 
         Ok(()) => Ok(()),
         Err(error) => ignore_error_if_pod_is_gone(api, pod, error).await,
     }
-}
-
-/// Returns the resource version as a number, or 0 if there is none.
-fn resource_version_number(pod: &Pod) -> u64 {
-    pod.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
 /// Keeps what other clients have written: a final phase, and conditions that the kubelet does not own.

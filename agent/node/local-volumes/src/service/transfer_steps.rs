@@ -13,7 +13,6 @@ use volume_copy::CopyError;
 
 use super::{VolumeCopyService, spawn_task};
 use crate::error::LocalVolumeError;
-use crate::volumes::revision_of;
 
 /// How long a request waits for the end of the step.
 const RESPONSE_DELAY: Duration = Duration::from_secs(1);
@@ -102,7 +101,7 @@ impl VolumeCopyService {
                 self.volumes
                     .guards(name)
                     .stopped_at_revision
-                    .fetch_max(revision_of(&object), Ordering::SeqCst);
+                    .fetch_max(api_client::resource_version_number(&object), Ordering::SeqCst);
                 self.wait_until_unused(&volume).await?;
                 self.send_volume(&volume, &transfer.node).await
             }
