@@ -105,8 +105,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let becomes_unavailable = arguments.next().as_deref() == Some("away");
     tokio::spawn(async move {
         if becomes_unavailable {
-            let mut api_state = api.0.subscribe();
-            let _ = api_state.wait_for(|state| state.open_watches == WATCH_COUNT).await;
+            api.wait_for_open_watches(WATCH_COUNT).await;
             api.set_down(true);
             status.send_modify(|raft| raft.leader = None);
         }

@@ -5,6 +5,7 @@ mod recorded_routes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::testing::FakeApiServer;
 use axum::Extension;
 use axum::body::Body;
 use http::{Method, Request, StatusCode, header};
@@ -13,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tower::ServiceExt;
 
-use crate::testing::{TestApi, TestTransport, new_node_content};
+use crate::testing::{TestTransport, new_node_content, new_test_api};
 use crate::{
     CopyBlobsError, ImageRegistry, NodeContent, RegistryConnection, RegistrySettings, RegistryUser,
     copy_blobs_before_leaving, registry_router,
@@ -42,7 +43,7 @@ impl TestResponse {
 }
 
 impl TestRegistry {
-    fn start(api: &TestApi, own_name: &'static str, nodes: &[(&'static str, NodeContent)]) -> Self {
+    fn start(api: &FakeApiServer, own_name: &'static str, nodes: &[(&'static str, NodeContent)]) -> Self {
         let (own, others): (Vec<_>, Vec<_>) = nodes.iter().cloned().partition(|(name, _)| *name == own_name);
         let (settings, receiver) = watch::channel(RegistrySettings::default());
         let transport = Arc::new(TestTransport { own_name, nodes: others });
@@ -98,7 +99,7 @@ impl TestRegistry {
 
 #[tokio::test]
 async fn pushed_image_is_on_two_nodes_and_available_on_all() {
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let nodes = ["a", "b", "c"].map(|name| (name, new_node_content(dir.path(), name)));
     let registries = ["a", "b", "c"].map(|name| TestRegistry::start(&api, name, &nodes));
     let digest = registries[0].push_blob("team/app", b"12345678").await;
@@ -131,7 +132,7 @@ async fn pushed_image_is_on_two_nodes_and_available_on_all() {
 
 #[tokio::test]
 async fn images_of_unreachable_nodes_are_unavailable_but_not_unknown() {
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let nodes = ["a", "b"].map(|name| (name, new_node_content(dir.path(), name)));
     // The nodes do not reach each other.
     let [first, second] = [0, 1].map(|i| TestRegistry::start(&api, nodes[i].0, &nodes[i..=i]));
@@ -151,7 +152,7 @@ async fn images_of_unreachable_nodes_are_unavailable_but_not_unknown() {
 
 #[tokio::test]
 async fn leaving_node_copies_what_only_it_has() {
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let nodes = ["a", "b"].map(|name| (name, new_node_content(dir.path(), name)));
     let registry = TestRegistry::start(&api, "a", &nodes[..1]);
     let digest = registry.push_blob("app", b"12345678").await;
@@ -169,7 +170,7 @@ async fn leaving_node_copies_what_only_it_has() {
 
 #[tokio::test]
 async fn incomplete_images_are_refused() {
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let nodes = [("a", new_node_content(dir.path(), "a"))];
     let registry = TestRegistry::start(&api, "a", &nodes);
     let missing = runtime::sha256_digest(b"missing");
@@ -194,7 +195,7 @@ async fn incomplete_images_are_refused() {
 
 #[tokio::test]
 async fn images_are_mounted_signed_and_deleted() {
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let nodes = [("a", new_node_content(dir.path(), "a"))];
     let registry = TestRegistry::start(&api, "a", &nodes);
     let digest = registry.push_blob("base", b"abcdefgh").await;
@@ -225,7 +226,7 @@ async fn images_are_mounted_signed_and_deleted() {
 #[tokio::test(start_paused = true)]
 async fn files_of_a_deleted_image_are_removed_after_ten_minutes() {
     const MINUTE: Duration = Duration::from_secs(60);
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let node = TestRegistry::start(&api, "a", &[("a", new_node_content(dir.path(), "a"))]);
     let shared_layer = node.push_blob("app", b"12345678").await;
     let old_layer = node.push_blob("app", b"abcdefgh").await;

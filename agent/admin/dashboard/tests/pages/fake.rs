@@ -1,8 +1,8 @@
-//! A fake API server in the test process. It serves lists and watches of the objects that a test adds.
+//! The API and the machines of a cluster, in the test process.
 
 use api_client::ApiClient;
+use api_client::testing::{ALL_RESOURCES, FakeApiServer, RequestFault};
 use axum::Router;
-use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Json, Response};
@@ -10,14 +10,12 @@ use axum::routing::{get, post};
 use dashboard::{
     DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, RaftStatus, UsageSource,
 };
-use futures::{StreamExt, stream};
 use machine_monitor::{
     DiskWrites, MachineReport, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts, UsageSample,
 };
 use prometheus_text::{MetricDescriptor, MetricsText};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -25,44 +23,39 @@ use tokio::sync::watch;
 /// The number of watches while a user views the pages, without the Gateway API.
 pub const WATCH_COUNT: usize = 12;
 
-/// The objects and their history.
+/// The resources that are missing without the definitions of the Gateway API.
+const GATEWAY_RESOURCES: [&str; 2] = ["gateways", "httproutes"];
+/// The resources that earlier versions do not let nodes list.
+const NEW_RESOURCES: [&str; 4] = ["statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"];
+
 #[derive(Default)]
-pub struct FakeApiObjects {
-    objects: BTreeMap<(String, String), Value>,
-    /// Revision, plural name of the kind, watch event.
-    log: Vec<(usize, String, Value)>,
-    /// While set, all requests fail.
-    is_down: bool,
-    /// While set, requests for lists and watches wait.
-    pub is_stalled: bool,
-    /// Plural names of the kinds that clients requested.
-    pub requested_resources: BTreeSet<String>,
-    pub open_watches: usize,
+pub struct FakeMachineState {
     /// Names of the nodes whose machines were asked for a report.
     pub requested_machines: BTreeSet<String>,
     /// While set, no machine answers.
     pub are_machines_silent: bool,
-    /// While set, nodes may not list the kinds that earlier versions refuse.
-    pub is_leader_old: bool,
     /// By node name.
     pub usage_reports: BTreeMap<String, NodeUsageReport>,
     /// The address and the path of each query to the monitoring add-on.
     pub monitoring_requests: Vec<String>,
 }
 
-/// A fake API server. Clones share the objects.
-#[derive(Clone, Default)]
-pub struct FakeApi(pub watch::Sender<FakeApiObjects>);
+/// Clones share the state.
+#[derive(Clone)]
+pub struct FakeApi {
+    pub server: FakeApiServer,
+    pub machines: watch::Sender<FakeMachineState>,
+}
+
+impl Default for FakeApi {
+    fn default() -> Self {
+        let api = Self { server: FakeApiServer::new(), machines: watch::Sender::default() };
+        api.refuse_resources(&GATEWAY_RESOURCES, Some(404));
+        api
+    }
+}
 
 impl FakeApi {
-    pub fn client(&self) -> ApiClient {
-        let router = Router::new()
-            .route("/api/v1/{plural}", get(handle_request))
-            .route("/apis/{group}/v1/{plural}", get(handle_request))
-            .with_state(self.clone());
-        ApiClient::new(router)
-    }
-
     /// A client without an identity. The server knows two tokens: that of `reader` may list pods and read logs, that
     /// of `guest` nothing.
     pub fn anonymous_client(&self) -> ApiClient {
@@ -78,7 +71,7 @@ impl FakeApi {
     /// What the pages need, with this API.
     pub fn sources(&self, raft: watch::Receiver<RaftStatus>) -> DashboardSources {
         DashboardSources {
-            client: self.client(),
+            client: self.server.client(),
             anonymous_client: self.anonymous_client(),
             raft,
             machine_reports: Arc::new(FakeMachines(self.clone())),
@@ -89,25 +82,36 @@ impl FakeApi {
         }
     }
 
-    pub fn revision(&self) -> usize {
-        self.0.borrow().log.len()
+    pub fn revision(&self) -> u64 {
+        self.server.lock_state().revision
     }
 
-    /// Creates or updates an object.
-    pub fn put_object(&self, plural: &str, mut object: Value) {
-        self.0.send_modify(|state| {
-            let revision = state.log.len() + 1;
-            object["metadata"]["resourceVersion"] = json!(revision.to_string());
-            let key = (plural.to_owned(), object["metadata"]["name"].to_string());
-            let existed = state.objects.insert(key, object.clone()).is_some();
-            let kind = if existed { "MODIFIED" } else { "ADDED" };
-            state.log.push((revision, plural.to_owned(), json!({ "type": kind, "object": object })));
-        });
+    /// Creates or updates an object. The first Gateway installs the Gateway API.
+    pub fn put_object(&self, plural: &str, object: Value) {
+        self.server.put_object(plural, object);
+        if plural == "gateways" {
+            self.refuse_resources(&GATEWAY_RESOURCES, None);
+        }
     }
 
     /// While the server is down, watches break and requests fail. The objects stay.
-    pub fn set_down(&self, down: bool) {
-        self.0.send_modify(|state| state.is_down = down);
+    pub fn set_down(&self, is_down: bool) {
+        self.server.set_unavailable(is_down);
+        if is_down {
+            self.server.end_watches();
+        }
+    }
+
+    pub fn set_leader_old(&self, is_old: bool) {
+        self.refuse_resources(&NEW_RESOURCES, is_old.then_some(403));
+    }
+
+    pub async fn wait_for_open_watches(&self, count: usize) {
+        self.server.wait_for_state(|state| (state.open_watches() == count).then_some(())).await;
+    }
+
+    fn refuse_resources(&self, resources: &[&str], code: Option<u16>) {
+        resources.iter().for_each(|resource| self.server.set_fault(resource, code.map(RequestFault::Status)));
     }
 }
 
@@ -119,7 +123,7 @@ fn authenticate(api: &FakeApi, headers: &HeaderMap) -> Result<&'static str, Resp
             json!({ "kind": "Status", "status": "Failure", "code": code.as_u16(), "message": message });
         (code, Json(status)).into_response()
     };
-    if api.0.borrow().is_down {
+    if api.server.lock_state().fault_of(ALL_RESOURCES) == Some(RequestFault::Status(503)) {
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "no leader"));
     }
     match headers.get(header::AUTHORIZATION).map(|value| value.as_bytes()) {
@@ -187,10 +191,10 @@ impl MachineReportSource for FakeMachines {
     }
 
     async fn fetch_report(&self, node_name: &str) -> Option<MachineReport> {
-        self.0.0.send_modify(|state| {
+        self.0.machines.send_modify(|state| {
             state.requested_machines.insert(node_name.to_owned());
         });
-        let is_silent = self.0.0.borrow().are_machines_silent;
+        let is_silent = self.0.machines.borrow().are_machines_silent;
         if is_silent {
             std::future::pending::<()>().await;
         }
@@ -229,7 +233,7 @@ impl MachineReportSource for FakeMachines {
 #[async_trait::async_trait]
 impl UsageSource for FakeMachines {
     async fn fetch_usage(&self, node_name: &str) -> Option<NodeUsageReport> {
-        self.0.0.borrow().usage_reports.get(node_name).cloned()
+        self.0.machines.borrow().usage_reports.get(node_name).cloned()
     }
 
     async fn fetch_pod_history(&self, _: &str, _: &str, _: &str) -> Option<PodUsageHistory> {
@@ -242,87 +246,16 @@ impl UsageSource for FakeMachines {
 
     /// Each series has the value 42 at the end of the requested period.
     async fn query_monitoring(&self, address: SocketAddr, path_and_query: &str) -> Option<Vec<u8>> {
-        self.0.0.send_modify(|state| state.monitoring_requests.push(format!("{address}{path_and_query}")));
-        let is_silent = self.0.0.borrow().are_machines_silent;
+        self.0
+            .machines
+            .send_modify(|state| state.monitoring_requests.push(format!("{address}{path_and_query}")));
+        let is_silent = self.0.machines.borrow().are_machines_silent;
         if is_silent {
             std::future::pending::<()>().await;
         }
         let end: i64 = path_and_query.split('&').find_map(|pair| pair.strip_prefix("end="))?.parse().ok()?;
         Some(json!({"status": "success", "data": {"result": [{"values": [[end, "42"]]}]}}).to_string().into())
     }
-}
-
-async fn handle_request(
-    State(api): State<FakeApi>,
-    Path(path): Path<HashMap<String, String>>,
-    Query(query): Query<HashMap<String, String>>,
-) -> Response {
-    let plural = path["plural"].clone();
-    api.0.send_modify(|state| {
-        state.requested_resources.insert(plural.clone());
-    });
-    let mut changes = api.0.subscribe();
-    // The result is dropped at once, because it locks the objects.
-    let _ = changes.wait_for(|state| !state.is_stalled).await;
-    if api.0.borrow().is_down {
-        let status = json!({ "kind": "Status", "apiVersion": "v1", "status": "Failure", "code": 503,
-            "reason": "ServiceUnavailable", "message": "no leader" });
-        return (StatusCode::SERVICE_UNAVAILABLE, Json(status)).into_response();
-    }
-    let is_new_kind =
-        ["statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"].contains(&plural.as_str());
-    if is_new_kind && api.0.borrow().is_leader_old {
-        return forbidden_response(&plural);
-    }
-    // The Gateway API counts as installed while there is a Gateway.
-    let has_gateway = api.0.borrow().objects.keys().any(|key| key.0 == "gateways");
-    if !has_gateway && path.get("group").is_some_and(|group| group == "gateway.networking.k8s.io") {
-        let status = json!({ "kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound" });
-        return (StatusCode::NOT_FOUND, Json(status)).into_response();
-    }
-    if query.contains_key("watch") {
-        let revision = query.get("resourceVersion").and_then(|version| version.parse().ok()).unwrap_or(0);
-        return watch_response(api, plural, revision);
-    }
-    let state = api.0.borrow();
-    let items: Vec<&Value> =
-        state.objects.iter().filter(|(key, _)| key.0 == plural).map(|(_, object)| object).collect();
-    Json(json!({ "kind": "List", "apiVersion": "v1", "items": items,
-        "metadata": { "resourceVersion": state.log.len().to_string() } }))
-    .into_response()
-}
-
-struct OpenWatchGuard(FakeApi);
-
-impl Drop for OpenWatchGuard {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|state| state.open_watches -= 1);
-    }
-}
-
-fn watch_response(api: FakeApi, plural: String, revision: usize) -> Response {
-    api.0.send_modify(|state| state.open_watches += 1);
-    let changes = api.0.subscribe();
-    let start = (changes, revision, OpenWatchGuard(api));
-    let lines = stream::unfold(start, move |(mut changes, revision, guard)| {
-        let plural = plural.clone();
-        async move {
-            let next = |state: &FakeApiObjects| {
-                state
-                    .log
-                    .iter()
-                    .find(|(event_revision, event_plural, _)| {
-                        *event_revision > revision && *event_plural == plural
-                    })
-                    .cloned()
-            };
-            let state = changes.wait_for(|state| state.is_down || next(state).is_some()).await.ok()?;
-            let (event_revision, _, event) = next(&state).filter(|_| !state.is_down)?;
-            drop(state);
-            Some((format!("{event}\n"), (changes, event_revision, guard)))
-        }
-    });
-    Body::from_stream(lines.map(Ok::<_, Infallible>)).into_response()
 }
 
 pub fn test_config() -> DashboardConfig {

@@ -30,7 +30,7 @@ async fn machines_are_shown_with_their_load_and_problems() {
 #[tokio::test(start_paused = true)]
 async fn metrics_need_only_the_own_machine() {
     let dashboard = test_dashboard();
-    let requested_machines = || dashboard.api.0.borrow().requested_machines.len();
+    let requested_machines = || dashboard.api.machines.borrow().requested_machines.len();
     dashboard.get_text("/metrics").await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(requested_machines(), 1);
@@ -42,7 +42,7 @@ async fn metrics_need_only_the_own_machine() {
 async fn next_viewer_sees_no_old_reports_of_machines() {
     let dashboard = test_dashboard();
     assert!(dashboard.get_text("/").await.contains("Raspberry Pi 4 Model B"));
-    dashboard.api.0.send_modify(|state| state.are_machines_silent = true);
+    dashboard.api.machines.send_modify(|state| state.are_machines_silent = true);
     sleep(Duration::from_secs(90)).await;
     assert!(!dashboard.get_text("/").await.contains("Raspberry Pi 4 Model B"));
 }
@@ -50,7 +50,7 @@ async fn next_viewer_sees_no_old_reports_of_machines() {
 #[tokio::test(start_paused = true)]
 async fn page_hardly_waits_for_machines_that_are_off() {
     let dashboard = test_dashboard();
-    dashboard.api.0.send_modify(|state| state.are_machines_silent = true);
+    dashboard.api.machines.send_modify(|state| state.are_machines_silent = true);
     let start = Instant::now();
     assert!(dashboard.get_text("/").await.contains("web-1"));
     assert!(start.elapsed() <= Duration::from_millis(250), "{:?}", start.elapsed());

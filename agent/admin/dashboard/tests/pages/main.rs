@@ -13,6 +13,7 @@ mod updates;
 mod usage;
 mod workloads;
 
+use api_client::testing::{ALL_RESOURCES, RequestFault};
 use axum::Router;
 use axum::body::{Body, BodyDataStream};
 use axum::http::{Method, Request, Response, StatusCode};
@@ -99,10 +100,6 @@ impl TestDashboard {
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         SseClient { body: response.into_body().into_data_stream(), buffer: String::new() }
-    }
-
-    async fn wait_for_open_watches(&self, count: usize) {
-        self.api.0.subscribe().wait_for(|state| state.open_watches == count).await.unwrap();
     }
 }
 
@@ -220,7 +217,8 @@ async fn only_known_kinds_are_read_and_no_environment_is_shown() {
     for path in ["/", "/api/status", "/metrics"] {
         assert!(!dashboard.get_text(path).await.contains("hunter2"), "{path}");
     }
-    let resources: Vec<String> = dashboard.api.0.borrow().requested_resources.iter().cloned().collect();
+    let resources: Vec<String> =
+        dashboard.api.server.lock_state().requested_resources.iter().cloned().collect();
     let expected = "daemonsets deployments endpointslices events gateways httproutes ingresses jobs nodes \
         persistentvolumeclaims persistentvolumes pods services statefulsets";
     assert_eq!(resources.join(" "), expected);
@@ -395,18 +393,18 @@ async fn number_of_event_streams_is_limited() {
 #[tokio::test(start_paused = true)]
 async fn watches_begin_with_the_first_viewer_and_end_more_than_a_minute_after_the_last() {
     let dashboard = test_dashboard();
-    assert_eq!(dashboard.api.0.borrow().requested_resources.len(), 0);
+    assert_eq!(dashboard.api.server.lock_state().requested_resources.len(), 0);
     let stream = dashboard.open_event_stream().await;
-    dashboard.wait_for_open_watches(WATCH_COUNT).await;
+    dashboard.api.wait_for_open_watches(WATCH_COUNT).await;
     sleep(Duration::from_secs(90)).await;
-    assert_eq!(dashboard.api.0.borrow().open_watches, WATCH_COUNT);
+    assert_eq!(dashboard.api.server.watch_count(), WATCH_COUNT);
     drop(stream);
     let leave_time = Instant::now();
-    dashboard.wait_for_open_watches(0).await;
+    dashboard.api.wait_for_open_watches(0).await;
     assert!((74..=76).contains(&leave_time.elapsed().as_secs()), "{:?}", leave_time.elapsed());
     let page = dashboard.get_text("/").await;
     assert!(page.contains("web-1") && !page.contains("class=\"banner\""), "{page}");
-    dashboard.wait_for_open_watches(WATCH_COUNT).await;
+    dashboard.api.wait_for_open_watches(WATCH_COUNT).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -448,14 +446,14 @@ async fn page_reports_an_unavailable_api_within_seconds() {
 #[tokio::test(start_paused = true)]
 async fn pages_of_pods_and_nodes_are_unavailable_until_these_are_listed() {
     let dashboard = test_dashboard();
-    dashboard.api.0.send_modify(|state| state.is_stalled = true);
+    dashboard.api.server.set_fault(ALL_RESOURCES, Some(RequestFault::NoResponse));
     let response = dashboard.send_request(Method::GET, "/pods/default/web-1").await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.headers()["retry-after"], "5");
     assert!(read_text(response).await.contains("not available yet"));
     let response = dashboard.send_request(Method::GET, "/nodes/node9").await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
-    dashboard.api.0.send_modify(|state| state.is_stalled = false);
+    dashboard.api.server.set_fault(ALL_RESOURCES, None);
     assert!(dashboard.get_text("/pods/default/web-1").await.contains("web-1"));
     let response = dashboard.send_request(Method::GET, "/pods/default/missing").await;
     assert_eq!(response.status(), StatusCode::NOT_FOUND);

@@ -137,7 +137,7 @@ async fn failed_pods_of_a_job_need_attention_only_until_it_finishes() {
 #[tokio::test(start_paused = true)]
 async fn events_tell_the_problems_of_kinds_that_an_old_leader_refuses() {
     let dashboard = test_dashboard();
-    dashboard.api.0.send_modify(|state| state.is_leader_old = true);
+    dashboard.api.set_leader_old(true);
     dashboard.put_event("StatefulSet", "db", "FailedCreate", "exceeded quota");
     dashboard.put_event("PersistentVolumeClaim", "a", "ProvisioningFailed", "no such class");
     assert_eq!(
@@ -147,7 +147,7 @@ async fn events_tell_the_problems_of_kinds_that_an_old_leader_refuses() {
     assert!(!dashboard.get_text("/").await.contains("class=\"banner\""));
     // After the upgrade of the leader, the lists show that both objects were deleted.
     let _viewer = dashboard.open_event_stream().await;
-    dashboard.api.0.send_modify(|state| state.is_leader_old = false);
+    dashboard.api.set_leader_old(false);
     tokio::time::sleep(std::time::Duration::from_secs(61)).await;
     assert_eq!(list_problems(&dashboard).await, [""; 0]);
 }
@@ -155,7 +155,7 @@ async fn events_tell_the_problems_of_kinds_that_an_old_leader_refuses() {
 #[tokio::test(start_paused = true)]
 async fn events_tell_the_finished_jobs_with_an_old_leader() {
     let dashboard = test_dashboard();
-    dashboard.api.0.send_modify(|state| state.is_leader_old = true);
+    dashboard.api.set_leader_old(true);
     // The events of the Job `old` have expired.
     for job in ["a", "b", "old"] {
         dashboard.put_owned_pod(&format!("{job}-1"), "Failed", "Job", job);

@@ -10,7 +10,7 @@ use crate::{CREATION_TIMESTAMP, TestDashboard, assert_contains, read_text, test_
 impl TestDashboard {
     fn put_usage_report(&self, node: &str, report: Value) {
         let report: NodeUsageReport = serde_json::from_value(report).unwrap();
-        self.api.0.send_modify(|state| drop(state.usage_reports.insert(node.to_owned(), report)));
+        self.api.machines.send_modify(|state| drop(state.usage_reports.insert(node.to_owned(), report)));
     }
 
     /// Adds a pod on `pi-102` whose container has these requests and limits.
@@ -88,7 +88,7 @@ async fn nodes_have_requested_memory_and_devices() {
 async fn claims_have_their_node_usage_and_copy() {
     for is_leader_old in [false, true] {
         let dashboard = test_dashboard();
-        dashboard.api.0.send_modify(|state| state.is_leader_old = is_leader_old);
+        dashboard.api.set_leader_old(is_leader_old);
         for (claim, copy_node) in [("db", "pi-100"), ("new", "pi-100"), ("silent", "pi-101")] {
             dashboard.put_local_volume(claim, copy_node);
         }
@@ -158,12 +158,12 @@ async fn two_weeks_come_only_from_the_service_of_the_addon() {
     let (pod_path, node_path) = ("/pods/default/web-1?period=weeks", "/nodes/pi-102?period=weeks");
     put_service(json!({"type": "ExternalName", "externalName": "192.0.2.1", "selector": {"app": "a"}})).await;
     assert_contains(&dashboard.get_text(pod_path).await, &["enable-addon monitoring"]);
-    assert!(dashboard.api.0.borrow().monitoring_requests.is_empty());
+    assert!(dashboard.api.machines.borrow().monitoring_requests.is_empty());
     put_service(json!({"clusterIP": "10.0.0.9", "selector": {"app": "a"}})).await;
     assert_contains(&dashboard.get_text(pod_path).await, &["at most 42m", "viewBox=\"0 0 167 40\""]);
     assert_eq!(dashboard.get_text(node_path).await.matches("at most 42 ").count(), 4);
-    let request = dashboard.api.0.borrow().monitoring_requests[0].clone();
+    let request = dashboard.api.machines.borrow().monitoring_requests[0].clone();
     assert_contains(&request, &["10.0.0.9:8428/api/v1/query_range?", "pod%3D%22web-1%22"]);
-    dashboard.api.0.send_modify(|state| state.are_machines_silent = true);
+    dashboard.api.machines.send_modify(|state| state.are_machines_silent = true);
     assert_contains(&dashboard.get_text(pod_path).await, &["add-on does not answer"]);
 }

@@ -1,17 +1,13 @@
 //! Restarts and upgrades of the agent while lists fail. The API is a fake, and Tokio's clock is paused.
 
-use std::collections::{BTreeSet, HashMap};
-use std::convert::Infallible;
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api_client::ApiClient;
-use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::Full;
+use api_client::testing::{ALL_RESOURCES, FakeApiServer, RequestFault};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -25,82 +21,32 @@ use crate::{IngressPorts, IngressProxyConfig, run_ingress_proxy, watch_ingress_d
 const SHORT_WAIT: Duration = Duration::from_secs(45);
 const LONG_WAIT: Duration = Duration::from_secs(300);
 const PORTS: IngressPorts = IngressPorts { http: 80, https: 443 };
-const ALL_RESOURCES: &str = "*";
 
-#[derive(Clone, Copy, Debug)]
-enum ListFault {
-    Status(u16),
-    NoResponse,
+/// An API with the definitions of the Gateway API.
+fn api_with_objects(objects: [(&str, Value); 2]) -> FakeApiServer {
+    let api = FakeApiServer::new();
+    api.put_object("apiservices", json!({"metadata": {"name": "v1.gateway.networking.k8s.io"}}));
+    objects.into_iter().for_each(|(resource, object)| api.put_object(resource, object));
+    api
 }
 
-/// An API with the definitions of the Gateway API. It answers only lists.
-#[derive(Clone)]
-struct FakeApi {
-    /// One object for each of these resources.
-    objects: Arc<HashMap<&'static str, Value>>,
-    faults: Arc<Mutex<HashMap<&'static str, ListFault>>>,
+fn api_with_gateway() -> FakeApiServer {
+    let class = json!({"metadata": {"name": "bramble"}, "spec": {"controllerName": "bramble.io/gateway"}});
+    let gateway = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {
+        "gatewayClassName": "bramble", "listeners": [{"name": "http", "protocol": "HTTP", "port": 80}]}});
+    api_with_objects([("gatewayclasses", class), ("gateways", gateway)])
 }
 
-impl FakeApi {
-    fn new(objects: Vec<(&'static str, Value)>) -> Self {
-        let mut objects: HashMap<_, _> = objects.into_iter().collect();
-        objects.insert("apiservices", json!({"metadata": {"name": "v1.gateway.networking.k8s.io"}}));
-        Self { objects: Arc::new(objects), faults: Arc::default() }
-    }
+fn api_with_ingress() -> FakeApiServer {
+    let class = json!({"metadata": {"name": "bramble"}, "spec": {"controller": "bramble.io/ingress"}});
+    let ingress = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {
+        "ingressClassName": "bramble", "tls": [{"hosts": ["a.test"], "secretName": "certificate"}]}});
+    api_with_objects([("ingressclasses", class), ("ingresses", ingress)])
+}
 
-    fn with_gateway() -> Self {
-        let class =
-            json!({"metadata": {"name": "bramble"}, "spec": {"controllerName": "bramble.io/gateway"}});
-        let gateway = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {
-            "gatewayClassName": "bramble", "listeners": [{"name": "http", "protocol": "HTTP", "port": 80}]}});
-        Self::new(vec![("gatewayclasses", class), ("gateways", gateway)])
-    }
-
-    fn with_ingress() -> Self {
-        let class = json!({"metadata": {"name": "bramble"}, "spec": {"controller": "bramble.io/ingress"}});
-        let ingress = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {
-            "ingressClassName": "bramble", "tls": [{"hosts": ["a.test"], "secretName": "certificate"}]}});
-        Self::new(vec![("ingressclasses", class), ("ingresses", ingress)])
-    }
-
-    fn set_fault(&self, resource: &'static str, fault: ListFault) {
-        self.faults.lock().unwrap().insert(resource, fault);
-    }
-
-    fn clear_faults(&self) {
-        self.faults.lock().unwrap().clear();
-    }
-
-    fn find_fault(&self, resource: &str) -> Option<ListFault> {
-        let faults = self.faults.lock().unwrap();
-        faults.get(resource).or(faults.get(ALL_RESOURCES)).copied()
-    }
-
-    fn client(&self) -> ApiClient {
-        let api = self.clone();
-        ApiClient::new(tower::service_fn(move |request: Request<Full<Bytes>>| api.clone().respond(request)))
-    }
-
-    async fn respond(self, request: Request<Full<Bytes>>) -> Result<Response<Full<Bytes>>, Infallible> {
-        let resource = request.uri().path().rsplit('/').next().unwrap();
-        let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
-        let fault = if is_watch { Some(ListFault::NoResponse) } else { self.find_fault(resource) };
-        let (code, body) = match fault {
-            Some(ListFault::NoResponse) => return pending().await,
-            Some(ListFault::Status(code)) => (code, json!({"code": code})),
-            None => {
-                let items: Vec<&Value> = self.objects.get(resource).into_iter().collect();
-                let metadata = json!({"resourceVersion": "1"});
-                (200, json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items}))
-            }
-        };
-        Ok(Response::builder().status(code).body(Full::new(Bytes::from(body.to_string()))).unwrap())
-    }
-
-    fn watch_demand(&self) -> (watch::Receiver<Option<BTreeSet<u16>>>, AbortOnDropHandle<()>) {
-        let (sender, demand) = watch::channel(None);
-        (demand, AbortOnDropHandle::new(tokio::spawn(watch_ingress_demand(self.client(), PORTS, sender))))
-    }
+fn watch_demand(client: ApiClient) -> (watch::Receiver<Option<BTreeSet<u16>>>, AbortOnDropHandle<()>) {
+    let (sender, demand) = watch::channel(None);
+    (demand, AbortOnDropHandle::new(tokio::spawn(watch_ingress_demand(client, PORTS, sender))))
 }
 
 /// A new process that runs until it has taken over.
@@ -112,13 +58,13 @@ struct StartingProxy {
 }
 
 impl StartingProxy {
-    fn new(api: &FakeApi) -> Self {
+    fn new(api: &FakeApiServer) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let start = Box::pin(run_until_ready(api.client(), directory.path().join("ingress.sock")));
         Self { start, predecessor: None, directory }
     }
 
-    fn with_predecessor(api: &FakeApi) -> Self {
+    fn with_predecessor(api: &FakeApiServer) -> Self {
         let mut proxy = Self::new(api);
         let listener = UnixListener::bind(proxy.directory.path().join("ingress.sock")).unwrap();
         let task = tokio::spawn(async move { while listener.accept().await.is_ok() {} });
@@ -127,11 +73,11 @@ impl StartingProxy {
     }
 
     /// Starts an upgrade in which the cluster loses its leader before `resource` is listed.
-    async fn during_outage(api: &FakeApi, resource: &'static str) -> Self {
-        api.set_fault(resource, ListFault::Status(503));
+    async fn during_outage(api: &FakeApiServer, resource: &'static str) -> Self {
+        api.set_fault(resource, Some(RequestFault::Status(503)));
         let mut proxy = Self::with_predecessor(api);
         assert!(!proxy.is_ready_within(Duration::from_secs(1)).await);
-        api.set_fault(ALL_RESOURCES, ListFault::Status(503));
+        api.set_fault(ALL_RESOURCES, Some(RequestFault::Status(503)));
         proxy
     }
 
@@ -161,10 +107,10 @@ async fn run_until_ready(client: ApiClient, control_socket: PathBuf) {
 
 #[tokio::test(start_paused = true)]
 async fn demand_is_unknown_while_gateways_cannot_be_listed() {
-    for fault in [ListFault::NoResponse, ListFault::Status(503), ListFault::Status(500)] {
-        let api = FakeApi::with_gateway();
-        api.set_fault("gateways", fault);
-        let (demand, _task) = api.watch_demand();
+    for fault in [RequestFault::NoResponse, RequestFault::Status(503), RequestFault::Status(500)] {
+        let api = api_with_gateway();
+        api.set_fault("gateways", Some(fault));
+        let (demand, _task) = watch_demand(api.client());
         sleep(LONG_WAIT).await;
         assert_eq!(*demand.borrow(), None, "{fault:?}");
         api.clear_faults();
@@ -176,17 +122,30 @@ async fn demand_is_unknown_while_gateways_cannot_be_listed() {
 #[tokio::test(start_paused = true)]
 async fn missing_or_forbidden_kind_has_no_objects() {
     for code in [403, 404] {
-        let api = FakeApi::with_gateway();
-        api.set_fault("gateways", ListFault::Status(code));
-        let (demand, _task) = api.watch_demand();
+        let api = api_with_gateway();
+        api.set_fault("gateways", Some(RequestFault::Status(code)));
+        let (demand, _task) = watch_demand(api.client());
         sleep(SHORT_WAIT).await;
         assert_eq!(*demand.borrow(), Some(BTreeSet::new()), "{code}");
     }
 }
 
 #[tokio::test(start_paused = true)]
+async fn demand_catches_up_without_a_missing_kind_but_not_without_a_broken_one() {
+    for (code, has_caught_up) in [(404, true), (500, false)] {
+        let api = api_with_gateway();
+        api.set_fault("grpcroutes", Some(RequestFault::Status(code)));
+        let (client, revision) = (api.client(), api.lock_state().revision);
+        let (demand, _task) = watch_demand(client.clone());
+        let result = timeout(LONG_WAIT, client.progress().wait_until_applied(revision)).await;
+        assert_eq!(result.is_ok(), has_caught_up, "{code}");
+        assert_eq!(*demand.borrow(), Some([80].into()), "{code}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn takeover_waits_for_gateway_lists() {
-    let api = FakeApi::with_gateway();
+    let api = api_with_gateway();
     let mut proxy = StartingProxy::during_outage(&api, "httproutes").await;
     assert!(!proxy.is_ready_within(LONG_WAIT).await);
     api.clear_faults();
@@ -195,7 +154,7 @@ async fn takeover_waits_for_gateway_lists() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_stops_waiting_when_the_predecessor_ends() {
-    let api = FakeApi::with_gateway();
+    let api = api_with_gateway();
     let mut proxy = StartingProxy::during_outage(&api, "httproutes").await;
     assert!(!proxy.is_ready_within(SHORT_WAIT).await);
     drop(proxy.predecessor.take());
@@ -205,10 +164,10 @@ async fn takeover_stops_waiting_when_the_predecessor_ends() {
 #[tokio::test(start_paused = true)]
 async fn broken_definition_does_not_block_ingresses() {
     // A conversion webhook that is down causes one of these.
-    for fault in [ListFault::Status(500), ListFault::NoResponse] {
-        let api = FakeApi::with_ingress();
-        api.set_fault("httproutes", fault);
-        let (demand, _task) = api.watch_demand();
+    for fault in [RequestFault::Status(500), RequestFault::NoResponse] {
+        let api = api_with_ingress();
+        api.set_fault("httproutes", Some(fault));
+        let (demand, _task) = watch_demand(api.client());
         assert!(StartingProxy::new(&api).is_ready_within(SHORT_WAIT).await, "{fault:?}");
         assert!(StartingProxy::with_predecessor(&api).is_ready_within(LONG_WAIT).await, "{fault:?}");
         assert_eq!(*demand.borrow(), Some([80, 443].into()), "{fault:?}");
@@ -217,7 +176,7 @@ async fn broken_definition_does_not_block_ingresses() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_waits_for_secrets() {
-    let api = FakeApi::with_ingress();
+    let api = api_with_ingress();
     let mut proxy = StartingProxy::during_outage(&api, "secrets").await;
     assert!(!proxy.is_ready_within(LONG_WAIT).await);
     api.clear_faults();
@@ -226,8 +185,8 @@ async fn takeover_waits_for_secrets() {
 
 #[tokio::test(start_paused = true)]
 async fn forbidden_secret_does_not_block_ingresses() {
-    let api = FakeApi::with_ingress();
-    api.set_fault("secrets", ListFault::Status(403));
+    let api = api_with_ingress();
+    api.set_fault("secrets", Some(RequestFault::Status(403)));
     assert!(StartingProxy::new(&api).is_ready_within(SHORT_WAIT).await);
     assert!(StartingProxy::with_predecessor(&api).is_ready_within(LONG_WAIT).await);
 }

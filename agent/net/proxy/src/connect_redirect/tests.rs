@@ -1,3 +1,7 @@
+use api_client::ResourceApi;
+use api_client::testing::FakeApiServer;
+use api_client::watch::ListWatch;
+use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
@@ -91,6 +95,10 @@ fn service_with_unready_endpoint_is_forwarded() {
 struct TestMap(watch::Sender<Option<DirectServices>>);
 
 impl ConnectMap for TestMap {
+    fn may_be_in_use(&self) -> bool {
+        true
+    }
+
     fn replace_services(&self, services: &DirectServices) -> Result<(), ConnectMapError> {
         assert!(self.0.send_replace(Some(services.clone())).is_none());
         Ok(())
@@ -205,4 +213,25 @@ async fn map_of_earlier_agent_is_replaced_although_an_endpoint_does_not_respond(
     drop(stopped_listener);
     fixture.update(&[("10.0.0.5:80", &[endpoint]), ("10.0.0.6:80", &[stopped_endpoint])]);
     fixture.wait_for_services(&[("10.0.0.5:80", &[endpoint])]).await;
+}
+
+#[tokio::test]
+async fn update_is_applied_only_when_the_map_has_it() {
+    let fixture = Fixture::start();
+    let (_listener, endpoint) = bind_endpoint().await;
+    fixture.update(&[(SERVICE, &[endpoint])]);
+    fixture.wait_for_services(&[(SERVICE, &[endpoint])]).await;
+    let client = FakeApiServer::new().client();
+    let services = ListWatch::<Service>::new(ResourceApi::all(client.clone()));
+    let _watch_task = tokio::spawn(services.into_stream().for_each(|_| async {}));
+    let mut wait = pin!(client.progress().wait_until_applied(0));
+    assert_eq!(wait.as_mut().now_or_never(), None);
+    client.progress().wait_until_checkpoint_is_due().await;
+    let checkpoint = client.progress().checkpoint();
+    fixture.update(&[]);
+    fixture.redirect.finish_update(checkpoint);
+    // The runtime has one thread, so the task of the map has not run yet.
+    assert_eq!(wait.as_mut().now_or_never(), None);
+    wait.await;
+    assert_eq!(*fixture.map.borrow(), Some(DirectServices::new()));
 }

@@ -4,12 +4,12 @@ use compatibility::recorded_interfaces;
 use http::{Method, StatusCode};
 
 use super::TestRegistry;
-use crate::testing::{TestApi, new_node_content};
+use crate::testing::{new_node_content, new_test_api};
 
 /// Sends a request to a new registry with the image `team/app:1` and a started upload, so that a deletion
 /// does not affect other requests. The words in capitals in `recorded_path` are placeholders.
 async fn send_to_new_registry(method: Method, recorded_path: &str) -> StatusCode {
-    let (dir, api) = (tempfile::tempdir().unwrap(), TestApi::default());
+    let (dir, api) = (tempfile::tempdir().unwrap(), new_test_api());
     let nodes = [("a", new_node_content(dir.path(), "a"))];
     let registry = TestRegistry::start(&api, "a", &nodes);
     let layer_digest = registry.push_blob("team/app", b"12345678").await;
