@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Sample, UsageHistory, mean};
-use crate::lock;
 
 /// Further pods are not measured.
 pub const MAX_MEASURED_PODS: usize = 500;
@@ -71,7 +70,7 @@ struct MeasuredPod {
 impl PodMonitor {
     /// Adds the counters of all pods, which the caller reads every `SAMPLE_INTERVAL`. Other pods lose their history.
     pub fn add_counters(&self, all_counters: Vec<PodCounters>, now: Instant) {
-        let mut pods = lock(&self.0);
+        let mut pods = self.0.lock();
         let mut earlier_pods = std::mem::take(&mut *pods);
         for counters in all_counters.into_iter().take(MAX_MEASURED_PODS) {
             let PodCounters { namespace, name, cpu_seconds, memory_bytes } = counters;
@@ -90,7 +89,7 @@ impl PodMonitor {
     }
 
     pub fn current_usage(&self) -> Vec<CurrentPodUsage> {
-        let pods = lock(&self.0);
+        let pods = self.0.lock();
         let usages = pods.iter().filter_map(|((namespace, name), pod)| {
             let usage = pod.history.newest_sample()?;
             Some(CurrentPodUsage { namespace: namespace.clone(), name: name.clone(), usage })
@@ -100,7 +99,7 @@ impl PodMonitor {
 
     /// The history is empty if the pod has not been measured.
     pub fn pod_history(&self, namespace: &str, name: &str) -> PodUsageHistory {
-        match lock(&self.0).get(&(namespace.to_owned(), name.to_owned())) {
+        match self.0.lock().get(&(namespace.to_owned(), name.to_owned())) {
             Some(pod) => {
                 PodUsageHistory { last_hour: pod.history.last_hour(), last_day: pod.history.last_day() }
             }

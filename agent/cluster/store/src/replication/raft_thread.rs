@@ -354,7 +354,7 @@ impl RaftThread {
         if !self.core.commits_alone() || !self.disk_health.is_writer_idle() {
             return false;
         }
-        let Ok(mut disk) = self.disk.try_lock() else { return false };
+        let Some(mut disk) = self.disk.try_lock() else { return false };
         let started_at = Instant::now();
         let result = disk.append(hard_state, entries);
         self.metrics.record_log_sync(started_at.elapsed());

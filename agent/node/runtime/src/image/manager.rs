@@ -246,7 +246,7 @@ mod tests {
             let images = images.clone();
             move || images.add_image(record, &[])
         });
-        while images.file_lock.try_lock().is_ok() {
+        while images.file_lock.try_lock().is_some() {
             std::thread::sleep(Duration::from_millis(1));
         }
         let (sender, listed) = mpsc::channel();
