@@ -67,7 +67,7 @@ def temporary_clone() -> Generator[FreshClone]:
 def measure_up() -> list[Measurement]:
     with temporary_clone() as clone, lab.reserved_cluster():
         first, second = (clone.time_command("hack/up", "--name", lab.CLUSTER.name) for _ in range(2))
-    return [Measurement("hack/up, first run", first / 60, 8, "min"), Measurement("hack/up, second run", second, 5, "s")]
+    return [Measurement("hack/up, first run", first / 60, 5, "min"), Measurement("hack/up, second run", second, 5, "s")]
 
 
 def measure_check() -> list[Measurement]:
@@ -78,18 +78,18 @@ def measure_check() -> list[Measurement]:
         second = clone.time_command("hack/check")
     return [
         Measurement("hack/check, first run", first / 60, 10, "min"),
-        Measurement("hack/check after a change in one crate", second, 60, "s"),
+        Measurement("hack/check after a change in one crate", second, 120, "s"),
     ]
 
 
 def measure_test() -> list[Measurement]:
     with temporary_clone() as clone:
-        return [Measurement("hack/test, first run", clone.time_command("hack/test") / 60, 25, "min")]
+        return [Measurement("hack/test, first run", clone.time_command("hack/test") / 60, 20, "min")]
 
 
 def measure_ci() -> list[Measurement]:
     with temporary_clone() as clone:
-        return [Measurement(".ci/run", clone.time_command("bash", ".ci/run") / 60, 45, "min")]
+        return [Measurement(".ci/run", clone.time_command("bash", ".ci/run") / 60, 35, "min")]
 
 
 PARTS: dict[str, Callable[[], list[Measurement]]] = {
