@@ -314,7 +314,7 @@ pub mod tests {
     }
 
     /// Starts the API on a data directory and returns a client for it.
-    pub async fn start_control_plane(
+    async fn start_control_plane(
         data_dir: &Path,
         options: ControlPlaneOptions,
     ) -> Result<(ControlPlane, ApiClient)> {

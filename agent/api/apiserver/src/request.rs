@@ -10,7 +10,7 @@ pub(crate) use webhook_time::{WebhookCallTimer, WebhookTime};
 
 use crate::authorization::User;
 use crate::status::{Result, Status};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use resources::KindDescriptor;
 use serde_json::{Map, Value};
 use std::sync::Arc;

@@ -49,7 +49,7 @@ impl WebhookCallTimer {
 
 impl Drop for WebhookCallTimer {
     fn drop(&mut self) {
-        let mut calls = self.0.lock();
+        let mut calls = self.0.0.lock();
         calls.running -= 1;
         if calls.running == 0
             && let Some(start) = calls.waiting_since.take()
