@@ -7,9 +7,8 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
-use dashboard::{
-    DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, RaftStatus, UsageSource,
-};
+use cluster::raft_status::RaftStatus;
+use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, UsageSource};
 use machine_monitor::{
     DiskWrites, MachineReport, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts, UsageSample,
 };
