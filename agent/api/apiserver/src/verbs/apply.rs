@@ -104,6 +104,10 @@ fn prepare_applied(target: &ResourceTarget, configuration: &mut Value, part: Obj
         }
         ObjectPart::Status | ObjectPart::Approval => {
             fields.retain(|name, _| ["apiVersion", "kind", "metadata", "status"].contains(&name.as_str()));
+            // The manager must not own metadata that this write ignores, or no apply could remove it.
+            let kept_fields =
+                [&["name", "namespace", "uid", "resourceVersion"], kind.status_metadata()].concat();
+            metadata_mut(configuration).retain(|name, _| kept_fields.contains(&name.as_str()));
         }
         _ => {}
     }

@@ -242,6 +242,24 @@ async fn writes_to_status_and_scale_keep_the_metadata() {
 }
 
 #[tokio::test]
+async fn apply_to_the_status_owns_no_metadata() {
+    let server = server_with_toys().await;
+    let apply = async |subresource: &str, toy: &Value| {
+        let path = format!("{TOYS_PATH}/a{subresource}?fieldManager=operator");
+        server.send_json(Method::PATCH, &path, "application/apply-patch+yaml", toy).await
+    };
+    let plain_toy = toy_manifest("a", json!({"color": "red"}));
+    let mut toy = plain_toy.clone();
+    toy["metadata"]["finalizers"] = json!(["a.test/f"]);
+    apply("", &toy).await.expect_code(201);
+    toy["status"] = json!({"replicas": 1});
+    apply("/status", &toy).await.expect_code(200);
+    let stored_toy = apply("", &plain_toy).await.expect_code(200);
+    assert_eq!(stored_toy["metadata"]["finalizers"], Value::Null);
+    assert_eq!(stored_toy["status"]["replicas"], 1);
+}
+
+#[tokio::test]
 async fn all_versions_of_a_custom_resource_show_the_same_objects() {
     let server = server_with_toys().await;
     server.create_object(TOYS_PATH, toy_manifest("a", json!({"color": "red"}))).await;
