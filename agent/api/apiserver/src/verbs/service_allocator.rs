@@ -385,7 +385,12 @@ impl NodePortAllocator<'_> {
         let choose_free_port = || {
             let free_ports: Vec<u16> =
                 self.port_range.clone().filter(|n| !self.allocated_ports.contains(&n.to_string())).collect();
-            free_ports.choose(&mut rand::rng()).copied().map(i64::from)
+            // As upstream does, this keeps the lowest ports for services that name their port, until no other is free.
+            let static_port_count = (self.port_range.len() / 32).clamp(16, 128);
+            let is_static = |port: &u16| usize::from(port - self.port_range.start()) < static_port_count;
+            let (static_ports, dynamic_ports) = free_ports.split_at(free_ports.partition_point(is_static));
+            let random = &mut rand::rng();
+            dynamic_ports.choose(random).or_else(|| static_ports.choose(random)).copied().map(i64::from)
         };
         let number = requested
             .or_else(choose_free_port)

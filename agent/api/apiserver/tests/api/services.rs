@@ -117,6 +117,17 @@ async fn changing_the_service_type_removes_fields_of_the_old_type() {
 }
 
 #[tokio::test]
+async fn random_node_ports_leave_the_lowest_ports_free() {
+    let server = TestApiServer::new().await;
+    let ports: Vec<Value> = (1..=200).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+    let manifest = service_manifest("a", json!({"type": "NodePort", "ports": ports}));
+    let service = server.create_object(SERVICES_PATH, manifest).await;
+    let node_ports =
+        service["spec"]["ports"].as_array().unwrap().iter().map(|port| port["nodePort"].as_u64());
+    assert!(node_ports.min().flatten() >= Some(30086), "{service}");
+}
+
+#[tokio::test]
 async fn explicit_node_port_for_a_cluster_ip_service_is_rejected() {
     let server = TestApiServer::new().await;
     server.create_object(SERVICES_PATH, service_manifest("a", json!({"type": "NodePort"}))).await;
