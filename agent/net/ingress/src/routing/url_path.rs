@@ -59,8 +59,9 @@ pub(crate) fn clean_path(path: &str) -> Option<Cow<'_, str>> {
         let name;
         (name, rest) = text
             .split_at(offsets.find(|offset| split_slash(&text[*offset..]).is_some()).unwrap_or(text.len()));
-        // In `/a/b/..%2Fc`, the escape must not join `a` and `c` into one name.
-        let slash = if follows_dots { "/" } else { slash };
+        // In `/a/b/..%2Fc`, the escape must not join `a` and `c` into one name. `/%2Fa` must not avoid the rules for `/a`.
+        let is_at_root = segments.iter().all(|(_, name)| name.is_empty());
+        let slash = if follows_dots || is_at_root { "/" } else { slash };
         follows_dots = is_dot_segment(name);
         match name {
             "." => {}
@@ -348,6 +349,7 @@ mod tests {
             ("/a/b/", Some("/a/b/")),
             ("//a///b", Some("/a/b")),
             ("/x/../a/./b", Some("/a/b")),
+            ("/%2F%2fadmin", Some("/admin")),
             ("/a/b/..", Some("/a/")),
             ("/%61%2Fb", Some("/a/b")),
             ("/x/%2e%2e/a", Some("/a")),
