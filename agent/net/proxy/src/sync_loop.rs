@@ -86,9 +86,8 @@ pub(crate) async fn run_sync_loop(
                 config
                     .load_balancer_addresses
                     .send_if_modified(|current| std::mem::replace(current, addresses) != *current);
-                if !sync.must_set_routes {
-                    sync.connect_redirect.finish_update(checkpoint);
-                }
+                // A missing route of an external address must not hold back pods, which only need cluster IPs.
+                sync.connect_redirect.finish_update(checkpoint);
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
