@@ -26,7 +26,6 @@ use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_k
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
 use bramble_control_plane::leader::added_ipv6_ranges::add_configured_ipv6_ranges;
 use bramble_control_plane::membership::new_cluster::{NewClusterConfig, prepare_new_cluster};
-use bramble_control_plane::membership::node_name::validate_node_name;
 use bramble_control_plane::peers::join_client::JoinClient;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::state::join_tokens;

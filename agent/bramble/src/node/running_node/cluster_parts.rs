@@ -86,7 +86,7 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(member_sync::check_membership(
             self.plane.client.clone(),
             self.plane.store.clone(),
-            self.plane.roster.incarnation(),
+            self.plane.roster.clone(),
             self.membership.clone(),
         ));
     }

@@ -82,7 +82,7 @@ pub async fn refresh_member_list(
 pub async fn check_membership(
     client: NodeClient,
     store: Store,
-    own_incarnation: u64,
+    roster: MemberRoster,
     membership: MembershipStatus,
 ) {
     let mut status = store.status();
@@ -113,9 +113,17 @@ pub async fn check_membership(
             continue;
         }
         was_rejected = is_rejected;
-        let is_restored = incarnation::incarnation_of_response(&response).is_ok_and(|i| i > own_incarnation);
+        let is_restored =
+            incarnation::incarnation_of_response(&response).is_ok_and(|i| i > roster.incarnation());
         let loss = if is_restored { MembershipLoss::NotInBackup } else { MembershipLoss::Removed };
         membership.record(is_rejected.then_some(loss));
+        // `refresh_member_list` does nothing while the pod network fails, but a revoked node still has to be refused.
+        if !is_restored
+            && let Ok(members) = read_member_list(response).await
+            && !raft_status::is_replica_current(&status.borrow())
+        {
+            roster.update(members);
+        }
         tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
     }
 }
@@ -189,7 +197,10 @@ async fn request_member_list(client: &NodeClient) -> Result<Response<Body>> {
 }
 
 async fn fetch_member_list(client: &NodeClient) -> Result<Vec<ClusterMember>> {
-    let response = request_member_list(client).await?;
+    read_member_list(request_member_list(client).await?).await
+}
+
+async fn read_member_list(response: Response<Body>) -> Result<Vec<ClusterMember>> {
     anyhow::ensure!(response.status().is_success(), "{}", response.status());
     Ok(serde_json::from_slice(&response.into_body().collect().await?.to_bytes())?)
 }
