@@ -82,7 +82,7 @@ fn pod_preempts_pods_of_lower_priority() {
         let reason = pod_condition(pod, "DisruptionTarget").and_then(|condition| condition.reason.as_deref());
         reason == Some("PreemptionByScheduler") && pod.metadata.deletion_timestamp.is_some()
     });
-    apply(&[pod_with_seats("late", None, 4)]);
+    apply(&[pod_with_seats("late", None, 2)]);
     wait_until_unschedulable(cluster, "late");
     cluster.write_file("end", "");
     cluster.wait_for_ready_pod("urgent");

@@ -83,15 +83,26 @@ fn job_continues_on_another_node_after_drain() {
     let pods = cluster.api::<Pod>().with_labels("job-name=guarded");
     let first_pod = pods.wait_for_any("the job's pod runs", is_pod_ready);
     let node = assigned_node(&first_pod).expect("a running pod has a node");
-    let lock = cluster.lock_cluster("cordon");
+    let _lock = cluster.lock_cluster("cordon");
+    let _cordon = CordonGuard { cluster: &cluster, node };
     cluster.run(1, &format!("kubectl drain {node} --pod-selector=job-name=guarded --timeout=180s"));
     pods.wait_for_any("one runs on another node", |pod| {
         is_pod_ready(pod) && assigned_node(pod) != Some(node)
     });
     let status = cluster.api::<Job>().get("guarded").status.unwrap_or_default();
     assert!(status.failed.is_none() && status.conditions.is_none(), "{status:?}");
-    cluster.run(1, &format!("kubectl uncordon {node}"));
-    drop(lock);
+}
+
+/// Uncordons a node also if the test fails, because the other tests need all nodes.
+struct CordonGuard<'a> {
+    cluster: &'a TestCluster,
+    node: &'a str,
+}
+
+impl Drop for CordonGuard<'_> {
+    fn drop(&mut self) {
+        self.cluster.try_run(1, &format!("kubectl uncordon {}", self.node));
+    }
 }
 
 /// No variant of the image fits these nodes. The pod has to move to a node whose label names the image's
