@@ -300,12 +300,10 @@ async fn an_only_voter_with_a_hanging_disk_stays_the_leader() {
     wait_for_status(&stores[1], |s| s.leader == Some(1)).await;
     set_disk_blocked(&gate, true);
     let hang = async {
+        // Several election timeouts.
         let mut status = stores[1].status();
-        tokio::select! {
-            _ = status.wait_for(|s| s.leader != Some(1)) => panic!("the learner has lost its leader"),
-            // Heartbeats and their responses for several election timeouts.
-            () = net.wait_for_messages(50) => {}
-        }
+        let leader_change = status.wait_for(|s| s.leader != Some(1));
+        assert!(tokio::time::timeout(Duration::from_secs(1), leader_change).await.is_err());
         set_disk_blocked(&gate, false);
     };
     let (result, ()) = tokio::join!(with_timeout(stores[0].commit(put_txn("/a", "1"))), hang);

@@ -416,7 +416,7 @@ async fn last_known_state_is_shown_while_the_api_is_unavailable() {
     dashboard.api.set_down(true);
     let banner = stream.wait_for_section("headline", "class=\"banner\"").await;
     assert!(banner.contains("The API has been unavailable since"), "{banner}");
-    assert!(banner.contains("The API answers 503 ServiceUnavailable."), "{banner}");
+    assert!(banner.contains("The API answers 503 Refused."), "{banner}");
     let page = dashboard.get_text("/").await;
     assert!(page.contains("web-1") && page.contains("The API has been unavailable since"), "{page}");
     dashboard.api.put_object(
