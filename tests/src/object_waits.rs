@@ -61,19 +61,20 @@ impl TestCluster {
         });
     }
 
-    /// Waits until the EndpointSlices of a Service have exactly this many ready endpoints in each address family. The
-    /// nodes use these endpoints after [`TestCluster::wait_until_caught_up`].
+    /// Waits until the EndpointSlices of a Service have exactly this many ready endpoints in each of the Service's
+    /// `ipFamilies`. The nodes use these endpoints after [`TestCluster::wait_until_caught_up`].
     #[track_caller]
     pub fn wait_for_endpoint_slices(&self, service: &str, count: usize) {
+        let spec = self.api::<Service>().wait_for(service, "exists", |_| true).spec;
+        let families = spec.and_then(|spec| spec.ip_families).expect("the service has IP families");
         let slices = self.api::<EndpointSlice>().with_labels(&format!("{SERVICE_NAME_LABEL}={service}"));
-        slices.wait_for_list(&format!("{service} has {count} ready endpoints"), |slices| {
-            let count_in_family = |family: &str| {
-                let slices = slices.iter().filter(|slice| slice.address_type == family);
+        slices.wait_for_list(&format!("{service} has {count} ready endpoints for {families:?}"), |slices| {
+            families.iter().all(|family| {
+                let slices = slices.iter().filter(|slice| slice.address_type == *family);
                 let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-                endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready) != Some(false)).count()
-            };
-            (count == 0 || !slices.is_empty())
-                && slices.iter().all(|slice| count_in_family(&slice.address_type) == count)
+                let ready = endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready) != Some(false));
+                ready.count() == count
+            })
         });
     }
 

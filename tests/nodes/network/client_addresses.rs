@@ -5,7 +5,7 @@ use tests::pods::apply_manifest;
 use tests::web::CURL;
 
 use crate::network::dual_stack::{
-    IPV6_SETTINGS, add_lan_addresses, pod_gateways, wait_for_dual_stack_service, wait_for_load_balancer,
+    IPV6_SETTINGS, add_lan_addresses, dual_stack_cluster_ips, pod_gateways, wait_for_load_balancer,
 };
 
 /// The pod runs a script with Python of its node. The script has to open TCP port 80 after its other ports.
@@ -186,7 +186,8 @@ fn pods_see_the_addresses_of_their_clients() {
     for (external_ip, node) in EXTERNAL_IPS.into_iter().zip(&ipv4_nodes) {
         cluster.run("lan", &format!("ip route add {external_ip} via {node}"));
     }
-    let cluster_ips = wait_for_dual_stack_service(cluster, "who", 1);
+    cluster.wait_for_service("who", 1);
+    let cluster_ips = dual_stack_cluster_ips(cluster, "who");
     wait_for_load_balancer(cluster, "who", &[ipv4_nodes[0].clone(), ipv6_nodes[0].clone()]);
     let check_all_clients = || {
         // The pod runs on node 2. Node 1 has to send the replies to clients that connect to it.
@@ -236,7 +237,7 @@ fn pods_see_the_addresses_of_their_clients() {
         // A node can serve services before its kubelet has listed its pods.
         cluster.wait_for_success(1, &format!("kubectl exec {pod} -- true"));
     }
-    wait_for_dual_stack_service(cluster, "who", 1);
+    cluster.wait_for_service("who", 1);
     check_all_clients();
 }
 

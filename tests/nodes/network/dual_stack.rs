@@ -1,8 +1,6 @@
 //! Pods, services, node ports and DNS with IPv4 and IPv6.
 
-use api_client::endpoint_slice::SERVICE_NAME_LABEL;
 use k8s_openapi::api::core::v1::{Node, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 use tests::web::{CURL, WebWorkload};
@@ -29,13 +27,8 @@ pub fn pod_gateways(cluster: &TestCluster, node: usize) -> Vec<String> {
     ranges.iter().flatten().map(|range| range.replace(".0/24", ".1").replace("::/64", "::1")).collect()
 }
 
-/// Waits until the nodes have this many endpoints of a Service for each IP version. Returns both cluster IPs.
-pub fn wait_for_dual_stack_service(cluster: &TestCluster, service: &str, endpoints: usize) -> Vec<String> {
-    let slices = cluster.api::<EndpointSlice>().with_labels(&format!("{SERVICE_NAME_LABEL}={service}"));
-    for family in ["IPv4", "IPv6"] {
-        slices.wait_for_any(&format!("{service} has one for {family}"), |slice| slice.address_type == family);
-    }
-    cluster.wait_for_service(service, endpoints);
+/// The IPv4 and the IPv6 cluster IP of a Service that has to have both.
+pub fn dual_stack_cluster_ips(cluster: &TestCluster, service: &str) -> Vec<String> {
     let cluster_ips =
         cluster.api::<Service>().get(service).spec.and_then(|spec| spec.cluster_ips).unwrap_or_default();
     assert!(cluster_ips.len() == 2 && cluster_ips[1].starts_with("fd02:"), "{cluster_ips:?}");
@@ -89,7 +82,8 @@ fn web_pod_manifest(node: usize) -> String {
 fn pods_and_services_are_reached_by_both_ip_versions() {
     let cluster = &TestCluster::start_with_settings("dual-stack", "--nodes 2", IPV6_SETTINGS);
     apply_manifest(cluster, &([1, 2].map(web_pod_manifest).concat() + SERVICE));
-    let cluster_ips = wait_for_dual_stack_service(cluster, "web", 2);
+    cluster.wait_for_service("web", 2);
+    let cluster_ips = dual_stack_cluster_ips(cluster, "web");
     for (client, server) in [(1, 2), (2, 1)] {
         let in_pod = format!("kubectl exec web-{client} -- ");
         let pod_ips = pod_addresses(cluster, &format!("web-{server}"));
@@ -146,7 +140,8 @@ fn existing_cluster_can_become_dual_stack() {
     apply_manifest(cluster, &web_pod_manifest(1));
     cluster.run(1, "kubectl expose pod web-1 --name web --port 80");
     cluster.run(1, "kubectl patch service web -p '{\"spec\":{\"ipFamilyPolicy\":\"RequireDualStack\"}}'");
-    for address in wait_for_dual_stack_service(cluster, "web", 1) {
+    cluster.wait_for_service("web", 1);
+    for address in dual_stack_cluster_ips(cluster, "web") {
         assert_eq!(cluster.run(1, &format!("{CURL} {}", url(&address))), "web-1\n");
     }
 }

@@ -7,7 +7,7 @@ use tests::web::{CURL, WebWorkload};
 
 use crate::network::client_addresses::lan_address;
 use crate::network::dual_stack::{
-    IPV6_SETTINGS, add_lan_addresses, pod_addresses, url, wait_for_dual_stack_service, wait_for_load_balancer,
+    IPV6_SETTINGS, add_lan_addresses, dual_stack_cluster_ips, pod_addresses, url, wait_for_load_balancer,
 };
 use crate::network::ingress_policies::check_ingress_as_peer;
 
@@ -108,8 +108,10 @@ impl<'a> PolicyTest<'a> {
             cluster.wait_for_ready_pod(client);
         }
         let mut server_addresses = pod_addresses(cluster, "server");
-        server_addresses.extend(wait_for_dual_stack_service(cluster, "server", 1));
-        wait_for_dual_stack_service(cluster, "forwarded", 1);
+        server_addresses.extend(dual_stack_cluster_ips(cluster, "server"));
+        for service in ["server", "forwarded"] {
+            cluster.wait_for_service(service, 1);
+        }
         assert_eq!(server_addresses.len(), 4, "{server_addresses:?}");
         let mut node_addresses: Vec<String> = [1, 2].map(|node| cluster.node_address(node)).into();
         node_addresses.extend(add_lan_addresses(cluster, [1, 2]));
@@ -254,7 +256,7 @@ fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
         test.node_addresses.iter().map(|address| format!("{}:8099", url(address))).collect();
     let (ipv4_urls, ipv6_urls) = urls.split_at(2);
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!(" {lan_client}/32 , fd77::1/128")));
-    wait_for_dual_stack_service(test.cluster, "restricted", 1);
+    test.cluster.wait_for_service("restricted", 1);
     wait_for_load_balancer(test.cluster, "restricted", &test.node_addresses);
     test.expect("lan", &urls, true);
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!("{lan_client}/32")));
