@@ -3,7 +3,7 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api_client::{ApiClient, RawResourceApi, ResourceApi, convert_json, decode_watch_event};
 use futures::StreamExt;
@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::cluster::TestCluster;
+use crate::waits::poll_with_deadline;
 
 /// A watch through a node that the test has cut off or frozen stays silent, so a silent watch is started again.
 const SILENT_WATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -165,14 +166,13 @@ type ObjectMap = BTreeMap<(String, String), Value>;
 impl ObjectQuery<'_> {
     #[track_caller]
     fn watch_until(&self, condition: &str, is_met: &mut dyn FnMut(&ObjectMap) -> bool) {
-        let deadline = std::time::Instant::now() + crate::WAIT_DEADLINE;
-        self.cluster.wait_until_ok(&format!("{}: {condition}", self.resource.plural), |_| {
+        let result = poll_with_deadline(|deadline| {
             let (mut objects, revision) = self.list()?;
             if is_met(&objects) {
                 return Ok(());
             }
             let mut events = self.watch(&revision)?;
-            while std::time::Instant::now() < deadline {
+            while Instant::now() < deadline {
                 let line = self.cluster.connections.run_with_timeout(SILENT_WATCH_TIMEOUT, events.next());
                 let Some(Some(Ok(line))) = line else { break };
                 match decode_watch_event(&line) {
@@ -189,6 +189,9 @@ impl ObjectQuery<'_> {
             }
             Err(describe_objects(objects))
         });
+        if let Err(last_state) = result {
+            self.cluster.fail_wait(&format!("{}: {condition}", self.resource.plural), &last_state);
+        }
     }
 
     /// Returns the objects and their resourceVersion.

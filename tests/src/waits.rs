@@ -14,10 +14,17 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Calls `attempt` until it succeeds. Returns its last error after [`WAIT_DEADLINE`].
 pub fn poll_until<T>(mut attempt: impl FnMut() -> Result<T, String>) -> Result<T, String> {
+    poll_with_deadline(|_| attempt())
+}
+
+/// Like [`poll_until`], but passes the deadline to `attempt`. A watch needs the deadline, because its events may never end.
+pub(crate) fn poll_with_deadline<T>(
+    mut attempt: impl FnMut(Instant) -> Result<T, String>,
+) -> Result<T, String> {
     let deadline = Instant::now() + WAIT_DEADLINE;
     let mut delay = FIRST_RETRY_DELAY;
     loop {
-        match attempt() {
+        match attempt(deadline) {
             Err(_) if Instant::now() < deadline => std::thread::sleep(delay),
             result => return result,
         }
