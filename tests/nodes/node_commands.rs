@@ -36,9 +36,7 @@ fn check_finds_problems_before_a_node_joins() {
         "{connection:?}"
     );
 
-    let occupy_port = "setsid python3 -m http.server 8080 >/dev/null 2>&1 & echo $! > /tmp/taker";
-    cluster.run(2, occupy_port);
-    cluster.wait_for_success(2, "ss -Hltn 'sport = :8080' | grep -q .");
+    let server = cluster.occupy_port(2, 8080);
     assert_eq!(check(&cluster, 2, "", "ports"), ["problem: python3 uses port 8080"]);
     let output = cluster.try_run(2, "kube-config check");
     assert_eq!(output.code, 1, "{output:?}");
@@ -47,7 +45,7 @@ fn check_finds_problems_before_a_node_joins() {
     );
     let error = cluster.expect_failure(2, &format!("kube-config enable-worker {master}"));
     assert!(error.contains(&format!("kube-config check {master}")), "{error}");
-    cluster.run(2, "kill $(cat /tmp/taker)");
+    cluster.release_port(2, &server);
 
     cluster.run_node_actions(1, "--cut");
     let connection = check(&cluster, 2, &master, "other node");

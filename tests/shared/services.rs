@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::Service;
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-use crate::waits::{CURL, assert_nginx_answers, assert_nginx_answers_pod, wait_for_web_servers};
+use crate::nginx::{CURL, assert_nginx_answers, assert_nginx_answers_pod};
 
 /// Port 8080 of the nodes belongs to the status page. MetalLB assigns an address that no interface has.
 const LOAD_BALANCERS: &str = r#"
@@ -75,7 +75,7 @@ subsets: [{addresses: [{ip: ADDRESS}], ports: [{port: 80}]}]
 fn start_web_and_client(cluster: &TestCluster) {
     cluster.run(1, "kubectl create deployment web --image=luxas/nginx-test --replicas=2");
     cluster.run(1, "kubectl run client --image=luxas/nginx-test");
-    wait_for_web_servers(cluster, "app=web", 2);
+    cluster.wait_for_web_servers("app=web", 2);
     cluster.wait_for_ready_pod("client");
 }
 
@@ -156,7 +156,7 @@ fn udp_node_port_answers_from_the_second_address_of_a_node() {
 fn pod_is_reached_through_host_port_and_service_without_selector() {
     let cluster = &TestCluster::shared("host-port", "");
     apply_manifest(cluster, HOST_PORT_POD);
-    let pod = wait_for_web_servers(cluster, "app=web", 1).remove(0);
+    let pod = cluster.wait_for_web_servers("app=web", 1).remove(0);
     let pod_address = pod.status.and_then(|status| status.pod_ip).expect("a running pod has an address");
     apply_manifest(cluster, &SERVICE_WITHOUT_SELECTOR.replace("ADDRESS", &pod_address));
     cluster.wait_for_service("own", 1);

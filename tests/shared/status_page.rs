@@ -7,8 +7,6 @@ use kube_core::ResourceExt;
 use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};
 
-use crate::waits::wait_for_waiting_reason;
-
 const READ_PAGE: &str = "curl -sS --max-time 180 http://127.0.0.1:8080";
 
 /// A pod whose claim stays unbound, because its storage class does not exist.
@@ -125,7 +123,7 @@ fn status_page_explains_problems_and_shows_machines() {
         "kubectl create serviceaccount viewer && \
          kubectl create rolebinding viewer --clusterrole=view --serviceaccount=problems:viewer",
     );
-    wait_for_waiting_reason(&cluster, "crashing", "CrashLoopBackOff");
+    cluster.wait_for_waiting_reason("crashing", "CrashLoopBackOff");
     for (pod, explanation, next_step) in [
         ("unknown", "The image or its tag does not exist.", "Correct <code>image:</code>"),
         ("greedy", "as much free memory as the pod requests", "Lower <code>resources.requests.memory</code>"),

@@ -47,6 +47,26 @@ impl TestCluster {
         })
     }
 
+    #[track_caller]
+    pub fn wait_for_agent_without_role(&self, node: usize) {
+        self.wait_for_agent(node, "is in no cluster", |info| info.role == "none");
+    }
+
+    /// Waits until a node runs in a cluster and reports no problem. The Node object cannot show that after a restart,
+    /// because it stays Ready while the agent is down.
+    #[track_caller]
+    pub fn wait_for_healthy_agent(&self, node: usize) {
+        self.wait_for_agent(node, "is healthy", |info| info.leader.is_some() && info.problem.is_none());
+    }
+
+    /// Waits until the check `name` of an agent has failed for this cause. One check can fail for several causes in a row.
+    #[track_caller]
+    pub fn wait_for_fault(&self, node: usize, name: &str, cause: &str) {
+        self.wait_for_agent(node, &format!("reports the fault {name}: {cause}"), |info| {
+            info.all_faults().iter().any(|fault| fault.name == name && fault.message.contains(cause))
+        });
+    }
+
     /// The listeners of a service on a node. Fails while the agent starts.
     pub fn service_listeners(&self, node: usize, service: &str) -> Result<Vec<ServiceListener>, String> {
         let mut listeners: Vec<ServiceListener> = self.call_agent(node, "/services", &())?;
@@ -65,6 +85,14 @@ impl TestCluster {
         self.wait_until("a known leader", |cluster| {
             cluster.leader_name(node)?.strip_prefix("node")?.parse().ok()
         })
+    }
+
+    /// Waits until a node follows this leader.
+    #[track_caller]
+    pub fn wait_for_leader_named(&self, node: usize, leader: &str) {
+        self.wait_for_agent(node, &format!("follows {leader}"), |info| {
+            info.leader.as_deref() == Some(leader)
+        });
     }
 
     /// Numbers of two nodes that are not the leader. They forward API requests to the leader.

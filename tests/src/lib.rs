@@ -22,6 +22,7 @@ pub mod host_snapshot;
 pub mod image_archive;
 mod object_api;
 mod object_waits;
+mod occupied_ports;
 pub mod pods;
 mod waits;
 pub mod web;

@@ -5,15 +5,32 @@ use api_client::node::is_node_ready;
 use api_client::pod::{is_pod_ready, pod_phase};
 use hyper::Request;
 use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::{ContainerStatus, Event, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube_core::ResourceExt;
 
 use crate::cluster::TestCluster;
+use crate::pods::first_container_status;
 
 impl TestCluster {
     #[track_caller]
     pub fn wait_for_ready_node(&self, node: usize) -> Node {
         self.api().wait_for(&format!("node{node}"), "is ready", is_node_ready)
+    }
+
+    /// Waits until the cluster has exactly this many nodes, and all are ready. The API is asked through `api_node`.
+    #[track_caller]
+    pub fn wait_for_ready_nodes(&self, api_node: usize, count: usize) {
+        self.api::<Node>().through_node(api_node).wait_for_list(&format!("{count} are ready"), |nodes| {
+            nodes.len() == count && nodes.iter().all(is_node_ready)
+        });
+    }
+
+    #[track_caller]
+    pub fn wait_for_not_ready_node(&self, api_node: usize, node: usize) {
+        let nodes = self.api::<Node>().through_node(api_node);
+        nodes.wait_for(&format!("node{node}"), "is NotReady", |node| !is_node_ready(node));
     }
 
     /// Waits until all containers of a pod run and have passed their readiness probes.
@@ -32,6 +49,18 @@ impl TestCluster {
         })
     }
 
+    /// Waits until exactly this many pods have the labels, and each answers at port 80. A pod without a probe is ready before
+    /// its server listens.
+    #[track_caller]
+    pub fn wait_for_web_servers(&self, label_selector: &str, count: usize) -> Vec<Pod> {
+        let pods = self.wait_for_ready_pods(label_selector, count);
+        for pod in &pods {
+            let condition = format!("{} answers at port 80", pod.name_any());
+            self.wait_until_ok(&condition, |cluster| cluster.read_page_of_pod(pod));
+        }
+        pods
+    }
+
     #[track_caller]
     pub fn wait_for_pod_phase(&self, name: &str, phase: &str) -> Pod {
         self.api().wait_for(name, &format!("has the phase {phase}"), |pod| pod_phase(pod) == phase)
@@ -45,9 +74,32 @@ impl TestCluster {
         condition: &str,
         mut is_met: impl FnMut(&ContainerStatus) -> bool,
     ) -> ContainerStatus {
-        let first_status = |pod: &Pod| pod.status.as_ref()?.container_statuses.as_ref()?.first().cloned();
-        let pod = self.api().wait_for(pod, condition, |pod| first_status(pod).is_some_and(|s| is_met(&s)));
-        first_status(&pod).expect("the wait ended with a container's status")
+        let pod = self
+            .api::<Pod>()
+            .wait_for(pod, condition, |pod| first_container_status(pod).is_some_and(&mut is_met));
+        first_container_status(&pod).expect("the wait ended with a container's status").clone()
+    }
+
+    /// Waits until a pod's first container waits for this reason, and returns the message.
+    #[track_caller]
+    pub fn wait_for_waiting_reason(&self, pod: &str, reason: &str) -> String {
+        let message = |status: &ContainerStatus| {
+            let waiting = status.state.as_ref()?.waiting.clone()?;
+            (waiting.reason? == reason).then(|| waiting.message.unwrap_or_default())
+        };
+        let status =
+            self.wait_for_container(pod, &format!("is in {reason}"), |status| message(status).is_some());
+        message(&status).expect("the wait ended with this reason")
+    }
+
+    /// Waits until a Job has a condition such as `Complete` or `Failed`.
+    #[track_caller]
+    pub fn wait_for_job(&self, name: &str, condition: &str) -> JobStatus {
+        let job = self.api::<Job>().wait_for(name, &format!("is {condition}"), |job| {
+            let mut conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
+            conditions.any(|candidate| candidate.type_ == condition && candidate.status == "True")
+        });
+        job.status.expect("the wait ended with a status")
     }
 
     /// Waits until a Deployment has exactly this many available replicas of its current generation.
@@ -124,6 +176,12 @@ impl TestCluster {
         let body =
             self.connections.request(node, |client| async move { client.request_bytes(request).await })?;
         Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
+    /// Requests `/` from port 80 of a pod through the API server, without a Service.
+    pub fn read_page_of_pod(&self, pod: &Pod) -> Result<String, String> {
+        let path = format!("/api/v1/namespaces/{}/pods/{}:80/proxy/", self.namespace(), pod.name_any());
+        self.get_from_api(1, &path)
     }
 
     #[track_caller]

@@ -1,6 +1,7 @@
-//! Test pods that run a single shell script.
+//! Test pods that run a single command, and the status of their containers.
 
-use k8s_openapi::api::core::v1::ContainerStatus;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use serde_json::json;
 
 use crate::TestCluster;
 
@@ -18,6 +19,38 @@ pub fn pod_manifest(name: &str, script: &str, container_fields: &str) -> String 
 pub fn apply_manifest(cluster: &TestCluster, manifest: &str) {
     cluster.write_file("pod.yaml", manifest);
     cluster.run(1, "kubectl apply -f pod.yaml");
+}
+
+/// Creates a pod that bypasses the scheduler and does nothing.
+pub fn create_sleeping_pod(cluster: &TestCluster, name: &str, node: usize) {
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
+        "nodeName": format!("node{node}"), "terminationGracePeriodSeconds": 0,
+        "containers": [{"name": "main", "image": "busybox", "command": ["sleep", "1000000"]}]}});
+    apply_manifest(cluster, &pod.to_string());
+}
+
+/// Returns the pod when it is ready.
+#[track_caller]
+pub fn start_sleeping_pod(cluster: &TestCluster, name: &str, node: usize) -> Pod {
+    create_sleeping_pod(cluster, name, node);
+    cluster.wait_for_ready_pod(name)
+}
+
+pub fn first_container_status(pod: &Pod) -> Option<&ContainerStatus> {
+    pod.status.as_ref()?.container_statuses.as_ref()?.first()
+}
+
+/// Checks that a pod still runs the container that it had in `old_pod`.
+#[track_caller]
+pub fn assert_container_kept_running(cluster: &TestCluster, api_node: usize, old_pod: &Pod) {
+    let name = old_pod.metadata.name.as_deref().expect("a name");
+    cluster.wait_for_exec(api_node, name);
+    let identity = |pod: &Pod| {
+        let status = first_container_status(pod).expect("the pod has the status of a container");
+        let ContainerStatus { container_id, state, restart_count, .. } = status.clone();
+        (pod.metadata.uid.clone(), container_id, state, restart_count)
+    };
+    assert_eq!(identity(&cluster.api::<Pod>().through_node(api_node).get(name)), identity(old_pod));
 }
 
 /// Waits until the pod's container has terminated. Returns the reason and the exit code, as in `Error 42`.

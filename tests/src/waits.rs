@@ -70,6 +70,13 @@ impl TestCluster {
         self.wait_for_command(node, script, &condition, |output| output.stdout.trim() == expected.trim());
     }
 
+    /// Waits until the kubelet has a running container of a pod. After a restart or a restore, the pod's status in the API
+    /// is older than the kubelet, so it cannot show that.
+    #[track_caller]
+    pub fn wait_for_exec(&self, api_node: usize, pod: &str) {
+        self.wait_for_success(api_node, &format!("kubectl exec {pod} -- true"));
+    }
+
     /// Repeats a shell script until its result meets a condition. Use it only where the command itself is under test.
     #[track_caller]
     pub fn wait_for_command(

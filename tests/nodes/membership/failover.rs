@@ -3,13 +3,9 @@
 use api_client::pod::{assigned_node, is_pod_ready};
 use k8s_openapi::api::core::v1::Pod;
 use tests::TestCluster;
+use tests::pods::{first_container_status, start_sleeping_pod};
 
 use super::object_writer::{ACKNOWLEDGED, ObjectWriter};
-use super::waits::{
-    wait_for_agent_without_role, wait_for_fault, wait_for_healthy_agent, wait_for_not_ready_node,
-    wait_for_ready_nodes,
-};
-use crate::pods::running_pods::{first_container, start_sleeping_pod};
 
 #[test]
 fn killed_leader_loses_no_writes() {
@@ -37,8 +33,8 @@ fn killed_leader_loses_no_writes() {
 
     // The node starts again with its old disk and catches up.
     cluster.run_node_actions(leader, "--start");
-    wait_for_ready_nodes(cluster, followers[0], 3);
-    wait_for_healthy_agent(cluster, leader);
+    cluster.wait_for_ready_nodes(followers[0], 3);
+    cluster.wait_for_healthy_agent(leader);
     check_wiped_node_joins_again(cluster, leader, followers[0]);
 }
 
@@ -68,8 +64,8 @@ fn check_leader_restart(cluster: &TestCluster) {
         failures.retain(|(_, outcome)| !(outcome == ACKNOWLEDGED || (may_refuse && is_refused(outcome))));
         assert_eq!(failures, []);
     }
-    wait_for_healthy_agent(cluster, leader);
-    wait_for_ready_nodes(cluster, other_node, 3);
+    cluster.wait_for_healthy_agent(leader);
+    cluster.wait_for_ready_nodes(other_node, 3);
 }
 
 /// Writes continue through both followers, and the pods of the leader are replaced on them.
@@ -85,10 +81,10 @@ fn check_leader_power_cut(cluster: &TestCluster, leader: usize, followers: [usiz
     }
 
     // The pod stops being Ready, but keeps the status fields that the cache of the controllers omits.
-    wait_for_not_ready_node(cluster, followers[0], leader);
+    cluster.wait_for_not_ready_node(followers[0], leader);
     let pods = cluster.api::<Pod>().through_node(followers[0]);
     let pinned = pods.wait_for("pinned", "is not ready", |pod| !is_pod_ready(pod));
-    assert!(first_container(&pinned).user.is_some(), "{pinned:?}");
+    assert!(first_container_status(&pinned).is_some_and(|status| status.user.is_some()), "{pinned:?}");
     let dead_node = format!("node{leader}");
     pods.with_labels("app=web").wait_for_list("three are ready on the other nodes", |pods| {
         pods.iter().filter(|pod| is_pod_ready(pod) && assigned_node(pod) != Some(&dead_node)).count() == 3
@@ -99,10 +95,10 @@ fn check_leader_power_cut(cluster: &TestCluster, leader: usize, followers: [usiz
 /// A node whose disk was wiped can join again under its old name.
 fn check_wiped_node_joins_again(cluster: &TestCluster, node: usize, other_node: usize) {
     cluster.run_node_actions(node, "--kill --wipe --start");
-    wait_for_agent_without_role(cluster, node);
-    wait_for_not_ready_node(cluster, other_node, node);
+    cluster.wait_for_agent_without_role(node);
+    cluster.wait_for_not_ready_node(other_node, node);
     cluster.run(node, &format!("kube-config enable-worker {}", cluster.node_address(other_node)));
-    wait_for_ready_nodes(cluster, other_node, 3);
+    cluster.wait_for_ready_nodes(other_node, 3);
     cluster.wait_for_three_voters(other_node);
     cluster.wait_for_agent(node, "votes again", |info| info.voters.contains(&info.node));
 }
@@ -115,12 +111,12 @@ fn deleted_dead_node_is_removed_from_voters() {
     cluster.wait_for_three_voters(1);
     let (_, dead_node) = cluster.two_followers();
     cluster.run_node_actions(dead_node, "--kill");
-    wait_for_not_ready_node(cluster, 1, dead_node);
+    cluster.wait_for_not_ready_node(1, dead_node);
     cluster.run(1, &format!("kubectl delete node node{dead_node}"));
     cluster.wait_for_agent(1, "knows only one voter", |info| info.voters.len() == 1);
     // When the node starts again, it reports that it is no longer a member.
     cluster.run_node_actions(dead_node, "--start");
-    wait_for_fault(cluster, dead_node, "membership", "the cluster removed this node");
+    cluster.wait_for_fault(dead_node, "membership", "the cluster removed this node");
     cluster.run(dead_node, "kube-config disable-node --force");
     cluster.run(dead_node, &format!("kube-config enable-worker {}", cluster.node_address(1)));
     cluster.wait_for_three_voters(1);

@@ -3,7 +3,6 @@
 use k8s_openapi::api::core::v1::Node;
 use tests::TestCluster;
 
-use super::waits::{occupy_port, release_port, wait_for_agent_without_role, wait_for_ready_nodes};
 use crate::state::certificates::wait_for_strictly_valid_certificates;
 
 #[test]
@@ -20,7 +19,7 @@ fn joins_are_authenticated() {
 
 fn check_errors_without_cluster(cluster: &TestCluster, node1_address: &str) {
     for node in 1..=3 {
-        wait_for_agent_without_role(cluster, node);
+        cluster.wait_for_agent_without_role(node);
     }
     let error = cluster.expect_failure(2, "kube-config enable-worker 127.0.0.1");
     assert!(error.contains("127.0.0.1 is this node itself"), "{error}");
@@ -29,9 +28,9 @@ fn check_errors_without_cluster(cluster: &TestCluster, node1_address: &str) {
     let error = cluster.expect_failure(2, &format!("kube-config enable-worker {node1_address}"));
     assert!(error.contains("no Bramble node answers") && error.contains("enable-master"), "{error}");
     // A port that is in use is reported before anything is changed.
-    let server = occupy_port(cluster, "1", 6443);
+    let server = cluster.occupy_port("1", 6443);
     let error = cluster.expect_failure(1, "kube-config enable-master");
-    release_port(cluster, "1", &server);
+    cluster.release_port("1", &server);
     assert!(error.contains("6443") && error.contains("in use"), "{error}");
     assert!(cluster.run(1, "kube-config info").contains("role: none"));
 }
@@ -40,7 +39,7 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     // The card of this node was created with a different cluster secret.
     cluster.run(2, "sed -i 's/^cluster_secret.*/cluster_secret = \"00000000000000000000000000000000\"/' /etc/bramble/config.toml");
     cluster.run_node_actions(2, "--restart-agent");
-    wait_for_agent_without_role(cluster, 2);
+    cluster.wait_for_agent_without_role(2);
     let error = cluster.expect_failure(2, &format!("kube-config enable-worker {node1_address}"));
     assert!(error.contains("secret"), "{error}");
     assert!(cluster.run(2, "kube-config info").contains("role: none"));
@@ -52,14 +51,14 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     assert!(error.contains("secret"), "{error}");
     cluster.run(2, &format!("kube-config enable-worker {node1_address} --token {}", token.trim()));
     // Another program uses the API's port on this host, so it is not a Bramble node.
-    occupy_port(cluster, "lan", 6443);
+    cluster.occupy_port("lan", 6443);
     let lan_address = format!("{}.1", node1_address.rsplit_once('.').expect("an address").0);
     let error = cluster.expect_failure(3, &format!("kube-config enable-worker {lan_address}"));
     assert!(error.contains("not a Bramble master"), "{error}");
     // A node can also join through a node that is not the master.
     let node2_address = cluster.node_address(2);
     cluster.run(3, &format!("kube-config enable-worker {node2_address}"));
-    wait_for_ready_nodes(cluster, 1, 3);
+    cluster.wait_for_ready_nodes(1, 3);
     cluster.run(3, "kube-config disable-node");
     assert!(cluster.run(3, "kube-config info").contains("role: none"));
     cluster.api::<Node>().wait_for_deletion("node3");

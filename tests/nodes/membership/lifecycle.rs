@@ -4,16 +4,14 @@ use api_client::node::ready_node_addresses;
 use k8s_openapi::api::core::v1::{Node, Service};
 use tests::TestCluster;
 
-use super::waits::{occupy_port, release_port, wait_for_fault, wait_for_healthy_agent};
-
 /// The agent reports that the port is in use, and starts when it is free.
 #[test]
 fn agent_retries_until_port_is_free() {
     let cluster = &TestCluster::start("trouble", "--nodes 1");
-    let server = occupy_port(cluster, "1", 7443);
+    let server = cluster.occupy_port("1", 7443);
     cluster.run(1, "sed -i '1i status_port = 7443' /etc/bramble/config.toml");
     cluster.run_node_actions(1, "--kill-agent");
-    wait_for_fault(cluster, 1, "start", "cannot listen on port 7443");
+    cluster.wait_for_fault(1, "start", "cannot listen on port 7443");
     let info = cluster.run(1, "kube-config info");
     assert!(info.contains("role: master"), "{info}");
     assert!(info.contains("problem: the status page cannot listen on port 7443"), "{info}");
@@ -21,8 +19,8 @@ fn agent_retries_until_port_is_free() {
     assert!(error.contains("this node is a master of a cluster already"), "{error}");
     let error = cluster.expect_failure(1, "kube-config disable-node");
     assert!(error.contains("port 7443") && error.contains("--force"), "{error}");
-    release_port(cluster, "1", &server);
-    wait_for_healthy_agent(cluster, 1);
+    cluster.release_port("1", &server);
+    cluster.wait_for_healthy_agent(1);
 }
 
 /// `disable-node --force` makes a node usable again, even if the leader is gone or the node's own store is
@@ -31,7 +29,7 @@ fn agent_retries_until_port_is_free() {
 fn node_can_leave_failed_cluster_with_force() {
     let cluster = &TestCluster::start("force", "--nodes 2");
     // Node 2 has no copy of the data: in a cluster of two nodes, only one votes.
-    wait_for_healthy_agent(cluster, 2);
+    cluster.wait_for_healthy_agent(2);
     let info = cluster.run(2, "kube-config info");
     assert!(info.contains("leader: node1\nvoters: node1\n"), "{info}");
     cluster.run(2, "kube-config healthy");
@@ -58,7 +56,7 @@ fn node_can_leave_failed_cluster_with_force() {
     ));
     assert_eq!(output.code, 0, "{}", output.stderr);
     cluster.run_node_actions(1, "--start");
-    wait_for_fault(cluster, 1, "start", "cannot open the cluster's state on this node");
+    cluster.wait_for_fault(1, "start", "cannot open the cluster's state on this node");
     cluster.run(1, "kube-config disable-node --force");
     assert!(!cluster.run(1, "ls /var/lib/bramble").contains("node.json"));
     // This address overlaps with the default range of service addresses, so Bramble has to choose a different
@@ -92,7 +90,7 @@ fn replaced_node_can_leave_without_force() {
     // A running agent would write the certificate of its new identity into the restored directory.
     cluster.run(2, "kill -STOP $(cat /run/agent.pid) && cd /var/lib && mv bramble new && mv old bramble");
     cluster.run_node_actions(2, "--kill-agent");
-    wait_for_fault(cluster, 2, "membership", "another node joined with its name");
+    cluster.wait_for_fault(2, "membership", "another node joined with its name");
     cluster.run(2, "kube-config disable-node");
     assert!(cluster.run(2, "kube-config info").contains("role: none"));
     assert!(
@@ -172,6 +170,6 @@ fn change_addresses(cluster: &TestCluster, nodes: &[(usize, u8)]) {
         addresses.len() == 3 && new_addresses.iter().all(|address| addresses.contains(&address.as_str()))
     });
     for node in 1..=3 {
-        wait_for_healthy_agent(cluster, node);
+        cluster.wait_for_healthy_agent(node);
     }
 }

@@ -7,4 +7,3 @@ mod object_writer;
 mod outage;
 mod prerequisites;
 mod versions;
-pub mod waits;

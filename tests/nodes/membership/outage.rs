@@ -4,9 +4,7 @@ use api_client::pod::{assigned_node, is_pod_ready};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 use tests::TestCluster;
-use tests::pods::apply_manifest;
-
-use crate::pods::running_pods::{assert_container_kept_running, create_sleeping_pod, start_sleeping_pod};
+use tests::pods::{apply_manifest, assert_container_kept_running, create_sleeping_pod, start_sleeping_pod};
 
 const WEB_POD: &str = "
 apiVersion: v1

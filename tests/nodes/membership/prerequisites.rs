@@ -4,13 +4,11 @@
 use k8s_openapi::api::core::v1::Node;
 use tests::{TestCluster, WAIT_DEADLINE};
 
-use super::waits::{occupy_port, release_port, wait_for_agent_without_role, wait_for_ready_nodes};
-
 #[test]
 fn missing_prerequisites_are_reported_without_changes() {
     let cluster = &TestCluster::start("lacks", "--nodes 2 --no-enable");
     for node in [1, 2] {
-        wait_for_agent_without_role(cluster, node);
+        cluster.wait_for_agent_without_role(node);
     }
     check_missing_memory_cgroup(cluster);
     check_foreign_address(cluster);
@@ -34,7 +32,7 @@ fn assert_refused(cluster: &TestCluster, node: usize, command: &str, expected_te
 
 fn restart_agent_without_role(cluster: &TestCluster, node: usize) {
     cluster.run_node_actions(node, "--kill-agent");
-    wait_for_agent_without_role(cluster, node);
+    cluster.wait_for_agent_without_role(node);
 }
 
 fn remove_cluster_secrets(cluster: &TestCluster) {
@@ -52,7 +50,7 @@ fn check_missing_memory_cgroup(cluster: &TestCluster) {
     let info = cluster.run(1, "kube-config info");
     assert!(info.lines().any(|line| line.starts_with("problem: ") && line.contains("cgroup")), "{info}");
     cluster.run_node_actions(1, "--stop --start");
-    wait_for_agent_without_role(cluster, 1);
+    cluster.wait_for_agent_without_role(1);
     assert!(!cluster.run(1, "kube-config info").contains("problem: "));
 }
 
@@ -97,11 +95,11 @@ fn join_with_printed_token(cluster: &TestCluster) {
     );
     assert_refused(cluster, 2, &format!("kube-config enable-worker {master} --token nonsense"), &["--token"]);
     // A port that is in use is reported before the master is contacted.
-    let server = occupy_port(cluster, "2", 10250);
+    let server = cluster.occupy_port("2", 10250);
     assert_refused(cluster, 2, line, &["10250", "in use"]);
-    release_port(cluster, "2", &server);
+    cluster.release_port("2", &server);
     assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
     let output = cluster.run(2, line);
     assert!(output.contains("knows our secret"), "{output}");
-    wait_for_ready_nodes(cluster, 1, 2);
+    cluster.wait_for_ready_nodes(1, 2);
 }

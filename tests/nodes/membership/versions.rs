@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
 
 use super::object_writer::ObjectWriter;
-use super::waits::{wait_for_healthy_agent, wait_for_ready_nodes};
 use crate::state::certificates::wait_for_strictly_valid_certificates;
 
 /// Installs the agent under test on a node, and restarts the node's agent.
@@ -24,7 +23,7 @@ fn upgrade_agent(cluster: &TestCluster, node: usize) {
     cluster.run(node, "mount --bind /root/new-bramble /usr/lib/bramble/bramble");
     cluster.run_node_actions(node, "--restart-agent");
     cluster.wait_for_success(node, "cmp /proc/$(cat /run/agent.pid)/exe /root/new-bramble");
-    wait_for_healthy_agent(cluster, node);
+    cluster.wait_for_healthy_agent(node);
 }
 
 /// False for the oldest agents.
@@ -49,7 +48,7 @@ fn make_leader(cluster: &TestCluster, node: usize) {
             cluster.run(leader, "kill -CONT $(cat /run/agent.pid)");
         }
         cluster.run_node_actions(leader, "--restart-agent");
-        wait_for_healthy_agent(cluster, leader);
+        cluster.wait_for_healthy_agent(leader);
     }
     panic!("node {node} did not become the leader");
 }
@@ -132,6 +131,6 @@ fn restore_old_backup(cluster: &TestCluster) {
     cluster.wait_until("the objects that are newer than the backup are gone", |_| {
         (!has_written_objects()).then_some(())
     });
-    wait_for_ready_nodes(cluster, 1, 3);
+    cluster.wait_for_ready_nodes(1, 3);
     cluster.wait_for_deployment("web", 3);
 }

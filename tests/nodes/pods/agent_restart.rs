@@ -3,10 +3,7 @@
 use api_client::pod::{is_pod_ready, pod_condition};
 use k8s_openapi::api::core::v1::Pod;
 use tests::TestCluster;
-use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
-
-use super::running_pods::{assert_container_kept_running, wait_for_exec};
-use crate::membership::waits::wait_for_healthy_agent;
+use tests::pods::{apply_manifest, assert_container_kept_running, pod_manifest, wait_for_container_exit};
 
 #[test]
 fn containers_keep_running_without_the_agent() {
@@ -26,7 +23,7 @@ fn volumes_keep_their_directories_across_restarts() {
 /// The agent has restarted, so it has never written this pod's status. The node controller makes the same change if
 /// a node is silent.
 fn check_overwritten_status_is_repaired(cluster: &TestCluster) {
-    wait_for_exec(cluster, 1, "small");
+    cluster.wait_for_exec(1, "small");
     let patch = r#"{"status":{"reason":"NodeLost","conditions":[{"type":"Ready","status":"False"}]}}"#;
     let show_status = "-o jsonpath='<{.status.reason}{.status.conditions[?(@.type==\"Ready\")].status}>'";
     let output =
@@ -67,7 +64,7 @@ fn check_pods_wait_for_missing_disk(cluster: &TestCluster) {
 
     cluster.run(1, "rm -r /var/lib/bramble/volume-records");
     cluster.run_node_actions(1, "--restart-agent");
-    wait_for_healthy_agent(cluster, 1);
+    cluster.wait_for_healthy_agent(1);
     wait_for_event("db", "is missing: mount its disk");
     create_pod("successor");
     wait_for_event("successor", "is missing: mount its disk");
@@ -106,7 +103,7 @@ fn check_volume_in_configured_directory(cluster: &TestCluster) {
     assert_eq!(cluster.run(1, "cat /root/ssd/pvc-*_default_fast/file"), "stored\n");
     cluster.run(1, "mkdir /root/ssd/photos");
     cluster.run_node_actions(1, "--restart-agent");
-    wait_for_healthy_agent(cluster, 1);
+    cluster.wait_for_healthy_agent(1);
     cluster.run(1, "kubectl delete pod/fast pvc/fast");
     cluster.wait_for_stdout(1, "ls /root/ssd", "photos");
 }

@@ -10,8 +10,6 @@ use tempfile::TempDir;
 use tests::TestCluster;
 use tests::pods::{apply_manifest, plugin_manifest, pod_manifest, wait_for_container_exit};
 
-use crate::membership::waits::wait_for_healthy_agent;
-
 const DRIVER: &str = "test.bramble.io";
 const DRIVER_OBJECTS: &str = "
 apiVersion: storage.k8s.io/v1
@@ -356,7 +354,7 @@ fn volumes_are_unmounted_before_their_driver_or_their_claim_goes() {
     // Other pods run while the directory for drivers cannot be created.
     csi.cluster.run(1, "cd /var/lib/kubelet && rmdir plugins_registry && touch plugins_registry");
     csi.cluster.run_node_actions(1, "--restart-agent");
-    wait_for_healthy_agent(&csi.cluster, 1);
+    csi.cluster.wait_for_healthy_agent(1);
     apply_manifest(&csi.cluster, &pod_manifest("plain", "true", ""));
     assert_eq!(wait_for_container_exit(&csi.cluster, "plain"), "Completed 0");
     csi.cluster.run(1, "rm /var/lib/kubelet/plugins_registry");

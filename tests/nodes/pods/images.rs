@@ -3,8 +3,6 @@
 use agent_socket::{ImageCommand, NodeImage};
 use tests::TestCluster;
 
-use crate::membership::waits::wait_for_healthy_agent;
-
 const IMAGE: &str = "hypriot/rpi-nano-httpd";
 
 #[test]
@@ -53,7 +51,7 @@ fn check_image_commands(cluster: &TestCluster) {
     let table = cluster.run(1, "kube-config image ls");
     assert!(table.starts_with("NAME") && table.contains(IMAGE), "{table}");
     cluster.run_node_actions(1, "--kill-agent");
-    wait_for_healthy_agent(cluster, 1);
+    cluster.wait_for_healthy_agent(1);
     wait_for_image_users(cluster, &["default/loaded"]);
     let output = cluster.run(1, "kube-config image ls --json");
     let document: serde_json::Value = serde_json::from_str(&output).expect("one JSON document");

@@ -7,7 +7,6 @@ mod huge_pages;
 mod images;
 mod pressure;
 mod registry;
-pub mod running_pods;
 mod security_context;
 mod static_pods;
 mod volume_copies;

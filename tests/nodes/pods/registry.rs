@@ -7,8 +7,6 @@ use k8s_openapi::api::core::v1::{Service, ServiceAccount};
 use tests::TestCluster;
 use tests::image_archive::{create_image_archive, create_layer, read_busybox};
 
-use crate::membership::waits::wait_for_healthy_agent;
-
 const LARGE_IMAGE_BYTES: u64 = 8 << 20;
 
 /// Runs skopeo on a machine that is not a node and trusts the cluster's CA.
@@ -167,7 +165,7 @@ fn pushed_images_run_on_all_nodes_and_survive_a_lost_node() {
         cluster.wait_for_agent(node, "has a new leader", |info| {
             info.leader.as_ref().is_some_and(|leader| leader != "node1")
         });
-        wait_for_healthy_agent(&cluster, node);
+        cluster.wait_for_healthy_agent(node);
     }
     for node in [2, 3] {
         run_pod(&cluster, 2, &format!("spare{node}"), node, "node1.local:5000/team/spare");

@@ -11,8 +11,6 @@ use serde_json::{Value, json};
 use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};
 
-use crate::membership::waits::{wait_for_healthy_agent, wait_for_not_ready_node};
-
 /// Starts the Deployment `app` with the claim `data` on node2. Only node2 and node3 accept pods afterwards.
 fn start_application(name: &str, annotations: &Value, pod_spec: &Value) -> TestCluster {
     let cluster = TestCluster::start(name, "--nodes 3");
@@ -75,7 +73,7 @@ fn wait_for_new_copy(cluster: &TestCluster, node: &str) {
 /// Switches a node on, and waits until it can take pods and volumes.
 fn start_node(cluster: &TestCluster, node: usize) {
     cluster.run_node_actions(node, "--start");
-    wait_for_healthy_agent(cluster, node);
+    cluster.wait_for_healthy_agent(node);
     cluster.api::<Node>().wait_for(&format!("node{node}"), "is ready and has no taint", |node| {
         is_node_ready(node) && node.spec.iter().all(|spec| spec.taints.iter().all(Vec::is_empty))
     });
@@ -84,7 +82,7 @@ fn start_node(cluster: &TestCluster, node: usize) {
 /// Cuts the power of a node, and waits until the cluster has noticed that.
 fn kill_node(cluster: &TestCluster, node: usize) {
     cluster.run_node_actions(node, "--kill");
-    wait_for_not_ready_node(cluster, 1, node);
+    cluster.wait_for_not_ready_node(1, node);
 }
 
 /// Returns how many transactions PostgreSQL and SQLite had when the pod started.
@@ -204,7 +202,7 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     let output = interrupt_move(&cluster);
     assert!(output.code == 1 && output.stderr.contains("default/data stays on node2"), "{output:?}");
     assert_complete("node2", 1);
-    wait_for_not_ready_node(&cluster, 1, 3);
+    cluster.wait_for_not_ready_node(1, 3);
     start_node(&cluster, 3);
 
     cluster.run(1, "kubectl annotate pvc data bramble.io/copy-interval=5");

@@ -2,12 +2,7 @@
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume};
 use tests::TestCluster;
-
-use crate::membership::waits::{
-    wait_for_agent_without_role, wait_for_fault, wait_for_healthy_agent, wait_for_leader_named,
-    wait_for_not_ready_node, wait_for_ready_nodes,
-};
-use crate::pods::running_pods::{assert_container_kept_running, start_sleeping_pod, wait_for_exec};
+use tests::pods::{assert_container_kept_running, start_sleeping_pod};
 
 /// Prints the file that the pod of `write_to_volume` wrote, from the node's disk.
 const READ_VOLUME: &str = "find /var/lib/bramble/volumes -name first -exec cat {} +";
@@ -68,7 +63,7 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
         cluster.run_node_actions(node, "--kill --wipe");
     }
     cluster.run_node_actions(1, "--start");
-    wait_for_agent_without_role(cluster, 1);
+    cluster.wait_for_agent_without_role(1);
     std::fs::copy(backups.join("cluster.backup"), node_disk(1).join("root/cluster.backup")).unwrap();
     let error = cluster.expect_failure(
         1,
@@ -89,7 +84,7 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     cluster.run(1, &format!("cat > /root/old.kubeconfig <<'E'\n{old_kubeconfig}\nE"));
     cluster.run(1, "kubectl --kubeconfig /root/old.kubeconfig get pod writer");
     // The restored status says that the pod runs, but its container still has to start.
-    wait_for_exec(cluster, 1, "writer");
+    cluster.wait_for_exec(1, "writer");
     assert_eq!(cluster.run(1, "kubectl exec writer -- cat /data/first"), written_text);
     assert_eq!(cluster.api::<ConfigMap>().get_opt("after-the-backup"), None);
     let new_revision = cluster.run(1, "kubectl create configmap new -o jsonpath={.metadata.resourceVersion}");
@@ -104,8 +99,8 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     assert_container_kept_running(cluster, 1, &survivor);
     // Node 2 gets a new card. The cluster has three voters again, so node 3 has its new Raft id.
     cluster.run_node_actions(2, "--start");
-    wait_for_agent_without_role(cluster, 2);
-    wait_for_not_ready_node(cluster, 1, 2);
+    cluster.wait_for_agent_without_role(2);
+    cluster.wait_for_not_ready_node(1, 2);
     cluster.run(2, &format!("kube-config enable-worker {}", cluster.node_address(1)));
     cluster.wait_for_three_voters(1);
 }
@@ -146,15 +141,15 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     cluster.run(2, "kube-config restore --check /root/cluster.backup");
 
     cluster.run(2, "kube-config enable-master --from-copy");
-    wait_for_healthy_agent(cluster, 2);
+    cluster.wait_for_healthy_agent(2);
     cluster.run(2, "kubectl create configmap from-node2");
     assert_container_kept_running(cluster, 2, &survivor);
     wait_for_state_copy(cluster, 2);
 
     // The old master was only switched off. It has a majority of its own, but joins the cluster of node 2.
     cluster.run_node_actions(1, "--start");
-    wait_for_leader_named(cluster, 1, "node2");
-    wait_for_ready_nodes(cluster, 2, 2);
+    cluster.wait_for_leader_named(1, "node2");
+    cluster.wait_for_ready_nodes(2, 2);
     cluster.api::<ConfigMap>().get("from-node2");
 
     // The next takeover does not return to the state that node 1 has abandoned.
@@ -176,15 +171,15 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     assert_eq!(output.code, 0, "{}\n{}", output.stdout, output.stderr);
 
     cluster.run_node_actions(1, "--kill --wipe --start");
-    wait_for_agent_without_role(cluster, 1);
+    cluster.wait_for_agent_without_role(1);
     std::fs::write(cluster.host_directory().join("n1/disk/root/cluster.backup"), &backup).unwrap();
     cluster.run(1, "kube-config restore /root/cluster.backup");
-    wait_for_fault(cluster, 2, "membership", "restored from a backup that does not contain this node");
+    cluster.wait_for_fault(2, "membership", "restored from a backup that does not contain this node");
     assert_eq!(cluster.api::<Node>().get_opt("node2"), None);
     cluster.run(2, "kube-config disable-node --force");
     cluster.run(2, &format!("kube-config enable-worker {} --no-vote", cluster.node_address(1)));
     cluster.wait_for_ready_node(2);
-    wait_for_healthy_agent(cluster, 2);
+    cluster.wait_for_healthy_agent(2);
 
     // A backup contains the CA's key and all Secrets, which a node without a vote must not get.
     let error = cluster.expect_failure(2, "kube-config backup /root/refused.backup");
@@ -196,7 +191,7 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
 fn check_node2_replaces_node1(cluster: &TestCluster, backup: &[u8], written_text: &str) {
     cluster.run_node_actions(1, "--kill");
     cluster.run_node_actions(2, "--kill --wipe --start");
-    wait_for_agent_without_role(cluster, 2);
+    cluster.wait_for_agent_without_role(2);
     std::fs::write(cluster.host_directory().join("n2/disk/root/cluster.backup"), backup)
         .expect("a file of the node");
     cluster.run(2, "kube-config restore --replace node1 /root/cluster.backup");

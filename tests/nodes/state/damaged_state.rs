@@ -4,9 +4,7 @@ mod node_files;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
-
-use crate::membership::waits::wait_for_healthy_agent;
-use crate::pods::running_pods::{assert_container_kept_running, start_sleeping_pod};
+use tests::pods::{assert_container_kept_running, start_sleeping_pod};
 
 const LOG: &str = "/var/lib/bramble/raft/log";
 
@@ -96,7 +94,7 @@ fn a_single_node_continues_with_what_it_can_read() {
     cluster.run(1, "kubectl create configmap later --from-literal=a=b");
     damage_log(cluster, 1, offset.trim().parse().expect("an offset"));
     wait_for_recovery(cluster, 1, "The damaged files are in");
-    wait_for_healthy_agent(cluster, 1);
+    cluster.wait_for_healthy_agent(1);
     let info = cluster.run(1, "kube-config info");
     assert!(info.contains("recovered: "), "{info}");
     let exists = |name| cluster.api::<ConfigMap>().get_opt(name).is_some();

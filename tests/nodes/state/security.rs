@@ -4,8 +4,6 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret};
 use tests::TestCluster;
 
-use crate::membership::waits::{wait_for_healthy_agent, wait_for_ready_nodes};
-
 /// `correct-horse-battery` as it appears in a Secret's JSON.
 const ENCODED_PASSWORD: &str = "Y29ycmVjdC1ob3JzZS1iYXR0ZXJ5";
 const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
@@ -190,7 +188,7 @@ fn stolen_node_loses_all_access() {
     create_signing_request(cluster, admin, "created-after");
     assert_eq!(approve_signing_request(cluster, admin, "created-after"), None);
     assert_secret_is_readable(cluster, admin);
-    wait_for_ready_nodes(cluster, admin, 2);
+    cluster.wait_for_ready_nodes(admin, 2);
     config_maps.wait_for("kube-root-ca.crt", "has only the new CA", |config_map| {
         config_map_value(config_map, "ca.crt") == new_ca.trim()
     });
@@ -243,8 +241,8 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     assert_eq!(cluster.run(1, &old_request), "200");
     cluster.run(1, "kube-config rotate-ca --finish");
     wait_for_old_ca_refusal(cluster, 1, &old_request);
-    wait_for_ready_nodes(cluster, 1, 2);
-    wait_for_healthy_agent(cluster, 2);
+    cluster.wait_for_ready_nodes(1, 2);
+    cluster.wait_for_healthy_agent(2);
     assert_eq!(cluster.run(1, "kubectl exec deploy/web -- echo works").trim(), "works");
     assert_eq!(cluster.running_pod_names("app=web"), pods);
     // Node 1 gets a certificate that is almost expired. Its agent uses it only after a restart.
@@ -262,10 +260,10 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     cluster.run_node_actions(1, "--restart-agent");
     wait_for_one_year_certificate(cluster, 1);
     for node in [1, 2] {
-        wait_for_healthy_agent(cluster, node);
+        cluster.wait_for_healthy_agent(node);
     }
     assert_secret_is_readable(cluster, 1);
-    wait_for_ready_nodes(cluster, 1, 2);
+    cluster.wait_for_ready_nodes(1, 2);
 }
 
 #[test]

@@ -3,8 +3,6 @@
 use k8s_openapi::api::core::v1::ConfigMap;
 use tests::TestCluster;
 
-use crate::membership::waits::wait_for_fault;
-
 const NODES: [usize; 3] = [1, 2, 3];
 const FILLER: &str = "/var/lib/bramble/filler";
 const CREATE: &str = "kubectl create configmap new-$(date +%s%N)";
@@ -59,13 +57,13 @@ fn wait_for_refused_writes(cluster: &TestCluster, nodes: &[usize], WriteFault { 
     cluster.wait_for_command(1, CREATE, "is refused", |output| {
         output.code != 0 && output.stderr.contains(cause)
     });
-    wait_for_fault(cluster, 1, name, cause);
+    cluster.wait_for_fault(1, name, cause);
     let error = cluster.expect_failure(1, "kubectl get --raw /readyz/store");
     assert!(error.contains(cause), "{error}");
     cluster.expect_failure(1, "kubectl get --raw /readyz");
     cluster.run(1, "kubectl get --raw /livez");
     for node in nodes {
-        wait_for_fault(cluster, *node, name, cause);
+        cluster.wait_for_fault(*node, name, cause);
         for command in REPORTS {
             let report = cluster.run(node, command);
             assert!(report.contains(cause), "{command}: {report}");
@@ -87,7 +85,7 @@ fn reads_and_deletions_work_at_the_quota_and_on_full_disks() {
     let (follower, _) = cluster.two_followers();
     cluster.run(1, "kubectl create namespace large && kubectl create configmap small");
     cluster.run(1, &create_large_objects(1, 28));
-    wait_for_fault(cluster, follower, "store-quota", "of their quota of 32 MiB");
+    cluster.wait_for_fault(follower, "store-quota", "of their quota of 32 MiB");
     let warnings = cluster.run(follower, "kube-config info | grep '^warning: '");
     assert!(warnings.contains("of their quota of 32 MiB"), "{warnings}");
     cluster.run(follower, "kube-config healthy --wait 180");

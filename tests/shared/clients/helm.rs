@@ -8,7 +8,7 @@ use serde_json::Value;
 use tests::{CommandOutput, TestCluster};
 
 use super::libraries::{clients_directory, run_client};
-use crate::waits::{CURL, read_page_of_pod};
+use crate::nginx::CURL;
 
 fn try_helm(cluster: &TestCluster, line: &str) -> CommandOutput {
     let line = format!("{line} --namespace {}", cluster.namespace());
@@ -29,7 +29,7 @@ fn check_greeting(cluster: &TestCluster, greeting: &str, replicas: usize) {
     // helm waits neither for the volumes of pods to be updated, nor for the nodes' proxies.
     for pod in cluster.wait_for_ready_pods("app.kubernetes.io/instance=shop", replicas) {
         cluster.wait_until_ok(&format!("the pod serves {greeting:?}"), |cluster| {
-            let page = read_page_of_pod(cluster, &pod)?;
+            let page = cluster.read_page_of_pod(&pod)?;
             if page == greeting { Ok(()) } else { Err(page) }
         });
     }

@@ -6,8 +6,6 @@ use kube_core::ResourceExt;
 use serde_json::Value;
 use tests::{NEWEST_KUBECTL, OLDEST_KUBECTL, TestCluster};
 
-use crate::waits::wait_for_web_servers;
-
 /// The kubectl versions that run a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KubectlVersions {
@@ -216,7 +214,7 @@ const WORKLOAD_CHECKS: &[KubectlStep] = &[
         &["pod/web-", "service/web", "deployment.apps/web", "replicaset.apps/web-"],
     ),
     // A rollout is complete while old pods still terminate. The next commands must not select one of them.
-    Wait(Both, |cluster| drop(wait_for_web_servers(cluster, "app=web", 2))),
+    Wait(Both, |cluster| drop(cluster.wait_for_web_servers("app=web", 2))),
     // Both commands need the same pod. With `deployment/web`, kubectl could select a different pod for each command.
     Run(
         Both,

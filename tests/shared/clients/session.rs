@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use tests::{NEWEST_KUBECTL, OLDEST_KUBECTL, TestCluster};
 
-use crate::waits::{CURL, assert_nginx_answers, assert_nginx_answers_pod, wait_for_web_servers};
+use crate::nginx::{CURL, assert_nginx_answers, assert_nginx_answers_pod};
 
 #[test]
 fn commands_of_the_2016_talk_work() {
@@ -63,7 +63,7 @@ fn run_and_reach_my_nginx(cluster: &TestCluster) {
     );
     let deployments = cluster.run(1, "kubectl get deployments");
     assert!(deployments.contains("3/3"), "{deployments}");
-    let pods = wait_for_web_servers(cluster, "run=my-nginx", 3);
+    let pods = cluster.wait_for_web_servers("run=my-nginx", 3);
     cluster.wait_for_service("my-nginx", 3);
     for node in 1..=3 {
         assert_nginx_answers(cluster, node, &ip);
@@ -75,7 +75,7 @@ fn expose_hello_kube_at_external_ip(cluster: &TestCluster) {
     let output =
         cluster.run(1, "kubectl run hello-kube --image=hypriot/rpi-nano-httpd --replicas=3 --port=80");
     assert_eq!(output, "deployment.apps/hello-kube created\n");
-    let pods = wait_for_web_servers(cluster, "run=hello-kube", 3);
+    let pods = cluster.wait_for_web_servers("run=hello-kube", 3);
     let external_ip = cluster.node_address(1);
     cluster.run(
         1,

@@ -3,8 +3,6 @@
 
 use tests::{NEWEST_KUBECTL, OLDEST_KUBECTL, TestCluster};
 
-use crate::waits::wait_for_web_servers;
-
 /// Runs kubectl on one node and the pods `box` and `web` on another. Neither node leads.
 struct CrossNodeStreams {
     cluster: TestCluster,
@@ -49,7 +47,7 @@ impl CrossNodeStreams {
         cluster.write_file("pods.yaml", &(writer + "---\n" + &pod("web", "luxas/nginx-test", "")));
         cluster.run(1, "kubectl apply -f pods.yaml");
         cluster.wait_for_ready_pod("box");
-        wait_for_web_servers(&cluster, "app=web", 1);
+        cluster.wait_for_web_servers("app=web", 1);
         Self { cluster, client_node, pod_node }
     }
 

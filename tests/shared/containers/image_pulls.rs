@@ -3,8 +3,6 @@
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest};
 
-use crate::waits::wait_for_waiting_reason;
-
 fn start_pod_with_image(cluster: &TestCluster, name: &str, image: &str) {
     let manifest = pod_manifest(name, "exec sleep 1000000", "");
     apply_manifest(cluster, &manifest.replace("image: busybox", &format!("image: {image}")));
@@ -27,7 +25,7 @@ fn image_pull_errors_are_reported() {
         let error = cluster.wait_for_event_message(name, "Failed", |text| text.starts_with("Failed to pull"));
         assert!(texts.iter().all(|text| error.contains(text)), "{error}");
         // `ErrImagePull` is the reason for only 3 s after each attempt. Then it is a part of the message.
-        let message = wait_for_waiting_reason(cluster, name, "ImagePullBackOff");
+        let message = cluster.wait_for_waiting_reason(name, "ImagePullBackOff");
         assert!(message.contains("ErrImagePull"), "{message}");
     }
 }

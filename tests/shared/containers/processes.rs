@@ -3,8 +3,6 @@
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest, wait_for_container_exit};
 
-use crate::waits::wait_for_waiting_reason;
-
 #[test]
 fn pod_status_shows_exit_reasons_and_back_off() {
     let cluster = &TestCluster::shared("exits", "");
@@ -22,7 +20,7 @@ fn pod_status_shows_exit_reasons_and_back_off() {
     assert_eq!(wait_for_container_exit(cluster, "fortytwo"), "Error 42");
     assert_eq!(wait_for_container_exit(cluster, "shot"), "Error 137");
     assert_eq!(wait_for_container_exit(cluster, "hog"), "OOMKilled 137");
-    wait_for_waiting_reason(cluster, "again", "CrashLoopBackOff");
+    cluster.wait_for_waiting_reason("again", "CrashLoopBackOff");
 }
 
 #[test]

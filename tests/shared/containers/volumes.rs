@@ -3,8 +3,6 @@
 use tests::TestCluster;
 use tests::pods::apply_manifest;
 
-use crate::waits::wait_for_waiting_reason;
-
 const PROJECTED_VOLUMES: &str = r#"
 apiVersion: v1
 kind: ConfigMap
@@ -142,7 +140,7 @@ fn image_volume_has_the_whole_image_or_a_sub_path() {
         assert!(content.contains(text), "{path}: {content}");
     }
     assert_read_only(cluster, "reader", "/image/new");
-    wait_for_waiting_reason(cluster, "waiting", "ImagePullBackOff");
+    cluster.wait_for_waiting_reason("waiting", "ImagePullBackOff");
     cluster
         .wait_for_event_message("waiting", "Pulling", |text| text == "Pulling image \"bramble/no-such:1\"");
 }

@@ -195,11 +195,8 @@ fn failed_endpoints_and_refused_clients_are_reported() {
 #[test]
 fn occupied_node_port_is_reported_with_its_program() {
     let cluster = &TestCluster::shared("occupied-port", "kill $(cat port-holder)");
-    let program = "import os, socket, time; server = socket.create_server(('', 30083)); \
-         print(os.getpid(), flush=True); time.sleep(900)";
-    cluster.run(1, &format!("setsid python3 -c \"{program}\" >port-holder 2>&1 &"));
-    let output = cluster.wait_for_success(1, "test -s port-holder && cat port-holder");
-    let process: u32 = output.trim().parse().expect(&output);
+    let process = cluster.occupy_port(1, 30083);
+    cluster.write_file("port-holder", &process);
     // Nodes listen only on ports that have endpoints.
     start_pods(cluster, &[("a", 2)]);
     create_service(cluster, "occupied", "", "type: NodePort, ports: [{port: 80, nodePort: 30083}]");

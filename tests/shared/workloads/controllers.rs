@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube_core::ResourceExt;
 use tests::TestCluster;
 
-use crate::waits::{assert_nginx_answers_pod, wait_for_job, wait_for_web_servers};
+use crate::nginx::assert_nginx_answers_pod;
 
 const REPLICATION_CONTROLLER: &str = r#"
 apiVersion: v1
@@ -43,7 +43,7 @@ fn replicas_are_scaled_and_replaced() {
     cluster.write_file("web.yaml", REPLICATION_CONTROLLER);
     assert_eq!(cluster.run(1, "kubectl apply -f web.yaml"), "replicationcontroller/web created\n");
     cluster.run(1, "kubectl expose rc web --port=80 && kubectl run client --image=luxas/nginx-test");
-    wait_for_web_servers(cluster, "app=web", 2);
+    cluster.wait_for_web_servers("app=web", 2);
     cluster.wait_for_ready_pod("client");
     cluster.wait_for_service("web", 2);
     assert_nginx_answers_pod(cluster, "client", "web");
@@ -67,7 +67,7 @@ fn deployment_replaces_its_pods_after_an_update() {
     let cluster = &TestCluster::shared("rollout", "");
     cluster.run(1, "kubectl create deployment roll --image=luxas/nginx-test --replicas=2");
     // nginx ignores the signal to stop until it has started, and would then use up its grace period.
-    wait_for_web_servers(cluster, "app=roll", 2);
+    cluster.wait_for_web_servers("app=roll", 2);
     cluster.run(1, "kubectl set image deployment/roll nginx-test=hypriot/rpi-nano-httpd");
     wait_for_image(cluster, "app=roll", 2, "hypriot/rpi-nano-httpd");
 }
@@ -126,7 +126,7 @@ fn jobs_complete_fail_and_delete_their_pods() {
     let output = cluster.try_run(1, "kubectl apply -f jobs.yaml");
     assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
     cluster.run(1, "kubectl create job now --from=cronjob/yearly");
-    let works = wait_for_job(&cluster, "works", "Complete");
+    let works = cluster.wait_for_job("works", "Complete");
     assert_eq!((works.succeeded, works.completed_indexes.as_deref()), (Some(3), Some("0-2")), "{works:?}");
     let logs = cluster.run(1, "kubectl logs -l job-name=works --tail=-1 --prefix=false");
     for index in 0..3 {
@@ -135,7 +135,7 @@ fn jobs_complete_fail_and_delete_their_pods() {
     let pods = cluster.api::<Pod>().with_labels("job-name=works").list();
     assert!(pods.len() == 3 && pods.iter().all(|pod| pod.finalizers().is_empty()), "{pods:?}");
 
-    let breaks = wait_for_job(&cluster, "breaks", "Failed");
+    let breaks = cluster.wait_for_job("breaks", "Failed");
     assert_eq!(breaks.failed, Some(1), "{breaks:?}");
     let reasons: Vec<_> = breaks.conditions.into_iter().flatten().filter_map(|c| c.reason).collect();
     assert_eq!(reasons, ["BackoffLimitExceeded"; 2]);
@@ -146,7 +146,7 @@ fn jobs_complete_fail_and_delete_their_pods() {
     cluster.wait_for_ready_pods("job-name=sleeps", 1);
     cluster.run(1, "kubectl delete job sleeps --cascade=foreground --timeout=180s");
     assert_eq!(cluster.api::<Pod>().with_labels("job-name=sleeps").list(), []);
-    wait_for_job(&cluster, "now", "Complete");
+    cluster.wait_for_job("now", "Complete");
     assert_eq!(cluster.run(1, "kubectl logs job/now"), "a happy new year\n");
 }
 
@@ -212,7 +212,7 @@ fn stateful_set_pods_have_stable_names_and_order() {
     let cluster = TestCluster::shared("stateful-sets", "");
     cluster.write_file("stateful-set.yaml", STATEFUL_SET);
     cluster.run(1, "kubectl apply -f stateful-set.yaml");
-    let pods = wait_for_web_servers(&cluster, "app=db", 2);
+    let pods = cluster.wait_for_web_servers("app=db", 2);
     assert!(pods[0].creation_timestamp() <= pods[1].creation_timestamp());
     // The status has what kubectl needs to see the end of a rollout.
     cluster.run(1, "kubectl rollout status sts/web --timeout=180s");

@@ -7,8 +7,6 @@ use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
 use tests::TestCluster;
 
-use crate::waits::wait_for_waiting_reason;
-
 const AFFINITY_MANIFESTS: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -113,7 +111,7 @@ fn pod_moves_to_node_with_architecture_of_its_image() {
     cluster.run(1, "kubectl create deployment armed --image=bramble/arm-placement");
     let pods = cluster.api::<Pod>().with_labels("app=armed");
     let first_pod = pods.wait_for_any("one has a node", |pod| assigned_node(pod).is_some());
-    wait_for_waiting_reason(&cluster, &first_pod.name_any(), "ImagePullBackOff");
+    cluster.wait_for_waiting_reason(&first_pod.name_any(), "ImagePullBackOff");
     let target_node =
         cluster.wait_for_ready_node(if assigned_node(&first_pod) == Some("node2") { 3 } else { 2 });
     let target_name = target_node.name_any();

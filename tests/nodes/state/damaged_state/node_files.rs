@@ -2,10 +2,9 @@
 
 use k8s_openapi::api::core::v1::Secret;
 use tests::TestCluster;
+use tests::pods::{assert_container_kept_running, start_sleeping_pod};
 
 use super::wait_for_recovery;
-use crate::membership::waits::{wait_for_fault, wait_for_healthy_agent, wait_for_not_ready_node};
-use crate::pods::running_pods::{assert_container_kept_running, start_sleeping_pod};
 
 const FILES: &str = "node.json kubeconfig pki/ca.crt pki/node.crt pki/node.key pki/kubelet.crt pki/storage-keys.json images/images.json";
 const CREATE_SECRET: &str = "kubectl create secret generic db --from-literal=password=horse";
@@ -67,7 +66,7 @@ fn check_leader_with_damaged_key(cluster: &TestCluster) {
     assert!(log.contains("transferring leadership, because this node cannot decrypt"), "{log}");
     cluster.run_node_actions(3, "--start");
     for node in 1..=3 {
-        wait_for_healthy_agent(cluster, node);
+        cluster.wait_for_healthy_agent(node);
     }
 }
 
@@ -77,7 +76,7 @@ fn check_repair_from_second_copies(cluster: &TestCluster) {
     for damage in ["sed -i -z 's/0/1/; t; s/A/C/' $file", ": > $file", "rm $file"] {
         cluster.run(1, &format!("cd /var/lib/bramble && for file in {FILES}; do {damage}; done"));
         cluster.run_node_actions(1, "--kill-agent");
-        wait_for_healthy_agent(cluster, 1);
+        cluster.wait_for_healthy_agent(1);
         cluster.wait_for_stdout(1, &checksums, &original_checksums);
         wait_for_readable_secret(cluster);
     }
@@ -91,7 +90,7 @@ fn lose_node_state(cluster: &TestCluster, node: usize) {
         "cd /var/lib/bramble && mkdir node.repaired && : > node.json && : > pki/second-copies/node.json",
     );
     cluster.run_node_actions(node, "--kill-agent");
-    wait_for_fault(cluster, node, "start", "node.json is damaged");
+    cluster.wait_for_fault(node, "start", "node.json is damaged");
     let error =
         cluster.run(node, "kube-config info") + &cluster.expect_failure(node, "kube-config enable-master");
     assert!(error.contains("enable-worker ADDRESS") && error.contains("--from-copy"), "{error}");
@@ -104,7 +103,7 @@ fn check_node_with_lost_identity_joins_again(cluster: &TestCluster) {
     lose_node_state(cluster, 1);
     let join = format!("kube-config enable-worker {}", cluster.node_address(2));
     // The cluster refuses until it has noticed that the node is offline.
-    wait_for_not_ready_node(cluster, 2, 1);
+    cluster.wait_for_not_ready_node(2, 1);
     let output = cluster.run(1, &join);
     assert!(output.contains("services enabled"), "{output}");
     cluster.wait_for_three_voters(1);
@@ -136,7 +135,7 @@ pub fn check_remedies_of_a_single_node(cluster: &TestCluster) {
     cluster.run_node_actions(1, "--kill");
     damage_only_storage_key(cluster, 1);
     cluster.run_node_actions(1, "--start");
-    wait_for_fault(cluster, 1, "storage-keys", "storage-keys.json is damaged or incomplete");
+    cluster.wait_for_fault(1, "storage-keys", "storage-keys.json is damaged or incomplete");
     cluster.expect_failure(1, "kube-config healthy");
     let error = cluster.expect_failure(1, "kube-config backup /root/good.backup");
     assert!(error.contains("storage-keys.json"), "{error}");
