@@ -213,14 +213,35 @@ impl Guest {
     /// Runs a command again and again until it succeeds and its output contains `expected`. Returns that
     /// output.
     pub fn wait_for_output(&mut self, command: &str, expected: &str, timeout: Duration) -> Result<String> {
+        self.repeat_until_success(command, &format!("printed {expected:?}"), timeout, |text| {
+            text.contains(expected)
+        })
+    }
+
+    /// Runs a command again and again until it exits with 0. Returns its output.
+    pub fn wait_for_success(&mut self, command: &str, timeout: Duration) -> Result<String> {
+        self.repeat_until_success(command, "succeeded", timeout, |_| true)
+    }
+
+    fn repeat_until_success(
+        &mut self,
+        command: &str,
+        condition: &str,
+        timeout: Duration,
+        is_expected: impl Fn(&str) -> bool,
+    ) -> Result<String> {
         let deadline = Instant::now() + timeout;
         loop {
             let output = self.run_command(command, timeout)?;
-            if output.code == 0 && output.text.contains(expected) {
+            if output.code == 0 && is_expected(&output.text) {
                 return Ok(output.text);
             }
             if Instant::now() > deadline {
-                bail!("{}: {command} has not printed {expected:?} in time, but: {}", self.name, output.text);
+                bail!(
+                    "{}: {command} has not {condition} in time. Its last output: {}",
+                    self.name,
+                    output.text
+                );
             }
             // More attempts per second would slow down the emulated guest.
             std::thread::sleep(Duration::from_secs(1));

@@ -47,7 +47,8 @@ fn x86_cluster_runs_a_limited_pod_and_keeps_its_volume_across_a_reboot() -> Resu
 
 fn check_pod_across_reboot(master: &mut Guest, worker: &mut Guest) -> Result<()> {
     boot_cards([master, worker])?;
-    worker.wait_for_output("kube-config info", "leader: node", WAIT_TIMEOUT)?;
+    // The next steps need the agent of a worker that has joined, the master's API, and the pod's service account.
+    master.wait_for_success("kubectl get node/node2 serviceaccount/default", WAIT_TIMEOUT)?;
     load_hello_image(worker)?;
     master.write_file("/root/objects.json", &pod_and_claim().to_string())?;
     master.run_successfully("kubectl create --validate=false -f /root/objects.json", WAIT_TIMEOUT)?;
@@ -99,7 +100,7 @@ fn wait_for_line_of_this_boot(worker: &mut Guest) -> Result<String> {
     let boot_id = worker.run_successfully("cat /proc/sys/kernel/random/boot_id", WAIT_TIMEOUT)?;
     let boot_id = boot_id.trim();
     let find_line = format!("grep -hm1 {boot_id} /var/lib/bramble/volumes/pvc-*/starts");
-    let line = worker.wait_for_output(&find_line, boot_id, WAIT_TIMEOUT)?.trim().to_owned();
+    let line = worker.wait_for_success(&find_line, WAIT_TIMEOUT)?.trim().to_owned();
     assert_eq!(line, format!("{boot_id} {MEMORY_LIMIT}"));
     Ok(line)
 }
