@@ -28,7 +28,9 @@ pub struct FieldError {
 pub(super) fn keyed_item_path_element(list_schema: MergeSchema<'_>, item: &Value) -> Option<String> {
     let mut key_values = Map::new();
     for (key, default) in list_schema.list_keys() {
-        let explicit_value = item.get(key).filter(|value| !value.is_null());
+        // An applied port with `protocol: ""` is stored with TCP, and the next apply has to find that port.
+        let is_defaulted = |value: &Value| default.is_some() && list_schema.is_unset_item_field(key, value);
+        let explicit_value = item.get(key).filter(|value| !value.is_null() && !is_defaulted(value));
         if let Some(value) = explicit_value.or(default) {
             key_values.insert(key.to_owned(), value.clone());
         }

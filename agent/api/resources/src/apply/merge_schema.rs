@@ -108,6 +108,14 @@ impl<'a> MergeSchema<'a> {
         }
     }
 
+    /// Whether this value of a field in a list's item is a zero that Go omits. Custom resources keep their zeros.
+    pub(super) fn is_unset_item_field(self, name: &str, value: &Value) -> bool {
+        let items = self.schema.and_then(|schema| schema.items.as_deref());
+        items.is_some_and(|items| {
+            items.fields().iter().any(|field| field.name == name && field.is_unset(value))
+        })
+    }
+
     /// Returns the fields that identify the items of a list, each with the value that it has in items that do
     /// not set it.
     pub(super) fn list_keys(self) -> impl Iterator<Item = (&'a str, Option<&'a Value>)> {

@@ -90,6 +90,26 @@ fn granular_reference_is_merged() {
 }
 
 #[test]
+fn empty_protocol_identifies_the_tcp_port() {
+    let container = json!({"name": "a", "ports": [{"containerPort": 80, "protocol": ""}]});
+    for (kind, spec, ports_pointer) in [
+        ("Service", json!({"ports": [{"port": 80, "protocol": ""}]}), "/spec/ports"),
+        ("Pod", json!({"containers": [container]}), "/spec/containers/0/ports"),
+    ] {
+        let schema = MergeSchema::for_built_in_kind("v1", kind).expect("a schema");
+        let configuration =
+            json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "a"}, "spec": spec});
+        let manager = field_manager("me", "v1", T1);
+        let mut live = apply_configuration(schema, None, &configuration, &manager, false).expect("created");
+        // The API server stores the object with its defaults.
+        live.pointer_mut(ports_pointer).expect("ports")[0]["protocol"] = "TCP".into();
+        let new =
+            apply_configuration(schema, Some(&live), &configuration, &manager, false).expect("no conflict");
+        assert_eq!(new.pointer(ports_pointer), configuration.pointer(ports_pointer), "{kind}");
+    }
+}
+
+#[test]
 fn conflicting_apply_needs_force() {
     let configuration = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"},
         "spec": {"replicas": 3}});
