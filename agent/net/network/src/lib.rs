@@ -122,7 +122,7 @@ pub struct NetworkConfig {
 impl NetworkConfig {
     /// The gateway of this node's pods: the first address of the pod CIDR, which the bridge has.
     pub fn pod_gateway(&self) -> Ipv4Addr {
-        pods::ipam::gateway_address(self.pod_cidr)
+        resources::rules::pod_gateways::ipv4_pod_gateway(self.pod_cidr)
     }
 
     /// The IPv6 address of the pod with this IPv4 address. `None` if pods get only IPv4 addresses.

@@ -8,11 +8,6 @@ use ipnet::Ipv4Net;
 
 use crate::NetworkError;
 
-/// The first address of a pod CIDR, which the bridge of that node has.
-pub(crate) fn gateway_address(cidr: Ipv4Net) -> Ipv4Addr {
-    Ipv4Addr::from(u32::from(cidr.network()) + 1)
-}
-
 /// The address leases of one node's pods.
 #[derive(Debug)]
 pub(crate) struct PodIpam {

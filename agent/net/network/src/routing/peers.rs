@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use resources::rules::pod_gateways::ipv4_pod_gateway;
 
 use crate::filtering::tunnel_guard::GuardRules;
-use crate::pods::ipam::gateway_address;
 use crate::routing::paths::{self, NodeInterfaces, NodePath};
 use crate::routing::routes::{self, NextHop};
 use crate::routing::vxlan::{self, POD_TUNNEL, TunnelEndpoints, TunnelUnderlay};
@@ -68,7 +68,7 @@ pub struct PeerIpv6 {
 impl PeerNode {
     /// The gateway of the node's pods, which identifies the node.
     pub(crate) fn gateway(&self) -> Ipv4Addr {
-        gateway_address(self.pod_cidr)
+        ipv4_pod_gateway(self.pod_cidr)
     }
 
     /// The networks of the node's pods.
