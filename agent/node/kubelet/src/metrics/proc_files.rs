@@ -4,10 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use jiff::Timestamp;
-use sys::InterfaceStats;
-
-/// The network crate gives this prefix to the bridge, the tunnels and the node's ends of the links to pods.
-const CLUSTER_INTERFACE_PREFIX: &str = "bram";
+use sys::{CLUSTER_INTERFACE_PREFIX, InterfaceStats};
 
 /// Returns the interfaces in the network namespace of a process, without the loopback interface.
 pub fn read_interfaces(pid: u32) -> Vec<InterfaceStats> {

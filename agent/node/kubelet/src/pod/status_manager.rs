@@ -205,7 +205,7 @@ pub async fn run_status_writer(
         };
         tokio::select! {
             result = desired_status.changed() => if result.is_err() { return },
-            () = sleep_until(wake_time) => {}
+            () = sys::sleep_until_deadline(wake_time) => {}
         }
     }
 }
@@ -229,14 +229,6 @@ async fn write_status_and_delete(
 pub async fn with_timeout<T>(request: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     let result = tokio::time::timeout(STATUS_WRITE_TIMEOUT, request).await;
     result.unwrap_or_else(|elapsed| Err(ApiError::Service(Box::new(elapsed))))
-}
-
-/// Waits forever if there is no time.
-pub async fn sleep_until(wake_time: Option<Instant>) {
-    match wake_time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Deletes a pod object without a grace period, unless it is gone already.

@@ -33,7 +33,7 @@ use crate::pod::files::PodDir;
 use crate::pod::problem::PodProblem;
 use crate::pod::source::is_static_pod;
 use crate::pod::status::{self, PodStatusContext};
-use crate::pod::status_manager::{self, DesiredPodStatus, sleep_until};
+use crate::pod::status_manager::{self, DesiredPodStatus};
 use crate::pod::{cleanup, recovery};
 use crate::state_machine::pod_settings;
 use crate::state_machine::pod_settings::namespaced_name;
@@ -112,7 +112,7 @@ pub async fn run_pod_worker(
                 worker.handle_update(PodUpdate::Changed(worker.api_pod.clone()));
             }
             Ok(()) = volume_changes.changed(), if may_use_csi => worker.handle_event(StateMachineEvent::VolumesChanged),
-            () = sleep_until(wake_time) => worker.handle_event(StateMachineEvent::Tick),
+            () = sys::sleep_until_deadline(wake_time) => worker.handle_event(StateMachineEvent::Tick),
             Some(_) = worker.tasks.join_next(), if !worker.tasks.is_empty() => {}
         }
     }

@@ -16,7 +16,7 @@ use crate::node::local_node::LocalNode;
 use crate::pod::source::is_static_pod;
 use crate::pod::status_manager::{
     self, DesiredPodStatus, INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, PodStatusWriter, StatusSyncOutcome,
-    sleep_until, with_timeout,
+    with_timeout,
 };
 use crate::state_machine::pod_settings::namespaced_name;
 
@@ -61,7 +61,7 @@ pub async fn run_mirror_pod_writer(
         tokio::select! {
             result = desired_status.changed() => if result.is_err() { return },
             _ = mirror_pods.changed() => {}
-            () = sleep_until(wake_time) => {}
+            () = sys::sleep_until_deadline(wake_time) => {}
         }
     }
 }
@@ -178,7 +178,7 @@ pub async fn delete_orphaned_mirror_pods(node: &LocalNode) {
         tokio::select! {
             _ = mirror_pods.changed() => {}
             _ = removed_pods.changed() => {}
-            () = sleep_until(retry_time) => {}
+            () = sys::sleep_until_deadline(retry_time) => {}
         }
     }
 }
