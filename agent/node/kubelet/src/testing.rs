@@ -1,5 +1,5 @@
 //! Test doubles for the kubelet's surroundings: a runtime and pod network in memory. The API server is in
-//! `testing::api`.
+//! `api_client::testing`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,8 +12,9 @@ use parking_lot::{Mutex, MutexGuard};
 use runtime::*;
 use tokio::sync::{mpsc, watch};
 
-pub mod api;
 pub mod http_server;
+
+pub const POD_PATH: &str = "/api/v1/namespaces/default/pods/p";
 
 #[derive(Default)]
 pub struct FakeRuntimeState {

@@ -97,11 +97,11 @@ fn is_manually_loaded(image: &Image) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use api_client::testing::FakeApiServer;
     use serde_json::json;
 
     use super::*;
     use crate::KubeletConfig;
-    use crate::testing::api::FakeApiServer;
     use crate::testing::{FakeRuntime, fake_image};
 
     #[tokio::test(start_paused = true)]

@@ -127,13 +127,13 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use api_client::testing::FakeApiServer;
     use runtime::ContainerExit;
     use serde_json::json;
 
     use super::*;
     use crate::KubeletConfig;
     use crate::testing::FakeRuntime;
-    use crate::testing::api::FakeApiServer;
 
     #[tokio::test]
     async fn last_run_is_kept_until_the_pod_has_finished() {

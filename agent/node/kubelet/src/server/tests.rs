@@ -1,5 +1,6 @@
 //! Tests the kubelet's HTTP API over real connections. The submodules test exec and port-forward by protocol.
 
+use api_client::testing::FakeApiServer;
 use axum::Router;
 use compatibility::{metrics_docs, recorded_interfaces};
 use serde_json::{Value, json};
@@ -7,8 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::testing::FakeRuntime;
-use crate::testing::api::{FakeApiServer, POD_PATH};
+use crate::testing::{FakeRuntime, POD_PATH};
 use crate::{Kubelet, KubeletConfig};
 
 mod kubectl;

@@ -393,7 +393,7 @@ impl ObjectSources for ApiObjectSources {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::api::FakeApiServer as FakeApi;
+    use api_client::testing::FakeApiServer as FakeApi;
     use serde_json::json;
 
     const CONFIG_MAP_PATH: &str = "/api/v1/namespaces/default/configmaps/c";

@@ -1,9 +1,9 @@
+use api_client::testing::FakeApiServer;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use std::sync::Arc;
 
 use super::*;
-use crate::testing::api::FakeApiServer;
 use crate::volumes::object_sources::ApiObjectSources;
 
 fn csi_without_drivers() -> CsiManager {
@@ -303,7 +303,7 @@ async fn link_to_an_nfs_volume_is_not_reused_after_a_reboot() {
 
 #[tokio::test]
 async fn ephemeral_volume_rejects_a_claim_of_another_owner() {
-    let (state, api) = (tempfile::tempdir().unwrap(), crate::testing::api::FakeApiServer::new());
+    let (state, api) = (tempfile::tempdir().unwrap(), FakeApiServer::new());
     let sources = crate::volumes::object_sources::ApiObjectSources::new(api.client());
     let volumes = serde_json::json!([{"name": "data", "ephemeral": {}}]);
     let pod: Pod = serde_json::from_value(serde_json::json!({

@@ -1,12 +1,12 @@
 //! Tests whole pods with a runtime, pod network and API server in memory. The clock is paused.
 
+use api_client::testing::FakeApiServer as FakeApi;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::container::spec::label;
-use crate::testing::FakeRuntime;
-use crate::testing::api::{FakeApiServer as FakeApi, POD_PATH};
+use crate::testing::{FakeRuntime, POD_PATH};
 use crate::{Kubelet, KubeletConfig};
 
 const NODE_PATH: &str = "/api/v1/nodes/n1";
