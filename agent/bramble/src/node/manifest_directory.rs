@@ -11,10 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use api_client::ApiClient;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
-use manifests::{FileContent, ManifestFile, ManifestProblem, ManifestSource, static_chart_manifest};
+use manifests::{
+    FileContent, ManifestFile, ManifestProblem, ManifestSource, PendingDeletions, static_chart_manifest,
+};
 use resources::rules::static_charts::MAX_STATIC_CHART_BYTES;
 use sys::{Backoff, DirectoryWatch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::node::events::NodeEventRecorder;
 
@@ -109,11 +111,12 @@ impl ManifestDirectory {
         };
         let (mut history, mut backoff) =
             (ProblemHistory::default(), Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
-        let mut known_identity = None;
+        let (mut known_identity, mut pending_deletions) = (None, PendingDeletions::default());
         let events = NodeEventRecorder::start(ApiClient::new(self.access.client.clone()), &self.node_name);
         loop {
             let retry_delay = backoff.next_delay();
-            let needs_retry = match self.synchronize(&mut watch, &mut known_identity).await {
+            let result = self.synchronize(&mut watch, &mut known_identity, &mut pending_deletions).await;
+            let needs_retry = match result {
                 Ok(problems) => {
                     let needs_retry = problems.iter().any(|problem| problem.is_temporary);
                     report_problems(&events, history.add(problems)).await;
@@ -132,6 +135,7 @@ impl ManifestDirectory {
             tokio::select! {
                 () = watch.changed() => backoff.reset(),
                 () = sleep(retry_delay), if needs_retry => {}
+                () = sys::sleep_until_deadline(pending_deletions.next_scan_time()) => {}
             }
         }
     }
@@ -141,7 +145,9 @@ impl ManifestDirectory {
         &self,
         watch: &mut DirectoryWatch,
         known_identity: &mut Option<DirectoryIdentity>,
+        pending_deletions: &mut PendingDeletions,
     ) -> Result<Vec<ManifestProblem>> {
+        pending_deletions.begin_scan(Instant::now());
         let (id, files) = loop {
             let (root, open_files, old_identity) =
                 (self.path.clone(), watch.open_files().clone(), known_identity.clone());
@@ -159,7 +165,7 @@ impl ManifestDirectory {
         };
         let client = self.access.create_client().await?;
         let source = ManifestSource::new(client, self.kind.source_name(&self.node_name), id);
-        Ok(source.synchronize(files).await?)
+        Ok(source.synchronize_scan(files, pending_deletions).await?)
     }
 }
 

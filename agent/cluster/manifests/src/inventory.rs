@@ -25,7 +25,7 @@ pub(crate) struct FileRecord {
     /// SHA-256 of the file. Empty while its objects are being applied for the first time.
     pub(crate) checksum: String,
     pub(crate) objects: Vec<ObjectId>,
-    /// Those of `objects` that the API refused to change or to delete. Only they are tried again.
+    /// The objects that the API refused to change or to delete, or that wait for a deletion. Only they are tried again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) failed_objects: Vec<ObjectId>,
 }

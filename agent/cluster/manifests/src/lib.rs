@@ -14,6 +14,9 @@
 //! inventory contains an object before it is applied. After a power failure, all objects that may exist are therefore
 //! known, and the interrupted files are applied again.
 //!
+//! A file in a directory can be incomplete while it is saved. [`ManifestSource::synchronize_scan`] therefore deletes an
+//! object only after a later scan has confirmed its removal.
+//!
 //! [`ADDONS`] are the add-ons, whose manifests are part of this program.
 
 mod addons;
@@ -23,6 +26,7 @@ mod inventory;
 mod kind_resolver;
 mod object;
 mod parser;
+mod pending_deletions;
 mod source;
 mod static_chart;
 
@@ -34,5 +38,6 @@ pub use file::{FileContent, ManifestFile, ManifestProblem};
 pub use kind_resolver::{KindResolver, ObjectError, ServedKind};
 pub use object::{ManifestObject, ObjectId};
 pub use parser::{InvalidDocument, parse_documents};
+pub use pending_deletions::PendingDeletions;
 pub use source::ManifestSource;
 pub use static_chart::static_chart_manifest;

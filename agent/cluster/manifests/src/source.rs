@@ -8,11 +8,13 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::params::{DeleteParams, Preconditions};
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::file::{ManifestFile, ManifestProblem};
 use crate::inventory::{Inventory, SyncPlan};
 use crate::kind_resolver::{KindResolver, ObjectError};
 use crate::object::{ManifestObject, ObjectId};
+use crate::pending_deletions::PendingDeletions;
 
 /// The owner of the fields of inventories and built-in definitions.
 pub(crate) const FIELD_MANAGER: &str = "bramble-manifests";
@@ -44,6 +46,23 @@ impl ManifestSource {
     /// Applies new and changed files, and deletes objects that are no longer in any file. `files` are all files of the
     /// source. Returns an error if the API does not respond; the next call then continues.
     pub async fn synchronize(&self, files: Vec<ManifestFile>) -> Result<Vec<ManifestProblem>, ApiError> {
+        let inventory = self.load_inventory_of_directory().await?;
+        self.synchronize_with(inventory, files, None).await
+    }
+
+    /// Like `synchronize`, for files that a program may be saving. A missing object stays until a later scan confirms its
+    /// removal, so the caller reads the files again at [`PendingDeletions::next_scan_time`].
+    pub async fn synchronize_scan(
+        &self,
+        files: Vec<ManifestFile>,
+        pending_deletions: &mut PendingDeletions,
+    ) -> Result<Vec<ManifestProblem>, ApiError> {
+        let inventory = self.load_inventory_of_directory().await?;
+        self.synchronize_with(inventory, files, Some(pending_deletions)).await
+    }
+
+    /// Returns an empty inventory if the stored one belongs to another directory.
+    async fn load_inventory_of_directory(&self) -> Result<Inventory, ApiError> {
         let mut inventory = self.load_inventory().await?;
         if inventory.directory_id != self.directory_id {
             let old_inventory = mem::take(&mut inventory);
@@ -56,20 +75,21 @@ impl ManifestSource {
                 );
             }
         }
-        self.synchronize_with(inventory, files).await
+        Ok(inventory)
     }
 
     /// Like `synchronize`, but also applies files that have not changed. This restores objects that were deleted.
     pub(crate) async fn apply_all(&self, files: Vec<ManifestFile>) -> Result<Vec<ManifestProblem>, ApiError> {
         let mut inventory = self.load_inventory().await?;
         inventory.forget_checksums();
-        self.synchronize_with(inventory, files).await
+        self.synchronize_with(inventory, files, None).await
     }
 
     async fn synchronize_with(
         &self,
         old_inventory: Inventory,
         files: Vec<ManifestFile>,
+        mut pending_deletions: Option<&mut PendingDeletions>,
     ) -> Result<Vec<ManifestProblem>, ApiError> {
         let inventory = old_inventory.clone();
         // To read a large manifest takes too long for the threads that all tasks share.
@@ -86,19 +106,32 @@ impl ManifestSource {
         let mut kinds = KindResolver::new(self.client.clone());
         let mut failed_objects = Vec::new();
         for (path, object) in &objects {
-            if let Err(error) = self.apply_object(&mut kinds, path, object).await {
-                let location = format!("document {}, {}", object.document, object.id);
-                problems.push(object_problem(path, &location, error)?);
-                failed_objects.push((path, &object.id));
-            }
+            let location = format!("document {}, {}", object.document, object.id);
+            let problem = match self.apply_object(&mut kinds, path, object).await {
+                Ok(metadata) if metadata.deletion_timestamp.is_none() => continue,
+                // The API accepts changes of an object that waits for a finalizer, but the object still disappears.
+                Ok(_) => ManifestProblem {
+                    file: path.clone(),
+                    message: format!(
+                        "{location}: the object cannot be created again until its deletion has finished"
+                    ),
+                    is_temporary: true,
+                },
+                Err(error) => object_problem(path, &location, error)?,
+            };
+            problems.push(problem);
+            failed_objects.push((path, &object.id));
         }
         let failed_files: BTreeSet<&String> = failed_objects.iter().map(|(path, _)| *path).collect();
         for (path, id) in failed_objects {
             target.record_failure(path, id.clone());
         }
+        let now = Instant::now();
         for (path, id) in inventory.objects_missing_in(&target) {
-            if failed_files.contains(&path) {
-                // What the file no longer contains is deleted after the rest has been applied.
+            let is_confirmed =
+                pending_deletions.as_mut().is_none_or(|pending| pending.record_missing(&id, now));
+            // What the file no longer contains is deleted after the rest has been applied.
+            if !is_confirmed || failed_files.contains(&path) {
                 target.record_failure(&path, id);
             } else if let Err(error) = self.delete_removed_object(&mut kinds, &id, &target).await {
                 problems.push(object_problem(&path, &format!("cannot delete {id}"), error)?);
@@ -148,12 +181,13 @@ impl ManifestSource {
         format!("bramble-{}", self.name)
     }
 
+    /// Returns the metadata of the stored object.
     async fn apply_object(
         &self,
         kinds: &mut KindResolver,
         path: &str,
         object: &ManifestObject,
-    ) -> Result<(), ObjectError> {
+    ) -> Result<ObjectMeta, ObjectError> {
         let (id, mut content) = (&object.id, object.content.clone());
         let kind = kinds.find_kind(id).await?;
         let existing_object = kinds.metadata_api(&kind, id).get_opt(&id.name).await?;
@@ -167,8 +201,9 @@ impl ManifestSource {
             let origin = if is_of_other_source { origin.to_owned() } else { source_prefix + path };
             content["metadata"]["annotations"][MANIFEST_ANNOTATION] = origin.into();
         }
-        kinds.object_api(&kind, id).apply(&id.name, &self.field_manager(), &content).await?;
-        Ok(())
+        let stored_object =
+            kinds.object_api(&kind, id).apply(&id.name, &self.field_manager(), &content).await?;
+        Ok(stored_object.metadata)
     }
 
     fn field_manager(&self) -> String {

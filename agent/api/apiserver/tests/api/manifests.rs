@@ -6,8 +6,11 @@ use apiserver::User;
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
-use manifests::{Addon, AddonSettings, FileContent, ManifestFile, ManifestProblem, ManifestSource};
+use manifests::{
+    Addon, AddonSettings, FileContent, ManifestFile, ManifestProblem, ManifestSource, PendingDeletions,
+};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 const INVENTORY_PATH: &str = "/api/v1/namespaces/kube-system/configmaps/bramble-manifests-node1";
 
@@ -74,6 +77,54 @@ async fn manifests_are_applied_in_order_and_pruned() {
     server.get("/api/v1/namespaces/room").await.expect_code(200);
     apply_valid_files(&server, &[]).await;
     server.get(INVENTORY_PATH).await.expect_failure(404);
+}
+
+/// Applies a directory with the file `a.yaml`, or without files. The scan begins when a pending deletion is due.
+async fn scan_directory(server: &TestApiServer, pending: &mut PendingDeletions, text: Option<&str>) {
+    let client = server.api.in_process_client(User::admin());
+    let source = ManifestSource::new(client, "manifests-node1".to_owned(), "id".to_owned());
+    let file = text
+        .map(|text| ManifestFile { path: "a.yaml".to_owned(), content: FileContent::Text(text.to_owned()) });
+    pending.begin_scan(pending.next_scan_time().unwrap_or_else(Instant::now));
+    let problems = source.synchronize_scan(file.into_iter().collect(), pending).await.unwrap();
+    assert!(problems.is_empty(), "{problems:?}");
+}
+
+#[tokio::test]
+async fn object_is_deleted_only_if_two_scans_miss_it() {
+    let server = TestApiServer::new().await;
+    let first_half = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: one}\n";
+    let text = format!("{first_half}---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: two}}\n");
+    let (path, mut pending) = (format!("{CONFIG_MAPS_PATH}/two"), PendingDeletions::default());
+    for incomplete_text in [None, Some(""), Some(first_half)] {
+        scan_directory(&server, &mut pending, Some(text.as_str())).await;
+        let object = server.get(&path).await.expect_code(200);
+        scan_directory(&server, &mut pending, incomplete_text).await;
+        scan_directory(&server, &mut pending, Some(text.as_str())).await;
+        assert_eq!(pending.next_scan_time(), None);
+        scan_directory(&server, &mut pending, incomplete_text).await;
+        assert_eq!(server.get(&path).await.expect_code(200), object, "{incomplete_text:?}");
+        scan_directory(&server, &mut pending, incomplete_text).await;
+        server.get(&path).await.expect_failure(404);
+    }
+}
+
+/// A HelmChart keeps its finalizer until Helm has uninstalled the release.
+#[tokio::test]
+async fn object_that_returns_during_its_deletion_is_created_again() {
+    let server = TestApiServer::new().await;
+    let manifest = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: one}\n";
+    let (path, files) = (format!("{CONFIG_MAPS_PATH}/one"), [("a.yaml", manifest)]);
+    apply_valid_files(&server, &files).await;
+    let patch = json!({"metadata": {"finalizers": ["example.com/uninstall"]}});
+    server.patch(&path, "merge", patch).await.expect_code(200);
+    apply_valid_files(&server, &[]).await;
+    let problems = synchronize(&server, &files).await;
+    assert!(matches!(problems[..], [ManifestProblem { is_temporary: true, .. }]), "{problems:?}");
+    server.patch(&path, "merge", json!({"metadata": {"finalizers": null}})).await.expect_code(200);
+    server.get(&path).await.expect_failure(404);
+    apply_valid_files(&server, &files).await;
+    server.get(&path).await.expect_code(200);
 }
 
 #[tokio::test]
