@@ -1,6 +1,7 @@
 //! Tests of the complete service proxy with a fake API server. Needs root and `ip`.
 
 use crate::common::{EchoServer, TEST_TIMEOUT, parse_address, request_echo, run_in_network_namespace};
+use api_client::WatchProgress;
 use api_client::testing::FakeApiServer;
 use forwarder::ForwarderLauncher;
 use futures::StreamExt;
@@ -52,6 +53,7 @@ struct RunningProxy {
     task: tokio::task::JoinHandle<Result<(), proxy::ProxyError>>,
     shutdown: CancellationToken,
     directory: tempfile::TempDir,
+    progress: WatchProgress,
 }
 
 impl RunningProxy {
@@ -73,8 +75,10 @@ fn test_config() -> ProxyConfig {
 fn start_proxy_with_config(api: &FakeApiServer, mut config: ProxyConfig) -> RunningProxy {
     let (shutdown, directory) = (CancellationToken::new(), tempfile::tempdir().unwrap());
     config.forwarder = Arc::new(ForwarderLauncher::in_thread(directory.path().join("forwarder.sock")));
-    let task = tokio::spawn(proxy::run_service_proxy(config, api.client(), shutdown.clone()));
-    RunningProxy { task, shutdown, directory }
+    let client = api.client();
+    let progress = client.progress().clone();
+    let task = tokio::spawn(proxy::run_service_proxy(config, client, shutdown.clone()));
+    RunningProxy { task, shutdown, directory, progress }
 }
 
 /// Connects repeatedly until `server` replies.
@@ -243,6 +247,39 @@ fn address_of_another_load_balancer_is_served() {
         address_sender.send_replace(BTreeSet::from(["192.168.9.9".parse().unwrap()]));
         assert_eq!(timeout(TEST_TIMEOUT, route_receiver.next()).await.unwrap(), Some(BTreeSet::new()));
         wait_until_served_by("192.168.9.9:80", &a).await;
+        proxy.stop().await;
+    });
+}
+
+/// The test's own namespace, to which no external address can be routed.
+#[derive(Debug)]
+struct UnroutableNamespace(std::fs::File);
+
+#[async_trait::async_trait]
+impl BindNamespace for UnroutableNamespace {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+
+    async fn set_routes_to_namespace(&self, _frontends: &BTreeSet<Frontend>) -> Result<(), RouteError> {
+        Err("refused by the test".into())
+    }
+}
+
+/// A starting node holds its pods back until the service proxy has caught up with the API.
+#[test]
+fn proxy_catches_up_although_external_routes_fail() {
+    run_in_network_namespace(|| async {
+        let a = EchoServer::start("127.1.0.1:80").await;
+        let mut service = new_service("web", "10.0.0.5");
+        service["spec"]["externalIPs"] = json!(["192.168.9.9"]);
+        let api = api_with_objects(vec![service], vec![new_endpoint_slice("web", &["127.1.0.1"])]);
+        let revision = api.lock_state().revision;
+        let namespace = UnroutableNamespace(std::fs::File::open("/proc/thread-self/ns/net").unwrap());
+        let config = ProxyConfig { bind_namespace: Some(Arc::new(namespace)), ..test_config() };
+        let proxy = start_proxy_with_config(&api, config);
+        timeout(TEST_TIMEOUT, proxy.progress.wait_until_applied(revision)).await.unwrap();
+        wait_until_served_by(FRONTEND_ADDRESS, &a).await;
         proxy.stop().await;
     });
 }
