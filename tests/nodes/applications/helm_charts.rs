@@ -72,13 +72,10 @@ fn check_exported_manifests(cluster: &TestCluster) {
     assert!(output.code == 1 && output.stdout.contains(message), "{output:?}");
 }
 
-/// Replaces the file atomically. `mv` from another file system removes the old file first, which uninstalls the chart.
+/// `mv` from another file system removes the old file first, which must not uninstall the chart.
 fn replace_manifest(cluster: &TestCluster, chart: &Value) {
     cluster.write_file("shop.json", &chart.to_string());
-    cluster.run(
-        1,
-        "mv shop.json /var/lib/bramble/ && mv /var/lib/bramble/shop.json /var/lib/bramble/manifests/",
-    );
+    cluster.run(1, "mv shop.json /var/lib/bramble/manifests/");
 }
 
 #[track_caller]

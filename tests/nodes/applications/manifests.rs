@@ -10,7 +10,7 @@ fn config_map(name: &str, value: &str) -> String {
     format!("---\\napiVersion: v1\\nkind: ConfigMap\\nmetadata: {{name: {name}}}\\ndata: {{a: {value}}}\\n")
 }
 
-/// Replaces the file atomically, because the agent would delete the objects of a file that it finds empty.
+/// Replaces the file atomically, so that each step of a test sees only its own change.
 fn write_manifest(cluster: &TestCluster, path: &str, text: &str) {
     let (path, new_file) = (format!("{DIRECTORY}/{path}"), format!("{DIRECTORY}.new"));
     cluster.run(
