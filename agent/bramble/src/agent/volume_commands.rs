@@ -14,12 +14,12 @@ use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Taint};
 use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
-use resources::rules::local_volumes::{
+use resources::rules::storage::{bound_volume_name, pod_claim_names};
+use serde_json::{Value, json};
+use volume_rules::{
     INITIAL_REVISION_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, TRANSFER_ERROR_ANNOTATION, TransferStep,
     VolumeTransfer, choose_copy_node, initial_revision,
 };
-use resources::rules::storage::{bound_volume_name, pod_claim_names};
-use serde_json::{Value, json};
 
 use self::inventory::{ClaimedVolume, StoredData, list_nodes, list_volumes};
 use super::NodeAgent;

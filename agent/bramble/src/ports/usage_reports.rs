@@ -18,10 +18,10 @@ use http::{Request, header};
 use kubelet::{Kubelet, WorkloadName};
 use local_volumes::VolumeCopyService;
 use machine_monitor::{PodCounters, PodMonitor, PodUsageHistory, SAMPLE_INTERVAL};
-use resources::rules::local_volumes::StoredVolume;
 use serde::de::DeserializeOwned;
 use tcp_connections::{HttpResponseLimits, fetch_http_response};
 use tokio::net::TcpStream;
+use volume_rules::StoredVolume;
 
 /// The path on the kubelet's port. `/NAMESPACE/POD` below it has the history of a pod.
 const USAGE_REPORT_PATH: &str = "/machine/usage";

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use resources::rules::local_volumes::initial_revision;
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
 use sys::{FileReplacement, ignore_missing, is_mount_point, list_directory};
+use volume_rules::initial_revision;
 
 use crate::error::{LocalVolumeError, file_error};
 

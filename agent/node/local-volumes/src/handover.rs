@@ -12,9 +12,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use resources::rules::local_volumes::LocalVolume;
 use serde::{Deserialize, Serialize};
 use volume_copy::{CopyOrigin, CopyStore, restore_copy};
+use volume_rules::LocalVolume;
 
 use crate::directories::{RECORDS_DIR, VolumeDirectories, replace_file};
 use crate::error::{LocalVolumeError, file_error};
@@ -170,8 +170,8 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::Instant;
 
-    use resources::rules::local_volumes::VolumePlacement;
     use volume_copy::{CopyChannel, VolumeWriters, receive_copy, send_copy};
+    use volume_rules::VolumePlacement;
 
     use super::*;
 

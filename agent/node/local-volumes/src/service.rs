@@ -16,10 +16,10 @@ use axum::routing::{get, post};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use resources::rules::local_volumes::{CLAIM_DELETED_REASON, LocalVolume};
 use sys::{Backoff, format_error_chain};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
+use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
 
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
 use self::transfer_steps::RunningStep;

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use parking_lot::Mutex;
-use resources::rules::local_volumes::LocalVolume;
 use sys::DiskUsageCache;
+use volume_rules::LocalVolume;
 
 use crate::directories::{VolumeDirectories, VolumeHistory};
 use crate::error::LocalVolumeError;

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use machine_monitor::{CurrentPodUsage, MAX_MEASURED_PODS, PodUsageHistory, PodUsageSample};
-use resources::rules::local_volumes::StoredVolume;
 use serde::{Deserialize, Serialize};
+use volume_rules::StoredVolume;
 
 /// Of each node, so many claims and volumes are kept.
 const MAX_VOLUMES: usize = 500;

@@ -1,8 +1,8 @@
 //! PersistentVolumes and their claims.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use resources::rules::local_volumes::LocalVolume;
 use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
+use volume_rules::LocalVolume;
 
 use super::{KindAvailability, TableRow};
 use crate::pages::text::sanitize_optional_name;

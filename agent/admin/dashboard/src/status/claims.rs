@@ -1,8 +1,8 @@
 //! Joins claims with their volumes, and with what the nodes report about their data.
 
-use resources::rules::local_volumes::{StoredVolume, StoredVolumeKind, find_newest_copy};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
+use volume_rules::{StoredVolume, StoredVolumeKind, find_newest_copy};
 
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;

@@ -12,7 +12,7 @@ use super::ingress;
 use super::pod_spec::{pod_warnings, warn_deprecated_volume_source, warn_unsupported_volume_source};
 use crate::KindDescriptor;
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
-use crate::rules::local_volumes::PROVISIONED_BY_ANNOTATION;
+use crate::rules::storage::PROVISIONED_BY_ANNOTATION;
 use crate::validation::formats::unrecognized_formats;
 use crate::validation::names;
 

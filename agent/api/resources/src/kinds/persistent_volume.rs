@@ -12,7 +12,7 @@ use super::table_columns::{
 };
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{ensure_object, ensure_spec, set_default, str_at};
-use crate::rules::local_volumes::EPOCH_ANNOTATION;
+use crate::rules::storage::EPOCH_ANNOTATION;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
 };

@@ -5,7 +5,6 @@ pub mod floating_addresses;
 pub(crate) mod image;
 pub mod ingress_classes;
 pub mod ingress_service;
-pub mod local_volumes;
 pub(crate) mod object_references;
 pub mod pod_gateways;
 pub(crate) mod pod_trimming;

@@ -24,6 +24,9 @@ pub const LEGACY_PROVISIONER: &str = "bramble.io/local-path";
 pub const LOCAL_VOLUMES_DIR: &str = "/var/lib/bramble/volumes";
 /// The annotation of a claim with the node that the scheduler chose for the first pod that uses it.
 pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
+pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
+/// A number that grows whenever a local volume changes its node.
+pub const EPOCH_ANNOTATION: &str = "bramble.io/epoch";
 
 pub fn pod_claim_names(pod: &Pod) -> impl Iterator<Item = &str> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());

@@ -9,10 +9,10 @@ use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
-use resources::rules::local_volumes::{
+use resources::rules::storage::storage_bytes;
+use volume_rules::{
     LocalVolume, StoredVolume, StoredVolumeKind, TRANSFER_ERROR_ANNOTATION, VolumePlacement, find_newest_copy,
 };
-use resources::rules::storage::storage_bytes;
 
 /// A node may have to measure its volumes before it responds.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -30,13 +30,13 @@ use k8s_openapi::{
     api::storage::v1::StorageClass,
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
-use resources::rules::local_volumes::{CLAIM_DELETED_REASON, HOSTNAME_LABEL, PROVISIONED_BY_ANNOTATION};
 use resources::rules::storage::{
     LOCAL_PATH_PROVISIONER, SELECTED_NODE_ANNOTATION, bound_volume_name, is_local_provisioner,
     is_locally_provisioned, is_volume_reserved_for, pod_claim_names, requested_storage_bytes, selected_node,
     storage_bytes, storage_class_name, volume_satisfies_claim, waits_for_first_consumer,
 };
 use serde_json::json;
+use volume_rules::{CLAIM_DELETED_REASON, HOSTNAME_LABEL, PROVISIONED_BY_ANNOTATION};
 
 use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, WatchMetadata, names_of};

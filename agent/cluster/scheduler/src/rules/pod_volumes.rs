@@ -10,8 +10,8 @@ use k8s_openapi::api::{
     core::v1::{PersistentVolume, PersistentVolumeClaim},
     storage::v1::{CSIStorageCapacity, StorageClass},
 };
-use resources::rules::local_volumes::LocalVolume;
 use resources::rules::storage::{is_locally_provisioned, requested_storage_bytes};
+use volume_rules::LocalVolume;
 
 use crate::cache::snapshot::NodeInfo;
 use crate::rules::quantity::quantity_to_milli;

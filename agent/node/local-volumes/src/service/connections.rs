@@ -5,12 +5,12 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use resources::rules::local_volumes::{LocalVolume, TransferStep};
 use sys::format_error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use volume_copy::{CopyChannel, CopyOrigin, CopyStore, receive_copy, send_copy};
+use volume_rules::{LocalVolume, TransferStep};
 
 use super::{VolumeCopyService, spawn_task};
 use crate::error::LocalVolumeError;

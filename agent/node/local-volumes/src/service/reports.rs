@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use axum::Json;
 use axum::extract::{self, RawQuery, State};
-use resources::rules::local_volumes::{StoredVolume, StoredVolumeKind};
 use volume_copy::CopyStore;
+use volume_rules::{StoredVolume, StoredVolumeKind};
 
 use super::VolumeCopyService;
 use crate::handover::{COPIES_DIR, REPLACED_DIR, read_epoch};

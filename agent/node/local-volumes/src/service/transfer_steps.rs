@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use resources::rules::local_volumes::{LocalVolume, TransferProgress, TransferStep, VolumeTransfer};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use volume_copy::CopyError;
+use volume_rules::{LocalVolume, TransferProgress, TransferStep, VolumeTransfer};
 
 use super::{VolumeCopyService, spawn_task};
 use crate::error::LocalVolumeError;

@@ -6,12 +6,12 @@ use api_client::ApiEvent;
 use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
-use resources::rules::local_volumes::{
+use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, storage_class_name};
+use serde_json::json;
+use volume_rules::{
     COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, VolumeSettings,
     choose_copy_node, list_setting_annotations,
 };
-use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, storage_class_name};
-use serde_json::json;
 
 use super::transfer_requests::{COMPONENT, patch_volume};
 use super::transfers::TransferContext;

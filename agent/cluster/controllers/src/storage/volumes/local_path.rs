@@ -11,11 +11,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube_core::ResourceExt;
-use resources::rules::local_volumes::{
-    CLASS_PARAMETERS, ENFORCE_SIZE_ANNOTATION, VolumeSettings, VolumeSettingsError,
-};
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use serde::Deserialize;
+use volume_rules::{CLASS_PARAMETERS, ENFORCE_SIZE_ANNOTATION, VolumeSettings, VolumeSettingsError};
 
 use crate::cache::kind::TypedKind;
 use crate::framework::write::{ApiWrite, ReconcileAction};

@@ -6,14 +6,14 @@ use api_client::{ApiClient, ApiEvent};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
-use resources::rules::local_volumes::{
+use resources::values::time::format_human_duration;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use volume_rules::{
     INITIAL_REVISION_ANNOTATION, StoredVolume, StoredVolumeKind, TRANSFER_ANNOTATION,
     TRANSFER_ERROR_ANNOTATION, TransferProgress, TransferStep, VolumePlacement, VolumeTransfer,
     find_newest_copy, initial_revision,
 };
-use resources::values::time::format_human_duration;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
 use super::patch_unless_changed;
 use crate::framework::write::{ApiWrite, ReconcileAction};

@@ -11,12 +11,12 @@ use api_client::node::is_node_ready;
 use api_client::selector::pod_spec_allows_node;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec};
 use kube_core::ResourceExt;
-use resources::rules::local_volumes::{
+use resources::rules::storage::pod_claim_names;
+use serde_json::json;
+use volume_rules::{
     COPY_NODE_ANNOTATION, EPOCH_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, TRANSFER_ERROR_ANNOTATION,
     TransferStep, VolumePlacement, VolumeTransfer,
 };
-use resources::rules::storage::pod_claim_names;
-use serde_json::json;
 
 use super::affinity_to_host;
 use super::transfer_requests::{

@@ -1,8 +1,6 @@
-use resources::rules::local_volumes::{
-    RECOVER_AFTER_ANNOTATION, TransferStep, VolumeTransfer, initial_revision,
-};
 use serde_json::Value;
 use tokio::time::Instant;
+use volume_rules::{RECOVER_AFTER_ANNOTATION, TransferStep, VolumeTransfer, initial_revision};
 
 use super::*;
 use crate::framework::controller::ReconcileKey;
@@ -79,7 +77,7 @@ fn recovery_is_automatic_only_on_request_and_finds_copies_on_other_nodes() {
 #[test]
 fn volume_returns_to_its_old_node_if_the_target_of_a_move_is_lost() {
     let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
-    let old = resources::rules::local_volumes::VolumePlacement { node: "c".to_owned(), epoch: 3 };
+    let old = volume_rules::VolumePlacement { node: "c".to_owned(), epoch: 3 };
     let activation =
         VolumeTransfer { moved_from: Some(old.clone()), ..transfer(TransferStep::Activate, "a") };
     let volume = settle(&mut cluster_with_volume(&["b"], &settings, Some(activation.clone())));

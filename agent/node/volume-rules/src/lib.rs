@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
+use resources::rules::storage::{is_local_provisioner, storage_bytes};
+use resources::values::time::parse_go_duration;
 use serde::{Deserialize, Serialize};
-
-use super::storage::{is_local_provisioner, storage_bytes};
-use crate::values::time::parse_go_duration;
 
 /// Of a claim, and of its volume.
 pub const COPY_INTERVAL_ANNOTATION: &str = "bramble.io/copy-interval";
@@ -19,14 +19,12 @@ pub const COPY_INTERVAL_ANNOTATION: &str = "bramble.io/copy-interval";
 pub const COPY_NODE_ANNOTATION: &str = "bramble.io/copy-node";
 pub const RECOVER_AFTER_ANNOTATION: &str = "bramble.io/recover-after";
 pub const ENFORCE_SIZE_ANNOTATION: &str = "bramble.io/enforce-size";
-pub const EPOCH_ANNOTATION: &str = "bramble.io/epoch";
 /// A [`VolumeTransfer`] as JSON.
 pub const TRANSFER_ANNOTATION: &str = "bramble.io/transfer";
 /// See [`initial_revision`].
 pub const INITIAL_REVISION_ANNOTATION: &str = "bramble.io/initial-revision";
 /// Why the last transfer was given up, or why the new node cannot take over.
 pub const TRANSFER_ERROR_ANNOTATION: &str = "bramble.io/transfer-error";
-pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// The reason in the status of a Released volume if its claim was deleted in this cluster.
 pub const CLAIM_DELETED_REASON: &str = "ClaimDeleted";
