@@ -218,6 +218,12 @@ impl DataMove {
             MoveStep::UnmountAside => unmount_if_mounted(aside),
             MoveStep::CopyToDisk => self.copy_and_verify(aside),
             MoveStep::CopyToSpare => {
+                // The disk may have been unmounted while the command waited for the confirmation. The move would then
+                // copy the placeholder, and mark the only copy of the data as outdated.
+                let location = directory.location()?;
+                if !matches!(location, DataLocation::Disk { state: DiskState::Mounted { .. }, .. }) {
+                    return Err(DataDiskError::DiskChanged(self.device.clone()));
+                }
                 directory.create_spare()?;
                 let result = self.copy_and_verify(&directory.spare_path());
                 // The copy may have filled the card.
