@@ -255,4 +255,27 @@ mod tests {
         assert!(matches!(select("sdc"), Err(DataDiskError::NotADisk(_))));
         assert_eq!(select("sdb2").unwrap().path, Path::new("sdb2"));
     }
+
+    #[test]
+    fn data_disk_with_files_and_without_a_valid_marker_is_protected() {
+        let read = |files: &[(&str, &str)]| {
+            let root = tempfile::tempdir().unwrap();
+            fs::create_dir(root.path().join("lost+found")).unwrap();
+            for (name, text) in files {
+                fs::write(root.path().join(name), text).unwrap();
+            }
+            read_data_disk(root.path(), "1")
+        };
+        assert_eq!(read(&[]), DiskContent::Nothing);
+        assert_eq!(read(&[("data-disk.tmp", "")]), DiskContent::Nothing);
+        assert_eq!(read(&[("data-disk.incomplete", ""), ("node.json", "")]), DiskContent::Nothing);
+        for file in [
+            ("node.json", ""),
+            ("lost+found/#12", "rows"),
+            ("data-disk.json", "{"),
+            ("data-disk.json", r#"{"uuid": "2", "node": "a"}"#),
+        ] {
+            assert!(matches!(read(&[file]), DiskContent::Protected(_)), "{file:?}");
+        }
+    }
 }

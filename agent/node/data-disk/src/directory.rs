@@ -220,3 +220,71 @@ pub(crate) fn sync_file_system(path: &Path) -> Result<()> {
 pub(crate) fn remove_file_if_exists(path: &Path) -> Result<()> {
     sys::ignore_missing(fs::remove_file(path)).map(drop).map_err(file_error("delete", path))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn create_file(path: &Path) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "rows").unwrap();
+    }
+
+    fn marker() -> DiskMarker {
+        DiskMarker { uuid: "1".to_owned(), node: "a".to_owned() }
+    }
+
+    #[test]
+    fn everything_but_images_counts_as_data() {
+        let files = ["node.json", "raft/a", "copies/a", "volumes/a", "manifests/a", "static/a", "registry/a"];
+        for file in files.into_iter().chain(["layers/a"]) {
+            let root = tempfile::tempdir().unwrap();
+            let directory = DataDirectory::new(&root.path().join("data"));
+            create_file(&directory.path().join(file));
+            create_file(&directory.spare_path().join(file));
+            assert_eq!(directory.has_node_data(), file != "layers/a", "{file}");
+            assert_eq!(directory.spare_has_data(), file != "layers/a", "{file}");
+        }
+    }
+
+    #[test]
+    fn spare_is_neither_overwritten_nor_deleted_through_a_symbolic_link() {
+        let root = tempfile::tempdir().unwrap();
+        let (directory, photos) = (DataDirectory::new(&root.path().join("data")), root.path().join("photos"));
+        // A placeholder has a file of this name.
+        create_file(&photos.join("images"));
+        directory.create_spare().unwrap();
+        symlink(&photos, directory.spare_path().join("volumes")).unwrap();
+        directory.remove_spare().unwrap();
+        assert!(!directory.spare_path().exists());
+
+        symlink(&photos, directory.spare_path()).unwrap();
+        assert!(directory.remove_spare().is_err());
+        assert!(directory.create_placeholder(&marker()).is_err());
+        assert_eq!(fs::read_to_string(photos.join("images")).unwrap(), "rows");
+    }
+
+    #[test]
+    fn removal_of_a_placeholder_deletes_only_its_own_files() {
+        // On tmpfs, because each step syncs the whole file system.
+        let root = tempfile::tempdir_in("/dev/shm").unwrap();
+        let directory = DataDirectory::new(&root.path().join("data"));
+        let (volume_file, marker_file) =
+            (directory.path().join("volumes/db"), directory.path().join(MARKER_FILE));
+        create_file(&volume_file);
+        marker().write(&marker_file).unwrap();
+        assert!(directory.remove_placeholder().is_err());
+        assert!(volume_file.exists() && marker_file.exists());
+
+        directory.create_placeholder(&marker()).unwrap();
+        directory.exchange_with_spare().unwrap();
+        create_file(&directory.path().join("notes"));
+        directory.remove_placeholder().unwrap();
+        assert!(
+            directory.path().join("notes").exists() && directory.spare_path().join("volumes/db").exists()
+        );
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+}

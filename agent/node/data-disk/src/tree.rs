@@ -149,4 +149,17 @@ mod tests {
         copy.set_permissions(fs::Permissions::from_mode(0o400)).unwrap();
         assert!(verify().unwrap_err().contains("mode"));
     }
+
+    #[test]
+    fn copy_with_another_length_or_link_target_differs() {
+        let (source, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let verify = || verify_copy(source.path(), target.path()).map_err(|error| error.to_string());
+        fs::write(source.path().join("file"), "rows").unwrap();
+        fs::write(target.path().join("file"), "rows and more").unwrap();
+        assert!(verify().unwrap_err().contains("in content"));
+        fs::write(target.path().join("file"), "rows").unwrap();
+        std::os::unix::fs::symlink("file", source.path().join("link")).unwrap();
+        std::os::unix::fs::symlink("./other", target.path().join("link")).unwrap();
+        assert!(verify().unwrap_err().contains("in its target"));
+    }
 }

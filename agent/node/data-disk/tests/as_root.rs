@@ -11,7 +11,7 @@ use data_disk::{
     DataDirectory, DataDiskError, DataLocation, DataMove, DiskContent, DiskRefusal, DiskState,
     ErasePermission, MoveEnvironment, MoveKind, MoveStep, mount_data_disk,
 };
-use rustix::fs::XattrFlags;
+use rustix::fs::{Mode, OFlags, XattrFlags};
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::thread::UnshareFlags;
 use tempfile::TempDir;
@@ -310,4 +310,214 @@ fn failed_disk_is_mounted_again_and_a_lost_one_can_be_forgotten() {
     );
     execute(DataMove::forget(machine.environment("node1")).unwrap(), usize::MAX);
     assert_eq!(machine.shell("ls -A card/data card/units"), "card/data:\n\ncard/units:");
+}
+
+/// Executes the steps from the first one up to an error, as `kube-config` does.
+fn try_execute(data_move: DataMove) -> Result<(), DataDiskError> {
+    data_move.kind.steps().iter().try_for_each(|step| data_move.execute(*step, &mut || Ok(())))
+}
+
+/// Runs a script in the root directory of the disk, and unmounts the disk again.
+fn shell_on_disk(machine: &Machine, script: &str) -> String {
+    machine.shell(&format!("mkdir -p mnt; mount {} mnt; (cd mnt; {script}); umount mnt", machine.disk))
+}
+
+#[test]
+fn foreign_disk_is_only_erased_while_it_is_unused_and_the_card_is_writable() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::OtherData).unwrap();
+    machine.shell(&format!("mkfs.ext4 -q -L photos {}", machine.disk));
+    shell_on_disk(&machine, "echo cat > photo");
+
+    let data_move = prepare();
+    machine.shell("mount -o remount,ro card");
+    assert!(matches!(try_execute(data_move), Err(DataDiskError::File { .. })));
+    machine.shell("mount -o remount,rw card");
+
+    // RAID and LVM hold a disk in this way.
+    let data_move = prepare();
+    let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
+    let holder = rustix::fs::open(machine.disk.as_str(), flags, Mode::empty()).unwrap();
+    assert!(matches!(try_execute(data_move), Err(DataDiskError::InUse { .. })));
+    drop(holder);
+    assert_eq!(shell_on_disk(&machine, "cat photo"), "cat");
+
+    try_execute(prepare()).unwrap();
+    assert!(machine.is_on_disk() && !machine.path("card/data/photo").exists());
+}
+
+#[test]
+fn partitions_are_only_erased_with_permission() {
+    let mut machine = Machine::with_data();
+    // The partition table has one partition of 8 MiB. `partx` is for kernels that cannot read the table.
+    let disk = machine.shell(
+        r"truncate -s 32M partitions.img
+        printf '\0\0\0\0\203\0\0\0\0\10\0\0\0\100\0\0' | dd of=partitions.img bs=1 seek=446 conv=notrunc
+        printf '\125\252' | dd of=partitions.img bs=1 seek=510 conv=notrunc
+        losetup --find --show --partscan partitions.img",
+    );
+    let old_disk = std::mem::replace(&mut machine.disk, disk.clone());
+    machine.shell(&format!("losetup --detach {old_disk}; partx --update {disk}"));
+    let prepare = |permission| machine.prepare_move("node1", permission);
+    for label in ["bramble-data", "bramble-disk"] {
+        machine.shell(&format!("mkfs.ext4 -q -F -L {label} {disk}p1"));
+        assert!(matches!(refusal(prepare(ErasePermission::OtherData)), DiskRefusal::HasProtectedData(_)));
+    }
+    machine.shell(&format!("mkfs.ext4 -q -F -L photos {disk}p1"));
+    let description = format!("a partition table (dos), {disk}p1 with ext4 \"photos\"");
+    assert_eq!(refusal(prepare(ErasePermission::Nothing)), DiskRefusal::HasOtherData(description));
+    try_execute(prepare(ErasePermission::OtherData).unwrap()).unwrap();
+    assert!(machine.is_on_disk());
+    assert!(!machine.shell(&format!("blkid -p {disk}")).contains("PTTYPE"));
+}
+
+#[test]
+fn damaged_data_disk_is_not_erased_after_it_was_forgotten() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::OtherData);
+    machine.move_to_disk();
+    machine.shell("rm card/data/data-disk.json; umount card/data");
+    try_execute(DataMove::forget(machine.environment("node1")).unwrap()).unwrap();
+    assert!(matches!(refusal(prepare()), DiskRefusal::HasProtectedData(_)));
+    assert_eq!(shell_on_disk(&machine, "cat volumes/pvc-1/db"), "rows");
+
+    // The kernel does not mount a file system that is larger than its device.
+    machine.shell(&format!("truncate -s 16M disk.img; losetup --set-capacity {}", machine.disk));
+    assert!(matches!(refusal(prepare()), DiskRefusal::HasProtectedData(text) if text.contains("damaged")));
+}
+
+#[test]
+fn original_is_only_deleted_when_both_markers_are_valid() {
+    let machine = Machine::with_data();
+    let (data, directory) = (machine.describe_data(), machine.directory());
+    let data_move = machine.prepare_move("node1", ErasePermission::Nothing).unwrap();
+    execute(data_move, steps_through(MoveStep::Exchange));
+    machine.shell("cp card/data/data-disk.json marker");
+    let assert_original_is_kept = |damage: &str| {
+        assert!(!sys::is_mount_point(directory.path()).unwrap(), "{damage}");
+        assert_eq!(machine.shell("cat card/data.moving/volumes/pvc-1/db"), "rows", "{damage}");
+    };
+    for damage in ["echo '{' >", r#"echo '{"uuid": "other", "node": "node1"}' >"#, "rm"] {
+        shell_on_disk(&machine, &format!("{damage} data-disk.json"));
+        assert!(mount_data_disk(&directory).is_err(), "{damage}");
+        assert_original_is_kept(damage);
+        shell_on_disk(&machine, "cp ../marker data-disk.json");
+
+        machine.shell(&format!("{damage} card/data/data-disk.json"));
+        // Without its marker, the placeholder counts as a local data directory.
+        assert_eq!(mount_data_disk(&directory).is_ok(), damage == "rm", "{damage}");
+        assert_original_is_kept(damage);
+        machine.shell("cp marker card/data/data-disk.json");
+    }
+    mount_data_disk(&directory).unwrap();
+    assert!(!directory.spare_path().exists());
+    assert_eq!(machine.describe_data(), data);
+}
+
+#[test]
+fn original_is_kept_if_the_copy_differs() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::Nothing).unwrap();
+    let (data, data_move) = (machine.describe_data(), prepare());
+    let result = data_move.kind.steps().iter().try_for_each(|step| {
+        if *step == MoveStep::CopyToDisk {
+            // cp does not remove the extended attributes of a directory that exists.
+            let path = machine.path("run/data-disk/volumes");
+            fs::create_dir(&path).unwrap();
+            rustix::fs::setxattr(&path, "trusted.extra", b"y", XattrFlags::empty()).unwrap();
+        }
+        data_move.execute(*step, &mut || Ok(()))
+    });
+    assert!(matches!(result, Err(DataDiskError::CopyDiffers { .. })), "{result:?}");
+    drop(data_move);
+    mount_data_disk(&machine.directory()).unwrap();
+    assert!(!machine.is_on_disk());
+    assert_eq!(machine.describe_data(), data);
+    assert!(matches!(&prepare().target, Some((_, DiskContent::Nothing))), "the copy must not be adopted");
+}
+
+#[test]
+fn failed_undo_leaves_the_data_on_the_disk() {
+    let machine = Machine::with_data();
+    let prepare = || DataMove::undo(machine.environment("node1")).unwrap();
+    let (data, directory) = (machine.describe_data(), machine.directory());
+    machine.move_to_disk();
+
+    let data_move = prepare();
+    machine.shell("umount card/data");
+    assert!(matches!(try_execute(data_move), Err(DataDiskError::DiskChanged(_))));
+
+    let data_move = prepare();
+    machine.shell(
+        "yes | head -c 4M > card/data/large
+        cat /dev/zero > card/filler || sync -f card
+        truncate -s -1M card/filler; sync -f card",
+    );
+    assert!(matches!(try_execute(data_move), Err(DataDiskError::ProgramFailed { program: "cp", .. })));
+    assert!(machine.is_on_disk() && !directory.spare_path().exists());
+    assert_eq!(machine.describe_data(), data);
+}
+
+#[test]
+fn adoption_deletes_images_but_no_volume_that_was_created_meanwhile() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::Nothing).unwrap();
+    machine.move_to_disk();
+    machine.shell("umount card/data; rm card/data/*; mkdir -p card/data/layers/old card/data/volumes");
+    let data_move = prepare();
+    machine.shell("echo new > card/data/volumes/db");
+    let result = try_execute(data_move);
+    assert!(matches!(result, Err(DataDiskError::Refused { source: DiskRefusal::BothHaveData, .. })));
+    assert_eq!(machine.shell("cat card/data/volumes/db; rm card/data/volumes/db"), "new");
+    try_execute(prepare()).unwrap();
+    assert!(machine.is_on_disk() && !machine.directory().spare_path().exists());
+}
+
+#[test]
+fn files_of_mounted_volumes_are_neither_moved_nor_deleted() {
+    let machine = Machine::with_data();
+    let prepare = || machine.prepare_move("node1", ErasePermission::Nothing).unwrap();
+    let mount_share = |path: &str| machine.shell(&format!("mkdir -p {path}; mount --bind share {path}"));
+    machine.shell("mkdir share; echo cat > share/photo");
+    let data_move = prepare();
+    mount_share("card/data/volumes/share");
+    assert!(matches!(try_execute(data_move), Err(DataDiskError::ForeignMount(_))));
+    machine.shell("umount card/data/volumes/share");
+
+    mount_share("card/data/pods/a/share");
+    try_execute(prepare()).unwrap();
+    assert_eq!(machine.shell("ls -A card/data/pods/a/share"), "");
+    assert!(!machine.directory().spare_path().exists());
+
+    mount_share("card/data.moving/pods/a/share");
+    mount_data_disk(&machine.directory()).unwrap();
+    assert_eq!(machine.shell("cat share/photo"), "cat");
+}
+
+#[test]
+fn data_directory_that_is_a_symbolic_link_or_a_mount_point_is_not_moved() {
+    let machine = Machine::with_data();
+    for script in [
+        "mv card/data card/real; ln -s real card/data",
+        "rm card/data; mkdir card/data; mount --bind card/real card/data",
+    ] {
+        machine.shell(script);
+        let result = machine.prepare_move("node1", ErasePermission::Everything);
+        assert!(matches!(result, Err(DataDiskError::UnsuitableDirectory { .. })), "{script}: {result:?}");
+    }
+}
+
+#[test]
+fn logs_are_only_deleted_after_they_were_copied() {
+    let machine = Machine::with_data();
+    // cp cannot replace a file with a directory.
+    machine.shell("mkdir photos card/data/logs; touch photos/cat card/data/logs/pod");
+    machine.shell("ln -s $PWD/photos card/pod-logs/pod/link");
+    let result = try_execute(machine.prepare_move("node1", ErasePermission::Nothing).unwrap());
+    assert!(matches!(result, Err(DataDiskError::ProgramFailed { program: "cp", .. })), "{result:?}");
+    assert_eq!(machine.shell("cat card/pod-logs/pod/0.log"), "log");
+
+    machine.shell("rm card/data/logs/pod; mv card/pod-logs/pod card/data/logs");
+    try_execute(DataMove::undo(machine.environment("node1")).unwrap()).unwrap();
+    assert_eq!(machine.shell("ls card/data/logs; cat card/pod-logs/pod/0.log; ls photos"), "log\ncat");
 }

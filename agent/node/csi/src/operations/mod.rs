@@ -5,6 +5,8 @@ mod credentials;
 mod expansion;
 mod maintenance;
 pub(crate) mod mount;
+#[cfg(test)]
+mod tests;
 mod unmount;
 
 use std::convert::Infallible;
