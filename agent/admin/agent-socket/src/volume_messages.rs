@@ -31,8 +31,18 @@ pub enum VolumeRequest {
     },
     /// Moves all volumes of this node to another one.
     MoveOwn,
+    Cancel {
+        claim: ClaimName,
+    },
     Recover {
         claim: ClaimName,
+        /// The data that the user has chosen: `NODE`, `NODE/copy` or `NODE/directory`.
+        #[serde(default)]
+        from: Option<String>,
+    },
+    /// Without a claim, this verifies all copies.
+    Verify {
+        claim: Option<ClaimName>,
     },
 }
 
@@ -64,6 +74,10 @@ pub struct VolumeCopySummary {
     pub node: String,
     /// `None` if the node has no complete copy, or does not respond.
     pub age_seconds: Option<u64>,
+    /// The time since the node last read back the whole copy.
+    pub verified_seconds: Option<u64>,
+    #[serde(default)]
+    pub damaged_files: u64,
 }
 
 /// Data that no volume uses or updates, and that stays until the user deletes it.

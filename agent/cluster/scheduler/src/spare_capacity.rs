@@ -1,4 +1,4 @@
-//! Tells the node lifecycle controller whether the scheduler could place a pod on another node.
+//! Tells controllers whether the scheduler could place a pod on another node.
 
 use std::sync::Arc;
 
@@ -41,5 +41,16 @@ impl SpareCapacity {
         };
         let mut candidates = self.0.nodes.iter().filter(|node| nodes.contains(&node.name.as_str()));
         candidates.any(|node| fits(node) || (can_preempt(pod) && fits_after_preemption(node)))
+    }
+
+    /// Counts a pod as running on a node.
+    pub fn assume_pod(&mut self, pod: &Pod, node: &str) {
+        self.0.add_pod(node, Arc::new(pod.clone()));
+    }
+
+    /// Returns the scheduler's reasons against a node, or `None` if the pod fits there.
+    pub fn explain_misfit(&self, pod: &Pod, name: &str) -> Option<String> {
+        let node = self.0.nodes.iter().find(|node| node.name == name && !self.fits_on_any(pod, &[name]))?;
+        Some(filter_node(&PodInfo::new(pod, &self.0), node).join(", "))
     }
 }

@@ -65,6 +65,8 @@ pub const DEFAULT_POD_OPEN_FILES_LIMIT: u64 = 1 << 20;
 pub struct KubeletConfig {
     pub node_name: String,
     pub hostname: String,
+    /// The records of local volumes name the node and its cluster.
+    pub volume_identity: local_volumes::NodeIdentity,
     /// The node's IP addresses. The first one is its main address.
     pub addresses: Vec<IpAddr>,
     /// The node's address of the other IP version, which can change at any time.
@@ -139,6 +141,7 @@ impl Default for KubeletConfig {
         KubeletConfig {
             node_name: "localhost".to_owned(),
             hostname: "localhost".to_owned(),
+            volume_identity: local_volumes::NodeIdentity::default(),
             addresses: Vec::new(),
             secondary_address: watch::channel(None).1,
             static_pod_path: None,

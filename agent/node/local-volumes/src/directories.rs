@@ -14,11 +14,10 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use resources::rules::storage::LOCAL_VOLUMES_DIR;
 use ring::digest::{SHA256, digest};
 use sys::{FileReplacement, ignore_missing, is_mount_point, list_directory};
-use volume_rules::initial_revision;
+use volume_rules::{RecordsStart, VolumePriorUse};
 
 use crate::error::{LocalVolumeError, file_error};
 
@@ -27,40 +26,15 @@ pub(crate) const RECORDS_DIR: &str = "volume-records";
 const CUSTOM_PATHS_DIR: &str = "paths";
 /// Holds the cluster's revision at which this node began to keep records.
 const FIRST_REVISION_FILE: &str = "first-revision";
-
-/// What the API tells about the earlier use of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumeHistory {
-    /// The pod has run with this volume.
-    Used,
-    /// The volume was provisioned for this pod, which has never run.
-    New,
-    /// An earlier pod may have used the volume, which existed at this revision.
-    Unknown { revision: u64 },
-}
-
-impl VolumeHistory {
-    pub fn new(volume: &PersistentVolume, pod: &Pod) -> VolumeHistory {
-        let lists = pod
-            .status
-            .iter()
-            .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
-        let creation_times =
-            pod.metadata.creation_timestamp.as_ref().zip(volume.metadata.creation_timestamp.as_ref());
-        if lists.flatten().flatten().any(|container| container.container_id.is_some()) {
-            VolumeHistory::Used
-        } else if creation_times.is_some_and(|(pod_time, volume_time)| pod_time <= volume_time) {
-            VolumeHistory::New
-        } else {
-            VolumeHistory::Unknown { revision: initial_revision(volume) }
-        }
-    }
-}
+/// Holds the IDs of the cluster and of this member when that revision was recorded.
+const MEMBERSHIP_FILE: &str = "membership";
 
 /// All methods block.
 #[derive(Clone, Debug)]
 pub struct VolumeDirectories {
     pub(crate) state_dir: PathBuf,
+    /// Changes whenever the node joins a cluster. A card can have had another name, or have missed volumes meanwhile.
+    pub(crate) membership: String,
     /// The parent directory of the volumes that Bramble provisions, unless their class has its own.
     provisioned_dir: PathBuf,
     /// The name of `provisioned_dir` in the API, which is the same for all nodes. Earlier versions stored the volumes
@@ -72,6 +46,7 @@ impl VolumeDirectories {
     pub fn new(state_dir: &Path) -> VolumeDirectories {
         VolumeDirectories {
             state_dir: state_dir.to_owned(),
+            membership: String::new(),
             provisioned_dir: state_dir.join("volumes"),
             nominal_dir: LOCAL_VOLUMES_DIR.into(),
         }
@@ -130,9 +105,9 @@ impl VolumeDirectories {
     }
 
     /// Checks a volume's directory, and creates it if Bramble provisioned the volume and it never had one.
-    pub fn prepare_directory(&self, path: &Path, history: VolumeHistory) -> Result<(), LocalVolumeError> {
+    pub fn prepare_directory(&self, path: &Path, prior_use: VolumePriorUse) -> Result<(), LocalVolumeError> {
         match self.check_directory(path) {
-            Err(LocalVolumeError::DirectoryMissing(_)) if self.is_new_volume(path, history)? => {
+            Err(LocalVolumeError::DirectoryMissing(_)) if self.is_new_volume(path, prior_use)? => {
                 create_volume_directory(path).map_err(file_error(path))
             }
             result => result,
@@ -153,18 +128,9 @@ impl VolumeDirectories {
         if exists { Ok(()) } else { Err(LocalVolumeError::DirectoryMissing(path.to_owned())) }
     }
 
-    fn is_new_volume(&self, path: &Path, history: VolumeHistory) -> Result<bool, LocalVolumeError> {
-        if !self.is_provisioned(path)? || self.read_record(path)?.is_some() {
-            return Ok(false);
-        }
-        Ok(match history {
-            VolumeHistory::Used => false,
-            VolumeHistory::New => true,
-            // An older volume can have been used without a record: by an earlier version, or on another card.
-            VolumeHistory::Unknown { revision } => {
-                self.first_revision().is_some_and(|first| revision > first)
-            }
-        })
+    fn is_new_volume(&self, path: &Path, prior_use: VolumePriorUse) -> Result<bool, LocalVolumeError> {
+        let is_unrecorded = self.is_provisioned(path)? && self.read_record(path)?.is_none();
+        Ok(is_unrecorded && prior_use.is_new(self.read_records_start().as_ref(), &self.membership))
     }
 
     /// Records that a volume's directory exists, and on which disk. Writes only if that has changed.
@@ -180,10 +146,16 @@ impl VolumeDirectories {
     /// Begins to keep records, and adds those of provisioned volumes that have none. `revision` is the cluster's
     /// current one.
     pub fn record_existing_volumes(&self, revision: u64) -> Result<(), LocalVolumeError> {
-        // A higher revision is one of another cluster.
-        if self.first_revision().is_none_or(|first| first > revision) {
-            let file = self.state_dir.join(RECORDS_DIR).join(FIRST_REVISION_FILE);
-            replace_file(&file, revision.to_string().as_bytes()).map_err(file_error(&file))?;
+        let old_start = self.read_records_start();
+        let start = RecordsStart::update(old_start.as_ref(), &self.membership, revision);
+        if old_start.as_ref() != Some(&start) {
+            // In the other order, a power cut could leave the revision of another cluster with the ID of this one.
+            for (name, text) in
+                [(FIRST_REVISION_FILE, start.revision.to_string()), (MEMBERSHIP_FILE, start.membership)]
+            {
+                let file = self.state_dir.join(RECORDS_DIR).join(name);
+                replace_file(&file, text.as_bytes()).map_err(file_error(&file))?;
+            }
         }
         let paths =
             list_directory(&self.provisioned_dir).into_iter().chain(list_directory(&self.nominal_dir));
@@ -224,8 +196,8 @@ impl VolumeDirectories {
         self.pods_using(path).any(|pod| pod != pod_dir)
     }
 
-    /// Returns the directories of the pods that have a link to a volume.
-    pub(crate) fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
+    /// Returns the directories of the pods that have a link to a volume. Each has the UID of its pod as its name.
+    pub fn pods_using(&self, path: &Path) -> impl Iterator<Item = PathBuf> {
         let leads_to_volume = move |link: PathBuf| fs::read_link(link).is_ok_and(|target| target == path);
         let pods = list_directory(&self.state_dir.join("pods")).into_iter();
         pods.filter(move |pod| list_directory(&pod.join("claims")).into_iter().any(leads_to_volume))
@@ -256,8 +228,10 @@ impl VolumeDirectories {
         self.state_dir.join(RECORDS_DIR).join(CUSTOM_PATHS_DIR).join(name)
     }
 
-    fn first_revision(&self) -> Option<u64> {
-        fs::read_to_string(self.state_dir.join(RECORDS_DIR).join(FIRST_REVISION_FILE)).ok()?.parse().ok()
+    fn read_records_start(&self) -> Option<RecordsStart> {
+        let read = |name| fs::read_to_string(self.state_dir.join(RECORDS_DIR).join(name));
+        let membership = ignore_missing(read(MEMBERSHIP_FILE)).ok()?.unwrap_or_default();
+        Some(RecordsStart { membership, revision: read(FIRST_REVISION_FILE).ok()?.parse().ok()? })
     }
 }
 
@@ -292,8 +266,6 @@ pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn local_volumes() -> (tempfile::TempDir, VolumeDirectories) {
@@ -305,9 +277,9 @@ mod tests {
         (state, volumes)
     }
 
-    fn is_refused(volumes: &VolumeDirectories, name: &str, history: VolumeHistory) -> bool {
+    fn is_refused(volumes: &VolumeDirectories, name: &str, prior_use: VolumePriorUse) -> bool {
         let path = volumes.provisioned_path(name);
-        let result = volumes.prepare_directory(&path, history);
+        let result = volumes.prepare_directory(&path, prior_use);
         assert_eq!(result.is_ok(), path.exists(), "{result:?}");
         matches!(result, Err(LocalVolumeError::DirectoryMissing(_)))
     }
@@ -322,7 +294,7 @@ mod tests {
         assert_eq!(resolve("pvc-new"), state.path().join("volumes/pvc-new"));
         assert_eq!(resolve("pvc-old"), old_path);
         volumes.delete_volume("pvc-old").unwrap();
-        assert!(is_refused(&volumes, "pvc-old", VolumeHistory::New), "its directory is missing");
+        assert!(is_refused(&volumes, "pvc-old", VolumePriorUse::New), "its directory is missing");
         fs::create_dir_all(state.path().join("volumes/pvc-old")).unwrap();
         assert_eq!(resolve("pvc-old"), state.path().join("volumes/pvc-old"), "it was moved or restored");
     }
@@ -332,7 +304,7 @@ mod tests {
         let (state, volumes) = local_volumes();
         let prepare = |directory: &str, name: Option<&str>| {
             let path = volumes.resolve_path(&state.path().join(directory), name).unwrap();
-            volumes.prepare_directory(&path, VolumeHistory::New).map(|()| path)
+            volumes.prepare_directory(&path, VolumePriorUse::New).map(|()| path)
         };
         assert!(prepare("ssd/pvc-1_d_db", None).is_err(), "a user created the volume");
         let own_path = prepare("ssd/pvc-1_d_db", Some("pvc-1")).unwrap();
@@ -358,18 +330,18 @@ mod tests {
     #[test]
     fn directory_is_created_only_once() {
         let (_state, volumes) = local_volumes();
-        assert!(!is_refused(&volumes, "pvc-1", VolumeHistory::New));
+        assert!(!is_refused(&volumes, "pvc-1", VolumePriorUse::New));
         volumes.record_directory(&volumes.provisioned_path("pvc-1")).unwrap();
         fs::remove_dir_all(&volumes.provisioned_dir).unwrap();
-        assert!(is_refused(&volumes, "pvc-1", VolumeHistory::New));
+        assert!(is_refused(&volumes, "pvc-1", VolumePriorUse::New));
         fs::create_dir_all(volumes.provisioned_path("pvc-1")).unwrap();
-        assert!(!is_refused(&volumes, "pvc-1", VolumeHistory::Used));
+        assert!(!is_refused(&volumes, "pvc-1", VolumePriorUse::Used));
     }
 
     #[test]
     fn volume_that_is_older_than_the_records_is_not_created() {
         let (_state, volumes) = local_volumes();
-        let changed_at = |revision| VolumeHistory::Unknown { revision };
+        let changed_at = |revision| VolumePriorUse::Unknown { revision };
         assert!(is_refused(&volumes, "pvc-1", changed_at(101)), "the records have not begun");
         fs::create_dir_all(volumes.provisioned_path("pvc-found")).unwrap();
         volumes.record_existing_volumes(100).unwrap();
@@ -377,11 +349,22 @@ mod tests {
         fs::remove_dir_all(&volumes.provisioned_dir).unwrap();
         assert!(is_refused(&volumes, "pvc-found", changed_at(101)));
         assert!(is_refused(&volumes, "pvc-1", changed_at(100)));
-        assert!(is_refused(&volumes, "pvc-1", VolumeHistory::Used));
+        assert!(is_refused(&volumes, "pvc-1", VolumePriorUse::Used));
         assert!(!is_refused(&volumes, "pvc-1", changed_at(101)));
         // The node joins a younger cluster.
         volumes.record_existing_volumes(10).unwrap();
         assert!(!is_refused(&volumes, "pvc-2", changed_at(11)));
+    }
+
+    #[test]
+    fn revision_of_another_cluster_does_not_make_a_volume_new() {
+        let (_state, volumes) = local_volumes();
+        let in_cluster = |id: &str| VolumeDirectories { membership: id.to_owned(), ..volumes.clone() };
+        in_cluster("young").record_existing_volumes(10).unwrap();
+        assert!(is_refused(&in_cluster("old"), "pvc-1", VolumePriorUse::Unknown { revision: 50 }));
+        in_cluster("old").record_existing_volumes(100).unwrap();
+        assert!(is_refused(&in_cluster("old"), "pvc-1", VolumePriorUse::Unknown { revision: 50 }));
+        assert!(!is_refused(&in_cluster("old"), "pvc-1", VolumePriorUse::Unknown { revision: 101 }));
     }
 
     #[test]
@@ -390,10 +373,10 @@ mod tests {
         let disk = state.path().join("usb");
         fs::create_dir(&disk).unwrap();
         replace_file(&volumes.record_path(&disk), disk.as_os_str().as_bytes()).unwrap();
-        let result = volumes.prepare_directory(&disk, VolumeHistory::New);
+        let result = volumes.prepare_directory(&disk, VolumePriorUse::New);
         let Err(LocalVolumeError::DiskNotMounted { record, .. }) = result else { panic!("{result:?}") };
         fs::remove_file(record).unwrap();
-        volumes.prepare_directory(&disk, VolumeHistory::Used).unwrap();
+        volumes.prepare_directory(&disk, VolumePriorUse::Used).unwrap();
         assert_eq!(volumes.find_separate_disk(&disk).unwrap(), None);
         assert_eq!(volumes.find_separate_disk(Path::new("/proc/1")).unwrap(), Some("/proc".into()));
     }
@@ -402,28 +385,12 @@ mod tests {
     fn directory_is_not_deleted_while_a_pod_uses_it() {
         let (state, volumes) = local_volumes();
         let (path, pod_dir) = (volumes.provisioned_path("pvc-1"), state.path().join("pods/u"));
-        volumes.prepare_directory(&path, VolumeHistory::New).unwrap();
+        volumes.prepare_directory(&path, VolumePriorUse::New).unwrap();
         fs::create_dir_all(pod_dir.join("claims")).unwrap();
         std::os::unix::fs::symlink(&path, pod_dir.join("claims/data")).unwrap();
         assert!(matches!(volumes.delete_directory(&path), Err(LocalVolumeError::InUse(_))) && path.exists());
         fs::remove_dir_all(pod_dir).unwrap();
         volumes.delete_directory(&path).unwrap();
         assert!(!path.exists());
-    }
-
-    #[test]
-    fn volume_is_new_only_for_its_first_pod_until_that_has_run() {
-        let metadata = json!({"creationTimestamp": "2026-01-02T00:00:00Z", "resourceVersion": "7"});
-        let volume = serde_json::from_value(json!({"metadata": metadata})).unwrap();
-        let history = |day: u32, container_id: Option<&str>| {
-            let container = json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
-                "containerID": container_id});
-            let pod = json!({"metadata": {"creationTimestamp": format!("2026-01-0{day}T00:00:00Z")},
-                "status": {"containerStatuses": [container]}});
-            VolumeHistory::new(&volume, &serde_json::from_value(pod).unwrap())
-        };
-        assert_eq!(history(2, None), VolumeHistory::New);
-        assert_eq!(history(2, Some("bramble://1")), VolumeHistory::Used);
-        assert_eq!(history(3, None), VolumeHistory::Unknown { revision: 7 });
     }
 }

@@ -3,6 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use state_file::StateFileError;
+use state_file::protected_file::ProtectedFileError;
+
 /// The text is shown to the user.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalVolumeError {
@@ -24,19 +27,36 @@ pub enum LocalVolumeError {
     SymbolicLink(PathBuf),
     #[error("the volume is being moved to another node")]
     Moving,
-    #[error("{0} has older data than the volume had on its last node: see `kube-config volume ls`")]
-    Outdated(PathBuf),
+    #[error("a deleted pod may still write to the volume, and has not ended yet")]
+    PreviousPodRuns,
+    #[error(transparent)]
+    Refused(#[from] volume_rules::VolumeRefusal),
+    #[error(
+        "the cluster was restored from a backup, and {node} may have newer data, but has not told: start it, remove it \
+         with `kubectl delete node`, or continue with `kube-config volume recover CLAIM --from {own_node}`"
+    )]
+    UnknownDataOfNode {
+        node: String,
+        own_node: String,
+        #[source]
+        source: Option<Box<LocalVolumeError>>,
+    },
+    #[error(
+        "the record of the volume's history is damaged. To continue with the files as they are, type \
+         `rm -f {directory}/epochs/{name}* {directory}/second-copies/{name}` on the node"
+    )]
+    RecordDamaged { directory: PathBuf, name: String, source: ProtectedFileError },
+    #[error("cannot write the record of the volume's history")]
+    WriteRecord(#[from] StateFileError),
+    #[error("the leader's version of Bramble is too old for a safe move: upgrade all voters")]
+    LeaderTooOld,
     #[error("the volume's class enforces sizes, but the file system of {0} has no project quotas")]
     NoProjectQuotas(PathBuf),
     #[error("the directory {0} for volumes does not exist")]
     ParentMissing(PathBuf),
-    #[error(
-        "{0} has newer data, or that of a lost card: see `kube-config volume ls`, and recover or delete it"
-    )]
-    CopyIsNewer(PathBuf),
     #[error("the volume does not have this node or task in the API")]
     NotAssigned,
-    #[error("cannot read the PersistentVolume")]
+    #[error("cannot read from the API")]
     Api(#[source] api_client::ApiError),
     #[error("cannot connect to {node}, which may be off or need an upgrade")]
     Connect { node: String, source: io::Error },

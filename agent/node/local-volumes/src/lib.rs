@@ -3,22 +3,24 @@
 //! The kubelet asks [`LocalVolumes`] for the directory of a volume. [`VolumeCopyService`] watches the PersistentVolumes,
 //! sends and receives copies, and does this node's part of the moves and recoveries that the leader directs.
 //!
-//! Each step can be repeated after a power cut. Data is deleted only when its claim was deleted, or when another node has
-//! confirmed the same data. A directory with older data is put aside.
+//! The crate `volume-rules` decides which data may be used, replaced or deleted. Each step can be repeated after a power
+//! cut. Data is deleted only when its claim was deleted, or when another node has been found to have the same files.
 
 mod directories;
 mod error;
 mod guards;
-mod handover;
 mod pause;
 mod quota;
+mod records;
 mod service;
+mod storage;
 mod usage;
 mod volumes;
 
-pub use directories::{VolumeDirectories, VolumeHistory, replace_file};
+pub use directories::{VolumeDirectories, replace_file};
 pub use error::LocalVolumeError;
 pub use quota::has_project_quotas;
 pub use service::{PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
 pub use usage::{DirectoryUsage, UsageAmounts};
-pub use volumes::LocalVolumes;
+pub use volume_rules::VolumePriorUse;
+pub use volumes::{LocalVolumes, NodeIdentity};

@@ -2,10 +2,13 @@
 
 mod connections;
 mod reports;
+mod restored_cluster;
+mod running_tasks;
 mod transfer_steps;
+mod verification;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,14 +22,15 @@ use parking_lot::Mutex;
 use sys::{Backoff, format_error_chain};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
-use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
+use volume_rules::{CLAIM_DELETED_REASON, LocalVolume, VolumeStorage};
 
+use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
-use self::transfer_steps::RunningStep;
+use self::running_tasks::RunningTask;
 use crate::error::LocalVolumeError;
 use crate::pause::PodFreezer;
+use crate::quota;
 use crate::volumes::LocalVolumes;
-use crate::{handover, quota};
 
 /// One long copy then does not delay all others. Moves do not count.
 const MAX_PARALLEL_COPIES: usize = 2;
@@ -37,7 +41,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 const REPORTED_FAILURE_COUNT: u32 = 3;
 
 pub struct VolumeCopyService {
-    node_name: String,
     volumes: LocalVolumes,
     client: ApiClient,
     peers: Box<dyn VolumePeers>,
@@ -45,9 +48,10 @@ pub struct VolumeCopyService {
     copy_permits: Semaphore,
     /// When each copy on this node was last found to be current. An unchanged copy is not written to.
     confirmed_copies: Mutex<HashMap<String, Instant>>,
-    /// Why the last copy of a volume of this node has failed.
+    /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
-    running_steps: Mutex<HashMap<String, RunningStep>>,
+    /// The task of a transfer has the name of its volume as the key.
+    running_tasks: Mutex<HashMap<String, RunningTask>>,
 }
 
 /// Ends the work that is not part of the future of [`VolumeCopyService::run`].
@@ -55,7 +59,7 @@ struct StopOnDrop(Arc<VolumeCopyService>);
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        self.0.running_steps.lock().clear();
+        self.0.running_tasks.lock().clear();
         self.0.freezer.stop_freezing();
     }
 }
@@ -64,17 +68,21 @@ fn spawn_task(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHan
     AbortOnDropHandle::new(sys::spawn_boxed(task))
 }
 
+async fn run_in_background<T: Send + 'static>(
+    run: impl FnOnce() -> Result<T, LocalVolumeError> + Send + 'static,
+) -> Result<T, LocalVolumeError> {
+    sys::run_at_low_priority("volume-copy", run).await.map_err(LocalVolumeError::Start)?
+}
+
 impl VolumeCopyService {
     /// `pod_cgroup_parents` are the cgroups that contain those of pods.
     pub fn new(
-        node_name: String,
         volumes: LocalVolumes,
         client: ApiClient,
         peers: Box<dyn VolumePeers>,
         pod_cgroup_parents: Vec<String>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            node_name,
             volumes,
             client,
             peers,
@@ -82,7 +90,7 @@ impl VolumeCopyService {
             copy_permits: Semaphore::new(MAX_PARALLEL_COPIES),
             confirmed_copies: Mutex::default(),
             copy_problems: Mutex::default(),
-            running_steps: Mutex::default(),
+            running_tasks: Mutex::default(),
         })
     }
 
@@ -92,10 +100,11 @@ impl VolumeCopyService {
             .route("/volumes", get(reports::serve_stored_volumes))
             .route("/volumes/{name}/copy", get(reports::serve_copy))
             .route("/volumes/{name}/transfer", post(transfer_steps::serve_transfer_step))
+            .route("/volumes/{name}/verify", post(verification::serve_verification))
             .with_state(self.clone())
     }
 
-    /// Runs until it is dropped. `connections` are those of nodes that send copies.
+    /// Runs until it is dropped. `connections` are those of other nodes.
     pub async fn run(self: Arc<Self>, connections: mpsc::Receiver<PeerConnection>) {
         let guard = StopOnDrop(self.clone());
         let service = self.clone();
@@ -103,8 +112,15 @@ impl VolumeCopyService {
         if let Err(error) = sys::run_blocking(thaw).await {
             tracing::warn!(%error, "cannot thaw pods");
         }
+        let service = self.clone();
+        sys::run_blocking(move || service.update_records_of_directories()).await;
         let (recorder, write_events) = EventRecorder::new(self.client.clone());
-        tokio::join!(write_events, self.receive_copies(connections), self.follow_volumes(recorder));
+        tokio::join!(
+            write_events,
+            self.serve_peers(connections),
+            self.follow_volumes(recorder),
+            self.verify_copies_regularly()
+        );
         drop(guard);
     }
 
@@ -120,9 +136,10 @@ impl VolumeCopyService {
                 Ok(ObjectEvent::InitApply(object) | ObjectEvent::Apply(object)) => {
                     let Some(volume) = LocalVolume::parse(&object) else { continue };
                     let name = volume.name.clone();
+                    self.end_abandoned_step(&volume);
                     match tasks.remove(&name).or_else(|| unlisted_tasks.remove(&name)) {
                         Some(task) if task.0 == volume => drop(tasks.insert(name, task)),
-                        _ if volume.placement.node == self.node_name => {
+                        _ if volume.placement.node == self.volumes.node_name() => {
                             let task = self.clone().maintain_volume(
                                 volume.clone(),
                                 claim_of(&object),
@@ -143,6 +160,31 @@ impl VolumeCopyService {
         }
     }
 
+    /// If the watch is behind and ends a current step, the leader's next request starts that step again.
+    fn end_abandoned_step(self: &Arc<Self>, volume: &LocalVolume) {
+        let (id, mut tasks) =
+            (volume.transfer.as_ref().map(|transfer| &transfer.id), self.running_tasks.lock());
+        if tasks.get(&volume.name).is_none_or(|task| Some(&task.identity.id) == id) {
+            return;
+        }
+        tasks.remove(&volume.name);
+        let (service, volume) = (self.clone(), volume.clone());
+        sys::spawn_boxed(async move {
+            let discard = |service: &Self, volume: &LocalVolume, path: &Path| {
+                service.volumes.with_keeper(volume, path, |keeper| keeper.discard_preparation())
+            };
+            if volume.transfer.is_none()
+                && let Err(error) = service.run_on_files(&volume, discard).await
+            {
+                tracing::warn!(
+                    volume = volume.name,
+                    error = format_error_chain(&error),
+                    "cannot clean up transfer"
+                );
+            }
+        });
+    }
+
     async fn maintain_volume(
         self: Arc<Self>,
         volume: LocalVolume,
@@ -153,28 +195,28 @@ impl VolumeCopyService {
             tracing::warn!(volume = volume.name, error = message, "cannot maintain volume");
             recorder.record(ApiEvent::warning("kubelet", &claim, reason, message));
         };
-        self.copy_problems.lock().remove(&volume.name);
+        self.wait_until_confirmed(&volume).await;
         if let Some(bytes) = volume.size_limit {
-            let (service, volume) = (self.clone(), volume.clone());
-            if let Err(error) =
-                sys::run_blocking(move || quota::update_limit(&service.directory_of(&volume)?, bytes)).await
-            {
+            let update_limit = move |_: &Self, _: &LocalVolume, path: &Path| quota::update_limit(path, bytes);
+            if let Err(error) = self.run_on_files(&volume, update_limit).await {
                 report("VolumeResizeFailed", format_error_chain(&error));
             }
         }
-        let (Some(interval), Some(node), None) = (volume.copy_interval, &volume.copy_node, &volume.transfer)
+        let (Some(interval), Some(node), true) =
+            (volume.copy_interval, &volume.copy_node, volume.allows_regular_copies())
         else {
             return;
         };
         let mut backoff = Backoff::new(FIRST_RETRY_DELAY, interval.min(MAX_RETRY_DELAY));
         let (mut delay, mut failures) = (FIRST_RETRY_DELAY, 0);
+        let mut purpose = CopyPurpose::FirstUpdate;
         loop {
             tokio::time::sleep(delay).await;
             let _permit = self.copy_permits.acquire().await;
-            let Err(error) = self.copy_if_unchanged(&volume, node).await else {
+            let Err(error) = self.copy_if_unchanged(&volume, node, purpose).await else {
                 self.copy_problems.lock().remove(&volume.name);
                 backoff.reset();
-                (delay, failures) = (interval, 0);
+                (delay, failures, purpose) = (interval, 0, CopyPurpose::Update);
                 continue;
             };
             let message = format!("cannot copy the volume to {node}: {}", format_error_chain(&error));
@@ -194,23 +236,29 @@ impl VolumeCopyService {
         self: &Arc<Self>,
         volume: &LocalVolume,
         node: &str,
+        purpose: CopyPurpose,
     ) -> Result<(), LocalVolumeError> {
         if self.read_volume(&volume.name).await?.1 != *volume {
             return Err(LocalVolumeError::NotAssigned);
         }
-        self.send_volume(volume, node).await
+        self.send_volume(volume, node, purpose).await.map(drop)
     }
 
     fn handle_deleted_volume(self: &Arc<Self>, name: String, is_reclaimed: bool) {
         self.copy_problems.lock().remove(&name);
         self.confirmed_copies.lock().remove(&name);
-        self.running_steps.lock().remove(&name);
+        self.running_tasks.lock().retain(|slot, _| slot.split('/').next() != Some(&name));
         let volumes = self.volumes.clone();
         let delete_copy = move || {
             let guards = volumes.guards(&name);
             let _lock = guards.transfer.lock();
             for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
-                if let Err(error) = handover::copy_store(&parent.join(&name), &name).delete() {
+                let (volume, path) =
+                    (LocalVolume { name: name.clone(), ..LocalVolume::default() }, parent.join(&name));
+                let files = volumes.files(&volume, &path);
+                if let Err(error) =
+                    files.discard_prepared_directory().and_then(|()| Ok(files.copy_store().delete()?))
+                {
                     tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
                 }
             }
@@ -220,10 +268,24 @@ impl VolumeCopyService {
     }
 
     async fn read_volume(&self, name: &str) -> Result<(PersistentVolume, LocalVolume), LocalVolumeError> {
+        // The name comes from another node, and becomes a part of a URL.
+        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
+            return Err(LocalVolumeError::NotAssigned);
+        }
         let object = ResourceApi::<PersistentVolume>::all(self.client.clone()).get_opt(name).await;
         let object = object.map_err(LocalVolumeError::Api)?.ok_or(LocalVolumeError::NotAssigned)?;
         let volume = LocalVolume::parse(&object).ok_or(LocalVolumeError::NotAssigned)?;
         Ok((object, volume))
+    }
+
+    /// Runs a blocking function with the volume's directory.
+    async fn run_on_files<T: Send + 'static>(
+        self: &Arc<Self>,
+        volume: &LocalVolume,
+        run: impl FnOnce(&Self, &LocalVolume, &Path) -> Result<T, LocalVolumeError> + Send + 'static,
+    ) -> Result<T, LocalVolumeError> {
+        let (service, volume) = (self.clone(), volume.clone());
+        sys::run_blocking(move || run(&service, &volume, &service.directory_of(&volume)?)).await
     }
 
     /// Where the volume is on this node, or would be. This blocks.

@@ -8,29 +8,71 @@ use std::sync::atomic::Ordering;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use parking_lot::Mutex;
 use sys::DiskUsageCache;
-use volume_rules::LocalVolume;
+use volume_rules::{LocalVolume, VolumeKeeper, VolumePriorUse, VolumeRefusal};
 
-use crate::directories::{VolumeDirectories, VolumeHistory};
+use crate::directories::VolumeDirectories;
 use crate::error::LocalVolumeError;
 use crate::guards::VolumeGuards;
+use crate::quota;
+use crate::storage::VolumeFiles;
 use crate::usage::{DirectoryUsage, measure_directory};
-use crate::{handover, quota};
+
+/// The node, and the cluster that the histories of its volumes name.
+#[derive(Clone, Debug, Default)]
+pub struct NodeIdentity {
+    pub node_name: String,
+    pub cluster_id: String,
+    /// Grows whenever a backup of the cluster is restored.
+    pub incarnation: u64,
+    /// The Raft ID, which changes whenever the node joins.
+    pub member_id: u64,
+}
 
 /// The local volumes of this node. Methods block unless they say otherwise.
 #[derive(Clone, Debug)]
 pub struct LocalVolumes {
     pub directories: VolumeDirectories,
+    node_name: String,
+    /// The ID and the incarnation of the cluster.
+    cluster: String,
     guards: Arc<Mutex<HashMap<String, Arc<VolumeGuards>>>>,
     usage: DiskUsageCache<PathBuf, Option<DirectoryUsage>>,
 }
 
 impl LocalVolumes {
     pub fn new(state_dir: &Path) -> Self {
-        Self {
-            directories: VolumeDirectories::new(state_dir),
-            guards: Arc::default(),
-            usage: DiskUsageCache::default(),
-        }
+        Self::with_identity(state_dir, NodeIdentity::default())
+    }
+
+    pub fn with_identity(state_dir: &Path, identity: NodeIdentity) -> Self {
+        let NodeIdentity { node_name, cluster_id, incarnation, member_id } = identity;
+        let (cluster, mut directories) =
+            (format!("{cluster_id}/{incarnation}"), VolumeDirectories::new(state_dir));
+        directories.membership = format!("{cluster_id}/{member_id}");
+        Self { directories, node_name, cluster, guards: Arc::default(), usage: DiskUsageCache::default() }
+    }
+
+    pub(crate) fn node_name(&self) -> &str {
+        &self.node_name
+    }
+
+    pub(crate) fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    pub(crate) fn files<'a>(&'a self, volume: &'a LocalVolume, directory: &'a Path) -> VolumeFiles<'a> {
+        VolumeFiles { directories: &self.directories, volume, directory }
+    }
+
+    pub(crate) fn with_keeper<T>(
+        &self,
+        volume: &LocalVolume,
+        directory: &Path,
+        run: impl FnOnce(&mut VolumeKeeper<'_, VolumeFiles<'_>>) -> Result<T, LocalVolumeError>,
+    ) -> Result<T, LocalVolumeError> {
+        let (guards, storage) = (self.guards(&volume.name), &self.files(volume, directory));
+        let snapshots = &mut *guards.keeper.lock();
+        run(&mut VolumeKeeper { storage, node: &self.node_name, cluster: &self.cluster, snapshots })
     }
 
     pub(crate) fn guards(&self, name: &str) -> Arc<VolumeGuards> {
@@ -48,30 +90,42 @@ impl LocalVolumes {
     }
 
     /// Makes the directory ready for a pod. The caller then links it into the pod's directory, and calls
-    /// [`Self::check_not_moving`].
+    /// [`Self::finish_mount`].
     pub fn prepare_mount(
         &self,
         object: &PersistentVolume,
         path: &Path,
-        history: VolumeHistory,
+        prior_use: VolumePriorUse,
     ) -> Result<(), LocalVolumeError> {
         self.check_not_moving(object)?;
         let Some(volume) = LocalVolume::parse(object) else {
-            return self.directories.prepare_directory(path, history);
+            return self.directories.prepare_directory(path, prior_use);
         };
-        let has_moved = volume.placement.epoch > 0;
-        self.activate(&volume, path)?;
-        self.directories.prepare_directory(path, if has_moved { VolumeHistory::Used } else { history })?;
+        match self.with_keeper(&volume, path, |keeper| keeper.check_use(volume.placement.epoch)) {
+            Ok(()) | Err(LocalVolumeError::Refused(VolumeRefusal::DirectoryMissing)) => {}
+            Err(error) => return Err(error),
+        }
+        self.directories.prepare_directory(path, prior_use)?;
         volume.size_limit.map_or(Ok(()), |bytes| quota::limit_directory(path, bytes))
     }
 
-    pub(crate) fn activate(&self, volume: &LocalVolume, path: &Path) -> Result<(), LocalVolumeError> {
-        handover::activate(&self.directories, &self.guards(&volume.name), volume, path)
+    /// Records that a pod may write to the directory from now on. If this fails, the caller removes its link.
+    pub fn finish_mount(&self, object: &PersistentVolume, path: &Path) -> Result<(), LocalVolumeError> {
+        self.check_not_moving(object)?;
+        let Some(volume) = LocalVolume::parse(object) else { return Ok(()) };
+        self.with_keeper(&volume, path, |keeper| keeper.begin_use(volume.placement.epoch))
+    }
+
+    /// Whether a new pod has to wait for the deleted ones. A move that is given up lets new pods start while the pods
+    /// that it has deleted may still write.
+    pub fn needs_deleted_pods_to_end(object: &PersistentVolume) -> bool {
+        LocalVolume::parse(object)
+            .is_some_and(|volume| volume.transfer_error.is_some() || volume.transfer.is_some())
     }
 
     /// A move marks the volume and then looks for links, and a mount does it in the opposite order. So one of them
-    /// notices the other, even if the mount has read the volume before the move began. Does not block.
-    pub fn check_not_moving(&self, object: &PersistentVolume) -> Result<(), LocalVolumeError> {
+    /// notices the other, even if the mount has read the volume before the move began.
+    fn check_not_moving(&self, object: &PersistentVolume) -> Result<(), LocalVolumeError> {
         let is_moving = LocalVolume::parse(object).is_some_and(|volume| {
             volume.is_stopped()
                 || api_client::resource_version_number(object)
@@ -83,6 +137,11 @@ impl LocalVolumes {
     /// Prepares a directory that a pod has used before, while the API is unavailable.
     pub fn resume_mount(&self, path: &Path) -> Result<(), LocalVolumeError> {
         self.directories.check_directory(path)?;
+        let name = path.file_name().and_then(|name| name.to_str()?.split('_').next());
+        if let Some(name) = name.filter(|name| name.starts_with("pvc-")) {
+            let volume = LocalVolume { name: name.to_owned(), ..LocalVolume::default() };
+            self.with_keeper(&volume, path, |keeper| keeper.begin_use(0))?;
+        }
         quota::resume_limit(path)
     }
 

@@ -12,6 +12,11 @@ pub(crate) const BLOCK_BYTES: usize = 8 << 10;
 /// Hashes are exchanged for one segment of a file at a time.
 pub(crate) const SEGMENT_BLOCKS: u64 = 4096;
 pub(crate) const ZERO_BLOCK_HASH: u64 = 0;
+/// Differs from the hash of each block.
+pub(crate) const UNKNOWN_HASH: u64 = u64::MAX;
+/// In tests, a block that contains only this byte is a bad sector: reads fail until the block is overwritten.
+#[cfg(test)]
+pub(crate) const BAD_SECTOR_BYTE: u8 = 0xBD;
 
 pub(crate) type Block = [u8; BLOCK_BYTES];
 pub(crate) static ZERO_BLOCK: Block = [0; BLOCK_BYTES];
@@ -37,6 +42,10 @@ pub(crate) fn read_block(file: &File, index: u64, block: &mut Block) -> io::Resu
             0 => break,
             count => length += count,
         }
+    }
+    #[cfg(test)]
+    if length > 0 && block[..length].iter().all(|byte| *byte == BAD_SECTOR_BYTE) {
+        return Err(Errno::IO.into());
     }
     block[length..].copy_from_slice(&ZERO_BLOCK[length..]);
     Ok(length)

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 /// The text is shown to the user.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
@@ -21,7 +23,7 @@ pub enum CopyError {
     TooManyChanges,
     #[error("the disk of {0} is nearly full")]
     DiskFull(PathBuf),
-    #[error("the copy in {0} is damaged or incomplete: delete it")]
+    #[error("the copy in {0} is damaged or incomplete: copy the volume again")]
     Damaged(PathBuf),
 }
 
@@ -35,6 +37,20 @@ impl CopyError {
 }
 
 pub(crate) type Result<T> = std::result::Result<T, CopyError>;
+
+/// Whether the disk has lost the data. Other errors, such as a lack of memory, say nothing about a file.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    // ext4 reports damaged structures with EUCLEAN, and wrong checksums of its metadata with EBADMSG.
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG))
+}
+
+/// Returns `None` instead of an error for which [`is_media_error`] is true.
+pub(crate) fn ignore_media_error<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if is_media_error(&error) => Ok(None),
+        result => result.map(Some),
+    }
+}
 
 pub(crate) fn file_error<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl Fn(E) -> CopyError {
     move |source| CopyError::File { action, path: path.to_owned(), source: source.into() }

@@ -6,8 +6,13 @@
 //!
 //! The `receiver` writes next to the previous copy, and replaces it with a journal (`store`). So after a power cut it
 //! has the previous copy or the new one. It uses no names of the sender until `restore` turns the copy into a directory.
+//!
+//! Everything in a copy has a `checksum`. Damage that a verification, a transfer or a restore finds is recorded, and
+//! the next transfer repairs it. After a move, a `comparison` checks the new directory against the old directory.
 
 mod block;
+mod checksum;
+mod comparison;
 mod error;
 mod protocol;
 mod receiver;
@@ -18,10 +23,11 @@ mod store;
 mod tests;
 mod tree;
 
+pub use comparison::{answer_comparison, send_comparison};
 pub use error::CopyError;
-pub use protocol::{CopyChannel, CopyOrigin};
-pub use receiver::receive_copy;
-pub use restore::restore_copy;
+pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
+pub use receiver::{measure_available_bytes, receive_copy};
+pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{CopyStatistics, VolumeWriters, send_copy};
-pub use store::{CopyInfo, CopyStore};
+pub use store::{CopyHealth, CopyInfo, CopyStore, CopyVerifier};
 pub use tree::{SourceTree, TreeEntry};

@@ -22,6 +22,23 @@ pub struct CopyOrigin {
     /// A random number that distinguishes the directory from another one of the same volume and epoch.
     #[prost(fixed64, tag = "3")]
     pub directory_id: u64,
+    /// Opaque to this crate. A transfer without changes keeps the history of the previous copy.
+    #[prost(bytes = "vec", tag = "4")]
+    pub history: Vec<u8>,
+    /// A final origin is stored even if no file has changed.
+    #[prost(bool, tag = "5")]
+    pub is_final: bool,
+}
+
+/// The first message of a connection. [`CopyChannel::refuse`] can answer each request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PeerRequest {
+    /// Answered by [`crate::receive_copy`].
+    Copy { origin: CopyOrigin, verifies_first: bool },
+    /// Answered by [`crate::answer_comparison`].
+    Compare(CopyOrigin),
+    /// Has the name of a volume. Answered by [`CopyChannel::send_description`].
+    Describe(String),
 }
 
 /// Everything about a file except its content and its names.
@@ -49,6 +66,9 @@ pub(crate) struct Inode {
     pub device: u64,
     #[prost(message, repeated, tag = "10")]
     pub xattrs: Vec<ExtendedAttribute>,
+    /// Set by the receiver. An older agent drops the field from each shard that it rewrites.
+    #[prost(fixed64, optional, tag = "11")]
+    pub content_checksum: Option<u64>,
 }
 
 impl Inode {
@@ -75,6 +95,26 @@ pub(crate) struct Listing {
     pub names: Vec<u8>,
 }
 
+impl Listing {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.ids.iter().copied().zip(self.names.split(|byte| *byte == 0))
+    }
+
+    /// Returns `None` unless each ID has a name of its own that stays within the directory.
+    pub(crate) fn decode_valid(bytes: &[u8]) -> Option<Self> {
+        let listing = Self::decode(bytes).ok().filter(|listing| listing.encoded_len() == bytes.len())?;
+        let mut names: Vec<&[u8]> = listing.names.split(|byte| *byte == 0).collect();
+        let is_terminated = names.pop().is_some_and(<[u8]>::is_empty);
+        let is_valid_name = |name: &&[u8]| !matches!(*name, b"" | b"." | b"..") && !name.contains(&b'/');
+        names.sort_unstable();
+        let is_valid = is_terminated
+            && names.len() == listing.ids.len()
+            && names.iter().all(is_valid_name)
+            && names.windows(2).all(|pair| pair[0] != pair[1]);
+        is_valid.then_some(listing)
+    }
+}
+
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct BlockData {
     #[prost(uint64, tag = "1")]
@@ -94,6 +134,43 @@ pub(crate) struct SegmentQuery {
     pub segment: u64,
     #[prost(fixed64, tag = "3")]
     pub seed: u64,
+}
+
+/// A name in the old directory of a comparison. A large file has an entry for each part of its content.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ComparedEntry {
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    #[prost(uint32, tag = "2")]
+    pub mode: u32,
+    #[prost(message, required, tag = "3")]
+    pub mtime: FileTime,
+    #[prost(message, required, tag = "4")]
+    pub parent_mtime: FileTime,
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    #[prost(uint64, tag = "6")]
+    pub first_block: u64,
+    /// The block after the last block of this part.
+    #[prost(uint64, tag = "7")]
+    pub end_block: u64,
+    /// The checksum of this part of a regular file, or of the target of a symbolic link.
+    #[prost(fixed64, tag = "8")]
+    pub checksum: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct FileTime {
+    #[prost(int64, tag = "1")]
+    pub seconds: i64,
+    #[prost(uint32, tag = "2")]
+    pub nanoseconds: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ComparedBatch {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: Vec<ComparedEntry>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -116,12 +193,24 @@ pub(crate) enum SenderRequest {
     /// Replaces the previous copy by the tree below this ID.
     #[prost(uint64, tag = "6")]
     Commit(u64),
+    /// Begins a comparison. The reply is empty.
+    #[prost(message, tag = "7")]
+    Compare(CopyOrigin),
+    /// The reply has the positions of the entries that differ. An empty batch ends the comparison, and has no reply.
+    #[prost(message, tag = "8")]
+    CompareBatch(ComparedBatch),
+    /// The reply has the description of the volume with this name.
+    #[prost(string, tag = "9")]
+    Describe(String),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct RequestMessage {
-    #[prost(oneof = "SenderRequest", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "SenderRequest", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     request: Option<SenderRequest>,
+    /// Belongs to `Begin`. An older receiver ignores the field.
+    #[prost(bool, tag = "15")]
+    verifies_first: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -130,6 +219,11 @@ struct ReplyMessage {
     error: Option<String>,
     #[prost(fixed64, repeated, tag = "2")]
     numbers: Vec<u64>,
+    /// The real reply follows later. An older sender makes no request that gets a keep-alive reply.
+    #[prost(bool, tag = "3")]
+    is_keep_alive: bool,
+    #[prost(bytes = "vec", tag = "4")]
+    description: Vec<u8>,
 }
 
 pub(crate) trait ByteStream: Read + Write {}
@@ -149,26 +243,60 @@ impl CopyChannel {
         Self { stream, unsent: Vec::new(), transferred_bytes: 0 }
     }
 
-    /// Reads the sender's first message. [`crate::receive_copy`] or [`Self::refuse`] answers it.
-    pub fn read_origin(&mut self) -> Result<CopyOrigin> {
-        match self.read_request()? {
-            SenderRequest::Begin(origin) => Ok(origin),
-            _ => Err(CopyError::Protocol("data before the name of the volume")),
+    pub fn read_peer_request(&mut self) -> Result<PeerRequest> {
+        let RequestMessage { request, verifies_first } = self.read_message()?;
+        match request {
+            Some(SenderRequest::Begin(origin)) => Ok(PeerRequest::Copy { origin, verifies_first }),
+            Some(SenderRequest::Compare(origin)) => Ok(PeerRequest::Compare(origin)),
+            Some(SenderRequest::Describe(volume)) => Ok(PeerRequest::Describe(volume)),
+            Some(_) => Err(CopyError::Protocol("data before the name of the volume")),
+            None => Err(CopyError::Protocol("an unknown request")),
         }
     }
 
+    /// Returns the bytes that the other node passes to [`Self::send_description`].
+    pub fn request_description(&mut self, volume: &str) -> Result<Vec<u8>> {
+        self.queue_request(SenderRequest::Describe(volume.to_owned()));
+        Ok(self.read_reply_message()?.description)
+    }
+
+    pub fn send_description(&mut self, bytes: Vec<u8>) -> Result<()> {
+        self.send_reply(&ReplyMessage { description: bytes, ..Default::default() })
+    }
+
     pub fn refuse(&mut self, reason: String) -> Result<()> {
-        self.queue_message(&ReplyMessage { error: Some(reason), numbers: Vec::new() });
-        self.flush()
+        self.send_reply(&ReplyMessage { error: Some(reason), ..Default::default() })
+    }
+
+    /// Tells the other node about an error, unless the connection has failed.
+    pub(crate) fn report_error(&mut self, result: Result<()>) -> Result<()> {
+        match &result {
+            Ok(()) | Err(CopyError::Connection(_)) => {}
+            Err(error) => self.refuse(sys::format_error_chain(error))?,
+        }
+        result
     }
 
     pub(crate) fn reply(&mut self, numbers: Vec<u64>) -> Result<()> {
-        self.queue_message(&ReplyMessage { error: None, numbers });
+        self.send_reply(&ReplyMessage { numbers, ..Default::default() })
+    }
+
+    /// Restarts the read timeout of the other node. Fails if the other node has closed the connection.
+    pub(crate) fn send_keep_alive(&mut self) -> Result<()> {
+        self.send_reply(&ReplyMessage { is_keep_alive: true, ..Default::default() })
+    }
+
+    fn send_reply(&mut self, reply: &ReplyMessage) -> Result<()> {
+        self.queue_message(reply);
         self.flush()
     }
 
+    pub(crate) fn queue_begin(&mut self, origin: CopyOrigin, verifies_first: bool) {
+        self.queue_message(&RequestMessage { request: Some(SenderRequest::Begin(origin)), verifies_first });
+    }
+
     pub(crate) fn queue_request(&mut self, request: SenderRequest) {
-        self.queue_message(&RequestMessage { request: Some(request) });
+        self.queue_message(&RequestMessage { request: Some(request), verifies_first: false });
     }
 
     pub(crate) fn read_request(&mut self) -> Result<SenderRequest> {
@@ -176,8 +304,17 @@ impl CopyChannel {
     }
 
     pub(crate) fn read_reply(&mut self) -> Result<Vec<u64>> {
-        let ReplyMessage { error, numbers } = self.read_message()?;
-        error.map_or(Ok(numbers), |reason| Err(CopyError::Refused(reason)))
+        Ok(self.read_reply_message()?.numbers)
+    }
+
+    fn read_reply_message(&mut self) -> Result<ReplyMessage> {
+        loop {
+            match self.read_message()? {
+                ReplyMessage { error: Some(reason), .. } => return Err(CopyError::Refused(reason)),
+                ReplyMessage { is_keep_alive: true, .. } => {}
+                reply => return Ok(reply),
+            }
+        }
     }
 
     pub(crate) fn call(&mut self, request: SenderRequest) -> Result<Vec<u64>> {

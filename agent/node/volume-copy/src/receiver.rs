@@ -1,84 +1,140 @@
 //! Receives the changes since the previous copy, and commits them together.
 
+mod content;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::File;
-use std::io;
-use std::time::SystemTime;
+use std::path::Path;
 
 use prost::Message;
 use rustix::fs::FileType;
-use sys::ignore_missing;
 
-use crate::block::{
-    BLOCK_BYTES, SEGMENT_BLOCKS, ZERO_BLOCK, ZERO_BLOCK_HASH, block_count, find_data_block, hash_block,
-    read_block, write_block,
-};
+use self::content::PendingContent;
+use crate::checksum::checksum_bytes;
 use crate::error::{CopyError, Result, file_error};
-use crate::protocol::{BlockData, CopyChannel, CopyOrigin, Inode, SegmentQuery, SenderRequest};
+use crate::protocol::{CopyChannel, CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::store::{
-    CommitJournal, CopyInfo, CopyStore, ObjectPatch, create_private_directory, open_for_writing, shard_of,
+    CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_LISTING_BYTES, ObjectPatch, ReadSource,
+    create_private_directory, now_seconds, shard_of,
 };
 
 /// A copy leaves free a tenth of the disk, or this much, so that it does not cause the eviction of pods.
 const MAX_RESERVED_BYTES: u64 = 10 << 30;
-/// A directory with several million files.
-const MAX_LISTING_BYTES: u64 = 128 << 20;
+
+#[derive(Clone, Copy)]
+struct ListingSummary {
+    size: u64,
+    checksum: Option<u64>,
+}
 
 struct PendingCopy<'a> {
     store: &'a CopyStore,
     previous_info: Option<CopyInfo>,
     previous_ids: HashSet<u64>,
-    /// The size of the listing of each directory.
-    directory_sizes: HashMap<u64, u64>,
+    /// The inodes of the previous copy that an older agent has written.
+    ids_without_checksum: Vec<u64>,
+    damaged_ids: BTreeSet<u64>,
+    damaged_shards: Vec<u64>,
+    /// By the ID of each directory.
+    listings: HashMap<u64, ListingSummary>,
     /// Encoded, which takes a third of the memory.
     new_inodes: BTreeMap<u64, Box<[u8]>>,
-    patched_blocks: HashMap<u64, BTreeSet<u64>>,
-    /// The file to which the last block was written, and the number of bytes since it was opened.
-    open_file: Option<(u64, File, u64)>,
-    write_back: sys::WriteBack,
+    content: PendingContent<'a>,
 }
 
-/// Continues after [`CopyChannel::read_origin`]. The sender is told about errors.
-pub fn receive_copy(store: &CopyStore, origin: CopyOrigin, channel: &mut CopyChannel) -> Result<()> {
-    let result = PendingCopy::begin(store, channel).and_then(|mut copy| {
+/// Answers [`crate::PeerRequest::Copy`]. The sender is told about errors.
+pub fn receive_copy(
+    store: &CopyStore,
+    origin: CopyOrigin,
+    verifies_first: bool,
+    channel: &mut CopyChannel,
+) -> Result<()> {
+    let mut receive = |origin| {
+        if verifies_first {
+            verify_with_keep_alives(store, channel)?;
+        }
+        let mut copy = PendingCopy::begin(store, channel)?;
         let result = copy.serve_requests(origin, channel);
         if result.as_ref().is_err_and(CopyError::is_lack_of_space) && !store.has_journal() {
             copy.discard()?;
         }
-        result
-    });
-    match &result {
-        Ok(()) => channel.reply(Vec::new())?,
-        Err(CopyError::Connection(_)) => {}
-        Err(error) => channel.refuse(sys::format_error_chain(error))?,
+        result.and_then(|()| channel.reply(Vec::new()))
+    };
+    let result = receive(origin);
+    channel.report_error(result)
+}
+
+fn verify_with_keep_alives(store: &CopyStore, channel: &mut CopyChannel) -> Result<()> {
+    let mut verifier = CopyVerifier::default();
+    loop {
+        match verifier.verify_next_part(store) {
+            Ok(false) => channel.send_keep_alive()?,
+            // Without a usable info, the transfer compares all blocks anyway.
+            Ok(true) | Err(CopyError::Damaged(_)) => return Ok(()),
+            Err(error) => return Err(error),
+        }
     }
-    result
+}
+
+/// Returns how much more copies may write to the disk of `path`.
+pub fn measure_available_bytes(path: &Path) -> Result<u64> {
+    let disk = rustix::fs::statvfs(path).map_err(file_error("read", path))?;
+    let reserved_bytes = (disk.f_blocks * disk.f_frsize / 10).min(MAX_RESERVED_BYTES);
+    Ok((disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes))
 }
 
 impl<'a> PendingCopy<'a> {
     /// Tells the sender the versions in the previous copy.
     fn begin(store: &'a CopyStore, channel: &mut CopyChannel) -> Result<Self> {
         create_private_directory(&store.path).map_err(file_error("create", &store.path))?;
+        let previous_info = match store.recover(ReadSource::Cache) {
+            Err(CopyError::Damaged(_)) => None,
+            info => info?,
+        };
         let mut copy = Self {
             store,
-            previous_info: store.recover()?,
+            previous_info,
             previous_ids: HashSet::new(),
-            directory_sizes: HashMap::new(),
+            ids_without_checksum: Vec::new(),
+            damaged_ids: store.read_health_record()?.damaged_ids.into_iter().collect(),
+            damaged_shards: Vec::new(),
+            listings: HashMap::new(),
             new_inodes: BTreeMap::new(),
-            patched_blocks: HashMap::new(),
-            open_file: None,
-            write_back: sys::WriteBack::default(),
+            content: PendingContent::new(store),
         };
-        for shard in store.list_shards()? {
-            let inodes = store.read_shard(shard)?;
-            copy.previous_ids.extend(inodes.keys());
-            inodes.values().for_each(|inode| copy.record_type(inode));
-            if !inodes.is_empty() {
-                channel.reply(inodes.values().flat_map(|inode| [inode.id, inode.version]).collect())?;
+        for shard in BTreeSet::from_iter([store.list_shards()?, store.list_object_shards()?].concat()) {
+            let versions = copy.load_shard(shard)?;
+            if !versions.is_empty() {
+                channel.reply(versions)?;
             }
         }
         channel.reply(Vec::new())?;
         Ok(copy)
+    }
+
+    /// Returns pairs of an ID and a version. The sender compares all blocks of an inode with an unsettled version.
+    fn load_shard(&mut self, number: u64) -> Result<Vec<u64>> {
+        let (shard, mut versions) = (self.store.read_shard(number, ReadSource::Cache)?, Vec::new());
+        for inode in shard.inodes.values() {
+            self.previous_ids.insert(inode.id);
+            self.record_type(inode);
+            if inode.content_checksum.is_none() {
+                self.ids_without_checksum.push(inode.id);
+            }
+            let is_trusted = self.previous_info.is_some()
+                && inode.content_checksum.is_some()
+                && !self.damaged_ids.contains(&inode.id);
+            versions.extend([inode.id, if is_trusted { inode.version } else { UNSETTLED_VERSION }]);
+        }
+        if shard.is_damaged {
+            self.damaged_shards.push(number);
+        }
+        // The objects of lost inodes are probably intact, and need not be sent again.
+        if shard.is_damaged || shard.inodes.is_empty() {
+            let ids =
+                self.store.list_objects(number)?.into_iter().filter(|id| !shard.inodes.contains_key(id));
+            versions.extend(ids.flat_map(|id| [id, UNSETTLED_VERSION]));
+        }
+        Ok(versions)
     }
 
     /// Returns when a reply is due that ends the transfer.
@@ -92,39 +148,35 @@ impl<'a> PendingCopy<'a> {
             }
             match request {
                 SenderRequest::WriteBlock(block) => {
-                    write_result = write_result.and_then(|()| self.write_block(&block))
+                    let is_patch = self.previous_ids.contains(&block.id);
+                    write_result = write_result.and_then(|()| self.content.write_block(&block, is_patch))
                 }
                 SenderRequest::WriteInode(inode) => {
                     self.record_type(&inode);
                     self.new_inodes.insert(inode.id, inode.encode_to_vec().into());
                 }
-                SenderRequest::ReadHashes(query) => channel.reply(self.read_hashes(&query)?)?,
+                SenderRequest::ReadHashes(query) => channel.reply(self.content.read_hashes(&query)?)?,
                 SenderRequest::CheckWrites(_) => {
                     self.check_free_space().and_then(|()| channel.reply(Vec::new()))?
                 }
                 SenderRequest::Commit(root) => return self.commit(origin, root),
-                SenderRequest::Begin(_) => return Err(CopyError::Protocol("a second volume")),
+                _ => return Err(CopyError::Protocol("a request that is not part of a transfer")),
             }
         }
     }
 
     fn record_type(&mut self, inode: &Inode) {
         if inode.file_type() == FileType::Directory {
-            self.directory_sizes.insert(inode.id, inode.size);
+            self.listings
+                .insert(inode.id, ListingSummary { size: inode.size, checksum: inode.content_checksum });
         } else {
-            self.directory_sizes.remove(&inode.id);
+            self.listings.remove(&inode.id);
         }
     }
 
     fn check_free_space(&self) -> Result<()> {
         let path = &self.store.path;
-        let disk = rustix::fs::statvfs(path).map_err(file_error("read", path))?;
-        let reserved_bytes = (disk.f_blocks * disk.f_frsize / 10).min(MAX_RESERVED_BYTES);
-        if disk.f_bavail * disk.f_frsize < reserved_bytes {
-            Err(CopyError::DiskFull(path.clone()))
-        } else {
-            Ok(())
-        }
+        if measure_available_bytes(path)? == 0 { Err(CopyError::DiskFull(path.clone())) } else { Ok(()) }
     }
 
     fn discard(&self) -> Result<()> {
@@ -132,139 +184,98 @@ impl<'a> PendingCopy<'a> {
         self.store.remove_other_objects(&self.previous_ids)
     }
 
-    fn write_block(&mut self, BlockData { id, index, data }: &BlockData) -> Result<()> {
-        if data.len() > BLOCK_BYTES {
-            return Err(CopyError::Protocol("a block that is too long"));
-        }
-        let path = if self.previous_ids.contains(id) {
-            self.patched_blocks.entry(*id).or_default().insert(*index);
-            self.store.patch_path(*id)
-        } else {
-            self.store.object_path(*id)
-        };
-        let is_finished =
-            |(open_id, _, bytes): &mut (u64, File, u64)| open_id != id || *bytes >= sys::BATCH_BYTES;
-        if let Some((_, file, bytes)) = self.open_file.take_if(is_finished) {
-            self.write_back.add_file(file, bytes);
-        }
-        let (_, file, bytes) = match &mut self.open_file {
-            Some(open_file) => open_file,
-            none => none.insert((*id, open_for_writing(&path).map_err(file_error("create", &path))?, 0)),
-        };
-        *bytes += data.len() as u64;
-        write_block(file, *index, data).map_err(file_error("write", &path))
-    }
-
-    /// Reads blocks of an object as they would be after a commit. `visit` gets `None` for a hole.
-    fn read_blocks(
-        &self,
-        id: u64,
-        indexes: std::ops::Range<u64>,
-        mut visit: impl FnMut(Option<&[u8; BLOCK_BYTES]>),
-    ) -> Result<()> {
-        let (path, patched_blocks) = (self.store.object_path(id), self.patched_blocks.get(&id));
-        let read = || -> io::Result<()> {
-            let object = ignore_missing(File::open(&path))?;
-            let patch = patched_blocks.map(|_| File::open(self.store.patch_path(id))).transpose()?;
-            let data_blocks = match &object {
-                Some(object) => {
-                    find_data_block(object, indexes.start)?..block_count(object.metadata()?.len())
-                }
-                None => 0..0,
-            };
-            let mut block = ZERO_BLOCK;
-            for index in indexes {
-                let is_patched = patched_blocks.is_some_and(|blocks| blocks.contains(&index));
-                let file = if is_patched {
-                    patch.as_ref()
-                } else {
-                    object.as_ref().filter(|_| data_blocks.contains(&index))
-                };
-                let length = file.map(|file| read_block(file, index, &mut block)).transpose()?;
-                visit(length.map(|_| &block));
-            }
-            Ok(())
-        };
-        read().map_err(file_error("read", &path))
-    }
-
-    fn read_hashes(&self, &SegmentQuery { id, segment, seed }: &SegmentQuery) -> Result<Vec<u64>> {
-        let (start, mut hashes) = (segment.saturating_mul(SEGMENT_BLOCKS), Vec::new());
-        self.read_blocks(id, start..start.saturating_add(SEGMENT_BLOCKS), |block| {
-            hashes.push(block.map_or(ZERO_BLOCK_HASH, |block| hash_block(seed, block)));
-        })?;
-        hashes.truncate(hashes.iter().rposition(|hash| *hash != ZERO_BLOCK_HASH).map_or(0, |last| last + 1));
-        Ok(hashes)
-    }
-
-    /// Returns the inodes below `root`. Fails if one is missing.
-    fn list_tree(&self, root: u64) -> Result<HashSet<u64>> {
-        let (mut ids, mut pending_ids) = (HashSet::new(), vec![root]);
+    /// Returns the inodes to keep, and the directories whose listing is damaged. Fails if an inode is missing.
+    fn list_tree(&self, root: u64) -> Result<(HashSet<u64>, Vec<u64>)> {
+        let (mut ids, mut pending_ids, mut damaged_listings) = (HashSet::new(), vec![root], Vec::new());
         while let Some(id) = pending_ids.pop() {
-            let is_complete = self.new_inodes.contains_key(&id)
-                || (self.previous_ids.contains(&id) && !self.patched_blocks.contains_key(&id));
-            let size = self.directory_sizes.get(&id).copied();
-            if !is_complete || size.map_or(id == root, |size| size > MAX_LISTING_BYTES) {
+            let is_new = self.new_inodes.contains_key(&id);
+            let is_complete = is_new || (self.previous_ids.contains(&id) && !self.content.is_patched(id));
+            let summary = self.listings.get(&id).copied();
+            if !is_complete || summary.map_or(id == root, |summary| summary.size > MAX_LISTING_BYTES) {
                 return Err(CopyError::Protocol("an incomplete tree"));
             }
-            if let (true, Some(size)) = (ids.insert(id), size) {
-                let mut bytes = Vec::new();
-                self.read_blocks(id, 0..block_count(size), |block| {
-                    bytes.extend_from_slice(block.unwrap_or(&ZERO_BLOCK))
-                })?;
-                pending_ids.extend(self.store.decode_listing(&bytes[..size as usize])?.ids);
+            if let (true, Some(ListingSummary { size, checksum })) = (ids.insert(id), summary) {
+                let checksum = if is_new { Some(self.content.checksum(id, size)?) } else { checksum };
+                let bytes = self.content.read_bytes(id, size)?;
+                match Listing::decode(&*bytes) {
+                    Ok(listing) if checksum == Some(checksum_bytes(&bytes)) => {
+                        pending_ids.extend(listing.ids)
+                    }
+                    _ => damaged_listings.push(id),
+                }
             }
         }
-        Ok(ids)
+        // Any inode may be below a damaged listing. The transfer that repairs the listing removes the unused inodes.
+        if !damaged_listings.is_empty() {
+            ids.extend(self.previous_ids.iter().chain(self.new_inodes.keys()));
+        }
+        Ok((ids, damaged_listings))
+    }
+
+    fn needs_commit(&self, origin: &CopyOrigin, root: u64) -> bool {
+        let is_current = |info: &CopyInfo| {
+            let CopyOrigin { volume, epoch, directory_id, .. } = &info.origin;
+            (volume, *epoch, *directory_id, info.root)
+                == (&origin.volume, origin.epoch, origin.directory_id, root)
+                && info.has_checksums
+        };
+        origin.is_final
+            || !self.previous_info.as_ref().is_some_and(is_current)
+            || !(self.new_inodes.is_empty() && self.damaged_ids.is_empty() && self.damaged_shards.is_empty())
     }
 
     fn commit(&mut self, origin: CopyOrigin, root: u64) -> Result<()> {
-        let is_same_tree =
-            self.previous_info.as_ref().is_some_and(|info| info.origin == origin && info.root == root);
-        if is_same_tree && self.new_inodes.is_empty() {
+        if !self.needs_commit(&origin, root) {
             return Ok(());
         }
         // Many small copies would fill the disk too.
-        if self.open_file.is_some() {
+        if self.content.has_written() {
             self.check_free_space()?;
         }
-        let kept_ids = self.list_tree(root)?;
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let journal = self.prepare_journal(CopyInfo::new(origin, root, now), &kept_ids)?;
-        self.store.commit(&journal)?;
+        let (kept_ids, mut damaged_ids) = self.list_tree(root)?;
+        let is_unchanged = |id: &u64| kept_ids.contains(id) && !self.new_inodes.contains_key(id);
+        damaged_ids.extend(self.damaged_ids.iter().copied().filter(is_unchanged));
+        let has_checksums = !self.ids_without_checksum.iter().any(is_unchanged);
+        let now = now_seconds();
+        let journal = self.prepare_journal(CopyInfo::new(origin, root, now, has_checksums), &kept_ids)?;
+        damaged_ids.extend(self.store.commit(&journal)?);
+        self.store.update_health(|health| {
+            health.damaged_ids = damaged_ids;
+            // After the clock was set back, the ctime of a changed object would look as if the object was verified.
+            health.verification_started_at.take_if(|started_at| *started_at > now);
+        })?;
         self.store.remove_other_objects(&kept_ids)
     }
 
     fn prepare_journal(&mut self, info: CopyInfo, kept_ids: &HashSet<u64>) -> Result<CommitJournal> {
         self.new_inodes.retain(|id, _| kept_ids.contains(id));
         let changed_ids = self.previous_ids.difference(kept_ids).chain(self.new_inodes.keys());
-        let shards: BTreeSet<u64> = changed_ids.map(|id| shard_of(*id)).collect();
-        let mut patches = Vec::new();
-        for shard in &shards {
-            let mut inodes = self.store.read_shard(*shard)?;
+        let shards: BTreeSet<u64> =
+            changed_ids.map(|id| shard_of(*id)).chain(self.damaged_shards.iter().copied()).collect();
+        let mut journal = CommitJournal { info, ..Default::default() };
+        for shard in shards {
+            let mut inodes = self.store.read_shard(shard, ReadSource::Cache)?.inodes;
             inodes.retain(|id, _| kept_ids.contains(id));
             while let Some(entry) =
-                self.new_inodes.first_entry().filter(|entry| shard_of(*entry.key()) == *shard)
+                self.new_inodes.first_entry().filter(|entry| shard_of(*entry.key()) == shard)
             {
-                let inode = Inode::decode(&*entry.remove()).map_err(|_| self.store.damaged())?;
+                let mut inode = Inode::decode(&*entry.remove()).map_err(|_| self.store.damaged())?;
                 let (id, size) = (inode.id, inode.size);
+                inode.content_checksum = Some(self.content.checksum(id, size)?);
                 if self.previous_ids.contains(&id) {
-                    let blocks = self.patched_blocks.remove(&id).unwrap_or_default();
-                    patches.push(ObjectPatch {
+                    journal.patches.push(ObjectPatch {
                         id,
                         size,
-                        blocks: blocks.range(..block_count(size)).copied().collect(),
+                        blocks: self.content.take_patched_blocks(id, size),
                     });
                 } else {
-                    let path = self.store.object_path(id);
-                    open_for_writing(&path)
-                        .and_then(|file| file.set_len(size))
-                        .map_err(file_error("write", &path))?;
+                    self.content.finish_new_object(id, size)?;
                 }
                 inodes.insert(id, inode);
             }
-            self.store.write_pending_shard(*shard, inodes.into_values().collect())?;
+            journal.shards.push(shard);
+            journal.shard_checksums.push(self.store.write_pending_shard(shard, &inodes)?);
         }
-        Ok(CommitJournal { info, patches, shards: shards.into_iter().collect() })
+        Ok(journal)
     }
 }

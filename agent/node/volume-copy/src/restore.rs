@@ -3,83 +3,297 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
 use crate::error::{Result, file_error};
-use crate::protocol::Inode;
-use crate::store::{CopyStore, create_private_directory};
+use crate::protocol::{Inode, Listing};
+use crate::store::{CopyStore, ReadSource, create_private_directory, open_for_writing};
 use crate::tree::join_name;
 
-/// Creates `target`, which must be on the copy's file system, and writes it to the disk. The copy stays usable until
-/// a file in `target` is changed.
+const LOST_AND_FOUND: &str = "lost+found";
+/// Leaves room for the inode number within the 255 bytes of a name.
+const MAX_NAME_HINT_BYTES: usize = 200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreCheck {
+    /// Reads everything from the disk.
+    AllContent,
+    /// Checks the structure and all sizes, but reads only the files that are known to be damaged, and the files that
+    /// have changed since the start of the last complete verification.
+    ChangedContent,
+}
+
+/// Creates `target` with the intact files, and writes it to the disk. Returns the relative paths of the files that are
+/// damaged or missing, with `.` for the root. What remains of those files is linked below `damaged_target`. Intact
+/// files whose directory is lost are in `lost+found`, or in `lost+found.1` if the volume uses that name.
 ///
-/// `before_special_files` is called when all directories and regular files exist, and no other files.
+/// Both targets are deleted first, and must be on the copy's file system. The copy stays usable until a file in a
+/// target is changed. `before_special_files` is called when all directories and regular files exist, and no other files.
 pub fn restore_copy(
     store: &CopyStore,
     target: &Path,
+    damaged_target: &Path,
+    check: RestoreCheck,
     before_special_files: impl FnOnce() -> io::Result<()>,
-) -> Result<()> {
-    let root = store.recover()?.ok_or_else(|| store.damaged())?.root;
-    let mut inodes = HashMap::new();
+) -> Result<Vec<PathBuf>> {
+    let source = if check == RestoreCheck::AllContent { ReadSource::Disk } else { ReadSource::Cache };
+    let root = store.recover(source)?.ok_or_else(|| store.damaged())?.root;
+    let (health, mut inodes) = (store.read_health_record()?, HashMap::new());
     for shard in store.list_shards()? {
-        inodes.extend(store.read_shard(shard)?);
+        inodes.extend(store.read_shard(shard, source)?.inodes);
     }
-    let find_inode = |id| inodes.get(&id).ok_or_else(|| store.damaged());
+    sys::remove_tree(damaged_target).map_err(file_error("delete", damaged_target))?;
     sys::remove_tree(target)
         .and_then(|()| create_private_directory(target))
         .map_err(file_error("create", target))?;
-    let mut directories: Vec<(PathBuf, &Inode)> = vec![(target.to_owned(), find_inode(root)?)];
-    let (mut restored_ids, mut next_directory) = (HashSet::from([root]), 0);
-    let mut special_files = Vec::new();
-    while let Some((directory, inode)) = directories.get(next_directory).cloned() {
-        next_directory += 1;
-        let object = store.object_path(inode.id);
-        let listing = store.decode_listing(&fs::read(&object).map_err(file_error("read", &object))?)?;
-        for (id, name) in listing.ids.iter().zip(listing.names.split(|byte| *byte == 0)) {
-            let (inode, path) = (find_inode(*id)?, join_name(&directory, name));
-            let (is_first_name, is_directory) =
-                (restored_ids.insert(*id), inode.file_type() == FileType::Directory);
-            // Files are created exclusively, in directories that were created here. So no link is followed.
-            if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') || (is_directory && !is_first_name)
-            {
-                return Err(store.damaged());
-            }
-            if !is_directory && inode.file_type() != FileType::RegularFile {
-                special_files.push((path, inode));
-                continue;
-            }
-            create_file(&path, inode, &store.object_path(*id)).map_err(file_error("create", &path))?;
-            if is_directory {
-                directories.push((path, inode));
-            } else if is_first_name {
-                set_metadata(&path, inode).map_err(file_error("set the attributes of", &path))?;
-            }
-        }
+    let mut restorer = TreeRestorer {
+        store,
+        target,
+        damaged_target,
+        source,
+        inodes: &inodes,
+        verified_before: health.verification_started_at.filter(|_| check == RestoreCheck::ChangedContent),
+        recorded_damage: health.damaged_ids,
+        tree: RestoredTree::default(),
+    };
+    restorer.restore_subtree(root, PathBuf::new())?;
+    if restorer.tree.has_lost_listing {
+        restorer.restore_orphans()?;
     }
+    let RestoredTree { directories, special_files, damaged_ids, mut damaged_paths, .. } = restorer.tree;
+    store.record_damage(damaged_ids.into_iter().collect())?;
     before_special_files().map_err(file_error("prepare", target))?;
-    for (path, inode) in special_files {
-        create_file(&path, inode, &store.object_path(inode.id))
-            .and_then(|()| set_metadata(&path, inode))
-            .map_err(file_error("create", &path))?;
+    for SpecialFile { path, inode, link_target } in special_files {
+        let result = match inode.file_type() {
+            FileType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&link_target), &path),
+            file_type => {
+                rustix::fs::mknodat(CWD, &path, file_type, Mode::empty(), inode.device).map_err(Into::into)
+            }
+        };
+        result.and_then(|()| set_metadata(&path, inode)).map_err(file_error("create", &path))?;
     }
     // New files would change the times of a directory, and inherit its default ACL.
     for (path, inode) in directories.iter().rev() {
         set_metadata(path, inode).map_err(file_error("set the attributes of", path))?;
     }
-    store.sync_file_system()
+    store.sync_file_system()?;
+    damaged_paths.sort();
+    Ok(damaged_paths)
 }
 
-fn create_file(path: &Path, inode: &Inode, object: &Path) -> io::Result<()> {
-    match inode.file_type() {
-        FileType::Directory => fs::create_dir(path),
-        FileType::RegularFile => fs::hard_link(object, path),
-        FileType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&fs::read(object)?), path),
-        file_type => Ok(rustix::fs::mknodat(CWD, path, file_type, Mode::empty(), inode.device)?),
+struct SpecialFile<'a> {
+    path: PathBuf,
+    inode: &'a Inode,
+    link_target: Vec<u8>,
+}
+
+#[derive(Default)]
+struct RestoredTree<'a> {
+    visited_ids: HashSet<u64>,
+    /// Each directory comes before the directories in it.
+    directories: Vec<(PathBuf, &'a Inode)>,
+    special_files: Vec<SpecialFile<'a>>,
+    damaged_ids: HashSet<u64>,
+    damaged_paths: Vec<PathBuf>,
+    has_lost_listing: bool,
+    /// The names that damaged listings give to their inodes.
+    name_hints: HashMap<u64, Vec<u8>>,
+}
+
+/// Files are created exclusively, with valid names, in directories that were created here. So no link is followed.
+struct TreeRestorer<'a> {
+    store: &'a CopyStore,
+    target: &'a Path,
+    damaged_target: &'a Path,
+    source: ReadSource,
+    inodes: &'a HashMap<u64, Inode>,
+    /// An object with an older ctime is not read again.
+    verified_before: Option<u64>,
+    /// In ascending order.
+    recorded_damage: Vec<u64>,
+    tree: RestoredTree<'a>,
+}
+
+impl<'a> TreeRestorer<'a> {
+    /// `path` is relative to the target, and empty for the root.
+    fn restore_subtree(&mut self, id: u64, path: PathBuf) -> Result<()> {
+        let mut directories = Vec::from_iter(self.restore_entry(id, &path)?.map(|children| (path, children)));
+        while let Some((directory, children)) = directories.pop() {
+            for (id, name) in children.entries() {
+                let path = join_name(&directory, name);
+                directories.extend(self.restore_entry(id, &path)?.map(|children| (path, children)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the entries to restore below `path`.
+    fn restore_entry(&mut self, id: u64, path: &Path) -> Result<Option<Listing>> {
+        let (is_first_name, full_path) = (self.tree.visited_ids.insert(id), self.target.join(path));
+        let Some(inode) = self.inodes.get(&id) else {
+            self.report_damage(id, path);
+            let children = if is_first_name { self.salvage_listing(id)? } else { None };
+            if children.is_none() {
+                self.link_remains(id, path)?;
+            }
+            return Ok(children);
+        };
+        let is_intact = match inode.file_type() {
+            FileType::Directory if is_first_name => return self.restore_directory(inode, path),
+            // A second name of a directory could form a cycle.
+            FileType::Directory => false,
+            FileType::RegularFile => self.restore_file(inode, &full_path, is_first_name)?,
+            _ => {
+                match self.store.read_small_object(inode, self.source)?.filter(|_| self.may_be_intact(inode))
+                {
+                    Some(link_target) => {
+                        self.tree.special_files.push(SpecialFile { path: full_path, inode, link_target });
+                        true
+                    }
+                    None => false,
+                }
+            }
+        };
+        if !is_intact {
+            self.report_damage(id, path);
+            self.link_remains(id, path)?;
+        }
+        Ok(None)
+    }
+
+    fn has_recorded_damage(&self, inode: &Inode) -> bool {
+        self.recorded_damage.binary_search(&inode.id).is_ok()
+    }
+
+    /// Recorded damage may have been a temporary read error, but only a checksum can prove that.
+    fn may_be_intact(&self, inode: &Inode) -> bool {
+        inode.content_checksum.is_some() || !self.has_recorded_damage(inode)
+    }
+
+    fn restore_directory(&mut self, inode: &'a Inode, path: &Path) -> Result<Option<Listing>> {
+        let full_path = self.target.join(path);
+        if !path.as_os_str().is_empty() {
+            fs::create_dir(&full_path).map_err(file_error("create", &full_path))?;
+        }
+        self.tree.directories.push((full_path, inode));
+        let listing = self.store.read_listing(inode, self.source)?.filter(|_| self.may_be_intact(inode));
+        if listing.is_some() {
+            return Ok(listing);
+        }
+        self.report_damage(inode.id, path);
+        self.salvage_listing(inode.id)
+    }
+
+    /// Returns false if the file is damaged.
+    fn restore_file(&self, inode: &Inode, path: &Path, is_first_name: bool) -> Result<bool> {
+        let (object, metadata) =
+            (self.store.object_path(inode.id), self.store.read_object_metadata(inode.id)?);
+        let is_verified = |metadata: &fs::Metadata| {
+            self.verified_before.is_some_and(|time| metadata.ctime() < time.cast_signed())
+                && metadata.len() == inode.size
+                && inode.content_checksum.is_some()
+                && !self.has_recorded_damage(inode)
+        };
+        let is_intact = if is_first_name {
+            metadata.as_ref().is_some_and(is_verified)
+                || (self.may_be_intact(inode) && self.store.is_object_intact(inode)?)
+        } else {
+            !self.tree.damaged_ids.contains(&inode.id)
+        };
+        // An intact file without an object is empty.
+        if !is_intact || (metadata.is_none() && open_for_writing(&object).is_err()) {
+            return Ok(false);
+        }
+        fs::hard_link(&object, path).map_err(file_error("create", path))?;
+        if is_first_name {
+            set_metadata(path, inode).map_err(file_error("set the attributes of", path))?;
+        }
+        Ok(true)
+    }
+
+    fn report_damage(&mut self, id: u64, path: &Path) {
+        self.tree.damaged_ids.insert(id);
+        self.tree.damaged_paths.push(if path.as_os_str().is_empty() { ".".into() } else { path.to_owned() });
+    }
+
+    /// Returns those entries of an unverified listing whose inodes are lost too, so that their remains get names. The
+    /// other entries are restored as orphans, because a wrong name must not look like an intact file.
+    fn salvage_listing(&mut self, id: u64) -> Result<Option<Listing>> {
+        self.tree.has_lost_listing = true;
+        let Some(listing) = self.store.read_unverified_listing(id)? else { return Ok(None) };
+        let mut lost_entries = Listing::default();
+        for (id, name) in listing.entries() {
+            if self.inodes.contains_key(&id) {
+                self.tree.name_hints.insert(id, name[..name.len().min(MAX_NAME_HINT_BYTES)].to_vec());
+            } else {
+                lost_entries.ids.push(id);
+                lost_entries.names.extend(name.iter().chain(&[0]));
+            }
+        }
+        Ok(Some(lost_entries))
+    }
+
+    fn link_remains(&self, id: u64, relative_path: &Path) -> Result<()> {
+        if relative_path.as_os_str().is_empty() || self.store.read_object_size(id)? == 0 {
+            return Ok(());
+        }
+        let path = self.damaged_target.join(relative_path);
+        let result = create_private_directory(path.parent().unwrap_or(&path))
+            .and_then(|()| fs::hard_link(self.store.object_path(id), &path));
+        match result {
+            // An unverified name can be too long. That must not prevent the restore of the intact files.
+            Err(error) if error.kind() == ErrorKind::InvalidFilename => Ok(()),
+            result => result.map_err(file_error("create", &path)),
+        }
+    }
+
+    /// Restores the inodes that no intact listing leads to, as `lost+found/#ID` or `lost+found/#ID-NAME`.
+    fn restore_orphans(&mut self) -> Result<()> {
+        let directory = self.choose_lost_and_found();
+        let mut orphans: Vec<&Inode> =
+            self.inodes.values().filter(|inode| !self.tree.visited_ids.contains(&inode.id)).collect();
+        let mut listed_ids = HashSet::new();
+        for inode in orphans.iter().filter(|inode| inode.file_type() == FileType::Directory) {
+            listed_ids.extend(self.store.read_listing(inode, self.source)?.unwrap_or_default().ids);
+        }
+        // An orphan in an orphaned directory is restored with that directory, and keeps its name.
+        orphans.sort_unstable_by_key(|inode| (listed_ids.contains(&inode.id), inode.id));
+        for id in orphans.into_iter().map(|inode| inode.id) {
+            if !self.tree.visited_ids.contains(&id) {
+                let full_path = self.target.join(&directory);
+                create_private_directory(&full_path).map_err(file_error("create", &full_path))?;
+                let hint = self.tree.name_hints.remove(&id).map(|name| [b"-", &*name].concat());
+                let name = [format!("#{id}").into_bytes(), hint.unwrap_or_default()].concat();
+                self.restore_subtree(id, join_name(&directory, &name))?;
+            }
+        }
+        // These objects have lost their inode and their name, or are left from an interrupted transfer.
+        for shard in self.store.list_object_shards()? {
+            for id in
+                self.store.list_objects(shard)?.into_iter().filter(|id| !self.tree.visited_ids.contains(id))
+            {
+                self.link_remains(id, &directory.join(format!("#{id}")))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a name that the root of the volume does not use.
+    fn choose_lost_and_found(&self) -> PathBuf {
+        let is_used = |name: &PathBuf| {
+            let full_path = self.target.join(name);
+            full_path.exists()
+                || self.tree.damaged_paths.contains(name)
+                || self.tree.special_files.iter().any(|file| file.path == full_path)
+        };
+        let numbered_names = (1u64..).map(|number| format!("{LOST_AND_FOUND}.{number}"));
+        let mut names = std::iter::once(LOST_AND_FOUND.to_owned()).chain(numbered_names).map(PathBuf::from);
+        names.find(|name| !is_used(name)).unwrap_or_default()
     }
 }
 

@@ -44,16 +44,19 @@ pub struct CopyStatistics {
     pub pause: Duration,
 }
 
-/// Returns when the receiver has the new copy on its disk.
+/// Returns when the receiver has the new copy on its disk. With `verifies_first`, the receiver first verifies its
+/// previous copy, so that this transfer repairs all damage.
 pub fn send_copy(
     directory: &Path,
     origin: CopyOrigin,
-    channel: CopyChannel,
+    verifies_first: bool,
+    mut channel: CopyChannel,
     writers: &dyn VolumeWriters,
 ) -> Result<CopyStatistics> {
     let tree = SourceTree::open(directory).map_err(file_error("open", directory))?;
     let root = tree.root_status().map_err(file_error("read", directory))?;
-    let mut sender = TreeSender::begin(tree, root.stx_ino, origin, ContentSender::new(channel, &root))?;
+    channel.queue_begin(origin, verifies_first);
+    let mut sender = TreeSender::begin(tree, root.stx_ino, ContentSender::new(channel, &root))?;
     let mut pause = Duration::ZERO;
     let mut is_consistent = sender.run_pass(PassKind::All)?.is_unchanged();
     for attempt in 0..MAX_ATTEMPTS {

@@ -2,13 +2,21 @@
 //!
 //! ```text
 //! info                which copy this is
+//! info-backup         the same bytes as `info`
+//! health              the time of the last verification, and the inodes that are damaged
 //! inodes/SHARD        the metadata of up to 1024 inodes
 //! objects/SHARD/ID    the content of an inode. Those that are not in `inodes` belong to a transfer that has not ended
 //! pending/            changed blocks of objects, and new versions of files in `inodes`
 //! journal             says that `pending` is complete, and how to apply it
 //! ```
 
-use std::collections::{BTreeMap, HashSet};
+mod health;
+mod journal;
+mod objects;
+mod record;
+mod verifier;
+
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -17,11 +25,19 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use sys::ignore_missing;
 
-use crate::block::{ZERO_BLOCK, read_block, write_block};
+pub use self::health::CopyHealth;
+pub(crate) use self::health::now_seconds;
+pub(crate) use self::journal::{CommitJournal, ObjectPatch};
+pub(crate) use self::objects::{MAX_LISTING_BYTES, open_for_reading};
+pub(crate) use self::record::{InodeShard, ReadSource, shard_of};
+use self::record::{decode_record, read_file};
+pub use self::verifier::CopyVerifier;
 use crate::error::{CopyError, Result, file_error};
-use crate::protocol::{CopyOrigin, Inode, Listing};
+use crate::protocol::CopyOrigin;
 
 const FORMAT: u32 = 1;
+/// `info` comes first, because an older agent does not update the backup.
+const INFO_FILES: [&str; 2] = ["info", "info-backup"];
 
 #[derive(Clone, PartialEq, Message)]
 pub struct CopyInfo {
@@ -34,44 +50,20 @@ pub struct CopyInfo {
     /// When the copy last changed, in seconds since 1970.
     #[prost(uint64, tag = "4")]
     pub changed_at: u64,
+    /// True if each inode has a checksum of its content. An older agent drops the field when it changes the copy.
+    #[prost(bool, tag = "5")]
+    pub(crate) has_checksums: bool,
 }
 
 impl CopyInfo {
-    pub(crate) fn new(origin: CopyOrigin, root: u64, changed_at: u64) -> Self {
-        Self { format: FORMAT, origin, root, changed_at }
+    pub(crate) fn new(origin: CopyOrigin, root: u64, changed_at: u64, has_checksums: bool) -> Self {
+        Self { format: FORMAT, origin, root, changed_at, has_checksums }
     }
-}
 
-/// The changes of an object that the previous copy has.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct ObjectPatch {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(uint64, tag = "2")]
-    pub size: u64,
-    #[prost(uint64, repeated, tag = "3")]
-    pub blocks: Vec<u64>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct CommitJournal {
-    #[prost(message, required, tag = "1")]
-    pub info: CopyInfo,
-    #[prost(message, repeated, tag = "2")]
-    pub patches: Vec<ObjectPatch>,
-    #[prost(uint64, repeated, tag = "3")]
-    pub shards: Vec<u64>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct InodeShard {
-    #[prost(message, repeated, tag = "1")]
-    inodes: Vec<Inode>,
-}
-
-/// Files of one directory usually have neighbouring numbers.
-pub(crate) fn shard_of(id: u64) -> u64 {
-    id >> 10
+    /// A truncated record without a checksum can still be decoded, but lacks its last fields.
+    fn is_usable(&self) -> bool {
+        self.format == FORMAT && self.root != 0
+    }
 }
 
 /// The directory of a copy. The caller ensures that only one thread changes it.
@@ -113,24 +105,48 @@ impl CopyStore {
         &self.path
     }
 
-    /// Returns `None` if no transfer has been completed.
+    /// Returns `None` if no transfer has been completed, and [`CopyError::Damaged`] if no copy of the info is usable.
     pub fn read_info(&self) -> Result<Option<CopyInfo>> {
-        let info = match self.read_message::<CommitJournal>(&self.path.join("journal"))? {
-            Some(journal) => Some(journal.info),
-            None => self.read_message::<CopyInfo>(&self.path.join("info"))?,
-        };
-        if info.as_ref().is_some_and(|info| info.format != FORMAT) { Err(self.damaged()) } else { Ok(info) }
+        match self.read_journal()? {
+            Some(journal) => Ok(Some(journal.info)),
+            None => Ok(self.read_info_file(ReadSource::Cache)?.map(|(info, _)| info)),
+        }
     }
 
-    /// Whether the pending changes may belong to a commit.
-    pub(crate) fn has_journal(&self) -> bool {
-        self.path.join("journal").try_exists().unwrap_or(true)
+    /// Returns the first usable copy of the info, also as the bytes of its file.
+    fn read_info_file(&self, source: ReadSource) -> Result<Option<(CopyInfo, Vec<u8>)>> {
+        let mut has_unusable_file = false;
+        for name in INFO_FILES {
+            let Some(file) = read_file(&self.path.join(name), source)? else { continue };
+            match decode_record(&file.bytes).filter(CopyInfo::is_usable) {
+                Some(info) => return Ok(Some((info, file.bytes))),
+                None => has_unusable_file = true,
+            }
+        }
+        if has_unusable_file { Err(self.damaged()) } else { Ok(None) }
+    }
+
+    /// Returns the info, and rewrites a copy of the info that is missing, damaged or outdated.
+    fn repair_info(&self, source: ReadSource) -> Result<Option<CopyInfo>> {
+        let Some((info, bytes)) = self.read_info_file(source)? else { return Ok(None) };
+        for path in INFO_FILES.map(|name| self.path.join(name)) {
+            if read_file(&path, source)?.is_none_or(|file| file.bytes != bytes) {
+                // A full disk must not prevent a restore, which needs only one copy of the info.
+                match sys::write_atomic(&path, &bytes) {
+                    Ok(()) => tracing::info!(path = %path.display(), "rewrote info of copy"),
+                    Err(error) => {
+                        tracing::warn!(path = %path.display(), %error, "cannot rewrite info of copy")
+                    }
+                }
+            }
+        }
+        Ok(Some(info))
     }
 
     /// If this is interrupted, the rest does not count as a copy.
     pub fn delete(&self) -> Result<()> {
         let delete = || {
-            for name in ["info", "journal"] {
+            for name in ["info-backup", "info", "journal"] {
                 if ignore_missing(fs::remove_file(self.path.join(name)))?.is_some() {
                     File::open(&self.path)?.sync_all()?;
                 }
@@ -156,103 +172,31 @@ impl CopyStore {
         self.path.join(format!("inodes/{shard}"))
     }
 
-    fn pending_shard_path(&self, shard: u64) -> PathBuf {
-        self.path.join(format!("pending/inodes-{shard}"))
-    }
-
-    fn read_message<M: Message + Default>(&self, path: &Path) -> Result<Option<M>> {
-        let bytes = ignore_missing(fs::read(path)).map_err(file_error("read", path))?;
-        bytes.map(|bytes| M::decode(&*bytes).map_err(|_| self.damaged())).transpose()
-    }
-
     pub(crate) fn list_shards(&self) -> Result<Vec<u64>> {
         list_numbers(&self.path.join("inodes"))
     }
 
-    pub(crate) fn read_shard(&self, shard: u64) -> Result<BTreeMap<u64, Inode>> {
-        let inodes = self.read_message::<InodeShard>(&self.shard_path(shard))?.unwrap_or_default().inodes;
-        Ok(inodes.into_iter().map(|inode| (inode.id, inode)).collect())
+    /// A shard that does not exist is empty.
+    pub(crate) fn read_shard(&self, shard: u64, source: ReadSource) -> Result<InodeShard> {
+        Ok(InodeShard::decode(shard, &read_file(&self.shard_path(shard), source)?.unwrap_or_default()))
     }
 
-    pub(crate) fn write_pending_shard(&self, shard: u64, inodes: Vec<Inode>) -> Result<()> {
-        let path = self.pending_shard_path(shard);
-        create_private_directory(&self.path.join("pending"))
-            .and_then(|()| fs::write(&path, InodeShard { inodes }.encode_to_vec()))
-            .map_err(file_error("write", &path))
+    pub(crate) fn list_object_shards(&self) -> Result<Vec<u64>> {
+        list_numbers(&self.path.join("objects"))
     }
 
-    pub(crate) fn decode_listing(&self, bytes: &[u8]) -> Result<Listing> {
-        Listing::decode(bytes).map_err(|_| self.damaged())
-    }
-
-    /// Finishes a commit that was interrupted, and discards the changes of a transfer that was. New objects stay, so that
-    /// the next transfer need not send them again.
-    pub(crate) fn recover(&self) -> Result<Option<CopyInfo>> {
-        let info = self.read_info()?;
-        if let Some(journal) = self.read_message(&self.path.join("journal"))? {
-            self.apply_journal(&journal)?;
-        }
-        self.remove_directory("pending")?;
-        if info.is_none() {
-            self.remove_directory("inodes")?;
-        }
-        Ok(info)
-    }
-
-    pub(crate) fn commit(&self, journal: &CommitJournal) -> Result<()> {
-        self.write_journal(journal)?;
-        self.apply_journal(journal)?;
-        self.remove_directory("pending")
-    }
-
-    pub(crate) fn write_journal(&self, journal: &CommitJournal) -> Result<()> {
-        self.sync_file_system()?;
-        let path = self.path.join("journal");
-        sys::write_atomic(&path, &journal.encode_to_vec()).map_err(file_error("write", &path))
-    }
-
-    /// Can be repeated after a power cut at any step.
-    fn apply_journal(&self, journal: &CommitJournal) -> Result<()> {
-        for patch in &journal.patches {
-            self.apply_patch(patch).map_err(file_error("write", &self.object_path(patch.id)))?;
-        }
-        let replace_files = || {
-            create_private_directory(&self.path.join("inodes"))?;
-            for shard in &journal.shards {
-                ignore_missing(fs::rename(self.pending_shard_path(*shard), self.shard_path(*shard)))?;
-            }
-            sys::write_atomic(&self.path.join("info"), &journal.info.encode_to_vec())
-        };
-        replace_files().map_err(file_error("write", &self.path))?;
-        self.sync_file_system()?;
-        fs::remove_file(self.path.join("journal"))
-            .and_then(|()| File::open(&self.path)?.sync_all())
-            .map_err(file_error("write", &self.path))
-    }
-
-    fn apply_patch(&self, patch: &ObjectPatch) -> io::Result<()> {
-        let object = open_for_writing(&self.object_path(patch.id))?;
-        if !patch.blocks.is_empty() {
-            let (changes, mut block) = (File::open(self.patch_path(patch.id))?, ZERO_BLOCK);
-            let mut write_back = sys::FileWriteBack::open(&self.object_path(patch.id))?;
-            for index in &patch.blocks {
-                let length = read_block(&changes, *index, &mut block)?;
-                write_block(&object, *index, if block == ZERO_BLOCK { &[] } else { &block[..length] })?;
-                write_back.add_bytes(length as u64);
-            }
-        }
-        object.set_len(patch.size)
+    pub(crate) fn list_objects(&self, shard: u64) -> Result<Vec<u64>> {
+        list_numbers(&self.path.join(format!("objects/{shard}")))
     }
 
     pub(crate) fn remove_other_objects(&self, kept_ids: &HashSet<u64>) -> Result<()> {
-        let objects = self.path.join("objects");
-        for shard in list_numbers(&objects)? {
-            let directory = objects.join(shard.to_string());
-            for id in list_numbers(&directory)?.into_iter().filter(|id| !kept_ids.contains(id)) {
-                fs::remove_file(self.object_path(id)).map_err(file_error("delete", &self.object_path(id)))?;
+        for shard in self.list_object_shards()? {
+            for id in self.list_objects(shard)?.into_iter().filter(|id| !kept_ids.contains(id)) {
+                let path = self.path.join(format!("objects/{shard}/{id}"));
+                fs::remove_file(&path).map_err(file_error("delete", &path))?;
             }
             // This fails unless the directory is empty.
-            let _ = fs::remove_dir(directory);
+            let _ = fs::remove_dir(self.path.join(format!("objects/{shard}")));
         }
         Ok(())
     }

@@ -1,3 +1,6 @@
+mod comparison;
+mod damage;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -71,16 +74,27 @@ impl Fixture {
         Self::new_in("/dev/shm")
     }
 
-    fn copy_at_most(&self, bytes: usize) -> Result<CopyStatistics, CopyError> {
+    fn transfer(
+        &self,
+        origin: CopyOrigin,
+        verifies_first: bool,
+        bytes: usize,
+    ) -> Result<CopyStatistics, CopyError> {
         let (sending_end, receiving_end) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut channel = CopyChannel::new(receiving_end);
-                channel.read_origin().and_then(|origin| receive_copy(&self.store, origin, &mut channel))
+                if let Ok(PeerRequest::Copy { origin, verifies_first }) = channel.read_peer_request() {
+                    let _ = receive_copy(&self.store, origin, verifies_first, &mut channel);
+                }
             });
             let channel = CopyChannel::new(LimitedStream(sending_end, bytes));
-            send_copy(&self.source, CopyOrigin::default(), channel, &self.writers)
+            send_copy(&self.source, origin, verifies_first, channel, &self.writers)
         })
+    }
+
+    fn copy_at_most(&self, bytes: usize) -> Result<CopyStatistics, CopyError> {
+        self.transfer(CopyOrigin::default(), false, bytes)
     }
 
     fn copy(&self) -> CopyStatistics {
@@ -89,10 +103,19 @@ impl Fixture {
         self.copy_at_most(usize::MAX).unwrap()
     }
 
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Returns the damaged paths.
+    fn restore_with(&self, check: RestoreCheck) -> Vec<PathBuf> {
+        restore_copy(&self.store, &self.path("restored"), &self.path("damaged"), check, || Ok(())).unwrap()
+    }
+
     fn restore(&self) -> PathBuf {
-        let target = self.directory.path().join("restored");
-        restore_copy(&self.store, &target, || Ok(())).unwrap();
-        target
+        assert_eq!(self.restore_with(RestoreCheck::AllContent), Vec::<PathBuf>::new());
+        assert!(!self.path("damaged").exists());
+        self.path("restored")
     }
 
     /// Copies while `write` is called again and again with a counter, and passes each copy to `check`.
@@ -261,17 +284,29 @@ fn commit_that_fails_after_its_journal_is_finished_later() {
 }
 
 #[test]
-fn names_that_leave_the_directory_are_refused() {
+fn only_a_final_origin_is_stored_without_changes() {
     let fixture = Fixture::new();
-    fs::write(fixture.source.join("xx_evil"), "data").unwrap();
     fixture.copy();
-    let listing = fixture.store.object_path(fs::metadata(&fixture.source).unwrap().ino());
-    let mut bytes = fs::read(&listing).unwrap();
-    let name_offset = bytes.len() - "xx_evil\0".len();
-    bytes[name_offset..][..3].copy_from_slice(b"../");
-    fs::write(listing, bytes).unwrap();
-    let result = restore_copy(&fixture.store, &fixture.directory.path().join("restored"), || Ok(()));
-    assert!(matches!(result, Err(CopyError::Damaged(_))) && !fixture.directory.path().join("evil").exists());
+    let store_origin = |origin: &CopyOrigin| {
+        fixture.transfer(origin.clone(), false, usize::MAX).unwrap();
+        fixture.store.read_info().unwrap().unwrap().origin
+    };
+    let origin = CopyOrigin { history: vec![1], ..CopyOrigin::default() };
+    assert_eq!(store_origin(&origin), CopyOrigin::default());
+    for origin in [CopyOrigin { is_final: true, ..origin.clone() }, CopyOrigin { epoch: 1, ..origin }] {
+        assert_eq!(store_origin(&origin), origin);
+    }
+}
+
+#[test]
+fn description_is_sent_or_refused() {
+    let (asking_end, answering_end) = UnixStream::pair().unwrap();
+    let (mut asking, mut answering) = (CopyChannel::new(asking_end), CopyChannel::new(answering_end));
+    answering.send_description(vec![1, 2]).unwrap();
+    answering.refuse("no such volume".to_owned()).unwrap();
+    assert_eq!(asking.request_description("a").unwrap(), [1, 2]);
+    assert!(matches!(asking.request_description("b"), Err(CopyError::Refused(_))));
+    assert_eq!(answering.read_peer_request().unwrap(), PeerRequest::Describe("a".to_owned()));
 }
 
 fn read_counter(path: &Path, offset: u64) -> u64 {

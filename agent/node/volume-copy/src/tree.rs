@@ -50,6 +50,11 @@ impl SourceTree {
 
     /// Returns `None` if the path no longer leads to this inode.
     pub(crate) fn open_entry(&self, path: &Path, inode: u64) -> io::Result<Option<TreeEntry>> {
+        Ok(self.open_path(path)?.filter(|entry| entry.status.stx_ino == inode))
+    }
+
+    /// Returns `None` if the path does not exist, leaves the tree, or leads through a symbolic link.
+    pub(crate) fn open_path(&self, path: &Path) -> io::Result<Option<TreeEntry>> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         let handle = match rustix::fs::openat2(&self.root, path, flags, Mode::empty(), resolve) {
@@ -57,7 +62,7 @@ impl SourceTree {
             handle => handle?,
         };
         let status = read_status(&handle, c"")?;
-        Ok((status.stx_ino == inode).then_some(TreeEntry { handle, status }))
+        Ok(Some(TreeEntry { handle, status }))
     }
 
     /// Visits each name in the tree, and each directory before its content.
@@ -83,6 +88,10 @@ impl SourceTree {
 impl TreeEntry {
     fn handle_path(&self) -> String {
         format!("/proc/self/fd/{}", self.handle.as_raw_fd())
+    }
+
+    pub(crate) fn read_current_status(&self) -> io::Result<Statx> {
+        Ok(read_status(&self.handle, c"")?)
     }
 
     /// Opens a regular file or a directory. Returns `None` for other types.

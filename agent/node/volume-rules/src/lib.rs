@@ -1,375 +1,46 @@
-//! Copies, moves and size limits of the volumes that Bramble provisions. Users ask for them in a class or a claim. A
-//! controller records them in annotations of the PersistentVolume, on which the nodes act.
+//! Every decision about the data of local volumes, without I/O. The leader, the nodes and `kube-config volume` call it.
+//!
+//! Each directory and each copy has a [`DataHistory`], which tells which data continues which. A node changes its data
+//! only through a [`VolumeKeeper`]. The leader takes the volumes of an application through a [`VolumeTransfer`], whose
+//! state is an annotation of their PersistentVolumes. Each step can be repeated after a power cut.
+//!
+//! The module `simulation` runs this code with random faults.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::time::Duration;
-
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
-pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
-use resources::rules::storage::{is_local_provisioner, storage_bytes};
-use resources::values::time::parse_go_duration;
-use serde::{Deserialize, Serialize};
-
-/// Of a claim, and of its volume.
-pub const COPY_INTERVAL_ANNOTATION: &str = "bramble.io/copy-interval";
-/// Of a claim, and of its volume.
-pub const COPY_NODE_ANNOTATION: &str = "bramble.io/copy-node";
-pub const RECOVER_AFTER_ANNOTATION: &str = "bramble.io/recover-after";
-pub const ENFORCE_SIZE_ANNOTATION: &str = "bramble.io/enforce-size";
-/// A [`VolumeTransfer`] as JSON.
-pub const TRANSFER_ANNOTATION: &str = "bramble.io/transfer";
-/// See [`initial_revision`].
-pub const INITIAL_REVISION_ANNOTATION: &str = "bramble.io/initial-revision";
-/// Why the last transfer was given up, or why the new node cannot take over.
-pub const TRANSFER_ERROR_ANNOTATION: &str = "bramble.io/transfer-error";
-pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
-/// The reason in the status of a Released volume if its claim was deleted in this cluster.
-pub const CLAIM_DELETED_REASON: &str = "ClaimDeleted";
-
-const COPY_INTERVAL_PARAMETER: &str = "copyInterval";
-const COPY_NODE_PARAMETER: &str = "copyNode";
-const ENFORCE_SIZE_PARAMETER: &str = "enforceSize";
-pub const CLASS_PARAMETERS: [&str; 3] =
-    [COPY_INTERVAL_PARAMETER, COPY_NODE_PARAMETER, ENFORCE_SIZE_PARAMETER];
-const CLAIM_ANNOTATIONS: [&str; 3] =
-    [COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, RECOVER_AFTER_ANNOTATION];
-/// Annotations of a claim that begin like this are meant as settings.
-const SETTING_PREFIXES: [&str; 3] = ["bramble.io/copy", "bramble.io/recover", "bramble.io/enforce"];
-const MIN_DURATION: Duration = Duration::from_secs(5);
-const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
-
-/// The text is shown in an event of the claim.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum VolumeSettingsError {
-    #[error("{name} is {value:?}, but must be a duration between 5s and a year, such as 10m or 24h, or off")]
-    InvalidDuration { name: &'static str, value: String },
-    #[error("{ENFORCE_SIZE_PARAMETER} is {0:?}, but must be true or false")]
-    InvalidBoolean(String),
-    #[error("the annotation {0} is not known: a claim can have {known}", known = CLAIM_ANNOTATIONS.join(", "))]
-    UnknownAnnotation(String),
-}
-
-/// What a claim and its class ask for.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct VolumeSettings {
-    pub copy_interval: Option<Duration>,
-    pub copy_node: Option<String>,
-    pub recover_after: Option<Duration>,
-    pub enforces_size: bool,
-    /// A setting that has no effect, because there are no copies.
-    pub unused_setting: Option<&'static str>,
-}
-
-/// Returns the revision of a volume before it was first annotated for copies or a transfer. A node compares it with the
-/// revision at which it joined, to tell a new volume from one that was on an earlier card.
-pub fn initial_revision(volume: &PersistentVolume) -> u64 {
-    let annotation = find_value(volume.metadata.annotations.as_ref(), INITIAL_REVISION_ANNOTATION);
-    let text = annotation.map(|(_, value)| value).or(volume.metadata.resource_version.as_deref());
-    text.and_then(|text| text.parse().ok()).unwrap_or(0)
-}
-
-fn find_value<'a>(
-    map: Option<&'a BTreeMap<String, String>>,
-    key: &'static str,
-) -> Option<(&'static str, &'a str)> {
-    Some((key, map?.get(key)?.trim()))
-}
-
-fn parse_duration(setting: Option<(&'static str, &str)>) -> Result<Option<Duration>, VolumeSettingsError> {
-    let Some((name, value)) = setting.filter(|(_, value)| *value != "off") else { return Ok(None) };
-    let duration = parse_go_duration(value).and_then(|duration| Duration::try_from(duration).ok());
-    let duration = duration.filter(|duration| (MIN_DURATION..=MAX_DURATION).contains(duration));
-    duration.map(Some).ok_or_else(|| VolumeSettingsError::InvalidDuration { name, value: value.to_owned() })
-}
-
-/// Returns the annotations of a claim that are meant as settings of a local volume.
-pub fn list_setting_annotations(claim: &PersistentVolumeClaim) -> impl Iterator<Item = &str> {
-    let names = claim.metadata.annotations.iter().flatten().map(|(name, _)| name.as_str());
-    names.filter(|name| SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
-}
-
-impl VolumeSettings {
-    pub fn parse(
-        claim: &PersistentVolumeClaim,
-        class: Option<&StorageClass>,
-    ) -> Result<Self, VolumeSettingsError> {
-        if let Some(name) = list_setting_annotations(claim).find(|name| !CLAIM_ANNOTATIONS.contains(name)) {
-            return Err(VolumeSettingsError::UnknownAnnotation(name.to_owned()));
-        }
-        let annotation = |name| find_value(claim.metadata.annotations.as_ref(), name);
-        let parameter = |name| find_value(class.and_then(|class| class.parameters.as_ref()), name);
-        let copy_node = annotation(COPY_NODE_ANNOTATION).or(parameter(COPY_NODE_PARAMETER));
-        let interval = annotation(COPY_INTERVAL_ANNOTATION).or(parameter(COPY_INTERVAL_PARAMETER));
-        let copy_interval = parse_duration(interval)?;
-        // A claim may switch off the copies of its class.
-        let settings_for_copies = [
-            annotation(RECOVER_AFTER_ANNOTATION).filter(|(_, value)| *value != "off"),
-            annotation(COPY_NODE_ANNOTATION),
-            copy_node.filter(|_| interval.is_none()),
-        ];
-        let unused_setting = settings_for_copies.into_iter().flatten().find(|_| copy_interval.is_none());
-        Ok(Self {
-            copy_interval,
-            unused_setting: unused_setting.map(|(name, _)| name),
-            copy_node: copy_node.map(|(_, node)| node.to_owned()),
-            recover_after: Self::parse_recover_after(claim)?,
-            enforces_size: match parameter(ENFORCE_SIZE_PARAMETER) {
-                None => false,
-                Some((_, value)) => {
-                    value.parse().map_err(|_| VolumeSettingsError::InvalidBoolean(value.to_owned()))?
-                }
-            },
-        })
-    }
-
-    /// Reads only the time after which the volume is recovered, so that the other settings may be invalid.
-    pub fn parse_recover_after(
-        claim: &PersistentVolumeClaim,
-    ) -> Result<Option<Duration>, VolumeSettingsError> {
-        parse_duration(find_value(claim.metadata.annotations.as_ref(), RECOVER_AFTER_ANNOTATION))
-    }
-}
-
-/// A move goes through `Copy`, `Stop`, `Activate` and `Release`, and a recovery through `Recover` and `Activate`. The
-/// write that begins `Activate` also changes the volume's node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransferStep {
-    /// The old node sends a copy while the pods run.
-    Copy,
-    /// No pod may start. When all have ended, the old node sends the last changes.
-    Stop,
-    /// The new node confirms that it has a copy.
-    Recover,
-    /// The new node turns its copy into the volume's directory.
-    Activate,
-    /// The old node deletes its directory.
-    Release,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct VolumeTransfer {
-    /// Distinguishes attempts.
-    pub id: String,
-    pub step: TransferStep,
-    /// The new node.
-    pub node: String,
-    /// Set once a move has changed the volume's node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved_from: Option<VolumePlacement>,
-}
-
-impl VolumeTransfer {
-    pub fn to_annotation(&self) -> String {
-        serde_json::json!(self).to_string()
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumePlacement {
-    pub node: String,
-    /// Grows whenever the volume changes its node. Data of a lower epoch is older.
-    pub epoch: u64,
-}
-
-/// A node's response to `POST /volumes/NAME/transfer`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransferProgress {
-    Running,
-    Done,
-    Failed(String),
-}
-
-/// A volume that Bramble has provisioned.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalVolume {
-    pub name: String,
-    pub path: PathBuf,
-    pub placement: VolumePlacement,
-    pub copy_interval: Option<Duration>,
-    pub copy_node: Option<String>,
-    pub size_limit: Option<u64>,
-    pub transfer: Option<VolumeTransfer>,
-}
-
-impl LocalVolume {
-    /// Returns `None` for other volumes.
-    pub fn parse(volume: &PersistentVolume) -> Option<Self> {
-        let annotation = |name| find_value(volume.metadata.annotations.as_ref(), name);
-        let value = |name| annotation(name).map(|(_, value)| value);
-        let name = volume.metadata.name.clone().filter(|name| name.starts_with("pvc-"))?;
-        let spec = volume
-            .spec
-            .as_ref()
-            .filter(|_| value(PROVISIONED_BY_ANNOTATION).is_some_and(is_local_provisioner))?;
-        let terms = &spec.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms;
-        let requirements = terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
-        let node =
-            requirements.filter(|r| r.key == HOSTNAME_LABEL).find_map(|r| r.values.as_ref()?.first())?;
-        let epoch = value(EPOCH_ANNOTATION).and_then(|text| text.parse().ok()).unwrap_or(0);
-        Some(Self {
-            name,
-            path: spec.local.as_ref()?.path.clone().into(),
-            placement: VolumePlacement { node: node.clone(), epoch },
-            copy_interval: parse_duration(annotation(COPY_INTERVAL_ANNOTATION)).ok().flatten(),
-            copy_node: value(COPY_NODE_ANNOTATION).map(str::to_owned),
-            size_limit: value(ENFORCE_SIZE_ANNOTATION)
-                .map(|_| storage_bytes(spec.capacity.as_ref()).unsigned_abs()),
-            transfer: value(TRANSFER_ANNOTATION).and_then(|text| serde_json::from_str(text).ok()),
-        })
-    }
-
-    /// Returns the previous placement while its node has all data of a move that the new node has not confirmed.
-    pub fn unconfirmed_move(&self) -> Option<&VolumePlacement> {
-        self.transfer.as_ref().filter(|transfer| transfer.step == TransferStep::Activate)?.moved_from.as_ref()
-    }
-
-    /// Whether no pod may begin to use the volume.
-    pub fn is_stopped(&self) -> bool {
-        self.transfer.as_ref().is_some_and(|transfer| transfer.step == TransferStep::Stop)
-    }
-}
-
-/// Data of a volume on a node. `GET /volumes` returns all of it, with sizes if the query is `usage=true`.
-/// `GET /volumes/NAME/copy` returns a complete copy or `null`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct StoredVolume {
-    pub volume: String,
-    pub path: PathBuf,
-    pub kind: StoredVolumeKind,
-    pub used_bytes: Option<u64>,
-    /// Why the last copy was not made.
-    pub problem: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StoredVolumeKind {
-    /// It has no epoch if it was never copied, or was restored from a backup.
-    Directory {
-        epoch: Option<u64>,
-    },
-    /// A directory that was put aside when the volume came back with newer data.
-    Replaced,
-    Copy {
-        epoch: u64,
-        age_seconds: u64,
-    },
-    IncompleteCopy,
-}
-
-/// Returns the node that has the newest complete copy, and the copy's age in seconds.
-pub fn find_newest_copy<'a>(
-    data: impl IntoIterator<Item = (&'a str, StoredVolumeKind)>,
-) -> Option<(&'a str, u64)> {
-    let copies = data.into_iter().filter_map(|(node, kind)| match kind {
-        StoredVolumeKind::Copy { epoch, age_seconds } => Some((Reverse(epoch), age_seconds, node)),
-        _ => None,
-    });
-    copies.min().map(|(_, age, node)| (node, age))
-}
-
-/// Chooses a node for the copy of a volume on `own_node`, where the volume's pods can also run. It is the same for all
-/// volumes of a node, because a pod needs its volumes together: one of `preferred_nodes` if possible.
-pub fn choose_copy_node<'a>(
-    own_node: &str,
-    nodes: &[&'a Node],
-    preferred_nodes: &[String],
-) -> Option<&'a str> {
-    let name = |node: &'a Node| node.metadata.name.as_deref().unwrap_or_default();
-    let architecture = |node: &'a Node| node.metadata.labels.as_ref()?.get("kubernetes.io/arch");
-    let own_architecture =
-        nodes.iter().find(|node| name(node) == own_node).and_then(|node| architecture(node));
-    let accepts_pods = |node: &Node| {
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-            && taints.all(|taint| taint.effect == "PreferNoSchedule")
-    };
-    let candidates = nodes.iter().copied().filter(|node| name(node) != own_node && accepts_pods(node));
-    let rank = |node: &&'a Node| {
-        let is_preferred = preferred_nodes.iter().any(|preferred| preferred == name(node));
-        // The next name in the alphabet spreads the copies over the nodes.
-        (!is_preferred, architecture(node) != own_architecture, name(node) < own_node, name(node))
-    };
-    candidates.min_by_key(rank).map(name)
-}
-
+mod history;
 #[cfg(test)]
-mod tests {
-    use serde_json::{Value, from_value, json};
+mod injected_bugs;
+mod keeper;
+mod leader;
+mod new_volumes;
+mod recovery;
+mod settings;
+#[cfg(test)]
+mod simulation;
+mod stored;
+mod transfer;
+mod volume;
 
-    use super::*;
-
-    fn parse(annotations: Value, parameters: Value) -> Result<VolumeSettings, String> {
-        let claim = from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
-        let class = from_value(json!({"metadata": {}, "provisioner": "", "parameters": parameters})).unwrap();
-        VolumeSettings::parse(&claim, Some(&class)).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn claim_overrides_its_class() {
-        let class = json!({"copyInterval": "1h", "enforceSize": "true"});
-        let interval =
-            |annotations| parse(annotations, class.clone()).unwrap().copy_interval.map(|time| time.as_secs());
-        assert_eq!(interval(json!({})), Some(3600));
-        assert_eq!(interval(json!({COPY_INTERVAL_ANNOTATION: " 1m30s\n"})), Some(90));
-        assert_eq!(interval(json!({COPY_INTERVAL_ANNOTATION: "off"})), None);
-        assert!(parse(json!({}), class).unwrap().enforces_size);
-    }
-
-    #[test]
-    fn mistakes_are_named() {
-        for (annotations, parameters, expected) in [
-            (json!({COPY_INTERVAL_ANNOTATION: "5"}), json!({}), "must be a duration"),
-            (json!({}), json!({"copyInterval": "-1h"}), "copyInterval is \"-1h\""),
-            (json!({"bramble.io/copy-intervall": "1h"}), json!({}), "is not known"),
-            (json!({}), json!({"enforceSize": "yes"}), "true or false"),
-        ] {
-            assert!(parse(annotations, parameters).unwrap_err().contains(expected), "{expected}");
-        }
-    }
-
-    #[test]
-    fn settings_that_need_copies_are_reported() {
-        let unused = |annotations, parameters| parse(annotations, parameters).unwrap().unused_setting;
-        let off = json!({RECOVER_AFTER_ANNOTATION: "5m", COPY_INTERVAL_ANNOTATION: "off"});
-        assert_eq!(unused(off, json!({})), Some(RECOVER_AFTER_ANNOTATION));
-        assert_eq!(unused(json!({}), json!({"copyNode": "a"})), Some("copyNode"));
-        let class = json!({"copyNode": "a", "copyInterval": "1h"});
-        assert_eq!(unused(json!({COPY_INTERVAL_ANNOTATION: "off"}), class.clone()), None);
-        assert_eq!(unused(json!({RECOVER_AFTER_ANNOTATION: "5m"}), class), None);
-    }
-
-    #[test]
-    fn epoch_of_a_copy_counts_more_than_its_age() {
-        let copy = |node, epoch, age_seconds| (node, StoredVolumeKind::Copy { epoch, age_seconds });
-        let data =
-            [copy("a", 0, 1), copy("b", 7, 90), copy("c", 7, 60), ("d", StoredVolumeKind::IncompleteCopy)];
-        assert_eq!(find_newest_copy(data), Some(("c", 60)));
-    }
-
-    #[test]
-    fn copy_goes_to_the_next_node_that_can_run_the_pods() {
-        let node = |name: &str, architecture: &str, ready: &str| -> Node {
-            let metadata = json!({"name": name, "labels": {"kubernetes.io/arch": architecture}});
-            from_value(
-                json!({"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": ready}]}}),
-            )
-            .unwrap()
-        };
-        let nodes = [
-            node("a", "arm64", "True"),
-            node("b", "arm64", "True"),
-            node("c", "arm", "True"),
-            node("d", "arm64", "Unknown"),
-        ];
-        let nodes: Vec<&Node> = nodes.iter().collect();
-        assert_eq!(["a", "b", "c"].map(|own| choose_copy_node(own, &nodes, &[]).unwrap()), ["b", "a", "a"]);
-        assert_eq!(choose_copy_node("a", &nodes, &["c".to_owned(), "d".to_owned()]), Some("c"));
-        assert_eq!(choose_copy_node("a", &nodes[..1], &[]), None);
-    }
-}
+pub use history::DataHistory;
+pub use keeper::{
+    DirectoryRecord, DirectoryState, SnapshotCounter, VolumeKeeper, VolumeRefusal, VolumeStorage,
+};
+pub use leader::{LeaderAction, StepRequest, TransferCluster, VolumeChange, continue_transfer};
+pub use new_volumes::{RecordsStart, VolumePriorUse};
+pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, new_recovery};
+pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
+pub use settings::{
+    CLASS_PARAMETERS, COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, ENFORCE_SIZE_ANNOTATION,
+    RECOVER_AFTER_ANNOTATION, VolumeSettings, VolumeSettingsError, choose_copy_node,
+    list_setting_annotations,
+};
+pub use stored::{
+    CONFIRMATION_RECORD_INTERVAL, DataDetails, NodeData, StoredVolume, StoredVolumeKind, find_newest_copy,
+};
+pub use transfer::{
+    StepReport, TransferKind, TransferProgress, TransferStep, TransferredVolume, VolumePlacement,
+    VolumeTransfer,
+};
+pub use volume::{
+    CLAIM_DELETED_REASON, HOSTNAME_LABEL, INITIAL_REVISION_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION,
+    initial_revision,
+};

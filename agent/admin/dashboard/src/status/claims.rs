@@ -108,7 +108,12 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     });
     let newest_copy = find_newest_copy(stored_data.iter().map(|(node, stored)| (*node, stored.kind)));
     let copy_node = volume.map(|volume| volume.copy_node_name.as_str()).filter(|name| !name.is_empty());
-    let problem = directory.and_then(|stored| stored.problem.as_deref());
+    let mut details = stored_data
+        .iter()
+        .filter(|(node, _)| Some(*node) == copy_node)
+        .flat_map(|(_, stored)| &stored.details);
+    let damage = details.any(|details| details.damaged_files > 0).then_some("the copy has damaged files");
+    let problem = directory.and_then(|stored| stored.problem.as_deref()).or(damage);
     ClaimSummary {
         row: row.clone(),
         node_name: sanitize_name(local_node.or(mount.map(|(node, _)| node)).unwrap_or_default()),

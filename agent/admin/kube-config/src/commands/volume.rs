@@ -1,4 +1,4 @@
-//! `kube-config volume`: lists, moves and recovers the volumes of the class `local-path`.
+//! `kube-config volume`: lists, verifies, moves and recovers the volumes of the class `local-path`.
 
 use std::io::{self, IsTerminal};
 use std::path::Path;
@@ -31,11 +31,26 @@ pub(crate) enum VolumeSubcommand {
         /// The name of the new node.
         node: String,
     },
+    /// Cancel a move or a recovery, unless the volume already belongs to its new node.
+    Cancel {
+        /// NAMESPACE/NAME, or the name of a claim in the namespace default.
+        #[arg(value_parser = parse_claim)]
+        claim: ClaimName,
+    },
     /// Continue with the newest copy of a volume whose node is lost.
     Recover {
         /// NAMESPACE/NAME, or the name of a claim in the namespace default.
         #[arg(value_parser = parse_claim)]
         claim: ClaimName,
+        /// Continue with the data on this node, even if other data is newer. NODE/copy and NODE/directory choose if it has both.
+        #[arg(long, value_name = "NODE")]
+        from: Option<String>,
+    },
+    /// Read back the copy of a volume, or all copies, and repair damaged files.
+    Verify {
+        /// NAMESPACE/NAME, or the name of a claim in the namespace default.
+        #[arg(value_parser = parse_claim)]
+        claim: Option<ClaimName>,
     },
 }
 
@@ -55,7 +70,11 @@ pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool
         VolumeSubcommand::Move { claim, node } => {
             VolumeRequest::Move { claim: claim.clone(), node: node.clone() }
         }
-        VolumeSubcommand::Recover { claim } => VolumeRequest::Recover { claim: claim.clone() },
+        VolumeSubcommand::Cancel { claim } => VolumeRequest::Cancel { claim: claim.clone() },
+        VolumeSubcommand::Recover { claim, from } => {
+            VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
+        }
+        VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },
     };
     let result = post_to_agent(socket, ROUTE, &request).await?;
     match command {
@@ -122,16 +141,24 @@ fn format_list(list: &VolumeList) -> Vec<String> {
             None if list.silent_nodes.contains(&copy.node) => format!("{}, unknown", copy.node),
             None => format!("{}, none yet", copy.node),
         });
+        let verification = volume.copy.as_ref().filter(|copy| copy.age_seconds.is_some()).map(|copy| {
+            match copy.verified_seconds {
+                _ if copy.damaged_files > 0 => "damaged".to_owned(),
+                Some(age) => format!("{} ago", format_human_duration(age.cast_signed())),
+                None => "not yet".to_owned(),
+            }
+        });
         [
             volume.claim.to_string(),
             volume.node.clone(),
             format_usage(volume.used_bytes),
             if volume.is_size_enforced { format_size(volume.size_bytes) } else { "-".to_owned() },
             copy.unwrap_or_else(|| "-".to_owned()),
+            verification.unwrap_or_else(|| "-".to_owned()),
             volume.problem.clone().unwrap_or_default(),
         ]
     };
-    let header = ["CLAIM", "NODE", "USED", "LIMIT", "COPY", "PROBLEM"].map(str::to_owned);
+    let header = ["CLAIM", "NODE", "USED", "LIMIT", "COPY", "VERIFIED", "PROBLEM"].map(str::to_owned);
     let mut lines = align_columns([header].into_iter().chain(list.volumes.iter().map(format_row)));
     if !list.other_data.is_empty() {
         lines.extend(["", "Other data, which stays until you delete it on its node:"].map(str::to_owned));

@@ -168,7 +168,6 @@ impl NodeStarter<'_> {
     /// Returns the routes for the kubelet's port.
     fn start_volume_copies(&self, kubelet: &Kubelet) -> Arc<local_volumes::VolumeCopyService> {
         let service = local_volumes::VolumeCopyService::new(
-            self.state.member.name.clone(),
             kubelet.local_volumes(),
             self.client.clone(),
             Box::new(MemberConnector(self.plane.members.clone())),
@@ -324,6 +323,12 @@ impl NodeStarter<'_> {
         Ok(kubelet::KubeletConfig {
             node_name: self.state.member.name.clone(),
             hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            volume_identity: local_volumes::NodeIdentity {
+                node_name: self.state.member.name.clone(),
+                cluster_id: self.state.cluster_id.clone(),
+                incarnation: self.state.incarnation,
+                member_id: self.state.member.id,
+            },
             addresses: self.state.member.addresses.clone(),
             state_dir: self.config.data_dir.clone(),
             cgroup_root: self.config.cgroup_root.clone(),

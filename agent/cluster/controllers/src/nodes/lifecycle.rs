@@ -7,7 +7,7 @@
 //!
 //! Only pods that another node can take are evicted within seconds. All others stay as long as upstream.
 
-mod replacement;
+pub(crate) mod replacement;
 
 use std::time::Duration;
 

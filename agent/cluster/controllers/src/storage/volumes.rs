@@ -11,6 +11,7 @@
 //! Each reconcile takes one step, and its writes cause the next reconcile. If the class waits for the first
 //! consumer, the scheduler chooses the volume together with the node.
 
+mod automatic_recovery;
 pub(crate) mod copies;
 mod local_path;
 mod protection;

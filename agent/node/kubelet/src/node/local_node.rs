@@ -112,7 +112,7 @@ impl LocalNode {
                 sources.clone(),
             )),
             devices: DeviceManager::new(&config.state_dir, config.devices.clone()),
-            local_volumes: LocalVolumes::new(&config.state_dir),
+            local_volumes: LocalVolumes::with_identity(&config.state_dir, config.volume_identity.clone()),
             config: Arc::new(config),
             sources,
             client,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use csi::PodVolume;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, PersistentVolumeSpec, Pod};
-use local_volumes::VolumeHistory;
+use local_volumes::{LocalVolumeError, LocalVolumes, VolumePriorUse};
 use sys::is_mount_point;
 
 use super::host_path::set_up_host_path;
@@ -56,7 +56,7 @@ impl VolumeMounter<'_> {
         if let Some(volume) = PodVolume::persistent(self.pod, name, &volume) {
             return self.mount_csi_volume(&volume, name).await;
         }
-        let history = VolumeHistory::new(&volume, self.pod);
+        let prior_use = VolumePriorUse::new(&volume, self.pod);
         let spec = volume.spec.clone().unwrap_or_default();
         if let Some(node_names) =
             required_node_names(&spec).filter(|nodes| !nodes.iter().any(|node| node == self.node_name))
@@ -81,10 +81,13 @@ impl VolumeMounter<'_> {
                 // An ephemeral volume needs no record, because the status of its only pod tells whether it was used.
                 let needs_record = owner.is_none();
                 let prepare = move || {
-                    volumes.prepare_mount(&object, &directory, history)?;
+                    volumes.prepare_mount(&object, &directory, prior_use)?;
                     if needs_record { volumes.directories.record_directory(&directory) } else { Ok(()) }
                 };
                 sys::run_file_operation(&path, prepare).await.map_err(file_error)??;
+                if linked_path.is_none() && LocalVolumes::needs_deleted_pods_to_end(&volume) {
+                    self.check_no_deleted_pod_uses(&path).await?;
+                }
                 // The link is created last. If it exists, the pod's containers may have changed the files
                 // already, so their group stays.
                 if !read_only && !is_block && linked_path.as_ref() != Some(&path) {
@@ -107,12 +110,26 @@ impl VolumeMounter<'_> {
                 }
             },
         };
-        self.link_volume(name, path, options).await?;
-        let result = self.local_volumes.check_not_moving(&volume);
+        self.link_volume(name, path.clone(), options).await?;
+        let volumes = self.local_volumes.clone();
+        let result = sys::run_blocking(move || volumes.finish_mount(&volume, &path)).await;
         if result.is_err() && linked_path.is_none() {
             tokio::fs::remove_file(link).await?;
         }
         Ok(result?)
+    }
+
+    /// Asks the API, because the kubelet's watch can report a new pod before the deletion of the previous one.
+    async fn check_no_deleted_pod_uses(&self, path: &Path) -> Result<(), VolumeError> {
+        let (directories, path) = (self.local_volumes.directories.clone(), path.to_owned());
+        let pod_dirs: Vec<PathBuf> = sys::run_blocking(move || directories.pods_using(&path).collect()).await;
+        if pod_dirs.is_empty() {
+            return Ok(());
+        }
+        let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
+        let uids = self.sources.list_undeleted_pod_uids(namespace, self.node_name).await?;
+        let is_undeleted = |dir: &PathBuf| uids.iter().any(|uid| dir.ends_with(uid));
+        if pod_dirs.iter().all(is_undeleted) { Ok(()) } else { Err(LocalVolumeError::PreviousPodRuns.into()) }
     }
 
     pub(super) async fn mount_csi_volume(

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
 };
 use kube_core::Resource;
+use kube_core::params::ListParams;
 use parking_lot::Mutex;
 use resources::rules::storage::{ClaimNotOwnedByPod, bound_volume_name, check_claim_belongs_to_pod};
 use serde::de::DeserializeOwned;
@@ -76,6 +77,11 @@ pub trait ObjectSources: Send + Sync {
         claim: &str,
         owner: Option<&Pod>,
     ) -> Result<PersistentVolume, ObjectReadError>;
+    async fn list_undeleted_pod_uids(
+        &self,
+        namespace: &str,
+        node: &str,
+    ) -> Result<Vec<String>, ObjectReadError>;
     /// Yields an item for the object's current state and whenever the object is created, changed or deleted.
     fn watch_changes(&self, namespace: &str, source: &ConfigObject) -> BoxStream<'static, ()>;
 }
@@ -359,6 +365,19 @@ impl ObjectSources for ApiObjectSources {
             .await
             .map_err(unavailable_error)?
             .ok_or_else(|| not_found_error(": its volume was"))
+    }
+
+    async fn list_undeleted_pod_uids(
+        &self,
+        namespace: &str,
+        node: &str,
+    ) -> Result<Vec<String>, ObjectReadError> {
+        let parameters = ListParams::default().fields(&format!("spec.nodeName={node}"));
+        let pods = ResourceApi::<Pod>::namespaced(self.client.clone(), namespace).list(&parameters).await;
+        let pods =
+            pods.map_err(|source| ObjectReadError::Unavailable { object: "pods".to_owned(), source })?;
+        let undeleted_pods = pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        Ok(undeleted_pods.filter_map(|pod| pod.metadata.uid).collect())
     }
 
     async fn get_service_account_token(

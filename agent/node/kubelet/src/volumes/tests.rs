@@ -35,6 +35,9 @@ impl ObjectSources for FakeObjectSources {
     async fn get_secret(&self, namespace: &str, name: &str) -> Result<ObjectData, ObjectReadError> {
         self.get_config_map(namespace, name).await
     }
+    async fn list_undeleted_pod_uids(&self, _: &str, _: &str) -> Result<Vec<String>, ObjectReadError> {
+        Ok(Vec::new())
+    }
     async fn get_claimed_volume(
         &self,
         _: &str,

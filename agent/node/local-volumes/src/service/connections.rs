@@ -1,7 +1,9 @@
-//! Sends and receives copies. Each has a thread of low priority, which a socket pair connects to the other node.
+//! Sends and receives copies, comparisons and histories. Each has a thread of low priority, which a socket pair connects
+//! to the other node.
 
 use std::io;
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,19 +11,19 @@ use sys::format_error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
-use volume_copy::{CopyChannel, CopyOrigin, CopyStore, receive_copy, send_copy};
-use volume_rules::{LocalVolume, TransferStep};
+use volume_copy::{CopyChannel, CopyOrigin, PeerRequest, answer_comparison, receive_copy, send_copy};
+use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolume, TransferStep};
 
-use super::{VolumeCopyService, spawn_task};
+use super::{VolumeCopyService, run_in_background, spawn_task};
 use crate::error::LocalVolumeError;
 use crate::pause::PodsOfVolume;
-use crate::{handover, quota};
+use crate::quota;
+use crate::storage::{history_of_copy, origin_of_copy};
 
 /// A node can read a large unchanged file for this long without sending. The connection notices lost nodes sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
 const MAX_INCOMING_COPIES: usize = 16;
-const THREAD_NAME: &str = "volume-copy";
 
 pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
@@ -38,6 +40,18 @@ pub trait VolumePeers: Send + Sync {
     async fn connect(&self, node: &str) -> io::Result<Box<dyn PeerStream>>;
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CopyPurpose {
+    Update,
+    /// The other node records the snapshot also if nothing has changed. The copy of a move that was given up would
+    /// otherwise count as newer.
+    FirstUpdate,
+    /// The other node reads back its whole copy first, and gets the damaged parts again.
+    Repair,
+    /// The last changes of a move.
+    Handover,
+}
+
 /// When the task is dropped, the channel fails, which ends the thread that uses it.
 fn relay_to_thread(mut stream: Box<dyn PeerStream>) -> io::Result<(CopyChannel, AbortOnDropHandle<()>)> {
     let (blocking_end, task_end) = UnixStream::pair()?;
@@ -52,118 +66,189 @@ fn relay_to_thread(mut stream: Box<dyn PeerStream>) -> io::Result<(CopyChannel, 
     Ok((CopyChannel::new(blocking_end), spawn_task(relay)))
 }
 
+/// Tells the other node why its request is refused.
+fn refuse_on_error<T>(
+    channel: &mut CopyChannel,
+    result: Result<T, LocalVolumeError>,
+) -> Result<T, LocalVolumeError> {
+    if let Err(error) = &result {
+        channel.refuse(format_error_chain(error))?;
+    }
+    result
+}
+
 impl VolumeCopyService {
+    /// Runs `run` in a thread. Dropping the future closes the channel.
+    pub(super) async fn run_with_channel<T: Send + 'static>(
+        &self,
+        node: &str,
+        run: impl FnOnce(CopyChannel) -> Result<T, LocalVolumeError> + Send + 'static,
+    ) -> Result<T, LocalVolumeError> {
+        let stream = self.peers.connect(node).await;
+        let stream = stream.map_err(|source| LocalVolumeError::Connect { node: node.to_owned(), source })?;
+        let (channel, _relay) = relay_to_thread(stream).map_err(LocalVolumeError::Start)?;
+        run_in_background(move || run(channel)).await
+    }
+
+    /// Returns the history of the copy.
     pub(super) async fn send_volume(
         self: &Arc<Self>,
         volume: &LocalVolume,
         node: &str,
-    ) -> Result<(), LocalVolumeError> {
-        let stream = self.peers.connect(node).await;
-        let stream = stream.map_err(|source| LocalVolumeError::Connect { node: node.to_owned(), source })?;
-        let (channel, _relay) = relay_to_thread(stream).map_err(LocalVolumeError::Start)?;
+        purpose: CopyPurpose,
+    ) -> Result<DataHistory, LocalVolumeError> {
         let (service, own_volume, started_at) = (self.clone(), volume.clone(), Instant::now());
-        let send = move || {
+        let send = move |channel| {
             let (volumes, path) = (&service.volumes, service.directory_of(&own_volume)?);
-            let guards = volumes.guards(&own_volume.name);
+            let (guards, is_last) = (volumes.guards(&own_volume.name), purpose == CopyPurpose::Handover);
             let _lock = guards.transfer.lock();
-            let origin = handover::origin_of_directory(&volumes.directories, &own_volume, &path)?;
+            volumes.directories.check_directory(&path)?;
+            let history =
+                volumes.with_keeper(&own_volume, &path, |keeper| keeper.begin_copy(&own_volume, is_last))?;
+            let origin =
+                origin_of_copy(&own_volume.name, &history, is_last || purpose == CopyPurpose::FirstUpdate);
             let pods =
                 PodsOfVolume { freezer: &service.freezer, directories: &volumes.directories, path: &path };
-            Ok::<_, LocalVolumeError>(send_copy(&path, origin, channel, &pods)?)
+            Ok((history, send_copy(&path, origin, purpose == CopyPurpose::Repair, channel, &pods)?))
         };
-        let statistics =
-            sys::run_at_low_priority(THREAD_NAME, send).await.map_err(LocalVolumeError::Start)??;
+        let (history, statistics) = self.run_with_channel(node, send).await?;
         let (bytes, pause_ms, took_ms) =
             (statistics.transferred_bytes, statistics.pause.as_millis(), started_at.elapsed().as_millis());
         tracing::debug!(volume = volume.name, node, bytes, pause_ms, took_ms, "copied volume");
-        Ok(())
+        Ok(history)
     }
 
-    pub(super) async fn receive_copies(self: &Arc<Self>, mut connections: mpsc::Receiver<PeerConnection>) {
+    pub(super) async fn request_data_of_node(
+        &self,
+        node: &str,
+        name: &str,
+    ) -> Result<Vec<NodeData>, LocalVolumeError> {
+        let name = name.to_owned();
+        let bytes =
+            self.run_with_channel(node, move |mut channel| Ok(channel.request_description(&name)?)).await?;
+        let entries: Vec<StoredVolume> = serde_json::from_slice(&bytes)
+            .map_err(|error| LocalVolumeError::Connect { node: node.to_owned(), source: error.into() })?;
+        Ok(entries.into_iter().map(|stored| NodeData { node: node.to_owned(), stored }).collect())
+    }
+
+    pub(super) async fn serve_peers(self: &Arc<Self>, mut connections: mpsc::Receiver<PeerConnection>) {
         let connections = futures::stream::poll_fn(|context| connections.poll_recv(context));
-        let receive = async |PeerConnection { node, stream }| {
-            if let Err(error) = self.receive_volume(&node, stream).await {
-                // The sender reports it.
-                tracing::debug!(node, error = format_error_chain(&error), "cannot receive copy");
+        let serve = async |PeerConnection { node, stream }| {
+            if let Err(error) = self.serve_peer(node.clone(), stream).await {
+                // The other node reports it.
+                tracing::debug!(node, error = format_error_chain(&error), "cannot serve request for volume");
             }
         };
         futures::StreamExt::for_each_concurrent(connections, MAX_INCOMING_COPIES, |connection| {
-            receive(connection)
+            serve(connection)
         })
         .await;
     }
 
-    async fn receive_volume(
+    async fn serve_peer(
         self: &Arc<Self>,
-        sender: &str,
+        peer: String,
         stream: Box<dyn PeerStream>,
     ) -> Result<(), LocalVolumeError> {
         let (mut channel, relay) = relay_to_thread(stream).map_err(LocalVolumeError::Start)?;
-        let read_origin = move || (channel.read_origin(), channel);
-        let (origin, mut channel) =
-            sys::run_at_low_priority(THREAD_NAME, read_origin).await.map_err(LocalVolumeError::Start)?;
-        let origin = origin?;
-        let (service, volume) = (self.clone(), self.authorize_sender(sender, &origin).await);
-        let receive = move || {
-            let guards = volume.as_ref().ok().map(|volume| service.volumes.guards(&volume.name));
-            let _lock = guards.as_ref().map(|guards| guards.transfer.lock());
-            match volume.and_then(|volume| service.open_store(&volume, &origin)) {
-                Ok(store) => {
-                    let name = origin.volume.clone();
-                    receive_copy(&store, origin, &mut channel)?;
-                    service.confirmed_copies.lock().insert(name, Instant::now());
-                    Ok(())
-                }
-                Err(error) => {
-                    channel.refuse(format_error_chain(&error)).map_err(LocalVolumeError::from).and(Err(error))
-                }
-            }
+        let (request, mut channel) =
+            run_in_background(move || Ok((channel.read_peer_request()?, channel))).await?;
+        let (PeerRequest::Copy { origin: CopyOrigin { volume: name, .. }, .. }
+        | PeerRequest::Compare(CopyOrigin { volume: name, .. })
+        | PeerRequest::Describe(name)) = &request;
+        let (service, volume) = (self.clone(), self.read_volume(name).await);
+        let serve = move || {
+            let authorized = volume.and_then(|(_, volume)| {
+                service.authorize_peer(&peer, &request, &volume)?;
+                Ok((service.directory_of(&volume)?, volume))
+            });
+            let (path, volume) = refuse_on_error(&mut channel, authorized)?;
+            service.answer_peer(request, &volume, &path, &mut channel)
         };
-        let result = sys::run_at_low_priority(THREAD_NAME, receive).await.map_err(LocalVolumeError::Start)?;
+        let result = run_in_background(serve).await;
         // The relay still has the last reply.
         let _ = tokio::time::timeout(Duration::from_secs(30), relay).await;
         result
     }
 
     /// Only a volume's node may send it, and only to the nodes that the API names.
-    async fn authorize_sender(
+    fn authorize_peer(
         &self,
-        sender: &str,
-        origin: &CopyOrigin,
-    ) -> Result<LocalVolume, LocalVolumeError> {
-        if !origin.volume.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-            return Err(LocalVolumeError::NotAssigned);
-        }
-        let (_, volume) = self.read_volume(&origin.volume).await?;
-        let expected_receiver = match &volume.transfer {
-            Some(transfer) => Some(&transfer.node)
-                .filter(|_| matches!(transfer.step, TransferStep::Copy | TransferStep::Stop)),
-            None => volume.copy_node.as_ref(),
+        peer: &str,
+        request: &PeerRequest,
+        volume: &LocalVolume,
+    ) -> Result<(), LocalVolumeError> {
+        let own_name = self.volumes.node_name();
+        let is_expected = match request {
+            PeerRequest::Copy { .. } => {
+                volume.placement.node == peer && volume.expected_receiver() == Some(own_name)
+            }
+            PeerRequest::Describe(_) => volume.placement.node == peer,
+            PeerRequest::Compare(_) => {
+                volume.placement.node == own_name
+                    && volume.transfer.as_ref().is_some_and(|transfer| transfer.step == TransferStep::Release)
+                    && volume.transferred().is_some_and(|part| part.from.node == peer)
+            }
         };
-        let is_expected = expected_receiver == Some(&self.node_name) && volume.placement.node == sender;
-        if is_expected { Ok(volume) } else { Err(LocalVolumeError::NotAssigned) }
+        if is_expected { Ok(()) } else { Err(LocalVolumeError::NotAssigned) }
     }
 
-    fn open_store(&self, volume: &LocalVolume, origin: &CopyOrigin) -> Result<CopyStore, LocalVolumeError> {
-        let directory = self.directory_of(volume)?;
-        let (store, parent) =
-            (handover::copy_store(&directory, &volume.name), directory.parent().unwrap_or(&directory));
+    fn answer_peer(
+        &self,
+        request: PeerRequest,
+        volume: &LocalVolume,
+        path: &Path,
+        channel: &mut CopyChannel,
+    ) -> Result<(), LocalVolumeError> {
+        match request {
+            PeerRequest::Copy { origin, verifies_first } => {
+                let guards = self.volumes.guards(&volume.name);
+                let _lock = guards.transfer.lock();
+                // This copy replaces the one from which a finished step has built a directory.
+                self.running_tasks.lock().remove(&volume.name);
+                let store = self.check_copy_location(volume, path).and_then(|_| {
+                    self.volumes.with_keeper(volume, path, |keeper| {
+                        keeper.accept_copy(&history_of_copy(&origin)).map(|()| keeper.storage.copy_store())
+                    })
+                });
+                let store = refuse_on_error(channel, store)?;
+                receive_copy(&store, origin, verifies_first, channel)?;
+                self.record_current_copy(&volume.name, &store);
+            }
+            PeerRequest::Compare(origin) => {
+                let history = history_of_copy(&origin);
+                refuse_on_error(
+                    channel,
+                    self.volumes.with_keeper(volume, path, |keeper| keeper.check_continues(&history)),
+                )?;
+                answer_comparison(path, channel)?;
+            }
+            PeerRequest::Describe(_) => {
+                // Data whose record is damaged may be newer.
+                let record = self.volumes.files(volume, path).record_file().read(path);
+                refuse_on_error(channel, record)?;
+                let mut entries = self.list_stored_volumes(true);
+                entries.retain(|stored| stored.volume == volume.name);
+                channel.send_description(serde_json::json!(entries).to_string().into_bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an existing directory on the disk to which the copy of a volume would be written.
+    pub(super) fn check_copy_location(
+        &self,
+        volume: &LocalVolume,
+        path: &Path,
+    ) -> Result<PathBuf, LocalVolumeError> {
+        let parent = path.parent().unwrap_or(path);
         // The copy of a large disk must not fill the card.
-        if !self.volumes.directories.is_in_default_location(&directory) && !parent.is_dir() {
+        if !self.volumes.directories.is_in_default_location(path) && !parent.is_dir() {
             return Err(LocalVolumeError::ParentMissing(parent.to_owned()));
         }
         if volume.size_limit.is_some() && !quota::has_project_quotas(parent) {
             return Err(LocalVolumeError::NoProjectQuotas(parent.to_owned()));
         }
-        // This node may have got the volume while the transfer waited for its lock.
-        if handover::has_newer_directory(&self.volumes.directories, origin, &directory)? {
-            return Err(LocalVolumeError::CopyIsNewer(directory));
-        }
-        match store.read_info()? {
-            Some(info) if !handover::may_replace_copy(origin, &info.origin) => {
-                Err(LocalVolumeError::CopyIsNewer(store.path().to_owned()))
-            }
-            _ => Ok(store),
-        }
+        Ok(parent.ancestors().find(|directory| directory.is_dir()).unwrap_or(parent).to_owned())
     }
 }

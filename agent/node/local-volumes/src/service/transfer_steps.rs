@@ -1,115 +1,81 @@
-//! Does this node's part of a step of a move or a recovery. The leader repeats its request until that has ended.
+//! Does this node's part of a step of a move or a recovery.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State};
-use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
-use volume_copy::CopyError;
-use volume_rules::{LocalVolume, TransferProgress, TransferStep, VolumeTransfer};
+use axum::extract::{self, State};
+use volume_copy::{CopyChannel, CopyError, measure_available_bytes, send_comparison};
+use volume_rules::{LocalVolume, StepReport, TransferProgress, TransferStep, VolumeTransfer};
 
-use super::{VolumeCopyService, spawn_task};
-use crate::error::LocalVolumeError;
+use super::VolumeCopyService;
+use super::connections::CopyPurpose;
+use super::running_tasks::TaskIdentity;
+use crate::error::{LocalVolumeError, file_error};
+use crate::storage::{origin_of_copy, quote_paths, summarize_names};
+use crate::usage::measure_directory;
 
-/// How long a request waits for the end of the step.
-const RESPONSE_DELAY: Duration = Duration::from_secs(1);
 /// The kubelet removes the files of a pod shortly after the API has lost it, or after a grace period if it was deleted by
 /// force.
 const POD_END_TIMEOUT: Duration = Duration::from_secs(120);
-/// The leader repeats an activation without end, and each attempt writes to the card.
-const FAILED_ACTIVATION_DELAY: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-
-pub(super) struct RunningStep {
-    transfer: VolumeTransfer,
-    progress: watch::Receiver<TransferProgress>,
-    task: AbortOnDropHandle<()>,
-}
 
 pub(super) async fn serve_transfer_step(
     State(service): State<Arc<VolumeCopyService>>,
-    Path(name): Path<String>,
-    Json(transfer): Json<VolumeTransfer>,
+    extract::Path(name): extract::Path<String>,
+    Json(request): Json<VolumeTransfer>,
 ) -> Json<TransferProgress> {
-    let mut receiver = service.start_step(&name, &transfer);
-    let _ = tokio::time::timeout(
-        RESPONSE_DELAY,
-        receiver.wait_for(|progress| *progress != TransferProgress::Running),
-    )
-    .await;
-    let progress = receiver.borrow().clone();
-    if matches!(progress, TransferProgress::Failed(_)) {
-        // Another request tries again.
-        let is_delayed =
-            |step: &RunningStep| transfer.step == TransferStep::Activate && !step.task.is_finished();
-        service.running_steps.lock().retain(|_, step| step.transfer != transfer || is_delayed(step));
-    }
-    Json(progress)
+    let identity = TaskIdentity { id: request.id.clone(), step: Some(request.step) };
+    Json(service.poll_task(name.clone(), identity, service.clone().run_step(name, request)).await)
 }
 
 impl VolumeCopyService {
-    fn start_step(
-        self: &Arc<Self>,
-        name: &str,
-        transfer: &VolumeTransfer,
-    ) -> watch::Receiver<TransferProgress> {
-        let mut steps = self.running_steps.lock();
-        if let Some(step) = steps.get(name).filter(|step| step.transfer == *transfer) {
-            return step.progress.clone();
-        }
-        let (sender, progress) = watch::channel(TransferProgress::Running);
-        let (service, volume, own_transfer) = (self.clone(), name.to_owned(), transfer.clone());
-        let task = spawn_task(async move {
-            sender.send_replace(match service.run_step(&volume, &own_transfer).await {
-                Ok(()) => TransferProgress::Done,
-                Err(error) => TransferProgress::Failed(sys::format_error_chain(&error)),
-            });
-            if matches!(*sender.borrow(), TransferProgress::Done) {
-                return;
-            }
-            tokio::time::sleep(FAILED_ACTIVATION_DELAY).await;
-        });
-        steps.insert(
-            name.to_owned(),
-            RunningStep { transfer: transfer.clone(), progress: progress.clone(), task },
-        );
-        progress
-    }
-
     async fn run_step(
-        self: &Arc<Self>,
-        name: &str,
-        transfer: &VolumeTransfer,
-    ) -> Result<(), LocalVolumeError> {
-        let (object, volume) = self.read_volume(name).await?;
-        let is_own_volume = volume.placement.node == self.node_name;
-        let is_old_node = transfer.moved_from.as_ref().is_some_and(|old| old.node == self.node_name);
-        if volume.transfer.as_ref() != Some(transfer) {
-            return Err(LocalVolumeError::NotAssigned);
+        self: Arc<Self>,
+        name: String,
+        request: VolumeTransfer,
+    ) -> Result<StepReport, LocalVolumeError> {
+        // Such a leader would move one volume at a time, and would not have the copy checked.
+        if request.volumes.is_empty() && !request.step.is_committed() {
+            return Err(LocalVolumeError::LeaderTooOld);
         }
-        let (service, own_volume) = (self.clone(), volume.clone());
+        let (object, volume) = self.read_volume(&name).await?;
+        let transfer =
+            volume.transfer.as_ref().filter(|own| (&own.id, own.step) == (&request.id, request.step));
+        let (transfer, part) = transfer.zip(volume.transferred()).ok_or(LocalVolumeError::NotAssigned)?;
+        let (own_name, new_node) = (self.volumes.node_name(), transfer.node.as_str());
+        let (is_old_node, is_new_node) = (part.from.node == own_name, new_node == own_name);
         match transfer.step {
-            TransferStep::Copy if is_own_volume => match self.send_volume(&volume, &transfer.node).await {
-                // The next step needs no pause.
-                Err(LocalVolumeError::Copy(CopyError::TooManyChanges)) => Ok(()),
-                result => result,
-            },
-            TransferStep::Stop if is_own_volume => {
-                self.volumes
-                    .guards(name)
-                    .stopped_at_revision
-                    .fetch_max(api_client::resource_version_number(&object), Ordering::SeqCst);
+            TransferStep::Check if is_new_node => self.run_on_files(&volume, Self::measure_space).await,
+            TransferStep::Check if is_old_node => self.run_on_files(&volume, Self::measure_volume).await,
+            TransferStep::Copy if is_old_node => {
+                for purpose in [CopyPurpose::Update, CopyPurpose::Repair] {
+                    match self.send_volume(&volume, new_node, purpose).await {
+                        // The next step needs no pause.
+                        Ok(_) | Err(LocalVolumeError::Copy(CopyError::TooManyChanges)) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+                Ok(StepReport::default())
+            }
+            TransferStep::Stop | TransferStep::Recover if is_new_node => {
+                self.run_on_files(&volume, Self::prepare_volume).await
+            }
+            TransferStep::Stop if is_old_node => {
+                let revision = api_client::resource_version_number(&object);
+                self.volumes.guards(&name).stopped_at_revision.fetch_max(revision, Ordering::SeqCst);
                 self.wait_until_unused(&volume).await?;
-                self.send_volume(&volume, &transfer.node).await
+                let history = self.send_volume(&volume, new_node, CopyPurpose::Handover).await?;
+                Ok(StepReport { history: Some(history), ..StepReport::default() })
             }
-            TransferStep::Activate if is_own_volume => {
-                sys::run_blocking(move || service.activate_volume(&own_volume)).await
-            }
-            TransferStep::Release if is_old_node && !is_own_volume => {
-                sys::run_blocking(move || service.release_volume(&own_volume)).await
+            TransferStep::Activate if is_new_node => self.run_on_files(&volume, Self::activate_volume).await,
+            TransferStep::Release if is_old_node && !is_new_node => {
+                let (service, own_volume) = (self.clone(), volume.clone());
+                self.run_with_channel(new_node, move |channel| service.release_volume(&own_volume, channel))
+                    .await
             }
             _ => Err(LocalVolumeError::NotAssigned),
         }
@@ -117,14 +83,12 @@ impl VolumeCopyService {
 
     async fn wait_until_unused(self: &Arc<Self>, volume: &LocalVolume) -> Result<(), LocalVolumeError> {
         let deadline = tokio::time::Instant::now() + POD_END_TIMEOUT;
+        let check = |service: &Self, _: &LocalVolume, path: &Path| {
+            let is_used = service.volumes.directories.pods_using(path).next().is_some();
+            if is_used { Err(LocalVolumeError::InUse(path.to_owned())) } else { Ok(()) }
+        };
         loop {
-            let (service, volume) = (self.clone(), volume.clone());
-            let check = move || {
-                let path = service.directory_of(&volume)?;
-                let is_used = service.volumes.directories.pods_using(&path).next().is_some();
-                if is_used { Err(LocalVolumeError::InUse(path)) } else { Ok(()) }
-            };
-            match sys::run_blocking(check).await {
+            match self.run_on_files(volume, check).await {
                 Err(LocalVolumeError::InUse(_)) if tokio::time::Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_DELAY).await
                 }
@@ -133,20 +97,62 @@ impl VolumeCopyService {
         }
     }
 
-    /// The old node keeps its directory until this has succeeded.
-    fn activate_volume(&self, volume: &LocalVolume) -> Result<(), LocalVolumeError> {
-        let path = self.directory_of(volume)?;
-        self.volumes.activate(volume, &path)?;
-        self.volumes.directories.check_directory(&path)?;
-        tracing::info!(volume = volume.name, "took over volume");
-        Ok(())
+    fn measure_volume(&self, volume: &LocalVolume, path: &Path) -> Result<StepReport, LocalVolumeError> {
+        self.volumes.directories.check_directory(path)?;
+        self.volumes.with_keeper(volume, path, |keeper| keeper.check_use(volume.placement.epoch))?;
+        let used_bytes = measure_directory(path).map_err(file_error(path))?.bytes.used;
+        Ok(StepReport { used_bytes, ..StepReport::default() })
     }
 
-    fn release_volume(&self, volume: &LocalVolume) -> Result<(), LocalVolumeError> {
+    fn measure_space(&self, volume: &LocalVolume, path: &Path) -> Result<StepReport, LocalVolumeError> {
+        let (disk, store) =
+            (self.check_copy_location(volume, path)?, self.volumes.files(volume, path).copy_store());
+        Ok(StepReport {
+            used_bytes: measure_directory(store.path()).map_or(0, |usage| usage.bytes.used),
+            available_bytes: measure_available_bytes(&disk)?,
+            disk: disk.metadata().map_err(file_error(&disk))?.dev(),
+            ..StepReport::default()
+        })
+    }
+
+    fn prepare_volume(&self, volume: &LocalVolume, path: &Path) -> Result<StepReport, LocalVolumeError> {
         let guards = self.volumes.guards(&volume.name);
         let _lock = guards.transfer.lock();
-        self.volumes.directories.delete_directory(&self.directory_of(volume)?)?;
+        let (history, damage) = self.volumes.with_keeper(volume, path, |keeper| keeper.prepare(volume))?;
+        Ok(StepReport { history, damage, ..StepReport::default() })
+    }
+
+    fn activate_volume(&self, volume: &LocalVolume, path: &Path) -> Result<StepReport, LocalVolumeError> {
+        let guards = self.volumes.guards(&volume.name);
+        let _lock = guards.transfer.lock();
+        self.volumes.with_keeper(volume, path, |keeper| keeper.activate(volume))?;
+        self.confirmed_copies.lock().remove(&volume.name);
+        tracing::info!(volume = volume.name, "took over volume");
+        Ok(StepReport::default())
+    }
+
+    fn release_volume(
+        &self,
+        volume: &LocalVolume,
+        channel: CopyChannel,
+    ) -> Result<StepReport, LocalVolumeError> {
+        let path = self.directory_of(volume)?;
+        let Some(history) = self.volumes.with_keeper(volume, &path, |keeper| keeper.find_moved_history())?
+        else {
+            return Ok(StepReport::default());
+        };
+        let differences = send_comparison(&path, origin_of_copy(&volume.name, &history, true), channel)?;
+        if !differences.is_empty() {
+            let damage = format!(
+                "these files are not as on {}, which keeps them in {}: {}",
+                self.volumes.node_name(),
+                path.display(),
+                summarize_names(&quote_paths(&differences))
+            );
+            return Ok(StepReport { damage: Some(damage), ..StepReport::default() });
+        }
+        self.volumes.with_keeper(volume, &path, |keeper| keeper.release(&history))?;
         tracing::info!(volume = volume.name, node = volume.placement.node, "deleted moved volume");
-        Ok(())
+        Ok(StepReport::default())
     }
 }

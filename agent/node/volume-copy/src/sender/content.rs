@@ -9,8 +9,8 @@ use rustix::fs::Statx;
 
 use super::write_tracker::WriteTracker;
 use crate::block::{
-    BLOCK_BYTES, Block, SEGMENT_BLOCKS, ZERO_BLOCK, ZERO_BLOCK_HASH, block_count, find_data_block,
-    hash_block, read_block,
+    BLOCK_BYTES, Block, SEGMENT_BLOCKS, UNKNOWN_HASH, ZERO_BLOCK, ZERO_BLOCK_HASH, block_count,
+    find_data_block, hash_block, read_block,
 };
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{BlockData, CopyChannel, SegmentQuery, SenderRequest};
@@ -26,8 +26,6 @@ const SMALL_FILE_BYTES: u64 = 64 << 10;
 const LARGE_FILE_BYTES: u64 = 2 << 20;
 /// The hashes of 4 GiB.
 const MAX_CACHED_HASHES: usize = 1 << 19;
-/// Differs from the hash of each block.
-const UNKNOWN_HASH: u64 = u64::MAX;
 
 #[derive(Clone, Copy)]
 pub(super) struct FileHistory {

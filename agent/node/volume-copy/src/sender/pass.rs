@@ -10,7 +10,7 @@ use twox_hash::XxHash3_64;
 
 use super::content::{ContentSender, FileHistory};
 use crate::error::{Result, file_error};
-use crate::protocol::{CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
+use crate::protocol::{Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
 
 /// Changes within one tick of the kernel's clock have the same ctime.
@@ -77,15 +77,10 @@ fn time_since_change(status: &Statx, time: SystemTime) -> Duration {
 }
 
 impl TreeSender {
-    /// Asks the receiver what it has.
-    pub(super) fn begin(
-        tree: SourceTree,
-        root: u64,
-        origin: CopyOrigin,
-        mut content: ContentSender,
-    ) -> Result<Self> {
+    /// Reads the replies to `Begin`, which list the receiver's inodes.
+    pub(super) fn begin(tree: SourceTree, root: u64, mut content: ContentSender) -> Result<Self> {
         let mut versions = HashMap::new();
-        let mut numbers = content.channel.call(SenderRequest::Begin(origin))?;
+        let mut numbers = content.channel.read_reply()?;
         while !numbers.is_empty() {
             versions.extend(numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])));
             numbers = content.channel.read_reply()?;
@@ -246,6 +241,7 @@ impl TreeSender {
             mtime_nanoseconds: status.stx_mtime.tv_nsec,
             device: rustix::fs::makedev(status.stx_rdev_major, status.stx_rdev_minor),
             xattrs: entry.read_xattrs().map_err(file_error("read", path))?,
+            content_checksum: None,
         };
         self.versions.insert(inode.id, inode.version);
         self.content.send_request(SenderRequest::WriteInode(inode))

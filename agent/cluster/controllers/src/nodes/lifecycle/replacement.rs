@@ -1,4 +1,4 @@
-//! Decides whether the eviction of a pod from a failed node leads to a replacement on another node.
+//! Decides whether the eviction of a pod from a failed node, or the move of its volumes, leads to a replacement on another node.
 
 use std::cell::OnceCell;
 
@@ -17,7 +17,7 @@ use crate::framework::reconcile::ReconcileContext;
 use crate::{pod, selector};
 
 /// Finds nodes for the pods of one failed node.
-pub(super) struct ReplacementFinder<'a> {
+pub(crate) struct ReplacementFinder<'a> {
     failed_node: &'a str,
     cx: &'a ReconcileContext<'a>,
     /// Computed on first use, because it reads all pods.
@@ -25,24 +25,43 @@ pub(super) struct ReplacementFinder<'a> {
 }
 
 impl<'a> ReplacementFinder<'a> {
-    pub(super) fn new(failed_node: &'a str, cx: &'a ReconcileContext<'a>) -> Self {
+    pub(crate) fn new(failed_node: &'a str, cx: &'a ReconcileContext<'a>) -> Self {
         Self { failed_node, cx, capacity: OnceCell::new() }
     }
 
     /// Whether a controller would replace the pod, and another node could run the replacement now.
     pub(super) fn can_replace(&self, p: &Pod) -> bool {
         let cluster = self.cx.cluster;
-        if !is_replaced_by_controller(p, cluster) {
+        if !is_replaced_by_controller(p, None, cluster) {
             return false;
         }
         let is_candidate = |node: &&Node| {
             node_name(node) != self.failed_node
                 && api_client::node::is_node_ready(node)
                 && silent_since(node, self.cx).is_none()
-                && can_reach_volumes(p, node, cluster)
+                && find_unreachable_claim(p, node, &[], cluster).is_none()
         };
         let candidates: Vec<&str> = cluster.nodes.all().filter(is_candidate).map(node_name).collect();
         !candidates.is_empty() && self.capacity().fits_on_any(p, &candidates)
+    }
+
+    /// Returns why the pod would not be replaced on a node to which `moved_volumes` have moved.
+    pub(crate) fn explain_obstacle(&self, p: &Pod, node: &Node, moved_volumes: &[String]) -> Option<String> {
+        let cluster = self.cx.cluster;
+        if pod::controller_of(&p.metadata).is_none() {
+            Some("no controller would create it again, so delete it first".to_owned())
+        } else if !is_replaced_by_controller(p, Some(node_name(node)), cluster) {
+            Some("its template has a nodeName, or its controller would not create it again".to_owned())
+        } else if let Some(claim) = find_unreachable_claim(p, node, moved_volumes, cluster) {
+            Some(format!("it also needs the claim {claim}"))
+        } else {
+            self.capacity().explain_misfit(p, node_name(node))
+        }
+    }
+
+    pub(crate) fn assume_pod(&mut self, p: &Pod, node: &str) {
+        self.capacity();
+        self.capacity.get_mut().into_iter().for_each(|capacity| capacity.assume_pod(p, node));
     }
 
     fn capacity(&self) -> &SpareCapacity {
@@ -55,9 +74,9 @@ impl<'a> ReplacementFinder<'a> {
     }
 }
 
-/// Whether the pod's controller creates another pod that the scheduler may place. Controllers of unknown kinds are
-/// assumed to do that.
-fn is_replaced_by_controller(p: &Pod, cluster: &ClusterState) -> bool {
+/// Whether the pod's controller creates another pod that the scheduler may place, or that names `new_node`.
+/// Controllers of unknown kinds are assumed to do that.
+fn is_replaced_by_controller(p: &Pod, new_node: Option<&str>, cluster: &ClusterState) -> bool {
     let Some(owner) = pod::controller_of(&p.metadata) else { return false };
     let (namespace, name) = (p.metadata.namespace.as_deref().unwrap_or_default(), owner.name.as_str());
     let template: Option<&PodTemplateSpec> = match (owner.api_version.as_str(), owner.kind.as_str()) {
@@ -78,9 +97,9 @@ fn is_replaced_by_controller(p: &Pod, cluster: &ClusterState) -> bool {
         ("apps/v1", "DaemonSet") => None,
         _ => return true,
     };
-    template
-        .and_then(|template| template.spec.as_ref())
-        .is_some_and(|spec| spec.node_name.as_deref().is_none_or(str::is_empty))
+    template.and_then(|template| template.spec.as_ref()).is_some_and(|spec| {
+        spec.node_name.as_deref().is_none_or(|name| name.is_empty() || Some(name) == new_node)
+    })
 }
 
 /// An evicted pod counts as a failure of its Job, unless the Job's failure policy ignores disruptions.
@@ -96,24 +115,31 @@ fn has_retries_left(job: &Job) -> bool {
     job.spec.as_ref().and_then(|spec| spec.backoff_limit).is_none_or(|limit| failures < limit)
 }
 
-/// Whether a replacement finds the data of all claims on this node. It gets new claims for ephemeral volumes.
-fn can_reach_volumes(p: &Pod, node: &Node, cluster: &ClusterState) -> bool {
+/// Returns a claim whose data a replacement would not find on this node. It gets new claims for ephemeral volumes.
+fn find_unreachable_claim<'a>(
+    p: &'a Pod,
+    node: &Node,
+    moved_volumes: &[String],
+    cluster: &ClusterState,
+) -> Option<&'a str> {
     let namespace = p.metadata.namespace.as_deref().unwrap_or_default();
     let volumes = p.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let mut sources =
+    let sources =
         volumes.filter(|v| v.ephemeral.is_none()).filter_map(|v| v.persistent_volume_claim.as_ref());
-    sources.all(|source| {
-        let Some(claim) = cluster.persistent_volume_claims.get(namespace, &source.claim_name) else {
+    let is_reachable = |name: &str| {
+        let Some(claim) = cluster.persistent_volume_claims.get(namespace, name) else {
             return false;
         };
         match bound_volume_name(claim) {
+            Some(name) if moved_volumes.iter().any(|moved| moved == name) => true,
             Some(name) => cluster
                 .persistent_volumes
                 .get("", name)
                 .is_some_and(|volume| is_volume_on_node(volume, node) && !stays_attached(volume, cluster)),
             None => selected_node(claim).is_none_or(|selected| selected == node_name(node)),
         }
-    })
+    };
+    sources.map(|source| source.claim_name.as_str()).find(|name| !is_reachable(name))
 }
 
 /// Whether a volume stays attached to a failed node, so that no other node can use it.

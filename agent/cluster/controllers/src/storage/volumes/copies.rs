@@ -1,21 +1,20 @@
-//! Tells the nodes which local volumes to copy, and where to. Recovers a volume from its copy if its claim asks for that.
-
-use std::time::Duration;
+//! Tells the nodes which local volumes to copy, and where to. Continues their moves and recoveries.
 
 use api_client::ApiEvent;
 use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
-use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, storage_class_name};
+use resources::rules::storage::{bound_volume_name, storage_class_name};
 use serde_json::json;
 use volume_rules::{
     COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, VolumeSettings,
     choose_copy_node, list_setting_annotations,
 };
 
-use super::transfer_requests::{COMPONENT, patch_volume};
-use super::transfers::TransferContext;
-use super::{claim_reference, is_local_path};
+use super::automatic_recovery::recover_if_due;
+use super::is_local_path;
+use super::transfer_requests::{COMPONENT, CachedVolume, patch_volume};
+use super::transfers::CachedCluster;
 use crate::cache::kind::TypedKind;
 use crate::framework::controller::{Controller, ObjectChange, ObjectName, Watch, names_of};
 use crate::framework::reconcile::ReconcileContext;
@@ -26,7 +25,12 @@ pub(crate) static VOLUME_COPY_CONTROLLER: Controller = Controller {
     reconcile: |_, name, cx| reconcile_volume(name, cx),
     kind: Some(PersistentVolume::KIND),
     owns: &[],
-    watches: &[&Watch(volume_of_claim), &Watch(volumes_affected_by_node), &Watch(volumes_in_transfer)],
+    watches: &[
+        &Watch(volume_of_claim),
+        &Watch(volumes_affected_by_node),
+        &Watch(volumes_in_transfer),
+        &Watch(volumes_of_same_transfer),
+    ],
 };
 
 fn volume_of_claim(change: &ObjectChange<'_, PersistentVolumeClaim>) -> Vec<ObjectName> {
@@ -48,15 +52,16 @@ fn volumes_in_transfer(change: &ObjectChange<'_, Pod>) -> Vec<ObjectName> {
     names_of(volumes.filter(|volume| volume.annotations().contains_key(TRANSFER_ANNOTATION)))
 }
 
+/// The first volume of a transfer waits for the others, and they wait for its end.
+fn volumes_of_same_transfer(change: &ObjectChange<'_, PersistentVolume>) -> Vec<ObjectName> {
+    let transfers = change.versions().filter_map(|volume| LocalVolume::parse(volume)?.transfer);
+    transfers.flat_map(|transfer| transfer.volume_names()).map(|name| ObjectName::new("", &name)).collect()
+}
+
 fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
-    let Some(object) = cx.cluster.persistent_volumes.get("", name) else {
-        return ReconcileOutcome::default();
-    };
-    let claim = claim_reference(object).and_then(|reference| {
-        cx.cluster.persistent_volume_claims.get(reference.namespace.as_deref()?, reference.name.as_deref()?)
-    });
-    let claim = claim.filter(|claim| is_volume_reserved_for(object, claim));
-    let Some(volume) = LocalVolume::parse(object) else {
+    let cluster = CachedCluster(cx);
+    let claim = cluster.find_claim(name);
+    let Some(cached) = cluster.find_cached_volume(name) else {
         let warning = claim.and_then(|claim| {
             let annotation = list_setting_annotations(claim).next()?;
             Some(warn(
@@ -66,26 +71,41 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
         });
         return warning.unwrap_or_default();
     };
-    let context = TransferContext { object, volume: &volume, claim, cx };
-    if let Some(outcome) = volume.transfer.as_ref().and_then(|transfer| context.continue_transfer(transfer)) {
+    let outcome =
+        cached.volume.transfer.as_ref().map(|transfer| cluster.continue_transfer(&cached, transfer));
+    let outcome = outcome.unwrap_or_default();
+    let Some(claim) =
+        claim.filter(|_| cached.volume.transfer.as_ref().is_none_or(|transfer| transfer.step.is_committed()))
+    else {
         return outcome;
-    }
-    let Some(claim) = claim else { return ReconcileOutcome::default() };
+    };
+    // A volume can wait for a new node that is lost, and then needs a recovery.
+    let mut outcome = if outcome.writes.is_empty() {
+        let recovery = recover_if_due(&cached, &cluster);
+        ReconcileOutcome {
+            requeue_after: recovery.requeue_after.into_iter().chain(outcome.requeue_after).min(),
+            ..recovery
+        }
+    } else if cached.volume.allows_regular_copies() {
+        outcome
+    } else {
+        return outcome;
+    };
     let class = cx.cluster.storage_classes.get("", storage_class_name(claim));
     // The copies continue if the class that has asked for them is deleted.
     if class.is_none() && list_setting_annotations(claim).next().is_none() {
-        return ReconcileOutcome::default();
+        return outcome;
     }
-    match VolumeSettings::parse(claim, class) {
-        Ok(settings) => apply_settings(&context, claim, &settings),
-        // The copies continue as before, and a mistake in another setting must not prevent a recovery.
-        Err(error) => {
-            let recover_after = VolumeSettings::parse_recover_after(claim).unwrap_or_default();
-            let mut outcome = recover_if_due(&context, claim, recover_after);
-            outcome.writes.extend(warn(claim, error.to_string()).writes);
-            outcome
-        }
+    let settings = match VolumeSettings::parse(claim, class) {
+        Ok(settings) => apply_settings(&cached, claim, &settings, cx),
+        // The copies continue as before.
+        Err(error) => warn(claim, error.to_string()),
+    };
+    if settings.writes.iter().any(|write| matches!(write, ApiWrite::Patch { .. })) {
+        return settings;
     }
+    outcome.writes.extend(settings.writes);
+    outcome
 }
 
 fn warn(claim: &PersistentVolumeClaim, message: String) -> ReconcileOutcome {
@@ -98,11 +118,11 @@ fn warn(claim: &PersistentVolumeClaim, message: String) -> ReconcileOutcome {
 }
 
 fn apply_settings(
-    context: &TransferContext<'_>,
+    CachedVolume { object, volume, .. }: &CachedVolume,
     claim: &PersistentVolumeClaim,
     settings: &VolumeSettings,
+    cx: &ReconcileContext<'_>,
 ) -> ReconcileOutcome {
-    let TransferContext { object, volume, cx, .. } = context;
     let copy_node = settings.copy_interval.and_then(|_| select_copy_node(volume, settings, cx));
     if (settings.copy_interval, &copy_node) != (volume.copy_interval, &volume.copy_node) {
         let interval = settings.copy_interval.map(|interval| format!("{}s", interval.as_secs_f64()));
@@ -115,32 +135,7 @@ fn apply_settings(
     if settings.copy_interval.is_some() && copy_node.is_none() {
         return warn(claim, "no other node that accepts pods can keep a copy".to_owned());
     }
-    recover_if_due(context, claim, settings.recover_after)
-}
-
-fn recover_if_due(
-    context: &TransferContext<'_>,
-    claim: &PersistentVolumeClaim,
-    limit: Option<Duration>,
-) -> ReconcileOutcome {
-    let TransferContext { volume, cx, .. } = context;
-    let delay = limit.and_then(|limit| time_until_recovery(&volume.placement.node, limit, cx));
-    let Some((delay, copy_node)) = delay.zip(volume.copy_node.as_ref()) else {
-        return ReconcileOutcome::default();
-    };
-    if !delay.is_zero() {
-        return ReconcileOutcome { requeue_after: Some(delay), ..ReconcileOutcome::default() };
-    }
-    // The pods would not even run again when their node returns.
-    if volume.unconfirmed_move().is_none() && !context.allows_pods(copy_node) {
-        return warn(
-            claim,
-            format!(
-                "the volume is not recovered: the nodeSelector or affinity of its pods excludes {copy_node}"
-            ),
-        );
-    }
-    context.recover_automatically(copy_node)
+    ReconcileOutcome::default()
 }
 
 /// A node that is only switched off keeps its task, because another one would need a complete copy.
@@ -160,16 +155,6 @@ fn select_copy_node(
         .filter_map(|other| other.copy_node)
         .collect();
     choose_copy_node(own_node, &cx.cluster.nodes.all().collect::<Vec<_>>(), &used_nodes).map(str::to_owned)
-}
-
-/// Counts only the time in which this leader has heard nothing from the node. After a power cut of the whole cluster,
-/// the node thus has the whole time to boot.
-fn time_until_recovery(node: &str, limit: Duration, cx: &ReconcileContext<'_>) -> Option<Duration> {
-    let Some(object) = cx.cluster.nodes.get("", node) else { return Some(Duration::ZERO) };
-    let last_heartbeat = cx.cluster.heartbeats.get(node).filter(|_| !is_node_ready(object))?.last_change;
-    let silent_since =
-        cx.cluster.monitoring_resumed.map_or(last_heartbeat, |resumed| resumed.max(last_heartbeat));
-    Some((silent_since + limit).saturating_duration_since(cx.now))
 }
 
 #[cfg(test)]

@@ -1,21 +1,19 @@
-//! The requests to nodes with which a move or a recovery of a local volume advances, and the writes that follow.
+//! The requests to nodes with which a move or a recovery of local volumes advances, and the writes that follow.
 
 use std::time::Duration;
 
 use api_client::{ApiClient, ApiEvent};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use kube_core::ResourceExt;
-use resources::values::time::format_human_duration;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use volume_rules::{
-    INITIAL_REVISION_ANNOTATION, StoredVolume, StoredVolumeKind, TRANSFER_ANNOTATION,
-    TRANSFER_ERROR_ANNOTATION, TransferProgress, TransferStep, VolumePlacement, VolumeTransfer,
-    find_newest_copy, initial_revision,
+    AutomaticRecovery, COPY_NODE_ANNOTATION, EPOCH_ANNOTATION, INITIAL_REVISION_ANNOTATION, LocalVolume,
+    NodeData, StepRequest, StoredVolume, TransferKind, TransferProgress, VolumeChange, VolumeSurvey,
+    initial_revision,
 };
 
-use super::patch_unless_changed;
+use super::{affinity_to_host, patch_unless_changed};
 use crate::framework::write::{ApiWrite, ReconcileAction};
 use crate::framework::write_error::ApiWriteError;
 
@@ -27,177 +25,187 @@ pub(super) fn patch_volume(volume: &PersistentVolume, mut annotations: Value, sp
     patch_unless_changed(volume, json!({"annotations": annotations}), spec)
 }
 
-pub(super) fn with_event(mut write: ApiWrite, event: Option<ApiEvent>) -> ApiWrite {
-    if let ApiWrite::Patch { success_event, .. } = &mut write {
-        *success_event = event;
-    }
-    write
-}
-
-fn failure_event(claim: Option<&PersistentVolumeClaim>, message: &str) -> Option<ApiEvent> {
-    claim.map(|claim| ApiEvent::warning(COMPONENT, claim, "VolumeTransferFailed", message.to_owned()))
-}
-
-pub(super) fn give_up(
-    volume: &PersistentVolume,
-    claim: Option<&PersistentVolumeClaim>,
-    reason: &str,
-) -> ApiWrite {
-    let annotations = json!({TRANSFER_ANNOTATION: null, TRANSFER_ERROR_ANNOTATION: reason});
-    with_event(patch_volume(volume, annotations, json!({})), failure_event(claim, reason))
-}
-
-/// Begins an automatic recovery with the step that `kube-config volume recover` writes.
-pub(super) fn begin_recovery(
-    volume: &PersistentVolume,
-    node: &str,
-    moved_from: Option<VolumePlacement>,
-) -> ApiWrite {
-    let id = volume.resource_version().unwrap_or_default();
-    let transfer = VolumeTransfer { id, step: TransferStep::Recover, node: node.to_owned(), moved_from };
-    patch_volume(volume, json!({TRANSFER_ANNOTATION: transfer.to_annotation()}), json!({}))
-}
-
-#[derive(Debug)]
-pub(super) enum NodeQuestion {
-    /// Asks a node for its part of a step. `next_write` follows when that is done.
-    RunStep { node: String, transfer: VolumeTransfer, next_write: ApiWrite },
-    /// `next_write` follows if the node has a copy.
-    ConfirmCopy { node: String, next_write: ApiWrite },
-    /// A recovery begins on the node that has the newest copy. Only `copy_node` has to respond.
-    FindNewestCopy { nodes: Vec<String>, copy_node: String },
-}
-
-#[derive(Debug)]
-pub(super) struct TransferRequest {
-    pub volume: PersistentVolume,
+#[derive(Clone, Debug)]
+pub(super) struct CachedVolume {
+    pub object: PersistentVolume,
+    pub volume: LocalVolume,
     pub claim: Option<PersistentVolumeClaim>,
-    pub question: NodeQuestion,
 }
 
-impl TransferRequest {
-    /// Returns `None` if the node's version has no such route.
-    async fn send<T: DeserializeOwned>(
-        &self,
-        client: &ApiClient,
-        node: &str,
-        transfer: Option<&VolumeTransfer>,
-    ) -> Result<Option<T>, ApiWriteError> {
-        let failure = |source| ApiWriteError::Action { reason: "NodeRequestFailed", source };
-        let (method, path) = if transfer.is_some() { ("POST", "transfer") } else { ("GET", "copy") };
-        let uri = format!("/api/v1/nodes/{node}/proxy/volumes/{}/{path}", self.volume.name_any());
-        let body = transfer.map(VolumeTransfer::to_annotation).unwrap_or_default();
-        let request =
-            http::Request::builder().method(method).uri(uri).header("content-type", "application/json");
-        let request = request.body(body.into_bytes()).map_err(|error| failure(error.into()))?;
-        let response = tokio::time::timeout(NODE_REQUEST_TIMEOUT, client.request(request)).await;
-        match response.map_err(|error| failure(error.into()))?.map_err(ApiWriteError::Api) {
-            Err(error) if error.status_code() == Some(404) => Ok(None),
-            result => result.map(Some),
+impl CachedVolume {
+    /// The write fails if the volume has changed.
+    pub(super) fn write_change(&self, change: VolumeChange) -> ApiWrite {
+        let (event, mut annotations, mut spec) =
+            (self.describe_change(&change), change.to_annotations(), json!({}));
+        if let Some(placement) = change.placement {
+            annotations[EPOCH_ANNOTATION] = json!(placement.epoch.to_string());
+            annotations[COPY_NODE_ANNOTATION] =
+                json!(self.volume.copy_node.as_ref().filter(|node| **node != placement.node));
+            spec["nodeAffinity"] = json!(affinity_to_host(placement.node));
         }
+        let mut write = patch_volume(&self.object, annotations, spec);
+        if let ApiWrite::Patch { success_event, .. } = &mut write {
+            *success_event = event;
+        }
+        write
     }
 
-    async fn query_copy(
-        &self,
-        client: &ApiClient,
-        node: &str,
-    ) -> Result<Option<StoredVolumeKind>, ApiWriteError> {
-        let copy: Option<Option<StoredVolume>> = self.send(client, node, None).await?;
-        Ok(copy.flatten().map(|copy| copy.kind))
-    }
-
-    fn handle_failed_step(
-        &self,
-        node: &str,
-        step: TransferStep,
-        reason: &str,
-    ) -> Result<ApiWrite, ApiWriteError> {
-        let (reason, claim) = (format!("{node}: {reason}"), self.claim.as_ref());
-        if step != TransferStep::Activate {
-            return Ok(give_up(&self.volume, claim, &reason));
+    fn describe_change(&self, change: &VolumeChange) -> Option<ApiEvent> {
+        let claim = self.claim.as_ref()?;
+        if let Some(message) = change.error.as_ref().or(change.warning.as_ref()) {
+            return Some(ApiEvent::warning(COMPONENT, claim, "VolumeTransferFailed", message.clone()));
         }
-        // The volume belongs to the node, so the step is repeated.
-        if self.volume.annotations().get(TRANSFER_ERROR_ANNOTATION) == Some(&reason) {
-            return Err(ApiWriteError::Action { reason: "ActivationFailed", source: reason.into() });
+        let (old_node, new_node) = (&self.volume.placement.node, &change.placement.as_ref()?.node);
+        let transfer = change.transfer.as_ref()?;
+        if transfer.kind == TransferKind::Move {
+            let message = format!("Moved the volume from {old_node} to {new_node}");
+            return Some(ApiEvent::normal(COMPONENT, claim, "VolumeMoved", message));
         }
-        let write = patch_volume(&self.volume, json!({TRANSFER_ERROR_ANNOTATION: reason}), json!({}));
-        Ok(with_event(write, failure_event(claim, &reason)))
-    }
-
-    fn handle_copy(&self, node: &str, copy: Option<StoredVolumeKind>, next_write: &ApiWrite) -> ApiWrite {
-        let claim = self.claim.as_ref();
-        let Some(StoredVolumeKind::Copy { age_seconds, .. }) = copy else {
-            return give_up(
-                &self.volume,
-                claim,
-                &format!("{node} has no copy from which the volume can be recovered"),
-            );
+        let part = transfer.volumes.iter().find(|part| part.name == change.volume)?;
+        let message = match &part.copy_age {
+            Some(age) => format!("Recovered the volume from its copy on {new_node}, which was {age} old"),
+            None => format!("Recovered the volume from its data on {new_node}"),
         };
-        let age = format_human_duration(age_seconds.cast_signed());
-        let message = format!("Recovered the volume from its copy on {node}, which was {age} old");
-        with_event(
-            next_write.clone(),
-            claim.map(|claim| ApiEvent::warning(COMPONENT, claim, "VolumeRecovered", message)),
-        )
-    }
-
-    async fn ask(&self, client: &ApiClient) -> Result<Option<ApiWrite>, ApiWriteError> {
-        match &self.question {
-            NodeQuestion::RunStep { node, transfer, next_write } => {
-                let reason = match self.send(client, node, Some(transfer)).await? {
-                    Some(TransferProgress::Running) => return Ok(None),
-                    Some(TransferProgress::Done) => return Ok(Some(next_write.clone())),
-                    Some(TransferProgress::Failed(reason)) => reason,
-                    None => "this version of Bramble cannot move volumes: upgrade the node".to_owned(),
-                };
-                self.handle_failed_step(node, transfer.step, &reason).map(Some)
-            }
-            NodeQuestion::ConfirmCopy { node, next_write } => {
-                Ok(Some(self.handle_copy(node, self.query_copy(client, node).await?, next_write)))
-            }
-            NodeQuestion::FindNewestCopy { nodes, copy_node } => {
-                let mut copies = Vec::new();
-                for node in nodes {
-                    match self.query_copy(client, node).await {
-                        Ok(copy) => copies.extend(copy.map(|copy| (node.as_str(), copy))),
-                        Err(error) if node == copy_node => return Err(error),
-                        Err(_) => {}
-                    }
-                }
-                Ok(match find_newest_copy(copies) {
-                    Some((node, _)) => Some(begin_recovery(&self.volume, node, None)),
-                    None => failure_event(
-                        self.claim.as_ref(),
-                        "no node has a copy from which the volume can be recovered",
-                    )
-                    .map(ApiWrite::RecordEvent),
-                })
-            }
-        }
+        Some(ApiEvent::warning(COMPONENT, claim, "VolumeRecovered", message))
     }
 }
 
-impl ReconcileAction for TransferRequest {
+/// A request with a body is a POST. Returns `None` if the node's version has no such route.
+async fn ask_node<T: DeserializeOwned>(
+    client: &ApiClient,
+    node: &str,
+    path: &str,
+    body: Option<String>,
+) -> Result<Option<T>, ApiWriteError> {
+    let failure = |source| ApiWriteError::Action { reason: "NodeRequestFailed", source };
+    let (method, uri) =
+        (if body.is_some() { "POST" } else { "GET" }, format!("/api/v1/nodes/{node}/proxy/{path}"));
+    let request = http::Request::builder().method(method).uri(uri).header("content-type", "application/json");
+    let request =
+        request.body(body.unwrap_or_default().into_bytes()).map_err(|error| failure(error.into()))?;
+    let response = tokio::time::timeout(NODE_REQUEST_TIMEOUT, client.request(request)).await;
+    match response.map_err(|error| failure(error.into()))?.map_err(ApiWriteError::Api) {
+        // An earlier version cannot parse the name of a new step.
+        Err(error) if matches!(error.status_code(), Some(404 | 422)) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Asks the nodes for their parts of a step.
+#[derive(Debug)]
+pub(super) struct StepAction {
+    pub cached: CachedVolume,
+    pub request: StepRequest,
+}
+
+impl StepAction {
+    fn conclude(&self, answers: Vec<TransferProgress>) -> Option<ApiWrite> {
+        self.request.conclude(answers).map(|change| self.cached.write_change(change))
+    }
+}
+
+impl ReconcileAction for StepAction {
     fn perform<'a>(
         &'a self,
         client: &'a ApiClient,
     ) -> BoxFuture<'a, Result<Option<ApiWrite>, ApiWriteError>> {
-        Box::pin(self.ask(client))
+        Box::pin(async move {
+            let mut answers = Vec::new();
+            for (volume, node) in self.request.list_tasks() {
+                let (path, body) =
+                    (format!("volumes/{volume}/transfer"), self.request.transfer.to_annotation());
+                let answer = ask_node(client, node, &path, Some(body)).await?.unwrap_or_else(|| {
+                    TransferProgress::Failed(
+                        "this version of Bramble cannot move volumes safely: upgrade the node".to_owned(),
+                    )
+                });
+                let has_finished = matches!(answer, TransferProgress::Done | TransferProgress::Finished(_));
+                answers.push(answer);
+                if !has_finished {
+                    break;
+                }
+            }
+            Ok(self.conclude(answers))
+        })
     }
 
-    /// Simulated nodes succeed at once, and the first one has the newest copy.
+    /// Simulated nodes succeed at once.
     #[cfg(test)]
     fn simulate(
         &self,
         _: &crate::testing::SimulatedApi,
     ) -> Result<Option<ApiWrite>, crate::testing::ApiStatusError> {
-        Ok(match &self.question {
-            NodeQuestion::RunStep { next_write, .. } | NodeQuestion::ConfirmCopy { next_write, .. } => {
-                Some(next_write.clone())
+        let report = volume_rules::StepReport { history: Some(Default::default()), ..Default::default() };
+        Ok(self.conclude(vec![report.into(); self.request.list_tasks().len()]))
+    }
+}
+
+/// Asks all nodes for their data, and begins an automatic recovery if that data allows it.
+#[derive(Debug)]
+pub(super) struct RecoveryAction {
+    /// The first volume of the recovery.
+    pub cached: CachedVolume,
+    pub recovery: AutomaticRecovery,
+    pub ready_nodes: Vec<String>,
+    pub other_nodes: Vec<String>,
+}
+
+/// Tells the user why a claim that asks for an automatic recovery does not get one.
+pub(super) fn report_refused_recovery(claim: &PersistentVolumeClaim, reason: &str) -> ApiWrite {
+    let message =
+        format!("the volume is not recovered automatically: {reason}. See `kube-config volume recover`");
+    ApiWrite::RecordEvent(ApiEvent::warning(COMPONENT, claim, "VolumeTransferFailed", message))
+}
+
+impl RecoveryAction {
+    fn conclude(&self, survey: &VolumeSurvey) -> Option<ApiWrite> {
+        match self.recovery.plan(survey) {
+            Ok(transfer) => {
+                Some(self.cached.write_change(VolumeChange::set_transfer(&self.cached.volume, transfer)))
             }
-            NodeQuestion::FindNewestCopy { nodes, .. } => {
-                nodes.iter().min().map(|node| begin_recovery(&self.volume, node, None))
+            Err(error) => Some(report_refused_recovery(self.cached.claim.as_ref()?, &error.to_string())),
+        }
+    }
+}
+
+impl ReconcileAction for RecoveryAction {
+    fn perform<'a>(
+        &'a self,
+        client: &'a ApiClient,
+    ) -> BoxFuture<'a, Result<Option<ApiWrite>, ApiWriteError>> {
+        Box::pin(async move {
+            let mut survey = VolumeSurvey { data: Vec::new(), silent_nodes: self.other_nodes.clone() };
+            for node in &self.ready_nodes {
+                match ask_node::<Vec<StoredVolume>>(client, node, "volumes?history=true", None).await {
+                    Ok(entries) => {
+                        survey.data.extend(
+                            entries
+                                .into_iter()
+                                .flatten()
+                                .map(|stored| NodeData { node: node.clone(), stored }),
+                        );
+                    }
+                    Err(_) => survey.silent_nodes.push(node.clone()),
+                }
             }
+            Ok(self.conclude(&survey))
         })
+    }
+
+    /// The node that should keep the copy of a volume has a new one.
+    #[cfg(test)]
+    fn simulate(
+        &self,
+        _: &crate::testing::SimulatedApi,
+    ) -> Result<Option<ApiWrite>, crate::testing::ApiStatusError> {
+        let copies = self.recovery.volumes.iter().filter_map(|due| {
+            let node = due.volume.copy_node.clone().filter(|node| self.ready_nodes.contains(node))?;
+            let kind =
+                volume_rules::StoredVolumeKind::Copy { epoch: due.volume.placement.epoch, age_seconds: 1 };
+            let (volume, (path, used_bytes, problem, details)) =
+                (due.volume.name.clone(), Default::default());
+            Some(NodeData { node, stored: StoredVolume { volume, path, kind, used_bytes, problem, details } })
+        });
+        Ok(self.conclude(&VolumeSurvey { data: copies.collect(), silent_nodes: self.other_nodes.clone() }))
     }
 }

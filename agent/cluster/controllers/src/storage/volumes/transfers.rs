@@ -1,202 +1,196 @@
-//! Takes a local volume through the steps of a move or a recovery.
-//!
-//! The step is stored in the PersistentVolume, so a new leader continues it. Nodes do their part when they are asked, and
-//! can repeat it. One write changes the volume's node: until then the old node has all data, and afterwards the new one.
+//! Shows the cache to [`volume_rules::continue_transfer`], and turns its decisions about moves and recoveries into writes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::ApiEvent;
 use api_client::node::is_node_ready;
-use api_client::selector::pod_spec_allows_node;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
-use resources::rules::storage::pod_claim_names;
-use serde_json::json;
-use volume_rules::{
-    COPY_NODE_ANNOTATION, EPOCH_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION, TRANSFER_ERROR_ANNOTATION,
-    TransferStep, VolumePlacement, VolumeTransfer,
-};
+use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, pod_claim_names};
+use volume_rules::{LeaderAction, LocalVolume, TransferCluster, VolumeTransfer, continue_transfer};
 
-use super::affinity_to_host;
-use super::transfer_requests::{
-    COMPONENT, NodeQuestion, TransferRequest, begin_recovery, give_up, patch_volume, with_event,
-};
+use super::claim_reference;
+use super::transfer_requests::{CachedVolume, StepAction};
 use crate::cache::kind::TypedKind;
 use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, ReconcileOutcome, TargetObject};
+use crate::nodes::lifecycle::replacement::ReplacementFinder;
 use crate::pod;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const FAILED_RECOVERY_DELAY: Duration = Duration::from_secs(60);
+/// A transfer that waits for a node still has a deadline.
+const WAIT_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) struct TransferContext<'a> {
-    pub object: &'a PersistentVolume,
-    pub volume: &'a LocalVolume,
-    pub claim: Option<&'a PersistentVolumeClaim>,
-    pub cx: &'a ReconcileContext<'a>,
+pub(super) struct CachedCluster<'a>(pub &'a ReconcileContext<'a>);
+
+/// The claim of a generic ephemeral volume is deleted with its pod.
+fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
+    pod::controller_of(&claim.metadata).is_some_and(|owner| owner.kind == "Pod")
 }
 
-impl TransferContext<'_> {
-    fn is_ready(&self, node: &str) -> bool {
-        self.cx.cluster.nodes.get("", node).is_some_and(is_node_ready)
+impl<'a> CachedCluster<'a> {
+    pub(super) fn find_claim(&self, volume: &str) -> Option<&'a PersistentVolumeClaim> {
+        let object = self.0.cluster.persistent_volumes.get("", volume)?;
+        let reference = claim_reference(object)?;
+        let claims = &self.0.cluster.persistent_volume_claims;
+        let claim = claims.get(reference.namespace.as_deref()?, reference.name.as_deref()?);
+        claim.filter(|claim| is_volume_reserved_for(object, claim))
     }
 
-    fn list_pods(&self) -> Vec<&Pod> {
-        let Some(claim) = self.claim else { return Vec::new() };
-        let (namespace, name) = (claim.metadata.namespace.as_deref().unwrap_or_default(), claim.name_any());
-        let uses_claim = |p: &&Pod| !pod::is_pod_finished(p) && pod_claim_names(p).any(|claim| claim == name);
-        self.cx.cluster.pods.in_namespace(namespace).filter(uses_claim).collect()
+    pub(super) fn find_cached_volume(&self, name: &str) -> Option<CachedVolume> {
+        let object = self.0.cluster.persistent_volumes.get("", name)?;
+        let (volume, claim) = (LocalVolume::parse(object)?, self.find_claim(name).cloned());
+        Some(CachedVolume { object: object.clone(), volume, claim })
     }
 
-    /// Whether the node selectors and affinities of the claim's pods allow a node. That is assumed of a missing node.
-    pub(super) fn allows_pods(&self, name: &str) -> bool {
-        let Some(node) = self.cx.cluster.nodes.get("", name) else { return true };
-        self.list_pods().iter().all(|p| {
-            let spec = PodSpec { node_name: None, ..p.spec.clone().unwrap_or_default() };
-            pod_spec_allows_node(&spec, name, node.labels())
-        })
-    }
-
-    /// Returns `None` while the volume waits for its new node, which is not ready.
-    pub(super) fn continue_transfer(&self, transfer: &VolumeTransfer) -> Option<ReconcileOutcome> {
-        let (own_node, new_node) = (self.volume.placement.node.as_str(), transfer.node.as_str());
-        let needed_nodes: &[&str] = match (transfer.step, &transfer.moved_from) {
-            (TransferStep::Copy | TransferStep::Stop, _) => &[own_node, new_node],
-            (TransferStep::Recover, None) => &[new_node],
-            // Giving up would forget which node has the data.
-            _ => &[],
-        };
-        let write = |write| ReconcileOutcome::new(vec![write]);
-        if let Some(node) = needed_nodes.iter().find(|node| !self.is_ready(node)) {
-            // Otherwise, new pods would write to the volume while the deleted ones still do.
-            let waits_for_pods = transfer.step == TransferStep::Stop && self.is_ready(own_node);
-            let waiting = waits_for_pods.then(|| self.delete_pods(None)).flatten();
-            let reason = format!("the node {node} is not ready");
-            return Some(waiting.unwrap_or_else(|| write(give_up(self.object, self.claim, &reason))));
+    /// Returns each pod once.
+    fn list_pods(&self, volumes: &[String]) -> Vec<&'a Pod> {
+        let mut pods: Vec<&Pod> = Vec::new();
+        for claim in volumes.iter().filter_map(|volume| self.find_claim(volume)) {
+            let (namespace, name) =
+                (claim.metadata.namespace.as_deref().unwrap_or_default(), claim.name_any());
+            for p in self.0.cluster.pods.in_namespace(namespace).filter(|p| !pod::is_pod_finished(p)) {
+                if pod_claim_names(p).any(|claim| claim == name)
+                    && !pods.iter().any(|known| std::ptr::eq(*known, p))
+                {
+                    pods.push(p);
+                }
+            }
         }
-        let set_step = |step: Option<TransferStep>| {
-            let transfer = step.map(|step| VolumeTransfer { step, ..transfer.clone() }.to_annotation());
-            patch_volume(
-                self.object,
-                json!({TRANSFER_ANNOTATION: transfer, TRANSFER_ERROR_ANNOTATION: null}),
-                json!({}),
-            )
-        };
-        Some(match (transfer.step, &transfer.moved_from) {
-            (TransferStep::Copy, _) => {
-                self.request_step(own_node, transfer, set_step(Some(TransferStep::Stop)))
-            }
-            (TransferStep::Stop, _) => self.delete_pods(None).unwrap_or_else(|| {
-                let message = format!("Moved the volume from {own_node} to {new_node}");
-                let event =
-                    self.claim.map(|claim| ApiEvent::normal(COMPONENT, claim, "VolumeMoved", message));
-                let moved_from = Some(self.volume.placement.clone());
-                let next_write = self.change_node(&transfer.id, self.next_placement(new_node), moved_from);
-                self.request_step(own_node, transfer, with_event(next_write, event))
-            }),
-            // The volume returns to a node that still has its directory.
-            (TransferStep::Recover, Some(old)) => write(self.change_node(&transfer.id, old.clone(), None)),
-            (TransferStep::Recover, None) => {
-                let next_write = self.change_node(&transfer.id, self.next_placement(new_node), None);
-                write(self.ask_nodes(NodeQuestion::ConfirmCopy { node: new_node.to_owned(), next_write }))
-            }
-            (TransferStep::Activate, old) => self.delete_pods(Some(own_node)).or_else(|| {
-                let next_write = set_step(old.as_ref().map(|_| TransferStep::Release));
-                self.is_ready(own_node).then(|| self.request_step(own_node, transfer, next_write))
-            })?,
-            (TransferStep::Release, Some(old)) if self.is_ready(&old.node) => {
-                self.request_step(&old.node, transfer, set_step(None))
-            }
-            // The old node keeps its directory, and `kube-config volume ls` shows it.
-            (TransferStep::Release, _) => write(set_step(None)),
-        })
+        pods
     }
 
-    /// Waits while the node that should have the newest data is not ready.
-    pub(super) fn recover_automatically(&self, copy_node: &str) -> ReconcileOutcome {
-        let write = match self.volume.unconfirmed_move() {
-            Some(old) if self.is_ready(&old.node) => {
-                begin_recovery(self.object, &old.node, Some(old.clone()))
-            }
-            None if self.is_ready(copy_node) => {
-                let nodes =
-                    self.cx.cluster.nodes.all().filter(|node| is_node_ready(node)).map(Node::name_any);
-                let nodes = nodes.filter(|node| self.allows_pods(node)).collect();
-                self.ask_nodes(NodeQuestion::FindNewestCopy { nodes, copy_node: copy_node.to_owned() })
-            }
-            _ => return ReconcileOutcome::default(),
-        };
-        let confirmation =
-            ApiWrite::confirm_cached(self.cx.cluster, Node::KIND, "", &self.volume.placement.node);
-        let writes = vec![confirmation, write];
-        ReconcileOutcome { writes, requeue_after: Some(FAILED_RECOVERY_DELAY), ..ReconcileOutcome::default() }
+    fn list_pods_elsewhere(&self, volumes: &[String], node: &str) -> Vec<&'a Pod> {
+        let mut pods = self.list_pods(volumes);
+        pods.retain(|p| pod::assigned_node(p).is_some_and(|own| own != node));
+        pods
     }
 
-    /// A revision as the epoch is not used again after a move was undone.
-    fn next_placement(&self, node: &str) -> VolumePlacement {
-        let revision = self.object.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0);
-        VolumePlacement {
-            node: node.to_owned(),
-            epoch: self.volume.placement.epoch.saturating_add(1).max(revision),
+    /// Returns the pods that will need room on `node`. An ending pod counts only until its replacement exists.
+    fn list_arriving_pods(&self, volumes: &[String], node: &str) -> Vec<&'a Pod> {
+        let mut pods = self.list_pods(volumes);
+        pods.retain(|p| pod::assigned_node(p) != Some(node));
+        if pods.iter().any(|p| p.metadata.deletion_timestamp.is_none()) {
+            pods.retain(|p| p.metadata.deletion_timestamp.is_none());
+        }
+        pods
+    }
+
+    /// Returns `None` if the pod has been deleted already. A node that is not ready would never confirm its end.
+    fn delete_pod(&self, p: &Pod) -> Option<ApiWrite> {
+        let target = TargetObject::from_object(p).in_any_version();
+        if pod::assigned_node(p).is_some_and(|node| self.is_node_ready(node)) {
+            p.metadata.deletion_timestamp.is_none().then(|| ApiWrite::delete(target))
+        } else {
+            (p.metadata.deletion_grace_period_seconds != Some(0)).then(|| ApiWrite::force_delete(target))
         }
     }
 
-    fn change_node(
+    pub(super) fn confirm_volume(&self, name: &str) -> ApiWrite {
+        ApiWrite::confirm_cached(self.0.cluster, PersistentVolume::KIND, "", name)
+    }
+
+    pub(super) fn continue_transfer(
         &self,
-        id: &str,
-        placement: VolumePlacement,
-        moved_from: Option<VolumePlacement>,
-    ) -> ApiWrite {
-        let VolumePlacement { node, epoch } = placement;
-        let copy_node = self.volume.copy_node.as_ref().filter(|copy_node| **copy_node != node);
-        let transfer = VolumeTransfer {
-            id: id.to_owned(),
-            step: TransferStep::Activate,
-            node: node.clone(),
-            moved_from,
-        };
-        let annotations = json!({TRANSFER_ANNOTATION: transfer.to_annotation(), EPOCH_ANNOTATION: epoch.to_string(),
-            COPY_NODE_ANNOTATION: copy_node, TRANSFER_ERROR_ANNOTATION: null});
-        patch_volume(self.object, annotations, json!({"nodeAffinity": affinity_to_host(node)}))
-    }
-
-    /// Deletes the pods of the claim, except those on `kept_node`. Returns `None` if there are none.
-    fn delete_pods(&self, kept_node: Option<&str>) -> Option<ReconcileOutcome> {
-        let (mut pods, cluster) = (self.list_pods(), self.cx.cluster);
-        pods.retain(|p| pod::assigned_node(p).is_some_and(|node| Some(node) != kept_node));
-        let deletions = pods.iter().filter_map(|p| {
-            let target = TargetObject::from_object(*p).in_any_version();
-            if pod::assigned_node(p).is_some_and(|node| self.is_ready(node)) {
-                p.metadata.deletion_timestamp.is_none().then(|| ApiWrite::delete(target))
-            } else {
-                (p.metadata.deletion_grace_period_seconds != Some(0)).then(|| ApiWrite::force_delete(target))
+        cached: &CachedVolume,
+        transfer: &VolumeTransfer,
+    ) -> ReconcileOutcome {
+        let revision = api_client::resource_version_number(&cached.object);
+        let (writes, delay) = match continue_transfer(&cached.volume, revision, self) {
+            LeaderAction::Wait => (Vec::new(), WAIT_INTERVAL),
+            LeaderAction::Write(change) => {
+                let deciding_volume = transfer.first_volume().unwrap_or(&cached.volume.name);
+                let confirmation =
+                    (deciding_volume != change.volume).then(|| self.confirm_volume(deciding_volume));
+                let write =
+                    self.find_cached_volume(&change.volume).map(|changed| changed.write_change(*change));
+                (confirmation.into_iter().chain(write).collect(), POLL_INTERVAL)
             }
-        });
-        let mut writes: Vec<ApiWrite> = deletions.collect();
-        // Only the last copy of a move has to wait for the pods.
-        if pods.is_empty() || (writes.is_empty() && kept_node.is_some()) {
-            return None;
-        }
-        if !writes.is_empty() {
-            writes
-                .insert(0, ApiWrite::confirm_cached(cluster, PersistentVolume::KIND, "", &self.volume.name));
-        }
-        Some(ReconcileOutcome { writes, requeue_after: Some(POLL_INTERVAL), ..ReconcileOutcome::default() })
+            LeaderAction::DeletePods => {
+                let pods = self.list_pods_elsewhere(&transfer.volume_names(), &transfer.node);
+                let mut writes: Vec<ApiWrite> = pods.into_iter().filter_map(|p| self.delete_pod(p)).collect();
+                if !writes.is_empty() {
+                    writes.insert(0, self.confirm_volume(&cached.volume.name));
+                }
+                (writes, POLL_INTERVAL)
+            }
+            LeaderAction::Ask(request) => {
+                let action = StepAction { cached: cached.clone(), request: *request };
+                (vec![ApiWrite::Perform(Arc::new(action))], POLL_INTERVAL)
+            }
+        };
+        ReconcileOutcome { writes, requeue_after: Some(delay), ..ReconcileOutcome::default() }
+    }
+}
+
+impl TransferCluster for CachedCluster<'_> {
+    fn now(&self) -> u64 {
+        self.0.wall_time.as_second().unsigned_abs()
     }
 
-    fn request_step(&self, node: &str, transfer: &VolumeTransfer, next_write: ApiWrite) -> ReconcileOutcome {
-        let question =
-            NodeQuestion::RunStep { node: node.to_owned(), transfer: transfer.clone(), next_write };
-        let writes = vec![self.ask_nodes(question)];
-        ReconcileOutcome { writes, requeue_after: Some(POLL_INTERVAL), ..ReconcileOutcome::default() }
+    fn find_volume(&self, name: &str) -> Option<LocalVolume> {
+        LocalVolume::parse(self.0.cluster.persistent_volumes.get("", name)?)
     }
 
-    fn ask_nodes(&self, question: NodeQuestion) -> ApiWrite {
-        ApiWrite::Perform(Arc::new(TransferRequest {
-            volume: self.object.clone(),
-            claim: self.claim.cloned(),
-            question,
-        }))
+    fn is_node_ready(&self, node: &str) -> bool {
+        self.0.cluster.nodes.get("", node).is_some_and(is_node_ready)
+    }
+
+    fn list_application(&self, volume: &LocalVolume) -> Vec<LocalVolume> {
+        let (mut volumes, mut next) = (vec![volume.clone()], 0);
+        while let Some(name) = volumes.get(next).map(|volume| volume.name.clone()) {
+            for p in self.list_pods(&[name]) {
+                let namespace = p.metadata.namespace.as_deref().unwrap_or_default();
+                let claims = pod_claim_names(p)
+                    .filter_map(|name| self.0.cluster.persistent_volume_claims.get(namespace, name));
+                for name in claims.filter(|claim| !is_ephemeral(claim)).filter_map(bound_volume_name) {
+                    if volumes.iter().all(|known| known.name != name) {
+                        volumes.extend(self.find_volume(name));
+                    }
+                }
+            }
+            next += 1;
+        }
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        volumes
+    }
+
+    fn explain_obstacle(&self, volumes: &[String], node: &str) -> Option<String> {
+        if let Some(claim) =
+            volumes.iter().filter_map(|name| self.find_claim(name)).find(|claim| is_ephemeral(claim))
+        {
+            return Some(format!("the claim {} is ephemeral, and is deleted with its pod", claim.name_any()));
+        }
+        let pods = self.list_arriving_pods(volumes, node);
+        let old_node = pods.iter().find_map(|p| pod::assigned_node(p)).unwrap_or_default();
+        let (mut finder, object) =
+            (ReplacementFinder::new(old_node, self.0), self.0.cluster.nodes.get("", node)?);
+        // Of two transfers that do not fit together, the one with the lower name continues.
+        let comes_first = |other: &LocalVolume| match &other.transfer {
+            _ if volumes.contains(&other.name) => false,
+            Some(transfer) if !transfer.step.is_committed() => {
+                transfer.node == node
+                    && transfer
+                        .first_volume()
+                        .is_some_and(|first| volumes.iter().all(|own| first < own.as_str()))
+            }
+            transfer => transfer.is_some() && other.placement.node == node,
+        };
+        let all_volumes = self.0.cluster.persistent_volumes.all().filter_map(LocalVolume::parse);
+        let earlier_volumes: Vec<String> = all_volumes.filter(comes_first).map(|other| other.name).collect();
+        for other in self.list_arriving_pods(&earlier_volumes, node) {
+            if !pods.iter().any(|own| std::ptr::eq(*own, other)) {
+                finder.assume_pod(other, node);
+            }
+        }
+        pods.iter().find_map(|p| {
+            let reason = finder.explain_obstacle(p, object, volumes);
+            finder.assume_pod(p, node);
+            Some(format!("the pod {} could not run on {node}: {}", p.name_any(), reason?))
+        })
+    }
+
+    fn has_pods_elsewhere(&self, volumes: &[String], node: &str, counts_ending: bool) -> bool {
+        self.list_pods_elsewhere(volumes, node).iter().any(|p| counts_ending || self.delete_pod(p).is_some())
     }
 }

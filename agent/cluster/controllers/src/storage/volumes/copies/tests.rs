@@ -1,48 +1,98 @@
+use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::Value;
 use tokio::time::Instant;
-use volume_rules::{RECOVER_AFTER_ANNOTATION, TransferStep, VolumeTransfer, initial_revision};
+use volume_rules::{RECOVER_AFTER_ANNOTATION, VolumeTransfer, initial_revision};
 
 use super::*;
 use crate::framework::controller::ReconcileKey;
 use crate::framework::write::TargetObject;
 use crate::testing::{SimulatedApi, run_reconcile, test_config};
 
-/// The volume is on node `a`, and has `transfer` as its annotation. Only `nodes` exist.
+/// The volume `pvc-1` of the claim `data` is on node `a`. Only `nodes` exist.
 fn cluster_with_volume(nodes: &[&str], settings: &Value, transfer: Option<VolumeTransfer>) -> SimulatedApi {
     let mut sim = SimulatedApi::new();
     for name in nodes {
-        sim.add::<Node>(json!({"metadata": {"name": name}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+        let status =
+            json!({"conditions": [{"type": "Ready", "status": "True"}], "allocatable": {"memory": "1Gi"}});
+        sim.add::<Node>(json!({"metadata": {"name": name}, "status": status}));
     }
+    add_volume(&mut sim, "data", "pvc-1", settings, transfer);
+    sim
+}
+
+fn add_volume(
+    sim: &mut SimulatedApi,
+    claim: &str,
+    name: &str,
+    settings: &Value,
+    transfer: Option<VolumeTransfer>,
+) {
     sim.add::<PersistentVolumeClaim>(
-        json!({"metadata": {"name": "data", "namespace": "d", "annotations": settings},
-        "spec": {"volumeName": "pvc-1"}}),
+        json!({"metadata": {"name": claim, "namespace": "d", "annotations": settings}, "spec": {"volumeName": name}}),
     );
     let mut annotations = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
     if let Some(transfer) = transfer {
         annotations[TRANSFER_ANNOTATION] = json!(transfer.to_annotation());
     }
-    let claim = sim.all::<PersistentVolumeClaim>().remove(0);
-    sim.add::<PersistentVolume>(json!({"metadata": {"name": "pvc-1", "annotations": annotations}, "spec": {
-        "local": {"path": "/volumes/pvc-1"}, "claimRef": {"namespace": "d", "name": "data", "uid": claim.uid()},
+    let uid =
+        sim.all::<PersistentVolumeClaim>().iter().find(|object| object.name_any() == claim).unwrap().uid();
+    sim.add::<PersistentVolume>(json!({"metadata": {"name": name, "annotations": annotations}, "spec": {
+        "local": {"path": "/volumes/x"}, "claimRef": {"namespace": "d", "name": claim, "uid": uid},
         "nodeAffinity": super::super::affinity_to_host("a".to_owned())}}));
-    sim
+}
+
+/// Adds a ReplicaSet with this spec in its template, and its pod on node `a`.
+fn add_application(sim: &mut SimulatedApi, claims: &[&str], mut spec: Value) {
+    let volumes =
+        claims.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    spec["volumes"] = volumes.collect();
+    if spec["containers"].is_null() {
+        spec["containers"] = json!([]);
+    }
+    sim.add::<ReplicaSet>(
+        json!({"metadata": {"name": "db", "namespace": "d"}, "spec": {"selector": {}, "template": {"spec": spec}}}),
+    );
+    spec["nodeName"] = json!("a");
+    let owner =
+        json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "db", "uid": "u", "controller": true});
+    sim.add::<Pod>(
+        json!({"metadata": {"name": "db-1", "namespace": "d", "ownerReferences": [owner]}, "spec": spec}),
+    );
 }
 
 fn read_volume(sim: &SimulatedApi) -> PersistentVolume {
     sim.all::<PersistentVolume>().remove(0)
 }
 
-fn settle(sim: &mut SimulatedApi) -> LocalVolume {
-    for _ in 0..10 {
-        let (now, key) = (Instant::now(), ReconcileKey::new(&VOLUME_COPY_CONTROLLER, "", "pvc-1"));
+fn settle_all(sim: &mut SimulatedApi) -> Vec<LocalVolume> {
+    let names: Vec<String> = sim.all::<PersistentVolume>().iter().map(ResourceExt::name_any).collect();
+    for name in names.iter().cycle().take(30 * names.len()) {
+        let (now, key) = (Instant::now(), ReconcileKey::new(&VOLUME_COPY_CONTROLLER, "", name));
         let writes = run_reconcile(&sim.cluster_state(now), &key, &test_config(), now, 1).writes;
         sim.execute(writes).1.unwrap();
+        for pod in sim.all::<Pod>().iter().filter(|pod| pod.metadata.deletion_timestamp.is_some()) {
+            sim.execute(vec![ApiWrite::force_delete(TargetObject::from_object(pod))]).1.unwrap();
+        }
     }
-    LocalVolume::parse(&read_volume(sim)).unwrap()
+    sim.all::<PersistentVolume>().iter().map(|volume| LocalVolume::parse(volume).unwrap()).collect()
 }
 
-fn transfer(step: TransferStep, node: &str) -> VolumeTransfer {
-    VolumeTransfer { id: "1".to_owned(), step, node: node.to_owned(), moved_from: None }
+fn settle(sim: &mut SimulatedApi) -> LocalVolume {
+    settle_all(sim).remove(0)
+}
+
+fn move_to(node: &str) -> Option<VolumeTransfer> {
+    Some(VolumeTransfer::new_move("1".to_owned(), node))
+}
+
+/// Each spec keeps a pod from the other nodes, for the reason next to it.
+fn specs_of_pods_that_stay() -> [(Value, &'static str); 3] {
+    let container = json!({"name": "c", "resources": {"requests": {"example.com/stick": "1"}}});
+    [
+        (json!({"nodeSelector": {"disk": "ssd"}}), "didn't match Pod's node affinity/selector"),
+        (json!({"containers": [container]}), "Insufficient example.com/stick"),
+        (json!({"nodeName": "a"}), "has a nodeName"),
+    ]
 }
 
 #[test]
@@ -57,51 +107,70 @@ fn annotations_do_not_make_an_old_volume_look_new() {
 #[test]
 fn move_changes_the_node_and_the_epoch_only_if_both_nodes_are_ready() {
     for (nodes, expected_node) in [(["a", "b"], "b"), (["a", "c"], "a"), (["b", "c"], "a")] {
-        let volume =
-            settle(&mut cluster_with_volume(&nodes, &json!({}), Some(transfer(TransferStep::Copy, "b"))));
+        let volume = settle(&mut cluster_with_volume(&nodes, &json!({}), move_to("b")));
         assert_eq!((volume.placement.node.as_str(), volume.transfer), (expected_node, None));
         assert_eq!(volume.placement.epoch > 0, expected_node == "b");
     }
 }
 
 #[test]
-fn recovery_is_automatic_only_on_request_and_finds_copies_on_other_nodes() {
+fn volumes_of_a_pod_move_together_or_not_at_all() {
+    let cases = specs_of_pods_that_stay().map(|(spec, reason)| (spec, Some(reason)));
+    for (spec, reason) in cases.into_iter().chain([(json!({}), None)]) {
+        let mut sim = cluster_with_volume(&["a", "b"], &json!({}), None);
+        add_volume(&mut sim, "media", "pvc-2", &json!({}), move_to("b"));
+        add_application(&mut sim, &["data", "media"], spec);
+        let volumes = settle_all(&mut sim);
+        let node = if reason.is_some() { "a" } else { "b" };
+        assert!(
+            volumes.iter().all(|volume| volume.placement.node == node && volume.transfer.is_none()),
+            "{volumes:?}"
+        );
+        assert!(
+            volumes[1].transfer_error.as_deref().unwrap_or("").contains(reason.unwrap_or("")),
+            "{volumes:?}"
+        );
+        assert_eq!(sim.all::<Pod>().len(), usize::from(reason.is_some()));
+    }
+}
+
+#[test]
+fn recovery_is_automatic_only_on_request() {
     let mut settings = json!({COPY_INTERVAL_ANNOTATION: "1m", COPY_NODE_ANNOTATION: "c"});
     assert_eq!(settle(&mut cluster_with_volume(&["b", "c"], &settings, None)).placement.node, "a");
     settings[RECOVER_AFTER_ANNOTATION] = json!("1m");
     assert_eq!(settle(&mut cluster_with_volume(&["a", "b", "c"], &settings, None)).placement.node, "a");
     assert_eq!(settle(&mut cluster_with_volume(&["b"], &settings, None)).placement.node, "a");
-    assert_eq!(settle(&mut cluster_with_volume(&["b", "c"], &settings, None)).placement.node, "b");
+    assert_eq!(settle(&mut cluster_with_volume(&["b", "c"], &settings, None)).placement.node, "c");
+}
+
+/// Returns the nodes of both volumes after node `a` was deleted. The first claim also has a mistake in a setting.
+fn recover_application(spec: Value, media_settings: Option<Value>) -> Vec<String> {
+    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
+    let mut sim = cluster_with_volume(&["a", "b"], &settings, None);
+    add_volume(&mut sim, "media", "pvc-2", &media_settings.unwrap_or(settings), None);
+    add_application(&mut sim, &["data", "media"], spec);
+    settle_all(&mut sim);
+    let claim = sim.all::<PersistentVolumeClaim>().remove(0);
+    let add_mistake = super::super::patch_unless_changed(
+        &claim,
+        json!({"annotations": {"bramble.io/copy": "?"}}),
+        json!({}),
+    );
+    let delete_node = ApiWrite::delete(TargetObject::from_object(&sim.all::<Node>()[0]));
+    sim.execute(vec![add_mistake, delete_node]).1.unwrap();
+    settle_all(&mut sim).into_iter().map(|volume| volume.placement.node).collect()
 }
 
 #[test]
-fn volume_returns_to_its_old_node_if_the_target_of_a_move_is_lost() {
-    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
-    let old = volume_rules::VolumePlacement { node: "c".to_owned(), epoch: 3 };
-    let activation =
-        VolumeTransfer { moved_from: Some(old.clone()), ..transfer(TransferStep::Activate, "a") };
-    let volume = settle(&mut cluster_with_volume(&["b"], &settings, Some(activation.clone())));
-    assert_eq!(volume.unconfirmed_move(), Some(&old));
-    let volume = settle(&mut cluster_with_volume(&["b", "c"], &settings, Some(activation)));
-    assert_eq!((volume.placement, volume.transfer), (old, None));
-}
-
-#[test]
-fn recovery_ignores_other_mistakes_but_not_the_selector_of_a_pod() {
-    let settings = json!({COPY_INTERVAL_ANNOTATION: "1m", RECOVER_AFTER_ANNOTATION: "1m"});
-    for (selector, expected_node) in [(json!({}), "b"), (json!({"disk": "ssd"}), "a")] {
-        let mut sim = cluster_with_volume(&["a", "b"], &settings, None);
-        settle(&mut sim);
-        sim.add::<Pod>(json!({"metadata": {"name": "db", "namespace": "d"}, "spec": {"containers": [], "nodeSelector": selector,
-            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}}));
-        let claim = sim.all::<PersistentVolumeClaim>().remove(0);
-        let add_mistake = super::super::patch_unless_changed(
-            &claim,
-            json!({"annotations": {"bramble.io/copy": "?"}}),
-            json!({}),
-        );
-        let delete_node = ApiWrite::delete(TargetObject::from_object(&sim.all::<Node>()[0]));
-        sim.execute(vec![add_mistake, delete_node]).1.unwrap();
-        assert_eq!(settle(&mut sim).placement.node, expected_node);
+fn application_is_recovered_only_as_a_whole_and_where_it_can_run() {
+    assert_eq!(recover_application(json!({}), None), ["b", "b"]);
+    for settings in
+        [json!({}), json!({COPY_INTERVAL_ANNOTATION: "1m"}), json!({RECOVER_AFTER_ANNOTATION: "1m"})]
+    {
+        assert_eq!(recover_application(json!({}), Some(settings)), ["a", "a"]);
+    }
+    for (spec, reason) in specs_of_pods_that_stay() {
+        assert_eq!(recover_application(spec, None), ["a", "a"], "{reason}");
     }
 }

@@ -1,0 +1,144 @@
+//! `kube-config volume recover`: chooses the data with which a volume continues, or lets the user choose.
+
+use std::time::Duration;
+
+use agent_socket::{ClaimName, describe_age};
+use anyhow::{Context, Result, bail, ensure};
+use volume_rules::{
+    LocalVolume, NodeData, RecoveryError, TransferKind, VolumeChange, VolumeSurvey, new_recovery,
+};
+
+use super::inventory::{SurveyQuery, survey_nodes};
+use super::{VolumeCommand, new_request_id};
+
+fn kind_of(data: &NodeData) -> &'static str {
+    if data.is_directory() { "directory" } else { "copy" }
+}
+
+/// Returns the data that a value of `--from` selects: `NODE`, `NODE/copy` or `NODE/directory`.
+fn select_data<'a>(survey: &'a VolumeSurvey, volume: &LocalVolume, from: &str) -> Vec<&'a NodeData> {
+    let (node, kind) = from.split_once('/').map_or((from, None), |(node, kind)| (node, Some(kind)));
+    let is_selected = |data: &&NodeData| data.node == node && kind.is_none_or(|kind| kind == kind_of(data));
+    survey.data_of(volume).filter(|data| data.is_usable()).filter(is_selected).collect()
+}
+
+fn describe_choice(claim: &ClaimName, data: &NodeData, needs_kind: bool) -> String {
+    let describe = |seconds| describe_age(Duration::from_secs(seconds));
+    let unchanged_seconds = data.stored.details.as_ref().and_then(|details| details.unchanged_seconds);
+    let age = match (data.copy_age_seconds(), unchanged_seconds) {
+        (Some(age), _) => format!("{} old", describe(age)),
+        (None, Some(age)) => format!("last changed {} ago", describe(age)),
+        (None, None) => "age unknown".to_owned(),
+    };
+    let size = data
+        .stored
+        .used_bytes
+        .map_or("size unknown".to_owned(), |bytes| format!("{} MiB", bytes.div_ceil(1 << 20)));
+    let damage = if data.damaged_files() > 0 { ", damaged" } else { "" };
+    let (node, kind) = (&data.node, kind_of(data));
+    let from = if needs_kind { format!("{node}/{kind}") } else { node.clone() };
+    format!("  kube-config volume recover {claim} --from {from}    # {kind}, {age}, {size}{damage}")
+}
+
+impl VolumeCommand<'_> {
+    /// Returns an error that lists the data of the volume, each with the command that chooses it.
+    async fn ask_user(&self, claim: &ClaimName, volume: &LocalVolume, reason: String) -> anyhow::Error {
+        let survey = match survey_nodes(&self.client, SurveyQuery::UsageAndHistory).await {
+            Ok(survey) => survey,
+            Err(error) => return error.context(reason),
+        };
+        let choices = survey.data_of(volume).filter(|data| data.is_usable());
+        let lines: Vec<String> = choices
+            .map(|data| describe_choice(claim, data, select_data(&survey, volume, &data.node).len() > 1))
+            .collect();
+        if lines.is_empty() {
+            return anyhow::anyhow!(reason);
+        }
+        anyhow::anyhow!(
+            "{reason}. You can continue with one of these, and the other data stays on its node:\n{}",
+            lines.join("\n")
+        )
+    }
+
+    pub(super) async fn recover_volume(&self, claim: &ClaimName, from: Option<&str>) -> Result<()> {
+        let owner = self.find_volume(claim).await?;
+        let (volume, survey) = (&owner.volume, survey_nodes(&self.client, SurveyQuery::History).await?);
+        if let Some(transfer) = volume.transfer.as_ref().filter(|transfer| {
+            !transfer.step.is_committed() && transfer.kind != TransferKind::AutomaticRecovery
+        }) {
+            bail!(
+                "{claim} is already moving to {}: wait, or type `kube-config volume cancel {claim}`",
+                transfer.node
+            );
+        }
+        let own_node = &volume.placement.node;
+        ensure!(
+            !survey.silent_nodes.contains(own_node) || self.check_node_is_ready(own_node).await.is_err(),
+            "{own_node} is ready but does not respond: try again"
+        );
+        let data = match choose_data(claim, volume, &survey, from) {
+            Ok(data) => data,
+            Err(reason) => return Err(self.ask_user(claim, volume, reason).await),
+        };
+        let node = &data.node;
+        ensure!(
+            data.stored.details.is_some() || !data.is_directory(),
+            "the version of Bramble on {node} cannot return to its directory safely: upgrade that node"
+        );
+        self.progress.report(match data.copy_age_seconds() {
+            Some(age) => {
+                let (copy, age) = (
+                    if from.is_some() { "chosen" } else { "newest" },
+                    describe_age(Duration::from_secs(age)),
+                );
+                format!("The {copy} copy of {claim} is on {node}, and is {age} old")
+            }
+            None if node == own_node => format!("Continuing {claim} with its directory on {node}"),
+            None if volume.unconfirmed_move().is_some_and(|part| part.from.node == *node) => {
+                format!("Returning {claim} to {node}, which still has all of its data")
+            }
+            None => {
+                format!("Returning {claim} to {node}. Any writes that only {own_node} has had are missing")
+            }
+        });
+        let transfer = new_recovery(new_request_id(), TransferKind::Recovery, &survey, &[(volume, data)]);
+        let request = |current: &LocalVolume| {
+            let is_unchanged = current.placement == volume.placement && current.transfer == volume.transfer;
+            ensure!(is_unchanged, "the volume has just changed: try again");
+            Ok(Some(VolumeChange::set_transfer(current, transfer.clone())))
+        };
+        self.change_volume(&volume.name, request).await?;
+        self.follow_transfer(&owner, node).await.context("the recovery is not complete")?;
+        self.progress.report(format!("Recovered {claim} on {node}"));
+        Ok(())
+    }
+}
+
+/// The error says why the user has to choose.
+fn choose_data<'a>(
+    claim: &ClaimName,
+    volume: &LocalVolume,
+    survey: &'a VolumeSurvey,
+    from: Option<&str>,
+) -> Result<&'a NodeData, String> {
+    let own_node = &volume.placement.node;
+    if let Some(from) = from {
+        return match select_data(survey, volume, from)[..] {
+            [data] => Ok(data),
+            [] => Err(format!("{from} has no data of {claim}, or does not respond")),
+            _ => Err(format!("{from} has both a directory and a copy of {claim}")),
+        };
+    }
+    match (survey.find_directory(volume), survey.find_conflict(volume)) {
+        (_, Some(other)) => {
+            Err(format!("{} has data of {claim} that its directory on {own_node} lacks", other.node))
+        }
+        (Some(_), None) => Err(format!(
+            "{own_node} still has the volume, which `kube-config volume move` takes to another node without a loss"
+        )),
+        (None, None) => survey.choose_newest(volume, "").map_err(|error| match error {
+            RecoveryError::NoData => format!("no node has a copy of {claim}"),
+            error => format!("cannot choose the data of {claim}: {error}"),
+        }),
+    }
+}

@@ -1,0 +1,228 @@
+//! The files of one volume on this node. [`volume_rules::VolumeKeeper`] decides what happens to them.
+//!
+//! ```text
+//! PARENT/DIRECTORY                  the volume
+//! PARENT/.copies/VOLUME             the copy of a volume of another node
+//! PARENT/.copies/VOLUME.restored    the next directory, whose files are hard links to those of the copy
+//! PARENT/.copies/VOLUME.damaged     what is left of the files that the next directory lacks
+//! PARENT/.copies/VOLUME.prepared    says that these two are complete, and lists the missing files
+//! PARENT/.replaced/VOLUME.TIME*     data that was put aside
+//! ```
+
+use std::fs::{self, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use sys::ignore_missing;
+use volume_copy::{CopyError, CopyOrigin, CopyStore, RestoreCheck, restore_copy};
+use volume_rules::{DataHistory, DirectoryRecord, DirectoryState, LocalVolume, TransferStep, VolumeStorage};
+
+use crate::directories::{VolumeDirectories, replace_file};
+use crate::error::{LocalVolumeError, file_error};
+use crate::quota;
+use crate::records::RecordFile;
+
+pub(crate) const COPIES_DIR: &str = ".copies";
+pub(crate) const REPLACED_DIR: &str = ".replaced";
+/// A message names this many files.
+const MAX_NAMED_FILES: usize = 10;
+
+pub(crate) fn origin_of_copy(volume: &str, history: &DataHistory, is_final: bool) -> CopyOrigin {
+    CopyOrigin {
+        volume: volume.to_owned(),
+        epoch: history.epoch(),
+        directory_id: history.generation_id(),
+        history: serde_json::json!(history).to_string().into_bytes(),
+        is_final,
+    }
+}
+
+pub(crate) fn history_of_copy(origin: &CopyOrigin) -> DataHistory {
+    serde_json::from_slice(&origin.history)
+        .unwrap_or_else(|_| DataHistory::of_legacy_copy(origin.epoch, origin.directory_id))
+}
+
+/// File names are quoted, because containers choose them.
+pub(crate) fn quote_paths(paths: &[PathBuf]) -> Vec<String> {
+    paths.iter().map(|path| format!("{path:?}")).collect()
+}
+
+pub(crate) fn summarize_names(names: &[impl AsRef<str>]) -> String {
+    let first_names: Vec<&str> = names.iter().take(MAX_NAMED_FILES).map(AsRef::as_ref).collect();
+    match names.len() - first_names.len() {
+        0 => first_names.join(", "),
+        count => format!("{} and {count} more", first_names.join(", ")),
+    }
+}
+
+fn rename_durably(source: &Path, target: &Path) -> Result<(), LocalVolumeError> {
+    let rename = || {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(target.parent().unwrap_or(target))?;
+        fs::rename(source, target)?;
+        target
+            .ancestors()
+            .skip(1)
+            .take(2)
+            .chain(source.parent())
+            .try_for_each(|path| File::open(path)?.sync_all())
+    };
+    rename().map_err(file_error(source))
+}
+
+pub(crate) struct VolumeFiles<'a> {
+    pub directories: &'a VolumeDirectories,
+    pub volume: &'a LocalVolume,
+    /// Where the volume is on this node, or would be.
+    pub directory: &'a Path,
+}
+
+impl VolumeFiles<'_> {
+    pub(crate) fn record_file(&self) -> RecordFile {
+        RecordFile::new(self.directories, &self.volume.name)
+    }
+
+    pub(crate) fn copy_store(&self) -> CopyStore {
+        CopyStore::new(self.directory.with_file_name(COPIES_DIR).join(&self.volume.name))
+    }
+
+    fn path_next_to_copy(&self, extension: &str) -> PathBuf {
+        self.copy_store().path().with_extension(extension)
+    }
+
+    /// Returns the new path, or `None` if there is nothing at `path`.
+    fn put_aside(&self, path: &Path, suffix: &str) -> Result<Option<PathBuf>, LocalVolumeError> {
+        if ignore_missing(path.symlink_metadata()).map_err(file_error(path))?.is_none() {
+            return Ok(None);
+        }
+        let mut time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        loop {
+            let target = self
+                .directory
+                .with_file_name(REPLACED_DIR)
+                .join(format!("{}.{time}{suffix}", self.volume.name));
+            if target.symlink_metadata().is_err() {
+                return rename_durably(path, &target).map(|()| Some(target));
+            }
+            time += 1;
+        }
+    }
+
+    fn build_directory(&self) -> Result<Vec<String>, LocalVolumeError> {
+        self.discard_prepared_directory()?;
+        let (store, restored) = (self.copy_store(), self.path_next_to_copy("restored"));
+        // A move has read back the copy while the pods were still running.
+        let is_move =
+            self.volume.transfer.as_ref().is_some_and(|transfer| transfer.step == TransferStep::Stop);
+        let check = if is_move { RestoreCheck::ChangedContent } else { RestoreCheck::AllContent };
+        let has_limit = self.volume.size_limit.is_some() && quota::has_project_quotas(store.path());
+        let assign_quota = || if has_limit { quota::assign_tree(&restored) } else { Ok(()) };
+        Ok(quote_paths(&restore_copy(
+            &store,
+            &restored,
+            &self.path_next_to_copy("damaged"),
+            check,
+            assign_quota,
+        )?))
+    }
+
+    /// Returns the lines of the file that marks the prepared directory: the ID of its transfer, and the missing files.
+    fn read_preparation(&self) -> Result<Vec<String>, LocalVolumeError> {
+        let path = self.path_next_to_copy("prepared");
+        let bytes = ignore_missing(fs::read(&path)).map_err(file_error(&path))?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect())
+    }
+}
+
+impl VolumeStorage for VolumeFiles<'_> {
+    type Error = LocalVolumeError;
+
+    fn read_record(&self) -> Result<Option<DirectoryRecord>, LocalVolumeError> {
+        Ok(self.record_file().read(self.directory)?.map(|(record, _)| record))
+    }
+
+    fn write_record(&self, record: &DirectoryRecord) -> Result<(), LocalVolumeError> {
+        self.record_file().write(record, self.directory)
+    }
+
+    fn read_directory_state(&self) -> Result<DirectoryState, LocalVolumeError> {
+        match self.directories.check_directory(self.directory) {
+            Err(LocalVolumeError::DirectoryMissing(_)) => return Ok(DirectoryState::Missing),
+            result => result?,
+        }
+        let is_recorded = self.record_file().read(self.directory)?.is_some_and(|(_, is_same)| is_same);
+        Ok(if is_recorded { DirectoryState::Recorded } else { DirectoryState::Unrecorded })
+    }
+
+    fn read_copy_history(&self) -> Result<Option<DataHistory>, LocalVolumeError> {
+        match self.copy_store().read_info() {
+            // Nothing tells which data this copy has, so no other data may overwrite it.
+            Err(CopyError::Damaged(_)) => self.put_copy_aside().map(|()| None),
+            info => Ok(info?.map(|info| history_of_copy(&info.origin))),
+        }
+    }
+
+    fn is_used_by_pod(&self) -> bool {
+        self.directories.pods_using(self.directory).next().is_some()
+    }
+
+    fn prepare_directory(&self) -> Result<Option<String>, LocalVolumeError> {
+        // Each attempt checks the copy again.
+        let id = format!("transfer {:?}", self.volume.transfer.as_ref().map_or("", |transfer| &transfer.id));
+        let mut lines = self.read_preparation()?;
+        if lines.first() != Some(&id) || !self.path_next_to_copy("restored").exists() {
+            lines = [id].into_iter().chain(self.build_directory()?).collect();
+            let path = self.path_next_to_copy("prepared");
+            replace_file(&path, (lines.join("\n") + "\n").as_bytes()).map_err(file_error(&path))?;
+        }
+        Ok((lines.len() > 1).then(|| {
+            let names = summarize_names(&lines[1..]);
+            tracing::warn!(volume = self.volume.name, files = names, "found damaged files in copy");
+            format!("the copy has damaged files: {names}")
+        }))
+    }
+
+    fn discard_prepared_directory(&self) -> Result<(), LocalVolumeError> {
+        let marker = self.path_next_to_copy("prepared");
+        ignore_missing(fs::remove_file(&marker)).map_err(file_error(&marker))?;
+        let directories = ["restored", "damaged"].map(|extension| self.path_next_to_copy(extension));
+        directories.iter().try_for_each(|path| sys::remove_tree(path).map_err(file_error(path)))
+    }
+
+    fn install_prepared_directory(&self) -> Result<(), LocalVolumeError> {
+        let restored = self.path_next_to_copy("restored");
+        if restored.try_exists().map_err(file_error(&restored))? {
+            self.put_aside(&self.path_next_to_copy("damaged"), ".damaged")?;
+            if self.read_preparation()?.len() > 1 {
+                self.put_aside(&self.path_next_to_copy("prepared"), ".missing.txt")?;
+            }
+            self.copy_store().delete()?;
+            rename_durably(&restored, self.directory)?;
+        }
+        self.directories.record_directory(self.directory)?;
+        self.discard_prepared_directory()
+    }
+
+    fn put_directory_aside(&self) -> Result<(), LocalVolumeError> {
+        self.put_aside(self.directory, "").map(drop)
+    }
+
+    fn put_copy_aside(&self) -> Result<(), LocalVolumeError> {
+        self.put_aside(self.copy_store().path(), ".copy").map(drop)
+    }
+
+    fn delete_directory(&self) -> Result<(), LocalVolumeError> {
+        if self.directory.is_symlink() {
+            return Err(LocalVolumeError::SymbolicLink(self.directory.to_owned()));
+        }
+        self.put_aside(self.directory, ".moved")?
+            .map_or(Ok(()), |path| self.directories.delete_directory(&path))
+    }
+
+    fn new_generation_id(&self) -> u64 {
+        rand::random()
+    }
+}
+
+#[cfg(test)]
+mod tests;

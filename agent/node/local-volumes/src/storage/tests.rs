@@ -1,0 +1,183 @@
+//! Runs the keeper on real files. The simulation in `volume-rules` covers the orders of faults.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::time::Instant;
+
+use volume_copy::{CopyChannel, PeerRequest, VolumeWriters, receive_copy, send_copy};
+use volume_rules::{TransferredVolume, VolumeKeeper, VolumePlacement, VolumeRefusal, VolumeTransfer};
+
+use super::*;
+use crate::LocalVolumes;
+
+struct NoWriters;
+
+impl VolumeWriters for NoWriters {
+    fn run_paused(&self, _: Instant, capture: &mut dyn FnMut()) -> io::Result<bool> {
+        capture();
+        Ok(true)
+    }
+}
+
+struct TestNode {
+    state: tempfile::TempDir,
+    volumes: LocalVolumes,
+    directory: PathBuf,
+}
+
+/// Its transfer continues with the node's copy.
+fn volume(epoch: u64) -> LocalVolume {
+    let (name, placement) = ("pvc-1".to_owned(), VolumePlacement { node: String::new(), epoch });
+    let part = TransferredVolume { name: name.clone(), epoch, ..TransferredVolume::default() };
+    let transfer = VolumeTransfer { id: epoch.to_string(), volumes: vec![part], ..VolumeTransfer::default() };
+    LocalVolume { name, placement, transfer: Some(transfer), ..LocalVolume::default() }
+}
+
+fn refusal<T: std::fmt::Debug>(result: Result<T, LocalVolumeError>) -> VolumeRefusal {
+    match result {
+        Err(LocalVolumeError::Refused(refusal)) => refusal,
+        other => panic!("{other:?}"),
+    }
+}
+
+impl TestNode {
+    fn new() -> Self {
+        let state = tempfile::tempdir_in("/dev/shm").unwrap();
+        Self {
+            volumes: LocalVolumes::new(state.path()),
+            directory: state.path().join("volumes/pvc-1"),
+            state,
+        }
+    }
+
+    fn with_keeper<T>(
+        &self,
+        epoch: u64,
+        run: impl FnOnce(&mut VolumeKeeper<'_, VolumeFiles<'_>>) -> Result<T, LocalVolumeError>,
+    ) -> Result<T, LocalVolumeError> {
+        self.volumes.with_keeper(&volume(epoch), &self.directory, run)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::create_dir_all(&self.directory).unwrap();
+        fs::write(self.directory.join(name), text).unwrap();
+    }
+
+    fn copy_to(&self, other: &Self, epoch: u64) -> Result<(), LocalVolumeError> {
+        let history = self.with_keeper(epoch, |keeper| keeper.begin_copy(&volume(epoch), false))?;
+        let store = other.with_keeper(epoch, |keeper| {
+            keeper.accept_copy(&history).map(|()| keeper.storage.copy_store())
+        })?;
+        let (sending_end, receiving_end) = UnixStream::pair().unwrap();
+        let receiver = std::thread::spawn(move || {
+            let mut channel = CopyChannel::new(receiving_end);
+            let Ok(PeerRequest::Copy { origin, .. }) = channel.read_peer_request() else { panic!("no copy") };
+            receive_copy(&store, origin, false, &mut channel).unwrap();
+        });
+        let origin = origin_of_copy("pvc-1", &history, false);
+        send_copy(&self.directory, origin, false, CopyChannel::new(sending_end), &NoWriters)?;
+        receiver.join().unwrap();
+        Ok(())
+    }
+
+    fn activate(&self, epoch: u64) -> Result<String, LocalVolumeError> {
+        self.with_keeper(epoch, |keeper| keeper.activate(&volume(epoch)))?;
+        Ok(fs::read_to_string(self.directory.join("file")).unwrap())
+    }
+
+    fn list_replaced(&self) -> Vec<PathBuf> {
+        sys::list_directory(&self.directory.with_file_name(REPLACED_DIR))
+    }
+}
+
+#[test]
+fn returning_node_keeps_its_older_data_and_does_not_use_it() {
+    let (first, second) = (TestNode::new(), TestNode::new());
+    first.write("file", "copied");
+    first.copy_to(&second, 0).unwrap();
+    first.write("file", "not copied");
+    assert_eq!(second.activate(5).unwrap(), "copied");
+    second.write("file", "newest");
+    assert_eq!(second.activate(5).unwrap(), "newest");
+    assert!(sys::list_directory(&second.directory.with_file_name(COPIES_DIR)).is_empty());
+    assert_eq!(refusal(first.with_keeper(9, |keeper| keeper.check_use(9))), VolumeRefusal::Outdated);
+    second.copy_to(&first, 5).unwrap();
+    assert!(matches!(refusal(first.copy_to(&second, 0)), VolumeRefusal::Diverged(_)));
+    assert_eq!(first.activate(9).unwrap(), "newest");
+    assert_eq!(fs::read_to_string(first.list_replaced()[0].join("file")).unwrap(), "not copied");
+}
+
+#[test]
+fn activation_continues_after_each_step() {
+    for finished_steps in 1..=4 {
+        let (first, second) = (TestNode::new(), TestNode::new());
+        first.write("file", "data");
+        first.copy_to(&second, 0).unwrap();
+        let interrupt = |files: &VolumeFiles<'_>| {
+            files.prepare_directory()?;
+            if finished_steps > 1 {
+                let record = DirectoryRecord::new(DataHistory::of_legacy_directory(5, 1));
+                files.write_record(&DirectoryRecord { is_installing: true, ..record })?;
+            }
+            if finished_steps > 2 {
+                files.copy_store().delete()?;
+            }
+            if finished_steps > 3 { files.install_prepared_directory() } else { Ok(()) }
+        };
+        second.with_keeper(5, |keeper| interrupt(keeper.storage)).unwrap();
+        assert_eq!(second.activate(5).unwrap(), "data");
+        assert!(sys::list_directory(&second.directory.with_file_name(COPIES_DIR)).is_empty());
+        assert!(second.list_replaced().is_empty());
+    }
+}
+
+#[test]
+fn directory_that_was_created_again_does_not_replace_the_copy() {
+    let (first, second) = (TestNode::new(), TestNode::new());
+    first.write("file", "data");
+    first.copy_to(&second, 0).unwrap();
+    let other_path = first.state.path().join("other");
+    fs::rename(&first.directory, &other_path).unwrap();
+    first.write("file", "");
+    assert!(matches!(refusal(first.copy_to(&second, 0)), VolumeRefusal::Diverged(_)));
+    assert_eq!(second.activate(5).unwrap(), "data");
+}
+
+#[test]
+fn recovery_names_damaged_files_and_keeps_their_remains() {
+    let (first, second) = (TestNode::new(), TestNode::new());
+    first.write("file", "data");
+    first.write("photo", "intact");
+    first.copy_to(&second, 0).unwrap();
+    let inode = first.directory.join("photo").metadata().unwrap().ino();
+    let object = format!("pvc-1/objects/{}/{inode}", inode >> 10);
+    fs::write(second.directory.with_file_name(COPIES_DIR).join(object), "Intact").unwrap();
+    let (_, damage) = second.with_keeper(5, |keeper| keeper.prepare(&volume(5))).unwrap();
+    assert_eq!(damage.unwrap(), "the copy has damaged files: \"photo\"");
+    assert_eq!(second.activate(5).unwrap(), "data");
+    assert!(!second.directory.join("photo").exists());
+    let [remains, list] = &second.list_replaced()[..] else { panic!("{:?}", second.list_replaced()) };
+    let (remains, list) = if remains.is_dir() { (remains, list) } else { (list, remains) };
+    assert_eq!(fs::read_to_string(remains.join("photo")).unwrap(), "Intact");
+    assert!(fs::read_to_string(list).unwrap().ends_with("\"photo\"\n"));
+}
+
+#[test]
+fn damaged_record_is_repaired_or_its_remedy_is_named() {
+    let (first, second) = (TestNode::new(), TestNode::new());
+    first.write("file", "data");
+    first.copy_to(&second, 0).unwrap();
+    let records = first.state.path().join("volume-records");
+    let (path, second_copy) = (records.join("epochs/pvc-1"), records.join("second-copies/pvc-1"));
+    let content = fs::read_to_string(&path).unwrap();
+    fs::write(&path, content.replacen("\"epoch\":0", "\"epoch\":1", 1)).unwrap();
+    first.with_keeper(0, |keeper| keeper.storage.record_file().repair(&first.directory)).unwrap();
+    assert_eq!(fs::read_to_string(&path).unwrap(), content);
+
+    [&path, &second_copy].into_iter().for_each(|path| fs::write(path, "\0").unwrap());
+    let message = first.with_keeper(0, |keeper| keeper.check_use(0)).unwrap_err().to_string();
+    let command = message.split('`').nth(1).unwrap();
+    assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success(), "{message}");
+    first.with_keeper(0, |keeper| keeper.check_use(0)).unwrap();
+}

@@ -1,0 +1,216 @@
+//! Writes the blocks of a transfer, and keeps the checksums of the content that a commit would give the objects.
+//!
+//! The sender compares or sends each block of an inode that it sends. So a checksum starts from the blocks as they were
+//! read for the comparison, and then follows the received data. Data that the disk changes later does not match it.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+
+use sys::ignore_missing;
+
+use crate::block::{
+    BLOCK_BYTES, Block, SEGMENT_BLOCKS, UNKNOWN_HASH, ZERO_BLOCK, ZERO_BLOCK_HASH, block_count, block_offset,
+    find_data_block, hash_block, read_block, write_block,
+};
+use crate::checksum::checksum_block;
+use crate::error::{CopyError, Result, file_error, ignore_media_error, is_media_error};
+use crate::protocol::{BlockData, SegmentQuery};
+use crate::store::{CopyStore, open_for_reading, open_for_writing};
+
+/// The file to which the last block was written.
+struct OpenFile {
+    id: u64,
+    file: File,
+    written_bytes: u64,
+    /// The content has no data from this block on, so appending to a new object reads nothing.
+    end_block: u64,
+}
+
+pub(super) struct PendingContent<'a> {
+    store: &'a CopyStore,
+    patched_blocks: HashMap<u64, BTreeSet<u64>>,
+    /// By inode and segment. A block that cannot be read counts as zeros.
+    segment_checksums: BTreeMap<(u64, u64), u64>,
+    open_file: Option<OpenFile>,
+    write_back: sys::WriteBack,
+}
+
+fn blocks_of_segment(segment: u64) -> Range<u64> {
+    let start = segment.saturating_mul(SEGMENT_BLOCKS);
+    start..start.saturating_add(SEGMENT_BLOCKS)
+}
+
+/// Deletes a file on a bad sector, which would make each later transfer fail too. The file is not part of the copy.
+fn discard_after_error(path: &Path, error: io::Error) -> CopyError {
+    if is_media_error(&error) {
+        let _ = fs::remove_file(path);
+    }
+    file_error("write", path)(error)
+}
+
+impl<'a> PendingContent<'a> {
+    pub(super) fn new(store: &'a CopyStore) -> Self {
+        let (patched_blocks, segment_checksums, open_file, write_back) = Default::default();
+        Self { store, patched_blocks, segment_checksums, open_file, write_back }
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        self.open_file.is_some()
+    }
+
+    pub(super) fn is_patched(&self, id: u64) -> bool {
+        self.patched_blocks.contains_key(&id)
+    }
+
+    pub(super) fn take_patched_blocks(&mut self, id: u64, size: u64) -> Vec<u64> {
+        self.patched_blocks.remove(&id).unwrap_or_default().range(..block_count(size)).copied().collect()
+    }
+
+    pub(super) fn finish_new_object(&self, id: u64, size: u64) -> Result<()> {
+        let path = self.store.object_path(id);
+        open_for_writing(&path)
+            .and_then(|file| file.set_len(size))
+            .map_err(|error| discard_after_error(&path, error))
+    }
+
+    /// `is_patch` is true for an object of the previous copy, which stays unchanged until the commit.
+    pub(super) fn write_block(&mut self, block: &BlockData, is_patch: bool) -> Result<()> {
+        let &BlockData { id, index, ref data } = block;
+        if data.len() > BLOCK_BYTES {
+            return Err(CopyError::Protocol("a block that is too long"));
+        }
+        let path = if is_patch { self.store.patch_path(id) } else { self.store.object_path(id) };
+        let write_error = |error| discard_after_error(&path, error);
+        let is_finished = |open: &mut OpenFile| open.id != id || open.written_bytes >= sys::BATCH_BYTES;
+        if let Some(open) = self.open_file.take_if(is_finished) {
+            self.write_back.add_file(open.file, open.written_bytes);
+        }
+        let mut open = match self.open_file.take() {
+            Some(open) => open,
+            None => {
+                let file = open_for_writing(&path).map_err(write_error)?;
+                let end_block = if is_patch {
+                    u64::MAX
+                } else {
+                    block_count(file.metadata().map_err(write_error)?.len())
+                };
+                OpenFile { id, file, written_bytes: 0, end_block }
+            }
+        };
+        self.replace_block_checksum(block, open.end_block)?;
+        write_block(&open.file, index, data).map_err(write_error)?;
+        if is_patch {
+            self.patched_blocks.entry(id).or_default().insert(index);
+        }
+        open.written_bytes += data.len() as u64;
+        open.end_block = open.end_block.max(index.saturating_add(1));
+        self.open_file = Some(open);
+        Ok(())
+    }
+
+    fn replace_block_checksum(
+        &mut self,
+        &BlockData { id, index, ref data }: &BlockData,
+        end_block: u64,
+    ) -> Result<()> {
+        let read_checksum = |indexes: Range<u64>| -> Result<u64> {
+            let mut sum = 0u64;
+            self.visit_blocks(id, indexes.start..indexes.end.min(end_block), |index, block| {
+                sum = sum.wrapping_add(block.map_or(0, |block| checksum_block(index, block)));
+            })?;
+            Ok(sum)
+        };
+        let segment = index / SEGMENT_BLOCKS;
+        let sum = match self.segment_checksums.get(&(id, segment)) {
+            Some(sum) => *sum,
+            None => read_checksum(blocks_of_segment(segment))?,
+        };
+        let sum = sum.wrapping_sub(read_checksum(index..index.saturating_add(1))?);
+        self.segment_checksums.insert((id, segment), sum.wrapping_add(checksum_block(index, data)));
+        Ok(())
+    }
+
+    /// Reads blocks as they would be after a commit, and may skip holes. `visit` gets `None` for an unreadable block.
+    fn visit_blocks(
+        &self,
+        id: u64,
+        indexes: Range<u64>,
+        mut visit: impl FnMut(u64, Option<&Block>),
+    ) -> Result<()> {
+        if indexes.is_empty() {
+            return Ok(());
+        }
+        let (path, patched_blocks) = (self.store.object_path(id), self.patched_blocks.get(&id));
+        let object_end = block_count(self.store.read_object_size(id)?);
+        let patch_end = patched_blocks.and_then(BTreeSet::last).map_or(0, |last| last.saturating_add(1));
+        let mut read = || -> io::Result<()> {
+            let object = ignore_media_error(ignore_missing(open_for_reading(&path)))?.flatten();
+            let patch = patched_blocks.map(|_| File::open(self.store.patch_path(id))).transpose()?;
+            let data_start = object.as_ref().and_then(|object| find_data_block(object, indexes.start).ok());
+            let mut block = ZERO_BLOCK;
+            for index in indexes.start..indexes.end.min(object_end.max(patch_end)) {
+                let file = if patched_blocks.is_some_and(|blocks| blocks.contains(&index)) {
+                    patch.as_ref()
+                } else {
+                    object.as_ref().filter(|_| (data_start.unwrap_or(0)..object_end).contains(&index))
+                };
+                if let Some(file) = file {
+                    let length = ignore_media_error(read_block(file, index, &mut block))?;
+                    visit(index, length.map(|_| &block));
+                }
+            }
+            Ok(())
+        };
+        read().map_err(file_error("read", &path))
+    }
+
+    pub(super) fn read_hashes(
+        &mut self,
+        &SegmentQuery { id, segment, seed }: &SegmentQuery,
+    ) -> Result<Vec<u64>> {
+        let (mut hashes, mut sum) = (Vec::new(), 0u64);
+        self.visit_blocks(id, blocks_of_segment(segment), |index, block| {
+            let hash = block.map_or(UNKNOWN_HASH, |block| hash_block(seed, block));
+            if hash != ZERO_BLOCK_HASH {
+                hashes.resize((index % SEGMENT_BLOCKS) as usize, ZERO_BLOCK_HASH);
+                hashes.push(hash);
+                sum = sum.wrapping_add(block.map_or(0, |block| checksum_block(index, block)));
+            }
+        })?;
+        // After a second query, the sender may compare only the blocks that it has changed.
+        self.segment_checksums.entry((id, segment)).or_insert(sum);
+        Ok(hashes)
+    }
+
+    /// Blocks that cannot be read are zeros.
+    pub(super) fn read_bytes(&self, id: u64, size: u64) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; block_offset(block_count(size)) as usize];
+        self.visit_blocks(id, 0..block_count(size), |index, block| {
+            bytes[block_offset(index) as usize..][..BLOCK_BYTES]
+                .copy_from_slice(block.unwrap_or(&ZERO_BLOCK));
+        })?;
+        bytes.truncate(size as usize);
+        Ok(bytes)
+    }
+
+    /// Returns the checksum that an object has after the commit has set its size.
+    pub(super) fn checksum(&self, id: u64, size: u64) -> Result<u64> {
+        let segments = block_count(size).div_ceil(SEGMENT_BLOCKS);
+        let sums = self.segment_checksums.range((id, 0)..(id, segments));
+        let mut sum = sums.map(|(_, sum)| *sum).fold(0, u64::wrapping_add);
+        let has_longer_patch = self.is_patched(id)
+            && !fs::metadata(self.store.patch_path(id)).is_ok_and(|patch| patch.len() <= size);
+        if has_longer_patch || self.store.read_object_size(id)? > size {
+            self.visit_blocks(id, size / BLOCK_BYTES as u64..segments * SEGMENT_BLOCKS, |index, block| {
+                let block = block.unwrap_or(&ZERO_BLOCK);
+                let kept = &block[..size.saturating_sub(block_offset(index)) as usize];
+                sum =
+                    sum.wrapping_sub(checksum_block(index, block)).wrapping_add(checksum_block(index, kept));
+            })?;
+        }
+        Ok(sum)
+    }
+}

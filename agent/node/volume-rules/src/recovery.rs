@@ -1,0 +1,296 @@
+//! Chooses the data with which a volume continues.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use resources::values::time::format_human_duration;
+
+#[cfg(test)]
+use crate::injected_bugs::InjectedBug;
+use crate::stored::{CONFIRMATION_RECORD_INTERVAL, NodeData, StoredVolumeKind};
+use crate::transfer::{TransferKind, TransferStep, TransferredVolume, VolumeTransfer};
+use crate::volume::LocalVolume;
+
+/// A copy is too old for an automatic recovery if its node has missed this many intervals, and [`COPY_TIME_MARGIN`].
+const MAX_MISSED_INTERVALS: u32 = 3;
+/// The time to make a copy, and to notice that a node has failed.
+const COPY_TIME_MARGIN: Duration = Duration::from_secs(60);
+
+/// Why no data is chosen. The text is shown to the user.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecoveryError {
+    #[error("no node has a copy of the volume")]
+    NoData,
+    #[error(
+        "{0} may have the newest data, and does not respond: start it, or remove it with `kubectl delete node`"
+    )]
+    SilentNode(String),
+    #[error("the nodes have different data, and none of it contains all of the other")]
+    Diverged,
+    #[error("the newest copy, on {0}, has damaged files")]
+    Damaged(String),
+    #[error("the newest data, on {0}, is not a recent copy")]
+    NoRecentCopy(String),
+    #[error("the newest copy, on {node}, may lack the writes of {age}")]
+    OldCopy { node: String, age: String },
+    #[error("the volumes of the pods have their newest data on different nodes")]
+    Scattered,
+    #[error("{0}")]
+    Obstacle(String),
+}
+
+/// What all nodes have on their disks.
+#[derive(Clone, Debug, Default)]
+pub struct VolumeSurvey {
+    pub data: Vec<NodeData>,
+    /// The nodes of the cluster that have not answered.
+    pub silent_nodes: Vec<String>,
+}
+
+impl VolumeSurvey {
+    pub fn data_of<'a>(&'a self, volume: &LocalVolume) -> impl Iterator<Item = &'a NodeData> + use<'a> {
+        let name = volume.name.clone();
+        self.data.iter().filter(move |data| data.stored.volume == name)
+    }
+
+    /// Returns the directory on the volume's node, unless it is outdated.
+    pub fn find_directory(&self, volume: &LocalVolume) -> Option<&NodeData> {
+        self.data_of(volume).find(|data| {
+            data.node == volume.placement.node
+                && matches!(data.stored.kind, StoredVolumeKind::Directory { epoch }
+                    if epoch.is_none_or(|epoch| epoch >= volume.placement.epoch))
+        })
+    }
+
+    /// Returns data that the volume's directory lacks, although no recovery has decided against that data.
+    pub fn find_conflict(&self, volume: &LocalVolume) -> Option<&NodeData> {
+        let directory = self.find_directory(volume)?;
+        let history = directory.history();
+        // A directory without a record is newer than the volume's last change of node.
+        let epoch = history.epoch().max(volume.placement.epoch);
+        let is_comparable =
+            |data: &NodeData| data.stored.details.is_some() && directory.stored.details.is_some();
+        self.data_of(volume).filter(|data| is_comparable(data)).find(|data| {
+            let other = data.history();
+            other.epoch() >= epoch
+                && other.conflicts_with(&history)
+                && (data.is_usable() || (other.epoch() > epoch && data.is_from_before_restore()))
+        })
+    }
+
+    /// Returns the data that contains all other data of the volume, apart from what earlier recoveries have left behind.
+    pub fn choose_newest(
+        &self,
+        volume: &LocalVolume,
+        preferred_node: &str,
+    ) -> Result<&NodeData, RecoveryError> {
+        let old_node = volume.unconfirmed_move().map(|part| &part.from.node);
+        if let Some(node) =
+            volume.copy_node.iter().chain(old_node).find(|node| self.silent_nodes.contains(node))
+        {
+            return Err(RecoveryError::SilentNode(node.clone()));
+        }
+        let usable_data: Vec<&NodeData> =
+            self.data_of(volume).filter(|data| data.is_usable() && !data.history().is_empty()).collect();
+        #[cfg(test)]
+        if InjectedBug::UndoLowersEpoch.is_active() {
+            let rank = |data: &&NodeData| (data.history().epoch(), data.is_directory());
+            return usable_data.into_iter().max_by_key(rank).ok_or(RecoveryError::NoData);
+        }
+        let is_newest = |data: &&NodeData| {
+            !usable_data.iter().any(|other| data.history().is_older_than(&other.history()))
+        };
+        let rank = |data: &&NodeData| {
+            let is_intact = data.damaged_files() == 0;
+            (data.history().epoch(), is_intact, data.node == preferred_node, Reverse(data.copy_age_seconds()))
+        };
+        let newest =
+            usable_data.iter().copied().filter(is_newest).max_by_key(rank).ok_or(RecoveryError::NoData)?;
+        let history = newest.history();
+        let has_diverged = |data: &NodeData| {
+            let (other, epoch) = (data.history(), volume.placement.epoch);
+            // A lost directory is the reason for a recovery, unless it is newer than the API knows.
+            let counts = if data.is_usable() {
+                other.epoch() >= epoch.min(history.epoch())
+            } else {
+                other.epoch() > epoch && data.is_from_before_restore()
+            };
+            counts && !other.is_part_of(&history)
+        };
+        if self.data_of(volume).any(has_diverged) {
+            return Err(RecoveryError::Diverged);
+        }
+        if newest.damaged_files() > 0 && usable_data.iter().any(|data| data.damaged_files() == 0) {
+            return Err(RecoveryError::Damaged(newest.node.clone()));
+        }
+        Ok(newest)
+    }
+}
+
+/// Returns the request to continue each volume with its data. All of the data is on one node.
+pub fn new_recovery(
+    id: String,
+    kind: TransferKind,
+    survey: &VolumeSurvey,
+    choices: &[(&LocalVolume, &NodeData)],
+) -> VolumeTransfer {
+    let mut transfer = VolumeTransfer { id, kind, step: TransferStep::Recover, ..VolumeTransfer::default() };
+    for (volume, data) in choices {
+        let epochs = survey.data_of(volume).map(|data| data.history().epoch());
+        let details = data.stored.details.as_ref();
+        transfer.node.clone_from(&data.node);
+        transfer.cluster = details.map(|details| details.cluster.clone()).unwrap_or_default();
+        transfer.volumes.push(TransferredVolume {
+            name: volume.name.clone(),
+            from: volume.placement.clone(),
+            history: details.map(|details| details.history.clone()),
+            copy_age: data.copy_age_seconds().map(|age| format_human_duration(age.cast_signed())),
+            interrupted: volume
+                .own_activation()
+                .map(Box::new)
+                .or_else(|| volume.transferred()?.interrupted.clone()),
+            epoch: epochs.fold(volume.placement.epoch, u64::max),
+        });
+    }
+    transfer
+}
+
+/// A volume whose node has been silent for longer than its claim allows.
+#[derive(Clone, Debug)]
+pub struct DueVolume {
+    pub volume: LocalVolume,
+    /// The time since the cluster noticed the failure. After a power cut of all nodes, the failure is much older.
+    pub not_ready_time: Duration,
+    /// The time since the node last wrote its status, which it does at least once an hour.
+    pub silent_time: Duration,
+}
+
+impl DueVolume {
+    /// Fails if the volume would lose more than the writes since its last regular copy.
+    fn check_data(&self, data: &NodeData) -> Result<(), RecoveryError> {
+        let node = data.node.clone();
+        if data.damaged_files() > 0 {
+            return Err(RecoveryError::Damaged(node));
+        }
+        let moved_history = self.volume.unconfirmed_move().and_then(|part| part.history.as_ref());
+        if moved_history.is_some_and(|history| history.is_part_of(&data.history())) {
+            return Ok(());
+        }
+        let Some((age, interval)) = data.copy_age_seconds().zip(self.volume.copy_interval) else {
+            return Err(RecoveryError::NoRecentCopy(node));
+        };
+        let (time_since_failure, margin) = match &data.stored.details {
+            Some(details) if details.has_exact_age => (self.not_ready_time, COPY_TIME_MARGIN),
+            _ => (self.silent_time, COPY_TIME_MARGIN + CONFIRMATION_RECORD_INTERVAL),
+        };
+        let age = Duration::from_secs(age).saturating_sub(time_since_failure);
+        if age > interval * MAX_MISSED_INTERVALS + margin {
+            return Err(RecoveryError::OldCopy {
+                node,
+                age: format_human_duration(age.as_secs().cast_signed()),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// The recovery of all local volumes of an application, for which the leader has yet to ask the nodes.
+#[derive(Clone, Debug)]
+pub struct AutomaticRecovery {
+    pub id: String,
+    pub volumes: Vec<DueVolume>,
+    /// Why the pods could not run on a node, by the node's name.
+    pub obstacles: BTreeMap<String, String>,
+}
+
+impl AutomaticRecovery {
+    pub fn plan(&self, survey: &VolumeSurvey) -> Result<VolumeTransfer, RecoveryError> {
+        let mut choices: Vec<(&LocalVolume, &NodeData)> = Vec::new();
+        for due in &self.volumes {
+            let node = choices.first().map(|(_, data)| data.node.as_str());
+            let data =
+                survey.choose_newest(&due.volume, node.or(due.volume.copy_node.as_deref()).unwrap_or(""))?;
+            due.check_data(data)?;
+            // After a restore, the API does not know on which nodes the volume has been since the backup.
+            let mut silent_nodes = survey.silent_nodes.iter().filter(|_| data.is_from_before_restore());
+            if let Some(node) = silent_nodes.find(|node| **node != due.volume.placement.node) {
+                return Err(RecoveryError::SilentNode(node.clone()));
+            }
+            if node.is_some_and(|node| node != data.node) {
+                return Err(RecoveryError::Scattered);
+            }
+            choices.push((&due.volume, data));
+        }
+        let transfer = new_recovery(self.id.clone(), TransferKind::AutomaticRecovery, survey, &choices);
+        let obstacle = self.obstacles.get(&transfer.node);
+        #[cfg(test)]
+        let obstacle = obstacle.filter(|_| !InjectedBug::RecoveryIgnoresPods.is_active());
+        obstacle.map_or(Ok(transfer), |obstacle| Err(RecoveryError::Obstacle(obstacle.clone())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::DataHistory;
+    use crate::stored::{DataDetails, StoredVolume};
+
+    fn data(node: &str, kind: StoredVolumeKind, details: Option<DataDetails>) -> NodeData {
+        let (volume, path, used_bytes, problem) = Default::default();
+        NodeData {
+            node: node.to_owned(),
+            stored: StoredVolume { volume, path, kind, used_bytes, problem, details },
+        }
+    }
+
+    fn copy(age_seconds: u64, has_exact_age: bool) -> NodeData {
+        let details =
+            DataDetails { history: DataHistory::of_legacy_copy(0, 1), has_exact_age, ..Default::default() };
+        data("b", StoredVolumeKind::Copy { epoch: 0, age_seconds }, Some(details))
+    }
+
+    #[test]
+    fn old_copy_is_not_recovered_automatically() {
+        let plan = |copy: NodeData, not_ready_seconds, silent_seconds| {
+            let due = DueVolume {
+                volume: LocalVolume {
+                    copy_interval: Some(Duration::from_secs(60)),
+                    ..LocalVolume::default()
+                },
+                not_ready_time: Duration::from_secs(not_ready_seconds),
+                silent_time: Duration::from_secs(silent_seconds),
+            };
+            let recovery =
+                AutomaticRecovery { id: String::new(), volumes: vec![due], obstacles: BTreeMap::new() };
+            recovery.plan(&VolumeSurvey { data: vec![copy], silent_nodes: Vec::new() }).map(drop)
+        };
+        assert_eq!(plan(copy(1000, true), 900, 4000), Ok(()));
+        assert_eq!(
+            plan(copy(1500, true), 900, 4000),
+            Err(RecoveryError::OldCopy { node: "b".to_owned(), age: "10m".to_owned() })
+        );
+        assert_eq!(plan(copy(90_000, false), 900, 88_000), Ok(()), "all nodes were off for a day");
+        assert!(plan(copy(90_000, false), 900, 4000).is_err());
+    }
+
+    #[test]
+    fn user_chooses_after_an_earlier_version_has_undone_a_move() {
+        let details =
+            DataDetails { history: DataHistory::of_legacy_directory(500, 2), ..DataDetails::default() };
+        let abandoned = data("c", StoredVolumeKind::Directory { epoch: Some(500) }, Some(details));
+        let survey = VolumeSurvey { data: vec![copy(3, true), abandoned], silent_nodes: Vec::new() };
+        assert_eq!(survey.choose_newest(&LocalVolume::default(), ""), Err(RecoveryError::Diverged));
+    }
+
+    #[test]
+    fn copy_on_a_node_of_an_earlier_version_is_recovered() {
+        let copy = |node, epoch| data(node, StoredVolumeKind::Copy { epoch, age_seconds: 1 }, None);
+        let survey = VolumeSurvey { data: vec![copy("b", 0), copy("c", 7)], silent_nodes: Vec::new() };
+        let mut volume = LocalVolume::default();
+        volume.placement.epoch = 7;
+        let choice = (&volume, survey.choose_newest(&volume, "").unwrap());
+        let transfer = new_recovery(String::new(), TransferKind::Recovery, &survey, &[choice]);
+        assert_eq!((transfer.node.as_str(), &transfer.volumes[0].history), ("c", &None));
+    }
+}

@@ -1,0 +1,207 @@
+//! The copies and size limits that users ask for in a class or a claim.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use resources::values::time::parse_go_duration;
+
+/// Of a claim, and of its volume.
+pub const COPY_INTERVAL_ANNOTATION: &str = "bramble.io/copy-interval";
+/// Of a claim, and of its volume.
+pub const COPY_NODE_ANNOTATION: &str = "bramble.io/copy-node";
+pub const RECOVER_AFTER_ANNOTATION: &str = "bramble.io/recover-after";
+pub const ENFORCE_SIZE_ANNOTATION: &str = "bramble.io/enforce-size";
+
+const COPY_INTERVAL_PARAMETER: &str = "copyInterval";
+const COPY_NODE_PARAMETER: &str = "copyNode";
+const ENFORCE_SIZE_PARAMETER: &str = "enforceSize";
+pub const CLASS_PARAMETERS: [&str; 3] =
+    [COPY_INTERVAL_PARAMETER, COPY_NODE_PARAMETER, ENFORCE_SIZE_PARAMETER];
+const CLAIM_ANNOTATIONS: [&str; 3] =
+    [COPY_INTERVAL_ANNOTATION, COPY_NODE_ANNOTATION, RECOVER_AFTER_ANNOTATION];
+/// Annotations of a claim that begin like this are meant as settings.
+const SETTING_PREFIXES: [&str; 3] = ["bramble.io/copy", "bramble.io/recover", "bramble.io/enforce"];
+const MIN_DURATION: Duration = Duration::from_secs(5);
+const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The text is shown in an event of the claim.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeSettingsError {
+    #[error("{name} is {value:?}, but must be a duration between 5s and a year, such as 10m or 24h, or off")]
+    InvalidDuration { name: &'static str, value: String },
+    #[error("{ENFORCE_SIZE_PARAMETER} is {0:?}, but must be true or false")]
+    InvalidBoolean(String),
+    #[error("the annotation {0} is not known: a claim can have {known}", known = CLAIM_ANNOTATIONS.join(", "))]
+    UnknownAnnotation(String),
+}
+
+/// What a claim and its class ask for.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct VolumeSettings {
+    pub copy_interval: Option<Duration>,
+    pub copy_node: Option<String>,
+    pub recover_after: Option<Duration>,
+    pub enforces_size: bool,
+    /// A setting that has no effect, because there are no copies.
+    pub unused_setting: Option<&'static str>,
+}
+
+pub(crate) fn find_value<'a>(
+    map: Option<&'a BTreeMap<String, String>>,
+    key: &'static str,
+) -> Option<(&'static str, &'a str)> {
+    Some((key, map?.get(key)?.trim()))
+}
+
+pub(crate) fn parse_duration(
+    setting: Option<(&'static str, &str)>,
+) -> Result<Option<Duration>, VolumeSettingsError> {
+    let Some((name, value)) = setting.filter(|(_, value)| *value != "off") else { return Ok(None) };
+    let duration = parse_go_duration(value).and_then(|duration| Duration::try_from(duration).ok());
+    let duration = duration.filter(|duration| (MIN_DURATION..=MAX_DURATION).contains(duration));
+    duration.map(Some).ok_or_else(|| VolumeSettingsError::InvalidDuration { name, value: value.to_owned() })
+}
+
+/// Returns the annotations of a claim that are meant as settings of a local volume.
+pub fn list_setting_annotations(claim: &PersistentVolumeClaim) -> impl Iterator<Item = &str> {
+    let names = claim.metadata.annotations.iter().flatten().map(|(name, _)| name.as_str());
+    names.filter(|name| SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+}
+
+impl VolumeSettings {
+    pub fn parse(
+        claim: &PersistentVolumeClaim,
+        class: Option<&StorageClass>,
+    ) -> Result<Self, VolumeSettingsError> {
+        if let Some(name) = list_setting_annotations(claim).find(|name| !CLAIM_ANNOTATIONS.contains(name)) {
+            return Err(VolumeSettingsError::UnknownAnnotation(name.to_owned()));
+        }
+        let annotation = |name| find_value(claim.metadata.annotations.as_ref(), name);
+        let parameter = |name| find_value(class.and_then(|class| class.parameters.as_ref()), name);
+        let copy_node = annotation(COPY_NODE_ANNOTATION).or(parameter(COPY_NODE_PARAMETER));
+        let interval = annotation(COPY_INTERVAL_ANNOTATION).or(parameter(COPY_INTERVAL_PARAMETER));
+        let copy_interval = parse_duration(interval)?;
+        // A claim may switch off the copies of its class.
+        let settings_for_copies = [
+            annotation(RECOVER_AFTER_ANNOTATION).filter(|(_, value)| *value != "off"),
+            annotation(COPY_NODE_ANNOTATION),
+            copy_node.filter(|_| interval.is_none()),
+        ];
+        let unused_setting = settings_for_copies.into_iter().flatten().find(|_| copy_interval.is_none());
+        Ok(Self {
+            copy_interval,
+            unused_setting: unused_setting.map(|(name, _)| name),
+            copy_node: copy_node.map(|(_, node)| node.to_owned()),
+            recover_after: Self::parse_recover_after(claim)?,
+            enforces_size: match parameter(ENFORCE_SIZE_PARAMETER) {
+                None => false,
+                Some((_, value)) => {
+                    value.parse().map_err(|_| VolumeSettingsError::InvalidBoolean(value.to_owned()))?
+                }
+            },
+        })
+    }
+
+    /// Reads only the time after which the volume is recovered, so that the other settings may be invalid.
+    pub fn parse_recover_after(
+        claim: &PersistentVolumeClaim,
+    ) -> Result<Option<Duration>, VolumeSettingsError> {
+        parse_duration(find_value(claim.metadata.annotations.as_ref(), RECOVER_AFTER_ANNOTATION))
+    }
+}
+
+/// Chooses a node for the copy of a volume on `own_node`, where the volume's pods can also run. It is the same for all
+/// volumes of a node, because a pod needs its volumes together: one of `preferred_nodes` if possible.
+pub fn choose_copy_node<'a>(
+    own_node: &str,
+    nodes: &[&'a Node],
+    preferred_nodes: &[String],
+) -> Option<&'a str> {
+    let name = |node: &'a Node| node.metadata.name.as_deref().unwrap_or_default();
+    let architecture = |node: &'a Node| node.metadata.labels.as_ref()?.get("kubernetes.io/arch");
+    let own_architecture =
+        nodes.iter().find(|node| name(node) == own_node).and_then(|node| architecture(node));
+    let accepts_pods = |node: &Node| {
+        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+            && taints.all(|taint| taint.effect == "PreferNoSchedule")
+    };
+    let candidates = nodes.iter().copied().filter(|node| name(node) != own_node && accepts_pods(node));
+    let rank = |node: &&'a Node| {
+        let is_preferred = preferred_nodes.iter().any(|preferred| preferred == name(node));
+        // The next name in the alphabet spreads the copies over the nodes.
+        (!is_preferred, architecture(node) != own_architecture, name(node) < own_node, name(node))
+    };
+    candidates.min_by_key(rank).map(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn parse(annotations: Value, parameters: Value) -> Result<VolumeSettings, String> {
+        let claim = from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+        let class = from_value(json!({"metadata": {}, "provisioner": "", "parameters": parameters})).unwrap();
+        VolumeSettings::parse(&claim, Some(&class)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn claim_overrides_its_class() {
+        let class = json!({"copyInterval": "1h", "enforceSize": "true"});
+        let interval =
+            |annotations| parse(annotations, class.clone()).unwrap().copy_interval.map(|time| time.as_secs());
+        assert_eq!(interval(json!({})), Some(3600));
+        assert_eq!(interval(json!({COPY_INTERVAL_ANNOTATION: " 1m30s\n"})), Some(90));
+        assert_eq!(interval(json!({COPY_INTERVAL_ANNOTATION: "off"})), None);
+        assert!(parse(json!({}), class).unwrap().enforces_size);
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (annotations, parameters, expected) in [
+            (json!({COPY_INTERVAL_ANNOTATION: "5"}), json!({}), "must be a duration"),
+            (json!({}), json!({"copyInterval": "-1h"}), "copyInterval is \"-1h\""),
+            (json!({"bramble.io/copy-intervall": "1h"}), json!({}), "is not known"),
+            (json!({}), json!({"enforceSize": "yes"}), "true or false"),
+        ] {
+            assert!(parse(annotations, parameters).unwrap_err().contains(expected), "{expected}");
+        }
+    }
+
+    #[test]
+    fn settings_that_need_copies_are_reported() {
+        let unused = |annotations, parameters| parse(annotations, parameters).unwrap().unused_setting;
+        let off = json!({RECOVER_AFTER_ANNOTATION: "5m", COPY_INTERVAL_ANNOTATION: "off"});
+        assert_eq!(unused(off, json!({})), Some(RECOVER_AFTER_ANNOTATION));
+        assert_eq!(unused(json!({}), json!({"copyNode": "a"})), Some("copyNode"));
+        let class = json!({"copyNode": "a", "copyInterval": "1h"});
+        assert_eq!(unused(json!({COPY_INTERVAL_ANNOTATION: "off"}), class.clone()), None);
+        assert_eq!(unused(json!({RECOVER_AFTER_ANNOTATION: "5m"}), class), None);
+    }
+
+    #[test]
+    fn copy_goes_to_the_next_node_that_can_run_the_pods() {
+        let node = |name: &str, architecture: &str, ready: &str| -> Node {
+            let metadata = json!({"name": name, "labels": {"kubernetes.io/arch": architecture}});
+            from_value(
+                json!({"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": ready}]}}),
+            )
+            .unwrap()
+        };
+        let nodes = [
+            node("a", "arm64", "True"),
+            node("b", "arm64", "True"),
+            node("c", "arm", "True"),
+            node("d", "arm64", "Unknown"),
+        ];
+        let nodes: Vec<&Node> = nodes.iter().collect();
+        assert_eq!(["a", "b", "c"].map(|own| choose_copy_node(own, &nodes, &[]).unwrap()), ["b", "a", "a"]);
+        assert_eq!(choose_copy_node("a", &nodes, &["c".to_owned(), "d".to_owned()]), Some("c"));
+        assert_eq!(choose_copy_node("a", &nodes[..1], &[]), None);
+    }
+}

@@ -1,0 +1,204 @@
+//! The simulated card of a node. A pod writes each file once.
+
+use std::cell::{Cell, RefCell};
+
+use crate::{
+    DataDetails, DataHistory, DirectoryRecord, DirectoryState, StoredVolume, StoredVolumeKind, VolumeRefusal,
+    VolumeStorage,
+};
+
+/// A set of files, with one bit for each.
+pub(super) type Writes = u128;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Files {
+    /// Identifies a directory. A copy has the ID of its source.
+    pub id: u64,
+    pub writes: Writes,
+    /// Those of `writes` that the card has destroyed.
+    pub damaged: Writes,
+}
+
+impl Files {
+    pub(super) fn intact(&self) -> Writes {
+        self.writes & !self.damaged
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct SimulatedCopy {
+    pub history: DataHistory,
+    pub files: Files,
+    pub made_at: u64,
+    pub is_damage_known: bool,
+}
+
+/// What a node stores of one volume.
+#[derive(Clone, Debug, Default)]
+pub(super) struct VolumeDisk {
+    /// With the ID of the directory that it describes.
+    pub record: Option<(DirectoryRecord, u64)>,
+    pub has_had_directory: bool,
+    pub directory: Option<Files>,
+    pub copy: Option<SimulatedCopy>,
+    /// With the text that names its missing files.
+    pub prepared: Option<(Files, Option<String>)>,
+    pub replaced: Vec<Files>,
+}
+
+impl VolumeDisk {
+    fn directory_state(&self) -> DirectoryState {
+        match (&self.directory, &self.record) {
+            (None, _) => DirectoryState::Missing,
+            (Some(directory), Some((_, id))) if directory.id == *id => DirectoryState::Recorded,
+            _ => DirectoryState::Unrecorded,
+        }
+    }
+
+    /// Returns the data with which a volume can continue.
+    pub(super) fn list_usable_files(&self) -> impl Iterator<Item = &Files> {
+        self.directory.iter().chain(self.copy.iter().map(|copy| &copy.files))
+    }
+
+    pub(super) fn list_all_files(&self) -> impl Iterator<Item = &Files> {
+        self.list_usable_files().chain(self.prepared.iter().map(|(files, _)| files)).chain(&self.replaced)
+    }
+
+    pub(super) fn report(&self, volume: &str, cluster: &str, now: u64) -> Vec<StoredVolume> {
+        let entry = |kind, history: Option<&DataHistory>, damaged_files| {
+            let (history, cluster) = (history.cloned().unwrap_or_default(), cluster.to_owned());
+            let details =
+                DataDetails { history, cluster, damaged_files, has_exact_age: true, ..Default::default() };
+            let (path, used_bytes, problem) = Default::default();
+            StoredVolume {
+                volume: volume.to_owned(),
+                path,
+                kind,
+                used_bytes,
+                problem,
+                details: Some(details),
+            }
+        };
+        let (record, state) = (self.record.as_ref().map(|(record, _)| record), self.directory_state());
+        let mut entries = Vec::from_iter(record.map(|record| {
+            let kind = match state == DirectoryState::Recorded || record.is_installing {
+                true => StoredVolumeKind::Directory { epoch: Some(record.history.epoch()) },
+                false => StoredVolumeKind::Gone,
+            };
+            entry(kind, Some(&record.history), 0)
+        }));
+        if state == DirectoryState::Unrecorded {
+            entries.push(entry(StoredVolumeKind::Directory { epoch: None }, None, 0));
+        }
+        entries.extend(self.copy.as_ref().map(|copy| {
+            let kind =
+                StoredVolumeKind::Copy { epoch: copy.history.epoch(), age_seconds: now - copy.made_at };
+            entry(kind, Some(&copy.history), copy.is_damage_known.into())
+        }));
+        entries
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NodeError {
+    #[error(transparent)]
+    Refused(#[from] VolumeRefusal),
+    #[error("the node has lost its power or its network")]
+    Unreachable,
+    #[error("the disk is full")]
+    DiskFull,
+    #[error("the volume does not have this node or task in the API")]
+    NotAssigned,
+}
+
+pub(super) struct SimulatedStorage<'a> {
+    pub disk: RefCell<&'a mut VolumeDisk>,
+    /// The power fails before the write that finds zero here.
+    pub remaining_writes: &'a Cell<Option<u32>>,
+    pub last_id: &'a Cell<u64>,
+    pub is_full: bool,
+    pub is_used_by_pod: bool,
+}
+
+impl SimulatedStorage<'_> {
+    fn write(&self, change: impl FnOnce(&mut VolumeDisk)) -> Result<(), NodeError> {
+        if self.remaining_writes.get() == Some(0) {
+            return Err(NodeError::Unreachable);
+        }
+        self.remaining_writes.update(|count| count.map(|count| count - 1));
+        change(&mut self.disk.borrow_mut());
+        Ok(())
+    }
+
+    pub(super) fn allocate(&self, change: impl FnOnce(&mut VolumeDisk)) -> Result<(), NodeError> {
+        if self.is_full { Err(NodeError::DiskFull) } else { self.write(change) }
+    }
+}
+
+impl VolumeStorage for SimulatedStorage<'_> {
+    type Error = NodeError;
+
+    fn read_record(&self) -> Result<Option<DirectoryRecord>, NodeError> {
+        Ok(self.disk.borrow().record.clone().map(|(record, _)| record))
+    }
+
+    fn write_record(&self, record: &DirectoryRecord) -> Result<(), NodeError> {
+        self.allocate(|disk| {
+            disk.record = Some((record.clone(), disk.directory.as_ref().map_or(0, |files| files.id)))
+        })
+    }
+
+    fn read_directory_state(&self) -> Result<DirectoryState, NodeError> {
+        Ok(self.disk.borrow().directory_state())
+    }
+
+    fn read_copy_history(&self) -> Result<Option<DataHistory>, NodeError> {
+        Ok(self.disk.borrow().copy.as_ref().map(|copy| copy.history.clone()))
+    }
+
+    fn is_used_by_pod(&self) -> bool {
+        self.is_used_by_pod
+    }
+
+    fn prepare_directory(&self) -> Result<Option<String>, NodeError> {
+        if self.disk.borrow().prepared.is_none() {
+            self.allocate(|disk| {
+                let copy = disk.copy.as_mut().expect("the keeper has found a copy");
+                copy.is_damage_known = copy.files.damaged != 0;
+                let files = Files { id: self.new_generation_id(), writes: copy.files.intact(), damaged: 0 };
+                disk.prepared = Some((files, copy.is_damage_known.then(|| "files are damaged".to_owned())));
+            })?;
+        }
+        Ok(self.disk.borrow().prepared.as_ref().and_then(|(_, damage)| damage.clone()))
+    }
+
+    fn discard_prepared_directory(&self) -> Result<(), NodeError> {
+        self.write(|disk| disk.prepared = None)
+    }
+
+    fn install_prepared_directory(&self) -> Result<(), NodeError> {
+        self.write(|disk| disk.copy = None)?;
+        self.write(|disk| {
+            if let Some((files, _)) = disk.prepared.take() {
+                (disk.directory, disk.has_had_directory) = (Some(files), true);
+            }
+        })
+    }
+
+    fn put_directory_aside(&self) -> Result<(), NodeError> {
+        self.write(|disk| disk.replaced.extend(disk.directory.take()))
+    }
+
+    fn put_copy_aside(&self) -> Result<(), NodeError> {
+        self.write(|disk| disk.replaced.extend(disk.copy.take().map(|copy| copy.files)))
+    }
+
+    fn delete_directory(&self) -> Result<(), NodeError> {
+        self.write(|disk| disk.directory = None)
+    }
+
+    fn new_generation_id(&self) -> u64 {
+        self.last_id.update(|id| id + 1);
+        self.last_id.get()
+    }
+}

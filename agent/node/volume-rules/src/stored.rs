@@ -1,0 +1,135 @@
+//! What the nodes report about their data.
+
+use std::cmp::Reverse;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::history::DataHistory;
+
+/// A node writes to its card this often that an unchanged copy is still current.
+pub const CONFIRMATION_RECORD_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Data of a volume on a node. `GET /volumes` returns all of it, with sizes if the query has `usage=true`, and with
+/// [`StoredVolumeKind::Gone`] if it has `history=true`. `GET /volumes/NAME/copy` returns a complete copy or `null`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StoredVolume {
+    pub volume: String,
+    pub path: PathBuf,
+    pub kind: StoredVolumeKind,
+    pub used_bytes: Option<u64>,
+    /// Why the last copy was not made, or why no pod can use the directory.
+    pub problem: Option<String>,
+    /// Earlier versions report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<DataDetails>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DataDetails {
+    /// It is empty if the data has no record.
+    pub history: DataHistory,
+    /// The cluster and its incarnation to which the node belongs.
+    pub cluster: String,
+    /// The time since the last change of a directory. Only a query with both `usage` and `history` has it.
+    pub unchanged_seconds: Option<u64>,
+    /// The time since a copy was last read back completely.
+    pub verified_seconds: Option<u64>,
+    pub damaged_files: u64,
+    /// False if the node has restarted since it got the copy. The copy can then be newer than its age says, by up to
+    /// [`CONFIRMATION_RECORD_INTERVAL`].
+    pub has_exact_age: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StoredVolumeKind {
+    /// It has no epoch if it was never copied, or was restored from a backup.
+    Directory {
+        epoch: Option<u64>,
+    },
+    /// A directory or a copy that was put aside when the volume continued with other data.
+    Replaced,
+    Copy {
+        epoch: u64,
+        age_seconds: u64,
+    },
+    IncompleteCopy,
+    /// The record of a directory that was moved away or lost.
+    Gone,
+}
+
+/// A [`StoredVolume`] with the name of its node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeData {
+    pub node: String,
+    pub stored: StoredVolume,
+}
+
+impl NodeData {
+    /// A node of an earlier version reports only epochs, so its data counts as different from that of newer nodes.
+    pub fn history(&self) -> DataHistory {
+        match (&self.stored.details, self.stored.kind) {
+            (Some(details), _) => details.history.clone(),
+            (None, StoredVolumeKind::Copy { epoch, .. }) => DataHistory::of_legacy_copy(epoch, epoch),
+            (None, StoredVolumeKind::Directory { epoch: Some(epoch) }) => {
+                DataHistory::of_legacy_directory(epoch, epoch)
+            }
+            (None, _) => DataHistory::default(),
+        }
+    }
+
+    pub fn is_directory(&self) -> bool {
+        matches!(self.stored.kind, StoredVolumeKind::Directory { .. })
+    }
+
+    /// Returns `None` unless this is a complete copy.
+    pub fn copy_age_seconds(&self) -> Option<u64> {
+        match self.stored.kind {
+            StoredVolumeKind::Copy { age_seconds, .. } => Some(age_seconds),
+            _ => None,
+        }
+    }
+
+    /// Whether a volume can continue with this data.
+    pub fn is_usable(&self) -> bool {
+        self.is_directory() || self.copy_age_seconds().is_some()
+    }
+
+    /// Whether the data has not been used since the cluster was restored from a backup, so the API may not know it.
+    pub(crate) fn is_from_before_restore(&self) -> bool {
+        self.stored.details.as_ref().is_some_and(|details| {
+            !details.history.cluster().is_empty() && details.history.cluster() != details.cluster
+        })
+    }
+
+    pub fn damaged_files(&self) -> u64 {
+        self.stored.details.as_ref().map_or(0, |details| details.damaged_files)
+    }
+}
+
+/// Returns the node that has the newest complete copy, and the copy's age in seconds. This is only for display.
+pub fn find_newest_copy<'a>(
+    data: impl IntoIterator<Item = (&'a str, StoredVolumeKind)>,
+) -> Option<(&'a str, u64)> {
+    let copies = data.into_iter().filter_map(|(node, kind)| match kind {
+        StoredVolumeKind::Copy { epoch, age_seconds } => Some((Reverse(epoch), age_seconds, node)),
+        _ => None,
+    });
+    copies.min().map(|(_, age, node)| (node, age))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn epoch_of_a_copy_counts_more_than_its_age() {
+        let copy = |node, epoch, age_seconds| (node, StoredVolumeKind::Copy { epoch, age_seconds });
+        let data =
+            [copy("a", 0, 1), copy("b", 7, 90), copy("c", 7, 60), ("d", StoredVolumeKind::IncompleteCopy)];
+        assert_eq!(find_newest_copy(data), Some(("c", 60)));
+    }
+}
