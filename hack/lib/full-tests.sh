@@ -2,7 +2,7 @@
 # The parts of `hack/test --full`, which sources this file and describes them in its help. The part `a-b` is the function
 # `run_part_a_b`. A part builds what it needs before its tests start, so it can run alone.
 
-PARTS=(search old-agent kube-crate slow-nodes under-load installers x86-cards x86-storage cgroup-v2 card-kernel
+PARTS=(search old-agent kube-crate volume-faults slow-nodes under-load installers x86-cards x86-storage cgroup-v2 card-kernel
   pi-images pi3-boot pi3-cluster pi3-slots pi3-upgrade pi4-pi5 pi2 release)
 
 # Filters of nextest. The parts slow-nodes, x86-cards and pi3-boot run what no other filter matches, so a new test is not lost.
@@ -10,6 +10,7 @@ CI_CARD_TESTS='binary_id(qemu::cluster) & test(/^x86_/)'
 PI3_SMOKE_TESTS='package(qemu) & test(/^smoke_/)'
 OLD_AGENT_TESTS='package(tests) & test(/(^|::)versions::/)'
 KUBE_CRATE_TESTS='package(tests) & test(documented_examples_of_the_kube_crate_work)'
+VOLUME_FAULT_TESTS='package(tests) & test(databases_survive_50_rounds)'
 UNDER_LOAD_TESTS='package(tests) & test(/^responsiveness::/)'
 X86_TESTS='package(qemu) & test(/^x86_/)'
 X86_STORAGE_TESTS="$X86_TESTS & (binary(data_disk) + binary(volume_sizes) + test(csi_driver))"
@@ -61,9 +62,14 @@ run_part_kube_crate() {
   BRAMBLE_KUBE_EXAMPLES=$target/debug/kube-examples run_ignored_tests "$KUBE_CRATE_TESTS"
 }
 
+run_part_volume_faults() {
+  step "volume-faults: tests"
+  run_ignored_tests "$VOLUME_FAULT_TESTS"
+}
+
 run_part_slow_nodes() {
   step "slow-nodes: tests"
-  run_ignored_tests "package(tests) - ($OLD_AGENT_TESTS) - ($KUBE_CRATE_TESTS) - ($UNDER_LOAD_TESTS)"
+  run_ignored_tests "package(tests) - ($OLD_AGENT_TESTS) - ($KUBE_CRATE_TESTS) - ($VOLUME_FAULT_TESTS) - ($UNDER_LOAD_TESTS)"
 }
 
 run_part_under_load() {

@@ -6,7 +6,10 @@ use std::time::Instant;
 use agent_socket::{VolumeList, VolumeRequest};
 use api_client::node::is_node_ready;
 use api_client::pod::{assigned_node, is_pod_active, is_pod_ready};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use kube_core::ResourceExt;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};
@@ -95,21 +98,31 @@ fn read_database_check(cluster: &TestCluster, node: &str) -> [u64; 2] {
     [transactions, accounts].map(|count| count.parse().expect("a number"))
 }
 
-#[test]
-fn databases_continue_from_copies_after_power_cuts() {
-    let script = tests::repository_root().join("tests/plugins/databases.py").canonicalize().unwrap();
+fn start_databases(name: &str) -> TestCluster {
+    let script = tests::repository_root()
+        .join("tests/plugins/databases.py")
+        .canonicalize()
+        .expect("the script exists");
     let mut spec = pod_spec(&json!(["/usr/bin/python3", "/databases.py"]), 1);
     spec["securityContext"] = json!({"runAsUser": 65534, "runAsGroup": 65534});
     for (name, host_path, path) in [
         ("usr", "/usr", "/usr"),
         ("users", "/etc/passwd", "/etc/passwd"),
-        ("script", script.to_str().unwrap(), "/databases.py"),
+        ("script", script.to_str().expect("UTF-8"), "/databases.py"),
     ] {
-        spec["volumes"].as_array_mut().unwrap().push(json!({"name": name, "hostPath": {"path": host_path}}));
+        spec["volumes"]
+            .as_array_mut()
+            .expect("a list")
+            .push(json!({"name": name, "hostPath": {"path": host_path}}));
         let mount = json!({"name": name, "mountPath": path, "readOnly": true});
-        spec["containers"][0]["volumeMounts"].as_array_mut().unwrap().push(mount);
+        spec["containers"][0]["volumeMounts"].as_array_mut().expect("a list").push(mount);
     }
-    let cluster = start_application("volume-copies", &json!({"bramble.io/copy-interval": "5s"}), &spec);
+    start_application(name, &json!({"bramble.io/copy-interval": "5s"}), &spec)
+}
+
+#[test]
+fn databases_continue_from_copies_after_power_cuts() {
+    let cluster = start_databases("volume-copies");
     assert_eq!(read_database_check(&cluster, "node2"), [0, 0]);
     wait_for_new_copy(&cluster, "node3");
     assert!(
@@ -158,15 +171,23 @@ fn databases_continue_from_copies_after_power_cuts() {
 const COUNTER: &str = "i=$(tail -n1 /data/count); trap 'echo ended >>/data/ends; is_ending=1' TERM; touch /started; \
     while [ -z \"$is_ending\" ] || [ -e /data/hold ]; do i=$((i+1)); echo $i >>/data/count; sleep 0.1; done";
 
-/// Cuts the power of node3 while a move to it waits for the end of the pod. Returns the result of the command.
-fn interrupt_move(cluster: &TestCluster) -> CommandOutput {
+/// Changes one byte in the copy of each file that is not written to, as a failing card would.
+fn damage_copy(cluster: &TestCluster, node: usize) {
+    cluster.run(
+        node,
+        "grep -rl '^ended' /var/lib/bramble/volumes/.copies/*/objects | xargs -n1 sh -c 'printf E 1<>$0'",
+    );
+}
+
+/// Calls `interrupt` while a move to node3 waits for the end of the pod. Returns the result of the command.
+fn interrupt_move(cluster: &TestCluster, interrupt: impl FnOnce()) -> CommandOutput {
     let pod = wait_for_pod_on(cluster, "node2");
     cluster.run(1, &format!("kubectl exec {pod} -- touch /data/hold"));
     let line = format!("hack/node --name {} 1 kube-config volume move data node3", cluster.cluster_name());
     let command = cluster.host_command(&line).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let command = command.expect("bash starts");
     cluster.api::<Pod>().wait_for(&pod, "is being stopped", |pod| pod.metadata.deletion_timestamp.is_some());
-    cluster.run_node_actions(3, "--kill");
+    interrupt();
     cluster.run(2, "rm /var/lib/bramble/volumes/pvc-*/hold");
     command.wait_with_output().expect("the command ends").into()
 }
@@ -197,11 +218,26 @@ fn moves_lose_nothing_and_survive_power_cuts() {
         metrics.lines().any(|line| line.starts_with(metric)).then_some(()).ok_or(metrics)
     });
 
-    assert!(cluster.expect_failure(1, "kube-config volume move data node1").contains("which has the taint"));
+    assert!(cluster.expect_failure(1, "kube-config volume move data node1").contains("unschedulable"));
 
-    let output = interrupt_move(&cluster);
-    assert!(output.code == 1 && output.stderr.contains("default/data stays on node2"), "{output:?}");
+    let output = interrupt_move(&cluster, || {
+        cluster.run(1, "kube-config volume cancel data");
+        let pods = cluster.api::<Pod>().with_labels("app=app");
+        let new_pod = pods.wait_for_any("a new pod exists", is_pod_active).metadata.name.expect("a name");
+        cluster
+            .wait_for_event_message(&new_pod, "FailedMount", |message| message.contains("has not ended yet"));
+    });
+    assert!(
+        output.code == 1 && output.stderr.contains("stays on node2: the transfer was cancelled"),
+        "{output:?}"
+    );
     assert_complete("node2", 1);
+
+    let output = interrupt_move(&cluster, || {
+        cluster.run_node_actions(3, "--kill");
+    });
+    assert!(output.code == 1 && output.stderr.contains("default/data stays on node2"), "{output:?}");
+    assert_complete("node2", 2);
     cluster.wait_for_not_ready_node(1, 3);
     start_node(&cluster, 3);
 
@@ -209,15 +245,25 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     cluster
         .wait_for_event_message("data", "VolumeCopyFailed", |message| message.contains("must be a duration"));
     cluster.run(1, "kubectl annotate --overwrite pvc data bramble.io/copy-interval=5s");
+    wait_for_new_copy(&cluster, "node3");
+    damage_copy(&cluster, 3);
+    assert!(cluster.run(1, "kube-config volume verify").contains("had a damaged file, and is repaired"));
+    wait_for_list(&cluster, "the copy is verified", |list| {
+        list.volumes[0]
+            .copy
+            .as_ref()
+            .is_some_and(|copy| copy.verified_seconds.is_some() && copy.damaged_files == 0)
+    });
+    damage_copy(&cluster, 3);
     assert!(cluster.run(1, "kube-config volume move data node3").contains("Moved default/data to node3"));
-    assert_complete("node3", 2);
+    assert_complete("node3", 3);
     cluster.run(2, "! ls -d /var/lib/bramble/volumes/pvc-*");
     wait_for_new_copy(&cluster, "node2");
 
     cluster.run(1, "kubectl uncordon node1");
     let output = cluster.run(3, "kube-config disable-node --move-volumes");
     assert!(output.contains("Moved default/data to node2"), "{output}");
-    assert_complete("node2", 3);
+    assert_complete("node2", 4);
     wait_for_new_copy(&cluster, "node1");
 
     cluster.run(
@@ -227,4 +273,111 @@ fn moves_lose_nothing_and_survive_power_cuts() {
     wait_for_list(&cluster, "the volume and its copy are deleted", |list| {
         list.volumes.is_empty() && list.other_data.is_empty() && list.silent_nodes.is_empty()
     });
+}
+
+#[test]
+fn pod_waits_for_the_choice_of_the_user_after_an_older_backup_is_restored() {
+    let spec = pod_spec(&json!(["sh", "-c", "echo start >>/data/starts; exec sleep 100000"]), 0);
+    let cluster = start_application("volume-restore", &json!({"bramble.io/copy-interval": "5s"}), &spec);
+    let wait_for_starts = |node, count| {
+        let pod = wait_for_pod_on(&cluster, node);
+        cluster.wait_for_stdout(
+            1,
+            &format!("kubectl exec {pod} -- cat /data/starts"),
+            &"start\n".repeat(count),
+        );
+    };
+    wait_for_starts("node2", 1);
+    wait_for_new_copy(&cluster, "node3");
+    cluster.run(1, "kube-config backup old.backup");
+    kill_node(&cluster, 2);
+    cluster.run(1, "kube-config volume recover data");
+    wait_for_starts("node3", 2);
+
+    // Node 2 has never heard of the recovery.
+    cluster.run(1, "kube-config disable-node --force --skip-drain && kube-config restore --force old.backup");
+    start_node(&cluster, 2);
+    wait_for_list(&cluster, "the newer data is reported", |list| {
+        list.volumes[0]
+            .problem
+            .as_ref()
+            .is_some_and(|problem| problem.starts_with("node3 has data that may be newer"))
+    });
+    let error = cluster.expect_failure(1, "kube-config volume recover data");
+    assert!(
+        error.contains("--from node2    # directory") && error.contains("--from node3    # directory"),
+        "{error}"
+    );
+    cluster.run(1, "kubectl delete pods --all --now");
+    let pod = cluster.api::<Pod>().with_labels("app=app").wait_for_any("a new pod exists", is_pod_active);
+    let pod = pod.metadata.name.expect("a name");
+    cluster.wait_for_event_message(&pod, "FailedMount", |message| message.contains("restored from a backup"));
+    cluster.run(1, "kube-config volume recover data --from node3");
+    wait_for_starts("node3", 3);
+    wait_for_new_copy(&cluster, "node2");
+}
+
+/// `PROPTEST_RNG_SEED` decides the faults.
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn databases_survive_50_rounds_of_random_faults() {
+    let cluster = start_databases("volume-faults");
+    let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().expect("a number"));
+    let (mut rng, mut own, mut other) = (StdRng::seed_from_u64(seed), 2, 3);
+    let mut counts = read_database_check(&cluster, "node2");
+    for round in 0..50 {
+        wait_for_new_copy(&cluster, &format!("node{other}"));
+        let (fault, move_command) =
+            (rng.random_range(0..5), format!("kube-config volume move data node{other}"));
+        println!("round {round}: fault {fault}, with the volume on node{own}");
+        match fault {
+            0 | 1 => {
+                if fault == 0 {
+                    // This damages one object, which the move has to find.
+                    let objects = "find /var/lib/bramble/volumes/.copies/*/objects -type f -size +7k";
+                    cluster.run(
+                        other,
+                        &format!("printf damage 1<>$({objects} | sort | head -n {} | tail -n 1)", round + 1),
+                    );
+                }
+                cluster.run(1, &move_command);
+                (own, other) = (other, own);
+            }
+            2 => {
+                kill_node(&cluster, own);
+                cluster.run(1, "kube-config volume recover data");
+                start_node(&cluster, own);
+                (own, other) = (other, own);
+            }
+            _ => {
+                // One node loses its power at a random step of a move.
+                let step = ["Checking", "Copying", "Stopping", "Waiting", "The.pods"][rng.random_range(0..5)];
+                let (victim, node) = (
+                    if fault == 3 { own } else { other },
+                    format!("hack/node --name {}", cluster.cluster_name()),
+                );
+                cluster.run_on_host(&format!(
+                    "{node} 1 {move_command} | {{ grep -m1 ^{step}; {node} {victim} --kill; cat; }}"
+                ));
+                start_node(&cluster, victim);
+                let volumes =
+                    cluster.api::<PersistentVolume>().wait_for_list("the transfer has ended", |volumes| {
+                        volumes.iter().all(|volume| !volume.annotations().contains_key("bramble.io/transfer"))
+                    });
+                if serde_json::to_string(&volumes[0].spec).unwrap().contains(&format!("node{other}")) {
+                    (own, other) = (other, own);
+                }
+            }
+        }
+        // A new pod checks both databases, also if the old one has survived the fault.
+        cluster.run(1, "kubectl scale deployment app --replicas=0");
+        cluster.api::<Pod>().with_labels("app=app").wait_for_list("no pod is left", <[Pod]>::is_empty);
+        cluster.run(1, "kubectl scale deployment app --replicas=1");
+        let new_counts = read_database_check(&cluster, &format!("node{own}"));
+        assert!(new_counts[0] > counts[0], "{new_counts:?} after {counts:?}");
+        counts = new_counts;
+        for node in [2, 3] {
+            cluster.run(node, "rm -rf /var/lib/bramble/volumes/.replaced");
+        }
+    }
 }
