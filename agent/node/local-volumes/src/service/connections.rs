@@ -204,8 +204,11 @@ impl VolumeCopyService {
             PeerRequest::Copy { origin, verifies_first } => {
                 let guards = self.volumes.guards(&volume.name);
                 let _lock = guards.transfer.lock();
-                // This copy replaces the one from which a finished step has built a directory.
-                self.running_tasks.lock().remove(&volume.name);
+                // This copy replaces the one from which a step has built a directory. A comparison has to continue,
+                // because regular copies arrive all the while.
+                self.running_tasks.lock().retain(|name, task| {
+                    *name != volume.name || task.identity.step == Some(TransferStep::Release)
+                });
                 let store = self.check_copy_location(volume, path).and_then(|_| {
                     self.volumes.with_keeper(volume, path, |keeper| {
                         keeper.accept_copy(&history_of_copy(&origin)).map(|()| keeper.storage.copy_store())
