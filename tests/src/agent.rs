@@ -114,6 +114,19 @@ impl TestCluster {
         self.wait_for_agent(node, "knows three voters", |info| info.voters.len() == 3);
     }
 
+    /// Waits until a node is a learner, and has all writes on its disk that the API has accepted so far.
+    #[track_caller]
+    pub fn wait_for_learner(&self, node: usize) {
+        let leader = self.wait_for_leader(node);
+        self.wait_for_agent(node, "is a learner", |info| {
+            info.raft.as_ref().is_some_and(|raft| raft["thisRole"] == "learner")
+        });
+        // The status of Raft can be half a second old, and does not say what is on the disk.
+        let name =
+            self.run(leader, "kubectl create configmap marker-$(date +%s%N) -o jsonpath={.metadata.name}");
+        self.wait_for_success(node, &format!("grep -rqaF {} /var/lib/bramble/raft", name.trim()));
+    }
+
     /// Waits until each node that is switched on has applied all changes that the API has accepted so far. Afterwards,
     /// the first attempt of a request sees the current peers, services, policies, DNS names and Ingresses.
     #[track_caller]

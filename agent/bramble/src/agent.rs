@@ -34,6 +34,7 @@ use bramble_control_plane::state::system_clock;
 use cluster::join::{self, ClusterSettings, JoinToken};
 use cluster::key_command::KeyCommand;
 use cluster::pki::{self, CertificateAndKey};
+use machine_monitor::NodeFault;
 use parking_lot::RwLock;
 use runtime::{ContainerRuntime, LibcontainerRuntime};
 use serde_json::{Value, json};
@@ -253,7 +254,23 @@ impl NodeAgent {
     /// Returns an error if the node is in a cluster.
     fn ensure_not_in_cluster(&self) -> Result<()> {
         self.files.verify_identity()?;
-        self.files.load_state()?.map_or(Ok(()), |state| bail!("{}", already_in_cluster_error(&state)))
+        let Some(state) = self.files.load_state()? else { return Ok(()) };
+        let role = if state.first { "master" } else { "worker" };
+        let problem = format!("this node is a {role} of a cluster already (as {})", state.member.name);
+        match self.no_leader_fault() {
+            Some(fault) => bail!("{problem}, but {fault}"),
+            None => bail!("{problem}; kube-config disable-node takes it out and deletes its state"),
+        }
+    }
+
+    /// Says how the cluster can continue, if this node runs and finds no leader. Its state may then be the last one, so
+    /// messages must not lead the user to `disable-node`.
+    fn no_leader_fault(&self) -> Option<NodeFault> {
+        let node = self.running_node()?;
+        let status = node.health_check.raft_status.borrow();
+        let has_lost_leader =
+            status.leader.is_none() && node.health_check.own_faults.membership.get().is_none();
+        has_lost_leader.then(|| agent_socket::no_leader_fault(&status.this_node, &status.voters))
     }
 
     fn check_container_support(&self) -> Result<()> {
@@ -511,12 +528,4 @@ impl NodeAgent {
         let node = self.running_node().context("this node is not running in a cluster")?;
         Ok(json!(node.control_plane.run_key_command(command).await?))
     }
-}
-
-fn already_in_cluster_error(state: &NodeMembershipState) -> String {
-    let role = if state.first { "master" } else { "worker" };
-    format!(
-        "this node is a {role} of a cluster already (as {}); kube-config disable-node takes it out and deletes its state",
-        state.member.name
-    )
 }

@@ -28,7 +28,7 @@ fn agent_retries_until_port_is_free() {
 #[test]
 fn node_can_leave_failed_cluster_with_force() {
     let cluster = &TestCluster::start("force", "--nodes 2");
-    // Node 2 has no copy of the data: in a cluster of two nodes, only one votes.
+    // In a cluster of two nodes, only one votes.
     cluster.wait_for_healthy_agent(2);
     let info = cluster.run(2, "kube-config info");
     assert!(info.contains("leader: node1\nvoters: node1\n"), "{info}");

@@ -105,46 +105,28 @@ fn cluster_continues_from_a_backup_after_two_of_three_nodes_are_lost() {
     cluster.wait_for_three_voters(1);
 }
 
-/// Waits until a node that has just joined has a copy with the current state of the cluster.
-///
-/// The agent makes its first copy after 30 to 60 seconds, and the second one an hour later. On a busy machine, the first
-/// one may already exist and lack the latest changes. Then the agent has to start again without it.
-fn wait_for_current_state_copy(cluster: &TestCluster, node: usize) {
-    if cluster.wait_for_agent(node, "runs", |_| true).state_copy_age.is_some() {
-        cluster.run(node, "rm /var/lib/bramble/copies/*.tar.gz");
-        cluster.run_node_actions(node, "--restart-agent");
-    }
-    wait_for_state_copy(cluster, node);
-    let info = cluster.run(node, "kube-config info");
-    assert!(info.contains("copy of the cluster's state: "), "{info}");
-}
-
-/// The agent reports only copies of its current incarnation, so none from before a takeover.
-fn wait_for_state_copy(cluster: &TestCluster, node: usize) {
-    cluster.wait_for_agent(node, "has a copy of the cluster's state", |info| {
-        info.leader.is_some() && info.state_copy_age.is_some()
-    });
-}
-
 #[test]
 fn worker_takes_over_after_the_card_of_the_master_died() {
     let cluster = &TestCluster::start("takeover", "--nodes 2");
     let survivor = start_sleeping_pod(cluster, "survivor", 2);
-    wait_for_current_state_copy(cluster, 2);
+    cluster.wait_for_learner(2);
+    assert!(cluster.run(1, "kube-config info").contains("voters: node1\nlearners: node2\n"));
     let error = cluster.expect_failure(2, "kube-config enable-master --from-copy");
     assert!(error.contains("the cluster still has a leader"), "{error}");
+    cluster.run(1, "kubectl create configmap from-node1");
+    cluster.wait_for_learner(2);
     cluster.run_node_actions(1, "--kill");
 
-    // The worker's copy can also be used on a new card.
+    // The worker's state can also be used on a new card.
     let output = cluster.try_run(2, "kube-config backup /root/cluster.backup");
-    assert!(output.code == 0 && output.stderr.contains("a copy of the cluster's state"), "{output:?}");
+    assert!(output.code == 0 && output.stderr.contains("this node's replica"), "{output:?}");
     cluster.run(2, "kube-config restore --check /root/cluster.backup");
 
     cluster.run(2, "kube-config enable-master --from-copy");
     cluster.wait_for_healthy_agent(2);
+    cluster.run(2, "kubectl get configmap from-node1");
     cluster.run(2, "kubectl create configmap from-node2");
     assert_container_kept_running(cluster, 2, &survivor);
-    wait_for_state_copy(cluster, 2);
 
     // The old master was only switched off. It has a majority of its own, but joins the cluster of node 2.
     cluster.run_node_actions(1, "--start");
@@ -152,11 +134,63 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
     cluster.wait_for_ready_nodes(2, 2);
     cluster.api::<ConfigMap>().get("from-node2");
 
-    // The next takeover does not return to the state that node 1 has abandoned.
-    wait_for_state_copy(cluster, 1);
+    // The next takeover does not return to the state that node 1 has abandoned. It also keeps the last write,
+    // which is the marker of the wait, although a power cut has made node 1 forget that this write was committed.
+    cluster.wait_for_healthy_agent(1);
+    cluster.wait_for_learner(1);
+    let config_maps = cluster.run(2, "kubectl get configmaps -o name");
     cluster.run_node_actions(2, "--kill");
+    cluster.run_node_actions(1, "--kill --start");
+    cluster.wait_for_fault(1, "leader", "finds no leader");
     cluster.run(1, "kube-config enable-master --from-copy");
-    cluster.run(1, "kubectl get configmap from-node2");
+    assert_eq!(cluster.run(1, "kubectl get configmaps -o name"), config_maps);
+
+    // Without its replica, the node continues with an automatic copy. The agent reports only those since the takeover.
+    cluster.wait_for_agent(1, "has a copy of the cluster's state", |info| info.state_copy_age.is_some());
+    assert!(cluster.run(1, "kube-config info").contains("copy of the cluster's state: "));
+    cluster.run(1, "kill -STOP $(cat /run/agent.pid) && rm -r /var/lib/bramble/raft");
+    cluster.run_node_actions(1, "--kill-agent");
+    cluster.wait_for_fault(1, "start", "--from-copy");
+    let output = cluster.run(1, "kube-config enable-master --from-copy");
+    assert!(output.contains("a copy of the cluster's state"), "{output}");
+    assert_eq!(cluster.run(1, "kubectl get configmaps -o name"), config_maps);
+}
+
+#[test]
+fn messages_name_the_way_back_after_the_master_got_a_new_card() {
+    let cluster = &TestCluster::start("reflash", "--nodes 2");
+    cluster.run(1, "kubectl create configmap kept");
+    cluster.wait_for_learner(2);
+    cluster.run_node_actions(1, "--kill --wipe --start");
+    cluster.wait_for_agent_without_role(1);
+    cluster.wait_for_fault(2, "leader", "finds no leader");
+    let join = |node| format!("kube-config enable-worker {}", cluster.node_address(node));
+    let error = cluster.expect_failure(1, &join(2));
+    assert!(error.contains("finds no leader") && error.contains("kube-config info"), "{error}");
+    let info = cluster.try_run(2, "kube-config info").stdout;
+    assert!(info.contains("the only voter, node1") && info.contains("enable-master --from-copy"), "{info}");
+
+    // The new card creates a cluster of its own, as it does with `role = "master"` in bramble.toml.
+    cluster.run(1, "kube-config enable-master");
+    let error = cluster.expect_failure(2, &join(1));
+    assert!(error.contains("enable-master --from-copy") && !error.contains("disable-node"), "{error}");
+    let error = cluster.expect_failure(2, "kube-config enable-master --from-copy");
+    assert!(error.contains("run kube-config disable-node there"), "{error}");
+    cluster.run(1, "kube-config disable-node");
+    cluster.run(2, "kube-config enable-master --from-copy");
+    cluster.wait_for_not_ready_node(2, 1);
+    cluster.run(1, &join(2));
+    cluster.run(2, "kubectl create configmap newest");
+
+    // A user who takes the last node out of the cluster instead can still restore the current state.
+    cluster.wait_for_healthy_agent(1);
+    cluster.wait_for_learner(1);
+    cluster.run_node_actions(2, "--kill");
+    cluster.wait_for_fault(1, "leader", "finds no leader");
+    let output = cluster.run(1, "kube-config disable-node --force");
+    let copy = output.split([' ', ':']).find(|word| word.ends_with(".tar.gz")).expect(&output);
+    cluster.run(1, &format!("kube-config restore {copy}"));
+    cluster.run(1, "kubectl get configmap kept newest");
 }
 
 /// The backup cannot tell whether a node that joined later was revoked afterwards, so this node has to join again.

@@ -170,7 +170,11 @@ impl RequestHandler {
             }
             _ => {}
         }
-        let not_leader = || Status::service_unavailable("this node is not the leader: try again");
+        let not_leader = || {
+            Status::service_unavailable(
+                "this node is not the leader: try again, or see kube-config info on a node if no leader returns",
+            )
+        };
         let term = self.storage.durable().leader_term().filter(|_| *self.is_leader.borrow());
         let term = term.ok_or_else(not_leader)?;
         self.metrics.requests.enter_term(term);

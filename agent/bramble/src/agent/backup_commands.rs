@@ -14,7 +14,7 @@ use bramble_control_plane::recovery::backup_verification::{VerifiedState, verify
 use bramble_control_plane::recovery::cluster_restore::{self, RestoringNode, VOLUME_KEY_PREFIX};
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::incarnation::is_cluster_running;
-use bramble_control_plane::recovery::offline_replica::export_offline_replica;
+use bramble_control_plane::recovery::offline_replica::{ExportedReplica, export_offline_replica};
 use bramble_control_plane::recovery::state_backup::{self, FetchStateError};
 use bramble_control_plane::recovery::state_copies::{self, StateCopies, StateCopy};
 use bramble_control_plane::state::node_files::NodeMembershipState;
@@ -29,6 +29,7 @@ use crate::ports::listeners::NodeListeners;
 
 const HAS_LEADER: &str =
     "the cluster still has a leader, which kube-config info names: there is nothing to take over";
+const HAS_FOREIGN_LEADER: &str = "another node answers as a leader, but this node does not follow it. If that node got a new card and created another cluster, run kube-config disable-node there, and then this command again";
 
 impl NodeAgent {
     /// Executes `kube-config backup`. If the cluster does not answer, the backup has the newest state that
@@ -84,10 +85,7 @@ impl NodeAgent {
         &self,
         state: Option<&NodeMembershipState>,
     ) -> Result<Option<(StateBackup, String)>> {
-        let replica = match self.running_node() {
-            Some(node) => node.state_fetcher.exporter.export().await,
-            None => export_offline_replica(&self.files, state).await,
-        };
+        let replica = self.export_replica(state).await;
         let replica = replica
             .inspect_err(|error| {
                 tracing::info!(error = format_args!("{error:#}"), "found no usable replica on this node")
@@ -98,13 +96,28 @@ impl NodeAgent {
             None => None,
         };
         let copied_revision = newest_copy.as_ref().map_or(0, |(backup, _)| backup.manifest.revision);
-        if let Some(replica) = replica.filter(|replica| replica.manifest.revision >= copied_revision) {
-            return Ok(Some((replica, "the state that this node's replica has".to_owned())));
+        if let Some(replica) = replica.filter(|replica| replica.backup.manifest.revision >= copied_revision) {
+            let limit = if replica.is_damaged { " before its damage" } else { "" };
+            return Ok(Some((replica.backup, format!("the state that this node's replica has{limit}"))));
         }
         Ok(newest_copy.map(|(backup, copy)| {
             let age = describe_age(copy.age());
             (backup, format!("a copy of the cluster's state that is {age} old"))
         }))
+    }
+
+    /// The files of a running replica can have entries that it has not applied. Its memory can have entries that its files
+    /// lack, because they are damaged or the disk is full.
+    async fn export_replica(&self, state: Option<&NodeMembershipState>) -> Result<ExportedReplica> {
+        let Some(node) = self.running_node() else { return export_offline_replica(&self.files, state).await };
+        let status = node.store.status().borrow().clone();
+        if status.last_index > status.applied
+            && let Ok(replica) = export_offline_replica(&self.files, state).await
+            && replica.backup.manifest.revision > status.revision
+        {
+            return Ok(replica);
+        }
+        Ok(ExportedReplica { backup: node.state_fetcher.exporter.export().await?, is_damaged: false })
     }
 
     async fn newest_valid_copy(
@@ -130,8 +143,25 @@ impl NodeAgent {
         Ok(None)
     }
 
-    pub(super) fn newest_state_copy(&self, state: &NodeMembershipState) -> Option<StateCopy> {
-        self.state_copies(state).newest().ok().flatten()
+    /// Saves the replica as an automatic copy before it is deleted, and returns the newest copy. The caller holds
+    /// `change_lock`.
+    pub(super) async fn keep_newest_state(
+        &self,
+        state: &NodeMembershipState,
+        progress: &ProgressReporter,
+    ) -> Option<StateCopy> {
+        let copies = self.state_copies(state);
+        if self.config.state_copies.is_enabled()
+            && let Ok(ExportedReplica { backup, .. }) = self.export_replica(Some(state)).await
+        {
+            let (copies, count) = (copies.clone(), self.config.state_copies.count);
+            let save = move || copies.add(&backup.encode()?, backup.manifest.revision, count);
+            if let Err(error) = sys::run_blocking(save).await {
+                progress
+                    .report(format!("The newest state of the cluster was not saved as a copy: {error:#}"));
+            }
+        }
+        copies.newest().ok().flatten()
     }
 
     fn state_copies(&self, state: &NodeMembershipState) -> StateCopies {
@@ -194,10 +224,9 @@ impl NodeAgent {
         let started_at = Instant::now();
         if let Some(state) = &state {
             let is_leading = self.running_node().is_some_and(|node| node.store.status().borrow().leading);
-            ensure!(
-                !is_leading && !is_cluster_running(state.other_members(), state.incarnation).await,
-                HAS_LEADER
-            );
+            if is_leading || is_cluster_running(state.other_members(), state.incarnation).await {
+                bail!(if self.no_leader_fault().is_some() { HAS_FOREIGN_LEADER } else { HAS_LEADER });
+            }
         }
         let (backup, description) = self.newest_local_state(state.as_ref()).await?.context(
             "this node has no current copy of the cluster's state, because it joined or was restored recently, or joined with --no-vote: use another node. If none has a copy, take this one out of the cluster (kube-config disable-node --force), and restore a backup",

@@ -79,7 +79,7 @@ impl NodeAgent {
         match leave_result {
             Ok(()) => progress.report("Left the cluster"),
             Err(error) if options.force => {
-                let error = format_args!("{error:#}");
+                let error = format!("{error:#}");
                 tracing::warn!(
                     error,
                     "cannot remove this node from its cluster, deleting only its own state"
@@ -88,8 +88,9 @@ impl NodeAgent {
                     "The cluster was not told ({error}): if it still exists, run kubectl delete node there"
                 ));
                 // This may be the last copy of the state of a cluster that is lost.
-                let newest_copy = state.ok().flatten().and_then(|state| self.newest_state_copy(&state));
-                if let Some(copy) = newest_copy {
+                if let Ok(Some(state)) = &state
+                    && let Some(copy) = self.keep_newest_state(state, progress).await
+                {
                     let path = copy.path.display();
                     progress.report(format!("This node keeps a copy of the cluster's state, {path}: delete it, or use it with kube-config restore"));
                 }
@@ -98,6 +99,9 @@ impl NodeAgent {
                 if let (Some(node), Some(drain)) = (&running_node, &drain) {
                     drain.undo().await;
                     node.floating_addresses.cancel_handover();
+                }
+                if let Some(fault) = self.no_leader_fault() {
+                    progress.report(fault.to_string());
                 }
                 return Err(error.context(
                     "the node stays in its cluster (disable-node --force deletes its state anyway)",

@@ -116,7 +116,7 @@ async fn lost_identity_is_named_with_a_remedy_that_keeps_the_replica() {
         assert!(error.contains(name) && error.contains("--from-copy"), "{name} {damage:?}: {error}");
         assert!(!error.contains("disable-node"), "{error}");
         let backup =
-            export_offline_replica(&files, files.load_state().ok().flatten().as_ref()).await.unwrap();
+            export_offline_replica(&files, files.load_state().ok().flatten().as_ref()).await.unwrap().backup;
         let config_maps = KeyspaceSnapshot::decode(&backup.state).unwrap().into_kv();
         let records = config_maps.list("/registry/core/configmaps/", None, 0).records;
         for value in ALL_VALUES {
@@ -134,7 +134,7 @@ async fn storage_keys_without_a_second_copy_are_repaired_from_an_automatic_copy(
         let directory = directory_of_earlier_version();
         let files = NodeFiles::new(directory.path());
         let keys = files.load_storage_keys().unwrap();
-        let copy = export_offline_replica(&files, files.load_state().unwrap().as_ref()).await.unwrap();
+        let copy = export_offline_replica(&files, files.load_state().unwrap().as_ref()).await.unwrap().backup;
         fs::create_dir(files.state_copies_directory()).unwrap();
         fs::write(files.state_copies_directory().join("copy.tar.gz"), copy.encode().unwrap()).unwrap();
         damage.apply(files.storage_keys_path());

@@ -2,7 +2,8 @@
 //!
 //! The leader calls [`plan_membership_change`] after every relevant change and applies the result. A cluster
 //! has one voter for up to two members, three for up to six, and five for more. A voter that is unreachable
-//! is replaced only once another healthy member can take over.
+//! is replaced only once another healthy member can take over. Next to an only voter, one member is a learner, so
+//! that the current state outlives the voter's card.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -119,13 +120,25 @@ pub fn plan_membership_change(membership: &RaftMembership) -> Option<MembershipC
         }
         return None;
     }
-    // Learners that will not become voters are removed: each log entry would wear out their SD cards for
-    // nothing.
-    membership
-        .learners
-        .iter()
-        .find(|id| !target_voters.contains(id))
-        .map(|id| MembershipChange::RemoveLearner(*id))
+    let permanent_learner = select_permanent_learner(membership);
+    // Other learners are removed: each log entry would wear out their SD cards for nothing.
+    if let Some(id) = membership.learners.iter().find(|id| Some(**id) != permanent_learner) {
+        return Some(MembershipChange::RemoveLearner(*id));
+    }
+    permanent_learner.filter(|id| !membership.learners.contains(id)).map(MembershipChange::AddLearner)
+}
+
+/// Selects the member that replicates the log of an only voter. The current learner stays, unless it is unhealthy
+/// and another member is healthy.
+fn select_permanent_learner(membership: &RaftMembership) -> Option<u64> {
+    if membership.voters.len() > 1 {
+        return None;
+    }
+    let is_learner = |c: &VoterCandidate| membership.learners.contains(&c.raft_id);
+    let eligible = membership.candidates.iter().filter(|c| {
+        c.may_vote && !membership.voters.contains(&c.raft_id) && (c.is_stable() || is_learner(c))
+    });
+    eligible.min_by_key(|c| (c.healthy_for.is_none(), !is_learner(c), c.raft_id)).map(|c| c.raft_id)
 }
 
 /// Selects the members that should vote: the leader, and as many of the current voters as possible.
@@ -211,14 +224,6 @@ mod tests {
     #[test]
     fn voters_grow_from_one_to_three_in_one_step() {
         assert_eq!(plan_membership_change(&raft_membership(&[1], &[], vec![healthy_candidate(1)])), None);
-        assert_eq!(
-            plan_membership_change(&raft_membership(
-                &[1],
-                &[],
-                vec![healthy_candidate(1), healthy_candidate(2)]
-            )),
-            None
-        );
         let three = || vec![healthy_candidate(1), healthy_candidate(2), healthy_candidate(3)];
         assert_eq!(
             plan_membership_change(&raft_membership(&[1], &[], three())),
@@ -230,6 +235,25 @@ mod tests {
         );
         assert_eq!(plan_membership_change(&raft_membership(&[1], &[2, 3], three())), set_voters(&[1, 2, 3]));
         assert_eq!(plan_membership_change(&raft_membership(&[1, 2, 3], &[], three())), None);
+    }
+
+    #[test]
+    fn only_voter_has_one_learner() {
+        let plan = |learners: &[u64], others: &[VoterCandidate]| {
+            let candidates = [&[healthy_candidate(1)], others].concat();
+            plan_membership_change(&raft_membership(&[1], learners, candidates))
+        };
+        assert_eq!(plan(&[], &[healthy_candidate(2)]), Some(MembershipChange::AddLearner(2)));
+        assert_eq!(plan(&[2], &[healthy_candidate(2)]), None);
+        assert_eq!(plan(&[], &[unhealthy_candidate(2, 5)]), None);
+        assert_eq!(plan(&[2], &[unhealthy_candidate(2, 600)]), None);
+        // The member has left, or has joined again with another Raft id.
+        assert_eq!(plan(&[2], &[healthy_candidate(9)]), Some(MembershipChange::RemoveLearner(2)));
+        // Three voters need two healthy members, but one is enough for a learner.
+        let others = [unhealthy_candidate(2, 5), healthy_candidate(3)];
+        assert_eq!(plan(&[2], &others), Some(MembershipChange::RemoveLearner(2)));
+        assert_eq!(plan(&[], &others), Some(MembershipChange::AddLearner(3)));
+        assert_eq!(plan(&[3], &others), None);
     }
 
     #[test]
@@ -247,7 +271,7 @@ mod tests {
         assert_eq!(
             plan_membership_change(&raft_membership(
                 &[1],
-                &[],
+                &[2],
                 vec![healthy_candidate(1), healthy_candidate(2), just_healthy]
             )),
             None

@@ -18,7 +18,7 @@ pub struct RaftStatus {
     /// The last log index on this node.
     pub last_index: u64,
     pub this_node: String,
-    /// This node's role in Raft: `leader`, `follower`, `candidate`, or `none` if it has no replica.
+    /// This node's role in Raft: `leader`, `follower`, `candidate`, `learner`, or `none` if it has no replica.
     pub this_role: String,
     /// The error of the last write, if this node cannot write its disk.
     pub disk_error: Option<String>,

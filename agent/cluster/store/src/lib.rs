@@ -26,7 +26,9 @@ mod store;
 mod wire;
 
 pub use disk::open_error::{FileDamage, StoreOpenError};
-pub use disk::replica_recovery::{DataLoss, recover_only_voter, set_replica_aside};
+pub use disk::replica_recovery::{
+    DataLoss, ReplicaContent, read_replica, recover_only_voter, set_replica_aside,
+};
 pub use disk::space::{DiskSpace, StoreSpace, record_size};
 #[doc(hidden)]
 pub use disk::storage::{DiskFaultInjector, DiskOperation};

@@ -206,6 +206,11 @@ pub(crate) async fn run_restore(
         install::require_memory_controller()?;
     }
     let info = request_agent_info(socket).await?;
+    if !args.only_volumes
+        && let Some(fault) = info.all_faults().iter().find(|fault| fault.name == "leader")
+    {
+        eprintln!("{fault}");
+    }
     ensure!(
         args.only_volumes || info.role == "none",
         "this node is in a cluster already (as {}): kube-config disable-node takes it out and deletes its state",

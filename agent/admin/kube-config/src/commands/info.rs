@@ -165,7 +165,11 @@ fn print_node_info(info: &AgentInfo) {
             "leader: {}",
             info.leader.as_deref().unwrap_or("none: a majority of the voters is unreachable")
         );
-        println!("voters: {}", info.voters.join(" "));
+        println!("voters: {}", if info.voters.is_empty() { "unknown".into() } else { info.voters.join(" ") });
+        let learners = info.learners();
+        if !learners.is_empty() {
+            println!("learners: {}", learners.join(" "));
+        }
     }
     if let Some(age) = info.state_copy_age {
         println!("copy of the cluster's state: {} old", describe_age(Duration::from_secs(age)));

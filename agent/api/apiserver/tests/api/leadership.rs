@@ -27,7 +27,7 @@ async fn former_leader_answers_no_requests_that_depend_on_old_data() {
     ] {
         assert_eq!(response.headers[header::RETRY_AFTER], "1");
         let (_, message) = response.expect_failure(503);
-        assert_eq!(message, "this node is not the leader: try again");
+        assert!(message.starts_with("this node is not the leader: try again"), "{message}");
     }
     // A majority has confirmed this write.
     server.create_object(PODS_PATH, pod_manifest("b")).await;

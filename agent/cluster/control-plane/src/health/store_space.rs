@@ -35,7 +35,7 @@ pub async fn start_space_monitor(
         loop {
             // The status contains the revision, so it changes with the size of the store and with Node objects.
             let status = statuses.borrow_and_update().clone();
-            // Learners are about to become voters.
+            // Learners have the state in memory too.
             let members =
                 status.voters.iter().chain(&status.learners).filter_map(|id| roster.find_by_raft_id(*id));
             let memories = members.filter_map(|member| reported_memory(&store, &member.name));

@@ -38,8 +38,8 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause between requests for certificates that do not improve, for example because another member
 /// has the same address.
 const MAX_RENEWAL_PAUSE: Duration = Duration::from_secs(24 * 3600);
-/// What `kube-config info` shows if the CA was replaced while this node was off.
-const CA_REPLACED: &str = "the cluster's CA was replaced while this node was off: run kube-config disable-node --force, and then kube-config enable-worker with a token";
+/// What `kube-config info` shows if no CA that this node trusts has signed the leader's certificate.
+const UNKNOWN_CA: &str = "the leader has an unknown CA. If it got a new card and created another cluster, run kube-config disable-node there, and kube-config enable-master --from-copy here. If the cluster's CA was replaced while this node was off, run kube-config disable-node --force here, and then kube-config enable-worker with a token";
 
 /// Synchronizes the keys of this node with the leader.
 pub struct KeySync {
@@ -127,7 +127,7 @@ impl KeySync {
     fn report_error(&self, error: &anyhow::Error) {
         tracing::debug!(error = format_args!("{error:#}"), "cannot synchronize keys yet");
         if is_unknown_ca(error) {
-            self.status.send_replace(vec![CA_REPLACED.to_owned()]);
+            self.status.send_replace(vec![UNKNOWN_CA.to_owned()]);
         }
     }
 

@@ -126,7 +126,7 @@ impl MembershipApi {
         if !*self.inner.is_leading.borrow() {
             return error_response((
                 StatusCode::SERVICE_UNAVAILABLE,
-                "this node does not lead; try again".into(),
+                "it finds no leader. Try again; if the cluster has lost its voters, kube-config info on that node says how to continue".into(),
             ));
         }
         let path = request.uri().path().trim_start_matches(MEMBERSHIP_API_PREFIX).to_owned();

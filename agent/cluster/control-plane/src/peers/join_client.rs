@@ -49,7 +49,12 @@ impl JoinClient {
         let local_address = stream.local_addr()?.ip();
         let name = ServerName::IpAddress(host.ip().into());
         let handshake = TlsConnector::from(pki::unverified_tls_client_config()?).connect(name, stream);
-        let not_a_master = || format!("the host at {host} is not a Bramble master");
+        // A node without a replica cannot answer TLS itself, so it closes the connection if it finds no leader.
+        let not_a_master = || {
+            format!(
+                "the host at {host} is not a Bramble master, or finds no leader. If its cluster has lost its voters, kube-config info there says how to continue"
+            )
+        };
         let stream =
             timeout(STEP_TIMEOUT, handshake).await.with_context(not_a_master)?.with_context(not_a_master)?;
         let channel_binding = stream.get_ref().1.export_keying_material(

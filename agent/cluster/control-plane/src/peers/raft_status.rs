@@ -53,7 +53,11 @@ pub fn to_named_status(status: &StoreStatus, roster: &MemberRoster, own_name: &s
 /// Whether Raft keeps this node's replica up to date. Otherwise only the leader knows the state of the
 /// cluster.
 pub fn is_replica_current(status: &StoreStatus) -> bool {
-    (status.voters.contains(&status.id) || status.learners.contains(&status.id)) && status.leader.is_some()
+    is_in_raft_group(status) && status.leader.is_some()
+}
+
+fn is_in_raft_group(status: &StoreStatus) -> bool {
+    status.voters.contains(&status.id) || status.learners.contains(&status.id)
 }
 
 /// Logs one line for each change of the leader, and one if there is no leader for a while. The first leader is
@@ -110,7 +114,11 @@ impl RaftStatusMonitor {
 
     async fn publish_changes(self, sender: watch::Sender<RaftStatus>) {
         let (mut members, mut status) = (self.roster.subscribe(), self.store_status.clone());
-        let publish_if_changed = |new_status: RaftStatus| {
+        let publish_if_changed = |mut new_status: RaftStatus| {
+            // A node without a replica still has to tell its user which voters are missing.
+            if new_status.leader.is_none() && !is_in_raft_group(&self.store_status.borrow()) {
+                new_status.voters.clone_from(&sender.borrow().voters);
+            }
             sender.send_if_modified(|status| std::mem::replace(status, new_status.clone()) != new_status);
         };
         let mut was_current = true;

@@ -49,7 +49,7 @@ impl Default for StateCopiesConfig {
 }
 
 impl StateCopiesConfig {
-    fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.interval_hours > 0 && self.count > 0
     }
 
@@ -140,7 +140,7 @@ impl StateCopies {
 
     /// Adds a copy, and deletes all but the newest `count`. Those of other clusters may be their last ones. They
     /// are kept until this cluster has all its copies.
-    fn add(&self, backup: &[u8], revision: u64, count: usize) -> Result<()> {
+    pub fn add(&self, backup: &[u8], revision: u64, count: usize) -> Result<()> {
         let name = format!("{}-{:020}-{revision:020}{FILE_EXTENSION}", self.cluster_id, self.incarnation);
         state_file::write_atomically(&self.directory.join(name), backup, 0o600)?;
         self.delete_all_but(count)?;

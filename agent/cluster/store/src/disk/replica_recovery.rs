@@ -1,6 +1,6 @@
 //! What a node does with a damaged replica. If other members have the cluster's state, the node sets the
 //! replica aside and joins Raft again with a new id. If it is the only voter, it continues with what it can
-//! read.
+//! read. After the loss of the voters, the cluster continues with what can be read of any replica.
 
 use std::fs;
 use std::io;
@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use raft::eraftpb::{ConfState, HardState};
 
 use crate::disk::open_error::StoreOpenError;
-use crate::disk::replica_files::{PREVIOUS_SNAPSHOT, SNAPSHOT, load_replica};
+use crate::disk::replica_files::{LoadedReplica, PREVIOUS_SNAPSHOT, SNAPSHOT, load_replica};
 use crate::disk::storage::DiskStorage;
 use crate::keyspace::{Keyspace, WatchLimits};
 use crate::kv::Revision;
@@ -24,6 +24,8 @@ use crate::wire::{self, KeyspaceSnapshot, StoreSnapshot};
 const REVISION_GAP: Revision = 1_000_000_000;
 /// Added to the index of the log, which has at most some thousand entries after a snapshot.
 const LOG_INDEX_GAP: u64 = 1_000_000_000;
+/// The ids of members are at most half of this number.
+const NON_MEMBER_ID: u64 = u64::MAX;
 
 /// What was lost when the only voter of a cluster recovered its damaged replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,12 +83,38 @@ pub fn recover_only_voter(
     }))
 }
 
+/// The records of a replica after the last log entry that can be read.
+pub struct ReplicaContent {
+    pub keyspace: KeyspaceSnapshot,
+    /// Whether damage may hide later entries.
+    pub is_damaged: bool,
+}
+
+/// Reads a replica without changing it, for a cluster that continues without its voters. Returns `None` if it is empty.
+///
+/// Entries that are not known to be committed are applied too. A member saves the commit index only with the next
+/// entry, so the last acknowledged write would otherwise be lost after a restart, however old it is.
+pub fn read_replica(dir: &Path) -> Result<Option<ReplicaContent>, StoreOpenError> {
+    let LoadedReplica { mut state, damage, .. } = load_replica(dir)?;
+    if state.snapshot.is_none() {
+        return damage.map_or(Ok(None), |damage| Err(damage.into()));
+    }
+    state.hard_state.commit = state.base.index + state.entries.len() as u64;
+    let (keyspace, _) = replay_log(NON_MEMBER_ID, state)?;
+    Ok(Some(ReplicaContent { keyspace, is_damaged: damage.is_some() }))
+}
+
 /// Applies the whole log. Returns `None` if this node is not the only voter: then some entries may not be
 /// committed, and other members know which ones.
 fn replay_as_only_voter(
     id: u64,
     state: PersistedState,
 ) -> Result<Option<(KeyspaceSnapshot, StoreStatus)>, StoreOpenError> {
+    Ok(Some(replay_log(id, state)?).filter(|(_, status)| status.leading))
+}
+
+/// Applies the committed entries in memory. The only voter also commits the others.
+fn replay_log(id: u64, state: PersistedState) -> Result<(KeyspaceSnapshot, StoreStatus), StoreOpenError> {
     let limits = WatchLimits { history_events: 0, max_bytes: 0, max_unread_events: 0 };
     let keyspace = Keyspace::new(0, limits);
     let config = RaftCoreConfig {
@@ -116,7 +144,7 @@ fn replay_as_only_voter(
     if let Some(reason) = status.halt_reason {
         return Err(StoreOpenError::InvalidConfig(reason));
     }
-    Ok(status.leading.then(|| (keyspace.snapshot(), status)))
+    Ok((keyspace.snapshot(), status))
 }
 
 /// Moves a damaged replica to `damaged_dir`, where it replaces an earlier one. A store with a new Raft id can

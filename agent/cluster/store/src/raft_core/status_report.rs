@@ -6,6 +6,9 @@ use super::RaftCore;
 use crate::replication::in_memory_log::is_joint_configuration;
 use crate::status::{MemberProgress, RaftRole, StoreStatus};
 
+/// A learner reports no leader after this many election timeouts without a message. Voters wait as long for a busy leader.
+const LEARNER_ELECTION_TIMEOUTS: u64 = 8;
+
 impl RaftCore {
     pub(crate) fn role(&self) -> RaftRole {
         if self.halt_reason.is_some() {
@@ -25,6 +28,16 @@ impl RaftCore {
     pub(crate) fn term_and_leader(&self) -> (u64, Option<u64>) {
         let raft = &self.raw_node.raft;
         (raft.term, Some(raft.leader_id).filter(|id| *id != 0))
+    }
+
+    /// Raft forgets a silent leader only by starting an election, which a learner never does.
+    fn reported_leader(&self) -> Option<u64> {
+        let raft = &self.raw_node.raft;
+        let max_silent_ticks = LEARNER_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
+        let last_heard = self.last_heard.get(&raft.leader_id);
+        let is_silent = last_heard.is_none_or(|tick| self.current_tick - tick > max_silent_ticks);
+        let is_lost = raft.state == StateRole::Follower && !raft.promotable() && is_silent;
+        Some(raft.leader_id).filter(|id| *id != 0 && !is_lost && self.halt_reason.is_none())
     }
 
     pub(crate) fn status(&self) -> StoreStatus {
@@ -51,7 +64,7 @@ impl RaftCore {
         StoreStatus {
             id: self.config.id,
             role,
-            leader: Some(raft.leader_id).filter(|id| *id != 0 && self.halt_reason.is_none()),
+            leader: self.reported_leader(),
             leading,
             has_leader_lease: leading && self.has_leader_lease(),
             term: raft.term,

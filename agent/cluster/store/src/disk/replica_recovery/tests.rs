@@ -36,7 +36,7 @@ fn flip_byte(path: &Path, offset: u64) {
 }
 
 /// Opens a recovered replica as the only voter, and returns its revision and number of records.
-fn read_replica(dir: &Path) -> (Revision, usize) {
+fn open_recovered_replica(dir: &Path) -> (Revision, usize) {
     let (_, state) = DiskStorage::open(dir, true, None).unwrap();
     let (keyspace, _) = replay_as_only_voter(1, state).unwrap().unwrap();
     (keyspace.revision, keyspace.records.len())
@@ -54,9 +54,25 @@ fn the_only_voter_keeps_what_precedes_the_damage() {
     let loss = recover_only_voter(&dir, &damaged_dir, 1).unwrap().unwrap();
     assert_eq!((loss.kept_revision, loss.lost_entries), (4, Some(5)));
     assert!(loss.kept_until.is_some() && loss.last_write.is_some());
-    assert_eq!(read_replica(&dir), (loss.new_revision, 4));
+    assert_eq!(open_recovered_replica(&dir), (loss.new_revision, 4));
     assert!(loss.new_revision > 1_000_000);
     assert!(fs::read(damaged_dir.join("log")).unwrap() == damaged_log);
+}
+
+#[test]
+fn a_replica_is_read_up_to_its_last_entry_or_its_damage() {
+    let root = TempDir::new().unwrap();
+    let dir = root.path().join("raft");
+    let read = || read_replica(&dir).map(|content| content.map(|c| (c.keyspace.revision, c.is_damaged)));
+    assert_eq!(read().unwrap(), None);
+    // The log does not record that revision 9 is committed.
+    let ends = write_replica(&dir);
+    assert_eq!(read().unwrap(), Some((9, false)));
+    flip_byte(&dir.join("log"), ends[3] + 40);
+    assert_eq!(read().unwrap(), Some((4, true)));
+    flip_byte(&dir.join("snapshot"), 30);
+    flip_byte(&dir.join("snapshot.prev"), 30);
+    assert!(matches!(read(), Err(StoreOpenError::Damaged { .. })));
 }
 
 #[test]
@@ -67,7 +83,7 @@ fn the_only_voter_survives_the_loss_of_its_log() {
     fs::remove_file(dir.join("log")).unwrap();
     let loss = recover_only_voter(&dir, &damaged_dir, 1).unwrap().unwrap();
     assert_eq!((loss.kept_revision, loss.lost_entries, loss.last_write), (0, None, None));
-    assert_eq!(read_replica(&dir), (loss.new_revision, 0));
+    assert_eq!(open_recovered_replica(&dir), (loss.new_revision, 0));
 }
 
 #[test]

@@ -51,6 +51,23 @@ fn leaders_that_fail_one_after_another_are_replaced_quickly() {
     }
 }
 
+#[test]
+fn learner_reports_the_loss_and_return_of_its_leader() {
+    let mut sim = Simulation::new(1, 1);
+    sim.start_node(2, FakeDisk::default());
+    sim.change_membership_until_done(RaftMembershipChange::AddLearner(2));
+    let leader_after = |sim: &mut Simulation, ticks: u64| {
+        (0..ticks).for_each(|_| sim.step());
+        sim.statuses().find(|status| status.id == 2).unwrap().leader
+    };
+    assert_eq!(leader_after(&mut sim, 200), Some(1));
+    sim.disconnected.insert(1);
+    assert_eq!(leader_after(&mut sim, 20), Some(1));
+    assert_eq!(leader_after(&mut sim, 200), None);
+    sim.disconnected.clear();
+    assert_eq!(leader_after(&mut sim, 20), Some(1));
+}
+
 /// One of three nodes is down, and the others stall for about a second every few seconds.
 #[test]
 fn overloaded_nodes_keep_a_leader() {
