@@ -11,4 +11,5 @@ mod forwarder;
 mod ingress_policies;
 mod network_policy;
 pub mod stop_file;
+mod unreachable_nodes;
 mod vpn;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api_client::ApiClient;
 use ingress::RunningIngressProxy;
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use network_policy::SitePorts;
 use sys::Backoff;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -68,12 +68,32 @@ impl IngressSupervisor {
         self.site_ports.subscribe()
     }
 
-    pub async fn run(self, client: ApiClient) {
+    pub async fn run(self, client: ApiClient, unreachable_networks: watch::Receiver<BTreeSet<IpNet>>) {
         let (demand_sender, demand) = (self.demand.clone(), self.demand.subscribe());
         tokio::select! {
             () = ingress::watch_ingress_demand(client, self.settings.ingress.ports(), demand_sender) => {}
             () = self.keep_ports_published(demand.clone()) => {}
             () = self.follow_demand(demand) => {}
+            () = self.pass_on_unreachable_networks(unreachable_networks) => {}
+        }
+    }
+
+    /// Sends the networks after each change, and to each new process. Never returns.
+    async fn pass_on_unreachable_networks(&self, mut networks: watch::Receiver<BTreeSet<IpNet>>) {
+        let mut is_serving = self.is_serving.subscribe();
+        loop {
+            let current_networks = networks.borrow_and_update().clone();
+            if *is_serving.borrow_and_update() == Some(true)
+                && let Err(error) =
+                    ingress::send_unreachable_networks(&self.settings.control_socket, current_networks).await
+            {
+                // The process has ended, and its successor gets the networks.
+                tracing::debug!(%error, "cannot send unreachable networks to ingress process");
+            }
+            tokio::select! {
+                Ok(()) = networks.changed() => {}
+                _ = is_serving.changed() => {}
+            }
         }
     }
 

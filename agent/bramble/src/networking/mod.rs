@@ -12,3 +12,4 @@ pub(crate) mod pod_network;
 pub(crate) mod pod_paths;
 pub(crate) mod service_connections;
 pub(crate) mod start_gate;
+pub(crate) mod unreachable_nodes;

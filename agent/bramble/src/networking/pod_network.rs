@@ -34,6 +34,7 @@ use crate::networking::forwarder_process;
 use crate::networking::node_ipv6::{NodeIpv6Monitor, usable_ipv6_ranges};
 use crate::networking::pod_encryption::{ENCRYPTION_CHECK, PodEncryption, public_key_of_node};
 use crate::networking::start_gate::PodStartGate;
+use crate::networking::unreachable_nodes::MonitoredNode;
 
 /// The network bridge to which a node's pods are connected.
 const POD_BRIDGE_NAME: &str = "bramble0";
@@ -198,6 +199,7 @@ pub struct PodNetworkController {
     service_namespace: ClusterIpNamespace,
     node_changes: watch::Sender<()>,
     tunnel_networks: watch::Sender<Option<TunnelNetworks>>,
+    other_nodes: watch::Sender<Vec<MonitoredNode>>,
     /// `None` if this node uses only IPv4.
     ipv6_monitor: Option<NodeIpv6Monitor>,
     /// `None` for a new network, and after a failure.
@@ -253,6 +255,7 @@ impl PodNetworkController {
             service_namespace,
             node_changes,
             tunnel_networks: watch::Sender::new(None),
+            other_nodes: watch::Sender::default(),
             ipv6_monitor,
             applied_peers: None,
             encryption,
@@ -272,6 +275,10 @@ impl PodNetworkController {
     /// The value is `None` until the first attempt to connect the network to the other nodes.
     pub fn subscribe_to_tunnel_networks(&self) -> watch::Receiver<Option<TunnelNetworks>> {
         self.tunnel_networks.subscribe()
+    }
+
+    pub fn subscribe_to_other_nodes(&self) -> watch::Receiver<Vec<MonitoredNode>> {
+        self.other_nodes.subscribe()
     }
 
     /// `nodes` is `None` while the other nodes are unknown.
@@ -431,9 +438,15 @@ impl PodNetworkController {
                 wireguard_key: public_key_of_node(n),
             })
         });
-        let (peers, is_encrypted) = (peers.collect(), self.encryption.is_required(nodes));
+        let (peers, is_encrypted) = (peers.collect::<Vec<_>>(), self.encryption.is_required(nodes));
         let unready_cidrs: Vec<DualStackCidr> =
             other_nodes().filter(|n| !is_node_ready(n)).filter_map(|n| pod_cidrs_of_node(n)).collect();
+        let monitored_node = |peer: &PeerNode| MonitoredNode {
+            peer: peer.clone(),
+            is_ready: !unready_cidrs.iter().any(|cidrs| cidrs.ipv4 == peer.pod_cidr),
+        };
+        let monitored_nodes = peers.iter().map(monitored_node).collect();
+        self.other_nodes.send_if_modified(|current| std::mem::replace(current, monitored_nodes) != *current);
         // A route that cannot be set must not prevent the start of the service proxy.
         let result = self.apply_peers(network, peers, is_encrypted).await;
         let with_readiness = |pods: IpNet| {

@@ -4,6 +4,7 @@
 mod cluster_parts;
 mod workload_parts;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,7 @@ use bramble_control_plane::{ClusterBootstrap, ControlPlane, TaskSpawner};
 use cluster::raft_status::RaftStatus;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
+use ipnet::IpNet;
 use runtime::ContainerRuntime;
 use store::{Kv, Store};
 use tokio::sync::{Notify, watch};
@@ -108,6 +110,7 @@ impl RunningNode {
             progress: &progress,
             membership: MembershipStatus::default(),
             watch_health: WatchHealth::default(),
+            unreachable_networks: watch::Sender::default(),
         };
 
         starter.spawner.faults.record(start_gate::starting_fault());
@@ -127,7 +130,8 @@ impl RunningNode {
         let service_connections = starter.detect_service_connections().await;
         let metrics = starter.start_metrics();
         let site_ports = starter.start_ingress();
-        let (pod_network, client_address_networks) = starter.start_pod_network(site_ports).await?;
+        let (pod_network, client_address_networks) =
+            starter.start_pod_network(site_ports, &raft_status).await?;
         starter.start_pod_gate(&pod_network);
         let (health_check, machine_report) =
             starter.create_health_check(&pod_network, &metrics, &raft_status);
@@ -192,7 +196,7 @@ impl RunningNode {
         let status = self.store.status().borrow().clone();
         anyhow::ensure!(
             self.is_only_member() || status.voters.as_slice() != [status.id],
-            "only this node has the cluster's state: remove the other nodes first, or wait until the cluster has three voters"
+            "this node is the only voter: remove the other nodes first, or wait until the cluster has three voters"
         );
         Ok(())
     }
@@ -270,6 +274,8 @@ struct NodeStarter<'a> {
     progress: &'a NodeProgress,
     membership: MembershipStatus,
     watch_health: WatchHealth,
+    /// The addresses and pod networks of the nodes that do not answer.
+    unreachable_networks: watch::Sender<BTreeSet<IpNet>>,
 }
 
 impl NodeStarter<'_> {

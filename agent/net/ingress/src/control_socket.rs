@@ -3,24 +3,26 @@
 //!
 //! A client sends one command as a line. The process closes the connection when it stops to accept connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
 use api_client::WatchProgress;
+use ipnet::IpNet;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 /// The kernel passes at most 253 sockets with one message.
 const MAX_SOCKETS: usize = 64;
-/// Maximum length of a command, and of the list of ports.
-const MAX_MESSAGE_BYTES: usize = 4096;
+const MAX_PORT_LIST_BYTES: usize = 4096;
+/// Has space for the networks of thousands of nodes.
+const MAX_COMMAND_BYTES: u64 = 1 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ControlCommand {
     /// Describe the process, and keep the connection open.
     Describe,
@@ -30,24 +32,33 @@ pub(crate) enum ControlCommand {
     Stop,
     /// Answer with the applied revision as soon as it is at least this one. Released versions close the connection instead.
     CatchUp(u64),
+    /// Use endpoints in these networks last, because their nodes do not answer. Replaces the earlier networks.
+    Avoid(BTreeSet<IpNet>),
 }
 
 impl ControlCommand {
-    fn to_line(self) -> String {
+    fn to_line(&self) -> String {
         match self {
             Self::Describe => "describe\n".to_owned(),
             Self::HandOver => "hand-over\n".to_owned(),
             Self::Stop => "stop\n".to_owned(),
             Self::CatchUp(revision) => format!("catch-up {revision}\n"),
+            Self::Avoid(networks) => {
+                let networks: Vec<String> = networks.iter().map(IpNet::to_string).collect();
+                format!("avoid {}\n", networks.join(" "))
+            }
         }
     }
 
     fn parse(line: &str) -> Option<Self> {
-        match line.trim_end() {
+        let mut words = line.strip_suffix('\n')?.split_whitespace();
+        match words.next()? {
             "describe" => Some(Self::Describe),
             "hand-over" => Some(Self::HandOver),
             "stop" => Some(Self::Stop),
-            other => other.strip_prefix("catch-up ")?.parse().ok().map(Self::CatchUp),
+            "catch-up" => words.next()?.parse().ok().map(Self::CatchUp),
+            "avoid" => words.map(|word| word.parse().ok()).collect::<Option<_>>().map(Self::Avoid),
+            _ => None,
         }
     }
 }
@@ -72,7 +83,7 @@ impl ControlServer {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let mut reader = BufReader::new(stream).take(MAX_MESSAGE_BYTES as u64);
+            let mut reader = BufReader::new(stream).take(MAX_COMMAND_BYTES);
             let mut line = String::new();
             let is_complete = timeout(RESPONSE_TIMEOUT, reader.read_line(&mut line))
                 .await
@@ -96,7 +107,7 @@ pub(crate) async fn send_sockets(stream: &UnixStream, sockets: &[(u16, OwnedFd)]
 
 async fn receive_sockets(stream: &UnixStream) -> io::Result<BTreeMap<u16, OwnedFd>> {
     let receive = || -> io::Result<BTreeMap<u16, OwnedFd>> {
-        let mut text = [0; MAX_MESSAGE_BYTES];
+        let mut text = [0; MAX_PORT_LIST_BYTES];
         let (length, sockets) = sys::receive_with_fds(stream, &mut text, MAX_SOCKETS)?;
         let text = String::from_utf8_lossy(&text[..length]);
         let ports = text.split_whitespace().filter_map(|port| port.parse().ok());
@@ -134,6 +145,11 @@ impl RunningIngressProxy {
 /// Lets the process that owns a control socket end after its open connections.
 pub async fn stop_ingress_proxy(control_socket: &Path) -> io::Result<()> {
     send_command(control_socket, ControlCommand::Stop).await.map(drop)
+}
+
+/// Tells the process that owns a control socket the addresses and pod networks of the nodes that do not answer.
+pub async fn send_unreachable_networks(control_socket: &Path, networks: BTreeSet<IpNet>) -> io::Result<()> {
+    send_command(control_socket, ControlCommand::Avoid(networks)).await.map(drop)
 }
 
 /// Waits until the process that owns a control socket serves all objects up to `revision`. Returns the revision that the
@@ -177,6 +193,15 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+
+    #[test]
+    fn networks_are_only_read_from_a_complete_line() {
+        let networks = ["10.1.2.0/24", "fd01::/64"].map(|network| network.parse().unwrap());
+        for command in [ControlCommand::Avoid(networks.into()), ControlCommand::Avoid(BTreeSet::new())] {
+            assert_eq!(ControlCommand::parse(&command.to_line()), Some(command));
+        }
+        assert_eq!(ControlCommand::parse("avoid 10.1.2.0/2"), None);
+    }
 
     #[tokio::test]
     async fn sockets_are_handed_over() {

@@ -111,12 +111,13 @@ pub async fn run_ingress_proxy(
     let idle_connections = connections.clone();
     let _idle_task =
         AbortOnDropHandle::new(tokio::spawn(async move { idle_connections.close_idle_connections().await }));
+    let selector = Arc::new(EndpointSelector::default());
     let handler = RequestHandler {
         table,
         ports: config.ports,
         trusted_proxies: config.trusted_proxies.clone(),
         connections: connections.clone(),
-        selector: EndpointSelector::default(),
+        selector: selector.clone(),
         resolver: HostResolver::default(),
         limiter: RequestLimiter::default(),
         passwords: PasswordCache::new(),
@@ -130,6 +131,7 @@ pub async fn run_ingress_proxy(
         certificates: CertificateCache::default(),
         table: table_sender,
         connections,
+        selector,
         is_table_outdated: true,
         has_pending_lists: false,
         has_unread_objects: false,
@@ -239,6 +241,7 @@ struct TableUpdater {
     certificates: CertificateCache,
     table: watch::Sender<Arc<RoutingTable>>,
     connections: Arc<EndpointConnections>,
+    selector: Arc<EndpointSelector>,
     /// Whether objects have changed since the table was built.
     is_table_outdated: bool,
     /// Whether the table was built before all kinds of the Gateway API were listed.
@@ -418,6 +421,10 @@ impl TableUpdater {
                 true
             }
             ControlCommand::Stop => true,
+            ControlCommand::Avoid(networks) => {
+                self.selector.set_unreachable_networks(networks);
+                false
+            }
             ControlCommand::CatchUp(revision) => {
                 tokio::spawn(report_when_applied(stream, self.progress.clone(), revision));
                 false

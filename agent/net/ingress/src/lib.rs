@@ -35,7 +35,9 @@ mod tests;
 mod translate;
 mod watches;
 
-pub use control_socket::{RunningIngressProxy, stop_ingress_proxy, wait_until_ingress_applied};
+pub use control_socket::{
+    RunningIngressProxy, send_unreachable_networks, stop_ingress_proxy, wait_until_ingress_applied,
+};
 pub use default_classes::create_ingress_class;
 pub use ingress_controller::run_ingress_controller;
 pub use ingress_proxy::{IngressProxyConfig, IngressProxyError, run_ingress_proxy};

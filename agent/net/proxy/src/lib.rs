@@ -16,7 +16,8 @@
 //! node has such an address, its packets are routed to the same namespace.
 //!
 //! While the API or the agent is unavailable, the forwarder continues with the last known objects. Open TCP
-//! connections survive changes: if an endpoint or the Service is removed, only new connections are affected.
+//! connections survive changes: if an endpoint or the Service is removed, only new connections are affected. Endpoints in
+//! [`ProxyConfig::unreachable_networks`] are avoided, because EndpointSlices cannot change without the API.
 //!
 //! An endpoint sees the client's address if its pod can reply to a socket of this node that has this address
 //! ([`ProxyConfig::client_address_networks`]), otherwise the address of this node.
@@ -95,6 +96,8 @@ pub struct ProxyConfig {
     /// Networks whose pods can reply to a socket of this node that is bound to a client's address
     /// (`IP_TRANSPARENT`). Endpoints in them see the client's address.
     pub client_address_networks: watch::Receiver<BTreeSet<IpNet>>,
+    /// The addresses and pod networks of nodes that do not answer. Their endpoints are used only if a port has no others.
+    pub unreachable_networks: watch::Receiver<BTreeSet<IpNet>>,
     /// The firewall mark (`SO_MARK`) of sockets that are bound to a client's address. 0: none.
     pub client_address_mark: u32,
     /// Networks whose pods reply to each other directly, past this node. If client and endpoint are both in one
@@ -133,6 +136,7 @@ impl ProxyConfig {
             route_removals: None,
             cluster_cidrs: Vec::new(),
             client_address_networks: watch::channel(BTreeSet::new()).1,
+            unreachable_networks: watch::channel(BTreeSet::new()).1,
             client_address_mark: 0,
             bridged_networks: Vec::new(),
             protected_ports: Vec::new(),

@@ -52,6 +52,7 @@ pub(crate) async fn run_sync_loop(
             () = progress.wait_until_checkpoint_is_due() => {}
             () = addresses.wait_for_change() => {}
             () = wait_for_networks(&mut config.client_address_networks) => {}
+            () = wait_for_networks(&mut config.unreachable_networks) => {}
             // No routes exist without external addresses, and a failed attempt already has a scheduled retry.
             () = wait_for_update(&mut config.route_removals) => sync.must_set_routes |= !sync.routed_frontends.is_empty(),
             () = reporter.wait_for_retry() => {}
@@ -72,6 +73,7 @@ pub(crate) async fn run_sync_loop(
         let started_at = Instant::now();
         let networks = config.client_address_networks.borrow_and_update().clone();
         sync.set_node_networks(addresses.current_addresses(), networks);
+        sync.table.set_unreachable_networks(&config.unreachable_networks.borrow_and_update());
         sync.update_table().await;
         for (owner, warning) in sync.table.take_new_warnings() {
             reporter.report_warning(&owner, warning);

@@ -23,6 +23,7 @@ use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
+use crate::networking::unreachable_nodes;
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
 use crate::node::update_check::run_update_checks;
@@ -53,6 +54,7 @@ impl NodeStarter<'_> {
     pub(super) async fn start_pod_network(
         &self,
         site_ports: watch::Receiver<SitePorts>,
+        raft_status: &watch::Receiver<RaftStatus>,
     ) -> Result<(NodePodNetwork, ClientAddressNetworks)> {
         let settings = &self.state.settings;
         let (mut policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
@@ -84,6 +86,13 @@ impl NodeStarter<'_> {
             pod_network_controller.subscribe_to_tunnel_networks(),
             pod_network_controller.subscribe_to_node_changes(),
             client_address_networks,
+        ));
+        let network = pod_network.clone();
+        self.spawner.spawn_until_shutdown(unreachable_nodes::publish_unreachable_networks(
+            move |peer| unreachable_nodes::check_node(network.current_network(), peer, probe_port),
+            pod_network_controller.subscribe_to_other_nodes(),
+            raft_status.clone(),
+            self.unreachable_networks.clone(),
         ));
         self.spawner.spawn_until_shutdown(member_sync::refresh_member_list(
             self.plane.client.clone(),
@@ -192,8 +201,8 @@ impl NodeStarter<'_> {
     pub(super) fn start_ingress(&self) -> watch::Receiver<SitePorts> {
         let supervisor = self.progress.ingress.clone();
         let site_ports = supervisor.subscribe_to_ports();
-        self.spawner
-            .spawn_until_shutdown(supervisor.run(self.client.with_progress(&self.progress.ingress_demand)));
+        let client = self.client.with_progress(&self.progress.ingress_demand);
+        self.spawner.spawn_until_shutdown(supervisor.run(client, self.unreachable_networks.subscribe()));
         site_ports
     }
 
@@ -222,6 +231,7 @@ impl NodeStarter<'_> {
             })),
             protected_ports: vec![self.config.api_port, self.config.kubelet_port],
             client_address_networks,
+            unreachable_networks: self.unreachable_networks.subscribe(),
             client_address_mark: network::CLIENT_ADDRESS_MARK,
             watch_health: self.watch_health.clone(),
             load_balancer_addresses: self.floating_addresses.load_balancers.clone(),

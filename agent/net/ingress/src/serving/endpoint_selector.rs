@@ -1,10 +1,11 @@
-//! Selects the endpoints for a request, and avoids those that failed.
+//! Selects the endpoints for a request, and avoids those that failed or whose nodes do not answer.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -18,6 +19,8 @@ pub(crate) struct EndpointSelector {
     next_index: AtomicUsize,
     /// When endpoints were unreachable.
     failures: RwLock<HashMap<SocketAddr, Instant>>,
+    /// The addresses and pod networks of nodes that do not answer the agent.
+    unreachable_networks: RwLock<BTreeSet<IpNet>>,
 }
 
 impl EndpointSelector {
@@ -34,8 +37,17 @@ impl EndpointSelector {
         let has_failed = |endpoint: &SocketAddr| {
             failures.get(endpoint).is_some_and(|failed_at| failed_at.elapsed() < FAILURE_PENALTY)
         };
-        let working = ordered.clone().filter(|endpoint| !has_failed(endpoint));
-        working.chain(ordered.clone().filter(has_failed)).take(MAX_ATTEMPTS).collect()
+        let networks = self.unreachable_networks.read();
+        let is_unreachable =
+            |endpoint: &SocketAddr| networks.iter().any(|network| network.contains(&endpoint.ip()));
+        let reachable = ordered.clone().filter(|endpoint| !is_unreachable(endpoint));
+        let working = reachable.clone().filter(|endpoint| !has_failed(endpoint));
+        let last_resorts = reachable.filter(has_failed).chain(ordered.filter(is_unreachable));
+        working.chain(last_resorts).take(MAX_ATTEMPTS).collect()
+    }
+
+    pub fn set_unreachable_networks(&self, networks: BTreeSet<IpNet>) {
+        *self.unreachable_networks.write() = networks;
     }
 
     pub fn record_failure(&self, endpoint: SocketAddr) {
@@ -69,5 +81,17 @@ mod tests {
         tokio::time::advance(FAILURE_PENALTY).await;
         assert_eq!(first(Some(endpoints[2])).port(), 3);
         assert!(selector.select_candidates(&[], None).is_empty());
+    }
+
+    #[test]
+    fn endpoints_of_unreachable_nodes_are_tried_last() {
+        let endpoints = [1, 2, 3].map(|node| SocketAddr::from(([10, 1, node, 2], 80)));
+        let [lost, failed, working] = endpoints;
+        let selector = EndpointSelector::default();
+        selector.set_unreachable_networks(["10.1.1.0/24".parse().unwrap()].into());
+        selector.record_failure(failed);
+        assert_eq!(selector.select_candidates(&endpoints, Some(lost)), [working, failed, lost]);
+        selector.set_unreachable_networks(BTreeSet::new());
+        assert_eq!(selector.select_candidates(&endpoints, Some(lost))[0], lost);
     }
 }

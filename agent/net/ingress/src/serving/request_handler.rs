@@ -55,7 +55,7 @@ pub(crate) struct RequestHandler {
     /// Proxies whose headers about the client are believed.
     pub trusted_proxies: Vec<IpNet>,
     pub connections: Arc<EndpointConnections>,
-    pub selector: EndpointSelector,
+    pub selector: Arc<EndpointSelector>,
     pub resolver: HostResolver,
     pub limiter: RequestLimiter,
     pub passwords: PasswordCache,

@@ -155,7 +155,7 @@ impl TestProxy {
             ports,
             trusted_proxies,
             connections: Arc::new(EndpointConnections::new()),
-            selector: EndpointSelector::default(),
+            selector: Arc::new(EndpointSelector::default()),
             resolver: HostResolver::default(),
             limiter: RequestLimiter::default(),
             passwords: PasswordCache::new(),

@@ -15,6 +15,8 @@ pub(crate) struct NodeContext {
     pub(crate) node_ips: BTreeSet<IpAddr>,
     pub(crate) service_cidrs: Vec<IpNet>,
     pub(crate) cluster_cidrs: Vec<IpNet>,
+    /// The addresses and pod networks of other nodes that do not answer.
+    pub(crate) unreachable_networks: BTreeSet<IpNet>,
     pub(crate) protected_ports: Vec<u16>,
     pub(crate) reserved_addresses: Vec<SocketAddr>,
 }
@@ -27,6 +29,10 @@ impl NodeContext {
 
     pub(crate) fn is_cluster_ip(&self, ip: IpAddr) -> bool {
         self.service_cidrs.iter().any(|network| network.contains(&ip))
+    }
+
+    pub(crate) fn is_reachable(&self, ip: IpAddr) -> bool {
+        !self.unreachable_networks.iter().any(|network| network.contains(&ip))
     }
 
     pub(crate) fn is_pod_ip(&self, ip: IpAddr) -> bool {

@@ -26,7 +26,9 @@ impl<'a> ServiceFrontends<'a> {
         slices: &'a [&'a EndpointSliceInfo],
     ) -> Self {
         let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
-        let ready_endpoints = endpoints.filter(|endpoint| service.uses_as_ready(endpoint));
+        // If no preferred endpoint is reachable, the hints must not hide the other endpoints.
+        let ready_endpoints =
+            endpoints.filter(|endpoint| service.uses_as_ready(endpoint) && node.is_reachable(endpoint.ip));
         let topology = Topology::from_hints(
             ready_endpoints.map(|endpoint| endpoint.hints.as_deref()),
             &node.node_name,
@@ -55,7 +57,7 @@ impl<'a> ServiceFrontends<'a> {
                 .map(|ip| (*ip, service.source_ranges_at(Some(*ip))));
             let ingress = service.load_balancer_ingress.iter().filter(|ingress| !ingress.has_proxy_ip_mode);
             let ingress_ips = ingress.map(|ingress| (ingress.ip, service.source_ranges.to_vec()));
-            let endpoints = self.select_endpoints(port, EndpointScope::Cluster);
+            let endpoints = self.select_endpoints_among(port, EndpointScope::Cluster, |_| true);
             // If a pod in the host's network namespace has this address, the pod itself listens on the port.
             let is_served = |ip: IpAddr| !endpoints.contains(&SocketAddr::new(ip, number));
             for (ip, source_ranges) in external_ips.chain(ingress_ips).filter(|(ip, _)| is_served(*ip)) {
@@ -160,13 +162,25 @@ impl<'a> ServiceFrontends<'a> {
         pods.collect::<BTreeSet<_>>().len()
     }
 
-    /// Selects the ready endpoints of one port. If there are none, selects those that still serve while they
-    /// terminate.
+    /// Selects the endpoints of one port on nodes that answer. If there are none, the other nodes are tried, because they
+    /// may only seem unreachable.
     fn select_endpoints(&self, port: &ServicePortInfo, scope: EndpointScope) -> Vec<SocketAddr> {
+        let endpoints = self.select_endpoints_among(port, scope, |ip| self.node.is_reachable(ip));
+        if endpoints.is_empty() { self.select_endpoints_among(port, scope, |_| true) } else { endpoints }
+    }
+
+    /// Selects the ready candidates of one port. If there are none, selects those that still serve while they
+    /// terminate.
+    fn select_endpoints_among(
+        &self,
+        port: &ServicePortInfo,
+        scope: EndpointScope,
+        is_candidate: impl Fn(IpAddr) -> bool,
+    ) -> Vec<SocketAddr> {
         let (mut ready_endpoints, mut terminating_endpoints) = (BTreeSet::new(), BTreeSet::new());
         for slice in self.slices {
             let numbers: Vec<u16> = slice.port_numbers(port).collect();
-            for endpoint in &slice.endpoints {
+            for endpoint in slice.endpoints.iter().filter(|endpoint| is_candidate(endpoint.ip)) {
                 if scope == EndpointScope::Node && !endpoint.is_on_node {
                     continue;
                 }

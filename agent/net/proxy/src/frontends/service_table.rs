@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use forwarder::RuleChanges;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_core::Resource;
@@ -105,6 +106,7 @@ impl ServiceTable {
             node_ips: config.node_ips.iter().copied().collect(),
             service_cidrs: config.service_cidrs.clone(),
             cluster_cidrs: config.cluster_cidrs.clone(),
+            unreachable_networks: config.unreachable_networks.borrow().clone(),
             protected_ports: config.protected_ports.clone(),
             reserved_addresses: config.reserved_addresses.clone(),
         };
@@ -122,6 +124,13 @@ impl ServiceTable {
     pub(crate) fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
+            self.outdate_all();
+        }
+    }
+
+    pub(crate) fn set_unreachable_networks(&mut self, networks: &BTreeSet<IpNet>) {
+        if self.node.unreachable_networks != *networks {
+            self.node.unreachable_networks.clone_from(networks);
             self.outdate_all();
         }
     }

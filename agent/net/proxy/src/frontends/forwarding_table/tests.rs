@@ -461,3 +461,51 @@ fn endpoints_near_the_node_are_preferred() {
     let slice = new_endpoint_slice("web", tcp_port(80), endpoints);
     assert_table(&[web_service()], &[slice], &["Tcp 10.0.0.5:80 -> 10.1.0.2:80 10.1.1.2:80"]);
 }
+
+/// The backends of a Service at an address, while the node with the pods 10.1.1.0/24 and the address 192.168.1.8 is lost.
+fn backends_with_lost_node(service: Service, endpoints: Value, address: &str) -> Option<Arc<Backends>> {
+    let networks = ["10.1.1.0/24", "192.168.1.8/32"].map(|network| network.parse().unwrap());
+    let config =
+        ProxyConfig { unreachable_networks: tokio::sync::watch::channel(networks.into()).1, ..test_config() };
+    let slice = new_endpoint_slice("web", tcp_port(80), endpoints);
+    let (mut table, _) = build_forwarding_table::<_, _, Pod>(&config, &[service], &[slice], &[]);
+    table.remove(&Frontend { protocol: Protocol::Tcp, address: address.parse().unwrap() })
+}
+
+fn format_ips(endpoints: &[SocketAddr]) -> Vec<String> {
+    endpoints.iter().map(|endpoint| endpoint.ip().to_string()).collect()
+}
+
+#[test]
+fn endpoints_of_unreachable_nodes_are_the_last_resort() {
+    let plain = |address: &str| json!({"addresses": [address]});
+    let hinted =
+        |address: &str, node: &str| json!({"addresses": [address], "hints": {"forNodes": [{"name": node}]}});
+    let not_ready = json!({"addresses": ["10.1.2.2"], "conditions": {"ready": false}});
+    for (endpoints, expected) in [
+        (json!([plain("10.1.1.2"), plain("192.168.1.8"), plain("10.1.2.2")]), vec!["10.1.2.2"]),
+        (json!([plain("10.1.1.2"), plain("192.168.1.8"), not_ready]), vec!["10.1.1.2", "192.168.1.8"]),
+        (json!([hinted("10.1.1.2", "pi-1"), hinted("10.1.2.2", "pi-3")]), vec!["10.1.2.2"]),
+        (
+            json!([hinted("10.1.1.2", "pi-1"), hinted("10.1.2.2", "pi-1"), hinted("10.1.3.2", "pi-4")]),
+            vec!["10.1.2.2"],
+        ),
+    ] {
+        let backends = backends_with_lost_node(web_service(), endpoints.clone(), "10.0.0.5:80").unwrap();
+        assert_eq!(format_ips(&backends.endpoints), expected, "{endpoints}");
+    }
+}
+
+#[test]
+fn unreachable_node_changes_neither_local_policies_nor_served_addresses() {
+    let spec = json!({"clusterIP": "10.0.0.5", "ports": [{"port": 80}], "externalIPs": ["192.168.1.8", "192.168.1.9"],
+        "internalTrafficPolicy": "Local", "externalTrafficPolicy": "Local"});
+    let endpoints = json!([{"addresses": ["192.168.1.8"]}, {"addresses": ["10.1.2.2"]}]);
+    let backends_at =
+        |address| backends_with_lost_node(new_service("web", spec.clone()), endpoints.clone(), address);
+    assert!(backends_at("10.0.0.5:80").unwrap().endpoints.is_empty());
+    let external_backends = backends_at("192.168.1.9:80").unwrap();
+    assert!(external_backends.endpoints.is_empty());
+    assert_eq!(format_ips(external_backends.cluster_endpoints.as_ref().unwrap()), ["10.1.2.2"]);
+    assert_eq!(backends_at("192.168.1.8:80"), None, "the pod listens at this address itself");
+}
