@@ -107,13 +107,11 @@ impl VolumeCommand<'_> {
         })
     }
 
-    async fn check_node_is_ready(&self, name: &str) -> Result<()> {
+    async fn find_ready_node(&self, name: &str) -> Result<Node> {
         let node = ResourceApi::<Node>::all(self.client.clone()).get_opt(name).await?;
-        ensure!(
-            is_node_ready(&node.with_context(|| format!("the node {name} does not exist"))?),
-            "the node {name} is not ready"
-        );
-        Ok(())
+        let node = node.with_context(|| format!("the node {name} does not exist"))?;
+        ensure!(is_node_ready(&node), "the node {name} is not ready");
+        Ok(node)
     }
 
     async fn move_volume(&self, claim: &ClaimName, target: &str) -> Result<()> {
@@ -132,12 +130,12 @@ impl VolumeCommand<'_> {
 
     /// The leader adds the other volumes of the same pods, and checks that these pods can run on `target`.
     async fn move_volumes(&self, volumes: &[ClaimedVolume], target: &str) -> Result<()> {
-        self.check_node_is_ready(target).await?;
+        self.find_ready_node(target).await?;
         for ClaimedVolume { claim, volume, .. } in volumes {
             if let Some(transfer) = &volume.transfer {
                 ensure!(transfer.node == target, "{claim} is already moving to {}", transfer.node);
             }
-            let source = self.check_node_is_ready(&volume.placement.node).await;
+            let source = self.find_ready_node(&volume.placement.node).await;
             source.with_context(|| {
                 format!("cannot move {claim} (`kube-config volume recover` continues from a copy)")
             })?;

@@ -8,7 +8,7 @@ use resources::values::time::format_human_duration;
 
 #[cfg(test)]
 use crate::injected_bugs::InjectedBug;
-use crate::stored::{CONFIRMATION_RECORD_INTERVAL, NodeData, StoredVolumeKind};
+use crate::stored::{CONFIRMATION_RECORD_INTERVAL, NodeData, StoredVolume, StoredVolumeKind};
 use crate::transfer::{TransferKind, TransferStep, TransferredVolume, VolumeTransfer};
 use crate::volume::LocalVolume;
 
@@ -49,9 +49,24 @@ pub struct VolumeSurvey {
 }
 
 impl VolumeSurvey {
+    /// `None` stands for a node that has not answered.
+    pub fn add_answer(&mut self, node: &str, answer: Option<Vec<StoredVolume>>) {
+        match answer {
+            Some(entries) => {
+                self.data.extend(entries.into_iter().map(|stored| NodeData { node: node.to_owned(), stored }))
+            }
+            None => self.silent_nodes.push(node.to_owned()),
+        }
+    }
+
     pub fn data_of<'a>(&'a self, volume: &LocalVolume) -> impl Iterator<Item = &'a NodeData> + use<'a> {
         let name = volume.name.clone();
         self.data.iter().filter(move |data| data.stored.volume == name)
+    }
+
+    /// Returns the volume's copy on a node, if that copy is complete.
+    pub fn find_copy(&self, volume: &LocalVolume, node: &str) -> Option<&NodeData> {
+        self.data_of(volume).find(|data| data.node == node && data.copy_age_seconds().is_some())
     }
 
     /// Returns the directory on the volume's node, unless it is outdated.
@@ -234,7 +249,7 @@ impl AutomaticRecovery {
 mod tests {
     use super::*;
     use crate::history::DataHistory;
-    use crate::stored::{DataDetails, StoredVolume};
+    use crate::stored::DataDetails;
 
     fn data(node: &str, kind: StoredVolumeKind, details: Option<DataDetails>) -> NodeData {
         let (volume, path, used_bytes, problem) = Default::default();

@@ -53,6 +53,10 @@ pub(super) enum SurveyQuery {
 }
 
 pub(super) async fn survey_nodes(client: &ApiClient, query: SurveyQuery) -> Result<VolumeSurvey> {
+    Ok(ask_nodes(client, &list_nodes(client).await?, query).await)
+}
+
+pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQuery) -> VolumeSurvey {
     let query = match query {
         SurveyQuery::Usage => "usage=true",
         SurveyQuery::History => "history=true",
@@ -66,17 +70,12 @@ pub(super) async fn survey_nodes(client: &ApiClient, query: SurveyQuery) -> Resu
             .ok()?
             .ok()
     };
-    let (nodes, mut survey) = (list_nodes(client).await?, VolumeSurvey::default());
+    let mut survey = VolumeSurvey::default();
     let responses = futures::future::join_all(nodes.iter().map(fetch).collect::<Vec<_>>()).await;
     for (node, response) in nodes.iter().zip(responses) {
-        match response {
-            Some(entries) => survey
-                .data
-                .extend(entries.into_iter().map(|stored| NodeData { node: node.name_any(), stored })),
-            None => survey.silent_nodes.push(node.name_any()),
-        }
+        survey.add_answer(&node.name_any(), response);
     }
-    Ok(survey)
+    survey
 }
 
 pub(super) fn describe_volumes(survey: &VolumeSurvey, volumes: &[ClaimedVolume]) -> VolumeList {
@@ -160,9 +159,7 @@ fn describe_problem(survey: &VolumeSurvey, owner: &ClaimedVolume, copy: Option<&
 
 fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume) -> VolumeSummary {
     let ClaimedVolume { claim, volume, object } = owner;
-    let is_copy =
-        |data: &&NodeData| Some(&data.node) == volume.copy_node.as_ref() && data.copy_age_seconds().is_some();
-    let copy = survey.data_of(volume).find(is_copy);
+    let copy = volume.copy_node.as_ref().and_then(|node| survey.find_copy(volume, node));
     VolumeSummary {
         claim: claim.clone(),
         volume: volume.name.clone(),

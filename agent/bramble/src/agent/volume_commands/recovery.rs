@@ -73,7 +73,7 @@ impl VolumeCommand<'_> {
         }
         let own_node = &volume.placement.node;
         ensure!(
-            !survey.silent_nodes.contains(own_node) || self.check_node_is_ready(own_node).await.is_err(),
+            !survey.silent_nodes.contains(own_node) || self.find_ready_node(own_node).await.is_err(),
             "{own_node} is ready but does not respond: try again"
         );
         let data = match choose_data(claim, volume, &survey, from) {

@@ -4,7 +4,7 @@ use agent_socket::ClaimName;
 use anyhow::{Context, Result, bail, ensure};
 use volume_rules::{DataDetails, TransferProgress};
 
-use super::inventory::{ClaimedVolume, SurveyQuery, list_volumes, survey_nodes};
+use super::inventory::{ClaimedVolume, SurveyQuery, ask_nodes, list_volumes};
 use super::{VolumeCommand, new_request_id};
 
 impl VolumeCommand<'_> {
@@ -60,18 +60,19 @@ impl VolumeCommand<'_> {
 
     /// Returns `None` if the node has no complete copy.
     async fn verify_copy(&self, owner: &ClaimedVolume, node: &str) -> Result<Option<DataDetails>> {
+        let object = self.find_ready_node(node).await?;
         let damaged_files = self.run_verification(owner, node).await?;
-        let survey = survey_nodes(&self.client, SurveyQuery::History).await?;
-        let copy =
-            survey.data_of(&owner.volume).find(|data| data.node == node && data.copy_age_seconds().is_some());
-        Ok(copy
+        let survey = ask_nodes(&self.client, &[object], SurveyQuery::History).await;
+        ensure!(survey.silent_nodes.is_empty(), "{node} does not respond");
+        Ok(survey
+            .find_copy(&owner.volume, node)
             .and_then(|copy| copy.stored.details.clone())
             .map(|details| DataDetails { damaged_files, ..details }))
     }
 
     /// Returns the number of damaged files that the node has found.
     async fn run_verification(&self, owner: &ClaimedVolume, node: &str) -> Result<u64> {
-        self.check_node_is_ready(node).await?;
+        self.find_ready_node(node).await?;
         let uri = format!("/api/v1/nodes/{node}/proxy/volumes/{}/verify", owner.volume.name);
         let body = serde_json::to_vec(&new_request_id())?;
         loop {

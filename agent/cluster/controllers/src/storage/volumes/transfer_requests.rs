@@ -9,8 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use volume_rules::{
     AutomaticRecovery, COPY_NODE_ANNOTATION, EPOCH_ANNOTATION, INITIAL_REVISION_ANNOTATION, LocalVolume,
-    NodeData, StepRequest, StoredVolume, TransferKind, TransferProgress, VolumeChange, VolumeSurvey,
-    initial_revision,
+    StepRequest, TransferKind, TransferProgress, VolumeChange, VolumeSurvey, initial_revision,
 };
 
 use super::{affinity_to_host, patch_unless_changed};
@@ -176,17 +175,8 @@ impl ReconcileAction for RecoveryAction {
         Box::pin(async move {
             let mut survey = VolumeSurvey { data: Vec::new(), silent_nodes: self.other_nodes.clone() };
             for node in &self.ready_nodes {
-                match ask_node::<Vec<StoredVolume>>(client, node, "volumes?history=true", None).await {
-                    Ok(entries) => {
-                        survey.data.extend(
-                            entries
-                                .into_iter()
-                                .flatten()
-                                .map(|stored| NodeData { node: node.clone(), stored }),
-                        );
-                    }
-                    Err(_) => survey.silent_nodes.push(node.clone()),
-                }
+                let answer = ask_node(client, node, "volumes?history=true", None).await;
+                survey.add_answer(node, answer.ok().map(Option::unwrap_or_default));
             }
             Ok(self.conclude(&survey))
         })
@@ -204,7 +194,8 @@ impl ReconcileAction for RecoveryAction {
                 volume_rules::StoredVolumeKind::Copy { epoch: due.volume.placement.epoch, age_seconds: 1 };
             let (volume, (path, used_bytes, problem, details)) =
                 (due.volume.name.clone(), Default::default());
-            Some(NodeData { node, stored: StoredVolume { volume, path, kind, used_bytes, problem, details } })
+            let stored = volume_rules::StoredVolume { volume, path, kind, used_bytes, problem, details };
+            Some(volume_rules::NodeData { node, stored })
         });
         Ok(self.conclude(&VolumeSurvey { data: copies.collect(), silent_nodes: self.other_nodes.clone() }))
     }
