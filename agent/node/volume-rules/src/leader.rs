@@ -275,7 +275,7 @@ pub struct StepRequest {
 }
 
 impl StepRequest {
-    /// Returns pairs of a volume and a node. A node is asked only after all earlier ones have finished.
+    /// Returns pairs of a volume and a node.
     pub fn list_tasks(&self) -> Vec<(&str, &str)> {
         let mut tasks = Vec::new();
         for part in self.transfer.volumes.iter().filter(|part| self.transfer.changes(part)) {
@@ -292,7 +292,14 @@ impl StepRequest {
         tasks
     }
 
-    /// `answers` belong to the first tasks, up to one that has not finished. Returns `None` if nothing changes.
+    /// Returns the task that follows these answers. A node is asked only after all earlier nodes have finished.
+    pub fn next_task(&self, answers: &[TransferProgress]) -> Option<(&str, &str)> {
+        let has_finished =
+            |answer: &_| matches!(answer, TransferProgress::Done | TransferProgress::Finished(_));
+        self.list_tasks().get(answers.len()).copied().filter(|_| answers.iter().all(has_finished))
+    }
+
+    /// `answers` belong to the tasks from [`Self::next_task`]. Returns `None` if nothing changes.
     pub fn conclude(&self, answers: Vec<TransferProgress>) -> Option<VolumeChange> {
         let (tasks, mut reports) = (self.list_tasks(), Vec::new());
         for ((_, node), answer) in tasks.iter().zip(answers) {

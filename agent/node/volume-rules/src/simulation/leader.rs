@@ -3,8 +3,7 @@
 use super::{ApiState, NODE_NAMES, SimulatedPod, Simulation, VOLUME_NAMES, node_index, volume_index};
 use crate::{
     AutomaticRecovery, DueVolume, LeaderAction, LocalVolume, NodeData, RecoveryError, TransferCluster,
-    TransferKind, TransferProgress, VolumeChange, VolumeSurvey, VolumeTransfer, continue_transfer,
-    new_recovery,
+    TransferKind, VolumeChange, VolumeSurvey, VolumeTransfer, continue_transfer, new_recovery,
 };
 
 struct LeaderCache<'a> {
@@ -75,18 +74,13 @@ impl Simulation {
             LeaderAction::DeletePods => self.delete_pod(),
             LeaderAction::Ask(request) => {
                 let mut answers = Vec::new();
-                for (volume, node) in request.list_tasks() {
+                while let Some((volume, node)) = request.next_task(&answers) {
                     let Some(answer) =
                         self.answer_leader(node_index(node), volume_index(volume), &request.transfer)
                     else {
                         return;
                     };
-                    let has_finished =
-                        matches!(answer, TransferProgress::Done | TransferProgress::Finished(_));
                     answers.push(answer);
-                    if !has_finished {
-                        break;
-                    }
                 }
                 // A leader can fail between the answers and its write.
                 if let Some(change) = request.conclude(answers).filter(|_| !self.happens(0.1)) {

@@ -110,7 +110,7 @@ impl ReconcileAction for StepAction {
     ) -> BoxFuture<'a, Result<Option<ApiWrite>, ApiWriteError>> {
         Box::pin(async move {
             let mut answers = Vec::new();
-            for (volume, node) in self.request.list_tasks() {
+            while let Some((volume, node)) = self.request.next_task(&answers) {
                 let (path, body) =
                     (format!("volumes/{volume}/transfer"), self.request.transfer.to_annotation());
                 let answer = ask_node(client, node, &path, Some(body)).await?.unwrap_or_else(|| {
@@ -118,11 +118,7 @@ impl ReconcileAction for StepAction {
                         "this version of Bramble cannot move volumes safely: upgrade the node".to_owned(),
                     )
                 });
-                let has_finished = matches!(answer, TransferProgress::Done | TransferProgress::Finished(_));
                 answers.push(answer);
-                if !has_finished {
-                    break;
-                }
             }
             Ok(self.conclude(answers))
         })
