@@ -38,5 +38,5 @@ pub use pod_path_messages::{PodPath, PodPathProbe, PodPathResult, PodTransport};
 pub use service_messages::{ServiceEndpoint, ServiceListener};
 pub use sudo_command::{command_as_root, is_in_sudo_path};
 pub use volume_messages::{
-    ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeRequest, VolumeSummary,
+    ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeRequest, VolumeSummary, format_size,
 };

@@ -92,3 +92,7 @@ pub struct OtherVolumeData {
     /// Why the data may still be needed.
     pub warning: Option<String>,
 }
+
+pub fn format_size(bytes: u64) -> String {
+    if bytes < 10 << 30 { format!("{} MiB", bytes.div_ceil(1 << 20)) } else { format!("{} GiB", bytes >> 30) }
+}

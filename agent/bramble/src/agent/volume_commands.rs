@@ -9,7 +9,6 @@ use std::time::Duration;
 use agent_socket::{ClaimName, ProgressReporter, VolumeRequest};
 use anyhow::{Context, Result, bail, ensure};
 use api_client::node::is_node_ready;
-use api_client::pod::controller_of;
 use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
@@ -18,7 +17,7 @@ use resources::rules::storage::bound_volume_name;
 use serde_json::{Value, json};
 use volume_rules::{
     INITIAL_REVISION_ANNOTATION, LocalVolume, TransferKind, TransferStep, VolumeChange, VolumeTransfer,
-    choose_copy_node, initial_revision,
+    choose_copy_node, initial_revision, is_ephemeral_claim,
 };
 
 use self::inventory::{ClaimedVolume, SurveyQuery, describe_volumes, list_nodes, list_volumes, survey_nodes};
@@ -63,12 +62,9 @@ impl NodeAgent {
     }
 }
 
-/// The claim of a generic ephemeral volume is deleted with its pod.
 async fn is_owned_by_pod(client: &ApiClient, name: &ClaimName) -> bool {
     let api = ResourceApi::<PersistentVolumeClaim>::namespaced(client.clone(), &name.namespace);
-    api.get(&name.name)
-        .await
-        .is_ok_and(|claim| controller_of(&claim.metadata).is_some_and(|owner| owner.kind == "Pod"))
+    api.get(&name.name).await.is_ok_and(|claim| is_ephemeral_claim(&claim))
 }
 
 async fn list_own_volumes(client: &ApiClient, own_name: &str) -> Result<Vec<ClaimedVolume>> {

@@ -42,5 +42,5 @@ pub use transfer::{
 };
 pub use volume::{
     CLAIM_DELETED_REASON, HOSTNAME_LABEL, INITIAL_REVISION_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION,
-    initial_revision,
+    initial_revision, is_ephemeral_claim,
 };

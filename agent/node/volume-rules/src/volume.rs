@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use resources::rules::storage::{
     EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION, is_local_provisioner, storage_bytes,
 };
@@ -31,6 +31,12 @@ pub fn initial_revision(volume: &PersistentVolume) -> u64 {
     let annotation = find_value(volume.metadata.annotations.as_ref(), INITIAL_REVISION_ANNOTATION);
     let text = annotation.map(|(_, value)| value).or(volume.metadata.resource_version.as_deref());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// The claim of a generic ephemeral volume is deleted with its pod.
+pub fn is_ephemeral_claim(claim: &PersistentVolumeClaim) -> bool {
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    owners.any(|owner| owner.controller == Some(true) && owner.kind == "Pod")
 }
 
 /// A volume that Bramble has provisioned.

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_socket::format_size;
 use agent_socket::{AgentRequestError, call_agent};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -169,10 +170,6 @@ fn describe_move(data_move: &DataMove) -> String {
         lines.push(format!("An interrupted move has left a part or all of the data in {}.", spare.display()));
     }
     lines.join("\n")
-}
-
-pub(crate) fn format_size(bytes: u64) -> String {
-    if bytes < 10 << 30 { format!("{} MiB", bytes.div_ceil(1 << 20)) } else { format!("{} GiB", bytes >> 30) }
 }
 
 fn confirm(data_move: &DataMove) -> Result<()> {

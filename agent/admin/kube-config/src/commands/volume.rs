@@ -4,13 +4,12 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary};
+use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary, format_size};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use resources::values::time::format_human_duration;
 
 use crate::agent_request::post_to_agent;
-use crate::commands::data_disk::format_size;
 use crate::output::json::print_json;
 use crate::output::table::align_columns;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, describe_age};
+use agent_socket::{ClaimName, describe_age, format_size};
 use anyhow::{Context, Result, bail, ensure};
 use volume_rules::{
     LocalVolume, NodeData, RecoveryError, TransferKind, VolumeChange, VolumeSurvey, new_recovery,
@@ -30,10 +30,7 @@ fn describe_choice(claim: &ClaimName, data: &NodeData, needs_kind: bool) -> Stri
         (None, Some(age)) => format!("last changed {} ago", describe(age)),
         (None, None) => "age unknown".to_owned(),
     };
-    let size = data
-        .stored
-        .used_bytes
-        .map_or("size unknown".to_owned(), |bytes| format!("{} MiB", bytes.div_ceil(1 << 20)));
+    let size = data.stored.used_bytes.map_or("size unknown".to_owned(), format_size);
     let damage = if data.damaged_files() > 0 { ", damaged" } else { "" };
     let (node, kind) = (&data.node, kind_of(data));
     let from = if needs_kind { format!("{node}/{kind}") } else { node.clone() };

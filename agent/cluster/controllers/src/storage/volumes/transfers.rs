@@ -7,7 +7,9 @@ use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
 use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, pod_claim_names};
-use volume_rules::{LeaderAction, LocalVolume, TransferCluster, VolumeTransfer, continue_transfer};
+use volume_rules::{
+    LeaderAction, LocalVolume, TransferCluster, VolumeTransfer, continue_transfer, is_ephemeral_claim,
+};
 
 use super::claim_reference;
 use super::transfer_requests::{CachedVolume, StepAction};
@@ -22,11 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct CachedCluster<'a>(pub &'a ReconcileContext<'a>);
-
-/// The claim of a generic ephemeral volume is deleted with its pod.
-fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
-    pod::controller_of(&claim.metadata).is_some_and(|owner| owner.kind == "Pod")
-}
 
 impl<'a> CachedCluster<'a> {
     pub(super) fn find_claim(&self, volume: &str) -> Option<&'a PersistentVolumeClaim> {
@@ -143,7 +140,7 @@ impl TransferCluster for CachedCluster<'_> {
                 let namespace = p.metadata.namespace.as_deref().unwrap_or_default();
                 let claims = pod_claim_names(p)
                     .filter_map(|name| self.0.cluster.persistent_volume_claims.get(namespace, name));
-                for name in claims.filter(|claim| !is_ephemeral(claim)).filter_map(bound_volume_name) {
+                for name in claims.filter(|claim| !is_ephemeral_claim(claim)).filter_map(bound_volume_name) {
                     if volumes.iter().all(|known| known.name != name) {
                         volumes.extend(self.find_volume(name));
                     }
@@ -157,7 +154,7 @@ impl TransferCluster for CachedCluster<'_> {
 
     fn explain_obstacle(&self, volumes: &[String], node: &str) -> Option<String> {
         if let Some(claim) =
-            volumes.iter().filter_map(|name| self.find_claim(name)).find(|claim| is_ephemeral(claim))
+            volumes.iter().filter_map(|name| self.find_claim(name)).find(|claim| is_ephemeral_claim(claim))
         {
             return Some(format!("the claim {} is ephemeral, and is deleted with its pod", claim.name_any()));
         }
