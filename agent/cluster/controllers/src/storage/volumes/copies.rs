@@ -64,12 +64,11 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     let Some(cached) = cluster.find_cached_volume(name) else {
         let warning = claim.and_then(|claim| {
             let annotation = list_setting_annotations(claim).next()?;
-            Some(warn(
-                claim,
-                format!("{annotation} applies only to volumes of the provisioner rancher.io/local-path"),
-            ))
+            let message =
+                format!("{annotation} applies only to volumes of the provisioner rancher.io/local-path");
+            Some(warn(claim, message))
         });
-        return warning.unwrap_or_default();
+        return ReconcileOutcome::new(Vec::from_iter(warning));
     };
     let outcome =
         cached.volume.transfer.as_ref().map(|transfer| cluster.continue_transfer(&cached, transfer));
@@ -96,46 +95,43 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
     if class.is_none() && list_setting_annotations(claim).next().is_none() {
         return outcome;
     }
-    let settings = match VolumeSettings::parse(claim, class) {
-        Ok(settings) => apply_settings(&cached, claim, &settings, cx),
+    let warning = match VolumeSettings::parse(claim, class) {
+        Ok(settings) => match apply_settings(&cached, &settings, cx) {
+            // This write changes the volume, so the other writes would fail.
+            Some(write) => return ReconcileOutcome::new(vec![write]),
+            None => explain_unused_settings(&cached.volume, &settings),
+        },
         // The copies continue as before.
-        Err(error) => warn(claim, error.to_string()),
+        Err(error) => Some(error.to_string()),
     };
-    if settings.writes.iter().any(|write| matches!(write, ApiWrite::Patch { .. })) {
-        return settings;
-    }
-    outcome.writes.extend(settings.writes);
+    outcome.writes.extend(warning.map(|message| warn(claim, message)));
     outcome
 }
 
-fn warn(claim: &PersistentVolumeClaim, message: String) -> ReconcileOutcome {
-    ReconcileOutcome::new(vec![ApiWrite::RecordEvent(ApiEvent::warning(
-        COMPONENT,
-        claim,
-        "VolumeCopyFailed",
-        message,
-    ))])
+fn warn(claim: &PersistentVolumeClaim, message: String) -> ApiWrite {
+    ApiWrite::RecordEvent(ApiEvent::warning(COMPONENT, claim, "VolumeCopyFailed", message))
 }
 
+/// Returns `None` if the volume already has these settings.
 fn apply_settings(
     CachedVolume { object, volume, .. }: &CachedVolume,
-    claim: &PersistentVolumeClaim,
     settings: &VolumeSettings,
     cx: &ReconcileContext<'_>,
-) -> ReconcileOutcome {
+) -> Option<ApiWrite> {
     let copy_node = settings.copy_interval.and_then(|_| select_copy_node(volume, settings, cx));
-    if (settings.copy_interval, &copy_node) != (volume.copy_interval, &volume.copy_node) {
+    ((settings.copy_interval, &copy_node) != (volume.copy_interval, &volume.copy_node)).then(|| {
         let interval = settings.copy_interval.map(|interval| format!("{}s", interval.as_secs_f64()));
         let annotations = json!({COPY_INTERVAL_ANNOTATION: interval, COPY_NODE_ANNOTATION: copy_node});
-        return ReconcileOutcome::new(vec![patch_volume(object, annotations, json!({}))]);
-    }
+        patch_volume(object, annotations, json!({}))
+    })
+}
+
+fn explain_unused_settings(volume: &LocalVolume, settings: &VolumeSettings) -> Option<String> {
     if let Some(name) = settings.unused_setting {
-        return warn(claim, format!("{name} has no effect without {COPY_INTERVAL_ANNOTATION}"));
+        return Some(format!("{name} has no effect without {COPY_INTERVAL_ANNOTATION}"));
     }
-    if settings.copy_interval.is_some() && copy_node.is_none() {
-        return warn(claim, "no other node that accepts pods can keep a copy".to_owned());
-    }
-    ReconcileOutcome::default()
+    (volume.copy_interval.is_some() && volume.copy_node.is_none())
+        .then(|| "no other node that accepts pods can keep a copy".to_owned())
 }
 
 /// A node that is only switched off keeps its task, because another one would need a complete copy.
