@@ -356,9 +356,11 @@ fn databases_survive_50_rounds_of_random_faults() {
                     if fault == 3 { own } else { other },
                     format!("hack/node --name {}", cluster.cluster_name()),
                 );
-                cluster.run_on_host(&format!(
-                    "{node} 1 {move_command} | {{ grep -m1 ^{step}; {node} {victim} --kill; cat; }}"
+                let output = cluster.run_on_host(&format!(
+                    "{node} 1 {move_command} | {{ grep -m1 -E '^({step}|Moved)'; {node} {victim} --kill; cat; }}"
                 ));
+                // The command can miss a short step. A move that is refused prints neither a step nor its end.
+                assert!(!output.stdout.is_empty(), "the move has not begun: {output:?}");
                 start_node(&cluster, victim);
                 let volumes =
                     cluster.api::<PersistentVolume>().wait_for_list("the transfer has ended", |volumes| {
