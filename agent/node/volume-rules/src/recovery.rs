@@ -123,11 +123,15 @@ impl VolumeSurvey {
         let newest =
             usable_data.iter().copied().filter(is_newest).max_by_key(rank).ok_or(RecoveryError::NoData)?;
         let history = newest.history();
+        // Without data from the volume's last node, nothing tells which of the older data the volume has continued.
+        let moved_history = volume.unconfirmed_move().and_then(|part| part.history.as_ref());
+        let is_continued = history.epoch() >= volume.placement.epoch
+            || moved_history.is_some_and(|moved| moved.is_part_of(&history));
         let has_diverged = |data: &NodeData| {
             let (other, epoch) = (data.history(), volume.placement.epoch);
             // A lost directory is the reason for a recovery, unless it is newer than the API knows.
             let counts = if data.is_usable() {
-                other.epoch() >= epoch.min(history.epoch())
+                !is_continued || other.epoch() >= epoch.min(history.epoch())
             } else {
                 other.epoch() > epoch && data.is_from_before_restore()
             };
@@ -296,6 +300,19 @@ mod tests {
         let abandoned = data("c", StoredVolumeKind::Directory { epoch: Some(500) }, Some(details));
         let survey = VolumeSurvey { data: vec![copy(3, true), abandoned], silent_nodes: Vec::new() };
         assert_eq!(survey.choose_newest(&LocalVolume::default(), ""), Err(RecoveryError::Diverged));
+    }
+
+    #[test]
+    fn user_chooses_between_older_data_if_the_last_node_has_left_no_copy() {
+        let details =
+            DataDetails { history: DataHistory::of_legacy_directory(5, 2), ..DataDetails::default() };
+        let directory = data("c", StoredVolumeKind::Directory { epoch: Some(5) }, Some(details));
+        let survey = VolumeSurvey { data: vec![copy(3, true), directory], silent_nodes: Vec::new() };
+        let mut volume = LocalVolume::default();
+        volume.placement.epoch = 5;
+        assert_eq!(survey.choose_newest(&volume, "").unwrap().node, "c");
+        volume.placement.epoch = 9;
+        assert_eq!(survey.choose_newest(&volume, ""), Err(RecoveryError::Diverged));
     }
 
     #[test]
