@@ -122,9 +122,11 @@ fn check_outage_of_vpn(cluster: &TestCluster) {
     // Node 2 starts once with the file of an earlier version, which replaces it through the checksum's file.
     let edit = "import json; state = json.load(open('node.json')); \
                 del state['fixed_address']; print(json.dumps(state))";
+    // A running agent could repair the file before it restarts.
+    cluster.run(2, "kill -STOP $(cat /run/agent.pid)");
     cluster
         .run(2, &format!("cd /var/lib/bramble && python3 -c \"{edit}\" > node.new && mv node.new node.json"));
-    cluster.run_node_actions(2, "--restart-agent");
+    cluster.run_node_actions(2, "--kill-agent");
     cluster.wait_for_success(2, "grep '\"fixed_address\"' /var/lib/bramble/node.json");
     // The address must not come from a repair of the file.
     cluster.run(2, "test ! -e /var/lib/bramble/pki/damaged/node.json");
