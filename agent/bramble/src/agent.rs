@@ -219,7 +219,8 @@ impl NodeAgent {
             state = updated_state.context("node.json no longer exists")?;
         }
         if has_lost_entries {
-            state = damaged_replica::replace_replica(&self.files, "the log lacks acknowledged entries")?;
+            let damage = "the log lacks acknowledged entries, or contradicts the leader's";
+            state = damaged_replica::replace_replica(&self.files, damage)?;
         }
         let new_node = loop {
             let ports = NodeListeners::bind_all(&self.config)?;

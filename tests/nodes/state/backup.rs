@@ -119,7 +119,7 @@ fn worker_takes_over_after_the_card_of_the_master_died() {
 
     // The worker's state can also be used on a new card.
     let output = cluster.try_run(2, "kube-config backup /root/cluster.backup");
-    assert!(output.code == 0 && output.stderr.contains("this node's replica"), "{output:?}");
+    assert!(output.code == 0 && output.stderr.contains("replica has, last changed"), "{output:?}");
     cluster.run(2, "kube-config restore --check /root/cluster.backup");
 
     cluster.run(2, "kube-config enable-master --from-copy");
@@ -218,6 +218,8 @@ fn node_that_joined_after_the_backup_learns_how_to_join_again() {
     // A backup contains the CA's key and all Secrets, which a node without a vote must not get.
     let error = cluster.expect_failure(2, "kube-config backup /root/refused.backup");
     assert!(error.contains("joined with --no-vote"), "{error}");
+    let error = cluster.expect_failure(2, "kube-config rotate-ca");
+    assert!(error.contains("run this on one of the voters"), "{error}");
     check_node2_replaces_node1(cluster, &backup, &written_text);
 }
 

@@ -85,6 +85,22 @@ fn wait_for_new_voter(cluster: &TestCluster, node: usize, old_id: u64) {
 }
 
 #[test]
+fn damaged_voter_does_not_overwrite_the_state_of_its_learner() {
+    let cluster = &TestCluster::start("damage-two", "--nodes 2");
+    cluster.run(1, "kubectl create configmap kept --from-literal=a=UNIQUE-TEXT");
+    cluster.wait_for_learner(2);
+    cluster.wait_for_success(1, "grep -q '\"is_only_voter\": false' /var/lib/bramble/node.json");
+    let offset = cluster.run(1, &format!("grep -abo UNIQUE-TEXT {LOG} | head -n 1 | cut -d: -f1"));
+    damage_log(cluster, 1, offset.trim().parse().expect("an offset"));
+    cluster.wait_for_fault(1, "start", "--from-copy on one of them");
+    cluster.wait_for_fault(2, "leader", "finds no leader");
+    cluster.run(2, "kube-config enable-master --from-copy");
+    cluster.run(2, "kubectl get configmap kept");
+    cluster.wait_for_leader_named(1, "node2");
+    cluster.wait_for_healthy_agent(1);
+}
+
+#[test]
 fn a_single_node_continues_with_what_it_can_read() {
     let cluster = &TestCluster::start("damage-single", "--nodes 1");
     cluster.run(1, "kubectl create configmap kept --from-literal=a=b");

@@ -173,7 +173,6 @@ fn stolen_node_loses_all_access() {
         is_replaced.then_some(trusted_cas)
     });
     wait_for_settled_keys(cluster, admin);
-    // Of two nodes, only the leader votes and has the new CA's key.
     let leader = cluster.wait_for_leader(admin);
     wait_for_old_ca_refusal(cluster, leader, &old_request);
     let new_token_request = request_with("-H \"Authorization: Bearer $(kubectl create token viewer)\"");
@@ -223,10 +222,9 @@ fn ca_and_storage_keys_are_replaced_while_pods_run() {
     for node in [1, 2] {
         wait_for_one_year_certificate(cluster, node);
     }
-    // Not only voters can start a rotation, but they need the CA.
-    let error = cluster.expect_failure(2, "kube-config rotate-ca");
-    assert!(error.contains("voters"), "{error}");
-    cluster.run(1, "kube-config rotate-ca");
+    // A learner has the CA, so it can start a rotation.
+    cluster.wait_for_learner(2);
+    cluster.run(2, "kube-config rotate-ca");
     let error = cluster.expect_failure(1, "kube-config rotate-ca");
     assert!(error.contains("already being replaced"), "{error}");
     for node in [1, 2] {

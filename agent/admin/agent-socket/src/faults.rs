@@ -8,6 +8,9 @@ use crate::AgentInfo;
 pub fn no_leader_fault(node: &str, voters: &[String]) -> NodeFault {
     let first_step = match voters {
         [] => "start the other nodes. If the cards of the voters are lost".to_owned(),
+        [voter] if voter == node => {
+            "it is the only voter, so see its other problems. If they persist".to_owned()
+        }
         [voter] => format!("the only voter, {voter}, has to run. If its card is lost or was written again"),
         _ => format!(
             "more than half of these nodes have to run: {}. If their cards are lost",

@@ -98,7 +98,9 @@ impl NodeAgent {
         let copied_revision = newest_copy.as_ref().map_or(0, |(backup, _)| backup.manifest.revision);
         if let Some(replica) = replica.filter(|replica| replica.backup.manifest.revision >= copied_revision) {
             let limit = if replica.is_damaged { " before its damage" } else { "" };
-            return Ok(Some((replica.backup, format!("the state that this node's replica has{limit}"))));
+            let age = replica.written_at.map(|time| describe_age(time.elapsed().unwrap_or_default()));
+            let age = age.map_or_else(String::new, |age| format!(", last changed {age} ago"));
+            return Ok(Some((replica.backup, format!("the state that this node's replica has{limit}{age}"))));
         }
         Ok(newest_copy.map(|(backup, copy)| {
             let age = describe_age(copy.age());
@@ -110,14 +112,15 @@ impl NodeAgent {
     /// lack, because they are damaged or the disk is full.
     async fn export_replica(&self, state: Option<&NodeMembershipState>) -> Result<ExportedReplica> {
         let Some(node) = self.running_node() else { return export_offline_replica(&self.files, state).await };
-        let status = node.store.status().borrow().clone();
-        if status.last_index > status.applied
-            && let Ok(replica) = export_offline_replica(&self.files, state).await
-            && replica.backup.manifest.revision > status.revision
+        let applied_revision = node.store.revision();
+        let exported_files = export_offline_replica(&self.files, state).await.ok();
+        if let Some(replica) =
+            exported_files.filter(|replica| replica.backup.manifest.revision >= applied_revision)
         {
             return Ok(replica);
         }
-        Ok(ExportedReplica { backup: node.state_fetcher.exporter.export().await?, is_damaged: false })
+        let backup = node.state_fetcher.exporter.export().await?;
+        Ok(ExportedReplica { backup, is_damaged: false, written_at: None })
     }
 
     async fn newest_valid_copy(
@@ -151,14 +154,16 @@ impl NodeAgent {
         progress: &ProgressReporter,
     ) -> Option<StateCopy> {
         let copies = self.state_copies(state);
-        if self.config.state_copies.is_enabled()
-            && let Ok(ExportedReplica { backup, .. }) = self.export_replica(Some(state)).await
-        {
+        let is_replica_empty = self.running_node().is_some_and(|node| node.store.revision() == 0);
+        if self.config.state_copies.is_enabled() && !is_replica_empty {
             let (copies, count) = (copies.clone(), self.config.state_copies.count);
-            let save = move || copies.add(&backup.encode()?, backup.manifest.revision, count);
-            if let Err(error) = sys::run_blocking(save).await {
-                progress
-                    .report(format!("The newest state of the cluster was not saved as a copy: {error:#}"));
+            let save = async {
+                let ExportedReplica { backup, .. } = self.export_replica(Some(state)).await?;
+                sys::run_blocking(move || copies.add(&backup.encode()?, backup.manifest.revision, count))
+                    .await
+            };
+            if let Err(error) = save.await {
+                progress.report(format!("This node's replica was not saved as a copy: {error:#}"));
             }
         }
         copies.newest().ok().flatten()

@@ -7,6 +7,7 @@ mod election_backoff;
 mod election_timeout;
 mod entry_application;
 mod leader_lease;
+mod lost_entries;
 mod membership;
 mod snapshots;
 mod status_report;
@@ -24,7 +25,9 @@ use crate::keyspace::Keyspace;
 use crate::kv::{CommitError, Revision};
 use crate::replication::in_memory_log::{InMemoryLog, LogPosition, PersistedState, is_joint_configuration};
 use crate::replication::membership_change::MembershipChangeError;
-use crate::replication::message_validation::{self, LOST_ENTRIES, MAX_MEMBERS};
+use crate::replication::message_validation::{
+    self, CONFLICTING_ENTRY, LOST_ENTRIES, MAX_MEMBERS, UNKNOWN_ENTRIES,
+};
 use crate::wire::{KeyspaceSnapshot, StoreSnapshot};
 
 use election_backoff::ElectionBackoff;
@@ -285,6 +288,10 @@ impl RaftCore {
         let received_keyspace = match validation.and_then(|()| snapshots::take_keyspace(&mut message)) {
             Ok(keyspace) => keyspace,
             Err(LOST_ENTRIES) if self.may_lead(message.from) => return self.halt_after_loss(&message),
+            Err(CONFLICTING_ENTRY) if self.is_learner_of(&message) => return self.halt_after_loss(&message),
+            Err(UNKNOWN_ENTRIES) if self.is_leader_of_learner(&message) => {
+                return self.halt_learner(&message);
+            }
             Err(reason) => {
                 let invalid = (message.from, reason);
                 if self.last_invalid_message.replace(invalid) != Some(invalid) {
@@ -526,22 +533,6 @@ impl RaftCore {
         self.confirmed_heartbeats.clear();
         self.reported_disk_space.clear();
         self.raw_node.mut_store().follower_snapshot = None;
-    }
-
-    /// Stops this node, because its log lacks entries that it acknowledged. With its vote, a leader without
-    /// these entries could be elected.
-    fn halt_after_loss(&mut self, heartbeat: &Message) {
-        let last_index = self.raw_node.raft.raft_log.last_index();
-        tracing::error!(last_index, acknowledged = heartbeat.commit, "{LOST_ENTRIES}");
-        self.halt_reason = Some(LOST_ENTRIES.to_owned());
-        self.has_lost_entries = true;
-        self.on_leadership_lost();
-    }
-
-    /// Whether another node can be the leader, as far as this node knows. A node without any state does not
-    /// know the voters.
-    fn may_lead(&self, id: u64) -> bool {
-        self.conf_state.voters.is_empty() || self.conf_state.voters.contains(&id)
     }
 
     fn is_recently_active(&self, id: u64) -> bool {

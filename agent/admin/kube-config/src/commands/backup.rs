@@ -2,7 +2,7 @@
 //! and writes the backup, and runs tar for the volumes.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, IsTerminal, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use agent_socket::{AgentRequestError, BackupRequest, RestoreRequest, call_agent, describe_age};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
@@ -22,7 +22,7 @@ use serde::Serialize;
 use crate::agent_request::{AgentCommandError, post_to_agent, request_agent_info};
 use crate::commands::install;
 use crate::host::agent_settings::AgentSettings;
-use crate::host::files::write_new_file;
+use crate::host::files::{check_archive_output, write_new_file};
 use crate::output::json::print_json;
 
 /// Options of tar that keep everything that a file system knows about a file.
@@ -99,12 +99,7 @@ pub(crate) async fn run_backup(
     json: bool,
     verify: BackupVerifier,
 ) -> Result<()> {
-    let is_stdout = args.file == Path::new("-");
-    ensure!(!json || !is_stdout, "--json needs the standard output: write the backup to a file");
-    ensure!(
-        !is_stdout || !io::stdout().is_terminal(),
-        "a backup cannot be written to a terminal: redirect the output to a file"
-    );
+    let is_stdout = check_archive_output(&args.file, "backup", json)?;
     // The standard output may be the backup.
     let request = BackupRequest { volumes: args.volumes };
     let response = call_agent(socket, "/backup", &request, |line| eprintln!("{line}")).await;
@@ -209,7 +204,7 @@ pub(crate) async fn run_restore(
     if !args.only_volumes
         && let Some(fault) = info.all_faults().iter().find(|fault| fault.name == "leader")
     {
-        eprintln!("{fault}");
+        bail!("this node is in a cluster already, but {fault}");
     }
     ensure!(
         args.only_volumes || info.role == "none",

@@ -120,8 +120,8 @@ impl WriteLimits {
         }
         if is_above_limit && growth > 0 {
             return Err(format!(
-                "{}, which depends on the memory of the smallest voter. Reads and deletions still work: delete \
-                 objects that are no longer needed",
+                "{}, which depends on the memory of the smallest voter or learner. Reads and deletions still work: \
+                 delete objects that are no longer needed",
                 self.describe_usage(space)
             ));
         }

@@ -14,7 +14,7 @@ use crate::health::fault_registry::FaultRegistry;
 use crate::state::member_roster::MemberRoster;
 
 const MIB: u64 = 1 << 20;
-/// The quota is the memory of the smallest voter divided by this number. A voter briefly has five copies of the
+/// The quota is the memory of the smallest voter or learner divided by this number. A voter briefly has five copies of the
 /// state while it makes a backup, and the controllers keep decoded objects.
 const MEMORY_DIVISOR: u64 = 8;
 /// The system's own objects need some MiB. A snapshot for a follower has to fit into one message.
@@ -125,8 +125,8 @@ fn quota_fault(space: StoreSpace) -> Option<NodeFault> {
     } else {
         (FaultImpact::Warning, usage)
     };
-    let remedy = "delete objects that are no longer needed (see `kubectl get configmaps,secrets -A`), or give the \
-                  smallest voter more memory";
+    let remedy = "delete objects that are no longer needed (see `kubectl get configmaps,secrets -A`), or let the \
+                  smallest voter or learner join again with --no-vote";
     Some(NodeFault::new(QUOTA_FAULT, impact, message, remedy))
 }
 

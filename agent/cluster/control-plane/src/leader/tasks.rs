@@ -238,8 +238,11 @@ impl LeaderTasks {
                 continue;
             }
             self.remove_stale_members().await;
+            // The single learner of an only voter stays a learner.
+            let is_promoting =
+                !membership.learners.is_empty() && membership.voters.len() + membership.learners.len() > 2;
             tokio::select! {
-                changed = status.changed(), if !membership.learners.is_empty() => if changed.is_err() { return },
+                changed = status.changed(), if is_promoting => if changed.is_err() { return },
                 _ = members.changed() => {}
                 () = tokio::time::sleep(VOTER_SELECTION_INTERVAL) => {}
             }

@@ -74,18 +74,17 @@ pub async fn replace_damaged_replica(files: &NodeFiles, error: anyhow::Error) ->
     if is_cluster_running(state.other_members(), state.incarnation).await {
         return replace_replica(files, &damage);
     }
-    let advice = if state.other_members().iter().all(|member| !member.vote) {
+    let advice = if state.is_only_voter == Some(true) || state.members.len() == 1 {
         "only this node has the cluster's state, and cannot read it: continue with its newest copy (kube-config enable-master --from-copy)"
-    } else if state.is_only_voter == Some(true) {
-        "this node is the only voter, and cannot read the cluster's state: run kube-config enable-master --from-copy on the other node, which has the current state. If that node is lost, run the command here"
     } else {
-        "no other node can replace this node's damaged copy of the cluster's state now: start the other voters or, if they are lost, run kube-config enable-master --from-copy"
+        "no other node can replace this node's damaged copy of the cluster's state now: start the other nodes. If they find no leader either, run kube-config enable-master --from-copy on one of them, or here if they are lost"
     };
     Err(error.context(advice))
 }
 
 /// Records in `node.json` whether this node is the only voter. A damaged replica may no longer contain this. The
-/// record is withdrawn as soon as a second learner begins to copy the state, because both then become voters together.
+/// record is withdrawn as soon as another node begins to copy the state: that node may vote later, and has the changes that
+/// a recovery would lose.
 pub async fn record_only_voter(files: NodeFiles, mut status: watch::Receiver<StoreStatus>) {
     // The first status has the voters of the snapshot, without the later changes in the log.
     if status.wait_for(|status| status.applied >= status.committed).await.is_err() {
@@ -120,7 +119,7 @@ pub async fn record_only_voter(files: NodeFiles, mut status: watch::Receiver<Sto
 }
 
 fn is_only_voter(status: &StoreStatus) -> bool {
-    status.voters == [status.id] && status.outgoing_voters.is_empty() && status.learners.len() <= 1
+    status.voters == [status.id] && status.outgoing_voters.is_empty() && status.learners.is_empty()
 }
 
 /// Keeps the files of a replica with which the node could not start, when a copy of the state replaces it.
@@ -340,11 +339,10 @@ mod tests {
     }
 
     #[test]
-    fn node_is_no_longer_the_only_voter_when_two_others_copy_the_state() {
+    fn node_is_no_longer_the_only_voter_when_another_copies_the_state() {
         let alone = StoreStatus { id: 1, voters: vec![1], ..StoreStatus::default() };
         assert!(is_only_voter(&alone));
-        assert!(is_only_voter(&StoreStatus { learners: vec![2], ..alone.clone() }));
-        assert!(!is_only_voter(&StoreStatus { learners: vec![2, 3], ..alone.clone() }));
+        assert!(!is_only_voter(&StoreStatus { learners: vec![2], ..alone.clone() }));
         assert!(!is_only_voter(&StoreStatus { id: 2, ..alone }));
     }
 

@@ -1,5 +1,7 @@
 //! Reads the files of this node's replica, for a backup or to continue the cluster without its voters.
 
+use std::time::SystemTime;
+
 use anyhow::{Context, Result};
 use cluster::backup::StateBackup;
 use store::ReplicaContent;
@@ -15,6 +17,8 @@ pub struct ExportedReplica {
     pub backup: StateBackup,
     /// Whether damage may hide later changes.
     pub is_damaged: bool,
+    /// When the last change was written, if this is known.
+    pub written_at: Option<SystemTime>,
 }
 
 /// `state` is `None` if `node.json` is lost.
@@ -28,7 +32,7 @@ pub async fn export_offline_replica(
         // While a pending directory exists, the current one belongs to an earlier incarnation.
         let directory =
             pending_directory.filter(|path| path.exists()).unwrap_or_else(|| files.raft_directory());
-        let ReplicaContent { keyspace, is_damaged } =
+        let ReplicaContent { keyspace, is_damaged, written_at } =
             store::read_replica(&directory)?.context("the replica is empty")?;
         // The result is never less than the real incarnation, so that the next one is greater.
         let incarnation = incarnation.unwrap_or(keyspace.revision / REVISIONS_PER_INCARNATION);
@@ -38,7 +42,7 @@ pub async fn export_offline_replica(
             let mut other_keys = keys_in_copies.into_iter().chain(files.unverified_storage_keys());
             keys = other_keys.find(|keys| verify_state(&keyspace, keys).is_ok()).ok_or(error)?;
         }
-        Ok(ExportedReplica { backup: assemble_backup(keyspace, &keys, incarnation)?, is_damaged })
+        Ok(ExportedReplica { backup: assemble_backup(keyspace, &keys, incarnation)?, is_damaged, written_at })
     })
     .await
 }

@@ -102,7 +102,7 @@ pub struct NodeMembershipState {
     /// The incarnation of the cluster. It is 0 until the cluster is restored from a backup.
     #[serde(default)]
     pub incarnation: u64,
-    /// Whether no other node can have become a voter. The node can then continue with a damaged replica. `None` if
+    /// Whether no other node has the cluster's state. The node can then continue with a damaged replica. `None` if
     /// an earlier version wrote the file.
     #[serde(default)]
     pub is_only_voter: Option<bool>,

@@ -88,6 +88,8 @@ pub struct ReplicaContent {
     pub keyspace: KeyspaceSnapshot,
     /// Whether damage may hide later entries.
     pub is_damaged: bool,
+    /// When the last entry was written, if this is known.
+    pub written_at: Option<SystemTime>,
 }
 
 /// Reads a replica without changing it, for a cluster that continues without its voters. Returns `None` if it is empty.
@@ -95,13 +97,13 @@ pub struct ReplicaContent {
 /// Entries that are not known to be committed are applied too. A member saves the commit index only with the next
 /// entry, so the last acknowledged write would otherwise be lost after a restart, however old it is.
 pub fn read_replica(dir: &Path) -> Result<Option<ReplicaContent>, StoreOpenError> {
-    let LoadedReplica { mut state, damage, .. } = load_replica(dir)?;
+    let LoadedReplica { mut state, damage, written_at, .. } = load_replica(dir)?;
     if state.snapshot.is_none() {
         return damage.map_or(Ok(None), |damage| Err(damage.into()));
     }
     state.hard_state.commit = state.base.index + state.entries.len() as u64;
     let (keyspace, _) = replay_log(NON_MEMBER_ID, state)?;
-    Ok(Some(ReplicaContent { keyspace, is_damaged: damage.is_some() }))
+    Ok(Some(ReplicaContent { keyspace, is_damaged: damage.is_some(), written_at }))
 }
 
 /// Applies the whole log. Returns `None` if this node is not the only voter: then some entries may not be

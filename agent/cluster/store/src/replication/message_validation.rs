@@ -7,7 +7,12 @@ use raft::eraftpb::{EntryType, Message, MessageType, Snapshot};
 use crate::replication::in_memory_log::{InMemoryLog, LogPosition};
 
 /// A leader tells a member only to commit what it has acknowledged. So the member's disk has lost entries.
-pub(crate) const LOST_ENTRIES: &str = "this node's log lacks entries that it had acknowledged";
+pub(crate) const LOST_ENTRIES: &str =
+    "this node's log lacks entries that it had acknowledged, or contradicts the leader's";
+
+/// The leader's disk has lost entries. Only an only voter can be elected with such a log.
+pub(crate) const CONFLICTING_ENTRY: &str = "conflicts with a committed entry";
+pub(crate) const UNKNOWN_ENTRIES: &str = "acknowledges entries that this node does not have";
 
 /// Maximum number of members in a received snapshot.
 pub(crate) const MAX_MEMBERS: usize = 1000;
@@ -29,9 +34,7 @@ pub(crate) fn validate_message(
         MessageType::MsgHeartbeat if message.commit > log.last_index() && message.term >= raft.term => {
             Err(LOST_ENTRIES)
         }
-        MessageType::MsgAppendResponse if message.index > log.last_index() => {
-            Err("acknowledges entries that this node does not have")
-        }
+        MessageType::MsgAppendResponse if message.index > log.last_index() => Err(UNKNOWN_ENTRIES),
         MessageType::MsgTimeoutNow if is_installing_snapshot => Err("still installing a snapshot"),
         MessageType::MsgSnapshot => validate_snapshot(message.get_snapshot()),
         MessageType::MsgRequestVote
@@ -70,7 +73,7 @@ fn validate_entries(raft: &Raft<InMemoryLog>, message: &Message) -> Result<(), &
         }
         let local_term = log.term(entry.index).unwrap_or(0);
         if entry.index <= log.committed && local_term != 0 && local_term != entry.term {
-            return Err("conflicts with a committed entry");
+            return Err(CONFLICTING_ENTRY);
         }
         previous = LogPosition { index: entry.index, term: entry.term };
     }

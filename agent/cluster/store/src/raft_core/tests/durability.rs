@@ -41,6 +41,33 @@ fn a_member_that_lost_acknowledged_entries_no_longer_takes_part() {
 }
 
 #[test]
+fn learner_halts_when_the_only_voter_has_lost_entries() {
+    for kind in [MessageType::MsgAppend, MessageType::MsgAppendResponse] {
+        let mut sim = Simulation::new(1, 1);
+        sim.start_node(2, FakeDisk::default());
+        sim.change_membership_until_done(RaftMembershipChange::AddLearner(2));
+        (0..10).for_each(|_| sim.step());
+        sim.propose_random_write();
+        (0..10).for_each(|_| sim.step());
+        let StoreStatus { term, committed, .. } = sim.statuses().find(|s| s.id == 2).unwrap();
+        let mut message = if kind == MessageType::MsgAppend {
+            // The voter has restarted, and uses the index of the lost entry again.
+            let entries = vec![Entry { index: committed, term: term + 1, ..Entry::default() }];
+            let (index, log_term) = (committed - 1, term);
+            Message { from: 1, to: 2, term: term + 1, index, log_term, entries, ..Message::default() }
+        } else {
+            // The learner answers with a commit index that the voter has not reached again.
+            Message { from: 2, to: 1, term, index: committed + 5, ..Message::default() }
+        };
+        message.set_msg_type(kind);
+        sim.with_core(message.to, |core| core.step(message));
+        (0..3).for_each(|_| sim.step());
+        let halted_ids: Vec<u64> = sim.statuses().filter(|s| s.has_lost_entries).map(|s| s.id).collect();
+        assert_eq!(halted_ids, [2], "{kind:?}");
+    }
+}
+
+#[test]
 fn damaged_files_are_written_again_from_memory() {
     let mut sim = Simulation::new(1, 1);
     (0..10).for_each(|_| sim.step());
