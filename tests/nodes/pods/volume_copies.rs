@@ -1,5 +1,7 @@
 //! Copies, moves and recoveries of local volumes. Node 1 keeps running, and the volumes are on the other two.
 
+mod two_nodes;
+
 use std::process::Stdio;
 use std::time::Instant;
 

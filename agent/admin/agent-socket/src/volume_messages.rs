@@ -40,6 +40,13 @@ pub enum VolumeRequest {
         #[serde(default)]
         from: Option<String>,
     },
+    /// An older agent refuses this request. It would ignore another field of `Recover`, and recover other data.
+    RecoverFormerCopy {
+        claim: ClaimName,
+        /// The claim that is gone, or its volume.
+        former: String,
+        from: Option<String>,
+    },
     /// Without a claim, this verifies all copies.
     Verify {
         claim: Option<ClaimName>,
@@ -91,6 +98,15 @@ pub struct OtherVolumeData {
     pub claim: Option<ClaimName>,
     /// Why the data may still be needed.
     pub warning: Option<String>,
+    /// The claim that the data names, if the cluster no longer has the volume.
+    #[serde(default)]
+    pub former_claim: Option<String>,
+    /// What the data is, such as `copy from node1, 4m old`.
+    #[serde(default)]
+    pub description: String,
+    /// The commands that use a copy whose claim is gone.
+    #[serde(default)]
+    pub commands: Vec<String>,
 }
 
 pub fn format_size(bytes: u64) -> String {

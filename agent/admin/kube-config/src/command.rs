@@ -136,7 +136,7 @@ enum KubeConfigCommand {
     Addons,
     /// List the addresses of services on this node, with their endpoints and connections.
     Services,
-    /// List the cluster's local volumes, move one to another node, or recover it from its copy.
+    /// List the cluster's local volumes, move one to another node, or recover or export its copy.
     #[command(subcommand)]
     Volume(volume::VolumeSubcommand),
     /// Save the cluster's state to a file.

@@ -1,13 +1,14 @@
 //! The agent's part of `kube-config volume`. It asks the leader for a transfer with an annotation, and follows it.
 
+mod former_copies;
 mod inventory;
 mod recovery;
 mod verification;
 
 use std::time::Duration;
 
-use agent_socket::{ClaimName, ProgressReporter, VolumeRequest};
-use anyhow::{Context, Result, bail, ensure};
+use agent_socket::{ClaimName, ProgressReporter, VolumeRequest, no_leader_fault};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use api_client::node::is_node_ready;
 use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
@@ -23,6 +24,9 @@ use volume_rules::{
 use self::inventory::{ClaimedVolume, SurveyQuery, describe_volumes, list_nodes, list_volumes, survey_nodes};
 use super::NodeAgent;
 
+const EXPORT_ADVICE: &str = "`kube-config volume export` reads the copies on this node without a cluster";
+/// A node that does not vote notices the loss of the leader only when its requests fail.
+const API_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl NodeAgent {
@@ -31,13 +35,20 @@ impl NodeAgent {
         request: VolumeRequest,
         progress: &ProgressReporter,
     ) -> Result<Value> {
-        let node = self.running_node().context("Kubernetes is not running: this node is in no cluster")?;
+        let node = self.running_node().with_context(|| format!("Kubernetes is not running: this node is in no cluster, or `kube-config info` says why. {EXPORT_ADVICE}"))?;
         let own_name = &node.state.member.name;
         // A node that joined with `--no-vote` cannot act as an administrator, but may read volumes.
         let own_client = ApiClient::new(node.control_plane.client.clone());
         let command = async || {
-            let client = node.control_plane.administrator_access().create_client().await?;
-            anyhow::Ok(VolumeCommand { client, progress })
+            let probe = || tokio::time::timeout(API_PROBE_TIMEOUT, list_volumes(&own_client));
+            match node.control_plane.administrator_access().create_client().await {
+                Ok(client) => Ok(VolumeCommand { client, progress }),
+                Err(error) if matches!(probe().await, Ok(Ok(_))) => Err(error),
+                Err(_) => {
+                    let fault = no_leader_fault(own_name, &node.raft_status.borrow().voters);
+                    Err(anyhow!("{fault}. {EXPORT_ADVICE}"))
+                }
+            }
         };
         match request {
             VolumeRequest::ListOwn if node.roster.get().len() <= 1 => return Ok(json!([])),
@@ -55,6 +66,9 @@ impl NodeAgent {
             VolumeRequest::Cancel { claim } => command().await?.cancel_transfer(&claim).await?,
             VolumeRequest::Recover { claim, from } => {
                 command().await?.recover_volume(&claim, from.as_deref()).await?
+            }
+            VolumeRequest::RecoverFormerCopy { claim, former, from } => {
+                command().await?.recover_former_copy(&claim, &former, from.as_deref()).await?
             }
             VolumeRequest::Verify { claim } => command().await?.verify_copies(claim.as_ref()).await?,
         }

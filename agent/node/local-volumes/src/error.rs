@@ -32,12 +32,13 @@ pub enum LocalVolumeError {
     #[error(transparent)]
     Refused(#[from] volume_rules::VolumeRefusal),
     #[error(
-        "the cluster was restored from a backup, and {node} may have newer data, but has not told: start it, remove it \
-         with `kubectl delete node`, or continue with `kube-config volume recover CLAIM --from {own_node}`"
+        "new pods wait, because the cluster was restored and {node} may have newer data: start it, remove it with \
+         `kubectl delete node {node}`, or continue with `kube-config volume recover {claim} --from {own_node}`"
     )]
     UnknownDataOfNode {
         node: String,
         own_node: String,
+        claim: String,
         #[source]
         source: Option<Box<LocalVolumeError>>,
     },
@@ -52,6 +53,10 @@ pub enum LocalVolumeError {
     LeaderTooOld,
     #[error("the volume's class enforces sizes, but the file system of {0} has no project quotas")]
     NoProjectQuotas(PathBuf),
+    #[error(
+        "the copy in {0} is on another disk than the volume: give the new claim the class of the former claim"
+    )]
+    CopyOnOtherDisk(PathBuf),
     #[error("the directory {0} for volumes does not exist")]
     ParentMissing(PathBuf),
     #[error("the volume does not have this node or task in the API")]

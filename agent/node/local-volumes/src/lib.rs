@@ -9,6 +9,7 @@
 mod directories;
 mod error;
 mod guards;
+mod inventory;
 mod pause;
 mod quota;
 mod records;
@@ -19,6 +20,7 @@ mod volumes;
 
 pub use directories::{VolumeDirectories, replace_file};
 pub use error::LocalVolumeError;
+pub use inventory::{describe_copy, measure_used_bytes};
 pub use quota::has_project_quotas;
 pub use service::{PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
 pub use usage::{DirectoryUsage, UsageAmounts};

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use sys::{Backoff, format_error_chain};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
-use volume_rules::{CLAIM_DELETED_REASON, LocalVolume, VolumeStorage};
+use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
 
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
@@ -195,6 +195,10 @@ impl VolumeCopyService {
             tracing::warn!(volume = volume.name, error = message, "cannot maintain volume");
             recorder.record(ApiEvent::warning("kubelet", &claim, reason, message));
         };
+        let (directories, own_volume) = (self.volumes.directories.clone(), volume.clone());
+        if let Err(error) = sys::run_blocking(move || directories.record_claim(&own_volume)).await {
+            tracing::warn!(volume = volume.name, %error, "cannot record claim of volume");
+        }
         self.wait_until_confirmed(&volume).await;
         if let Some(bytes) = volume.size_limit {
             let update_limit = move |_: &Self, _: &LocalVolume, path: &Path| quota::update_limit(path, bytes);
@@ -255,12 +259,12 @@ impl VolumeCopyService {
             for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
                 let (volume, path) =
                     (LocalVolume { name: name.clone(), ..LocalVolume::default() }, parent.join(&name));
-                let files = volumes.files(&volume, &path);
-                if let Err(error) =
-                    files.discard_prepared_directory().and_then(|()| Ok(files.copy_store().delete()?))
-                {
+                if let Err(error) = volumes.files(&volume, &path).delete_own_copy() {
                     tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
                 }
+            }
+            if is_reclaimed && let Err(error) = volumes.directories.forget_claim(&name) {
+                tracing::warn!(volume = name, %error, "cannot delete record of claim");
             }
             volumes.forget_volume(&name);
         };

@@ -9,6 +9,8 @@
 //! PARENT/.replaced/VOLUME.TIME*     data that was put aside
 //! ```
 
+mod former_copies;
+
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -35,6 +37,7 @@ pub(crate) fn origin_of_copy(volume: &str, history: &DataHistory, is_final: bool
         directory_id: history.generation_id(),
         history: serde_json::json!(history).to_string().into_bytes(),
         is_final,
+        ..CopyOrigin::default()
     }
 }
 
@@ -209,6 +212,10 @@ impl VolumeStorage for VolumeFiles<'_> {
 
     fn put_copy_aside(&self) -> Result<(), LocalVolumeError> {
         self.put_aside(self.copy_store().path(), ".copy").map(drop)
+    }
+
+    fn take_copy_of(&self, former_volume: &str) -> Result<(), LocalVolumeError> {
+        self.move_copy_here(former_volume)
     }
 
     fn delete_directory(&self) -> Result<(), LocalVolumeError> {

@@ -25,6 +25,12 @@ pub enum CopyError {
     DiskFull(PathBuf),
     #[error("the copy in {0} is damaged or incomplete: copy the volume again")]
     Damaged(PathBuf),
+    #[error("the copy in {0} is being exported or received: try again later")]
+    Locked(PathBuf),
+    #[error("the copy in {0} has changed while it was read: try again")]
+    Changed(PathBuf),
+    #[error("cannot write the archive")]
+    Archive(#[source] io::Error),
 }
 
 impl CopyError {

@@ -9,11 +9,13 @@
 //!
 //! Everything in a copy has a `checksum`. Damage that a verification, a transfer or a restore finds is recorded, and
 //! the next transfer repairs it. After a move, a `comparison` checks the new directory against the old directory.
+//! An `export` writes a copy as a tar archive.
 
 mod block;
 mod checksum;
 mod comparison;
 mod error;
+mod export;
 mod protocol;
 mod receiver;
 mod restore;
@@ -25,9 +27,10 @@ mod tree;
 
 pub use comparison::{answer_comparison, send_comparison};
 pub use error::CopyError;
+pub use export::export_copy;
 pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
 pub use receiver::{measure_available_bytes, receive_copy};
 pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{CopyStatistics, VolumeWriters, send_copy};
-pub use store::{CopyHealth, CopyInfo, CopyStore, CopyVerifier};
+pub use store::{CopyHealth, CopyInfo, CopyLock, CopyStore, CopyVerifier};
 pub use tree::{SourceTree, TreeEntry};

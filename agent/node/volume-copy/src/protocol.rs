@@ -28,6 +28,11 @@ pub struct CopyOrigin {
     /// A final origin is stored even if no file has changed.
     #[prost(bool, tag = "5")]
     pub is_final: bool,
+    /// `NAMESPACE/NAME`. This and `node` describe a copy to the user. They are empty in the copies of older agents.
+    #[prost(string, tag = "6")]
+    pub claim: String,
+    #[prost(string, tag = "7")]
+    pub node: String,
 }
 
 /// The first message of a connection. [`CopyChannel::refuse`] can answer each request.

@@ -49,6 +49,8 @@ pub fn receive_copy(
     channel: &mut CopyChannel,
 ) -> Result<()> {
     let mut receive = |origin| {
+        create_private_directory(&store.path).map_err(file_error("create", &store.path))?;
+        let _lock = store.try_lock()?;
         if verifies_first {
             verify_with_keep_alives(store, channel)?;
         }
@@ -85,7 +87,6 @@ pub fn measure_available_bytes(path: &Path) -> Result<u64> {
 impl<'a> PendingCopy<'a> {
     /// Tells the sender the versions in the previous copy.
     fn begin(store: &'a CopyStore, channel: &mut CopyChannel) -> Result<Self> {
-        create_private_directory(&store.path).map_err(file_error("create", &store.path))?;
         let previous_info = match store.recover(ReadSource::Cache) {
             Err(CopyError::Damaged(_)) => None,
             info => info?,
@@ -218,6 +219,7 @@ impl<'a> PendingCopy<'a> {
             (volume, *epoch, *directory_id, info.root)
                 == (&origin.volume, origin.epoch, origin.directory_id, root)
                 && info.has_checksums
+                && info.origin.claim == origin.claim
         };
         origin.is_final
             || !self.previous_info.as_ref().is_some_and(is_current)

@@ -12,7 +12,9 @@
 
 mod health;
 mod journal;
+mod lock;
 mod objects;
+mod reader;
 mod record;
 mod verifier;
 
@@ -28,7 +30,9 @@ use sys::ignore_missing;
 pub use self::health::CopyHealth;
 pub(crate) use self::health::now_seconds;
 pub(crate) use self::journal::{CommitJournal, ObjectPatch};
+pub use self::lock::CopyLock;
 pub(crate) use self::objects::{MAX_LISTING_BYTES, open_for_reading};
+pub(crate) use self::reader::CopyReader;
 pub(crate) use self::record::{InodeShard, ReadSource, shard_of};
 use self::record::{decode_record, read_file};
 pub use self::verifier::CopyVerifier;

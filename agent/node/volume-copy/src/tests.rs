@@ -1,5 +1,6 @@
 mod comparison;
 mod damage;
+mod export;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -22,8 +22,8 @@ pub enum VolumeRefusal {
     )]
     Outdated,
     #[error(
-        "the cluster was restored from a backup, and another node may have newer data of the volume: see \
-         `kube-config volume ls`"
+        "the cluster was restored from a backup or a copy of its state, and another node may have newer data of the \
+         volume: `kube-config volume ls` names the command that continues"
     )]
     Unconfirmed,
     #[error("{0} has data that the volume lacks: choose one of them with `kube-config volume recover`")]
@@ -80,6 +80,9 @@ pub trait VolumeStorage {
     fn install_prepared_directory(&self) -> Result<(), Self::Error>;
     fn put_directory_aside(&self) -> Result<(), Self::Error>;
     fn put_copy_aside(&self) -> Result<(), Self::Error>;
+    /// Makes the copy of another volume this volume's copy, and puts the present copy aside. Does nothing if there is no
+    /// such copy.
+    fn take_copy_of(&self, former_volume: &str) -> Result<(), Self::Error>;
     /// After a power cut, no part of the directory may be left at its path.
     fn delete_directory(&self) -> Result<(), Self::Error>;
     fn new_generation_id(&self) -> u64;
@@ -254,10 +257,21 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
             Some(_) if record.as_ref().is_some_and(|record| is_wanted(&record.history)) => {
                 Some(ChosenData::Directory(record))
             }
-            Some(_) => copy.filter(is_wanted).map(ChosenData::Copy),
+            Some(_) => match (copy.filter(is_wanted), volume.former_volume()) {
+                (None, Some(former_volume)) => {
+                    self.storage.take_copy_of(former_volume)?;
+                    self.storage.read_copy_history()?.filter(is_wanted).map(ChosenData::Copy)
+                }
+                (copy, _) => copy.map(ChosenData::Copy),
+            },
         };
+        // The pods of a new claim are deleted only after the former copy has been checked.
+        let may_be_used = volume.former_volume().is_some()
+            && volume.transfer.as_ref().is_some_and(|transfer| !transfer.step.is_committed());
         match chosen {
-            Some(ChosenData::Copy(_)) if self.storage.is_used_by_pod() => Err(VolumeRefusal::InUse.into()),
+            Some(ChosenData::Copy(_)) if !may_be_used && self.storage.is_used_by_pod() => {
+                Err(VolumeRefusal::InUse.into())
+            }
             chosen => Ok(chosen.ok_or(VolumeRefusal::DataMissing)?),
         }
     }

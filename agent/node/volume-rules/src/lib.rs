@@ -25,7 +25,7 @@ pub use keeper::{
     DirectoryRecord, DirectoryState, SnapshotCounter, VolumeKeeper, VolumeRefusal, VolumeStorage,
 };
 pub use leader::{LeaderAction, StepRequest, TransferCluster, VolumeChange, continue_transfer};
-pub use new_volumes::{RecordsStart, VolumePriorUse};
+pub use new_volumes::{RecordsStart, VolumePriorUse, has_started_container};
 pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, new_recovery};
 pub use resources::rules::storage::{EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION};
 pub use settings::{
@@ -34,7 +34,8 @@ pub use settings::{
     list_setting_annotations,
 };
 pub use stored::{
-    CONFIRMATION_RECORD_INTERVAL, DataDetails, NodeData, StoredVolume, StoredVolumeKind, find_newest_copy,
+    CONFIRMATION_RECORD_INTERVAL, DataDetails, DataOrigin, NodeData, StoredVolume, StoredVolumeKind,
+    find_newest_copy,
 };
 pub use transfer::{
     StepReport, TransferKind, TransferProgress, TransferStep, TransferredVolume, VolumePlacement,

@@ -7,6 +7,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use crate::injected_bugs::InjectedBug;
 use crate::volume::{LocalVolume, initial_revision};
 
+pub fn has_started_container(pod: &Pod) -> bool {
+    let lists =
+        pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+    lists.flatten().flatten().any(|container| container.container_id.is_some())
+}
+
 /// What the API tells about the earlier use of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumePriorUse {
@@ -20,14 +26,10 @@ pub enum VolumePriorUse {
 
 impl VolumePriorUse {
     pub fn new(volume: &PersistentVolume, pod: &Pod) -> VolumePriorUse {
-        let lists = pod
-            .status
-            .iter()
-            .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
         let creation_times =
             pod.metadata.creation_timestamp.as_ref().zip(volume.metadata.creation_timestamp.as_ref());
         let has_moved = LocalVolume::parse(volume).is_some_and(|volume| volume.placement.epoch > 0);
-        if has_moved || lists.flatten().flatten().any(|container| container.container_id.is_some()) {
+        if has_moved || has_started_container(pod) {
             VolumePriorUse::Used
         } else if creation_times.is_some_and(|(pod_time, volume_time)| pod_time <= volume_time) {
             VolumePriorUse::New

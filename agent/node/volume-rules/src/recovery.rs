@@ -106,8 +106,10 @@ impl VolumeSurvey {
         {
             return Err(RecoveryError::SilentNode(node.clone()));
         }
+        // Only the user chooses the copy of another volume, which an unfinished recovery has taken.
+        let own_data = self.data_of(volume).filter(|data| data.stored.original_volume() == volume.name);
         let usable_data: Vec<&NodeData> =
-            self.data_of(volume).filter(|data| data.is_usable() && !data.history().is_empty()).collect();
+            own_data.filter(|data| data.is_usable() && !data.history().is_empty()).collect();
         #[cfg(test)]
         if InjectedBug::UndoLowersEpoch.is_active() {
             let rank = |data: &&NodeData| (data.history().epoch(), data.is_directory());
@@ -156,7 +158,7 @@ pub fn new_recovery(
 ) -> VolumeTransfer {
     let mut transfer = VolumeTransfer { id, kind, step: TransferStep::Recover, ..VolumeTransfer::default() };
     for (volume, data) in choices {
-        let epochs = survey.data_of(volume).map(|data| data.history().epoch());
+        let epochs = survey.data_of(volume).chain([*data]).map(|data| data.history().epoch());
         let details = data.stored.details.as_ref();
         transfer.node.clone_from(&data.node);
         transfer.cluster = details.map(|details| details.cluster.clone()).unwrap_or_default();
@@ -165,6 +167,7 @@ pub fn new_recovery(
             from: volume.placement.clone(),
             history: details.map(|details| details.history.clone()),
             copy_age: data.copy_age_seconds().map(|age| format_human_duration(age.cast_signed())),
+            former_volume: (data.stored.original_volume() != volume.name).then(|| data.stored.volume.clone()),
             interrupted: volume
                 .own_activation()
                 .map(Box::new)

@@ -20,7 +20,7 @@ use proptest::test_runner::Config;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use self::disk::{Files, Writes};
+use self::disk::{Files, VolumeDisk, Writes};
 use self::nodes::SimulatedNode;
 use crate::injected_bugs::InjectedBug;
 use crate::{LocalVolume, RecordsStart, VolumePlacement};
@@ -63,6 +63,7 @@ struct DataLine {
 struct EventCounts {
     finished_moves: usize,
     recoveries: usize,
+    former_copies: usize,
     starts: usize,
 }
 
@@ -210,7 +211,7 @@ impl Simulation {
 
     fn cause_random_fault(&mut self) {
         let (node, volume) = (self.choose(3), self.choose(2));
-        match self.choose(if self.loses_data { 40 } else { 28 }) {
+        match self.choose(if self.loses_data { 43 } else { 28 }) {
             0 => self.nodes[node].cut_power(),
             1 | 2 => {
                 let count = self.rng.random_range(1..8);
@@ -229,6 +230,8 @@ impl Simulation {
             28..=35 => (0..2).for_each(|volume| self.recover_volume(volume)),
             36 | 37 => self.damage_copy(node, volume),
             38 => self.restore_backup(),
+            39 if self.happens(0.3) => self.lose_claims(),
+            39..=41 => self.recover_former_copy(volume),
             _ if self.happens(0.5) => self.replace_card(node),
             _ => {}
         }
@@ -258,6 +261,18 @@ impl Simulation {
         (self.cached_index, self.incarnation, self.pod) = (self.api.len() - 1, self.incarnation + 1, None);
         self.nodes.iter_mut().for_each(|node| node.memory.answers = Default::default());
         self.needs_commands = true;
+    }
+
+    /// The cluster continues with a state that lacks the application, and the user creates it again.
+    fn lose_claims(&mut self) {
+        let revision = self.api.last().unwrap().revision + 1000;
+        self.api = vec![ApiState { revision, ..self.api[0].clone() }];
+        (self.cached_index, self.incarnation, self.pod) = (0, self.incarnation + 1, None);
+        for node in &mut self.nodes {
+            node.disks.iter_mut().for_each(VolumeDisk::lose_claim);
+            (node.linked_pod, node.memory) = Default::default();
+        }
+        (self.lines, self.needs_commands) = (Default::default(), true);
     }
 
     /// The new card may have been in a younger cluster first.
@@ -333,6 +348,11 @@ fn volumes_survive_random_faults() {
     // A simulation in which little happens would prove nothing.
     let (runs, moves, recoveries) = totals.get();
     assert!(moves > runs && recoveries > runs, "{moves} moves and {recoveries} recoveries in {runs} runs");
+}
+
+#[test]
+fn new_claims_get_the_copies_of_lost_claims() {
+    assert!((0..48).any(|seed| simulate_faults(seed).former_copies > 0));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use resources::values::time::format_human_duration;
 use serde::{Deserialize, Serialize};
 
 use crate::history::DataHistory;
@@ -34,7 +35,8 @@ pub struct DataDetails {
     pub history: DataHistory,
     /// The cluster and its incarnation to which the node belongs.
     pub cluster: String,
-    /// The time since the last change of a directory. Only a query with both `usage` and `history` has it.
+    /// The time since the last change of a directory. Only a query with both `usage` and `history` has it. A copy that
+    /// was put aside has its age here.
     pub unchanged_seconds: Option<u64>,
     /// The time since a copy was last read back completely.
     pub verified_seconds: Option<u64>,
@@ -42,6 +44,69 @@ pub struct DataDetails {
     /// False if the node has restarted since it got the copy. The copy can then be newer than its age says, by up to
     /// [`CONFIRMATION_RECORD_INTERVAL`].
     pub has_exact_age: bool,
+    pub origin: DataOrigin,
+}
+
+/// What data says about itself. A field is empty if it is not known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DataOrigin {
+    /// The volume from which a copy was made.
+    pub volume: String,
+    /// `NAMESPACE/NAME`.
+    pub claim: String,
+    /// The node that has sent a copy.
+    pub node: String,
+}
+
+impl StoredVolume {
+    fn origin_field(&self, select: fn(&DataOrigin) -> &String) -> Option<&str> {
+        Some(select(&self.details.as_ref()?.origin).as_str()).filter(|text| !text.is_empty())
+    }
+
+    pub fn claim(&self) -> Option<&str> {
+        self.origin_field(|origin| &origin.claim)
+    }
+
+    /// Differs from `volume` after a new claim has taken this copy, until the copy has become its directory.
+    pub fn original_volume(&self) -> &str {
+        self.origin_field(|origin| &origin.volume).unwrap_or(&self.volume)
+    }
+
+    /// `name` is a volume, `NAMESPACE/NAME`, or a claim in the namespace `default`.
+    pub fn is_of(&self, name: &str) -> bool {
+        let is_claim = |claim: &str| claim == name || claim.strip_prefix("default/") == Some(name);
+        self.volume == name || self.original_volume() == name || self.claim().is_some_and(is_claim)
+    }
+
+    /// Returns `None` unless this is a complete copy, which may have been put aside.
+    pub fn exportable_age_seconds(&self) -> Option<u64> {
+        match self.kind {
+            StoredVolumeKind::Copy { age_seconds, .. } => Some(age_seconds),
+            StoredVolumeKind::Replaced => self.details.as_ref()?.unchanged_seconds,
+            _ => None,
+        }
+    }
+
+    /// Returns a text such as `copy from node1, 4m old`.
+    pub fn describe(&self) -> String {
+        let kind = match self.kind {
+            StoredVolumeKind::Directory { .. } | StoredVolumeKind::Gone => "directory",
+            StoredVolumeKind::Replaced if self.exportable_age_seconds().is_none() => "replaced data",
+            StoredVolumeKind::Replaced => "replaced copy",
+            StoredVolumeKind::Copy { .. } => "copy",
+            StoredVolumeKind::IncompleteCopy => "incomplete copy",
+        };
+        let node = self.origin_field(|origin| &origin.node).map(|node| format!(" from {node}"));
+        let age = self
+            .exportable_age_seconds()
+            .map(|age| format!(", {} old", format_human_duration(age.cast_signed())));
+        let is_damaged = self.details.as_ref().is_some_and(|details| details.damaged_files > 0);
+        [Some(kind.to_owned()), node, age, is_damaged.then(|| ", damaged".to_owned())]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +164,7 @@ impl NodeData {
     }
 
     /// Whether the data has not been used since the cluster was restored from a backup, so the API may not know it.
-    pub(crate) fn is_from_before_restore(&self) -> bool {
+    pub fn is_from_before_restore(&self) -> bool {
         self.stored.details.as_ref().is_some_and(|details| {
             !details.history.cluster().is_empty() && details.history.cluster() != details.cluster
         })

@@ -43,6 +43,8 @@ pub fn is_ephemeral_claim(claim: &PersistentVolumeClaim) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalVolume {
     pub name: String,
+    /// `NAMESPACE/NAME`, or empty.
+    pub claim: String,
     pub path: PathBuf,
     pub placement: VolumePlacement,
     pub copy_interval: Option<Duration>,
@@ -70,7 +72,10 @@ impl LocalVolume {
         let epoch = value(EPOCH_ANNOTATION).and_then(|text| text.parse().ok()).unwrap_or(0);
         let placement = VolumePlacement { node: node.clone(), epoch };
         let transfer = value(TRANSFER_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+        let claim =
+            spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_ref().zip(claim.name.as_ref()));
         Some(Self {
+            claim: claim.map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default(),
             path: spec.local.as_ref()?.path.clone().into(),
             copy_interval: parse_duration(annotation(COPY_INTERVAL_ANNOTATION)).ok().flatten(),
             copy_node: value(COPY_NODE_ANNOTATION).map(str::to_owned),
@@ -104,6 +109,13 @@ impl LocalVolume {
         let step = self.transfer.as_ref().map(|transfer| transfer.step);
         matches!(step, Some(TransferStep::Stop | TransferStep::Activate))
             || self.transferred().is_some_and(|part| part.interrupted.is_some())
+            || self.former_volume().is_some()
+    }
+
+    /// Returns the volume whose copy this volume is taking over. Pods that use the present directory then have to end,
+    /// also on the new node.
+    pub fn former_volume(&self) -> Option<&str> {
+        self.transferred()?.former_volume.as_deref()
     }
 
     /// Returns this volume's activation without the other volumes.

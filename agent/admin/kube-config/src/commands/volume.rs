@@ -1,7 +1,9 @@
-//! `kube-config volume`: lists, verifies, moves and recovers the volumes of the class `local-path`.
+//! `kube-config volume`: lists, verifies, moves, recovers and exports the volumes of the class `local-path`.
+
+mod own_data;
 
 use std::io::{self, IsTerminal};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_socket::{ClaimName, VolumeList, VolumeRequest, VolumeSummary, format_size};
@@ -44,6 +46,16 @@ pub(crate) enum VolumeSubcommand {
         /// Continue with the data on this node, even if other data is newer. NODE/copy and NODE/directory choose if it has both.
         #[arg(long, value_name = "NODE")]
         from: Option<String>,
+        /// Continue with the copy of this claim or volume, which is gone. The present files of the claim are put aside.
+        #[arg(long, value_name = "FORMER")]
+        copy_of: Option<String>,
+    },
+    /// Write the files of a copy on this node as a tar archive. This needs neither a cluster nor the agent.
+    Export {
+        /// A claim, the name of its volume, or the path of a copy, which begins with / or a dot.
+        copy: String,
+        /// The file to write, or - for the standard output.
+        file: PathBuf,
     },
     /// Read back the copy of a volume, or all copies, and repair damaged files.
     Verify {
@@ -70,12 +82,27 @@ pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool
             VolumeRequest::Move { claim: claim.clone(), node: node.clone() }
         }
         VolumeSubcommand::Cancel { claim } => VolumeRequest::Cancel { claim: claim.clone() },
-        VolumeSubcommand::Recover { claim, from } => {
+        VolumeSubcommand::Export { copy, file } => return own_data::export(copy, file, as_json),
+        VolumeSubcommand::Recover { claim, from, copy_of: Some(former) } => {
+            VolumeRequest::RecoverFormerCopy {
+                claim: claim.clone(),
+                former: former.clone(),
+                from: from.clone(),
+            }
+        }
+        VolumeSubcommand::Recover { claim, from, copy_of: None } => {
             VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
         }
         VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },
     };
-    let result = post_to_agent(socket, ROUTE, &request).await?;
+    let result = post_to_agent(socket, ROUTE, &request).await;
+    if result.is_err()
+        && matches!(command, VolumeSubcommand::Ls)
+        && let Err(error) = own_data::print_own_data()
+    {
+        eprintln!("warning: cannot list the data on this node: {error:#}");
+    }
+    let result = result?;
     match command {
         VolumeSubcommand::Ls if as_json => print_json(&result)?,
         VolumeSubcommand::Ls => {
@@ -132,8 +159,11 @@ fn ask_for_move() -> Result<bool> {
     }
 }
 
+fn format_usage(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "unknown".to_owned(), format_size)
+}
+
 fn format_list(list: &VolumeList) -> Vec<String> {
-    let format_usage = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_size);
     let format_row = |volume: &VolumeSummary| {
         let copy = volume.copy.as_ref().map(|copy| match copy.age_seconds {
             Some(age) => format!("{}, {} old", copy.node, format_human_duration(age.cast_signed())),
@@ -162,15 +192,29 @@ fn format_list(list: &VolumeList) -> Vec<String> {
     if !list.other_data.is_empty() {
         lines.extend(["", "Other data, which stays until you delete it on its node:"].map(str::to_owned));
         lines.extend(align_columns(list.other_data.iter().map(|data| {
-            let claim = data.claim.as_ref().map_or_else(|| "(no volume)".to_owned(), ToString::to_string);
+            let claim = match (&data.claim, &data.former_claim) {
+                (Some(claim), _) => claim.to_string(),
+                (None, Some(claim)) => format!("{claim} (gone)"),
+                (None, None) => "(no volume)".to_owned(),
+            };
             [
                 claim,
                 data.node.clone(),
                 format_usage(data.used_bytes),
+                data.description.clone(),
                 data.path.display().to_string(),
                 data.warning.clone().unwrap_or_default(),
             ]
         })));
+    }
+    let commands: Vec<String> =
+        list.other_data.iter().flat_map(|data| &data.commands).map(|line| format!("  {line}")).collect();
+    if !commands.is_empty() {
+        lines.extend(
+            ["", "A copy whose claim is gone can be given to a claim that you create, or be exported:"]
+                .map(str::to_owned),
+        );
+        lines.extend(commands);
     }
     lines
 }

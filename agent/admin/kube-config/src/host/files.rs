@@ -1,10 +1,10 @@
 //! Writes system files so that a power failure never leaves a partial one, and removes them.
 
 use std::fs;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use sys::FileReplacement;
 
 /// What `kube-config` remembers about the card, relative to the root directory.
@@ -28,6 +28,17 @@ pub(crate) fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<()>
         Ok(FileReplacement::new(path, &new_path).exclusive().with_exact_mode(mode).write(content)?)
     };
     write().with_context(|| format!("writing {}", path.display()))
+}
+
+/// Returns whether `file` is `-`, the standard output. Fails if that cannot take binary data. `content` is a noun.
+pub(crate) fn check_archive_output(file: &Path, content: &str, as_json: bool) -> Result<bool> {
+    let is_stdout = file == Path::new("-");
+    ensure!(!as_json || !is_stdout, "--json needs the standard output: write the {content} to a file");
+    ensure!(
+        !is_stdout || !io::stdout().is_terminal(),
+        "a {content} cannot be written to a terminal: redirect the output to a file"
+    );
+    Ok(is_stdout)
 }
 
 /// Writes a file of the user, such as a backup, in an existing directory. Replaces an older one when the new content is

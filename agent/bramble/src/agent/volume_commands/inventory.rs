@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use agent_socket::{ClaimName, OtherVolumeData, VolumeCopySummary, VolumeList, VolumeSummary};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use api_client::node::is_node_ready;
 use api_client::{ApiClient, ResourceApi};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::ResourceExt;
 use kube_core::params::ListParams;
 use resources::rules::storage::storage_bytes;
-use volume_rules::{LocalVolume, NodeData, StoredVolume, StoredVolumeKind, VolumeSurvey};
+use volume_rules::{LocalVolume, NodeData, StoredVolume, StoredVolumeKind, TransferKind, VolumeSurvey};
 
 /// A node may have to measure its volumes before it responds.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -19,6 +19,43 @@ pub(super) struct ClaimedVolume {
     pub claim: ClaimName,
     pub volume: LocalVolume,
     pub object: PersistentVolume,
+}
+
+impl ClaimedVolume {
+    /// Fails if the volume has a transfer that a recovery must not replace.
+    pub(super) fn ensure_no_transfer(&self) -> Result<()> {
+        match &self.volume.transfer {
+            Some(transfer)
+                if !transfer.step.is_committed() && transfer.kind != TransferKind::AutomaticRecovery =>
+            {
+                let (claim, node) = (&self.claim, &transfer.node);
+                bail!(
+                    "{claim} is already moving to {node}: wait, or type `kube-config volume cancel {claim}`"
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn is_claim_gone(&self) -> bool {
+        let phase = self.object.status.as_ref().and_then(|status| status.phase.as_deref());
+        phase == Some("Released") && self.volume.transfer.is_none()
+    }
+}
+
+/// Whether this is a copy that no claim needs, other than `new_claim` after an attempt to take it over.
+pub(super) fn is_former_copy(
+    data: &NodeData,
+    volumes: &[ClaimedVolume],
+    new_claim: Option<&ClaimName>,
+) -> bool {
+    let needs_copy = |owner: &ClaimedVolume| {
+        owner.volume.name == data.stored.original_volume()
+            || (owner.volume.name == data.stored.volume && Some(&owner.claim) != new_claim)
+    };
+    data.copy_age_seconds().is_some()
+        && data.stored.details.is_some()
+        && !volumes.iter().any(|owner| !owner.is_claim_gone() && needs_copy(owner))
 }
 
 pub(super) async fn list_volumes(client: &ApiClient) -> Result<Vec<ClaimedVolume>> {
@@ -81,13 +118,25 @@ pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQ
 pub(super) fn describe_volumes(survey: &VolumeSurvey, volumes: &[ClaimedVolume]) -> VolumeList {
     let other_data = survey.data.iter().filter_map(|data| {
         let owner = volumes.iter().find(|owner| owner.volume.name == data.stored.volume);
-        let is_used = owner.is_some_and(|owner| is_current(survey, &owner.volume, data));
+        let (stored, is_former) = (&data.stored, is_former_copy(data, volumes, None));
+        let is_used = !is_former && owner.is_some_and(|owner| is_current(survey, &owner.volume, data));
+        let commands = [
+            format!(
+                "kube-config volume recover {} --copy-of {}",
+                stored.claim().unwrap_or("CLAIM"),
+                stored.volume
+            ),
+            format!("kube-config volume export {} FILE    # on {}", stored.volume, data.node),
+        ];
         (!is_used).then(|| OtherVolumeData {
             node: data.node.clone(),
             path: data.stored.path.clone(),
             used_bytes: data.stored.used_bytes,
             claim: owner.map(|owner| owner.claim.clone()),
             warning: owner.and_then(|owner| warn_of_deletion(survey, &owner.volume, data)).map(str::to_owned),
+            former_claim: stored.claim().filter(|_| owner.is_none()).map(str::to_owned),
+            description: stored.describe(),
+            commands: commands.into_iter().filter(|_| is_former).collect(),
         })
     });
     VolumeList {

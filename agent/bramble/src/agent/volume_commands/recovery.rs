@@ -8,8 +8,12 @@ use volume_rules::{
     LocalVolume, NodeData, RecoveryError, TransferKind, VolumeChange, VolumeSurvey, new_recovery,
 };
 
-use super::inventory::{SurveyQuery, survey_nodes};
+use super::inventory::{ClaimedVolume, SurveyQuery, survey_nodes};
 use super::{VolumeCommand, new_request_id};
+
+/// A new leader gives the nodes time to find it, and only then marks a silent node as not ready.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(120);
+const SURVEY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn kind_of(data: &NodeData) -> &'static str {
     if data.is_directory() { "directory" } else { "copy" }
@@ -57,25 +61,45 @@ impl VolumeCommand<'_> {
         )
     }
 
-    pub(super) async fn recover_volume(&self, claim: &ClaimName, from: Option<&str>) -> Result<()> {
-        let owner = self.find_volume(claim).await?;
-        let (volume, survey) = (&owner.volume, survey_nodes(&self.client, SurveyQuery::History).await?);
-        if let Some(transfer) = volume.transfer.as_ref().filter(|transfer| {
-            !transfer.step.is_committed() && transfer.kind != TransferKind::AutomaticRecovery
-        }) {
-            bail!(
-                "{claim} is already moving to {}: wait, or type `kube-config volume cancel {claim}`",
-                transfer.node
+    /// Waits until the volume's node answers or is not ready. Returns the volume as it is then.
+    async fn survey_for_recovery(&self, claim: &ClaimName) -> Result<(ClaimedVolume, VolumeSurvey)> {
+        let (deadline, mut is_reported) = (tokio::time::Instant::now() + NOT_READY_TIMEOUT, false);
+        loop {
+            let owner = self.find_volume(claim).await?;
+            owner.ensure_no_transfer()?;
+            let (node, survey) =
+                (&owner.volume.placement.node, survey_nodes(&self.client, SurveyQuery::History).await?);
+            if !survey.silent_nodes.contains(node) || self.find_ready_node(node).await.is_err() {
+                return Ok((owner, survey));
+            }
+            ensure!(
+                tokio::time::Instant::now() < deadline,
+                "{node} is ready but does not respond: try again"
             );
+            if !std::mem::replace(&mut is_reported, true) {
+                self.progress.report(format!(
+                    "{node} does not respond. Waiting until the cluster marks it as not ready"
+                ));
+            }
+            tokio::select! {
+                () = tokio::time::sleep(SURVEY_RETRY_DELAY) => {}
+                () = self.progress.client_disconnected() => bail!("the command was interrupted"),
+            }
         }
-        let own_node = &volume.placement.node;
-        ensure!(
-            !survey.silent_nodes.contains(own_node) || self.find_ready_node(own_node).await.is_err(),
-            "{own_node} is ready but does not respond: try again"
-        );
+    }
+
+    pub(super) async fn recover_volume(&self, claim: &ClaimName, from: Option<&str>) -> Result<()> {
+        let (owner, survey) = match self.survey_for_recovery(claim).await {
+            Ok(result) => result,
+            Err(error) => return Err(self.suggest_former_copies(claim, error).await),
+        };
+        let (volume, own_node) = (&owner.volume, &owner.volume.placement.node);
         let data = match choose_data(claim, volume, &survey, from) {
             Ok(data) => data,
-            Err(reason) => return Err(self.ask_user(claim, volume, reason).await),
+            Err(reason) => {
+                let error = self.ask_user(claim, volume, reason).await;
+                return Err(self.suggest_former_copies(claim, error).await);
+            }
         };
         let node = &data.node;
         ensure!(
@@ -98,14 +122,24 @@ impl VolumeCommand<'_> {
                 format!("Returning {claim} to {node}. Any writes that only {own_node} has had are missing")
             }
         });
-        let transfer = new_recovery(new_request_id(), TransferKind::Recovery, &survey, &[(volume, data)]);
+        self.run_recovery(&owner, &survey, data).await
+    }
+
+    pub(super) async fn run_recovery(
+        &self,
+        owner: &ClaimedVolume,
+        survey: &VolumeSurvey,
+        data: &NodeData,
+    ) -> Result<()> {
+        let (claim, volume, node) = (&owner.claim, &owner.volume, &data.node);
+        let transfer = new_recovery(new_request_id(), TransferKind::Recovery, survey, &[(volume, data)]);
         let request = |current: &LocalVolume| {
             let is_unchanged = current.placement == volume.placement && current.transfer == volume.transfer;
             ensure!(is_unchanged, "the volume has just changed: try again");
             Ok(Some(VolumeChange::set_transfer(current, transfer.clone())))
         };
         self.change_volume(&volume.name, request).await?;
-        self.follow_transfer(&owner, node).await.context("the recovery is not complete")?;
+        self.follow_transfer(owner, node).await.context("the recovery is not complete")?;
         self.progress.report(format!("Recovered {claim} on {node}"));
         Ok(())
     }
@@ -129,6 +163,12 @@ fn choose_data<'a>(
     match (survey.find_directory(volume), survey.find_conflict(volume)) {
         (_, Some(other)) => {
             Err(format!("{} has data of {claim} that its directory on {own_node} lacks", other.node))
+        }
+        (Some(directory), None) if directory.is_from_before_restore() && !survey.silent_nodes.is_empty() => {
+            Err(format!(
+                "the cluster was restored, and {} may have newer data of {claim}, but does not respond",
+                survey.silent_nodes.join(" or ")
+            ))
         }
         (Some(_), None) => Err(format!(
             "{own_node} still has the volume, which `kube-config volume move` takes to another node without a loss"

@@ -215,7 +215,8 @@ impl VolumeCopyService {
                     })
                 });
                 let store = refuse_on_error(channel, store)?;
-                receive_copy(&store, origin, verifies_first, channel)?;
+                let (claim, node) = (volume.claim.clone(), volume.placement.node.clone());
+                receive_copy(&store, CopyOrigin { claim, node, ..origin }, verifies_first, channel)?;
                 self.record_current_copy(&volume.name, &store);
             }
             PeerRequest::Compare(origin) => {

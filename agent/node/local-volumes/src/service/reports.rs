@@ -1,23 +1,17 @@
 //! Tells the leader, other nodes and `kube-config volume` which data of volumes this node has.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use axum::Json;
 use axum::extract::{self, RawQuery, State};
-use sys::format_error_chain;
 use volume_copy::{CopyStore, SourceTree};
-use volume_rules::{CONFIRMATION_RECORD_INTERVAL, DataDetails, DataHistory, StoredVolume, StoredVolumeKind};
+use volume_rules::{CONFIRMATION_RECORD_INTERVAL, DataHistory, StoredVolume, StoredVolumeKind};
 
 use super::VolumeCopyService;
-use crate::records::{RecordFile, list_recorded_volumes};
-use crate::storage::{COPIES_DIR, REPLACED_DIR, history_of_copy};
-use crate::usage::measure_directory;
-
-/// An empty file in a copy. Its modification time says when the copy was found to be current.
-const CONFIRMATION_FILE: &str = "confirmed";
+use crate::inventory::{CONFIRMATION_FILE, measure_used_bytes, read_confirmation_age, seconds_since};
 
 pub(super) async fn serve_stored_volumes(
     State(service): State<Arc<VolumeCopyService>>,
@@ -28,7 +22,7 @@ pub(super) async fn serve_stored_volumes(
     let list = move || {
         let mut stored_volumes = service.list_stored_volumes(needs_history);
         for stored in stored_volumes.iter_mut().filter(|_| needs_usage) {
-            stored.used_bytes = measure_directory(&stored.path).ok().map(|usage| usage.bytes.used);
+            stored.used_bytes = measure_used_bytes(stored);
             if let (StoredVolumeKind::Directory { .. }, Some(details), true) =
                 (stored.kind, &mut stored.details, needs_history)
             {
@@ -61,11 +55,6 @@ pub(super) async fn serve_copy(
     }))
 }
 
-/// `time` is in seconds since 1970.
-fn seconds_since(time: u64) -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(time)
-}
-
 fn find_last_change(directory: &Path) -> Option<u64> {
     let mut last_change = 0;
     let walk = SourceTree::open(directory).ok()?.walk(|entry| {
@@ -73,19 +62,6 @@ fn find_last_change(directory: &Path) -> Option<u64> {
         Ok(())
     });
     walk.ok().map(|()| last_change.unsigned_abs())
-}
-
-/// Returns the entries of a directory that belong to volumes, with the name of the volume.
-fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    sys::list_directory(directory).into_iter().filter_map(|path| {
-        let volume =
-            path.file_name()?.to_str()?.split(['_', '.']).next().filter(|name| name.starts_with("pvc-"))?;
-        Some((volume.to_owned(), path.clone()))
-    })
-}
-
-fn read_confirmation_age(store: &CopyStore) -> Option<u64> {
-    Some(store.path().join(CONFIRMATION_FILE).metadata().ok()?.modified().ok()?.elapsed().ok()?.as_secs())
 }
 
 impl VolumeCopyService {
@@ -110,77 +86,27 @@ impl VolumeCopyService {
         }
     }
 
+    /// Adds what only the running agent knows to the data on the disk.
     pub(super) fn list_stored_volumes(&self, includes_gone: bool) -> Vec<StoredVolume> {
-        let (directories, mut stored_volumes) = (&self.volumes.directories, Vec::new());
-        for parent in directories.list_parent_directories() {
-            let replaced = list_volume_entries(&parent.join(REPLACED_DIR));
-            // A restored directory has a user's files, which must not be read as a copy.
-            let copies =
-                list_volume_entries(&parent.join(COPIES_DIR)).filter(|(_, path)| path.extension().is_none());
-            stored_volumes
-                .extend(list_volume_entries(&parent).map(|(name, path)| self.describe_directory(name, path)));
-            stored_volumes.extend(replaced.map(|(name, path)| {
-                self.describe(name, path, StoredVolumeKind::Replaced, DataHistory::default())
-            }));
-            stored_volumes.extend(copies.map(|(name, path)| self.describe_copy(name, path)));
+        let mut stored_volumes = self.volumes.directories.list_stored_volumes();
+        if includes_gone {
+            self.volumes.directories.add_gone_directories(&mut stored_volumes);
         }
-        for name in list_recorded_volumes(directories).into_iter().filter(|_| includes_gone) {
-            let has_directory = stored_volumes.iter().any(|stored| {
-                stored.volume == name && matches!(stored.kind, StoredVolumeKind::Directory { epoch: Some(_) })
-            });
-            let file = RecordFile::new(directories, &name);
-            if let (false, Ok(Some((record, _)))) = (has_directory, file.read(file.path())) {
-                let kind = match record.is_installing {
-                    true => StoredVolumeKind::Directory { epoch: Some(record.history.epoch()) },
-                    false => StoredVolumeKind::Gone,
-                };
-                stored_volumes.push(self.describe(name, file.path().to_owned(), kind, record.history));
+        for StoredVolume { volume, kind, problem, details, .. } in &mut stored_volumes {
+            let details = details.get_or_insert_default();
+            self.volumes.cluster().clone_into(&mut details.cluster);
+            match kind {
+                StoredVolumeKind::Directory { .. } if problem.is_none() => {
+                    *problem = self.copy_problems.lock().get(volume).cloned();
+                }
+                StoredVolumeKind::Copy { age_seconds, .. } if details.origin.volume == *volume => {
+                    if let Some(time) = self.confirmed_copies.lock().get(volume) {
+                        (*age_seconds, details.has_exact_age) = (time.elapsed().as_secs(), true);
+                    }
+                }
+                _ => {}
             }
         }
         stored_volumes
-    }
-
-    fn describe(
-        &self,
-        volume: String,
-        path: PathBuf,
-        kind: StoredVolumeKind,
-        history: DataHistory,
-    ) -> StoredVolume {
-        let details =
-            DataDetails { history, cluster: self.volumes.cluster().to_owned(), ..DataDetails::default() };
-        StoredVolume { volume, path, kind, used_bytes: None, problem: None, details: Some(details) }
-    }
-
-    fn describe_directory(&self, volume: String, path: PathBuf) -> StoredVolume {
-        let (record, problem) = match RecordFile::new(&self.volumes.directories, &volume).read(&path) {
-            Ok(record) => (record, self.copy_problems.lock().get(&volume).cloned()),
-            Err(error) => (None, Some(format_error_chain(&error))),
-        };
-        let history = record.filter(|(_, is_same)| *is_same).map(|(record, _)| record.history);
-        let kind = StoredVolumeKind::Directory { epoch: history.as_ref().map(DataHistory::epoch) };
-        StoredVolume { problem, ..self.describe(volume, path, kind, history.unwrap_or_default()) }
-    }
-
-    fn describe_copy(&self, volume: String, path: PathBuf) -> StoredVolume {
-        let store = CopyStore::new(path.clone());
-        let (Ok(Some(info)), Ok(health)) = (store.read_info(), store.read_health()) else {
-            return self.describe(volume, path, StoredVolumeKind::IncompleteCopy, DataHistory::default());
-        };
-        let exact_age = self.confirmed_copies.lock().get(&volume).map(|time| time.elapsed().as_secs());
-        let recorded_age =
-            || read_confirmation_age(&store).unwrap_or(u64::MAX).min(seconds_since(info.changed_at));
-        let kind = StoredVolumeKind::Copy {
-            epoch: info.origin.epoch,
-            age_seconds: exact_age.unwrap_or_else(recorded_age),
-        };
-        let mut stored = self.describe(volume, path, kind, history_of_copy(&info.origin));
-        stored.details = stored.details.map(|details| DataDetails {
-            verified_seconds: health.verified_at.map(seconds_since),
-            damaged_files: health.damaged_files,
-            has_exact_age: exact_age.is_some(),
-            ..details
-        });
-        stored
     }
 }

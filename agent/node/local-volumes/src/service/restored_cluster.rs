@@ -71,7 +71,7 @@ impl VolumeCopyService {
         if self.run_on_files(volume, Self::update_record).await?.is_none() {
             return Ok(());
         }
-        let other_data = self.request_data_of_other_nodes(&volume.name).await?;
+        let other_data = self.request_data_of_other_nodes(volume).await?;
         let confirm = move |service: &Self, volume: &LocalVolume, path: &Path| {
             service
                 .volumes
@@ -82,18 +82,23 @@ impl VolumeCopyService {
         Ok(())
     }
 
-    async fn request_data_of_other_nodes(&self, name: &str) -> Result<Vec<NodeData>, LocalVolumeError> {
+    async fn request_data_of_other_nodes(
+        &self,
+        volume: &LocalVolume,
+    ) -> Result<Vec<NodeData>, LocalVolumeError> {
         let nodes = ResourceApi::<Node>::all(self.client.clone()).list(&ListParams::default()).await;
         let (own_name, mut data) = (self.volumes.node_name(), Vec::new());
         let names: Vec<String> = nodes.map_err(LocalVolumeError::Api)?.iter().map(Node::name_any).collect();
         for node in names.into_iter().filter(|node| node != own_name) {
-            match tokio::time::timeout(RESPONSE_TIMEOUT, self.request_data_of_node(&node, name)).await {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, self.request_data_of_node(&node, &volume.name)).await
+            {
                 Ok(Ok(entries)) => data.extend(entries),
                 result => {
                     let source = result.ok().and_then(Result::err).map(Box::new);
                     return Err(LocalVolumeError::UnknownDataOfNode {
                         node,
                         own_node: own_name.to_owned(),
+                        claim: volume.claim.clone(),
                         source,
                     });
                 }

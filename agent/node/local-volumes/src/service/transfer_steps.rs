@@ -71,7 +71,12 @@ impl VolumeCopyService {
                 let history = self.send_volume(&volume, new_node, CopyPurpose::Handover).await?;
                 Ok(StepReport { history: Some(history), ..StepReport::default() })
             }
-            TransferStep::Activate if is_new_node => self.run_on_files(&volume, Self::activate_volume).await,
+            TransferStep::Activate if is_new_node => {
+                if volume.former_volume().is_some() {
+                    self.wait_until_unused(&volume).await?;
+                }
+                self.run_on_files(&volume, Self::activate_volume).await
+            }
             TransferStep::Release if is_old_node && !is_new_node => {
                 let (service, own_volume) = (self.clone(), volume.clone());
                 self.run_with_channel(new_node, move |channel| service.release_volume(&own_volume, channel))

@@ -181,3 +181,32 @@ fn damaged_record_is_repaired_or_its_remedy_is_named() {
     assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success(), "{message}");
     first.with_keeper(0, |keeper| keeper.check_use(0)).unwrap();
 }
+
+#[test]
+fn new_volume_takes_a_former_copy_and_keeps_its_own_data() {
+    let (first, second) = (TestNode::new(), TestNode::new());
+    first.write("file", "former");
+    first.copy_to(&second, 0).unwrap();
+    let list = || second.volumes.directories.list_stored_volumes().into_iter();
+    let former_copy = list().find(|stored| stored.path.starts_with(second.state.path())).unwrap();
+    let part = TransferredVolume {
+        name: "pvc-2".to_owned(),
+        history: former_copy.details.map(|details| details.history),
+        former_volume: Some("pvc-1".to_owned()),
+        ..TransferredVolume::default()
+    };
+    let transfer = VolumeTransfer { volumes: vec![part], ..VolumeTransfer::default() };
+    let new_volume = LocalVolume { name: "pvc-2".to_owned(), transfer: Some(transfer), ..volume(5) };
+    let directory = second.directory.with_file_name("pvc-2");
+    let files = second.volumes.files(&new_volume, &directory);
+    for path in [&directory, files.copy_store().path()] {
+        fs::create_dir(path).and_then(|()| fs::write(path.join("file"), "own")).unwrap();
+    }
+    second.volumes.with_keeper(&new_volume, &directory, |keeper| keeper.prepare(&new_volume)).unwrap();
+    files.delete_own_copy().unwrap();
+    assert!(list().any(|stored| stored.volume == "pvc-2" && stored.original_volume() == "pvc-1"));
+    second.volumes.with_keeper(&new_volume, &directory, |keeper| keeper.activate(&new_volume)).unwrap();
+    let read = |path: &PathBuf| fs::read_to_string(path.join("file")).unwrap();
+    assert_eq!(read(&directory), "former");
+    assert_eq!(second.list_replaced().iter().map(read).collect::<Vec<_>>(), ["own", "own"]);
+}

@@ -58,7 +58,7 @@ impl CopyStore {
             .map_err(file_error("write", &self.path))
     }
 
-    fn pending_shard_path(&self, shard: u64) -> PathBuf {
+    pub(super) fn pending_shard_path(&self, shard: u64) -> PathBuf {
         self.path.join(format!("pending/inodes-{shard}"))
     }
 

@@ -3,8 +3,8 @@
 use std::cell::{Cell, RefCell};
 
 use crate::{
-    DataDetails, DataHistory, DirectoryRecord, DirectoryState, StoredVolume, StoredVolumeKind, VolumeRefusal,
-    VolumeStorage,
+    DataDetails, DataHistory, DataOrigin, DirectoryRecord, DirectoryState, StoredVolume, StoredVolumeKind,
+    VolumeRefusal, VolumeStorage,
 };
 
 /// A set of files, with one bit for each.
@@ -31,6 +31,12 @@ pub(super) struct SimulatedCopy {
     pub files: Files,
     pub made_at: u64,
     pub is_damage_known: bool,
+    /// True for the copy of a claim that is gone.
+    pub is_former: bool,
+}
+
+pub(super) fn former_name(volume: &str) -> String {
+    format!("{volume}-former")
 }
 
 /// What a node stores of one volume.
@@ -41,6 +47,8 @@ pub(super) struct VolumeDisk {
     pub has_had_directory: bool,
     pub directory: Option<Files>,
     pub copy: Option<SimulatedCopy>,
+    /// The copy of the volume that an earlier claim of the same name had.
+    pub former_copy: Option<SimulatedCopy>,
     /// With the text that names its missing files.
     pub prepared: Option<(Files, Option<String>)>,
     pub replaced: Vec<Files>,
@@ -61,7 +69,16 @@ impl VolumeDisk {
     }
 
     pub(super) fn list_all_files(&self) -> impl Iterator<Item = &Files> {
-        self.list_usable_files().chain(self.prepared.iter().map(|(files, _)| files)).chain(&self.replaced)
+        self.list_usable_files()
+            .chain(self.prepared.iter().map(|(files, _)| files))
+            .chain(&self.replaced)
+            .chain(self.former_copy.iter().map(|copy| &copy.files))
+    }
+
+    /// The new claim has another volume, for which this node has no data.
+    pub(super) fn lose_claim(&mut self) {
+        let former_copy = self.copy.take().map(|copy| SimulatedCopy { is_former: true, ..copy });
+        *self = Self { former_copy, replaced: self.list_all_files().cloned().collect(), ..Self::default() };
     }
 
     pub(super) fn report(&self, volume: &str, cluster: &str, now: u64) -> Vec<StoredVolume> {
@@ -90,11 +107,20 @@ impl VolumeDisk {
         if state == DirectoryState::Unrecorded {
             entries.push(entry(StoredVolumeKind::Directory { epoch: None }, None, 0));
         }
-        entries.extend(self.copy.as_ref().map(|copy| {
+        let former_volume = former_name(volume);
+        for (copy, name) in [(&self.copy, volume), (&self.former_copy, former_volume.as_str())] {
+            let Some(copy) = copy else { continue };
             let kind =
                 StoredVolumeKind::Copy { epoch: copy.history.epoch(), age_seconds: now - copy.made_at };
-            entry(kind, Some(&copy.history), copy.is_damage_known.into())
-        }));
+            let mut stored = StoredVolume {
+                volume: name.to_owned(),
+                ..entry(kind, Some(&copy.history), copy.is_damage_known.into())
+            };
+            if let Some(details) = stored.details.as_mut().filter(|_| copy.is_former) {
+                details.origin = DataOrigin { volume: former_volume.clone(), ..DataOrigin::default() };
+            }
+            entries.push(stored);
+        }
         entries
     }
 }
@@ -191,6 +217,15 @@ impl VolumeStorage for SimulatedStorage<'_> {
 
     fn put_copy_aside(&self) -> Result<(), NodeError> {
         self.write(|disk| disk.replaced.extend(disk.copy.take().map(|copy| copy.files)))
+    }
+
+    fn take_copy_of(&self, former_volume: &str) -> Result<(), NodeError> {
+        if self.disk.borrow().former_copy.is_none() || !former_volume.ends_with(&former_name("")) {
+            return Ok(());
+        }
+        self.discard_prepared_directory()?;
+        self.put_copy_aside()?;
+        self.write(|disk| disk.copy = disk.former_copy.take())
     }
 
     fn delete_directory(&self) -> Result<(), NodeError> {

@@ -1,5 +1,6 @@
 //! The simulated leader, whose cache lags, and the user's commands.
 
+use super::disk::former_name;
 use super::{ApiState, NODE_NAMES, SimulatedPod, Simulation, VOLUME_NAMES, node_index, volume_index};
 use crate::{
     AutomaticRecovery, DueVolume, LeaderAction, LocalVolume, NodeData, RecoveryError, TransferCluster,
@@ -33,9 +34,13 @@ impl TransferCluster for LeaderCache<'_> {
             .then(|| "the pod needs a device".to_owned())
     }
 
-    fn has_pods_elsewhere(&self, _: &[String], node: &str, counts_ending: bool) -> bool {
+    fn has_pods_elsewhere(&self, volumes: &[String], node: &str, counts_ending: bool) -> bool {
+        let takes_former_copy =
+            volumes.iter().any(|name| self.state.volumes[volume_index(name)].0.former_volume().is_some());
         self.simulation.pod.as_ref().is_some_and(|pod| {
-            pod.node.is_some_and(|own| own != node_index(node)) && (counts_ending || !pod.is_deleted)
+            let has_started = self.simulation.nodes[node_index(node)].linked_pod == Some(pod.uid);
+            pod.node.is_some_and(|own| own != node_index(node) || (takes_former_copy && has_started))
+                && (counts_ending || !pod.is_deleted)
         })
     }
 }
@@ -180,6 +185,21 @@ impl Simulation {
             _ => return,
         };
         self.recover_from(index, &volume, &survey, data);
+    }
+
+    /// Types `volume recover --copy-of`, which first moves the volume to the node of the copy.
+    pub(super) fn recover_former_copy(&mut self, index: usize) {
+        let (volume, survey) = (self.list_volumes().remove(index), self.survey_nodes());
+        let copy = survey.data.iter().find(|data| data.stored.is_of(&former_name(&volume.name)));
+        if let Some(copy) =
+            copy.filter(|_| volume.transfer.as_ref().is_none_or(|transfer| transfer.step.is_committed()))
+        {
+            if copy.node == volume.placement.node {
+                self.recover_from(index, &volume, &survey, copy);
+            } else {
+                self.move_volume(index, node_index(&copy.node));
+            }
+        }
     }
 
     fn recover_from(&mut self, index: usize, volume: &LocalVolume, survey: &VolumeSurvey, data: &NodeData) {

@@ -198,6 +198,7 @@ impl Simulation {
                     files,
                     made_at: now,
                     is_damage_known: false,
+                    is_former: false,
                 });
             })
         })?;
@@ -256,6 +257,11 @@ impl Simulation {
                 (report.history, report.damage) =
                     self.with_keeper(node, index, |keeper| keeper.prepare(&volume))?;
             }
+            (TransferStep::Activate, _)
+                if volume.former_volume().is_some() && self.nodes[node].linked_pod.is_some() =>
+            {
+                return Ok(None);
+            }
             (TransferStep::Activate, _) => {
                 let result = self.with_keeper(node, index, |keeper| keeper.activate(&volume));
                 self.check_activation(index, &volume, transfer);
@@ -304,6 +310,7 @@ impl Simulation {
             assert!(lost == 0, "invariant 1: a move has lost the writes {lost:#x}");
         } else {
             self.counts.recoveries += 1;
+            self.counts.former_copies += usize::from(volume.former_volume().is_some());
         }
         self.continue_with(index, &directory);
     }

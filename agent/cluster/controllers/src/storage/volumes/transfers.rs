@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
 use resources::rules::storage::{bound_volume_name, is_volume_reserved_for, pod_claim_names};
 use volume_rules::{
-    LeaderAction, LocalVolume, TransferCluster, VolumeTransfer, continue_transfer, is_ephemeral_claim,
+    LeaderAction, LocalVolume, TransferCluster, VolumeTransfer, continue_transfer, has_started_container,
+    is_ephemeral_claim,
 };
 
 use super::claim_reference;
@@ -59,7 +60,13 @@ impl<'a> CachedCluster<'a> {
 
     fn list_pods_elsewhere(&self, volumes: &[String], node: &str) -> Vec<&'a Pod> {
         let mut pods = self.list_pods(volumes);
-        pods.retain(|p| pod::assigned_node(p).is_some_and(|own| own != node));
+        let mut local_volumes = volumes.iter().filter_map(|name| self.find_volume(name));
+        let takes_former_copy = local_volumes.any(|volume| volume.former_volume().is_some());
+        // A replacement with a `nodeName` is on the node at once, but cannot start and is not deleted again.
+        pods.retain(|p| {
+            pod::assigned_node(p)
+                .is_some_and(|own| own != node || (takes_former_copy && has_started_container(p)))
+        });
         pods
     }
 

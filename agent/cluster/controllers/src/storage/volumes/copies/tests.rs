@@ -174,3 +174,25 @@ fn application_is_recovered_only_as_a_whole_and_where_it_can_run() {
         assert_eq!(recover_application(spec, None), ["a", "a"], "{reason}");
     }
 }
+
+#[test]
+fn former_copy_replaces_the_directory_after_the_started_pods_on_its_node_are_deleted() {
+    for (former_volume, container_id, remaining_pods) in
+        [(Some("pvc-0"), Some("bramble://1"), 0), (Some("pvc-0"), None, 1), (None, Some("bramble://1"), 1)]
+    {
+        let part = json!({"name": "pvc-1", "from": {"node": "a", "epoch": 0}, "epoch": 0, "formerVolume": former_volume});
+        let transfer =
+            json!({"id": "1", "step": "Recover", "node": "a", "kind": "Recovery", "volumes": [part]});
+        let mut sim =
+            cluster_with_volume(&["a"], &json!({}), Some(serde_json::from_value(transfer).unwrap()));
+        let container = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": 0,
+            "containerID": container_id});
+        let spec = json!({"nodeName": "a", "containers": [],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]});
+        sim.add::<Pod>(json!({"metadata": {"name": "db", "namespace": "d"}, "spec": spec,
+            "status": {"containerStatuses": [container]}}));
+        let volume = settle(&mut sim);
+        assert!(volume.placement.epoch > 0 && volume.transfer.is_none(), "{volume:?}");
+        assert_eq!(sim.all::<Pod>().len(), remaining_pods);
+    }
+}
