@@ -285,7 +285,7 @@ impl NodeAgent {
         if !other_names.is_empty() {
             progress.report(format!(
                 "Other nodes of the cluster: {}. They continue when they reach this node. Remove those that are \
-                 lost with kubectl delete node NAME",
+                 lost with kubectl delete node NAME. kube-config volume ls shows the volumes that wait for them",
                 other_names.join(", ")
             ));
         }
