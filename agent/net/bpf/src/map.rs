@@ -2,6 +2,8 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::thread::sleep;
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
@@ -15,6 +17,11 @@ const BPF_MAP_DELETE_ELEM: libc::c_int = 3;
 const BPF_MAP_TYPE_HASH: u32 = 1;
 const BPF_MAP_TYPE_LRU_HASH: u32 = 9;
 const BPF_F_NO_PREALLOC: u32 = 1;
+
+/// Since Linux 6.1, new entries come from a small cache that an interrupt fills again. Until then, an update fails with
+/// `ENOMEM` although memory is free. This is the longest time between two timer interrupts.
+const REFILL_DELAY: Duration = Duration::from_millis(10);
+const MAX_REFILL_WAITS: usize = 3;
 
 /// What happens when a map is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +75,14 @@ impl<const KEY_WORDS: usize, const VALUE_WORDS: usize> Map<KEY_WORDS, VALUE_WORD
 
     /// Adds an entry or replaces it as a whole. A program that runs meanwhile finds the old or the new one.
     pub fn insert(&self, key: &[u32; KEY_WORDS], value: &[u32; VALUE_WORDS]) -> io::Result<()> {
-        call_bpf(BPF_MAP_UPDATE_ELEM, &self.entry_attributes(key, value.as_ptr() as u64)).map(drop)
+        let update = || call_bpf(BPF_MAP_UPDATE_ELEM, &self.entry_attributes(key, value.as_ptr() as u64));
+        for _ in 0..MAX_REFILL_WAITS {
+            match update() {
+                Err(error) if error.raw_os_error() == Some(Errno::ENOMEM as i32) => sleep(REFILL_DELAY),
+                result => return result.map(drop),
+            }
+        }
+        update().map(drop)
     }
 
     /// Removes an entry. It is not an error if it does not exist.
