@@ -99,8 +99,7 @@ impl VolumeDirectories {
     }
 
     pub(crate) fn is_provisioned(&self, path: &Path) -> Result<bool, LocalVolumeError> {
-        let name_parts = path.file_name().and_then(|name| name.to_str()?.split_once('_'));
-        let custom_path = name_parts.map(|(name, _)| self.custom_path(name)).transpose()?.flatten();
+        let custom_path = parse_volume_name(path).map(|name| self.custom_path(name)).transpose()?.flatten();
         Ok(path.parent() == Some(&self.provisioned_dir) || custom_path.as_deref() == Some(path))
     }
 
@@ -233,6 +232,11 @@ impl VolumeDirectories {
         let membership = ignore_missing(read(MEMBERSHIP_FILE)).ok()?.unwrap_or_default();
         Some(RecordsStart { membership, revision: read(FIRST_REVISION_FILE).ok()?.parse().ok()? })
     }
+}
+
+/// Returns the provisioned volume after which a file is named: `VOLUME`, `VOLUME_NAMESPACE_CLAIM` or `VOLUME.SUFFIX`.
+pub(crate) fn parse_volume_name(path: &Path) -> Option<&str> {
+    path.file_name()?.to_str()?.split(['_', '.']).next().filter(|name| name.starts_with("pvc-"))
 }
 
 /// Whether a directory has the name `VOLUME_NAMESPACE_CLAIM`. No other directory belongs to one volume alone.

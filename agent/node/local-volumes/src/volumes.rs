@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sys::DiskUsageCache;
 use volume_rules::{LocalVolume, VolumeKeeper, VolumePriorUse, VolumeRefusal};
 
-use crate::directories::VolumeDirectories;
+use crate::directories::{VolumeDirectories, parse_volume_name};
 use crate::error::LocalVolumeError;
 use crate::guards::VolumeGuards;
 use crate::quota;
@@ -137,8 +137,7 @@ impl LocalVolumes {
     /// Prepares a directory that a pod has used before, while the API is unavailable.
     pub fn resume_mount(&self, path: &Path) -> Result<(), LocalVolumeError> {
         self.directories.check_directory(path)?;
-        let name = path.file_name().and_then(|name| name.to_str()?.split('_').next());
-        if let Some(name) = name.filter(|name| name.starts_with("pvc-")) {
+        if let Some(name) = parse_volume_name(path) {
             let volume = LocalVolume { name: name.to_owned(), ..LocalVolume::default() };
             self.with_keeper(&volume, path, |keeper| keeper.begin_use(0))?;
         }

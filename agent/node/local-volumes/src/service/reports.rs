@@ -12,6 +12,7 @@ use volume_copy::{CopyStore, SourceTree};
 use volume_rules::{CONFIRMATION_RECORD_INTERVAL, DataDetails, DataHistory, StoredVolume, StoredVolumeKind};
 
 use super::VolumeCopyService;
+use crate::directories::parse_volume_name;
 use crate::records::{RecordFile, list_recorded_volumes};
 use crate::storage::{COPIES_DIR, REPLACED_DIR, history_of_copy};
 use crate::usage::measure_directory;
@@ -77,11 +78,8 @@ fn find_last_change(directory: &Path) -> Option<u64> {
 
 /// Returns the entries of a directory that belong to volumes, with the name of the volume.
 fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    sys::list_directory(directory).into_iter().filter_map(|path| {
-        let volume =
-            path.file_name()?.to_str()?.split(['_', '.']).next().filter(|name| name.starts_with("pvc-"))?;
-        Some((volume.to_owned(), path.clone()))
-    })
+    let paths = sys::list_directory(directory).into_iter();
+    paths.filter_map(|path| Some((parse_volume_name(&path)?.to_owned(), path)))
 }
 
 fn read_confirmation_age(store: &CopyStore) -> Option<u64> {
