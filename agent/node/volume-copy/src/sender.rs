@@ -13,6 +13,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use self::content::ContentSender;
+#[cfg(test)]
+pub(crate) use self::pass::CLOCK_TICK;
 use self::pass::{PassKind, PassResult, TreeSender};
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{CopyChannel, CopyOrigin, SenderRequest};

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
@@ -98,8 +98,7 @@ impl Fixture {
     }
 
     fn copy(&self) -> CopyStatistics {
-        // Files that have only just changed are read again by the next copy.
-        std::thread::sleep(Duration::from_millis(50));
+        wait_for_ctime_tick();
         self.copy_at_most(usize::MAX).unwrap()
     }
 
@@ -144,6 +143,14 @@ impl Fixture {
             result
         });
         assert_eq!(results.unwrap(), copies);
+    }
+}
+
+/// Waits until all earlier changes have a settled version. The next copy would otherwise read those files again.
+fn wait_for_ctime_tick() {
+    let settled_at = SystemTime::now() + crate::sender::CLOCK_TICK;
+    while let Ok(remaining) = settled_at.duration_since(SystemTime::now()) {
+        std::thread::sleep(remaining);
     }
 }
 

@@ -183,7 +183,7 @@ fn damage_of_an_unfinished_commit_is_noticed_and_repaired() {
     let object = fixture.store.object_path(fixture.id("large").max(fixture.id("a/medium")));
     fs::rename(&object, fixture.path("object")).unwrap();
     std::os::unix::fs::symlink("missing/object", &object).unwrap();
-    std::thread::sleep(Duration::from_millis(50));
+    wait_for_ctime_tick();
     assert!(fixture.copy_at_most(usize::MAX).is_err() && fixture.store.has_journal());
     fs::rename(fixture.path("object"), &object).unwrap();
     let (new_tree, paths, reset_store) =
