@@ -1,11 +1,15 @@
-//! The locks of a volume, which last until the agent ends.
+//! The locks of a volume and the state of its move, which last at most until the agent ends.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
-use volume_rules::SnapshotCounter;
+use volume_copy::{PrebuiltDirectory, WatchedCopy};
+use volume_rules::{LocalVolume, SnapshotCounter, TransferStep};
 
-#[derive(Debug, Default)]
+use crate::scratch::ScratchDirectory;
+
+#[derive(Default)]
 pub(crate) struct VolumeGuards {
     /// Held while the volume is sent, received, verified or activated. It is locked before `keeper`.
     pub transfer: Mutex<()>,
@@ -13,4 +17,53 @@ pub(crate) struct VolumeGuards {
     pub keeper: Mutex<SnapshotCounter>,
     /// The revision of the PersistentVolume at which the last changes of a move were sent.
     pub stopped_at_revision: AtomicU64,
+    /// Held while a scratch directory is deleted. That changes the ctime of each file of a volume that has just arrived.
+    pub deletion: Arc<Mutex<()>>,
+    current_move: Mutex<Option<MoveState>>,
+}
+
+/// What the step `Copy` leaves for the step `Stop`. Without it, that step only takes longer.
+pub(crate) struct MoveState {
+    id: String,
+    /// On the old node.
+    pub watched: Option<(WatchedCopy, ScratchDirectory)>,
+    /// On the new node.
+    pub prebuilt: Option<(PrebuiltDirectory, ScratchDirectory)>,
+}
+
+impl MoveState {
+    fn belongs_to(&self, volume: &LocalVolume) -> bool {
+        volume.transfer.as_ref().is_some_and(|transfer| {
+            transfer.id == self.id && matches!(transfer.step, TransferStep::Copy | TransferStep::Stop)
+        })
+    }
+}
+
+impl VolumeGuards {
+    pub(crate) fn wait_for_deletion(&self) {
+        drop(self.deletion.lock());
+    }
+
+    pub(crate) fn begin_move(&self, id: &str) {
+        *self.current_move.lock() = Some(MoveState { id: id.to_owned(), watched: None, prebuilt: None });
+    }
+
+    /// Drops `run` if the volume's move has ended, so a thread that outlasts its move leaves nothing behind.
+    pub(crate) fn with_move<T>(
+        &self,
+        volume: &LocalVolume,
+        run: impl FnOnce(&mut MoveState) -> Option<T>,
+    ) -> Option<T> {
+        self.current_move.lock().as_mut().filter(|state| state.belongs_to(volume)).and_then(run)
+    }
+
+    pub(crate) fn forget_ended_move(&self, volume: &LocalVolume) {
+        self.current_move.lock().take_if(|state| !state.belongs_to(volume));
+    }
+}
+
+impl std::fmt::Debug for VolumeGuards {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("VolumeGuards").finish_non_exhaustive()
+    }
 }

@@ -12,6 +12,7 @@ mod guards;
 mod pause;
 mod quota;
 mod records;
+mod scratch;
 mod service;
 mod storage;
 mod usage;

@@ -157,6 +157,11 @@ pub(crate) fn assign_tree(path: &Path) -> io::Result<()> {
     assign_project(directory, project)
 }
 
+/// A file can be linked into a tree only after it has the tree's project.
+pub(crate) fn assign_file(tree: &Path, file: &File) -> io::Result<()> {
+    assign_project(file, project_of_directory(&File::open(tree)?)?)
+}
+
 /// Changes the limit of a directory that has one.
 pub(crate) fn update_limit(path: &Path, bytes: u64) -> Result<(), LocalVolumeError> {
     let has_limit = File::open(path).is_ok_and(|directory| assigned_project(&directory).is_some());

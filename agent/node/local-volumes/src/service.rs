@@ -30,6 +30,8 @@ use self::running_tasks::RunningTask;
 use crate::error::LocalVolumeError;
 use crate::pause::PodFreezer;
 use crate::quota;
+use crate::scratch::ScratchDirectory;
+use crate::storage::COPIES_DIR;
 use crate::volumes::LocalVolumes;
 
 /// One long copy then does not delay all others. Moves do not count.
@@ -113,7 +115,11 @@ impl VolumeCopyService {
             tracing::warn!(%error, "cannot thaw pods");
         }
         let service = self.clone();
-        sys::run_blocking(move || service.update_records_of_directories()).await;
+        sys::run_blocking(move || {
+            service.update_records_of_directories();
+            service.delete_old_scratch_directories();
+        })
+        .await;
         let (recorder, write_events) = EventRecorder::new(self.client.clone());
         tokio::join!(
             write_events,
@@ -122,6 +128,14 @@ impl VolumeCopyService {
             self.verify_copies_regularly()
         );
         drop(guard);
+    }
+
+    fn delete_old_scratch_directories(&self) {
+        for parent in self.volumes.directories.list_parent_directories() {
+            for (name, path) in reports::list_volume_entries(&parent.join(COPIES_DIR)) {
+                drop(ScratchDirectory::adopt(path, self.volumes.guards(&name).deletion.clone()));
+            }
+        }
     }
 
     async fn follow_volumes(self: &Arc<Self>, recorder: EventRecorder) {
@@ -137,6 +151,7 @@ impl VolumeCopyService {
                     let Some(volume) = LocalVolume::parse(&object) else { continue };
                     let name = volume.name.clone();
                     self.end_abandoned_step(&volume);
+                    self.volumes.guards(&name).forget_ended_move(&volume);
                     match tasks.remove(&name).or_else(|| unlisted_tasks.remove(&name)) {
                         Some(task) if task.0 == volume => drop(tasks.insert(name, task)),
                         _ if volume.placement.node == self.volumes.node_name() => {
@@ -256,8 +271,10 @@ impl VolumeCopyService {
                 let (volume, path) =
                     (LocalVolume { name: name.clone(), ..LocalVolume::default() }, parent.join(&name));
                 let files = volumes.files(&volume, &path);
-                if let Err(error) =
-                    files.discard_prepared_directory().and_then(|()| Ok(files.copy_store().delete()?))
+                if let Err(error) = files
+                    .discard_prepared_directory()
+                    .and_then(|()| files.discard_sent_versions())
+                    .and_then(|()| Ok(files.copy_store().delete()?))
                 {
                     tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
                 }

@@ -6,22 +6,27 @@
 //! PARENT/.copies/VOLUME.restored    the next directory, whose files are hard links to those of the copy
 //! PARENT/.copies/VOLUME.damaged     what is left of the files that the next directory lacks
 //! PARENT/.copies/VOLUME.prepared    says that these two are complete, and lists the missing files
+//! PARENT/.copies/VOLUME.sent        on the old node of a move, the version of each file that the new node has got
+//! PARENT/.copies/VOLUME.*.scratch-* the files of a move that is under way, or a copy that is being deleted
 //! PARENT/.replaced/VOLUME.TIME*     data that was put aside
 //! ```
 
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
-use sys::ignore_missing;
-use volume_copy::{CopyError, CopyOrigin, CopyStore, RestoreCheck, restore_copy};
+use sys::{format_error_chain, ignore_missing};
+use volume_copy::{CopyError, CopyOrigin, CopyStore, PrebuiltDirectory, RestoreCheck, restore_copy};
 use volume_rules::{DataHistory, DirectoryRecord, DirectoryState, LocalVolume, TransferStep, VolumeStorage};
 
 use crate::directories::{VolumeDirectories, replace_file};
 use crate::error::{LocalVolumeError, file_error};
+use crate::guards::VolumeGuards;
 use crate::quota;
 use crate::records::RecordFile;
+use crate::scratch::ScratchDirectory;
 
 pub(crate) const COPIES_DIR: &str = ".copies";
 pub(crate) const REPLACED_DIR: &str = ".replaced";
@@ -72,6 +77,7 @@ fn rename_durably(source: &Path, target: &Path) -> Result<(), LocalVolumeError> 
 
 pub(crate) struct VolumeFiles<'a> {
     pub directories: &'a VolumeDirectories,
+    pub guards: Arc<VolumeGuards>,
     pub volume: &'a LocalVolume,
     /// Where the volume is on this node, or would be.
     pub directory: &'a Path,
@@ -88,6 +94,41 @@ impl VolumeFiles<'_> {
 
     fn path_next_to_copy(&self, extension: &str) -> PathBuf {
         self.copy_store().path().with_extension(extension)
+    }
+
+    pub(crate) fn sent_versions_path(&self) -> PathBuf {
+        self.path_next_to_copy("sent")
+    }
+
+    pub(crate) fn discard_sent_versions(&self) -> Result<(), LocalVolumeError> {
+        let path = self.sent_versions_path();
+        ignore_missing(fs::remove_file(&path)).map(drop).map_err(file_error(&path))
+    }
+
+    pub(crate) fn new_scratch_directory(&self) -> ScratchDirectory {
+        ScratchDirectory::next_to(self.copy_store().path(), self.guards.deletion.clone())
+    }
+
+    fn has_size_limit(&self) -> bool {
+        self.volume.size_limit.is_some() && quota::has_project_quotas(self.copy_store().path())
+    }
+
+    /// Builds the directory of a move while the pods run. If that fails, the directory is built after they have stopped.
+    pub(crate) fn prebuild_directory(&self) {
+        let (scratch, has_limit) = (self.new_scratch_directory(), self.has_size_limit());
+        let assign_quota = |tree: &Path| if has_limit { quota::assign_tree(tree) } else { Ok(()) };
+        match PrebuiltDirectory::build(&self.copy_store(), &scratch.path, assign_quota) {
+            Ok(prebuilt) => {
+                drop(self.guards.with_move(self.volume, |state| state.prebuilt.replace((prebuilt, scratch))))
+            }
+            Err(error) => {
+                tracing::warn!(
+                    volume = self.volume.name,
+                    error = format_error_chain(&error),
+                    "cannot prebuild directory"
+                )
+            }
+        }
     }
 
     /// Returns the new path, or `None` if there is nothing at `path`.
@@ -111,11 +152,22 @@ impl VolumeFiles<'_> {
     fn build_directory(&self) -> Result<Vec<String>, LocalVolumeError> {
         self.discard_prepared_directory()?;
         let (store, restored) = (self.copy_store(), self.path_next_to_copy("restored"));
+        let has_limit = self.has_size_limit();
+        if let Some((prebuilt, _scratch)) = self.guards.with_move(self.volume, |state| state.prebuilt.take())
+        {
+            let assign_quota =
+                |tree: &Path, file: &File| if has_limit { quota::assign_file(tree, file) } else { Ok(()) };
+            let Err(error) = prebuilt.finish(&store, &restored, &assign_quota) else { return Ok(Vec::new()) };
+            tracing::warn!(
+                volume = self.volume.name,
+                error = format_error_chain(&error),
+                "cannot update prebuilt directory"
+            );
+        }
         // A move has read back the copy while the pods were still running.
         let is_move =
             self.volume.transfer.as_ref().is_some_and(|transfer| transfer.step == TransferStep::Stop);
         let check = if is_move { RestoreCheck::ChangedContent } else { RestoreCheck::AllContent };
-        let has_limit = self.volume.size_limit.is_some() && quota::has_project_quotas(store.path());
         let assign_quota = || if has_limit { quota::assign_tree(&restored) } else { Ok(()) };
         Ok(quote_paths(&restore_copy(
             &store,
@@ -196,7 +248,10 @@ impl VolumeStorage for VolumeFiles<'_> {
             if self.read_preparation()?.len() > 1 {
                 self.put_aside(&self.path_next_to_copy("prepared"), ".missing.txt")?;
             }
-            self.copy_store().delete()?;
+            let (store, scratch) = (self.copy_store(), self.new_scratch_directory());
+            if store.path().try_exists().map_err(file_error(store.path()))? {
+                rename_durably(store.path(), &scratch.path)?;
+            }
             rename_durably(&restored, self.directory)?;
         }
         self.directories.record_directory(self.directory)?;

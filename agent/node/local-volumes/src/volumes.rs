@@ -61,7 +61,7 @@ impl LocalVolumes {
     }
 
     pub(crate) fn files<'a>(&'a self, volume: &'a LocalVolume, directory: &'a Path) -> VolumeFiles<'a> {
-        VolumeFiles { directories: &self.directories, volume, directory }
+        VolumeFiles { directories: &self.directories, guards: self.guards(&volume.name), volume, directory }
     }
 
     pub(crate) fn with_keeper<T>(
@@ -70,8 +70,8 @@ impl LocalVolumes {
         directory: &Path,
         run: impl FnOnce(&mut VolumeKeeper<'_, VolumeFiles<'_>>) -> Result<T, LocalVolumeError>,
     ) -> Result<T, LocalVolumeError> {
-        let (guards, storage) = (self.guards(&volume.name), &self.files(volume, directory));
-        let snapshots = &mut *guards.keeper.lock();
+        let storage = &self.files(volume, directory);
+        let snapshots = &mut *storage.guards.keeper.lock();
         run(&mut VolumeKeeper { storage, node: &self.node_name, cluster: &self.cluster, snapshots })
     }
 
@@ -151,6 +151,11 @@ impl LocalVolumes {
         if !is_provisioned {
             return None;
         }
-        self.usage.get_and_refresh(path.to_owned(), |path| measure_directory(path).ok())?
+        let guards = parse_volume_name(path).map(|name| self.guards(name));
+        self.usage.get_and_refresh(path.to_owned(), move |path| {
+            // Until its copy is deleted, each file of a moved volume has two links, and would need memory to count once.
+            guards.inspect(|guards| guards.wait_for_deletion());
+            measure_directory(path).ok()
+        })?
     }
 }

@@ -14,6 +14,7 @@ use crate::checksum::{PART_BLOCKS, PartialChecksum, checksum_bytes};
 use crate::error::{CopyError, Result, file_error, ignore_media_error, is_media_error};
 use crate::protocol::{ComparedBatch, ComparedEntry, CopyChannel, CopyOrigin, FileTime, SenderRequest};
 use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
+use crate::versions::SentVersions;
 
 const MAX_DIFFERENCES: usize = 1000;
 /// With the longest paths, a batch has 1 MiB.
@@ -35,16 +36,28 @@ fn open_directory(tree: &SourceTree, path: &Path) -> io::Result<Option<TreeEntry
     Ok(entry.filter(|entry| file_type(&entry.status) == FileType::Directory))
 }
 
-/// Returns up to 1000 relative paths that differ on the other node, or that cannot be read in `directory`.
+/// Returns up to 1000 relative paths that differ on the other node, or that cannot be read in `directory`. If
+/// [`crate::send_last_changes`] has left a file at `versions_path`, a file that has another version differs too. Its mtime
+/// would otherwise look like a change by the pod.
 pub fn send_comparison(
     directory: &Path,
     origin: CopyOrigin,
     mut channel: CopyChannel,
+    versions_path: &Path,
 ) -> Result<Vec<PathBuf>> {
+    let sent_versions = SentVersions::read(versions_path)?;
     let tree = SourceTree::open(directory).map_err(file_error("open", directory))?;
     channel.call(SenderRequest::Compare(origin))?;
     let (batch, batch_blocks, unanswered_batches, differences) = Default::default();
-    let mut sender = ComparisonSender { tree, channel, batch, batch_blocks, unanswered_batches, differences };
+    let mut sender = ComparisonSender {
+        tree,
+        channel,
+        sent_versions,
+        batch,
+        batch_blocks,
+        unanswered_batches,
+        differences,
+    };
     let mut directories = vec![PathBuf::new()];
     while let Some(path) = directories.pop().filter(|_| sender.differences.len() < MAX_DIFFERENCES) {
         sender.send_directory(&path, &mut directories)?;
@@ -58,6 +71,7 @@ pub fn send_comparison(
 struct ComparisonSender {
     tree: SourceTree,
     channel: CopyChannel,
+    sent_versions: Option<SentVersions>,
     batch: Vec<ComparedEntry>,
     /// Limits the time between two messages, so that neither node runs into its read timeout.
     batch_blocks: u64,
@@ -66,16 +80,26 @@ struct ComparisonSender {
 }
 
 impl ComparisonSender {
+    fn check_version(&mut self, file: &TreeEntry, path: &Path) {
+        if self.sent_versions.as_ref().is_some_and(|versions| !versions.has_file(&file.status)) {
+            self.differences.insert(path.to_owned());
+        }
+    }
+
     fn send_directory(&mut self, path: &Path, directories: &mut Vec<PathBuf>) -> Result<()> {
         let full_path = self.tree.path.join(path);
         let read_error = file_error("read", &full_path);
         let directory =
             open_directory(&self.tree, path).and_then(|entry| Ok(entry.ok_or(io::ErrorKind::NotFound)?));
         let directory = directory.map_err(&read_error)?;
-        for (name, _) in directory.list_names().map_err(&read_error)? {
+        if path.as_os_str().is_empty() {
+            self.check_version(&directory, Path::new("."));
+        }
+        for (name, _) in directory.list_names().map_err(&read_error)?.iter() {
             let path = join_name(path, name.to_bytes());
             // A mount point is not part of a copy.
             let Some(file) = self.tree.open_path(&path).map_err(&read_error)? else { continue };
+            self.check_version(&file, &path);
             self.send_file(&file, &path, mtime_of(&directory.status))?;
             if self.differences.len() >= MAX_DIFFERENCES {
                 break;

@@ -9,11 +9,16 @@
 //!
 //! Everything in a copy has a `checksum`. Damage that a verification, a transfer or a restore finds is recorded, and
 //! the next transfer repairs it. After a move, a `comparison` checks the new directory against the old directory.
+//!
+//! While the writers of a move are stopped, the work depends only on the changes: the kernel reports them to the sender,
+//! and the receiver applies them to a `prebuilt` directory.
 
 mod block;
 mod checksum;
 mod comparison;
 mod error;
+mod inode_map;
+mod prebuilt;
 mod protocol;
 mod receiver;
 mod restore;
@@ -22,12 +27,16 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod versions;
 
 pub use comparison::{answer_comparison, send_comparison};
 pub use error::CopyError;
+pub use prebuilt::PrebuiltDirectory;
 pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
-pub use receiver::{measure_available_bytes, receive_copy};
+pub use receiver::{measure_available_bytes, receive_copy, receive_last_changes};
 pub use restore::{RestoreCheck, restore_copy};
-pub use sender::{CopyStatistics, VolumeWriters, send_copy};
+pub use sender::{
+    CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,
+};
 pub use store::{CopyHealth, CopyInfo, CopyStore, CopyVerifier};
 pub use tree::{SourceTree, TreeEntry};

@@ -33,8 +33,9 @@ pub struct CopyOrigin {
 /// The first message of a connection. [`CopyChannel::refuse`] can answer each request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerRequest {
-    /// Answered by [`crate::receive_copy`].
-    Copy { origin: CopyOrigin, verifies_first: bool },
+    /// Answered by [`crate::receive_copy`] or [`crate::receive_last_changes`]. The sender knows all changes since the
+    /// copy whose origin has the history `base`.
+    Copy { origin: CopyOrigin, verifies_first: bool, base: Option<Vec<u8>> },
     /// Answered by [`crate::answer_comparison`].
     Compare(CopyOrigin),
     /// Has the name of a volume. Answered by [`CopyChannel::send_description`].
@@ -98,6 +99,12 @@ pub(crate) struct Listing {
 impl Listing {
     pub(crate) fn entries(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.ids.iter().copied().zip(self.names.split(|byte| *byte == 0))
+    }
+
+    pub(crate) fn push(&mut self, id: u64, name: &[u8]) {
+        self.ids.push(id);
+        self.names.extend_from_slice(name);
+        self.names.push(0);
     }
 
     /// Returns `None` unless each ID has a name of its own that stays within the directory.
@@ -211,6 +218,9 @@ struct RequestMessage {
     /// Belongs to `Begin`. An older receiver ignores the field.
     #[prost(bool, tag = "15")]
     verifies_first: bool,
+    /// Belongs to `Begin`. An older receiver ignores the field.
+    #[prost(bytes = "vec", optional, tag = "14")]
+    base: Option<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -224,6 +234,9 @@ struct ReplyMessage {
     is_keep_alive: bool,
     #[prost(bytes = "vec", tag = "4")]
     description: Vec<u8>,
+    /// Answers `Begin` instead of the versions, if the previous copy is the sender's base.
+    #[prost(bool, tag = "5")]
+    has_base: bool,
 }
 
 pub(crate) trait ByteStream: Read + Write {}
@@ -244,9 +257,9 @@ impl CopyChannel {
     }
 
     pub fn read_peer_request(&mut self) -> Result<PeerRequest> {
-        let RequestMessage { request, verifies_first } = self.read_message()?;
+        let RequestMessage { request, verifies_first, base } = self.read_message()?;
         match request {
-            Some(SenderRequest::Begin(origin)) => Ok(PeerRequest::Copy { origin, verifies_first }),
+            Some(SenderRequest::Begin(origin)) => Ok(PeerRequest::Copy { origin, verifies_first, base }),
             Some(SenderRequest::Compare(origin)) => Ok(PeerRequest::Compare(origin)),
             Some(SenderRequest::Describe(volume)) => Ok(PeerRequest::Describe(volume)),
             Some(_) => Err(CopyError::Protocol("data before the name of the volume")),
@@ -281,6 +294,15 @@ impl CopyChannel {
         self.send_reply(&ReplyMessage { numbers, ..Default::default() })
     }
 
+    pub(crate) fn confirm_base(&mut self) -> Result<()> {
+        self.send_reply(&ReplyMessage { has_base: true, ..Default::default() })
+    }
+
+    /// Returns the first reply to `Begin`, or `None` after [`Self::confirm_base`].
+    pub(crate) fn read_first_versions(&mut self) -> Result<Option<Vec<u64>>> {
+        self.read_reply_message().map(|reply| (!reply.has_base).then_some(reply.numbers))
+    }
+
     /// Restarts the read timeout of the other node. Fails if the other node has closed the connection.
     pub(crate) fn send_keep_alive(&mut self) -> Result<()> {
         self.send_reply(&ReplyMessage { is_keep_alive: true, ..Default::default() })
@@ -291,12 +313,16 @@ impl CopyChannel {
         self.flush()
     }
 
-    pub(crate) fn queue_begin(&mut self, origin: CopyOrigin, verifies_first: bool) {
-        self.queue_message(&RequestMessage { request: Some(SenderRequest::Begin(origin)), verifies_first });
+    pub(crate) fn queue_begin(&mut self, origin: CopyOrigin, verifies_first: bool, base: Option<Vec<u8>>) {
+        self.queue_message(&RequestMessage {
+            request: Some(SenderRequest::Begin(origin)),
+            verifies_first,
+            base,
+        });
     }
 
     pub(crate) fn queue_request(&mut self, request: SenderRequest) {
-        self.queue_message(&RequestMessage { request: Some(request), verifies_first: false });
+        self.queue_message(&RequestMessage { request: Some(request), ..Default::default() });
     }
 
     pub(crate) fn read_request(&mut self) -> Result<SenderRequest> {

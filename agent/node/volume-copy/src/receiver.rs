@@ -1,16 +1,20 @@
 //! Receives the changes since the previous copy, and commits them together.
 
 mod content;
+mod new_inodes;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
 use prost::Message;
 use rustix::fs::FileType;
 
 use self::content::PendingContent;
+use self::new_inodes::NewInodes;
 use crate::checksum::checksum_bytes;
 use crate::error::{CopyError, Result, file_error};
+use crate::inode_map::InodeSet;
+use crate::prebuilt::PrebuiltDirectory;
 use crate::protocol::{CopyChannel, CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::store::{
     CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_LISTING_BYTES, ObjectPatch, ReadSource,
@@ -29,15 +33,18 @@ struct ListingSummary {
 struct PendingCopy<'a> {
     store: &'a CopyStore,
     previous_info: Option<CopyInfo>,
-    previous_ids: HashSet<u64>,
+    previous_ids: InodeSet,
+    /// True if only the changes since the sender's base are looked at. The commit then keeps the deleted inodes, which
+    /// only the whole tree would show. The next commit removes them.
+    has_base: bool,
+    prebuilt: Option<&'a mut PrebuiltDirectory>,
     /// The inodes of the previous copy that an older agent has written.
-    ids_without_checksum: Vec<u64>,
+    ids_without_checksum: InodeSet,
     damaged_ids: BTreeSet<u64>,
     damaged_shards: Vec<u64>,
     /// By the ID of each directory.
     listings: HashMap<u64, ListingSummary>,
-    /// Encoded, which takes a third of the memory.
-    new_inodes: BTreeMap<u64, Box<[u8]>>,
+    new_inodes: NewInodes<'a>,
     content: PendingContent<'a>,
 }
 
@@ -48,11 +55,33 @@ pub fn receive_copy(
     verifies_first: bool,
     channel: &mut CopyChannel,
 ) -> Result<()> {
-    let mut receive = |origin| {
+    receive_transfer(store, origin, verifies_first, None, None, channel)
+}
+
+/// Like [`receive_copy`], and records the changes for [`PrebuiltDirectory::finish`].
+pub fn receive_last_changes(
+    store: &CopyStore,
+    origin: CopyOrigin,
+    base: Option<&[u8]>,
+    prebuilt: &mut PrebuiltDirectory,
+    channel: &mut CopyChannel,
+) -> Result<()> {
+    receive_transfer(store, origin, false, base, Some(prebuilt), channel)
+}
+
+fn receive_transfer(
+    store: &CopyStore,
+    origin: CopyOrigin,
+    verifies_first: bool,
+    base: Option<&[u8]>,
+    prebuilt: Option<&mut PrebuiltDirectory>,
+    channel: &mut CopyChannel,
+) -> Result<()> {
+    let receive = |origin| {
         if verifies_first {
             verify_with_keep_alives(store, channel)?;
         }
-        let mut copy = PendingCopy::begin(store, channel)?;
+        let mut copy = PendingCopy::begin(store, base, prebuilt, channel)?;
         let result = copy.serve_requests(origin, channel);
         if result.as_ref().is_err_and(CopyError::is_lack_of_space) && !store.has_journal() {
             copy.discard()?;
@@ -83,24 +112,41 @@ pub fn measure_available_bytes(path: &Path) -> Result<u64> {
 }
 
 impl<'a> PendingCopy<'a> {
-    /// Tells the sender the versions in the previous copy.
-    fn begin(store: &'a CopyStore, channel: &mut CopyChannel) -> Result<Self> {
+    /// Tells the sender the versions in the previous copy, unless the sender knows them.
+    fn begin(
+        store: &'a CopyStore,
+        base: Option<&[u8]>,
+        prebuilt: Option<&'a mut PrebuiltDirectory>,
+        channel: &mut CopyChannel,
+    ) -> Result<Self> {
         create_private_directory(&store.path).map_err(file_error("create", &store.path))?;
         let previous_info = match store.recover(ReadSource::Cache) {
             Err(CopyError::Damaged(_)) => None,
             info => info?,
         };
+        let damaged_ids: BTreeSet<u64> = store.read_health_record()?.damaged_ids.into_iter().collect();
+        let base_ids = match (&prebuilt, &previous_info, base) {
+            (Some(prebuilt), Some(info), Some(base)) if damaged_ids.is_empty() => {
+                prebuilt.list_inodes_of_base(info, base)
+            }
+            _ => None,
+        };
         let mut copy = Self {
             store,
             previous_info,
-            previous_ids: HashSet::new(),
-            ids_without_checksum: Vec::new(),
-            damaged_ids: store.read_health_record()?.damaged_ids.into_iter().collect(),
+            has_base: base_ids.is_some(),
+            previous_ids: base_ids.unwrap_or_default(),
+            prebuilt,
+            ids_without_checksum: InodeSet::default(),
+            damaged_ids,
             damaged_shards: Vec::new(),
             listings: HashMap::new(),
-            new_inodes: BTreeMap::new(),
+            new_inodes: NewInodes::new(store),
             content: PendingContent::new(store),
         };
+        if copy.has_base {
+            return channel.confirm_base().map(|()| copy);
+        }
         for shard in BTreeSet::from_iter([store.list_shards()?, store.list_object_shards()?].concat()) {
             let versions = copy.load_shard(shard)?;
             if !versions.is_empty() {
@@ -115,10 +161,10 @@ impl<'a> PendingCopy<'a> {
     fn load_shard(&mut self, number: u64) -> Result<Vec<u64>> {
         let (shard, mut versions) = (self.store.read_shard(number, ReadSource::Cache)?, Vec::new());
         for inode in shard.inodes.values() {
-            self.previous_ids.insert(inode.id);
+            self.previous_ids.add(inode.id);
             self.record_type(inode);
             if inode.content_checksum.is_none() {
-                self.ids_without_checksum.push(inode.id);
+                self.ids_without_checksum.add(inode.id);
             }
             let is_trusted = self.previous_info.is_some()
                 && inode.content_checksum.is_some()
@@ -148,12 +194,12 @@ impl<'a> PendingCopy<'a> {
             }
             match request {
                 SenderRequest::WriteBlock(block) => {
-                    let is_patch = self.previous_ids.contains(&block.id);
+                    let is_patch = self.previous_ids.contains(block.id);
                     write_result = write_result.and_then(|()| self.content.write_block(&block, is_patch))
                 }
                 SenderRequest::WriteInode(inode) => {
                     self.record_type(&inode);
-                    self.new_inodes.insert(inode.id, inode.encode_to_vec().into());
+                    write_result = write_result.and_then(|()| self.new_inodes.insert(&inode));
                 }
                 SenderRequest::ReadHashes(query) => channel.reply(self.content.read_hashes(&query)?)?,
                 SenderRequest::CheckWrites(_) => {
@@ -184,17 +230,20 @@ impl<'a> PendingCopy<'a> {
         self.store.remove_other_objects(&self.previous_ids)
     }
 
-    /// Returns the inodes to keep, and the directories whose listing is damaged. Fails if an inode is missing.
-    fn list_tree(&self, root: u64) -> Result<(HashSet<u64>, Vec<u64>)> {
-        let (mut ids, mut pending_ids, mut damaged_listings) = (HashSet::new(), vec![root], Vec::new());
+    /// Returns the inodes to keep, and the directories whose listing is damaged. Fails if an inode is missing. With a
+    /// base, this reads only the new listings, and returns `None` because all inodes are kept.
+    fn list_tree(&self, root: u64) -> Result<(Option<InodeSet>, Vec<u64>)> {
+        let (mut ids, mut damaged_listings) = (InodeSet::default(), Vec::new());
+        let mut pending_ids =
+            if self.has_base { self.listings.keys().copied().collect() } else { vec![root] };
         while let Some(id) = pending_ids.pop() {
-            let is_new = self.new_inodes.contains_key(&id);
-            let is_complete = is_new || (self.previous_ids.contains(&id) && !self.content.is_patched(id));
+            let is_new = self.new_inodes.contains(id);
+            let is_complete = is_new || (self.previous_ids.contains(id) && !self.content.is_patched(id));
             let summary = self.listings.get(&id).copied();
             if !is_complete || summary.map_or(id == root, |summary| summary.size > MAX_LISTING_BYTES) {
                 return Err(CopyError::Protocol("an incomplete tree"));
             }
-            if let (true, Some(ListingSummary { size, checksum })) = (ids.insert(id), summary) {
+            if let (true, Some(ListingSummary { size, checksum })) = (ids.add(id), summary) {
                 let checksum = if is_new { Some(self.content.checksum(id, size)?) } else { checksum };
                 let bytes = self.content.read_bytes(id, size)?;
                 match Listing::decode(&*bytes) {
@@ -205,11 +254,14 @@ impl<'a> PendingCopy<'a> {
                 }
             }
         }
+        if self.has_base {
+            return Ok((None, damaged_listings));
+        }
         // Any inode may be below a damaged listing. The transfer that repairs the listing removes the unused inodes.
         if !damaged_listings.is_empty() {
-            ids.extend(self.previous_ids.iter().chain(self.new_inodes.keys()));
+            ids.extend(self.previous_ids.ids().chain(self.new_inodes.positions.ids()));
         }
-        Ok((ids, damaged_listings))
+        Ok((Some(ids), damaged_listings))
     }
 
     fn needs_commit(&self, origin: &CopyOrigin, root: u64) -> bool {
@@ -221,7 +273,8 @@ impl<'a> PendingCopy<'a> {
         };
         origin.is_final
             || !self.previous_info.as_ref().is_some_and(is_current)
-            || !(self.new_inodes.is_empty() && self.damaged_ids.is_empty() && self.damaged_shards.is_empty())
+            || !self.new_inodes.positions.is_empty()
+            || !(self.damaged_ids.is_empty() && self.damaged_shards.is_empty())
     }
 
     fn commit(&mut self, origin: CopyOrigin, root: u64) -> Result<()> {
@@ -233,40 +286,48 @@ impl<'a> PendingCopy<'a> {
             self.check_free_space()?;
         }
         let (kept_ids, mut damaged_ids) = self.list_tree(root)?;
-        let is_unchanged = |id: &u64| kept_ids.contains(id) && !self.new_inodes.contains_key(id);
-        damaged_ids.extend(self.damaged_ids.iter().copied().filter(is_unchanged));
-        let has_checksums = !self.ids_without_checksum.iter().any(is_unchanged);
+        let is_kept = |id| kept_ids.as_ref().is_none_or(|ids| ids.contains(id));
+        self.new_inodes.positions.retain(is_kept);
+        let is_unchanged = |id| is_kept(id) && !self.new_inodes.contains(id);
+        damaged_ids.extend(self.damaged_ids.iter().copied().filter(|id| is_unchanged(*id)));
+        let has_checksums = !self.ids_without_checksum.ids().any(is_unchanged);
         let now = now_seconds();
-        let journal = self.prepare_journal(CopyInfo::new(origin, root, now, has_checksums), &kept_ids)?;
+        let journal =
+            self.prepare_journal(CopyInfo::new(origin, root, now, has_checksums), kept_ids.as_ref())?;
+        // The journal has replaced these tables, and needs their memory.
+        self.content = PendingContent::new(self.store);
+        if let Some(prebuilt) = &mut self.prebuilt {
+            prebuilt.record_commit(self.store, self.new_inodes.positions.ids(), &journal.info);
+        }
         damaged_ids.extend(self.store.commit(&journal)?);
         self.store.update_health(|health| {
             health.damaged_ids = damaged_ids;
             // After the clock was set back, the ctime of a changed object would look as if the object was verified.
             health.verification_started_at.take_if(|started_at| *started_at > now);
         })?;
-        self.store.remove_other_objects(&kept_ids)
+        kept_ids.map_or(Ok(()), |ids| self.store.remove_other_objects(&ids))
     }
 
-    fn prepare_journal(&mut self, info: CopyInfo, kept_ids: &HashSet<u64>) -> Result<CommitJournal> {
-        self.new_inodes.retain(|id, _| kept_ids.contains(id));
-        let changed_ids = self.previous_ids.difference(kept_ids).chain(self.new_inodes.keys());
-        let shards: BTreeSet<u64> =
-            changed_ids.map(|id| shard_of(*id)).chain(self.damaged_shards.iter().copied()).collect();
-        let mut journal = CommitJournal { info, ..Default::default() };
+    fn prepare_journal(&self, info: CopyInfo, kept_ids: Option<&InodeSet>) -> Result<CommitJournal> {
+        let mut shards = BTreeSet::from_iter(self.damaged_shards.iter().copied());
+        shards.extend(self.new_inodes.positions.ids().map(shard_of));
+        if let Some(kept_ids) = kept_ids {
+            shards.extend(self.previous_ids.ids().filter(|id| !kept_ids.contains(*id)).map(shard_of));
+        }
+        let mut journal = CommitJournal::new(info);
+        let mut positions = self.new_inodes.positions.iter().peekable();
         for shard in shards {
             let mut inodes = self.store.read_shard(shard, ReadSource::Cache)?.inodes;
-            inodes.retain(|id, _| kept_ids.contains(id));
-            while let Some(entry) =
-                self.new_inodes.first_entry().filter(|entry| shard_of(*entry.key()) == shard)
-            {
-                let mut inode = Inode::decode(&*entry.remove()).map_err(|_| self.store.damaged())?;
+            inodes.retain(|id, _| kept_ids.is_none_or(|ids| ids.contains(*id)));
+            while let Some((_, position)) = positions.next_if(|(id, _)| shard_of(*id) == shard) {
+                let mut inode = self.new_inodes.read(position)?;
                 let (id, size) = (inode.id, inode.size);
                 inode.content_checksum = Some(self.content.checksum(id, size)?);
-                if self.previous_ids.contains(&id) {
-                    journal.patches.push(ObjectPatch {
+                if self.previous_ids.contains(id) {
+                    journal.add_patch(&ObjectPatch {
                         id,
                         size,
-                        blocks: self.content.take_patched_blocks(id, size),
+                        blocks: self.content.list_patched_blocks(id, size),
                     });
                 } else {
                     self.content.finish_new_object(id, size)?;

@@ -9,11 +9,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
 
 use crate::error::{Result, file_error};
+use crate::inode_map::InodeSet;
 use crate::protocol::{Inode, Listing};
-use crate::store::{CopyStore, ReadSource, create_private_directory, open_for_writing};
-use crate::tree::join_name;
+use crate::store::{CopyStore, InodeReader, ReadSource, create_private_directory, open_for_writing};
+use crate::tree::{MAX_XATTR_BYTES, join_name};
 
 const LOST_AND_FOUND: &str = "lost+found";
 /// Leaves room for the inode number within the 255 bytes of a name.
@@ -41,12 +43,20 @@ pub fn restore_copy(
     check: RestoreCheck,
     before_special_files: impl FnOnce() -> io::Result<()>,
 ) -> Result<Vec<PathBuf>> {
+    restore_tree(store, target, damaged_target, check, before_special_files).map(|tree| tree.damaged_paths)
+}
+
+/// Like [`restore_copy`], and also returns what was created.
+pub(crate) fn restore_tree(
+    store: &CopyStore,
+    target: &Path,
+    damaged_target: &Path,
+    check: RestoreCheck,
+    before_special_files: impl FnOnce() -> io::Result<()>,
+) -> Result<RestoredTree> {
     let source = if check == RestoreCheck::AllContent { ReadSource::Disk } else { ReadSource::Cache };
     let root = store.recover(source)?.ok_or_else(|| store.damaged())?.root;
-    let (health, mut inodes) = (store.read_health_record()?, HashMap::new());
-    for shard in store.list_shards()? {
-        inodes.extend(store.read_shard(shard, source)?.inodes);
-    }
+    let health = store.read_health_record()?;
     sys::remove_tree(damaged_target).map_err(file_error("delete", damaged_target))?;
     sys::remove_tree(target)
         .and_then(|()| create_private_directory(target))
@@ -56,7 +66,7 @@ pub fn restore_copy(
         target,
         damaged_target,
         source,
-        inodes: &inodes,
+        inodes: InodeReader::new(store, source),
         verified_before: health.verification_started_at.filter(|_| check == RestoreCheck::ChangedContent),
         recorded_damage: health.damaged_ids,
         tree: RestoredTree::default(),
@@ -65,41 +75,50 @@ pub fn restore_copy(
     if restorer.tree.has_lost_listing {
         restorer.restore_orphans()?;
     }
-    let RestoredTree { directories, special_files, damaged_ids, mut damaged_paths, .. } = restorer.tree;
-    store.record_damage(damaged_ids.into_iter().collect())?;
+    let TreeRestorer { mut tree, mut inodes, .. } = restorer;
+    store.record_damage(tree.damaged_ids.drain().collect())?;
     before_special_files().map_err(file_error("prepare", target))?;
-    for SpecialFile { path, inode, link_target } in special_files {
-        let result = match inode.file_type() {
-            FileType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&link_target), &path),
-            file_type => {
-                rustix::fs::mknodat(CWD, &path, file_type, Mode::empty(), inode.device).map_err(Into::into)
-            }
-        };
-        result.and_then(|()| set_metadata(&path, inode)).map_err(file_error("create", &path))?;
+    for (entry, link_target) in &tree.special_files {
+        create_special_file(&target.join(&entry.path), &inodes.read(entry.id)?, link_target)?;
     }
     // New files would change the times of a directory, and inherit its default ACL.
-    for (path, inode) in directories.iter().rev() {
-        set_metadata(path, inode).map_err(file_error("set the attributes of", path))?;
+    for entry in tree.directories.iter().rev() {
+        let path = target.join(&entry.path);
+        set_metadata(&path, &inodes.read(entry.id)?).map_err(file_error("set the attributes of", &path))?;
     }
     store.sync_file_system()?;
-    damaged_paths.sort();
-    Ok(damaged_paths)
+    tree.damaged_paths.sort();
+    Ok(tree)
 }
 
-struct SpecialFile<'a> {
-    path: PathBuf,
-    inode: &'a Inode,
-    link_target: Vec<u8>,
+pub(crate) fn create_special_file(path: &Path, inode: &Inode, link_target: &[u8]) -> Result<()> {
+    let result = match inode.file_type() {
+        FileType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(link_target), path),
+        file_type => {
+            rustix::fs::mknodat(CWD, path, file_type, Mode::empty(), inode.device).map_err(Into::into)
+        }
+    };
+    result.and_then(|()| set_metadata(path, inode)).map_err(file_error("create", path))
+}
+
+#[derive(Clone)]
+pub(crate) struct RestoredEntry {
+    pub id: u64,
+    /// The directory that lists the entry. The root and orphans have their own ID.
+    pub parent: u64,
+    /// Relative to the target, and empty for the root.
+    pub path: PathBuf,
 }
 
 #[derive(Default)]
-struct RestoredTree<'a> {
-    visited_ids: HashSet<u64>,
+pub(crate) struct RestoredTree {
+    pub visited_ids: InodeSet,
     /// Each directory comes before the directories in it.
-    directories: Vec<(PathBuf, &'a Inode)>,
-    special_files: Vec<SpecialFile<'a>>,
+    pub directories: Vec<RestoredEntry>,
+    /// With the targets of symbolic links.
+    pub special_files: Vec<(RestoredEntry, Vec<u8>)>,
     damaged_ids: HashSet<u64>,
-    damaged_paths: Vec<PathBuf>,
+    pub damaged_paths: Vec<PathBuf>,
     has_lost_listing: bool,
     /// The names that damaged listings give to their inodes.
     name_hints: HashMap<u64, Vec<u8>>,
@@ -111,31 +130,38 @@ struct TreeRestorer<'a> {
     target: &'a Path,
     damaged_target: &'a Path,
     source: ReadSource,
-    inodes: &'a HashMap<u64, Inode>,
+    inodes: InodeReader<'a>,
     /// An object with an older ctime is not read again.
     verified_before: Option<u64>,
     /// In ascending order.
     recorded_damage: Vec<u64>,
-    tree: RestoredTree<'a>,
+    tree: RestoredTree,
 }
 
-impl<'a> TreeRestorer<'a> {
+impl TreeRestorer<'_> {
     /// `path` is relative to the target, and empty for the root.
     fn restore_subtree(&mut self, id: u64, path: PathBuf) -> Result<()> {
-        let mut directories = Vec::from_iter(self.restore_entry(id, &path)?.map(|children| (path, children)));
-        while let Some((directory, children)) = directories.pop() {
-            for (id, name) in children.entries() {
-                let path = join_name(&directory, name);
-                directories.extend(self.restore_entry(id, &path)?.map(|children| (path, children)));
+        let mut pending_entries = vec![RestoredEntry { id, parent: id, path }];
+        while let Some(directory) = pending_entries.pop() {
+            let inode = self.inodes.find(directory.id)?;
+            for (id, name) in self.restore_entry(&directory, inode.as_ref())?.unwrap_or_default().entries() {
+                let entry =
+                    RestoredEntry { id, parent: directory.id, path: join_name(&directory.path, name) };
+                // An entry that may have a listing waits, so that only one listing is in memory.
+                match self.inodes.find(id)?.filter(|inode| inode.file_type() != FileType::Directory) {
+                    Some(inode) => drop(self.restore_entry(&entry, Some(&inode))?),
+                    None => pending_entries.push(entry),
+                }
             }
         }
         Ok(())
     }
 
-    /// Returns the entries to restore below `path`.
-    fn restore_entry(&mut self, id: u64, path: &Path) -> Result<Option<Listing>> {
-        let (is_first_name, full_path) = (self.tree.visited_ids.insert(id), self.target.join(path));
-        let Some(inode) = self.inodes.get(&id) else {
+    /// Returns the entries to restore below the entry.
+    fn restore_entry(&mut self, entry: &RestoredEntry, inode: Option<&Inode>) -> Result<Option<Listing>> {
+        let (id, path) = (entry.id, &entry.path);
+        let (is_first_name, full_path) = (self.tree.visited_ids.add(id), self.target.join(path));
+        let Some(inode) = inode else {
             self.report_damage(id, path);
             let children = if is_first_name { self.salvage_listing(id)? } else { None };
             if children.is_none() {
@@ -144,7 +170,7 @@ impl<'a> TreeRestorer<'a> {
             return Ok(children);
         };
         let is_intact = match inode.file_type() {
-            FileType::Directory if is_first_name => return self.restore_directory(inode, path),
+            FileType::Directory if is_first_name => return self.restore_directory(inode, entry),
             // A second name of a directory could form a cycle.
             FileType::Directory => false,
             FileType::RegularFile => self.restore_file(inode, &full_path, is_first_name)?,
@@ -152,7 +178,7 @@ impl<'a> TreeRestorer<'a> {
                 match self.store.read_small_object(inode, self.source)?.filter(|_| self.may_be_intact(inode))
                 {
                     Some(link_target) => {
-                        self.tree.special_files.push(SpecialFile { path: full_path, inode, link_target });
+                        self.tree.special_files.push((entry.clone(), link_target));
                         true
                     }
                     None => false,
@@ -175,12 +201,12 @@ impl<'a> TreeRestorer<'a> {
         inode.content_checksum.is_some() || !self.has_recorded_damage(inode)
     }
 
-    fn restore_directory(&mut self, inode: &'a Inode, path: &Path) -> Result<Option<Listing>> {
-        let full_path = self.target.join(path);
+    fn restore_directory(&mut self, inode: &Inode, entry: &RestoredEntry) -> Result<Option<Listing>> {
+        let (path, full_path) = (&entry.path, self.target.join(&entry.path));
         if !path.as_os_str().is_empty() {
             fs::create_dir(&full_path).map_err(file_error("create", &full_path))?;
         }
-        self.tree.directories.push((full_path, inode));
+        self.tree.directories.push(entry.clone());
         let listing = self.store.read_listing(inode, self.source)?.filter(|_| self.may_be_intact(inode));
         if listing.is_some() {
             return Ok(listing);
@@ -228,11 +254,10 @@ impl<'a> TreeRestorer<'a> {
         let Some(listing) = self.store.read_unverified_listing(id)? else { return Ok(None) };
         let mut lost_entries = Listing::default();
         for (id, name) in listing.entries() {
-            if self.inodes.contains_key(&id) {
+            if self.inodes.find(id)?.is_some() {
                 self.tree.name_hints.insert(id, name[..name.len().min(MAX_NAME_HINT_BYTES)].to_vec());
             } else {
-                lost_entries.ids.push(id);
-                lost_entries.names.extend(name.iter().chain(&[0]));
+                lost_entries.push(id, name);
             }
         }
         Ok(Some(lost_entries))
@@ -255,16 +280,19 @@ impl<'a> TreeRestorer<'a> {
     /// Restores the inodes that no intact listing leads to, as `lost+found/#ID` or `lost+found/#ID-NAME`.
     fn restore_orphans(&mut self) -> Result<()> {
         let directory = self.choose_lost_and_found();
-        let mut orphans: Vec<&Inode> =
-            self.inodes.values().filter(|inode| !self.tree.visited_ids.contains(&inode.id)).collect();
-        let mut listed_ids = HashSet::new();
-        for inode in orphans.iter().filter(|inode| inode.file_type() == FileType::Directory) {
-            listed_ids.extend(self.store.read_listing(inode, self.source)?.unwrap_or_default().ids);
+        let (mut orphans, mut listed_ids) = (InodeSet::default(), InodeSet::default());
+        for shard in self.store.list_shards()? {
+            let inodes = self.store.read_shard(shard, self.source)?.inodes.into_values();
+            for inode in inodes.filter(|inode| !self.tree.visited_ids.contains(inode.id)) {
+                orphans.add(inode.id);
+                if inode.file_type() == FileType::Directory {
+                    listed_ids.extend(self.store.read_listing(&inode, self.source)?.unwrap_or_default().ids);
+                }
+            }
         }
         // An orphan in an orphaned directory is restored with that directory, and keeps its name.
-        orphans.sort_unstable_by_key(|inode| (listed_ids.contains(&inode.id), inode.id));
-        for id in orphans.into_iter().map(|inode| inode.id) {
-            if !self.tree.visited_ids.contains(&id) {
+        for id in orphans.ids().filter(|id| !listed_ids.contains(*id)).chain(orphans.ids()) {
+            if !self.tree.visited_ids.contains(id) {
                 let full_path = self.target.join(&directory);
                 create_private_directory(&full_path).map_err(file_error("create", &full_path))?;
                 let hint = self.tree.name_hints.remove(&id).map(|name| [b"-", &*name].concat());
@@ -275,7 +303,7 @@ impl<'a> TreeRestorer<'a> {
         // These objects have lost their inode and their name, or are left from an interrupted transfer.
         for shard in self.store.list_object_shards()? {
             for id in
-                self.store.list_objects(shard)?.into_iter().filter(|id| !self.tree.visited_ids.contains(id))
+                self.store.list_objects(shard)?.into_iter().filter(|id| !self.tree.visited_ids.contains(*id))
             {
                 self.link_remains(id, &directory.join(format!("#{id}")))?;
             }
@@ -286,10 +314,9 @@ impl<'a> TreeRestorer<'a> {
     /// Returns a name that the root of the volume does not use.
     fn choose_lost_and_found(&self) -> PathBuf {
         let is_used = |name: &PathBuf| {
-            let full_path = self.target.join(name);
-            full_path.exists()
+            self.target.join(name).exists()
                 || self.tree.damaged_paths.contains(name)
-                || self.tree.special_files.iter().any(|file| file.path == full_path)
+                || self.tree.special_files.iter().any(|(entry, _)| entry.path == *name)
         };
         let numbered_names = (1u64..).map(|number| format!("{LOST_AND_FOUND}.{number}"));
         let mut names = std::iter::once(LOST_AND_FOUND.to_owned()).chain(numbered_names).map(PathBuf::from);
@@ -297,9 +324,29 @@ impl<'a> TreeRestorer<'a> {
     }
 }
 
-fn set_metadata(path: &Path, inode: &Inode) -> io::Result<()> {
+/// An object keeps the attributes from an earlier restore, and a new file inherits the default ACL of its directory.
+fn remove_xattrs(path: &Path) -> io::Result<()> {
+    if matches!(rustix::fs::llistxattr(path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(());
+    }
+    let mut names = vec![0u8; MAX_XATTR_BYTES];
+    let length = rustix::fs::llistxattr(path, &mut names[..])?;
+    // The labels of security modules belong to this node.
+    let is_removed = |name: &&[u8]| !name.is_empty() && !name.starts_with(b"security.");
+    for name in names[..length].split(|byte| *byte == 0).filter(is_removed) {
+        match rustix::fs::lremovexattr(path, name) {
+            // XFS lists an ACL under two names.
+            Err(Errno::NODATA) => {}
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn set_metadata(path: &Path, inode: &Inode) -> io::Result<()> {
     // This clears the setuid bit and the capabilities, so it comes first.
     std::os::unix::fs::lchown(path, Some(inode.uid), Some(inode.gid))?;
+    remove_xattrs(path)?;
     for xattr in &inode.xattrs {
         rustix::fs::lsetxattr(path, &*xattr.name, &xattr.value, XattrFlags::empty())?;
     }

@@ -5,20 +5,23 @@
 //! while the writers are paused captures them. In a large tree, that pass visits only the files that have changed
 //! before, and a later pass confirms that the others were the same before and after the pause.
 
+mod change_log;
 mod content;
+mod handover;
+mod known_inodes;
 mod pass;
 mod write_tracker;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use self::content::ContentSender;
+pub use self::handover::{WatchedCopy, send_last_changes, send_watched_copy};
+use self::known_inodes::KnownInodes;
 #[cfg(test)]
 pub(crate) use self::pass::CLOCK_TICK;
 use self::pass::{PassKind, PassResult, TreeSender};
-use crate::error::{CopyError, Result, file_error};
+use crate::error::{CopyError, Result};
 use crate::protocol::{CopyChannel, CopyOrigin, SenderRequest};
-use crate::tree::SourceTree;
 
 /// The sum of all pauses for one copy. The rest of a second is for resuming the writers.
 const PAUSE_BUDGET: Duration = Duration::from_millis(900);
@@ -44,6 +47,8 @@ pub struct CopyStatistics {
     /// In both directions.
     pub transferred_bytes: u64,
     pub pause: Duration,
+    /// How often the status of a file was read.
+    pub visited_files: u64,
 }
 
 /// Returns when the receiver has the new copy on its disk. With `verifies_first`, the receiver first verifies its
@@ -55,10 +60,13 @@ pub fn send_copy(
     mut channel: CopyChannel,
     writers: &dyn VolumeWriters,
 ) -> Result<CopyStatistics> {
-    let tree = SourceTree::open(directory).map_err(file_error("open", directory))?;
-    let root = tree.root_status().map_err(file_error("read", directory))?;
-    channel.queue_begin(origin, verifies_first);
-    let mut sender = TreeSender::begin(tree, root.stx_ino, ContentSender::new(channel, &root))?;
+    channel.queue_begin(origin, verifies_first, None);
+    let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
+    sender.read_versions()?;
+    send_whole_tree(&mut sender, writers)
+}
+
+fn send_whole_tree(sender: &mut TreeSender, writers: &dyn VolumeWriters) -> Result<CopyStatistics> {
     let mut pause = Duration::ZERO;
     let mut is_consistent = sender.run_pass(PassKind::All)?.is_unchanged();
     for attempt in 0..MAX_ATTEMPTS {
@@ -67,21 +75,25 @@ pub fn send_copy(
         if is_consistent || limit < MIN_PAUSE_LIMIT {
             break;
         }
-        catch_up(&mut sender)?;
+        catch_up(sender)?;
         let started_at = Instant::now();
-        let captured = capture_while_paused(&mut sender, writers, started_at + limit)?;
+        let captured = capture_while_paused(sender, writers, started_at + limit)?;
         pause += started_at.elapsed();
         sender.content.channel.flush()?;
         if let Some(captured) = captured {
-            is_consistent = confirm_other_files(&mut sender, &captured)?;
+            is_consistent = confirm_other_files(sender, &captured)?;
         }
     }
     if !is_consistent {
         return Err(CopyError::TooManyChanges);
     }
-    let channel = &mut sender.content.channel;
-    channel.call(SenderRequest::Commit(root.stx_ino))?;
-    Ok(CopyStatistics { transferred_bytes: channel.transferred_bytes, pause })
+    Ok(CopyStatistics { pause, ..commit_copy(sender)? })
+}
+
+fn commit_copy(sender: &mut TreeSender) -> Result<CopyStatistics> {
+    let (channel, visited_files) = (&mut sender.content.channel, sender.visited_files);
+    channel.call(SenderRequest::Commit(sender.root))?;
+    Ok(CopyStatistics { transferred_bytes: channel.transferred_bytes, pause: Duration::ZERO, visited_files })
 }
 
 fn catch_up(sender: &mut TreeSender) -> Result<()> {
@@ -102,7 +114,8 @@ fn capture_while_paused(
     writers: &dyn VolumeWriters,
     deadline: Instant,
 ) -> Result<Option<PassResult>> {
-    let kind = if sender.inode_count() <= SMALL_TREE_INODES { PassKind::All } else { PassKind::Active };
+    let kind =
+        if sender.inodes.versions.len() <= SMALL_TREE_INODES { PassKind::All } else { PassKind::Active };
     let mut result = None;
     sender.content.pause_deadline = Some(deadline);
     let was_paused = writers.run_paused(deadline, &mut || result = Some(sender.run_pass(kind)));
@@ -122,5 +135,5 @@ fn confirm_other_files(sender: &mut TreeSender, captured: &PassResult) -> Result
         return Ok(true);
     }
     let check = sender.run_pass(PassKind::CheckOnly)?;
-    Ok(other_files.iter().all(|id| check.visited.contains(id) && !check.changed.contains(id)))
+    Ok(other_files.ids().all(|id| check.visited.contains(id) && !check.changed.contains(id)))
 }

@@ -11,12 +11,12 @@
 //! ```
 
 mod health;
+mod inode_reader;
 mod journal;
 mod objects;
 mod record;
 mod verifier;
 
-use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -27,12 +27,14 @@ use sys::ignore_missing;
 
 pub use self::health::CopyHealth;
 pub(crate) use self::health::now_seconds;
+pub(crate) use self::inode_reader::InodeReader;
 pub(crate) use self::journal::{CommitJournal, ObjectPatch};
 pub(crate) use self::objects::{MAX_LISTING_BYTES, open_for_reading};
-pub(crate) use self::record::{InodeShard, ReadSource, shard_of};
-use self::record::{decode_record, read_file};
+use self::record::read_file;
+pub(crate) use self::record::{InodeShard, ReadSource, decode_record, encode_record, shard_of};
 pub use self::verifier::CopyVerifier;
 use crate::error::{CopyError, Result, file_error};
+use crate::inode_map::InodeSet;
 use crate::protocol::CopyOrigin;
 
 const FORMAT: u32 = 1;
@@ -189,9 +191,9 @@ impl CopyStore {
         list_numbers(&self.path.join(format!("objects/{shard}")))
     }
 
-    pub(crate) fn remove_other_objects(&self, kept_ids: &HashSet<u64>) -> Result<()> {
+    pub(crate) fn remove_other_objects(&self, kept_ids: &InodeSet) -> Result<()> {
         for shard in self.list_object_shards()? {
-            for id in self.list_objects(shard)?.into_iter().filter(|id| !kept_ids.contains(id)) {
+            for id in self.list_objects(shard)?.into_iter().filter(|id| !kept_ids.contains(*id)) {
                 let path = self.path.join(format!("objects/{shard}/{id}"));
                 fs::remove_file(&path).map_err(file_error("delete", &path))?;
             }

@@ -1,5 +1,6 @@
 mod comparison;
 mod damage;
+mod handover;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -84,7 +85,7 @@ impl Fixture {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut channel = CopyChannel::new(receiving_end);
-                if let Ok(PeerRequest::Copy { origin, verifies_first }) = channel.read_peer_request() {
+                if let Ok(PeerRequest::Copy { origin, verifies_first, .. }) = channel.read_peer_request() {
                     let _ = receive_copy(&self.store, origin, verifies_first, &mut channel);
                 }
             });
@@ -152,6 +153,22 @@ fn wait_for_ctime_tick() {
     while let Ok(remaining) = settled_at.duration_since(SystemTime::now()) {
         std::thread::sleep(remaining);
     }
+}
+
+/// Needs root.
+fn with_ext4_fixture<T>(run: impl FnOnce(&Fixture) -> T) -> T {
+    let shell = |script: String| {
+        assert!(std::process::Command::new("sh").args(["-c", &script]).status().unwrap().success())
+    };
+    let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+    let path = disk.path().display().to_string();
+    shell(format!(
+        "cd {path} && truncate -s 1600M image && mkfs.ext4 -q image && mkdir root && mount -o loop image root"
+    ));
+    let run = || run(&Fixture::new_in(&format!("{path}/root")));
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
+    shell(format!("umount --lazy {path}/root"));
+    result.unwrap()
 }
 
 fn random_bytes(length: usize, seed: u64) -> Vec<u8> {
@@ -359,30 +376,21 @@ mod as_root {
     #[test]
     fn copy_shows_one_instant_of_a_large_file_on_ext4() {
         const PLACES: u64 = 997;
-        let shell = |script: String| {
-            assert!(std::process::Command::new("sh").args(["-c", &script]).status().unwrap().success())
-        };
-        let disk = tempfile::tempdir_in("/dev/shm").unwrap();
-        let path = disk.path().display().to_string();
-        shell(format!(
-            "cd {path} && truncate -s 1600M image && mkfs.ext4 -q image && mkdir root && mount -o loop image root"
-        ));
-        let fixture = Fixture::new_in(&format!("{path}/root"));
-        let file = File::create(fixture.source.join("table")).unwrap();
-        let filler = vec![1; 1 << 19];
-        (0..PLACES).for_each(|place| file.write_all_at(&filler, place << 19).unwrap());
-        (0..PLACES).for_each(|place| file.write_all_at(&[0; 8], place << 19).unwrap());
-        let write =
-            |counter: u64| file.write_all_at(&counter.to_le_bytes(), (counter % PLACES) << 19).unwrap();
-        fixture.copy_during_writes(2, write, |copy| {
-            let counters: Vec<u64> =
-                (0..PLACES).map(|place| read_counter(&copy.join("table"), place << 19)).collect();
-            let newest = *counters.iter().max().unwrap();
-            for counter in newest.saturating_sub(PLACES - 1)..=newest {
-                assert_eq!(counters[(counter % PLACES) as usize], counter);
-            }
+        with_ext4_fixture(|fixture| {
+            let file = File::create(fixture.source.join("table")).unwrap();
+            let filler = vec![1; 1 << 19];
+            (0..PLACES).for_each(|place| file.write_all_at(&filler, place << 19).unwrap());
+            (0..PLACES).for_each(|place| file.write_all_at(&[0; 8], place << 19).unwrap());
+            let write =
+                |counter: u64| file.write_all_at(&counter.to_le_bytes(), (counter % PLACES) << 19).unwrap();
+            fixture.copy_during_writes(2, write, |copy| {
+                let counters: Vec<u64> =
+                    (0..PLACES).map(|place| read_counter(&copy.join("table"), place << 19)).collect();
+                let newest = *counters.iter().max().unwrap();
+                for counter in newest.saturating_sub(PLACES - 1)..=newest {
+                    assert_eq!(counters[(counter % PLACES) as usize], counter);
+                }
+            });
         });
-        drop((file, fixture));
-        shell(format!("umount {path}/root"));
     }
 }

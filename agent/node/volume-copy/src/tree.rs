@@ -1,6 +1,6 @@
 //! Reads a directory that containers can change meanwhile. No symbolic link is followed and no device is opened.
 
-use std::ffi::{CStr, CString, OsStr};
+use std::ffi::{CStr, OsStr};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use crate::protocol::ExtendedAttribute;
 
 /// The kernel's limit for the value of an extended attribute, and for the list of names.
-const MAX_XATTR_BYTES: usize = 1 << 16;
+pub(crate) const MAX_XATTR_BYTES: usize = 1 << 16;
 
 pub struct SourceTree {
     pub(crate) path: PathBuf,
@@ -24,6 +24,25 @@ pub struct SourceTree {
 pub struct TreeEntry {
     handle: OwnedFd,
     pub status: Statx,
+}
+
+/// The names in a directory. They share one buffer, because a directory can have a million.
+#[derive(Default)]
+pub(crate) struct DirectoryNames {
+    /// Each name is followed by a zero byte.
+    bytes: Vec<u8>,
+    /// The inode number and the offset of each name.
+    entries: Vec<(u64, usize)>,
+}
+
+fn name_at(bytes: &[u8], offset: usize) -> &CStr {
+    CStr::from_bytes_until_nul(&bytes[offset..]).unwrap_or_default()
+}
+
+impl DirectoryNames {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&CStr, u64)> {
+        self.entries.iter().map(|(id, offset)| (name_at(&self.bytes, *offset), *id))
+    }
 }
 
 fn read_status(directory: &OwnedFd, name: &CStr) -> Result<Statx, Errno> {
@@ -71,8 +90,8 @@ impl SourceTree {
         while let Some((path, inode)) = directories.pop() {
             let Some(directory) = self.open_entry(&path, inode)? else { continue };
             visit(&directory)?;
-            for (name, _) in directory.list_names()? {
-                let Some(status) = directory.child_status(&name)? else { continue };
+            for (name, _) in directory.list_names()?.iter() {
+                let Some(status) = directory.child_status(name)? else { continue };
                 let path = join_name(&path, name.to_bytes());
                 if file_type(&status) == FileType::Directory {
                     directories.push((path, status.stx_ino));
@@ -105,17 +124,19 @@ impl TreeEntry {
     }
 
     /// Returns the names and inode numbers in a directory, sorted by the latter, which is the order on the disk.
-    pub(crate) fn list_names(&self) -> io::Result<Vec<(CString, u64)>> {
-        let Some(directory) = self.open_for_reading()? else { return Ok(Vec::new()) };
-        let mut names = Vec::new();
+    pub(crate) fn list_names(&self) -> io::Result<DirectoryNames> {
+        let Some(directory) = self.open_for_reading()? else { return Ok(DirectoryNames::default()) };
+        let (mut bytes, mut entries) = (Vec::new(), Vec::new());
         for entry in Dir::new(directory)? {
             let entry = entry?;
             if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
-                names.push((entry.file_name().to_owned(), entry.ino()));
+                entries.push((entry.ino(), bytes.len()));
+                bytes.extend_from_slice(entry.file_name().to_bytes_with_nul());
             }
         }
-        names.sort_unstable_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
-        Ok(names)
+        let name = |offset| name_at(&bytes, offset).to_bytes();
+        entries.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| name(a.1).cmp(name(b.1))));
+        Ok(DirectoryNames { bytes, entries })
     }
 
     /// Returns `None` for a mount point, and for a name that no longer exists.

@@ -281,8 +281,8 @@ impl StepRequest {
         for part in self.transfer.volumes.iter().filter(|part| self.transfer.changes(part)) {
             let (old_node, new_node) = (part.from.node.as_str(), self.transfer.node.as_str());
             let nodes = match self.transfer.step {
-                TransferStep::Check | TransferStep::Stop => vec![old_node, new_node],
-                TransferStep::Copy | TransferStep::Release => vec![old_node],
+                TransferStep::Check | TransferStep::Copy | TransferStep::Stop => vec![old_node, new_node],
+                TransferStep::Release => vec![old_node],
                 // A node of an earlier version builds the directory when it activates it.
                 TransferStep::Recover if part.history.is_none() => Vec::new(),
                 TransferStep::Recover | TransferStep::Activate => vec![new_node],

@@ -12,10 +12,10 @@ use crate::history::DataHistory;
 pub enum TransferStep {
     /// The old node measures the volume, and the new node its free space.
     Check,
-    /// The old node sends a copy while the pods run, and the new node reads it back.
+    /// The old node sends a copy while the pods run, and the new node reads it back and builds the directory.
     #[default]
     Copy,
-    /// No pod may start. When all have ended, the old node sends the last changes, and the new node builds the directory.
+    /// No pod may start. When all have ended, the old node sends the last changes, and the new node applies them.
     Stop,
     /// The new node builds the directory from its copy.
     Recover,

@@ -11,7 +11,10 @@ use sys::format_error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
-use volume_copy::{CopyChannel, CopyOrigin, PeerRequest, answer_comparison, receive_copy, send_copy};
+use volume_copy::{
+    CopyChannel, CopyOrigin, CopyStatistics, PeerRequest, answer_comparison, receive_copy,
+    receive_last_changes, send_copy, send_last_changes, send_watched_copy,
+};
 use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolume, TransferStep};
 
 use super::{VolumeCopyService, run_in_background, spawn_task};
@@ -46,7 +49,9 @@ pub(super) enum CopyPurpose {
     /// The other node records the snapshot also if nothing has changed. The copy of a move that was given up would
     /// otherwise count as newer.
     FirstUpdate,
-    /// The other node reads back its whole copy first, and gets the damaged parts again.
+    /// The first copy of a move.
+    Move,
+    /// The second copy of a move. The other node reads back its whole copy first, and gets the damaged parts again.
     Repair,
     /// The last changes of a move.
     Handover,
@@ -98,24 +103,50 @@ impl VolumeCopyService {
         purpose: CopyPurpose,
     ) -> Result<DataHistory, LocalVolumeError> {
         let (service, own_volume, started_at) = (self.clone(), volume.clone(), Instant::now());
-        let send = move |channel| {
-            let (volumes, path) = (&service.volumes, service.directory_of(&own_volume)?);
-            let (guards, is_last) = (volumes.guards(&own_volume.name), purpose == CopyPurpose::Handover);
-            let _lock = guards.transfer.lock();
-            volumes.directories.check_directory(&path)?;
-            let history =
-                volumes.with_keeper(&own_volume, &path, |keeper| keeper.begin_copy(&own_volume, is_last))?;
-            let origin =
-                origin_of_copy(&own_volume.name, &history, is_last || purpose == CopyPurpose::FirstUpdate);
-            let pods =
-                PodsOfVolume { freezer: &service.freezer, directories: &volumes.directories, path: &path };
-            Ok((history, send_copy(&path, origin, purpose == CopyPurpose::Repair, channel, &pods)?))
-        };
+        let send = move |channel| service.send_files(&own_volume, purpose, channel);
         let (history, statistics) = self.run_with_channel(node, send).await?;
         let (bytes, pause_ms, took_ms) =
             (statistics.transferred_bytes, statistics.pause.as_millis(), started_at.elapsed().as_millis());
-        tracing::debug!(volume = volume.name, node, bytes, pause_ms, took_ms, "copied volume");
+        let files = statistics.visited_files;
+        tracing::debug!(volume = volume.name, node, bytes, files, pause_ms, took_ms, "copied volume");
         Ok(history)
+    }
+
+    fn send_files(
+        &self,
+        volume: &LocalVolume,
+        purpose: CopyPurpose,
+        channel: CopyChannel,
+    ) -> Result<(DataHistory, CopyStatistics), LocalVolumeError> {
+        let (volumes, path) = (&self.volumes, self.directory_of(volume)?);
+        let (files, is_last) = (volumes.files(volume, &path), purpose == CopyPurpose::Handover);
+        files.guards.wait_for_deletion();
+        let _lock = files.guards.transfer.lock();
+        volumes.directories.check_directory(&path)?;
+        let history = volumes.with_keeper(volume, &path, |keeper| keeper.begin_copy(volume, is_last))?;
+        // The directory has a new history, so no earlier move can delete it any more.
+        files.discard_sent_versions()?;
+        let origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
+        let pods = PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, path: &path };
+        let watched = files.guards.with_move(volume, |state| state.watched.take()).filter(|_| is_last);
+        let statistics = if let Some((copy, _scratch)) = watched {
+            send_last_changes(&path, origin, copy, channel, &pods, &files.sent_versions_path())?
+        } else if matches!(purpose, CopyPurpose::Move | CopyPurpose::Repair) {
+            let (scratch, verifies_first) = (files.new_scratch_directory(), purpose == CopyPurpose::Repair);
+            let (statistics, copy) = send_watched_copy(
+                &path,
+                origin,
+                verifies_first,
+                channel,
+                &pods,
+                &scratch.path.join("versions"),
+            )?;
+            files.guards.with_move(volume, |state| state.watched.replace((copy?, scratch)));
+            statistics
+        } else {
+            send_copy(&path, origin, false, channel, &pods)?
+        };
+        Ok((history, statistics))
     }
 
     pub(super) async fn request_data_of_node(
@@ -201,7 +232,7 @@ impl VolumeCopyService {
         channel: &mut CopyChannel,
     ) -> Result<(), LocalVolumeError> {
         match request {
-            PeerRequest::Copy { origin, verifies_first } => {
+            PeerRequest::Copy { origin, verifies_first, base } => {
                 let guards = self.volumes.guards(&volume.name);
                 let _lock = guards.transfer.lock();
                 // This copy replaces the one from which a step has built a directory. A comparison has to continue,
@@ -215,7 +246,16 @@ impl VolumeCopyService {
                     })
                 });
                 let store = refuse_on_error(channel, store)?;
-                receive_copy(&store, origin, verifies_first, channel)?;
+                match guards.with_move(volume, |state| state.prebuilt.take()).filter(|_| volume.is_stopped())
+                {
+                    Some((mut prebuilt, scratch)) => {
+                        let result =
+                            receive_last_changes(&store, origin, base.as_deref(), &mut prebuilt, channel);
+                        guards.with_move(volume, |state| state.prebuilt.replace((prebuilt, scratch)));
+                        result?;
+                    }
+                    None => receive_copy(&store, origin, verifies_first, channel)?,
+                }
                 self.record_current_copy(&volume.name, &store);
             }
             PeerRequest::Compare(origin) => {

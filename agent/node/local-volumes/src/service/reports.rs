@@ -77,7 +77,7 @@ fn find_last_change(directory: &Path) -> Option<u64> {
 }
 
 /// Returns the entries of a directory that belong to volumes, with the name of the volume.
-fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
+pub(super) fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let paths = sys::list_directory(directory).into_iter();
     paths.filter_map(|path| Some((parse_volume_name(&path)?.to_owned(), path)))
 }

@@ -11,9 +11,9 @@ use axum::extract::{self, State};
 use volume_copy::{CopyChannel, CopyError, measure_available_bytes, send_comparison};
 use volume_rules::{LocalVolume, StepReport, TransferProgress, TransferStep, VolumeTransfer};
 
-use super::VolumeCopyService;
 use super::connections::CopyPurpose;
 use super::running_tasks::TaskIdentity;
+use super::{VolumeCopyService, run_in_background};
 use crate::error::{LocalVolumeError, file_error};
 use crate::storage::{origin_of_copy, quote_paths, summarize_names};
 use crate::usage::measure_directory;
@@ -52,7 +52,8 @@ impl VolumeCopyService {
             TransferStep::Check if is_new_node => self.run_on_files(&volume, Self::measure_space).await,
             TransferStep::Check if is_old_node => self.run_on_files(&volume, Self::measure_volume).await,
             TransferStep::Copy if is_old_node => {
-                for purpose in [CopyPurpose::Update, CopyPurpose::Repair] {
+                self.volumes.guards(&name).begin_move(&transfer.id);
+                for purpose in [CopyPurpose::Move, CopyPurpose::Repair] {
                     match self.send_volume(&volume, new_node, purpose).await {
                         // The next step needs no pause.
                         Ok(_) | Err(LocalVolumeError::Copy(CopyError::TooManyChanges)) => {}
@@ -60,6 +61,10 @@ impl VolumeCopyService {
                     }
                 }
                 Ok(StepReport::default())
+            }
+            TransferStep::Copy if is_new_node => {
+                self.volumes.guards(&name).begin_move(&transfer.id);
+                run_in_background(move || self.prebuild_volume(&volume)).await
             }
             TransferStep::Stop | TransferStep::Recover if is_new_node => {
                 self.run_on_files(&volume, Self::prepare_volume).await
@@ -115,6 +120,14 @@ impl VolumeCopyService {
         })
     }
 
+    fn prebuild_volume(&self, volume: &LocalVolume) -> Result<StepReport, LocalVolumeError> {
+        let path = self.directory_of(volume)?;
+        let files = self.volumes.files(volume, &path);
+        let _lock = files.guards.transfer.lock();
+        files.prebuild_directory();
+        Ok(StepReport::default())
+    }
+
     fn prepare_volume(&self, volume: &LocalVolume, path: &Path) -> Result<StepReport, LocalVolumeError> {
         let guards = self.volumes.guards(&volume.name);
         let _lock = guards.transfer.lock();
@@ -141,7 +154,9 @@ impl VolumeCopyService {
         else {
             return Ok(StepReport::default());
         };
-        let differences = send_comparison(&path, origin_of_copy(&volume.name, &history, true), channel)?;
+        let (files, origin) =
+            (self.volumes.files(volume, &path), origin_of_copy(&volume.name, &history, true));
+        let differences = send_comparison(&path, origin, channel, &files.sent_versions_path())?;
         if !differences.is_empty() {
             let damage = format!(
                 "these files are not as on {}, which keeps them in {}: {}",
@@ -152,6 +167,7 @@ impl VolumeCopyService {
             return Ok(StepReport { damage: Some(damage), ..StepReport::default() });
         }
         self.volumes.with_keeper(volume, &path, |keeper| keeper.release(&history))?;
+        files.discard_sent_versions()?;
         tracing::info!(volume = volume.name, node = volume.placement.node, "deleted moved volume");
         Ok(StepReport::default())
     }

@@ -86,6 +86,15 @@ impl TestNode {
         Ok(fs::read_to_string(self.directory.join("file")).unwrap())
     }
 
+    /// The copy is deleted in the background.
+    fn wait_until_copy_is_deleted(&self) {
+        let deadline = Instant::now() + std::time::Duration::from_secs(180);
+        while !sys::list_directory(&self.directory.with_file_name(COPIES_DIR)).is_empty() {
+            assert!(Instant::now() < deadline);
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+    }
+
     fn list_replaced(&self) -> Vec<PathBuf> {
         sys::list_directory(&self.directory.with_file_name(REPLACED_DIR))
     }
@@ -100,7 +109,7 @@ fn returning_node_keeps_its_older_data_and_does_not_use_it() {
     assert_eq!(second.activate(5).unwrap(), "copied");
     second.write("file", "newest");
     assert_eq!(second.activate(5).unwrap(), "newest");
-    assert!(sys::list_directory(&second.directory.with_file_name(COPIES_DIR)).is_empty());
+    second.wait_until_copy_is_deleted();
     assert_eq!(refusal(first.with_keeper(9, |keeper| keeper.check_use(9))), VolumeRefusal::Outdated);
     second.copy_to(&first, 5).unwrap();
     assert!(matches!(refusal(first.copy_to(&second, 0)), VolumeRefusal::Diverged(_)));
@@ -127,7 +136,7 @@ fn activation_continues_after_each_step() {
         };
         second.with_keeper(5, |keeper| interrupt(keeper.storage)).unwrap();
         assert_eq!(second.activate(5).unwrap(), "data");
-        assert!(sys::list_directory(&second.directory.with_file_name(COPIES_DIR)).is_empty());
+        second.wait_until_copy_is_deleted();
         assert!(second.list_replaced().is_empty());
     }
 }
@@ -180,4 +189,16 @@ fn damaged_record_is_repaired_or_its_remedy_is_named() {
     let command = message.split('`').nth(1).unwrap();
     assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success(), "{message}");
     first.with_keeper(0, |keeper| keeper.check_use(0)).unwrap();
+}
+
+#[test]
+fn only_scratch_directories_of_earlier_agents_are_adopted() {
+    let (node, volume) = (TestNode::new(), volume(0));
+    let files = node.volumes.files(&volume, &node.directory);
+    let own_path = files.new_scratch_directory().path.clone();
+    let is_adopted = |path| ScratchDirectory::adopt(path, Arc::default()).is_some();
+    assert!(is_adopted(own_path.with_extension("scratch-1")) && !is_adopted(own_path));
+    assert!(
+        !is_adopted(files.path_next_to_copy("restored")) && !is_adopted(files.copy_store().path().to_owned())
+    );
 }

@@ -3,7 +3,7 @@
 //! The sender compares or sends each block of an inode that it sends. So a checksum starts from the blocks as they were
 //! read for the comparison, and then follows the received data. Data that the disk changes later does not match it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -17,6 +17,7 @@ use crate::block::{
 };
 use crate::checksum::checksum_block;
 use crate::error::{CopyError, Result, file_error, ignore_media_error, is_media_error};
+use crate::inode_map::InodeMap;
 use crate::protocol::{BlockData, SegmentQuery};
 use crate::store::{CopyStore, open_for_reading, open_for_writing};
 
@@ -29,11 +30,40 @@ struct OpenFile {
     end_block: u64,
 }
 
+/// A number for each part of a file. Most files have only the part 0, which needs less memory.
+#[derive(Default)]
+struct PartTable {
+    first_parts: InodeMap<u64>,
+    other_parts: BTreeMap<(u64, u64), u64>,
+}
+
+impl PartTable {
+    fn get(&self, id: u64, part: u64) -> Option<u64> {
+        if part == 0 { self.first_parts.get(id) } else { self.other_parts.get(&(id, part)).copied() }
+    }
+
+    fn insert(&mut self, id: u64, part: u64, value: u64) {
+        if part == 0 {
+            self.first_parts.insert(id, value);
+        } else {
+            self.other_parts.insert((id, part), value);
+        }
+    }
+
+    /// Returns the parts of a file with their numbers, in ascending order.
+    fn list_parts(&self, id: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> {
+        let other_parts = self.other_parts.range((id, 1)..=(id, u64::MAX));
+        let first_part = self.first_parts.get(id).map(|value| (0, value));
+        first_part.into_iter().chain(other_parts.map(|((_, part), value)| (*part, *value)))
+    }
+}
+
 pub(super) struct PendingContent<'a> {
     store: &'a CopyStore,
-    patched_blocks: HashMap<u64, BTreeSet<u64>>,
+    /// A part has a bit for each of 64 blocks.
+    patched_blocks: PartTable,
     /// By inode and segment. A block that cannot be read counts as zeros.
-    segment_checksums: BTreeMap<(u64, u64), u64>,
+    segment_checksums: PartTable,
     open_file: Option<OpenFile>,
     write_back: sys::WriteBack,
 }
@@ -62,11 +92,20 @@ impl<'a> PendingContent<'a> {
     }
 
     pub(super) fn is_patched(&self, id: u64) -> bool {
-        self.patched_blocks.contains_key(&id)
+        self.patched_blocks.list_parts(id).next().is_some()
     }
 
-    pub(super) fn take_patched_blocks(&mut self, id: u64, size: u64) -> Vec<u64> {
-        self.patched_blocks.remove(&id).unwrap_or_default().range(..block_count(size)).copied().collect()
+    fn is_block_patched(&self, id: u64, index: u64) -> bool {
+        self.patched_blocks.get(id, index / 64).is_some_and(|bits| bits >> (index % 64) & 1 == 1)
+    }
+
+    pub(super) fn list_patched_blocks(&self, id: u64, size: u64) -> Vec<u64> {
+        let indexes = self.patched_blocks.list_parts(id).flat_map(|(part, bits)| {
+            (0..=bits.ilog2())
+                .filter(move |bit| bits >> bit & 1 == 1)
+                .map(move |bit| part * 64 + u64::from(bit))
+        });
+        indexes.take_while(|index| *index < block_count(size)).collect()
     }
 
     pub(super) fn finish_new_object(&self, id: u64, size: u64) -> Result<()> {
@@ -103,7 +142,8 @@ impl<'a> PendingContent<'a> {
         self.replace_block_checksum(block, open.end_block)?;
         write_block(&open.file, index, data).map_err(write_error)?;
         if is_patch {
-            self.patched_blocks.entry(id).or_default().insert(index);
+            let bits = self.patched_blocks.get(id, index / 64).unwrap_or(0);
+            self.patched_blocks.insert(id, index / 64, bits | 1 << (index % 64));
         }
         open.written_bytes += data.len() as u64;
         open.end_block = open.end_block.max(index.saturating_add(1));
@@ -124,12 +164,12 @@ impl<'a> PendingContent<'a> {
             Ok(sum)
         };
         let segment = index / SEGMENT_BLOCKS;
-        let sum = match self.segment_checksums.get(&(id, segment)) {
-            Some(sum) => *sum,
+        let sum = match self.segment_checksums.get(id, segment) {
+            Some(sum) => sum,
             None => read_checksum(blocks_of_segment(segment))?,
         };
         let sum = sum.wrapping_sub(read_checksum(index..index.saturating_add(1))?);
-        self.segment_checksums.insert((id, segment), sum.wrapping_add(checksum_block(index, data)));
+        self.segment_checksums.insert(id, segment, sum.wrapping_add(checksum_block(index, data)));
         Ok(())
     }
 
@@ -143,16 +183,17 @@ impl<'a> PendingContent<'a> {
         if indexes.is_empty() {
             return Ok(());
         }
-        let (path, patched_blocks) = (self.store.object_path(id), self.patched_blocks.get(&id));
+        let (path, last_part) = (self.store.object_path(id), self.patched_blocks.list_parts(id).next_back());
         let object_end = block_count(self.store.read_object_size(id)?);
-        let patch_end = patched_blocks.and_then(BTreeSet::last).map_or(0, |last| last.saturating_add(1));
+        let patch_end =
+            last_part.map_or(0, |(part, bits)| (part * 64).saturating_add((bits.ilog2() + 1).into()));
         let mut read = || -> io::Result<()> {
             let object = ignore_media_error(ignore_missing(open_for_reading(&path)))?.flatten();
-            let patch = patched_blocks.map(|_| File::open(self.store.patch_path(id))).transpose()?;
+            let patch = last_part.map(|_| File::open(self.store.patch_path(id))).transpose()?;
             let data_start = object.as_ref().and_then(|object| find_data_block(object, indexes.start).ok());
             let mut block = ZERO_BLOCK;
             for index in indexes.start..indexes.end.min(object_end.max(patch_end)) {
-                let file = if patched_blocks.is_some_and(|blocks| blocks.contains(&index)) {
+                let file = if patch.is_some() && self.is_block_patched(id, index) {
                     patch.as_ref()
                 } else {
                     object.as_ref().filter(|_| (data_start.unwrap_or(0)..object_end).contains(&index))
@@ -181,7 +222,9 @@ impl<'a> PendingContent<'a> {
             }
         })?;
         // After a second query, the sender may compare only the blocks that it has changed.
-        self.segment_checksums.entry((id, segment)).or_insert(sum);
+        if self.segment_checksums.get(id, segment).is_none() {
+            self.segment_checksums.insert(id, segment, sum);
+        }
         Ok(hashes)
     }
 
@@ -199,8 +242,8 @@ impl<'a> PendingContent<'a> {
     /// Returns the checksum that an object has after the commit has set its size.
     pub(super) fn checksum(&self, id: u64, size: u64) -> Result<u64> {
         let segments = block_count(size).div_ceil(SEGMENT_BLOCKS);
-        let sums = self.segment_checksums.range((id, 0)..(id, segments));
-        let mut sum = sums.map(|(_, sum)| *sum).fold(0, u64::wrapping_add);
+        let sums = self.segment_checksums.list_parts(id).take_while(|(segment, _)| *segment < segments);
+        let mut sum = sums.map(|(_, sum)| sum).fold(0, u64::wrapping_add);
         let has_longer_patch = self.is_patched(id)
             && !fs::metadata(self.store.patch_path(id)).is_ok_and(|patch| patch.len() <= size);
         if has_longer_patch || self.store.read_object_size(id)? > size {

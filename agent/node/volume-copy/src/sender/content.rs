@@ -26,6 +26,8 @@ const SMALL_FILE_BYTES: u64 = 64 << 10;
 const LARGE_FILE_BYTES: u64 = 2 << 20;
 /// The hashes of 4 GiB.
 const MAX_CACHED_HASHES: usize = 1 << 19;
+/// A cached segment needs as much memory as this many hashes, in addition to its own.
+const SEGMENT_OVERHEAD_HASHES: usize = 16;
 
 #[derive(Clone, Copy)]
 pub(super) struct FileHistory {
@@ -161,7 +163,7 @@ impl ContentSender {
                 std::iter::from_fn(|| indexes.next_if(|index| index / SEGMENT_BLOCKS == segment));
             let result = self.send_segment(id, &mut hashes, &mut in_segment, read);
             if history.is_active && self.cached_hash_count < MAX_CACHED_HASHES {
-                self.cached_hash_count += hashes.hashes.len();
+                self.cached_hash_count += hashes.hashes.len() + SEGMENT_OVERHEAD_HASHES;
                 self.cached_segments.insert((id, segment), hashes);
             }
             result?;
@@ -172,7 +174,7 @@ impl ContentSender {
 
     fn take_hashes(&mut self, id: u64, segment: u64, may_exist: bool) -> Result<SegmentHashes> {
         if let Some(cached) = self.cached_segments.remove(&(id, segment)) {
-            self.cached_hash_count -= cached.hashes.len();
+            self.cached_hash_count -= cached.hashes.len() + SEGMENT_OVERHEAD_HASHES;
             return Ok(cached);
         }
         if self.is_paused() || !may_exist {

@@ -1,17 +1,19 @@
 //! One pass over the tree: finds the inodes that the receiver lacks or has in another version, and sends them.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use prost::Message;
 use rustix::fs::{FileType, Statx};
-use twox_hash::XxHash3_64;
 
 use super::content::{ContentSender, FileHistory};
+use super::known_inodes::KnownInodes;
 use crate::error::{Result, file_error};
-use crate::protocol::{Inode, Listing, SenderRequest, UNSETTLED_VERSION};
+use crate::inode_map::InodeSet;
+use crate::protocol::{CopyChannel, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
+use crate::versions::version_of;
 
 /// Changes within one tick of the kernel's clock have the same ctime.
 pub(crate) const CLOCK_TICK: Duration = Duration::from_millis(30);
@@ -31,8 +33,8 @@ pub(super) enum PassKind {
 
 #[derive(Default)]
 pub(super) struct PassResult {
-    pub visited: HashSet<u64>,
-    pub changed: HashSet<u64>,
+    pub visited: InodeSet,
+    pub changed: InodeSet,
     /// True if a file was renamed or removed before it could be read.
     pub has_missed_files: bool,
 }
@@ -45,29 +47,13 @@ impl PassResult {
 
 pub(super) struct TreeSender {
     tree: SourceTree,
-    root: u64,
+    pub root: u64,
     pub content: ContentSender,
-    /// The version of each inode that the receiver has.
-    versions: HashMap<u64, u64>,
+    pub inodes: KnownInodes,
     /// The inodes in each directory that the receiver has.
-    children: HashMap<u64, Vec<u64>>,
-    /// The parent of each directory.
-    parents: HashMap<u64, u64>,
-    /// The inodes that are likely to change, and the directories that lead to them.
-    active_inodes: HashSet<u64>,
+    children: HashMap<u64, Box<[u64]>>,
     is_first_pass: bool,
-}
-
-fn version_of(status: &Statx) -> u64 {
-    let (ctime, mtime) = (status.stx_ctime, status.stx_mtime);
-    let fields = [
-        ctime.tv_sec.cast_unsigned(),
-        ctime.tv_nsec.into(),
-        mtime.tv_sec.cast_unsigned(),
-        mtime.tv_nsec.into(),
-        status.stx_size,
-    ];
-    XxHash3_64::oneshot(fields.map(u64::to_le_bytes).as_flattened()).max(1)
+    pub visited_files: u64,
 }
 
 /// The distance between a file's last change and `time`. It is also positive after the clock was set back.
@@ -77,27 +63,33 @@ fn time_since_change(status: &Statx, time: SystemTime) -> Duration {
 }
 
 impl TreeSender {
-    /// Reads the replies to `Begin`, which list the receiver's inodes.
-    pub(super) fn begin(tree: SourceTree, root: u64, mut content: ContentSender) -> Result<Self> {
-        let mut versions = HashMap::new();
-        let mut numbers = content.channel.read_reply()?;
-        while !numbers.is_empty() {
-            versions.extend(numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])));
-            numbers = content.channel.read_reply()?;
-        }
-        let (children, parents, active_inodes) = Default::default();
-        Ok(Self { tree, root, content, versions, children, parents, active_inodes, is_first_pass: true })
+    pub(super) fn open(directory: &Path, channel: CopyChannel, inodes: KnownInodes) -> Result<Self> {
+        let tree = SourceTree::open(directory).map_err(file_error("open", directory))?;
+        let status = tree.root_status().map_err(file_error("read", directory))?;
+        let (root, content, children) =
+            (status.stx_ino, ContentSender::new(channel, &status), HashMap::new());
+        Ok(Self { tree, root, content, inodes, children, is_first_pass: true, visited_files: 0 })
     }
 
-    pub(super) fn inode_count(&self) -> usize {
-        self.versions.len()
+    /// Reads the replies to `Begin`, which list the receiver's inodes. Returns true if the receiver has the base instead,
+    /// so that the known versions remain valid.
+    pub(super) fn read_versions(&mut self) -> Result<bool> {
+        let Some(mut numbers) = self.content.channel.read_first_versions()? else { return Ok(true) };
+        self.inodes.versions = Default::default();
+        while !numbers.is_empty() {
+            for pair in numbers.chunks_exact(2) {
+                self.inodes.versions.insert(pair[0], pair[1]);
+            }
+            numbers = self.content.channel.read_reply()?;
+        }
+        Ok(false)
     }
 
     /// Returns the inodes that a commit would keep.
-    pub(super) fn list_sent_tree(&self) -> HashSet<u64> {
-        let (mut ids, mut pending_ids) = (HashSet::new(), vec![self.root]);
+    pub(super) fn list_sent_tree(&self) -> InodeSet {
+        let (mut ids, mut pending_ids) = (InodeSet::default(), vec![self.root]);
         while let Some(id) = pending_ids.pop() {
-            if ids.insert(id) {
+            if ids.add(id) {
                 pending_ids.extend(self.children.get(&id).into_iter().flatten());
             }
         }
@@ -105,14 +97,20 @@ impl TreeSender {
     }
 
     pub(super) fn run_pass(&mut self, kind: PassKind) -> Result<PassResult> {
+        let is_complete = kind == PassKind::All && !self.content.is_paused();
+        if is_complete {
+            self.inodes.begin_complete_pass();
+        } else if kind == PassKind::Active {
+            self.inodes.activate_logged_changes();
+        }
         let mut result = PassResult::default();
         let mut directories = vec![(PathBuf::from("."), self.root)];
         while let Some((path, id)) = directories.pop() {
             self.visit_directory(&path, id, kind, &mut result, &mut directories)?;
         }
-        if kind == PassKind::All && !self.content.is_paused() {
+        if is_complete {
             // The numbers of deleted files are used again, and such a file has to count as new.
-            self.versions.retain(|id, _| result.visited.contains(id));
+            self.inodes.versions.retain(|id| result.visited.contains(id));
         }
         self.is_first_pass = false;
         Ok(result)
@@ -136,25 +134,25 @@ impl TreeSender {
             return Ok(());
         };
         let mut listing = Listing::default();
-        for (name, listed_id) in directory.list_names().map_err(&read_error)? {
+        for (name, listed_id) in directory.list_names().map_err(&read_error)?.iter() {
             self.content.check_pause_limits()?;
-            let child = if kind == PassKind::Active && self.is_at_rest(listed_id) {
+            let child = if kind == PassKind::Active && self.inodes.is_at_rest(listed_id) {
+                self.inodes.add_parent(listed_id, id);
                 listed_id
             } else {
-                let Some(status) = directory.child_status(&name).map_err(&read_error)? else { continue };
+                let Some(status) = directory.child_status(name).map_err(&read_error)? else { continue };
                 let child_path = join_name(path, name.to_bytes());
+                self.inodes.add_parent(status.stx_ino, id);
                 if file_type(&status) == FileType::Directory {
-                    self.parents.insert(status.stx_ino, id);
                     directories.push((child_path, status.stx_ino));
-                } else if self.record_visit(&status, id, result) && kind != PassKind::CheckOnly {
+                } else if self.record_visit(&status, result) && kind != PassKind::CheckOnly {
                     result.has_missed_files |= !self.send_file(&child_path, &status)?;
                 }
                 status.stx_ino
             };
-            listing.ids.push(child);
-            listing.names.extend(name.to_bytes_with_nul());
+            listing.push(child, name.to_bytes());
         }
-        let has_changed = self.record_visit(&directory.status, id, result);
+        let has_changed = self.record_visit(&directory.status, result);
         if kind == PassKind::CheckOnly {
             return Ok(());
         }
@@ -164,33 +162,24 @@ impl TreeSender {
             self.content.send_bytes(id, &bytes, history)?;
             self.send_inode(&directory, bytes.len() as u64, opened_at, &full_path)?;
         }
-        self.children.insert(id, listing.ids);
+        self.children.insert(id, listing.ids.into());
         Ok(())
     }
 
-    fn is_at_rest(&self, id: u64) -> bool {
-        !self.active_inodes.contains(&id) && self.versions.contains_key(&id)
-    }
-
-    /// Returns whether the inode has to be sent. `directory` contains it, or is the inode itself.
-    fn record_visit(&mut self, status: &Statx, directory: u64, result: &mut PassResult) -> bool {
+    /// Returns whether the inode has to be sent.
+    fn record_visit(&mut self, status: &Statx, result: &mut PassResult) -> bool {
         let id = status.stx_ino;
-        let is_first_visit = result.visited.insert(id);
-        if self.versions.get(&id) == Some(&version_of(status)) {
+        let (is_first_visit, sent_version) = (result.visited.add(id), self.inodes.versions.get(id));
+        self.visited_files += 1;
+        if sent_version == Some(version_of(status)) {
             return false;
         }
-        result.changed.insert(id);
-        let is_new = !self.versions.contains_key(&id);
+        result.changed.add(id);
+        let is_new = sent_version.is_none();
         // All files of a first copy are new, and a recent change says little about a small one.
         let is_recent = time_since_change(status, SystemTime::now()) < RECENT_CHANGE;
         if !self.is_first_pass || (is_recent && (!is_new || ContentSender::is_large_file(status.stx_size))) {
-            self.active_inodes.insert(id);
-            let (mut next, mut visited_directories) = (Some(directory), HashSet::new());
-            // After directories were moved, their recorded parents can form a cycle.
-            while let Some(directory) = next.filter(|directory| visited_directories.insert(*directory)) {
-                self.active_inodes.insert(directory);
-                next = self.parents.get(&directory).copied();
-            }
+            self.inodes.activate([id]);
         }
         is_first_visit
     }
@@ -198,8 +187,8 @@ impl TreeSender {
     /// If sending is interrupted, the receiver has no version of the inode.
     fn begin_change(&mut self, id: u64) -> FileHistory {
         self.children.remove(&id);
-        let was_sent = self.versions.insert(id, UNSETTLED_VERSION).is_some();
-        FileHistory { was_sent, is_active: self.active_inodes.contains(&id) }
+        let was_sent = self.inodes.versions.insert(id, UNSETTLED_VERSION).is_some();
+        FileHistory { was_sent, is_active: self.inodes.is_active(id) }
     }
 
     /// Sends anything but a directory. Returns false if the path now leads to another file.
@@ -243,7 +232,7 @@ impl TreeSender {
             xattrs: entry.read_xattrs().map_err(file_error("read", path))?,
             content_checksum: None,
         };
-        self.versions.insert(inode.id, inode.version);
+        self.inodes.versions.insert(inode.id, inode.version);
         self.content.send_request(SenderRequest::WriteInode(inode))
     }
 }

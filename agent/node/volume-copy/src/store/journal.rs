@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
 
-use prost::Message;
+use prost::bytes::{Buf, BufMut};
+use prost::encoding::{DecodeContext, WireType, fixed64, message, skip_field, uint64};
+use prost::{DecodeError, Message};
 use sys::ignore_missing;
 use twox_hash::XxHash3_64;
 
@@ -26,17 +28,73 @@ pub(crate) struct ObjectPatch {
     pub blocks: Vec<u64>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Debug, Default)]
 pub(crate) struct CommitJournal {
-    #[prost(message, required, tag = "1")]
+    /// Field 1.
     pub info: CopyInfo,
-    #[prost(message, repeated, tag = "2")]
-    pub patches: Vec<ObjectPatch>,
-    #[prost(uint64, repeated, tag = "3")]
+    /// Each repetition of field 2 with its key. A decoded patch would need six times the memory.
+    patches: Vec<u8>,
+    /// Field 3.
     pub shards: Vec<u64>,
-    /// The checksum of the new file of each of `shards`. Empty in the journal of an older agent.
-    #[prost(fixed64, repeated, tag = "4")]
+    /// Field 4: the checksum of the new file of each of `shards`. Empty in the journal of an older agent.
     pub shard_checksums: Vec<u64>,
+}
+
+impl CommitJournal {
+    pub(crate) fn new(info: CopyInfo) -> Self {
+        Self { info, ..Self::default() }
+    }
+
+    pub(crate) fn add_patch(&mut self, patch: &ObjectPatch) {
+        message::encode(2, patch, &mut self.patches);
+    }
+
+    fn list_patches(&self) -> impl Iterator<Item = ObjectPatch> {
+        let mut bytes = &*self.patches;
+        std::iter::from_fn(move || {
+            let _key = bytes.split_off_first()?;
+            ObjectPatch::decode_length_delimited(&mut bytes).ok()
+        })
+    }
+}
+
+impl Message for CommitJournal {
+    fn encode_raw<B: BufMut>(&self, buffer: &mut B) {
+        message::encode(1, &self.info, buffer);
+        buffer.put_slice(&self.patches);
+        uint64::encode_packed(3, &self.shards, buffer);
+        fixed64::encode_packed(4, &self.shard_checksums, buffer);
+    }
+
+    fn merge_field<B: Buf>(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buffer: &mut B,
+        context: DecodeContext,
+    ) -> std::result::Result<(), DecodeError> {
+        match tag {
+            1 => message::merge(wire_type, &mut self.info, buffer, context),
+            2 => {
+                let mut patch = ObjectPatch::default();
+                message::merge(wire_type, &mut patch, buffer, context).map(|()| self.add_patch(&patch))
+            }
+            3 => uint64::merge_repeated(wire_type, &mut self.shards, buffer, context),
+            4 => fixed64::merge_repeated(wire_type, &mut self.shard_checksums, buffer, context),
+            _ => skip_field(wire_type, tag, buffer, context),
+        }
+    }
+
+    fn encoded_len(&self) -> usize {
+        message::encoded_len(1, &self.info)
+            + self.patches.len()
+            + uint64::encoded_len_packed(3, &self.shards)
+            + fixed64::encoded_len_packed(4, &self.shard_checksums)
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
 }
 
 impl CopyStore {
@@ -103,8 +161,8 @@ impl CopyStore {
     /// Can be repeated after a power cut at any step. Returns the inodes whose changes were lost to damage.
     fn apply_journal(&self, journal: &CommitJournal) -> Result<Vec<u64>> {
         let mut damaged_ids = Vec::new();
-        for patch in &journal.patches {
-            let is_applied = ignore_media_error(self.apply_patch(patch));
+        for patch in journal.list_patches() {
+            let is_applied = ignore_media_error(self.apply_patch(&patch));
             if is_applied.map_err(file_error("write", &self.object_path(patch.id)))? != Some(true) {
                 damaged_ids.push(patch.id);
             }
@@ -121,7 +179,7 @@ impl CopyStore {
         };
         replace_files().map_err(file_error("write", &self.path))?;
         for (shard, checksum) in journal.shards.iter().zip(&journal.shard_checksums) {
-            damaged_ids.extend(self.remove_outdated_inodes(*shard, *checksum, &journal.patches)?);
+            damaged_ids.extend(self.remove_outdated_inodes(*shard, *checksum, journal)?);
         }
         self.sync_file_system()?;
         self.remove_journal()?;
@@ -153,7 +211,7 @@ impl CopyStore {
         &self,
         number: u64,
         checksum: u64,
-        patches: &[ObjectPatch],
+        journal: &CommitJournal,
     ) -> Result<Vec<u64>> {
         let path = self.shard_path(number);
         let file = read_file(&path, ReadSource::Cache)?.unwrap_or_default();
@@ -165,9 +223,38 @@ impl CopyStore {
         if shard.is_damaged {
             return Ok(Vec::new());
         }
-        let ids =
-            patches.iter().filter_map(|patch| shard.inodes.remove(&patch.id)).map(|inode| inode.id).collect();
+        let ids = journal
+            .list_patches()
+            .filter_map(|patch| shard.inodes.remove(&patch.id))
+            .map(|inode| inode.id)
+            .collect();
         sys::write_atomic(&path, &InodeShard::encode(&shard.inodes)).map_err(file_error("write", &path))?;
         Ok(ids)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The journal as older agents declare it.
+    #[derive(Clone, PartialEq, Message)]
+    struct OldJournal {
+        #[prost(message, required, tag = "1")]
+        info: CopyInfo,
+        #[prost(message, repeated, tag = "2")]
+        patches: Vec<ObjectPatch>,
+        #[prost(uint64, repeated, tag = "3")]
+        shards: Vec<u64>,
+    }
+
+    #[test]
+    fn journal_has_the_encoding_of_older_agents() {
+        let patches =
+            vec![ObjectPatch::default(), ObjectPatch { id: 7, size: 9, blocks: (0..200).collect() }];
+        let old = OldJournal { info: CopyInfo::default(), patches, shards: vec![0, 300] };
+        let journal: CommitJournal = decode_record(&old.encode_to_vec()).unwrap();
+        assert!(journal.list_patches().eq(old.patches.clone()));
+        assert_eq!(OldJournal::decode(&*encode_record(&journal)).unwrap(), old);
     }
 }

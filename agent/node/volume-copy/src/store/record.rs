@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use prost::Message;
@@ -58,13 +59,17 @@ pub(super) fn read_file(path: &Path, source: ReadSource) -> Result<Option<FileCo
     Ok(content.unwrap_or(Some(FileContent { bytes: Vec::new(), has_read_errors: true })))
 }
 
-pub(super) fn encode_record(message: &impl Message) -> Vec<u8> {
-    let body = message.encode_to_vec();
-    [&[CHECKSUM_KEY][..], &XxHash3_64::oneshot(&body).to_le_bytes(), &body].concat()
+pub(crate) fn encode_record(message: &impl Message) -> Vec<u8> {
+    let mut record = Vec::with_capacity(9 + message.encoded_len());
+    record.resize(9, CHECKSUM_KEY);
+    message.encode_raw(&mut record);
+    let checksum = XxHash3_64::oneshot(&record[9..]);
+    record[1..9].copy_from_slice(&checksum.to_le_bytes());
+    record
 }
 
 /// Returns `None` if the record is damaged.
-pub(super) fn decode_record<M: Message + Default>(bytes: &[u8]) -> Option<M> {
+pub(crate) fn decode_record<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     if let Some(rest) = bytes.strip_prefix(&[CHECKSUM_KEY]) {
         let (checksum, body) = rest.split_first_chunk()?;
         return M::decode(body).ok().filter(|_| XxHash3_64::oneshot(body) == u64::from_le_bytes(*checksum));
@@ -96,26 +101,33 @@ impl InodeShard {
         bytes
     }
 
-    /// After damage, this searches byte by byte for the next intact inode.
     pub(super) fn decode(number: u64, file: &FileContent) -> Self {
-        let (mut shard, mut bytes) =
-            (Self { inodes: BTreeMap::new(), is_damaged: file.has_read_errors }, &*file.bytes);
-        while !bytes.is_empty() {
-            if let Some((inode, rest)) = split_inode(bytes).filter(|(inode, _)| shard_of(inode.id) == number)
-            {
-                shard.inodes.insert(inode.id, inode);
-                bytes = rest;
-            } else {
-                shard.is_damaged = true;
-                bytes = &bytes[1..];
-            }
-        }
-        shard
+        let mut inodes = BTreeMap::new();
+        let is_intact = visit_inodes(number, &file.bytes, |inode, _| drop(inodes.insert(inode.id, inode)));
+        Self { inodes, is_damaged: file.has_read_errors || !is_intact }
     }
 }
 
+/// Passes each intact inode of a shard to `visit`, with its position. After damage, this searches byte by byte for the
+/// next intact inode, and returns false.
+pub(super) fn visit_inodes(shard: u64, bytes: &[u8], mut visit: impl FnMut(Inode, Range<usize>)) -> bool {
+    let (mut offset, mut is_intact) = (0, true);
+    while offset < bytes.len() {
+        if let Some((inode, rest)) =
+            split_inode(&bytes[offset..]).filter(|(inode, _)| shard_of(inode.id) == shard)
+        {
+            let end = bytes.len() - rest.len();
+            visit(inode, offset..end);
+            offset = end;
+        } else {
+            (offset, is_intact) = (offset + 1, false);
+        }
+    }
+    is_intact
+}
+
 /// Returns the inode at the start of `bytes`, and the bytes after the inode.
-fn split_inode(bytes: &[u8]) -> Option<(Inode, &[u8])> {
+pub(super) fn split_inode(bytes: &[u8]) -> Option<(Inode, &[u8])> {
     let mut bytes = bytes.strip_prefix(&[INODE_KEY])?;
     let length = decode_varint(&mut bytes).ok()?.try_into().ok()?;
     let (record, rest) = bytes.split_at_checked(length)?;

@@ -9,6 +9,7 @@ use super::record::ReadSource;
 use crate::block::block_count;
 use crate::checksum::{PART_BLOCKS, PartialChecksum};
 use crate::error::Result;
+use crate::inode_map::InodeSet;
 use crate::protocol::Inode;
 
 /// Opening an object takes about as long as reading this many blocks.
@@ -90,10 +91,11 @@ impl CopyVerifier {
 
 /// Returns the directories whose listing is damaged, and the inodes that are listed but lost.
 fn find_damaged_structure(store: &CopyStore, root: u64) -> Result<Vec<u64>> {
-    let (mut ids, mut listed_ids, mut damaged_ids) = (Vec::new(), vec![root], Vec::new());
+    let (mut ids, mut listed_ids, mut damaged_ids) = (InodeSet::default(), InodeSet::default(), Vec::new());
+    listed_ids.add(root);
     for shard in store.list_shards()? {
         for inode in store.read_shard(shard, ReadSource::Disk)?.inodes.into_values() {
-            ids.push(inode.id);
+            ids.add(inode.id);
             if inode.file_type() == FileType::Directory {
                 match store.read_listing(&inode, ReadSource::Disk)? {
                     Some(listing) => listed_ids.extend(listing.ids),
@@ -102,7 +104,6 @@ fn find_damaged_structure(store: &CopyStore, root: u64) -> Result<Vec<u64>> {
             }
         }
     }
-    ids.sort_unstable();
-    damaged_ids.extend(listed_ids.into_iter().filter(|id| ids.binary_search(id).is_err()));
+    damaged_ids.extend(listed_ids.ids().filter(|id| !ids.contains(*id)));
     Ok(damaged_ids)
 }

@@ -3,6 +3,14 @@ use crate::block::BAD_SECTOR_BYTE;
 use crate::protocol::{ComparedBatch, ComparedEntry, SenderRequest};
 
 fn compare(old: &Path, new: &Path) -> Result<Vec<PathBuf>, CopyError> {
+    compare_with_versions(old, new, &old.with_file_name("missing"))
+}
+
+pub(super) fn compare_with_versions(
+    old: &Path,
+    new: &Path,
+    versions: &Path,
+) -> Result<Vec<PathBuf>, CopyError> {
     let (sending_end, answering_end) = UnixStream::pair().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -10,7 +18,7 @@ fn compare(old: &Path, new: &Path) -> Result<Vec<PathBuf>, CopyError> {
             assert_eq!(channel.read_peer_request().unwrap(), PeerRequest::Compare(CopyOrigin::default()));
             answer_comparison(new, &mut channel)
         });
-        send_comparison(old, CopyOrigin::default(), CopyChannel::new(sending_end))
+        send_comparison(old, CopyOrigin::default(), CopyChannel::new(sending_end), versions)
     })
 }
 

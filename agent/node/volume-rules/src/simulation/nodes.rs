@@ -247,7 +247,9 @@ impl Simulation {
             (TransferStep::Check, true) => {
                 report.available_bytes = if self.nodes[node].is_full { 1 } else { 2 }
             }
-            (TransferStep::Copy, _) => drop(self.send_copy(index, &volume, new_node, false)?),
+            (TransferStep::Copy, false) => drop(self.send_copy(index, &volume, new_node, false)?),
+            // The prebuilt directory only makes `prepare_directory` faster.
+            (TransferStep::Copy, true) => {}
             (TransferStep::Stop, false) if self.nodes[node].linked_pod.is_some() => return Ok(None),
             (TransferStep::Stop, false) => {
                 report.history = Some(self.send_copy(index, &volume, new_node, true)?)
