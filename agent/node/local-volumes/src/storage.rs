@@ -15,10 +15,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use sys::{format_error_chain, ignore_missing};
-use volume_copy::{CopyError, CopyOrigin, CopyStore, PrebuiltDirectory, RestoreCheck, restore_copy};
+use volume_copy::{
+    CopyError, CopyOrigin, CopyStore, PrebuiltDirectory, RestoreCheck, now_seconds, restore_copy,
+};
 use volume_rules::{DataHistory, DirectoryRecord, DirectoryState, LocalVolume, TransferStep, VolumeStorage};
 
 use crate::directories::{VolumeDirectories, replace_file};
@@ -136,7 +137,7 @@ impl VolumeFiles<'_> {
         if ignore_missing(path.symlink_metadata()).map_err(file_error(path))?.is_none() {
             return Ok(None);
         }
-        let mut time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let mut time = now_seconds();
         loop {
             let target = self
                 .directory

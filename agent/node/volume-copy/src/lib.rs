@@ -38,5 +38,5 @@ pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{
     CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,
 };
-pub use store::{CopyHealth, CopyInfo, CopyStore, CopyVerifier};
+pub use store::{CopyHealth, CopyInfo, CopyStore, CopyVerifier, now_seconds};
 pub use tree::{SourceTree, TreeEntry};

@@ -25,8 +25,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use sys::ignore_missing;
 
-pub use self::health::CopyHealth;
-pub(crate) use self::health::now_seconds;
+pub use self::health::{CopyHealth, now_seconds};
 pub(crate) use self::inode_reader::InodeReader;
 pub(crate) use self::journal::{CommitJournal, ObjectPatch};
 pub(crate) use self::objects::{MAX_LISTING_BYTES, open_for_reading};

@@ -3,12 +3,12 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use axum::Json;
 use axum::extract::{self, RawQuery, State};
 use sys::format_error_chain;
-use volume_copy::{CopyStore, SourceTree};
+use volume_copy::{CopyStore, SourceTree, now_seconds};
 use volume_rules::{CONFIRMATION_RECORD_INTERVAL, DataDetails, DataHistory, StoredVolume, StoredVolumeKind};
 
 use super::VolumeCopyService;
@@ -64,7 +64,7 @@ pub(super) async fn serve_copy(
 
 /// `time` is in seconds since 1970.
 fn seconds_since(time: u64) -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(time)
+    now_seconds().saturating_sub(time)
 }
 
 fn find_last_change(directory: &Path) -> Option<u64> {

@@ -28,7 +28,7 @@ pub(crate) struct HealthRecord {
 }
 
 /// Returns the seconds since 1970. The precise clock can be ahead of the ctime of a file that is changed later.
-pub(crate) fn now_seconds() -> u64 {
+pub fn now_seconds() -> u64 {
     rustix::time::clock_gettime(ClockId::RealtimeCoarse).tv_sec.try_into().unwrap_or_default()
 }
 
