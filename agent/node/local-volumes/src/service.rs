@@ -268,8 +268,7 @@ impl VolumeCopyService {
             let guards = volumes.guards(&name);
             let _lock = guards.transfer.lock();
             for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
-                let (volume, path) =
-                    (LocalVolume { name: name.clone(), ..LocalVolume::default() }, parent.join(&name));
+                let (volume, path) = (LocalVolume::from_name(&name), parent.join(&name));
                 let files = volumes.files(&volume, &path);
                 if let Err(error) = files
                     .discard_prepared_directory()

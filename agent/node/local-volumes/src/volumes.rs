@@ -138,8 +138,7 @@ impl LocalVolumes {
     pub fn resume_mount(&self, path: &Path) -> Result<(), LocalVolumeError> {
         self.directories.check_directory(path)?;
         if let Some(name) = parse_volume_name(path) {
-            let volume = LocalVolume { name: name.to_owned(), ..LocalVolume::default() };
-            self.with_keeper(&volume, path, |keeper| keeper.begin_use(0))?;
+            self.with_keeper(&LocalVolume::from_name(name), path, |keeper| keeper.begin_use(0))?;
         }
         quota::resume_limit(path)
     }

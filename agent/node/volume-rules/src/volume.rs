@@ -48,6 +48,11 @@ pub struct LocalVolume {
 }
 
 impl LocalVolume {
+    /// For work on a node's files when the PersistentVolume is deleted or unavailable. The volume has no transfer.
+    pub fn from_name(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
     /// Returns `None` for other volumes.
     pub fn parse(volume: &PersistentVolume) -> Option<Self> {
         let annotation = |name| find_value(volume.metadata.annotations.as_ref(), name);

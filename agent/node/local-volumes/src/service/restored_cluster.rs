@@ -54,7 +54,7 @@ impl VolumeCopyService {
     /// A directory that a volume has left under an earlier version also has to name its cluster before the next restore.
     pub(super) fn update_records_of_directories(&self) {
         for stored in self.list_stored_volumes(false) {
-            let volume = LocalVolume { name: stored.volume, ..LocalVolume::default() };
+            let volume = LocalVolume::from_name(&stored.volume);
             if matches!(stored.kind, StoredVolumeKind::Directory { epoch: Some(_) })
                 && let Err(error) = self.update_record(&volume, &stored.path)
             {
