@@ -26,7 +26,7 @@ use volume_rules::{CLAIM_DELETED_REASON, LocalVolume, VolumeStorage};
 
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
-use self::running_tasks::RunningTask;
+use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
 use crate::pause::PodFreezer;
 use crate::quota;
@@ -52,8 +52,7 @@ pub struct VolumeCopyService {
     confirmed_copies: Mutex<HashMap<String, Instant>>,
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
-    /// The task of a transfer has the name of its volume as the key.
-    running_tasks: Mutex<HashMap<String, RunningTask>>,
+    running_tasks: Mutex<HashMap<TaskSlot, RunningTask>>,
 }
 
 /// Ends the work that is not part of the future of [`VolumeCopyService::run`].
@@ -179,10 +178,11 @@ impl VolumeCopyService {
     fn end_abandoned_step(self: &Arc<Self>, volume: &LocalVolume) {
         let (id, mut tasks) =
             (volume.transfer.as_ref().map(|transfer| &transfer.id), self.running_tasks.lock());
-        if tasks.get(&volume.name).is_none_or(|task| Some(&task.identity.id) == id) {
+        let slot = TaskSlot::Transfer(volume.name.clone());
+        if tasks.get(&slot).is_none_or(|task| Some(&task.identity.id) == id) {
             return;
         }
-        tasks.remove(&volume.name);
+        tasks.remove(&slot);
         let (service, volume) = (self.clone(), volume.clone());
         sys::spawn_boxed(async move {
             let discard = |service: &Self, volume: &LocalVolume, path: &Path| {
@@ -262,7 +262,9 @@ impl VolumeCopyService {
     fn handle_deleted_volume(self: &Arc<Self>, name: String, is_reclaimed: bool) {
         self.copy_problems.lock().remove(&name);
         self.confirmed_copies.lock().remove(&name);
-        self.running_tasks.lock().retain(|slot, _| slot.split('/').next() != Some(&name));
+        for slot in [TaskSlot::Transfer(name.clone()), TaskSlot::Verification(name.clone())] {
+            self.running_tasks.lock().remove(&slot);
+        }
         let volumes = self.volumes.clone();
         let delete_copy = move || {
             let guards = volumes.guards(&name);

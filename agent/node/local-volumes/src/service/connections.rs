@@ -17,6 +17,7 @@ use volume_copy::{
 };
 use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolume, TransferStep};
 
+use super::running_tasks::TaskSlot;
 use super::{VolumeCopyService, run_in_background, spawn_task};
 use crate::error::LocalVolumeError;
 use crate::pause::PodsOfVolume;
@@ -237,8 +238,9 @@ impl VolumeCopyService {
                 let _lock = guards.transfer.lock();
                 // This copy replaces the one from which a step has built a directory. A comparison has to continue,
                 // because regular copies arrive all the while.
-                self.running_tasks.lock().retain(|name, task| {
-                    *name != volume.name || task.identity.step == Some(TransferStep::Release)
+                self.running_tasks.lock().retain(|slot, task| {
+                    *slot != TaskSlot::Transfer(volume.name.clone())
+                        || task.identity.step == Some(TransferStep::Release)
                 });
                 let store = self.check_copy_location(volume, path).and_then(|_| {
                     self.volumes.with_keeper(volume, path, |keeper| {

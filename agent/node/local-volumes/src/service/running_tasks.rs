@@ -15,6 +15,13 @@ const RESPONSE_DELAY: Duration = Duration::from_secs(1);
 /// The leader repeats some steps without end, and each attempt writes to the card.
 const FAILURE_DELAY: Duration = Duration::from_secs(30);
 
+/// A volume has at most one task of each kind. Both variants have the volume's name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum TaskSlot {
+    Transfer(String),
+    Verification(String),
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TaskIdentity {
     /// The ID of a transfer or a verification.
@@ -32,7 +39,7 @@ impl VolumeCopyService {
     /// Starts `work`, unless the task in `slot` has the same identity. Another task in that slot is ended.
     pub(super) async fn poll_task(
         self: &Arc<Self>,
-        slot: String,
+        slot: TaskSlot,
         identity: TaskIdentity,
         work: impl Future<Output = Result<StepReport, LocalVolumeError>> + Send + 'static,
     ) -> TransferProgress {

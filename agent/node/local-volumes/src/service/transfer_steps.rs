@@ -12,7 +12,7 @@ use volume_copy::{CopyChannel, CopyError, measure_available_bytes, send_comparis
 use volume_rules::{LocalVolume, StepReport, TransferProgress, TransferStep, VolumeTransfer};
 
 use super::connections::CopyPurpose;
-use super::running_tasks::TaskIdentity;
+use super::running_tasks::{TaskIdentity, TaskSlot};
 use super::{VolumeCopyService, run_in_background};
 use crate::error::{LocalVolumeError, file_error};
 use crate::storage::{origin_of_copy, quote_paths, summarize_names};
@@ -29,7 +29,8 @@ pub(super) async fn serve_transfer_step(
     Json(request): Json<VolumeTransfer>,
 ) -> Json<TransferProgress> {
     let identity = TaskIdentity { id: request.id.clone(), step: Some(request.step) };
-    Json(service.poll_task(name.clone(), identity, service.clone().run_step(name, request)).await)
+    let slot = TaskSlot::Transfer(name.clone());
+    Json(service.poll_task(slot, identity, service.clone().run_step(name, request)).await)
 }
 
 impl VolumeCopyService {

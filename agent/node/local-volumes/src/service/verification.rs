@@ -13,7 +13,7 @@ use volume_copy::{CopyStore, CopyVerifier};
 use volume_rules::{LocalVolume, StepReport, StoredVolumeKind, TransferProgress};
 
 use super::connections::CopyPurpose;
-use super::running_tasks::TaskIdentity;
+use super::running_tasks::{TaskIdentity, TaskSlot};
 use super::{VolumeCopyService, run_in_background};
 use crate::error::LocalVolumeError;
 
@@ -27,7 +27,7 @@ pub(super) async fn serve_verification(
     Path(name): Path<String>,
     Json(id): Json<String>,
 ) -> Json<TransferProgress> {
-    let (slot, identity) = (format!("{name}/verify"), TaskIdentity { id, step: None });
+    let (slot, identity) = (TaskSlot::Verification(name.clone()), TaskIdentity { id, step: None });
     Json(service.poll_task(slot, identity, service.clone().verify_on_request(name)).await)
 }
 
