@@ -17,7 +17,6 @@ use volume_copy::{
 };
 use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolume, TransferStep};
 
-use super::running_tasks::TaskSlot;
 use super::{VolumeCopyService, run_in_background, spawn_task};
 use crate::error::LocalVolumeError;
 use crate::pause::PodsOfVolume;
@@ -236,12 +235,7 @@ impl VolumeCopyService {
             PeerRequest::Copy { origin, verifies_first, base } => {
                 let guards = self.volumes.guards(&volume.name);
                 let _lock = guards.transfer.lock();
-                // This copy replaces the one from which a step has built a directory. A comparison has to continue,
-                // because regular copies arrive all the while.
-                self.running_tasks.lock().retain(|slot, task| {
-                    *slot != TaskSlot::Transfer(volume.name.clone())
-                        || task.identity.step == Some(TransferStep::Release)
-                });
+                self.forget_step_built_from_copy(&volume.name);
                 let store = self.check_copy_location(volume, path).and_then(|_| {
                     self.volumes.with_keeper(volume, path, |keeper| {
                         keeper.accept_copy(&history_of_copy(&origin)).map(|()| keeper.storage.copy_store())

@@ -36,6 +36,16 @@ pub(super) struct RunningTask {
 }
 
 impl VolumeCopyService {
+    /// The result of a step that builds a directory is valid only for the copy from which it was built. The caller is
+    /// about to replace that copy, and holds the volume's transfer lock. The leader's next request repeats the step.
+    pub(super) fn forget_step_built_from_copy(&self, volume: &str) {
+        let (slot, mut tasks) = (TaskSlot::Transfer(volume.to_owned()), self.running_tasks.lock());
+        let step = tasks.get(&slot).and_then(|task| task.identity.step);
+        if matches!(step, Some(TransferStep::Copy | TransferStep::Stop | TransferStep::Recover)) {
+            tasks.remove(&slot);
+        }
+    }
+
     /// Starts `work`, unless the task in `slot` has the same identity. Another task in that slot is ended.
     pub(super) async fn poll_task(
         self: &Arc<Self>,
