@@ -20,7 +20,7 @@ use sys::{format_error_chain, ignore_missing};
 use volume_copy::{
     CopyError, CopyOrigin, CopyStore, PrebuiltDirectory, RestoreCheck, now_seconds, restore_copy,
 };
-use volume_rules::{DataHistory, DirectoryRecord, DirectoryState, LocalVolume, TransferStep, VolumeStorage};
+use volume_rules::{DataHistory, DirectoryRecord, LocalVolume, TransferStep, VolumeStorage};
 
 use crate::directories::{VolumeDirectories, replace_file};
 use crate::error::{LocalVolumeError, file_error};
@@ -190,21 +190,19 @@ impl VolumeFiles<'_> {
 impl VolumeStorage for VolumeFiles<'_> {
     type Error = LocalVolumeError;
 
-    fn read_record(&self) -> Result<Option<DirectoryRecord>, LocalVolumeError> {
-        Ok(self.record_file().read(self.directory)?.map(|(record, _)| record))
+    fn read_record(&self) -> Result<Option<(DirectoryRecord, bool)>, LocalVolumeError> {
+        self.record_file().read(self.directory)
     }
 
     fn write_record(&self, record: &DirectoryRecord) -> Result<(), LocalVolumeError> {
         self.record_file().write(record, self.directory)
     }
 
-    fn read_directory_state(&self) -> Result<DirectoryState, LocalVolumeError> {
+    fn has_directory(&self) -> Result<bool, LocalVolumeError> {
         match self.directories.check_directory(self.directory) {
-            Err(LocalVolumeError::DirectoryMissing(_)) => return Ok(DirectoryState::Missing),
-            result => result?,
+            Err(LocalVolumeError::DirectoryMissing(_)) => Ok(false),
+            result => result.map(|()| true),
         }
-        let is_recorded = self.record_file().read(self.directory)?.is_some_and(|(_, is_same)| is_same);
-        Ok(if is_recorded { DirectoryState::Recorded } else { DirectoryState::Unrecorded })
     }
 
     fn read_copy_history(&self) -> Result<Option<DataHistory>, LocalVolumeError> {

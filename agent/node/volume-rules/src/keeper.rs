@@ -54,22 +54,16 @@ impl DirectoryRecord {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DirectoryState {
-    Missing,
-    Recorded,
-    /// The directory is not the one of the record: it was never copied, or the user has created it.
-    Unrecorded,
-}
-
 /// The data of one volume on one node. Each change is durable when it returns, and can be repeated.
 pub trait VolumeStorage {
     type Error: From<VolumeRefusal>;
 
-    fn read_record(&self) -> Result<Option<DirectoryRecord>, Self::Error>;
+    /// Also returns whether the record describes the present directory, and not one that the user has replaced.
+    fn read_record(&self) -> Result<Option<(DirectoryRecord, bool)>, Self::Error>;
     /// The record then belongs to the present directory.
     fn write_record(&self, record: &DirectoryRecord) -> Result<(), Self::Error>;
-    fn read_directory_state(&self) -> Result<DirectoryState, Self::Error>;
+    /// Fails if the disk of the directory is not mounted.
+    fn has_directory(&self) -> Result<bool, Self::Error>;
     /// Returns `None` unless there is a complete copy.
     fn read_copy_history(&self) -> Result<Option<DataHistory>, Self::Error>;
     fn is_used_by_pod(&self) -> bool;
@@ -106,13 +100,13 @@ pub struct VolumeKeeper<'a, S> {
 impl<S: VolumeStorage> VolumeKeeper<'_, S> {
     /// Returns the record of the present directory. Finishes an activation that was interrupted.
     fn load_record(&self) -> Result<Option<DirectoryRecord>, S::Error> {
-        let Some(mut record) = self.storage.read_record()? else { return Ok(None) };
+        let Some((mut record, mut is_same)) = self.storage.read_record()? else { return Ok(None) };
         if record.is_installing {
             self.storage.install_prepared_directory()?;
-            record.is_installing = false;
+            (record.is_installing, is_same) = (false, true);
             self.storage.write_record(&record)?;
         }
-        Ok((self.storage.read_directory_state()? == DirectoryState::Recorded).then_some(record))
+        Ok((self.storage.has_directory()? && is_same).then_some(record))
     }
 
     fn is_confirmed(&self, history: &DataHistory) -> bool {
@@ -127,9 +121,7 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
     fn load_current_record(&self, epoch: u64) -> Result<Option<DirectoryRecord>, S::Error> {
         let record = self.load_record()?;
         let refusal = match &record {
-            None if self.storage.read_directory_state()? == DirectoryState::Missing => {
-                VolumeRefusal::DirectoryMissing
-            }
+            None if !self.storage.has_directory()? => VolumeRefusal::DirectoryMissing,
             Some(record) if record.history.epoch() < epoch => VolumeRefusal::Outdated,
             Some(record) if !self.is_confirmed(&record.history) => VolumeRefusal::Unconfirmed,
             _ => return Ok(record),
@@ -245,7 +237,7 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
             return Err(VolumeRefusal::TransferFromBackup.into());
         }
         let (record, copy) = (self.load_record()?, self.storage.read_copy_history()?);
-        let has_directory = self.storage.read_directory_state()? != DirectoryState::Missing;
+        let has_directory = self.storage.has_directory()?;
         let wanted = volume.transferred().and_then(|part| part.history.as_ref());
         let is_wanted = |history: &DataHistory| wanted.is_some_and(|wanted| wanted.is_part_of(history));
         let chosen = match wanted {
@@ -306,7 +298,7 @@ impl<S: VolumeStorage> VolumeKeeper<'_, S> {
         match self.load_record()? {
             _ if self.storage.is_used_by_pod() => Err(VolumeRefusal::InUse.into()),
             Some(record) if !record.history.is_in_use() => Ok(Some(record.history)),
-            None if self.storage.read_directory_state()? == DirectoryState::Missing => Ok(None),
+            None if !self.storage.has_directory()? => Ok(None),
             _ => Err(VolumeRefusal::NotContinued.into()),
         }
     }

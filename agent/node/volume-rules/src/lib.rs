@@ -21,9 +21,7 @@ mod transfer;
 mod volume;
 
 pub use history::DataHistory;
-pub use keeper::{
-    DirectoryRecord, DirectoryState, SnapshotCounter, VolumeKeeper, VolumeRefusal, VolumeStorage,
-};
+pub use keeper::{DirectoryRecord, SnapshotCounter, VolumeKeeper, VolumeRefusal, VolumeStorage};
 pub use leader::{LeaderAction, StepRequest, TransferCluster, VolumeChange, continue_transfer};
 pub use new_volumes::{RecordsStart, VolumePriorUse};
 pub use recovery::{AutomaticRecovery, DueVolume, RecoveryError, VolumeSurvey, new_recovery};

@@ -3,8 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use crate::{
-    DataDetails, DataHistory, DirectoryRecord, DirectoryState, StoredVolume, StoredVolumeKind, VolumeRefusal,
-    VolumeStorage,
+    DataDetails, DataHistory, DirectoryRecord, StoredVolume, StoredVolumeKind, VolumeRefusal, VolumeStorage,
 };
 
 /// A set of files, with one bit for each.
@@ -31,6 +30,13 @@ pub(super) struct SimulatedCopy {
     pub files: Files,
     pub made_at: u64,
     pub is_damage_known: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DirectoryState {
+    Missing,
+    Recorded,
+    Unrecorded,
 }
 
 /// What a node stores of one volume.
@@ -138,8 +144,12 @@ impl SimulatedStorage<'_> {
 impl VolumeStorage for SimulatedStorage<'_> {
     type Error = NodeError;
 
-    fn read_record(&self) -> Result<Option<DirectoryRecord>, NodeError> {
-        Ok(self.disk.borrow().record.clone().map(|(record, _)| record))
+    fn read_record(&self) -> Result<Option<(DirectoryRecord, bool)>, NodeError> {
+        let disk = self.disk.borrow();
+        Ok(disk
+            .record
+            .clone()
+            .map(|(record, _)| (record, disk.directory_state() == DirectoryState::Recorded)))
     }
 
     fn write_record(&self, record: &DirectoryRecord) -> Result<(), NodeError> {
@@ -148,8 +158,8 @@ impl VolumeStorage for SimulatedStorage<'_> {
         })
     }
 
-    fn read_directory_state(&self) -> Result<DirectoryState, NodeError> {
-        Ok(self.disk.borrow().directory_state())
+    fn has_directory(&self) -> Result<bool, NodeError> {
+        Ok(self.disk.borrow().directory.is_some())
     }
 
     fn read_copy_history(&self) -> Result<Option<DataHistory>, NodeError> {
