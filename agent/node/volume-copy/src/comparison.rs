@@ -13,8 +13,8 @@ use crate::block::block_count;
 use crate::checksum::{PART_BLOCKS, PartialChecksum, checksum_bytes};
 use crate::error::{CopyError, Result, file_error, ignore_media_error, is_media_error};
 use crate::protocol::{ComparedBatch, ComparedEntry, CopyChannel, CopyOrigin, FileTime, SenderRequest};
+use crate::sender::SentVersions;
 use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
-use crate::versions::SentVersions;
 
 const MAX_DIFFERENCES: usize = 1000;
 /// With the longest paths, a batch has 1 MiB.

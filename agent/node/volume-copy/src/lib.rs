@@ -11,14 +11,13 @@
 //! the next transfer repairs it. After a move, a `comparison` checks the new directory against the old directory.
 //!
 //! While the writers of a move are stopped, the work depends only on the changes: the kernel reports them to the sender,
-//! and the receiver applies them to a `prebuilt` directory.
+//! and the receiver applies them to a [`PrebuiltDirectory`].
 
 mod block;
 mod checksum;
 mod comparison;
 mod error;
 mod inode_map;
-mod prebuilt;
 mod protocol;
 mod receiver;
 mod restore;
@@ -27,13 +26,11 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod versions;
 
 pub use comparison::{answer_comparison, send_comparison};
 pub use error::CopyError;
-pub use prebuilt::PrebuiltDirectory;
 pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
-pub use receiver::{measure_available_bytes, receive_copy, receive_last_changes};
+pub use receiver::{PrebuiltDirectory, measure_available_bytes, receive_copy, receive_last_changes};
 pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{
     CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,

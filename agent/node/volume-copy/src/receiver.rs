@@ -2,6 +2,7 @@
 
 mod content;
 mod new_inodes;
+mod prebuilt;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -11,10 +12,10 @@ use rustix::fs::FileType;
 
 use self::content::PendingContent;
 use self::new_inodes::NewInodes;
+pub use self::prebuilt::PrebuiltDirectory;
 use crate::checksum::checksum_bytes;
 use crate::error::{CopyError, Result, file_error};
 use crate::inode_map::InodeSet;
-use crate::prebuilt::PrebuiltDirectory;
 use crate::protocol::{CopyChannel, CopyOrigin, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::store::{
     CommitJournal, CopyInfo, CopyStore, CopyVerifier, MAX_LISTING_BYTES, ObjectPatch, ReadSource,

@@ -10,6 +10,7 @@ mod content;
 mod handover;
 mod known_inodes;
 mod pass;
+mod versions;
 mod write_tracker;
 
 use std::path::Path;
@@ -20,6 +21,7 @@ use self::known_inodes::KnownInodes;
 #[cfg(test)]
 pub(crate) use self::pass::CLOCK_TICK;
 use self::pass::{PassKind, PassResult, TreeSender};
+pub(crate) use self::versions::SentVersions;
 use crate::error::{CopyError, Result};
 use crate::protocol::{CopyChannel, CopyOrigin, SenderRequest};
 

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use super::change_log::ChangeLog;
 use super::known_inodes::KnownInodes;
 use super::pass::{PassKind, TreeSender};
+use super::versions::append_versions;
 use super::{CopyStatistics, VolumeWriters, commit_copy, send_whole_tree};
 use crate::error::{CopyError, Result, file_error};
 use crate::protocol::{CopyChannel, CopyOrigin};
 use crate::store::create_private_directory;
-use crate::versions::append_versions;
 
 /// A copy that the receiver has, with the changes of its directory since then.
 pub struct WatchedCopy {

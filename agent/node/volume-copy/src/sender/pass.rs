@@ -9,11 +9,11 @@ use rustix::fs::{FileType, Statx};
 
 use super::content::{ContentSender, FileHistory};
 use super::known_inodes::KnownInodes;
+use super::versions::version_of;
 use crate::error::{Result, file_error};
 use crate::inode_map::InodeSet;
 use crate::protocol::{CopyChannel, Inode, Listing, SenderRequest, UNSETTLED_VERSION};
 use crate::tree::{SourceTree, TreeEntry, file_type, join_name};
-use crate::versions::version_of;
 
 /// Changes within one tick of the kernel's clock have the same ctime.
 pub(crate) const CLOCK_TICK: Duration = Duration::from_millis(30);
