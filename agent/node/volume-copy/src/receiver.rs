@@ -272,10 +272,9 @@ impl<'a> PendingCopy<'a> {
                 == (&origin.volume, origin.epoch, origin.directory_id, root)
                 && info.has_checksums
         };
-        origin.is_final
-            || !self.previous_info.as_ref().is_some_and(is_current)
-            || !self.new_inodes.positions.is_empty()
-            || !(self.damaged_ids.is_empty() && self.damaged_shards.is_empty())
+        let is_intact = self.damaged_ids.is_empty() && self.damaged_shards.is_empty();
+        let is_unchanged = is_intact && self.new_inodes.positions.is_empty();
+        origin.is_final || !is_unchanged || !self.previous_info.as_ref().is_some_and(is_current)
     }
 
     fn commit(&mut self, origin: CopyOrigin, root: u64) -> Result<()> {
