@@ -124,7 +124,7 @@ impl VolumeCopyService {
         let _lock = files.guards.transfer.lock();
         volumes.directories.check_directory(&path)?;
         let history = volumes.with_keeper(volume, &path, |keeper| keeper.begin_copy(volume, is_last))?;
-        // The directory has a new history, so no earlier move can delete it any more.
+        // The directory has a new history, so an earlier move can no longer delete it.
         files.discard_sent_versions()?;
         let origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
         let pods = PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, path: &path };
