@@ -15,7 +15,7 @@ from benchmarks.harness.lab import REPO, first_match, run_command
 # All measured values of each row of a table.
 Results = dict[str, list[float]]
 # The options of hack/bench that change what is measured.
-DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3"}
+DEFAULT_OPTIONS = {"rounds": 20, "load": 0, "minutes": 60, "services": 2000, "board": "pi3", "files": 1_000_000}
 # The sides of a comparison.
 BRAMBLE, UPSTREAM = "Bramble", "upstream"
 
@@ -122,6 +122,7 @@ SECTION_TITLES = {
     "ingress": "Ingress",
     "services": "Thousands of services",
     "volumes": "Copies of volumes",
+    "moves": "Moves of volumes",
     "image": "Card images",
     "api": "API",
     "dns": "DNS",
