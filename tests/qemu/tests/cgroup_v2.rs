@@ -21,6 +21,7 @@ const RUNTIME_TESTS: &[&str] = &[
      exec_has_no_new_privs_and_the_cgroup_of_the_container",
     "runtime device_filter::tests::as_root",
     "network connect_program::tests::as_root",
+    "local-volumes --include-ignored storage::tests::as_root",
 ];
 const POD_TESTS: &[&str] =
     &["tests::shared cgroup_limits_match_and_can_be_resized pods_use_devices_mounts_and_network_of_the_node"];

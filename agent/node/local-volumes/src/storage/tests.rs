@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
-use volume_copy::{CopyChannel, PeerRequest, VolumeWriters, receive_copy, send_copy};
+use volume_copy::{CopyChannel, PeerRequest, VolumeWriters, receive_copy, receive_last_changes, send_copy};
 use volume_rules::{TransferredVolume, VolumeKeeper, VolumePlacement, VolumeRefusal, VolumeTransfer};
 
 use super::*;
@@ -43,7 +43,11 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, LocalVolumeError>) -> VolumeRef
 
 impl TestNode {
     fn new() -> Self {
-        let state = tempfile::tempdir_in("/dev/shm").unwrap();
+        Self::new_in(Path::new("/dev/shm"))
+    }
+
+    fn new_in(parent: &Path) -> Self {
+        let state = tempfile::tempdir_in(parent).unwrap();
         Self {
             volumes: LocalVolumes::new(state.path()),
             directory: state.path().join("volumes/pvc-1"),
@@ -70,10 +74,15 @@ impl TestNode {
             keeper.accept_copy(&history).map(|()| keeper.storage.copy_store())
         })?;
         let (sending_end, receiving_end) = UnixStream::pair().unwrap();
+        let guards = other.volumes.guards("pvc-1");
         let receiver = std::thread::spawn(move || {
             let mut channel = CopyChannel::new(receiving_end);
             let Ok(PeerRequest::Copy { origin, .. }) = channel.read_peer_request() else { panic!("no copy") };
-            receive_copy(&store, origin, false, &mut channel).unwrap();
+            let result = guards.with_move(&volume(epoch), |state| {
+                let (prebuilt, _) = state.prebuilt.as_mut()?;
+                Some(receive_last_changes(&store, origin.clone(), None, prebuilt, &mut channel))
+            });
+            result.unwrap_or_else(|| receive_copy(&store, origin, false, &mut channel)).unwrap();
         });
         let origin = origin_of_copy("pvc-1", &history, false);
         send_copy(&self.directory, origin, false, CopyChannel::new(sending_end), &NoWriters)?;
@@ -201,4 +210,59 @@ fn only_scratch_directories_of_earlier_agents_are_adopted() {
     assert!(
         !is_adopted(files.path_next_to_copy("restored")) && !is_adopted(files.copy_store().path().to_owned())
     );
+}
+
+#[test]
+fn prebuilt_directory_is_deleted_when_its_move_ends() {
+    let (first, second, moving) = (TestNode::new(), TestNode::new(), volume(0));
+    first.write("file", "data");
+    first.copy_to(&second, 0).unwrap();
+    let files = second.volumes.files(&moving, &second.directory);
+    files.guards.begin_move("0");
+    files.prebuild_directory();
+    files.copy_store().delete().unwrap();
+    files.guards.forget_ended_move(&moving);
+    assert_eq!(sys::list_directory(&second.directory.with_file_name(COPIES_DIR)).len(), 1);
+    files.guards.forget_ended_move(&LocalVolume::from_name("pvc-1"));
+    second.wait_until_copy_is_deleted();
+}
+
+mod as_root {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a kernel with project quotas"]
+    fn last_changes_of_a_move_count_towards_the_size_limit() {
+        let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+        let shell = |script| {
+            let mut command = std::process::Command::new("sh");
+            assert!(command.args(["-c", script]).current_dir(disk.path()).status().unwrap().success());
+        };
+        shell(
+            "truncate -s 64M image && mkfs.ext4 -q -I 256 -O quota,project image && mkdir root && mount -o loop image root",
+        );
+        let count_files = || {
+            let (first, second) = (TestNode::new(), TestNode::new_in(&disk.path().join("root")));
+            first.write("file", "data");
+            first.copy_to(&second, 0).unwrap();
+            let moving = LocalVolume { size_limit: Some(1 << 20), ..volume(0) };
+            let files = second.volumes.files(&moving, &second.directory);
+            files.guards.begin_move("0");
+            files.prebuild_directory();
+            let tree =
+                files.guards.with_move(&moving, |state| Some(state.prebuilt.as_ref()?.1.path.join("tree")));
+            let prebuilt_inode = tree.unwrap().metadata().unwrap().ino();
+            fs::create_dir(first.directory.join("directory")).unwrap();
+            first.write("directory/new", "data");
+            std::os::unix::fs::symlink("file", first.directory.join("link")).unwrap();
+            first.copy_to(&second, 0).unwrap();
+            assert_eq!(files.prepare_directory().unwrap(), None);
+            let restored = File::open(files.path_next_to_copy("restored")).unwrap();
+            assert_eq!(restored.metadata().unwrap().ino(), prebuilt_inode);
+            quota::read_quota(&restored).unwrap().used_inodes
+        };
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(count_files));
+        shell("umount --lazy root");
+        assert_eq!(result.unwrap(), 5);
+    }
 }
