@@ -3,13 +3,12 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use sys::{format_error_chain, ignore_missing};
-use volume_copy::CopyStore;
+use volume_copy::{CopyStore, now_seconds};
 use volume_rules::{DataDetails, DataHistory, DataOrigin, LocalVolume, StoredVolume, StoredVolumeKind};
 
-use crate::directories::{RECORDS_DIR, VolumeDirectories, replace_file};
+use crate::directories::{RECORDS_DIR, VolumeDirectories, parse_volume_name, replace_file};
 use crate::records::{RecordFile, list_recorded_volumes};
 use crate::storage::{COPIES_DIR, REPLACED_DIR, history_of_copy};
 use crate::usage::measure_directory;
@@ -21,16 +20,13 @@ const CLAIMS_DIR: &str = "claims";
 
 /// `time` is in seconds since 1970.
 pub(crate) fn seconds_since(time: u64) -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(time)
+    now_seconds().saturating_sub(time)
 }
 
 /// Returns the entries of a directory that belong to volumes, with the name of the volume.
-fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    sys::list_directory(directory).into_iter().filter_map(|path| {
-        let volume =
-            path.file_name()?.to_str()?.split(['_', '.']).next().filter(|name| name.starts_with("pvc-"))?;
-        Some((volume.to_owned(), path.clone()))
-    })
+pub(crate) fn list_volume_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
+    let paths = sys::list_directory(directory).into_iter();
+    paths.filter_map(|path| Some((parse_volume_name(&path)?.to_owned(), path)))
 }
 
 pub(crate) fn read_confirmation_age(store: &CopyStore) -> Option<u64> {

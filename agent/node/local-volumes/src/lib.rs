@@ -13,6 +13,7 @@ mod inventory;
 mod pause;
 mod quota;
 mod records;
+mod scratch;
 mod service;
 mod storage;
 mod usage;

@@ -26,10 +26,13 @@ use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
 
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
-use self::running_tasks::RunningTask;
+use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
+use crate::inventory::list_volume_entries;
 use crate::pause::PodFreezer;
 use crate::quota;
+use crate::scratch::ScratchDirectory;
+use crate::storage::COPIES_DIR;
 use crate::volumes::LocalVolumes;
 
 /// One long copy then does not delay all others. Moves do not count.
@@ -50,8 +53,7 @@ pub struct VolumeCopyService {
     confirmed_copies: Mutex<HashMap<String, Instant>>,
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
-    /// The task of a transfer has the name of its volume as the key.
-    running_tasks: Mutex<HashMap<String, RunningTask>>,
+    running_tasks: Mutex<HashMap<TaskSlot, RunningTask>>,
 }
 
 /// Ends the work that is not part of the future of [`VolumeCopyService::run`].
@@ -113,7 +115,11 @@ impl VolumeCopyService {
             tracing::warn!(%error, "cannot thaw pods");
         }
         let service = self.clone();
-        sys::run_blocking(move || service.update_records_of_directories()).await;
+        sys::run_blocking(move || {
+            service.update_records_of_directories();
+            service.delete_old_scratch_directories();
+        })
+        .await;
         let (recorder, write_events) = EventRecorder::new(self.client.clone());
         tokio::join!(
             write_events,
@@ -122,6 +128,14 @@ impl VolumeCopyService {
             self.verify_copies_regularly()
         );
         drop(guard);
+    }
+
+    fn delete_old_scratch_directories(&self) {
+        for parent in self.volumes.directories.list_parent_directories() {
+            for (name, path) in list_volume_entries(&parent.join(COPIES_DIR)) {
+                drop(ScratchDirectory::adopt(path, self.volumes.guards(&name).deletion.clone()));
+            }
+        }
     }
 
     async fn follow_volumes(self: &Arc<Self>, recorder: EventRecorder) {
@@ -137,6 +151,7 @@ impl VolumeCopyService {
                     let Some(volume) = LocalVolume::parse(&object) else { continue };
                     let name = volume.name.clone();
                     self.end_abandoned_step(&volume);
+                    self.volumes.guards(&name).forget_ended_move(&volume);
                     match tasks.remove(&name).or_else(|| unlisted_tasks.remove(&name)) {
                         Some(task) if task.0 == volume => drop(tasks.insert(name, task)),
                         _ if volume.placement.node == self.volumes.node_name() => {
@@ -164,10 +179,11 @@ impl VolumeCopyService {
     fn end_abandoned_step(self: &Arc<Self>, volume: &LocalVolume) {
         let (id, mut tasks) =
             (volume.transfer.as_ref().map(|transfer| &transfer.id), self.running_tasks.lock());
-        if tasks.get(&volume.name).is_none_or(|task| Some(&task.identity.id) == id) {
+        let slot = TaskSlot::Transfer(volume.name.clone());
+        if tasks.get(&slot).is_none_or(|task| Some(&task.identity.id) == id) {
             return;
         }
-        tasks.remove(&volume.name);
+        tasks.remove(&slot);
         let (service, volume) = (self.clone(), volume.clone());
         sys::spawn_boxed(async move {
             let discard = |service: &Self, volume: &LocalVolume, path: &Path| {
@@ -251,14 +267,15 @@ impl VolumeCopyService {
     fn handle_deleted_volume(self: &Arc<Self>, name: String, is_reclaimed: bool) {
         self.copy_problems.lock().remove(&name);
         self.confirmed_copies.lock().remove(&name);
-        self.running_tasks.lock().retain(|slot, _| slot.split('/').next() != Some(&name));
+        for slot in [TaskSlot::Transfer(name.clone()), TaskSlot::Verification(name.clone())] {
+            self.running_tasks.lock().remove(&slot);
+        }
         let volumes = self.volumes.clone();
         let delete_copy = move || {
             let guards = volumes.guards(&name);
             let _lock = guards.transfer.lock();
             for parent in volumes.directories.list_parent_directories().into_iter().filter(|_| is_reclaimed) {
-                let (volume, path) =
-                    (LocalVolume { name: name.clone(), ..LocalVolume::default() }, parent.join(&name));
+                let (volume, path) = (LocalVolume::from_name(&name), parent.join(&name));
                 if let Err(error) = volumes.files(&volume, &path).delete_own_copy() {
                     tracing::warn!(volume = name, error = format_error_chain(&error), "cannot delete copy");
                 }

@@ -10,12 +10,16 @@
 //! Everything in a copy has a `checksum`. Damage that a verification, a transfer or a restore finds is recorded, and
 //! the next transfer repairs it. After a move, a `comparison` checks the new directory against the old directory.
 //! An `export` writes a copy as a tar archive.
+//!
+//! While the writers of a move are stopped, the work depends only on the changes: the kernel reports them to the sender,
+//! and the receiver applies them to a [`PrebuiltDirectory`].
 
 mod block;
 mod checksum;
 mod comparison;
 mod error;
 mod export;
+mod inode_map;
 mod protocol;
 mod receiver;
 mod restore;
@@ -29,8 +33,10 @@ pub use comparison::{answer_comparison, send_comparison};
 pub use error::CopyError;
 pub use export::export_copy;
 pub use protocol::{CopyChannel, CopyOrigin, PeerRequest};
-pub use receiver::{measure_available_bytes, receive_copy};
+pub use receiver::{PrebuiltDirectory, measure_available_bytes, receive_copy, receive_last_changes};
 pub use restore::{RestoreCheck, restore_copy};
-pub use sender::{CopyStatistics, VolumeWriters, send_copy};
-pub use store::{CopyHealth, CopyInfo, CopyLock, CopyStore, CopyVerifier};
+pub use sender::{
+    CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,
+};
+pub use store::{CopyHealth, CopyInfo, CopyLock, CopyStore, CopyVerifier, now_seconds};
 pub use tree::{SourceTree, TreeEntry};

@@ -11,6 +11,7 @@
 //! ```
 
 mod health;
+mod inode_reader;
 mod journal;
 mod lock;
 mod objects;
@@ -18,7 +19,6 @@ mod reader;
 mod record;
 mod verifier;
 
-use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -27,16 +27,17 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use sys::ignore_missing;
 
-pub use self::health::CopyHealth;
-pub(crate) use self::health::now_seconds;
+pub use self::health::{CopyHealth, now_seconds};
+pub(crate) use self::inode_reader::InodeReader;
 pub(crate) use self::journal::{CommitJournal, ObjectPatch};
 pub use self::lock::CopyLock;
 pub(crate) use self::objects::{MAX_LISTING_BYTES, open_for_reading};
 pub(crate) use self::reader::CopyReader;
-pub(crate) use self::record::{InodeShard, ReadSource, shard_of};
-use self::record::{decode_record, read_file};
+use self::record::read_file;
+pub(crate) use self::record::{InodeShard, ReadSource, decode_record, encode_record, shard_of};
 pub use self::verifier::CopyVerifier;
 use crate::error::{CopyError, Result, file_error};
+use crate::inode_map::InodeSet;
 use crate::protocol::CopyOrigin;
 
 const FORMAT: u32 = 1;
@@ -193,9 +194,9 @@ impl CopyStore {
         list_numbers(&self.path.join(format!("objects/{shard}")))
     }
 
-    pub(crate) fn remove_other_objects(&self, kept_ids: &HashSet<u64>) -> Result<()> {
+    pub(crate) fn remove_other_objects(&self, kept_ids: &InodeSet) -> Result<()> {
         for shard in self.list_object_shards()? {
-            for id in self.list_objects(shard)?.into_iter().filter(|id| !kept_ids.contains(id)) {
+            for id in self.list_objects(shard)?.into_iter().filter(|id| !kept_ids.contains(*id)) {
                 let path = self.path.join(format!("objects/{shard}/{id}"));
                 fs::remove_file(&path).map_err(file_error("delete", &path))?;
             }

@@ -1,6 +1,7 @@
 mod comparison;
 mod damage;
 mod export;
+mod handover;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,7 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
@@ -85,7 +86,7 @@ impl Fixture {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut channel = CopyChannel::new(receiving_end);
-                if let Ok(PeerRequest::Copy { origin, verifies_first }) = channel.read_peer_request() {
+                if let Ok(PeerRequest::Copy { origin, verifies_first, .. }) = channel.read_peer_request() {
                     let _ = receive_copy(&self.store, origin, verifies_first, &mut channel);
                 }
             });
@@ -99,8 +100,7 @@ impl Fixture {
     }
 
     fn copy(&self) -> CopyStatistics {
-        // Files that have only just changed are read again by the next copy.
-        std::thread::sleep(Duration::from_millis(50));
+        wait_for_ctime_tick();
         self.copy_at_most(usize::MAX).unwrap()
     }
 
@@ -146,6 +146,30 @@ impl Fixture {
         });
         assert_eq!(results.unwrap(), copies);
     }
+}
+
+/// Waits until all earlier changes have a settled version. The next copy would otherwise read those files again.
+fn wait_for_ctime_tick() {
+    let settled_at = SystemTime::now() + crate::sender::CLOCK_TICK;
+    while let Ok(remaining) = settled_at.duration_since(SystemTime::now()) {
+        std::thread::sleep(remaining);
+    }
+}
+
+/// Needs root.
+fn with_ext4_fixture<T>(run: impl FnOnce(&Fixture) -> T) -> T {
+    let shell = |script: String| {
+        assert!(std::process::Command::new("sh").args(["-c", &script]).status().unwrap().success())
+    };
+    let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+    let path = disk.path().display().to_string();
+    shell(format!(
+        "cd {path} && truncate -s 1600M image && mkfs.ext4 -q image && mkdir root && mount -o loop image root"
+    ));
+    let run = || run(&Fixture::new_in(&format!("{path}/root")));
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
+    shell(format!("umount --lazy {path}/root"));
+    result.unwrap()
 }
 
 fn random_bytes(length: usize, seed: u64) -> Vec<u8> {
@@ -353,30 +377,21 @@ mod as_root {
     #[test]
     fn copy_shows_one_instant_of_a_large_file_on_ext4() {
         const PLACES: u64 = 997;
-        let shell = |script: String| {
-            assert!(std::process::Command::new("sh").args(["-c", &script]).status().unwrap().success())
-        };
-        let disk = tempfile::tempdir_in("/dev/shm").unwrap();
-        let path = disk.path().display().to_string();
-        shell(format!(
-            "cd {path} && truncate -s 1600M image && mkfs.ext4 -q image && mkdir root && mount -o loop image root"
-        ));
-        let fixture = Fixture::new_in(&format!("{path}/root"));
-        let file = File::create(fixture.source.join("table")).unwrap();
-        let filler = vec![1; 1 << 19];
-        (0..PLACES).for_each(|place| file.write_all_at(&filler, place << 19).unwrap());
-        (0..PLACES).for_each(|place| file.write_all_at(&[0; 8], place << 19).unwrap());
-        let write =
-            |counter: u64| file.write_all_at(&counter.to_le_bytes(), (counter % PLACES) << 19).unwrap();
-        fixture.copy_during_writes(2, write, |copy| {
-            let counters: Vec<u64> =
-                (0..PLACES).map(|place| read_counter(&copy.join("table"), place << 19)).collect();
-            let newest = *counters.iter().max().unwrap();
-            for counter in newest.saturating_sub(PLACES - 1)..=newest {
-                assert_eq!(counters[(counter % PLACES) as usize], counter);
-            }
+        with_ext4_fixture(|fixture| {
+            let file = File::create(fixture.source.join("table")).unwrap();
+            let filler = vec![1; 1 << 19];
+            (0..PLACES).for_each(|place| file.write_all_at(&filler, place << 19).unwrap());
+            (0..PLACES).for_each(|place| file.write_all_at(&[0; 8], place << 19).unwrap());
+            let write =
+                |counter: u64| file.write_all_at(&counter.to_le_bytes(), (counter % PLACES) << 19).unwrap();
+            fixture.copy_during_writes(2, write, |copy| {
+                let counters: Vec<u64> =
+                    (0..PLACES).map(|place| read_counter(&copy.join("table"), place << 19)).collect();
+                let newest = *counters.iter().max().unwrap();
+                for counter in newest.saturating_sub(PLACES - 1)..=newest {
+                    assert_eq!(counters[(counter % PLACES) as usize], counter);
+                }
+            });
         });
-        drop((file, fixture));
-        shell(format!("umount {path}/root"));
     }
 }

@@ -37,8 +37,9 @@ impl<'a> CopyReader<'a> {
             recorded_damage.extend(list_numbers(&store.path.join("pending"))?);
         }
         let journal = journal.unwrap_or_default();
-        let patches = journal.patches.into_iter().map(|patch| (patch.id, BTreeSet::from_iter(patch.blocks)));
-        let (pending_shards, patches) = (journal.shards, patches.collect());
+        let patches =
+            journal.list_patches().map(|patch| (patch.id, BTreeSet::from_iter(patch.blocks))).collect();
+        let pending_shards = journal.shards;
         Ok(Self { store, info, pending_shards, patches, recorded_damage, cached_shards: HashMap::new() })
     }
 
