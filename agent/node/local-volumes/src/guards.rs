@@ -33,8 +33,10 @@ pub(crate) struct MoveState {
 
 impl MoveState {
     fn belongs_to(&self, volume: &LocalVolume) -> bool {
+        // A watch that lags can still deliver `Check` after the leader has asked for `Copy`.
         volume.transfer.as_ref().is_some_and(|transfer| {
-            transfer.id == self.id && matches!(transfer.step, TransferStep::Copy | TransferStep::Stop)
+            transfer.id == self.id
+                && matches!(transfer.step, TransferStep::Check | TransferStep::Copy | TransferStep::Stop)
         })
     }
 }

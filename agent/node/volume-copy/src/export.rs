@@ -37,6 +37,7 @@ pub fn export_copy(
         report_damage,
         first_names: HashMap::new(),
         root_names: HashSet::new(),
+        has_lost_listing: false,
     };
     let result = exporter.export_tree();
     // The lock does not stop a recovery, a deletion, or an agent of an earlier version.
@@ -75,6 +76,8 @@ struct TreeExporter<'a, 'b> {
     first_names: HashMap<u64, Option<Vec<u8>>>,
     /// The names in the root that begin with `lost+found`.
     root_names: HashSet<Vec<u8>>,
+    /// Whether intact files may have lost their directory.
+    has_lost_listing: bool,
 }
 
 impl TreeExporter<'_, '_> {
@@ -83,6 +86,10 @@ impl TreeExporter<'_, '_> {
         self.first_names =
             listed_ids.windows(2).filter(|ids| ids[0] == ids[1]).map(|ids| (ids[0], None)).collect();
         self.export_subtree(self.reader.info.root, b".".to_vec())?;
+        // After the last changes of a move, a copy still has the inodes of deleted files.
+        if !self.has_lost_listing {
+            return Ok(());
+        }
         let numbered_names = (1u64..).map(|number| format!("lost+found.{number}"));
         let mut names = std::iter::once("lost+found".to_owned()).chain(numbered_names);
         let directory = names.find(|name| !self.root_names.contains(name.as_bytes())).unwrap_or_default();
@@ -132,7 +139,10 @@ impl TreeExporter<'_, '_> {
     fn export_entry(&mut self, id: u64, path: Vec<u8>) -> Result<Option<OpenDirectory>> {
         let (first_name, mut listing) = (self.first_names.get(&id).cloned().flatten(), None);
         let is_intact = match (self.reader.find_inode(id)?, &first_name) {
-            (None, _) => false,
+            (None, _) => {
+                self.has_lost_listing = true;
+                false
+            }
             // A second name of a directory could form a cycle.
             (Some(inode), Some(_)) if inode.file_type().is_dir() => false,
             // The format has no sockets. A program creates its socket again when it starts.
@@ -145,6 +155,7 @@ impl TreeExporter<'_, '_> {
                 let name = [&path[..], b"/"].concat();
                 self.archive.begin_entry(&name, &inode, &EntryContent::None(EntryType::Directory))?;
                 listing = self.reader.read_listing(&inode)?;
+                self.has_lost_listing |= listing.is_none();
                 listing.is_some()
             }
             (Some(inode), None) if inode.file_type().is_file() => self.export_file(&inode, &path)?,

@@ -128,8 +128,9 @@ impl VolumeCopyService {
         files.discard_sent_versions()?;
         let origin = origin_of_copy(&volume.name, &history, purpose != CopyPurpose::Update);
         let pods = PodsOfVolume { freezer: &self.freezer, directories: &volumes.directories, path: &path };
-        let watched = files.guards.with_move(volume, |state| state.watched.take()).filter(|_| is_last);
-        let statistics = if let Some((copy, _scratch)) = watched {
+        let (copy, _scratch) =
+            files.guards.with_move(volume, |state| state.watched.take()).filter(|_| is_last).unzip();
+        let statistics = if is_last {
             send_last_changes(&path, origin, copy, channel, &pods, &files.sent_versions_path())?
         } else if matches!(purpose, CopyPurpose::Move | CopyPurpose::Repair) {
             let (scratch, verifies_first) = (files.new_scratch_directory(), purpose == CopyPurpose::Repair);

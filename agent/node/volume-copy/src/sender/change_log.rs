@@ -104,9 +104,21 @@ impl EventQueue {
     }
 }
 
+/// A pod such as BuildKit can have the upper directory of an overlay in its volume.
+fn reports_writes_through_overlays(kernel_release: &str) -> bool {
+    let mut numbers =
+        kernel_release.split(|c: char| !c.is_ascii_digit()).map(|text| text.parse::<u32>().ok());
+    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(6), Some(5))
+}
+
 impl ChangeLog {
-    /// Needs Linux 5.1 and `CAP_SYS_ADMIN`.
+    /// Needs `CAP_SYS_ADMIN`.
     pub(super) fn start(directory: &File) -> io::Result<Self> {
+        let system = rustix::system::uname();
+        // The tests use no overlays, and have to pass on Debian 12.
+        if !cfg!(test) && !reports_writes_through_overlays(&system.release().to_string_lossy()) {
+            return Err(io::Error::other("the kernel is older than Linux 6.5"));
+        }
         let file_system = fstatfs(directory)?.filesystem_type();
         // Other file systems have other handles, or can be changed by other machines.
         if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC].contains(&file_system) {
@@ -150,6 +162,12 @@ mod tests {
         let mut bytes: Vec<u8> = words.iter().chain(handle).flat_map(|word| word.to_ne_bytes()).collect();
         bytes[6..8].copy_from_slice(&24u16.to_ne_bytes());
         bytes
+    }
+
+    #[test]
+    fn kernels_before_6_5_miss_writes() {
+        let releases = ["5.15.0", "6.1.0-rpi7-rpi-v8", "unknown", "6.5", "6.12.47+deb13-arm64", "7.0-rc1"];
+        assert_eq!(releases.map(reports_writes_through_overlays), [false, false, false, true, true, true]);
     }
 
     #[test]

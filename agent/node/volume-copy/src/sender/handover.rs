@@ -1,6 +1,7 @@
 //! Sends the last changes of a move without looking at the files that have not changed.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::change_log::ChangeLog;
@@ -39,7 +40,7 @@ pub fn send_watched_copy(
     writers: &dyn VolumeWriters,
     versions_path: &Path,
 ) -> Result<(CopyStatistics, Option<WatchedCopy>)> {
-    let warn = |error: &std::io::Error| {
+    let warn = |error: &io::Error| {
         tracing::warn!(path = %directory.display(), %error, "cannot watch volume, its move looks at each file");
     };
     let change_log = File::open(directory).and_then(|root| ChangeLog::start(&root)).inspect_err(warn).ok();
@@ -51,12 +52,8 @@ pub fn send_watched_copy(
     if !is_watched {
         return Ok((statistics, None));
     }
-    let (root, committed_ids, mut inodes) = (sender.root, sender.list_sent_tree(), sender.inodes);
-    inodes.versions.retain(|id| committed_ids.contains(id));
-    let versions_file = create_private_directory(versions_path.parent().unwrap_or(versions_path))
-        .and_then(|()| File::create(versions_path))
-        .and_then(|file| append_versions(&file, inodes.versions.iter()).map(|()| file))
-        .inspect_err(warn);
+    let versions_file = write_sent_versions(&mut sender, versions_path).inspect_err(warn);
+    let (root, inodes) = (sender.root, sender.inodes);
     let versions_path = versions_path.to_owned();
     let copy = versions_file.map(|versions_file| WatchedCopy {
         history: origin.history,
@@ -68,24 +65,50 @@ pub fn send_watched_copy(
     Ok((statistics, copy.ok()))
 }
 
+/// Creates a file with the version of each file in the copy that the receiver has committed.
+fn write_sent_versions(sender: &mut TreeSender, path: &Path) -> io::Result<File> {
+    let committed_ids = sender.list_sent_tree();
+    sender.inodes.versions.retain(|id| committed_ids.contains(id));
+    create_private_directory(path.parent().unwrap_or(path))?;
+    let file = File::create(path)?;
+    append_versions(&file, sender.inodes.versions.iter()).map(|()| file)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
 /// Sends a copy after all writers have ended. Looks at each file only if changes are unknown, or if the receiver cannot
-/// continue from `copy`. Otherwise the file with the versions is renamed to `versions_path`, with which
-/// [`crate::send_comparison`] finds each change that the kernel has not reported.
+/// continue from `copy`. Leaves the sent versions in `versions_path`, with which [`crate::send_comparison`] finds each
+/// later change, and each change that the kernel has not reported.
 pub fn send_last_changes(
     directory: &Path,
     origin: CopyOrigin,
-    mut copy: WatchedCopy,
-    channel: CopyChannel,
+    copy: Option<WatchedCopy>,
+    mut channel: CopyChannel,
     writers: &dyn VolumeWriters,
     versions_path: &Path,
 ) -> Result<CopyStatistics> {
+    let send_all_files = |mut sender: TreeSender| {
+        let statistics = send_whole_tree(&mut sender, writers)?;
+        write_sent_versions(&mut sender, versions_path)
+            .and_then(|_| sync_parent(versions_path))
+            .map_err(file_error("write", versions_path))?;
+        Ok(statistics)
+    };
+    let Some(mut copy) = copy else {
+        channel.queue_begin(origin, false, None);
+        let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
+        sender.read_versions()?;
+        return send_all_files(sender);
+    };
     let has_all_changes = copy.inodes.activate_logged_changes();
     let mut sender = TreeSender::open(directory, channel, copy.inodes)?;
     let base = (has_all_changes && sender.root == copy.root).then_some(copy.history);
     sender.content.channel.queue_begin(origin, false, base);
     if !sender.read_versions()? {
         tracing::info!(path = %directory.display(), has_all_changes, "looking at each file of moved volume");
-        return send_whole_tree(&mut sender, writers);
+        return send_all_files(sender);
     }
     let pass = sender.run_pass(PassKind::Active)?;
     if pass.has_missed_files {
@@ -94,7 +117,7 @@ pub fn send_last_changes(
     let versions = pass.changed.ids().filter_map(|id| Some((id, sender.inodes.versions.get(id)?)));
     append_versions(&copy.versions_file, versions)
         .and_then(|()| fs::rename(&copy.versions_path, versions_path))
-        .and_then(|()| File::open(versions_path.parent().unwrap_or(versions_path))?.sync_all())
+        .and_then(|()| sync_parent(versions_path))
         .map_err(file_error("write", versions_path))?;
     commit_copy(&mut sender)
 }

@@ -17,7 +17,7 @@ impl Fixture {
     }
 
     /// Returns the unpacked directory and the damaged paths.
-    fn export(&self) -> (PathBuf, Vec<PathBuf>) {
+    pub(super) fn export(&self) -> (PathBuf, Vec<PathBuf>) {
         let (stored_files, target) = (describe_tree(self.store.path()), self.path("unpacked"));
         let damaged = self.export_to(&mut File::create(self.path("tar")).unwrap()).unwrap();
         assert_same_tree(&stored_files, self.store.path());

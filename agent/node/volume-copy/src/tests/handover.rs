@@ -52,10 +52,8 @@ impl Fixture {
     fn hand_over(&self, PreparedMove { watched, prebuilt }: &mut PreparedMove) -> CopyStatistics {
         wait_for_ctime_tick();
         let (source, origin, writers) = (&self.source, final_origin(), &self.writers);
-        let send = |channel| match watched.take() {
-            Some(copy) => send_last_changes(source, origin, copy, channel, writers, &self.path("sent")),
-            None => send_copy(source, origin, false, channel, writers),
-        };
+        let send =
+            |channel| send_last_changes(source, origin, watched.take(), channel, writers, &self.path("sent"));
         self.connect(Some(prebuilt), send).unwrap()
     }
 
@@ -114,7 +112,8 @@ impl Fixture {
             prepared.watched.take_if(|_| !uses_log);
             (0..random.random_range(0..60)).for_each(|_| self.change_randomly(&mut random));
             self.hand_over(&mut prepared);
-            assert_eq!(self.path("sent").exists(), uses_log);
+            // Only a move that has continued from the watched copy has renamed its versions.
+            assert!(!(uses_log && self.path("versions").exists()));
             self.finish_move(prepared).unwrap();
             self.assert_moved();
             assert_same_tree(&describe_tree(&self.source), &self.restore());
@@ -125,6 +124,18 @@ impl Fixture {
 #[test]
 fn prebuilt_directory_gets_random_changes() {
     Fixture::new().move_random_changes(40, false);
+}
+
+#[test]
+fn change_after_a_pass_over_all_files_keeps_the_old_directory() {
+    let fixture = Fixture::new();
+    fixture.create_files(1, 2);
+    let mut prepared = fixture.prepare_move();
+    prepared.watched = None;
+    fixture.hand_over(&mut prepared);
+    fixture.finish_move(prepared).unwrap();
+    fs::write(fixture.source.join("0/1"), "late").unwrap();
+    assert_eq!(fixture.compare_moved(), [PathBuf::from("0/1")]);
 }
 
 #[test]
@@ -210,6 +221,19 @@ mod as_root {
             })
         };
         assert_eq!([measure(2), measure(40)], [14, 14]);
+    }
+
+    #[test]
+    fn export_lacks_the_files_that_the_last_changes_have_deleted() {
+        with_ext4_fixture(|fixture| {
+            fixture.create_files(2, 2);
+            let mut prepared = fixture.prepare_move();
+            fs::remove_dir_all(fixture.source.join("1")).unwrap();
+            fixture.hand_over(&mut prepared);
+            let (unpacked, damaged) = fixture.export();
+            assert!(damaged.is_empty(), "{damaged:?}");
+            assert_eq!(sys::list_directory(&unpacked), [unpacked.join("0")]);
+        });
     }
 
     #[test]
