@@ -46,6 +46,9 @@ pub enum VolumeRequest {
         /// The claim that is gone, or its volume.
         former: String,
         from: Option<String>,
+        /// Allows replacing the data that the claim already has.
+        #[serde(default)]
+        force: bool,
     },
     /// Without a claim, this verifies all copies.
     Verify {

@@ -67,8 +67,8 @@ impl NodeAgent {
             VolumeRequest::Recover { claim, from } => {
                 command().await?.recover_volume(&claim, from.as_deref()).await?
             }
-            VolumeRequest::RecoverFormerCopy { claim, former, from } => {
-                command().await?.recover_former_copy(&claim, &former, from.as_deref()).await?
+            VolumeRequest::RecoverFormerCopy { claim, former, from, force } => {
+                command().await?.recover_former_copy(&claim, &former, from.as_deref(), force).await?
             }
             VolumeRequest::Verify { claim } => command().await?.verify_copies(claim.as_ref()).await?,
         }

@@ -29,7 +29,7 @@ pub trait TransferCluster {
     /// Returns why the pods of these volumes would not run again after the volumes have changed to `node`.
     fn explain_obstacle(&self, volumes: &[String], node: &str) -> Option<String>;
     /// Whether these volumes have pods on other nodes than `node`. Pods that are ending count if `counts_ending` is set.
-    /// While a volume takes over a former copy, the pods that have started on `node` count too.
+    /// While a volume takes over a former copy, the pods on `node` that may have its directory count too.
     fn has_pods_elsewhere(&self, volumes: &[String], node: &str, counts_ending: bool) -> bool;
 }
 

@@ -96,6 +96,17 @@ fn worker_continues_with_its_copies_after_the_master_has_died() {
         assert!(error.contains("enable-master --from-copy") && error.contains("volume export"), "{error}");
     }
     assert_eq!((output.code, cluster.run(2, &export_and_list("default/app"))), (1, files.clone()));
+    let document: Value =
+        serde_json::from_str(&cluster.try_run(2, "kube-config volume ls --json").stdout).unwrap();
+    assert!(
+        document["error"].is_string() && document["messages"].to_string().contains("default/app"),
+        "{document}"
+    );
+    let document: Value =
+        serde_json::from_str(&cluster.run(2, r#"kube-config volume export app "a:b's app.tar" --json"#))
+            .unwrap();
+    let (_, unpack) = document["messages"][0].as_str().and_then(|line| line.split_once("with: ")).unwrap();
+    assert_eq!(cluster.run(2, &format!("{unpack} && cd a:b*.files && {{ {LIST_FILES}; }}")), files);
 
     cluster.run(2, "kube-config enable-master --from-copy");
     cluster.run(2, "kube-config volume recover app");
@@ -133,6 +144,9 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
     });
     assert!(cluster.run(2, "kube-config volume ls").contains("default/app (gone)"));
     assert!(cluster.expect_failure(2, "kube-config volume recover app").contains(&command));
+    // Node 2 keeps the directory, which may be newer.
+    let (error, command) = (cluster.expect_failure(2, &command), format!("{command} --from node1"));
+    assert!(error.contains(&command), "{error}");
     assert!(cluster.expect_failure(2, &command).contains("create it first"));
 
     // One new claim has no volume yet, and the other has a pod on the node of the copy.
@@ -144,13 +158,18 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
         1,
         &format!("grep -rl ^photo {VOLUMES}/.copies/{volume}/objects >object && printf P 1<>$(cat object)"),
     );
-    let error = cluster.expect_failure(1, "kube-config volume export app app.tar");
+    let error = cluster.expect_failure(1, "echo earlier >app.tar && kube-config volume export app app.tar");
     assert!(error.contains("damaged: \"a/photo\"") && error.contains("damaged: \"link\""), "{error}");
-    cluster.run(1, "tar -tf app.tar ./starts && printf p 1<>$(cat object)");
-    cluster.run(2, "kube-config volume recover app --copy-of app");
+    cluster.run(
+        1,
+        "grep -x earlier app.tar && tar -tf app.tar.incomplete ./starts && printf p 1<>$(cat object)",
+    );
+    let (error, command) = (cluster.expect_failure(2, &command), format!("{command} --force"));
+    assert!(error.contains(&command), "{error}");
+    cluster.run(2, &command);
     wait_for_starts(cluster, "app", "node1\nnode2\nnode1\n");
     assert_eq!(cluster.run(1, &format!("cat {VOLUMES}/.replaced/*/starts")), "node1\n");
-    cluster.run(2, "kube-config volume recover pending --copy-of default/auto");
+    cluster.run(2, "kube-config volume recover pending --copy-of default/auto --from node1");
     apply(cluster, &[deployment("pending")]);
     wait_for_starts(cluster, "pending", "node1\nnode2\nnode1\n");
 
@@ -162,6 +181,6 @@ fn check_copies_outlive_their_claims(cluster: &TestCluster, volume: &str) {
     cluster.api::<Node>().through_node(2).wait_for("node1", "has no taint", |node| {
         node.spec.iter().all(|spec| spec.taints.iter().all(Vec::is_empty))
     });
-    cluster.run(2, "kube-config volume recover own --copy-of own");
+    cluster.run(2, "kube-config volume recover own --copy-of own --from node1 --force");
     wait_for_starts(cluster, "own", "node2\nnode2\nnode1\n");
 }

@@ -11,11 +11,11 @@ mod archive;
 mod cluster_objects;
 
 use std::fs;
-use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::io::{self, ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
@@ -23,7 +23,7 @@ use serde::Serialize;
 use crate::commands::check;
 use crate::commands::info::InfoDocument;
 use crate::host::agent_settings::AgentSettings;
-use crate::host::files::write_new_file;
+use crate::host::files::{check_archive_output, write_new_file};
 use crate::host::programs::run_program;
 use crate::host::redaction::{SecretFilter, read_settings};
 use crate::output::json::print_json;
@@ -90,12 +90,7 @@ pub(crate) async fn run(args: &SupportBundleArgs, socket: &Path, json: bool) -> 
         Timestamp::now().strftime("%Y%m%d-%H%M%S")
     );
     let file = args.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
-    let is_stdout = file == Path::new("-");
-    ensure!(!json || !is_stdout, "--json needs the standard output: write the bundle to a file");
-    ensure!(
-        !is_stdout || !io::stdout().is_terminal(),
-        "the bundle cannot be written to a terminal: redirect the output to a file"
-    );
+    let is_stdout = check_archive_output(&file, "bundle", json)?;
     let archive = collect_files(Path::new("/"), &settings, socket).await?;
     let bytes = archive.encode(&name, Timestamp::now().as_second())?;
     let missing = archive.missing();

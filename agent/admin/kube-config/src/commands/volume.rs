@@ -46,9 +46,12 @@ pub(crate) enum VolumeSubcommand {
         /// Continue with the data on this node, even if other data is newer. NODE/copy and NODE/directory choose if it has both.
         #[arg(long, value_name = "NODE")]
         from: Option<String>,
-        /// Continue with the copy of this claim or volume, which is gone. The present files of the claim are put aside.
+        /// Continue with the copy of this claim or volume, which is gone.
         #[arg(long, value_name = "FORMER")]
         copy_of: Option<String>,
+        /// Use --copy-of although the claim already has data. Its present files are put aside.
+        #[arg(long, requires = "copy_of")]
+        force: bool,
     },
     /// Write the files of a copy on this node as a tar archive. This needs neither a cluster nor the agent.
     Export {
@@ -83,14 +86,15 @@ pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool
         }
         VolumeSubcommand::Cancel { claim } => VolumeRequest::Cancel { claim: claim.clone() },
         VolumeSubcommand::Export { copy, file } => return own_data::export(copy, file, as_json),
-        VolumeSubcommand::Recover { claim, from, copy_of: Some(former) } => {
+        VolumeSubcommand::Recover { claim, from, copy_of: Some(former), force } => {
             VolumeRequest::RecoverFormerCopy {
                 claim: claim.clone(),
                 former: former.clone(),
                 from: from.clone(),
+                force: *force,
             }
         }
-        VolumeSubcommand::Recover { claim, from, copy_of: None } => {
+        VolumeSubcommand::Recover { claim, from, copy_of: None, .. } => {
             VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
         }
         VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },

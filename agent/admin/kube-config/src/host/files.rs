@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use sys::FileReplacement;
@@ -44,6 +44,15 @@ pub(crate) fn check_archive_output(file: &Path, content: &str, as_json: bool) ->
 /// Writes a file of the user, such as a backup, in an existing directory. Replaces an older one when the new content is
 /// complete and on disk, and refuses to replace anything but a regular file. Follows links. Only root can read the file.
 pub(crate) fn write_new_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> Result<()>) -> Result<()> {
+    write_new_or_incomplete_file(path, |output| write(output).map(|()| true)).map(drop)
+}
+
+/// Like [`write_new_file`]. If `write` returns false, the older file stays, and the content gets a name that ends with
+/// `.incomplete`. Returns the path of the content.
+pub(crate) fn write_new_or_incomplete_file(
+    path: &Path,
+    write: impl FnOnce(&mut dyn Write) -> Result<bool>,
+) -> Result<PathBuf> {
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let name = path.file_name().context("this is not the name of a file")?.to_string_lossy();
     // The new file would replace a device such as /dev/null, or a link that leads to no file, such as /dev/stdout.
@@ -53,9 +62,16 @@ pub(crate) fn write_new_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> 
     let new_path = path.with_file_name(format!(".{name}.{}.new", std::process::id()));
     let replacement = FileReplacement::new(path, &new_path).exclusive().with_mode(0o600);
     let mut output = BufWriter::new(replacement.create().map_err(io::Error::from)?);
-    write(&mut output)?;
+    let is_complete = write(&mut output)?;
     let file = output.into_inner().map_err(io::Error::from)?;
-    Ok(file.commit().map_err(io::Error::from)?)
+    if is_complete {
+        file.commit().map_err(io::Error::from)?;
+        return Ok(path.clone());
+    }
+    let incomplete_path = path.with_file_name(format!("{name}.incomplete"));
+    fs::File::open(&new_path)?.sync_all()?;
+    fs::rename(&new_path, &incomplete_path)?;
+    Ok(incomplete_path)
 }
 
 /// Removes a file if it exists.

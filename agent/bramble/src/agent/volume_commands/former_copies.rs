@@ -23,11 +23,26 @@ const BINDING_TIMEOUT: Duration = Duration::from_secs(60);
 fn describe_choices(claim: &ClaimName, copies: &[NodeData]) -> String {
     let describe = |NodeData { node, stored }: &NodeData| {
         let size = stored.used_bytes.map_or("size unknown".to_owned(), format_size);
-        let (volume, former_claim) = (&stored.volume, stored.claim().unwrap_or("claim unknown"));
+        let (volume, former_claim) = (stored.original_volume(), stored.claim().unwrap_or("claim unknown"));
         let comment = format!("{former_claim}, {}, {size}", stored.describe());
         format!("\n  kube-config volume recover {claim} --copy-of {volume} --from {node}    # {comment}")
     };
     copies.iter().map(describe).collect()
+}
+
+/// Returns the reasons why other nodes may have newer data than `copy`.
+fn list_doubts(survey: &VolumeSurvey, copy: &NodeData) -> Vec<String> {
+    let directories = survey.data.iter().filter(|data| {
+        data.is_directory()
+            && data.stored.volume == copy.stored.original_volume()
+            && data.history().conflicts_with(&copy.history())
+    });
+    let describe = |NodeData { node, stored }: &NodeData| {
+        format!("{node} keeps the directory {}, which may be newer than the copy", stored.path.display())
+    };
+    let silent_nodes =
+        survey.silent_nodes.iter().map(|node| format!("{node} does not respond, and may have newer data"));
+    directories.map(describe).chain(silent_nodes).collect()
 }
 
 impl VolumeCommand<'_> {
@@ -62,6 +77,7 @@ impl VolumeCommand<'_> {
         claim: &ClaimName,
         former: &str,
         from: Option<&str>,
+        force: bool,
     ) -> Result<()> {
         let survey = survey_nodes(&self.client, SurveyQuery::UsageAndHistory).await?;
         let node = from.map(|from| from.strip_suffix("/copy").unwrap_or(from));
@@ -80,19 +96,31 @@ impl VolumeCommand<'_> {
             };
             format!("{} has no copy of {former} whose claim is gone{advice}", node.unwrap_or("the cluster"))
         })?;
-        for NodeData { node, stored } in survey.data.iter().filter(|data| {
-            data.is_directory()
-                && data.stored.volume == copy.stored.original_volume()
-                && data.history().conflicts_with(&copy.history())
-        }) {
-            let path = stored.path.display();
-            self.progress.report(format!(
-                "warning: {node} keeps the directory {path}, which may be newer than the copy"
-            ));
-        }
+        let command = format!(
+            "kube-config volume recover {claim} --copy-of {} --from {}",
+            copy.stored.original_volume(),
+            copy.node
+        );
+        let doubts = list_doubts(&survey, copy);
+        ensure!(
+            from.is_some() || doubts.is_empty(),
+            "{}\nTo continue with the copy anyway, type:\n  {command}{}    # {}",
+            doubts.join("\n"),
+            if force { " --force" } else { "" },
+            copy.stored.describe()
+        );
+        doubts.iter().for_each(|doubt| self.progress.report(format!("warning: {doubt}")));
         self.bind_claim(claim, &copy.node).await?;
         let mut owner = self.find_volume(claim).await?;
         owner.ensure_no_transfer()?;
+        let has_data = survey.data_of(&owner.volume).next().is_some()
+            || survey.silent_nodes.contains(&owner.volume.placement.node);
+        ensure!(
+            force || !has_data,
+            "{claim} is already in use. To delete its pods, put its files aside and continue with the copy, type:\n  \
+             {command} --force    # {}",
+            copy.stored.describe()
+        );
         // A directory that was never copied has no history. If it stayed on its node, pods would start on it again after
         // the restore of a backup.
         if owner.volume.placement.node != copy.node {

@@ -43,7 +43,7 @@ impl ClaimedVolume {
     }
 }
 
-/// Whether this is a copy that no claim needs, other than `new_claim` after an attempt to take it over.
+/// Whether this is a copy that no claim needs. The transfer of another claim than `new_claim` may be taking it over.
 pub(super) fn is_former_copy(
     data: &NodeData,
     volumes: &[ClaimedVolume],
@@ -51,7 +51,9 @@ pub(super) fn is_former_copy(
 ) -> bool {
     let needs_copy = |owner: &ClaimedVolume| {
         owner.volume.name == data.stored.original_volume()
-            || (owner.volume.name == data.stored.volume && Some(&owner.claim) != new_claim)
+            || (owner.volume.name == data.stored.volume
+                && owner.volume.transfer.is_some()
+                && Some(&owner.claim) != new_claim)
     };
     data.copy_age_seconds().is_some()
         && data.stored.details.is_some()
@@ -117,16 +119,17 @@ pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQ
 
 pub(super) fn describe_volumes(survey: &VolumeSurvey, volumes: &[ClaimedVolume]) -> VolumeList {
     let other_data = survey.data.iter().filter_map(|data| {
-        let owner = volumes.iter().find(|owner| owner.volume.name == data.stored.volume);
         let (stored, is_former) = (&data.stored, is_former_copy(data, volumes, None));
+        let name = if is_former { stored.original_volume() } else { &stored.volume };
+        let owner = volumes.iter().find(|owner| owner.volume.name == name);
         let is_used = !is_former && owner.is_some_and(|owner| is_current(survey, &owner.volume, data));
+        // The command must not name a claim whose data it would replace.
+        let is_free =
+            |claim: &&str| volumes.iter().all(|other| other.is_claim_gone() || other.volume.claim != *claim);
+        let new_claim = stored.claim().filter(is_free).unwrap_or("NEW-CLAIM");
         let commands = [
-            format!(
-                "kube-config volume recover {} --copy-of {}",
-                stored.claim().unwrap_or("CLAIM"),
-                stored.volume
-            ),
-            format!("kube-config volume export {} FILE    # on {}", stored.volume, data.node),
+            format!("kube-config volume recover {new_claim} --copy-of {name}"),
+            format!("kube-config volume export {name} FILE    # on {}", data.node),
         ];
         (!is_used).then(|| OtherVolumeData {
             node: data.node.clone(),
@@ -224,5 +227,41 @@ fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume) -> VolumeSummary {
             damaged_files: copy.map_or(0, NodeData::damaged_files),
         }),
         problem: describe_problem(survey, owner, copy),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use volume_rules::{DataDetails, DataOrigin, VolumeTransfer};
+
+    use super::*;
+
+    #[test]
+    fn copy_that_a_cancelled_recovery_has_renamed_is_offered_again() {
+        let origin =
+            DataOrigin { volume: "pvc-1".to_owned(), claim: "home/db".to_owned(), node: String::new() };
+        let details = Some(DataDetails { origin, ..DataDetails::default() });
+        let kind = StoredVolumeKind::Copy { epoch: 0, age_seconds: 1 };
+        let (path, used_bytes, problem) = Default::default();
+        let stored = StoredVolume { volume: "pvc-2".to_owned(), path, kind, used_bytes, problem, details };
+        let mut survey = VolumeSurvey::default();
+        survey.add_answer("a", Some(vec![stored]));
+        let find_command = |name: &str, transfer| {
+            let claim = ClaimName { namespace: "home".to_owned(), name: name.to_owned() };
+            let volume = LocalVolume {
+                name: "pvc-2".to_owned(),
+                claim: claim.to_string(),
+                transfer,
+                ..LocalVolume::default()
+            };
+            let list = describe_volumes(
+                &survey,
+                &[ClaimedVolume { claim, volume, object: PersistentVolume::default() }],
+            );
+            list.other_data.into_iter().flat_map(|data| data.commands).next()
+        };
+        assert_eq!(find_command("web", None).unwrap(), "kube-config volume recover home/db --copy-of pvc-1");
+        assert_eq!(find_command("db", None).unwrap(), "kube-config volume recover NEW-CLAIM --copy-of pvc-1");
+        assert_eq!(find_command("web", Some(VolumeTransfer::default())), None);
     }
 }

@@ -11,7 +11,7 @@ use volume_rules::{StoredVolume, StoredVolumeKind};
 
 use super::format_usage;
 use crate::host::agent_settings::AgentSettings;
-use crate::host::files::{check_archive_output, write_new_file};
+use crate::host::files::{check_archive_output, write_new_or_incomplete_file};
 use crate::output::table::align_columns;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -78,6 +78,17 @@ fn wait_for_lock(store: &CopyStore) -> Result<CopyLock, CopyError> {
     }
 }
 
+/// The first entry of the archive sets the owner and the mode of the directory, so that directory has to be a new one.
+fn format_unpack_command(archive: &Path) -> Result<String> {
+    // tar would take a relative name with a colon for a file on another host.
+    let archive = std::path::absolute(archive)?.display().to_string();
+    let directory = format!("{archive}.files");
+    let (archive, directory) = (shlex::try_quote(&archive)?, shlex::try_quote(&directory)?);
+    Ok(format!(
+        "mkdir {directory} && tar --numeric-owner --xattrs --xattrs-include='*' -xf {archive} -C {directory}"
+    ))
+}
+
 /// Messages go to the standard error, because the standard output may be the archive.
 pub(super) fn export(name: &str, file: &Path, as_json: bool) -> Result<()> {
     let is_stdout = check_archive_output(file, "tar archive", as_json)?;
@@ -92,23 +103,28 @@ pub(super) fn export(name: &str, file: &Path, as_json: bool) -> Result<()> {
         copy.path.display()
     );
     eprintln!("Exporting {}: {}", copy.claim().unwrap_or(&copy.volume), copy.describe());
+    // The versions that do not record the claim also record no checksums.
+    if copy.claim().is_none() {
+        eprintln!(
+            "warning: this copy is from an earlier version and may lack checksums, so damage may go unnoticed"
+        );
+    }
     let mut damaged_files = 0u64;
-    let mut write = |output: &mut dyn Write| {
+    let mut write = |output: &mut dyn Write| -> Result<bool> {
         let mut report_damage = |path: &Path| {
             // Containers choose the names, so they are quoted.
             eprintln!("damaged: {path:?}");
             damaged_files += 1;
         };
-        Ok(export_copy(&store, &lock, output, &mut report_damage)?)
+        export_copy(&store, &lock, output, &mut report_damage)?;
+        Ok(damaged_files == 0)
     };
     if is_stdout {
         write(&mut BufWriter::new(io::stdout().lock()))?;
     } else {
-        write_new_file(file, write).with_context(|| format!("cannot write {}", file.display()))?;
-        println!(
-            "Wrote {0}. Unpack it with: tar --numeric-owner --xattrs --xattrs-include='*' -xf {0}",
-            file.display()
-        );
+        let archive = write_new_or_incomplete_file(file, write)
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        println!("Wrote {}. Unpack it with: {}", archive.display(), format_unpack_command(&archive)?);
     }
     ensure!(
         damaged_files == 0,

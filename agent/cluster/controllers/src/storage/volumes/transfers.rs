@@ -61,11 +61,19 @@ impl<'a> CachedCluster<'a> {
     fn list_pods_elsewhere(&self, volumes: &[String], node: &str) -> Vec<&'a Pod> {
         let mut pods = self.list_pods(volumes);
         let mut local_volumes = volumes.iter().filter_map(|name| self.find_volume(name));
-        let takes_former_copy = local_volumes.any(|volume| volume.former_volume().is_some());
-        // A replacement with a `nodeName` is on the node at once, but cannot start and is not deleted again.
+        let takeover =
+            local_volumes.find(|volume| volume.former_volume().is_some()).and_then(|volume| volume.transfer);
+        // A pod holds the directory before it has a container, for example while it waits for its image. A replacement
+        // with a `nodeName` is on the node at once, but does not get the directory and is not deleted again.
+        let may_hold_directory = |p: &Pod, transfer: &VolumeTransfer| {
+            let created_at =
+                p.metadata.creation_timestamp.as_ref().map(|time| time.0.as_second().unsigned_abs());
+            has_started_container(p) || created_at <= transfer.step_started_at
+        };
         pods.retain(|p| {
-            pod::assigned_node(p)
-                .is_some_and(|own| own != node || (takes_former_copy && has_started_container(p)))
+            pod::assigned_node(p).is_some_and(|own| {
+                own != node || takeover.as_ref().is_some_and(|transfer| may_hold_directory(p, transfer))
+            })
         });
         pods
     }

@@ -176,10 +176,14 @@ fn application_is_recovered_only_as_a_whole_and_where_it_can_run() {
 }
 
 #[test]
-fn former_copy_replaces_the_directory_after_the_started_pods_on_its_node_are_deleted() {
-    for (former_volume, container_id, remaining_pods) in
-        [(Some("pvc-0"), Some("bramble://1"), 0), (Some("pvc-0"), None, 1), (None, Some("bramble://1"), 1)]
-    {
+fn former_copy_replaces_the_directory_after_the_earlier_pods_on_its_node_are_deleted() {
+    let (before, after) = ("1970-01-01T00:00:00Z", "2999-01-01T00:00:00Z");
+    for (former_volume, container_id, created_at, remaining_pods) in [
+        (Some("pvc-0"), Some("bramble://1"), after, 0),
+        (Some("pvc-0"), None, before, 0),
+        (Some("pvc-0"), None, after, 1),
+        (None, Some("bramble://1"), before, 1),
+    ] {
         let part = json!({"name": "pvc-1", "from": {"node": "a", "epoch": 0}, "epoch": 0, "formerVolume": former_volume});
         let transfer =
             json!({"id": "1", "step": "Recover", "node": "a", "kind": "Recovery", "volumes": [part]});
@@ -191,6 +195,7 @@ fn former_copy_replaces_the_directory_after_the_started_pods_on_its_node_are_del
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]});
         sim.add::<Pod>(json!({"metadata": {"name": "db", "namespace": "d"}, "spec": spec,
             "status": {"containerStatuses": [container]}}));
+        sim.edit::<Pod>("d", "db", |pod| pod["metadata"]["creationTimestamp"] = json!(created_at));
         let volume = settle(&mut sim);
         assert!(volume.placement.epoch > 0 && volume.transfer.is_none(), "{volume:?}");
         assert_eq!(sim.all::<Pod>().len(), remaining_pods);
