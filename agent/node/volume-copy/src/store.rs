@@ -57,7 +57,7 @@ pub struct CopyInfo {
     pub changed_at: u64,
     /// True if each inode has a checksum of its content. An older agent drops the field when it changes the copy.
     #[prost(bool, tag = "5")]
-    pub(crate) has_checksums: bool,
+    pub has_checksums: bool,
 }
 
 impl CopyInfo {

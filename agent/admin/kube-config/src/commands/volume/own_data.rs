@@ -103,8 +103,7 @@ pub(super) fn export(name: &str, file: &Path, as_json: bool) -> Result<()> {
         copy.path.display()
     );
     eprintln!("Exporting {}: {}", copy.claim().unwrap_or(&copy.volume), copy.describe());
-    // The versions that do not record the claim also record no checksums.
-    if copy.claim().is_none() {
+    if store.read_info()?.is_some_and(|info| !info.has_checksums) {
         eprintln!(
             "warning: this copy is from an earlier version and may lack checksums, so damage may go unnoticed"
         );
