@@ -389,6 +389,10 @@ impl RaftCore {
         self.is_only_voter()
     }
 
+    pub(crate) fn is_only_member(&self) -> bool {
+        self.is_only_voter() && self.conf_state.learners.is_empty()
+    }
+
     /// Whether this node has no Raft state and has promised nothing to other members.
     pub(crate) fn is_uninitialized(&self) -> bool {
         let log = &self.raw_node.raft.raft_log;

@@ -120,7 +120,7 @@ impl DiskWriter {
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     self.disk.lock().check_space();
-                    // The Raft thread of an only voter appends without this thread.
+                    // The Raft thread of an only member appends without this thread.
                     let result = self.disk.lock().seal_if_idle(idle_time);
                     self.report_disk_health(result.as_ref().err());
                 }

@@ -2,7 +2,7 @@
 //! returns.
 //!
 //! While there are other voters, it never waits for the disk: they continue without this node's disk as long as
-//! they get heartbeats. The only voter can commit nothing without its disk, so this thread then appends to the
+//! they get heartbeats. The only member can commit nothing without its disk, so this thread then appends to the
 //! log itself. Waking the disk writer can take longer than a write.
 
 use std::collections::HashMap;
@@ -337,7 +337,7 @@ impl RaftThread {
         let mut has_appended = false;
         for job in output.jobs {
             if let DiskJob::Append { number, hard_state, entries } = &job
-                && self.append_as_only_voter(hard_state, entries)
+                && self.append_as_only_member(hard_state, entries)
             {
                 self.core.on_persisted(*number);
                 has_appended = true;
@@ -349,9 +349,10 @@ impl RaftThread {
     }
 
     /// Returns false if the writer has to append these entries.
-    fn append_as_only_voter(&self, hard_state: &HardState, entries: &[Entry]) -> bool {
+    fn append_as_only_member(&self, hard_state: &HardState, entries: &[Entry]) -> bool {
+        // A learner needs heartbeats while the disk hangs, or it reports that the leader is lost.
         // The writer also locks the disk while it reads all files. If this append fails, the writer repeats it.
-        if !self.core.commits_alone() || !self.disk_health.is_writer_idle() {
+        if !self.core.is_only_member() || !self.disk_health.is_writer_idle() {
             return false;
         }
         let Some(mut disk) = self.disk.try_lock() else { return false };
