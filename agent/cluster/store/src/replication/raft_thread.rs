@@ -1,7 +1,7 @@
 //! The thread that runs Raft. It passes ticks, messages and requests to [`RaftCore`], and executes what that
 //! returns.
 //!
-//! While there are other voters, it never waits for the disk: they continue without this node's disk as long as
+//! While there are other members, it never waits for the disk: they keep following this node as long as
 //! they get heartbeats. The only member can commit nothing without its disk, so this thread then appends to the
 //! log itself. Waking the disk writer can take longer than a write.
 
