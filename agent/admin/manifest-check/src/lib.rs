@@ -88,7 +88,13 @@ fn read_objects(files: Vec<ManifestText>, findings: &mut FindingList) -> Vec<Inp
     for ManifestText { name: file, text } in files {
         for result in manifests::parse_documents(&text) {
             match result {
-                Ok(object) => objects.push(InputObject { file: file.clone(), object }),
+                Ok(object) => {
+                    let input = InputObject { file: file.clone(), object };
+                    for warning in &input.object.unquoted_strings {
+                        findings.add(FindingStatus::Warning, &input, warning.to_string(), "");
+                    }
+                    objects.push(input);
+                }
                 Err(error) => findings.add_invalid_document(&file, &error),
             }
         }

@@ -88,3 +88,12 @@ async fn servers_that_manifests_name_are_not_contacted() {
     assert_expected_findings(&text).await;
     assert_eq!(server.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
 }
+
+#[tokio::test]
+async fn unquoted_word_in_a_string_field_is_a_warning() {
+    let text = "---
+# expect Warning ConfigMap settings: data.enabled: yes is read as a string
+{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {enabled: yes}}
+";
+    assert_expected_findings(text).await;
+}

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use resources::encoding::yaml::UnquotedString;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -27,6 +28,7 @@ pub struct ManifestObject {
     /// The position of its document in the file, from 1.
     pub document: usize,
     pub content: Value,
+    pub unquoted_strings: Vec<UnquotedString>,
 }
 
 impl ObjectId {

@@ -38,7 +38,7 @@ pub fn parse_documents(text: &str) -> Vec<Result<ManifestObject, InvalidDocument
     let mut results = Vec::new();
     for (document, result) in (1..).zip(yaml::read_documents(text)) {
         match result {
-            Ok(content) => collect_objects(content.value, document, &mut results),
+            Ok(content) => collect_objects(content.value, &content.value_as_written, document, &mut results),
             Err(error) => results.push(Err(InvalidDocument { document, problem: error.into() })),
         }
     }
@@ -47,6 +47,7 @@ pub fn parse_documents(text: &str) -> Vec<Result<ManifestObject, InvalidDocument
 
 fn collect_objects(
     mut value: Value,
+    value_as_written: &Value,
     document: usize,
     results: &mut Vec<Result<ManifestObject, InvalidDocument>>,
 ) {
@@ -56,7 +57,7 @@ fn collect_objects(
         && let Some(Value::Array(items)) = value.get_mut("items").map(Value::take)
     {
         let item_kind = value["kind"].as_str().and_then(|kind| kind.strip_suffix("List")).unwrap_or_default();
-        for mut item in items {
+        for (i, mut item) in items.into_iter().enumerate() {
             // The API leaves the type out of the items of a list such as `ConfigMapList`.
             if !item_kind.is_empty()
                 && let Some(fields) = item.as_object_mut()
@@ -64,14 +65,20 @@ fn collect_objects(
                 fields.entry("apiVersion").or_insert_with(|| value["apiVersion"].clone());
                 fields.entry("kind").or_insert_with(|| Value::from(item_kind));
             }
-            collect_objects(item, document, results);
+            collect_objects(item, &value_as_written["items"][i], document, results);
         }
     } else if !value.is_null() {
-        results.push(parse_object(value, document).map_err(|problem| InvalidDocument { document, problem }));
+        let object = parse_object(value, value_as_written, document);
+        results.push(object.map_err(|problem| InvalidDocument { document, problem }));
     }
 }
 
-fn parse_object(mut value: Value, document: usize) -> Result<ManifestObject, DocumentProblem> {
+fn parse_object(
+    mut value: Value,
+    value_as_written: &Value,
+    document: usize,
+) -> Result<ManifestObject, DocumentProblem> {
+    let unquoted_strings = yaml::restore_unquoted_strings(&mut value, value_as_written);
     let kind = text_at(&value, "/kind", "kind")?;
     let id = ObjectId {
         api_version: text_at(&value, "/apiVersion", "apiVersion")?,
@@ -89,7 +96,7 @@ fn parse_object(mut value: Value, document: usize) -> Result<ManifestObject, Doc
         }
         SERVER_METADATA.iter().for_each(|field| drop(metadata.remove(*field)));
     }
-    Ok(ManifestObject { id, document, content: value })
+    Ok(ManifestObject { id, document, content: value, unquoted_strings })
 }
 
 fn text_at(value: &Value, pointer: &str, field: &'static str) -> Result<String, DocumentProblem> {
@@ -147,5 +154,18 @@ mod tests {
         assert!(error("kind: 'a\n").contains("line "));
         let annotations = "apiVersion: v1\nkind: Pod\nmetadata: {name: a, annotations: x}\n";
         assert_eq!(error(annotations), "document 1: metadata.annotations is not a map");
+    }
+
+    #[test]
+    fn unquoted_words_stay_strings_where_the_kind_has_strings() {
+        let text = "{apiVersion: v1, kind: Namespace, metadata: {name: a}}\n---\n\
+            {apiVersion: v1, kind: ConfigMapList, items: [{metadata: {name: b}, immutable: yes, data: {a: yes}}]}";
+        let object = parse_manifest(text).unwrap().remove(1);
+        assert_eq!(
+            (&object.content["data"]["a"], &object.content["immutable"]),
+            (&json!("yes"), &json!(true))
+        );
+        let warnings: Vec<String> = object.unquoted_strings.iter().map(ToString::to_string).collect();
+        assert_eq!(warnings, [r#"data.a: yes is read as a string, but kubectl refuses it: write "yes""#]);
     }
 }

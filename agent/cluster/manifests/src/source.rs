@@ -107,6 +107,9 @@ impl ManifestSource {
         let mut failed_objects = Vec::new();
         for (path, object) in &objects {
             let location = format!("document {}, {}", object.document, object.id);
+            for warning in &object.unquoted_strings {
+                tracing::warn!(file = path, object = %object.id, %warning, "accepted unquoted string in manifest");
+            }
             let problem = match self.apply_object(&mut kinds, path, object).await {
                 Ok(metadata) if metadata.deletion_timestamp.is_none() => continue,
                 // The API accepts changes of an object that waits for a finalizer, but the object still disappears.

@@ -5,17 +5,18 @@
 //! [`crate::static_pods::mirror_pods`] reports their status to the API.
 
 mod directory;
+mod file_copies;
 pub(crate) mod mirror_pod_cache;
 pub(crate) mod mirror_pods;
 mod pod_file;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use directory::StaticPodDirectory;
+use file_copies::PodFileCopies;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::local_node::LocalNode;
 use crate::pod::recovery;
@@ -25,6 +26,14 @@ use crate::state_machine::pod_settings::namespaced_name;
 /// The static pods that should run. Their namespaces and names are unique.
 type StaticPods = Vec<Arc<Pod>>;
 
+/// What the files in the directory define.
+#[derive(Clone, Default)]
+struct DefinedPods {
+    pods: StaticPods,
+    /// A file is invalid, and has no valid copy. An earlier agent may have started a pod from that file.
+    has_unknown_pods: bool,
+}
+
 /// Runs the static pods until the future is dropped. `start_pod` starts the worker of a pod.
 pub async fn run_static_pods(node: &Arc<LocalNode>, start_pod: impl Fn(Arc<Pod>)) {
     let (pod_sender, pods) = watch::channel(None);
@@ -33,10 +42,11 @@ pub async fn run_static_pods(node: &Arc<LocalNode>, start_pod: impl Fn(Arc<Pod>)
     let read_pods = async {
         match node.config.static_pod_path.clone() {
             Some(path) => {
-                StaticPodDirectory::new(path, node_name, problem_sender).watch_pods(pod_sender).await
+                let copies = PodFileCopies(node.config.state_dir.join("static-pod-copies"));
+                StaticPodDirectory::new(path, copies, node_name, problem_sender).watch_pods(pod_sender).await
             }
             None => {
-                pod_sender.send_replace(Some(StaticPods::new()));
+                pod_sender.send_replace(Some(DefinedPods::default()));
                 pod_sender.closed().await;
             }
         }
@@ -54,37 +64,54 @@ async fn record_problems(node: &LocalNode, mut problems: mpsc::UnboundedReceiver
 
 async fn sync_static_pods(
     node: &Arc<LocalNode>,
-    mut pods: watch::Receiver<Option<StaticPods>>,
+    mut pods: watch::Receiver<Option<DefinedPods>>,
     start_pod: impl Fn(Arc<Pod>),
 ) {
-    let known_uids: HashSet<String> = match pods.wait_for(Option::is_some).await {
-        Ok(pods) => pods.iter().flatten().filter_map(|pod| pod.uid()).collect(),
-        Err(_) => return,
+    if pods.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    let has_started_pods = Notify::new();
+    let delete_mirror_pods = async {
+        has_started_pods.notified().await;
+        mirror_pods::delete_orphaned_mirror_pods(node).await;
     };
-    // Files can have changed while the agent was stopped. The old pod ends before the new one starts.
-    recovery::remove_orphaned_static_pods(node, &known_uids).await;
-    tokio::join!(start_and_stop_pods(node, pods, start_pod), mirror_pods::delete_orphaned_mirror_pods(node));
+    tokio::join!(start_and_stop_pods(node, pods, start_pod, &has_started_pods), delete_mirror_pods);
 }
 
 /// Stops static pods whose file was changed or removed, and starts those that do not run.
 async fn start_and_stop_pods(
     node: &LocalNode,
-    mut pods: watch::Receiver<Option<StaticPods>>,
+    mut pods: watch::Receiver<Option<DefinedPods>>,
     start_pod: impl Fn(Arc<Pod>),
+    has_started_pods: &Notify,
 ) {
     let mut removed_pods = node.resources_released.subscribe();
+    let mut may_have_orphans = true;
+    pods.mark_changed();
     loop {
         removed_pods.borrow_and_update();
-        let defined_pods = pods.borrow_and_update().clone().unwrap_or_default();
+        let (have_files_changed, defined) = {
+            let current = pods.borrow_and_update();
+            (current.has_changed(), current.clone().unwrap_or_default())
+        };
+        if may_have_orphans && have_files_changed {
+            // Files can have changed while the agent was stopped. The old pod ends before the new one starts.
+            recovery::remove_orphaned_static_pods(node, &defined.pods, defined.has_unknown_pods).await;
+            may_have_orphans = defined.has_unknown_pods;
+        }
         let mut current_pods = node.pods();
         current_pods.retain(|pod| is_static_pod(pod));
-        let (to_stop, to_start) = compare_pods(&current_pods, &defined_pods);
+        let (to_stop, to_start) = compare_pods(&current_pods, &defined.pods);
         to_stop.iter().for_each(|uid| node.stop_static_pod(uid));
         if !node.is_shutting_down() {
             to_start.into_iter().for_each(&start_pod);
         }
+        has_started_pods.notify_one();
         tokio::select! {
-            result = pods.changed() => if result.is_err() { return },
+            result = pods.changed() => match result {
+                Ok(()) => pods.mark_changed(),
+                Err(_) => return,
+            },
             // A pod can start when the previous one of the same name has ended. The node keeps the sender.
             _ = removed_pods.changed() => {}
         }

@@ -9,6 +9,7 @@ mod lenient_syntax;
 mod scalar;
 #[cfg(test)]
 mod tests;
+mod unquoted_strings;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,7 +17,8 @@ use std::fmt;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use composer::{FinalLineFeed, compose_documents};
+use composer::{AmbiguousScalars, FinalLineFeed, compose_documents};
+pub use unquoted_strings::{UnquotedString, restore_unquoted_strings};
 
 /// Bounds the values that a text becomes, because aliases can make a small text huge.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +69,10 @@ pub struct YamlDocument {
     pub value: Value,
     /// The first few of them. They are not known if a file was read as JSON.
     pub duplicate_keys: Vec<DuplicateKey>,
+    /// Like `value`, but scalars such as `yes` and `0644` are strings, for [`restore_unquoted_strings`]. Null if a
+    /// file has no such scalar, and for the body of a request.
+    pub value_as_written: Value,
+    has_ambiguous_scalars: bool,
 }
 
 impl YamlDocument {
@@ -101,7 +107,7 @@ pub fn read_document(text: &str) -> Result<YamlDocument, YamlError> {
 
 /// Reads the body of a request, which has one document.
 pub fn read_request_document(text: &str, limits: YamlLimits) -> Result<YamlDocument, YamlError> {
-    only_document(compose_documents(text, limits, FinalLineFeed::AsWritten))
+    only_document(compose_documents(text, limits, FinalLineFeed::AsWritten, AmbiguousScalars::Typed))
 }
 
 /// Writes a value. Strings that YAML 1.1 or 1.2 would read as another type are quoted.
@@ -116,7 +122,7 @@ fn read_file(text: &str, final_line_feed: FinalLineFeed) -> Vec<Result<YamlDocum
         let values = serde_json::Deserializer::from_str(text).into_iter();
         match values.collect::<Result<Vec<Value>, _>>() {
             Ok(values) => {
-                let document = |value| Ok(YamlDocument { value, duplicate_keys: Vec::new() });
+                let document = |value| Ok(YamlDocument { value, ..YamlDocument::default() });
                 return values.into_iter().map(document).collect();
             }
             Err(error) => json_error = fields.trim_start().starts_with('"').then_some(error),
@@ -125,7 +131,14 @@ fn read_file(text: &str, final_line_feed: FinalLineFeed) -> Vec<Result<YamlDocum
     // Each of the files that were joined to this one can have a byte order mark.
     let text: Cow<'_, str> =
         if text.contains("\n\u{feff}") { text.replace("\n\u{feff}", "\n").into() } else { text.into() };
-    let documents = compose_documents(&text, YamlLimits::for_file(&text), final_line_feed);
+    let compose = |scalars| compose_documents(&text, YamlLimits::for_file(&text), final_line_feed, scalars);
+    let mut documents = compose(AmbiguousScalars::Typed);
+    if documents.iter().flatten().any(|document| document.has_ambiguous_scalars) {
+        let written_documents = compose(AmbiguousScalars::AsWritten).into_iter().flatten();
+        for (document, written_document) in documents.iter_mut().flatten().zip(written_documents) {
+            document.value_as_written = written_document.value;
+        }
+    }
     match (json_error, documents.as_slice()) {
         (Some(error), [Err(_)]) => vec![Err(YamlError::Json(error))],
         _ => documents,

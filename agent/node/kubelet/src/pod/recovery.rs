@@ -194,11 +194,26 @@ pub async fn remove_orphaned_pods(node: Arc<LocalNode>, known_uids: HashSet<Stri
     remove_unknown_pods(&node, found_uids, &containers, &known_uids).await;
 }
 
-/// Removes what is left of static pods whose files were removed or changed while the agent was stopped.
-pub async fn remove_orphaned_static_pods(node: &LocalNode, known_uids: &HashSet<String>) {
+/// Removes what is left of static pods whose files were removed or changed while the agent was stopped. With
+/// `has_unknown_pods`, a running pod may belong to an invalid file, and stays unless a defined pod has its name.
+pub async fn remove_orphaned_static_pods(
+    node: &LocalNode,
+    defined_pods: &[Arc<Pod>],
+    has_unknown_pods: bool,
+) {
     let (mut found_uids, containers) = find_pods_on_node(node).await;
     found_uids.retain(|uid| is_static_pod_uid(uid));
-    remove_unknown_pods(node, found_uids, &containers, known_uids).await;
+    let mut known_uids: HashSet<String> = defined_pods.iter().filter_map(|pod| pod.uid()).collect();
+    for container in containers.iter().filter(|container| has_unknown_pods && container.exit.is_none()) {
+        let has_same_name = |pod: &Arc<Pod>| {
+            pod.metadata.name.as_ref() == container.labels.get(label::POD_NAME_LABEL)
+                && pod.metadata.namespace.as_ref() == container.labels.get(label::POD_NAMESPACE_LABEL)
+        };
+        if !defined_pods.iter().any(has_same_name) {
+            known_uids.extend(container.labels.get(label::POD_UID_LABEL).cloned());
+        }
+    }
+    remove_unknown_pods(node, found_uids, &containers, &known_uids).await;
 }
 
 /// Returns the UIDs of the pods of which something exists on this node, and all containers.

@@ -12,7 +12,8 @@ use k8s_openapi::api::core::v1::Pod;
 use sys::DirectoryWatch;
 use tokio::sync::{mpsc, watch};
 
-use super::StaticPods;
+use super::DefinedPods;
+use super::file_copies::PodFileCopies;
 use super::pod_file::{self, PodFile};
 use crate::error_message::ErrorMessage;
 use crate::state_machine::pod_settings::namespaced_name;
@@ -25,6 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The directory, and the pods that its files define.
 pub struct StaticPodDirectory {
     path: PathBuf,
+    copies: PodFileCopies,
     node_name: String,
     /// The pod of each file. A file that becomes invalid keeps its last pod.
     pods: BTreeMap<OsString, Arc<Pod>>,
@@ -37,9 +39,15 @@ pub struct StaticPodDirectory {
 }
 
 impl StaticPodDirectory {
-    pub fn new(path: PathBuf, node_name: String, problems: mpsc::UnboundedSender<String>) -> Self {
+    pub fn new(
+        path: PathBuf,
+        copies: PodFileCopies,
+        node_name: String,
+        problems: mpsc::UnboundedSender<String>,
+    ) -> Self {
         StaticPodDirectory {
             path,
+            copies,
             node_name,
             pods: BTreeMap::new(),
             invalid_files: BTreeMap::new(),
@@ -49,7 +57,7 @@ impl StaticPodDirectory {
     }
 
     /// Sends the pods when they have been read, and after each change. Never returns.
-    pub async fn watch_pods(mut self, pods: watch::Sender<Option<StaticPods>>) {
+    pub async fn watch_pods(mut self, pods: watch::Sender<Option<DefinedPods>>) {
         let path = self.path.clone();
         if let Err(error) = sys::run_blocking(move || std::fs::create_dir_all(path)).await {
             tracing::warn!(path = %self.path.display(), %error, "cannot create directory of static pods");
@@ -86,6 +94,10 @@ impl StaticPodDirectory {
         let removed_files: Vec<OsString> =
             self.pods.keys().filter(|file| !files.contains(*file)).cloned().collect();
         removed_files.iter().for_each(|file| self.remove_pod(file));
+        let (copies, existing_files) = (self.copies.clone(), files.clone());
+        if let Err(error) = sys::run_blocking(move || copies.retain(&existing_files)).await {
+            tracing::warn!(%error, "cannot delete copies of removed static pods");
+        }
         for file in files.into_iter().filter(|file| is_pod_file(file)) {
             let (path, node_name) = (self.path.join(&file), self.node_name.clone());
             if open_files.contains(&path) {
@@ -95,7 +107,7 @@ impl StaticPodDirectory {
                 Ok(content) => {
                     self.invalid_files.remove(&file);
                     match content {
-                        Some(content) => self.update_pod(file, content),
+                        Some(content) => self.update_pod(file, content).await,
                         None => self.remove_pod(&file),
                     }
                 }
@@ -103,7 +115,8 @@ impl StaticPodDirectory {
                     let error = ErrorMessage::new(&error).to_string();
                     if self.invalid_files.get(&file) != Some(&error) {
                         self.report_problem(&file, &error);
-                        self.invalid_files.insert(file, error);
+                        self.invalid_files.insert(file.clone(), error);
+                        self.recover_pod(file).await;
                     }
                 }
             }
@@ -117,7 +130,20 @@ impl StaticPodDirectory {
         }
     }
 
-    fn update_pod(&mut self, file: OsString, PodFile { pod, unknown_fields }: PodFile) {
+    /// Reads the last pod of a file that was invalid when the agent started.
+    async fn recover_pod(&mut self, file: OsString) {
+        if self.pods.contains_key(&file) {
+            return;
+        }
+        let (copies, name, node_name) = (self.copies.clone(), file.clone(), self.node_name.clone());
+        if let Some(PodFile { pod, .. }) = sys::run_blocking(move || copies.read(&name, &node_name)).await {
+            tracing::info!(pod = namespaced_name(&pod), "read last valid version of static pod");
+            self.pods.insert(file, Arc::new(pod));
+        }
+    }
+
+    async fn update_pod(&mut self, file: OsString, content: PodFile) {
+        let PodFile { pod, unknown_fields, unquoted_strings, text } = content;
         let uid_in_use = self.pods.get(&file).and_then(|pod| pod.metadata.uid.as_ref());
         if uid_in_use == pod.metadata.uid.as_ref() {
             return;
@@ -128,11 +154,19 @@ impl StaticPodDirectory {
             let fields = unknown_fields.join(", ");
             tracing::warn!(file = %path.display(), fields, "ignored unknown fields of static pod");
         }
+        for warning in unquoted_strings {
+            tracing::warn!(file = %path.display(), %warning, "accepted unquoted string in static pod");
+            self.send_problem(&path, &warning.to_string());
+        }
+        let (copies, name) = (self.copies.clone(), file.clone());
+        if let Err(error) = sys::run_blocking(move || copies.write(&name, &text)).await {
+            tracing::warn!(file = %path.display(), %error, "cannot save copy of static pod");
+        }
         self.pods.insert(file, Arc::new(pod));
     }
 
     /// Returns the pods in the order of their files. If several files define a pod of the same name, the first counts.
-    fn unique_pods(&mut self) -> StaticPods {
+    fn unique_pods(&mut self) -> DefinedPods {
         let mut pods: BTreeMap<String, &OsString> = BTreeMap::new();
         let mut duplicates = BTreeMap::new();
         for (file, pod) in &self.pods {
@@ -147,14 +181,21 @@ impl StaticPodDirectory {
         }
         self.duplicates = duplicates.into_keys().collect();
         let unique_pods = self.pods.iter().filter(|(file, _)| !self.duplicates.contains(*file));
-        unique_pods.map(|(_, pod)| pod.clone()).collect()
+        DefinedPods {
+            pods: unique_pods.map(|(_, pod)| pod.clone()).collect(),
+            has_unknown_pods: self.invalid_files.keys().any(|file| !self.pods.contains_key(file)),
+        }
     }
 
     fn report_problem(&self, file: &OsStr, error: &str) {
         let path = self.path.join(file);
         tracing::warn!(file = %path.display(), error, "cannot use file of static pod");
+        self.send_problem(&path, error);
+    }
+
+    fn send_problem(&self, path: &Path, problem: &str) {
         // The receiver is gone if the kubelet was shut down.
-        let _ = self.problems.send(format!("Static pod in {}: {error}", path.display()));
+        let _ = self.problems.send(format!("Static pod in {}: {problem}", path.display()));
     }
 }
 
@@ -188,7 +229,7 @@ mod tests {
 
     struct WatchedDirectory {
         root: tempfile::TempDir,
-        pods: watch::Receiver<Option<StaticPods>>,
+        pods: watch::Receiver<Option<DefinedPods>>,
         problems: mpsc::UnboundedReceiver<String>,
     }
 
@@ -198,7 +239,10 @@ mod tests {
             let ((sender, pods), (problem_sender, problems)) =
                 (watch::channel(None), mpsc::unbounded_channel());
             let path = root.path().join("static-pods");
-            tokio::spawn(StaticPodDirectory::new(path, "n1".to_owned(), problem_sender).watch_pods(sender));
+            let copies = PodFileCopies(root.path().join("copies"));
+            tokio::spawn(
+                StaticPodDirectory::new(path, copies, "n1".to_owned(), problem_sender).watch_pods(sender),
+            );
             WatchedDirectory { root, pods, problems }
         }
 
@@ -212,8 +256,9 @@ mod tests {
                 let image = pod.spec.as_ref().and_then(|spec| spec.containers[0].image.clone());
                 format!("{} {}", pod.metadata.name.as_deref().unwrap(), image.unwrap())
             };
-            let is_expected = |pods: &Option<StaticPods>| {
-                pods.as_ref().is_some_and(|pods| pods.iter().map(describe).eq(expected.iter().copied()))
+            let is_expected = |pods: &Option<DefinedPods>| {
+                pods.as_ref()
+                    .is_some_and(|defined| defined.pods.iter().map(describe).eq(expected.iter().copied()))
             };
             let wait = self.pods.wait_for(is_expected);
             let result = tokio::time::timeout(Duration::from_secs(10), wait).await;

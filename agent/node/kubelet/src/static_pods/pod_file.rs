@@ -5,7 +5,7 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use resources::encoding::yaml::{self, YamlError};
+use resources::encoding::yaml::{self, UnquotedString, YamlError};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -22,6 +22,8 @@ pub struct PodFile {
     pub pod: Pod,
     /// Fields that Kubernetes does not have, which are probably mistakes.
     pub unknown_fields: Vec<String>,
+    pub unquoted_strings: Vec<UnquotedString>,
+    pub text: String,
 }
 
 /// Why a file does not define a static pod.
@@ -58,7 +60,9 @@ pub fn read_pod_file(path: &Path, node_name: &str) -> Result<Option<PodFile>, Po
 }
 
 fn parse_pod(text: &str, node_name: &str, now: Timestamp) -> Result<PodFile, PodFileError> {
-    let mut object = yaml::read_document(text).map_err(PodFileError::Syntax)?.value;
+    let document = yaml::read_document(text).map_err(PodFileError::Syntax)?;
+    let mut object = document.value;
+    let unquoted_strings = yaml::restore_unquoted_strings(&mut object, &document.value_as_written);
     let kind = resources::find_builtin_by_resource("", "v1", "pods")
         .filter(|_| object["apiVersion"] == "v1" && object["kind"] == "Pod")
         .ok_or(PodFileError::NotAPod)?;
@@ -80,7 +84,7 @@ fn parse_pod(text: &str, node_name: &str, now: Timestamp) -> Result<PodFile, Pod
         return Err(PodFileError::Invalid(causes.join("; ")));
     }
     let pod = api_client::convert_json(&object).map_err(|error| PodFileError::Invalid(error.to_string()))?;
-    Ok(PodFile { pod, unknown_fields: violations.unknown_fields })
+    Ok(PodFile { pod, unknown_fields: violations.unknown_fields, unquoted_strings, text: text.to_owned() })
 }
 
 /// Derives the UID of a static pod from its file, so that a changed file defines a new pod. Formatting and comments
@@ -132,7 +136,7 @@ mod tests {
 
     #[test]
     fn pod_is_completed_for_its_node() {
-        let PodFile { pod, unknown_fields } = parse(WEB_POD).unwrap();
+        let PodFile { pod, unknown_fields, .. } = parse(WEB_POD).unwrap();
         assert!(unknown_fields.is_empty());
         let (metadata, spec) = (pod.metadata, pod.spec.unwrap());
         assert_eq!(metadata.name.as_deref(), Some("web-n1"));
@@ -199,5 +203,17 @@ mod tests {
     fn unknown_fields_are_reported() {
         let text = WEB_POD.replace("image: 'nginx:1'", "image: 'nginx:1', comand: [ls]");
         assert_eq!(parse(&text).unwrap().unknown_fields, ["spec.containers[0].comand"]);
+    }
+
+    /// The UID is the one that earlier agents computed, so that an upgrade does not restart the pod.
+    #[test]
+    fn unquoted_word_defines_the_same_pod_as_a_quoted_one() {
+        let with_value = |value: &str| {
+            let fields = format!("image: nginx, env: [{{name: A, value: {value}}}]");
+            parse(&WEB_POD.replace("image: 'nginx:1'", &fields)).unwrap()
+        };
+        let (unquoted, quoted) = (with_value("yes"), with_value("'yes'"));
+        assert_eq!(unquoted.pod, quoted.pod);
+        assert_eq!((unquoted.unquoted_strings.len(), quoted.unquoted_strings.len()), (1, 0));
     }
 }

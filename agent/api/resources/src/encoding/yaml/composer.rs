@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use serde_saphyr::granit_parser::{Event, Marker, Options, Parser, ScanError, StrInput};
 
 use super::lenient_syntax::rewrite_lenient_form;
-use super::scalar::resolve_scalar;
+use super::scalar::{is_ambiguous_scalar, resolve_scalar};
 use super::{DuplicateKey, YamlDocument, YamlError, YamlLimits};
 
 /// The estimated memory of a value without its text. Growing vectors and maps allocate up to twice what they use.
@@ -28,6 +28,13 @@ pub(super) enum FinalLineFeed {
     AsWritten,
 }
 
+/// What values such as `yes` and `0644` become, which are strings in YAML 1.2. Keys are the same in both cases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AmbiguousScalars {
+    Typed,
+    AsWritten,
+}
+
 /// A value with the size that each alias of it adds.
 #[derive(Clone)]
 struct AnchoredValue {
@@ -41,10 +48,11 @@ pub(super) fn compose_documents(
     text: &str,
     limits: YamlLimits,
     final_line_feed: FinalLineFeed,
+    ambiguous_scalars: AmbiguousScalars,
 ) -> Vec<Result<YamlDocument, YamlError>> {
     let (mut text, mut reparsed_bytes) = (Cow::Borrowed(text), 0);
     loop {
-        let mut composer = Composer::new(&text, limits, final_line_feed);
+        let mut composer = Composer::new(&text, limits, final_line_feed, ambiguous_scalars);
         let documents = composer.by_ref().collect();
         let syntax_error = composer.syntax_error.take().filter(|_| reparsed_bytes < MAX_REPARSED_BYTES);
         drop(composer);
@@ -65,12 +73,19 @@ struct Composer<'a> {
     used_bytes: usize,
     anchors: HashMap<usize, AnchoredValue>,
     duplicate_keys: Vec<DuplicateKey>,
+    ambiguous_scalars: AmbiguousScalars,
+    has_ambiguous_scalars: bool,
     has_failed: bool,
     syntax_error: Option<ScanError>,
 }
 
 impl<'a> Composer<'a> {
-    fn new(text: &'a str, limits: YamlLimits, final_line_feed: FinalLineFeed) -> Self {
+    fn new(
+        text: &'a str,
+        limits: YamlLimits,
+        final_line_feed: FinalLineFeed,
+        ambiguous_scalars: AmbiguousScalars,
+    ) -> Self {
         let mut options = Options::default();
         options.block_scalar_eof_without_line_feed = final_line_feed == FinalLineFeed::AsWritten;
         Self {
@@ -80,6 +95,8 @@ impl<'a> Composer<'a> {
             used_bytes: 0,
             anchors: HashMap::new(),
             duplicate_keys: Vec::new(),
+            ambiguous_scalars,
+            has_ambiguous_scalars: false,
             has_failed: false,
             syntax_error: None,
         }
@@ -110,7 +127,12 @@ impl<'a> Composer<'a> {
             if event.is_node() {
                 let value = self.compose_node(event, 0)?;
                 self.anchors.clear();
-                return Ok(Some(YamlDocument { value, duplicate_keys: mem::take(&mut self.duplicate_keys) }));
+                return Ok(Some(YamlDocument {
+                    value,
+                    duplicate_keys: mem::take(&mut self.duplicate_keys),
+                    value_as_written: Value::Null,
+                    has_ambiguous_scalars: mem::take(&mut self.has_ambiguous_scalars),
+                }));
             }
         }
         Ok(None)
@@ -141,7 +163,15 @@ impl<'a> Composer<'a> {
                 let tag = tag.map(|tag| {
                     tag.suffix_in_namespace("tag:yaml.org,2002:").unwrap_or_default().into_owned()
                 });
-                resolve_scalar(&value, style.is_plain(), tag.as_deref()).map_err(|error| self.error(error))?
+                let resolved = resolve_scalar(&value, style.is_plain(), tag.as_deref());
+                let resolved = resolved.map_err(|error| self.error(error))?;
+                let is_ambiguous = tag.is_none() && is_ambiguous_scalar(&value, &resolved);
+                self.has_ambiguous_scalars |= is_ambiguous;
+                if is_ambiguous && self.ambiguous_scalars == AmbiguousScalars::AsWritten {
+                    Value::String(value.to_string())
+                } else {
+                    resolved
+                }
             }
             Event::SequenceStart { .. } => self.compose_sequence(depth + 1)?,
             Event::MappingStart { .. } => self.compose_mapping(depth + 1)?,
@@ -206,7 +236,10 @@ impl<'a> Composer<'a> {
     }
 
     fn compose_key(&mut self, event: Event<'a>, depth: usize) -> Result<String, YamlError> {
-        match self.compose_node(event, depth)? {
+        let mode_of_values = mem::replace(&mut self.ambiguous_scalars, AmbiguousScalars::Typed);
+        let key = self.compose_node(event, depth);
+        self.ambiguous_scalars = mode_of_values;
+        match key? {
             Value::String(name) => Ok(name),
             key @ (Value::Bool(_) | Value::Number(_)) => Ok(key.to_string()),
             _ => Err(self.error("a key must be a string, a number or a boolean")),

@@ -31,6 +31,19 @@ pub(super) fn resolve_scalar(text: &str, is_plain: bool, tag: Option<&str>) -> R
     Some(resolve_plain(text)?).filter(has_type).ok_or_else(wrong_type)
 }
 
+/// Whether `text`, which YAML 1.1 reads as `value`, is a string to readers of YAML 1.2: `yes`, `0644` or `1_000`.
+pub(super) fn is_ambiguous_scalar(text: &str, value: &Value) -> bool {
+    match value {
+        Value::Bool(_) => !text.eq_ignore_ascii_case("true") && !text.eq_ignore_ascii_case("false"),
+        Value::Number(_) => {
+            let digits = split_sign(text).1;
+            let has_leading_zero = digits.len() > 1 && digits.starts_with('0');
+            text.contains('_') || (has_leading_zero && digits.bytes().all(|byte| byte.is_ascii_digit()))
+        }
+        _ => false,
+    }
+}
+
 fn resolve_plain(text: &str) -> Result<Value, ScalarError> {
     Ok(match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,

@@ -169,3 +169,43 @@ async fn annotation_does_not_make_a_pod_static() {
     let node = &harness.kubelet.as_ref().unwrap().node;
     assert!(!crate::pod::priority::is_critical_pod(&node.find_pod("default", "p").unwrap()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn next_agent_runs_the_last_pod_of_an_invalid_file() {
+    let mut harness = KubeletHarness::new();
+    write_pod_file(&harness, &json!({}));
+    let id = wait_for_container(&harness, "").await;
+    harness.stop_kubelet().await;
+    let file = harness.state.path().join("static-pods/web.json");
+    std::fs::write(&file, "{").unwrap();
+    harness.start_kubelet();
+    harness.api.wait_for_event("FailedValidation").await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(harness.runtime.running_container_id("c").as_ref(), Some(&id));
+    harness.runtime.exit_container(&id, 1);
+    wait_for_container(&harness, &id).await;
+    std::fs::remove_file(file).unwrap();
+    harness.api.wait_until(MIRROR_POD_PATH, "deleted", Value::is_null).await;
+    assert!(!harness.state.path().join("static-pod-copies/web.json").exists());
+}
+
+/// An earlier agent may have accepted a file that this one refuses.
+#[tokio::test(start_paused = true)]
+async fn containers_of_an_invalid_file_without_a_copy_run_until_the_file_changes() {
+    let mut harness = KubeletHarness::new();
+    write_pod_file(&harness, &json!({}));
+    let id = wait_for_container(&harness, "").await;
+    harness.stop_kubelet().await;
+    std::fs::remove_dir_all(harness.state.path().join("static-pod-copies")).unwrap();
+    std::fs::write(harness.state.path().join("static-pods/web.json"), "{").unwrap();
+    harness.start_kubelet();
+    harness.api.wait_for_event("FailedValidation").await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(harness.runtime.running_container_id("c").as_ref(), Some(&id));
+    write_pod_file(&harness, &json!({"image": "img:2"}));
+    harness
+        .api
+        .wait_until(MIRROR_POD_PATH, "changed", |pod| pod["spec"]["containers"][0]["image"] == "img:2")
+        .await;
+    assert_eq!(harness.runtime.lock_state().sent_signals, [(id, 15)]);
+}
