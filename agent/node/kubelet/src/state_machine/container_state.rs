@@ -98,6 +98,8 @@ pub struct ContainerState {
     run_time_before_recovery: Duration,
     crash_backoff: Duration,
     start_retry_backoff: Duration,
+    /// The image has changed since the start that is in progress began.
+    is_starting_old_image: bool,
     /// Image that could not be pulled: the container's own, or one that it mounts as a volume.
     unavailable_image: String,
     /// Indexed by `ProbeType`.
@@ -123,6 +125,7 @@ impl ContainerState {
             run_time_before_recovery: Duration::ZERO,
             crash_backoff: Duration::ZERO,
             start_retry_backoff: Duration::ZERO,
+            is_starting_old_image: false,
             unavailable_image: String::new(),
             probe_counters: Default::default(),
         }
@@ -270,6 +273,7 @@ impl ContainerState {
     pub(crate) fn handle_started(&mut self, now: ClockReading, instance: ContainerInstance) {
         self.attempt = Some(self.next_attempt());
         self.reset_probes();
+        self.needs_restart = std::mem::take(&mut self.is_starting_old_image);
         (self.start_retry_backoff, self.run_time_before_recovery) = (Duration::ZERO, Duration::ZERO);
         self.phase = ContainerPhase::Running { instance, started_at_monotonic: now.monotonic, stop: None };
     }
@@ -305,6 +309,18 @@ impl ContainerState {
                 self.reset_probes();
                 self.record_termination(now, *termination, Duration::ZERO, is_terminating, pod, actions);
             }
+        }
+        if std::mem::take(&mut self.is_starting_old_image) {
+            self.reset_backoff();
+        }
+    }
+
+    /// Ends the delays that failures with another image or other resources have caused, as upstream does.
+    fn reset_backoff(&mut self) {
+        (self.crash_backoff, self.start_retry_backoff) = (Duration::ZERO, Duration::ZERO);
+        if let ContainerPhase::Waiting { reason, message, not_before: start_time @ Some(_) } = &mut self.phase
+        {
+            (*reason, *message, *start_time) = ("ContainerCreating", String::new(), None);
         }
     }
 
@@ -372,6 +388,12 @@ impl ContainerState {
     }
 
     pub(crate) fn update_settings(&mut self, settings: ContainerSettings) {
+        let has_new_image = settings.image != self.settings.image;
+        self.needs_restart |= has_new_image && self.running_id().is_some();
+        self.is_starting_old_image |= has_new_image && self.phase == ContainerPhase::Starting;
+        if has_new_image || settings.resources != self.settings.resources {
+            self.reset_backoff();
+        }
         if settings.resources != self.settings.resources
             && self.resize_operation.state != OperationState::InProgress
         {

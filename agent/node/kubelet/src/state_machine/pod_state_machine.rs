@@ -285,11 +285,7 @@ impl PodStateMachine {
         }
         for new_settings in settings.containers {
             match self.container_mut(&new_settings.name) {
-                Some(container) => {
-                    container.needs_restart |=
-                        container.settings.image != new_settings.image && container.running_id().is_some();
-                    container.update_settings(new_settings);
-                }
+                Some(container) => container.update_settings(new_settings),
                 None if new_settings.kind == ContainerKind::Ephemeral => {
                     self.containers.push(ContainerState::new(new_settings))
                 }

@@ -108,3 +108,55 @@ fn probe_verdicts_change_at_their_thresholds() {
     );
     assert_eq!(test_pod.container_exited("c", 143), [start_action("c", 1)]);
 }
+
+fn main_container(image: &str) -> ContainerSettings {
+    ContainerSettings {
+        image: image.to_owned(),
+        ..container_settings("c", ContainerKind::Main, RestartPolicy::Always)
+    }
+}
+
+fn settings_read(container: ContainerSettings) -> StateMachineEvent {
+    StateMachineEvent::SettingsRead(pod_settings(vec![container]))
+}
+
+#[test]
+fn changed_image_or_limit_ends_the_backoff() {
+    let limits = serde_json::from_value(serde_json::json!({"limits": {"memory": "64Mi"}})).unwrap();
+    let resources = ContainerResources::from_requirements(Some(&limits));
+    for changed_container in [main_container("b"), ContainerSettings { resources, ..main_container("a") }] {
+        let mut test_pod = TestPod::new(pod_settings(vec![main_container("a")]), RecoveredPod::default());
+        test_pod.set_up_sandbox();
+        for _ in 0..2 {
+            test_pod.container_started("c");
+            test_pod.container_exited("c", 1);
+        }
+        assert_eq!(test_pod.handle_event(settings_read(main_container("a"))), []);
+        assert_eq!(test_pod.handle_event(settings_read(changed_container)), [start_action("c", 2)]);
+        test_pod.container_started("c");
+        assert_eq!(test_pod.container_exited("c", 1), [start_action("c", 3)], "the delays begin again");
+    }
+}
+
+#[test]
+fn changed_image_is_started_whatever_becomes_of_the_old_one() {
+    let mut test_pod = TestPod::new(pod_settings(vec![main_container("a")]), RecoveredPod::default());
+    test_pod.set_up_sandbox();
+    let pull_failed = |image: &str| StateMachineEvent::ContainerStartFailed {
+        container: "c".into(),
+        error: ContainerStartError::ImageUnavailable {
+            image: image.into(),
+            reason: "ErrImagePull",
+            message: "not found".into(),
+        },
+    };
+    assert_eq!(test_pod.handle_event(pull_failed("a")), []);
+    assert_eq!(test_pod.handle_event(settings_read(main_container("b"))), [start_action("c", 0)]);
+    // The image changes while the previous one is being pulled.
+    assert_eq!(test_pod.handle_event(settings_read(main_container("c"))), []);
+    assert_eq!(test_pod.handle_event(pull_failed("b")), [start_action("c", 0)]);
+    assert_eq!(test_pod.handle_event(settings_read(main_container("d"))), []);
+    assert_eq!(test_pod.container_started("c"), [signal_action("c", "id1", false)]);
+    assert_eq!(test_pod.container_exited("c", 143), [start_action("c", 1)]);
+    assert_eq!(test_pod.container_started("c"), []);
+}
