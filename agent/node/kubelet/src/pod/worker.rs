@@ -301,6 +301,7 @@ impl PodWorker {
                 self.watch_for_exit(&name, &id);
                 self.start_probes(&name, &id);
                 self.run_post_start_hook(&name, &id);
+                self.watch_minimum_run_time(name, id);
             }
             TaskResult::Event(event) => {
                 match &event {

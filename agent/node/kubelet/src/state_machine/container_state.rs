@@ -18,6 +18,9 @@ pub const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 pub const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// If a container ran for this long before it crashed, it restarts without delay.
 pub const BACKOFF_RESET_RUN_TIME: Duration = Duration::from_secs(600);
+/// A container without probes is ready when it has run for this long. Otherwise, a rollout would replace working
+/// pods with a program that ends at once. Upstream's kubelet looks at containers once a second, to a similar effect.
+pub const MINIMUM_RUN_TIME: Duration = Duration::from_millis(500);
 /// A failed pull is shown as `ErrImagePull` for this long, then as `ImagePullBackOff`.
 const PULL_ERROR_DISPLAY_TIME: Duration = Duration::from_secs(3);
 /// SIGKILL is repeated at this interval until the container has exited.
@@ -280,7 +283,9 @@ impl ContainerState {
 
     fn reset_probes(&mut self) {
         self.has_passed_startup_probe = self.settings.startup_probe.is_none();
-        self.has_passed_readiness_probe = self.settings.readiness_probe.is_none();
+        // Without any probe, the container is ready after `MINIMUM_RUN_TIME`.
+        self.has_passed_readiness_probe =
+            self.settings.readiness_probe.is_none() && self.settings.startup_probe.is_some();
         (self.needs_restart, self.resize_operation) = (false, RetryableOperation::new(false));
         self.probe_counters = Default::default();
     }
@@ -509,6 +514,12 @@ impl ContainerState {
         if now.monotonic >= kill_time {
             stop.phase = StopPhase::SigkillSent { repeat_at: now.monotonic + SIGKILL_RETRY_INTERVAL };
             actions.push(StateMachineAction::SignalContainer { container, id, is_kill: true });
+        }
+    }
+
+    pub(crate) fn handle_minimum_run_time(&mut self, container_id: &str) {
+        if self.running_id() == Some(container_id) && self.settings.readiness_probe.is_none() {
+            self.has_passed_readiness_probe = true;
         }
     }
 

@@ -232,6 +232,11 @@ impl PodStateMachine {
                     state.handle_started(now, instance);
                 }
             }
+            StateMachineEvent::MinimumRunTimePassed { container, id } => {
+                if let Some(state) = self.container_mut(&container) {
+                    state.handle_minimum_run_time(&id);
+                }
+            }
             StateMachineEvent::ContainerStartFailed { container, error } => {
                 if let Some(state) = self.container_mut(&container) {
                     state.handle_start_failure(now, error, is_terminating, &pod, actions);

@@ -230,6 +230,11 @@ pub enum StateMachineEvent {
         container: String,
         instance: ContainerInstance,
     },
+    /// The process of a container still exists shortly after its start.
+    MinimumRunTimePassed {
+        container: String,
+        id: String,
+    },
     ContainerStartFailed {
         container: String,
         error: ContainerStartError,

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 use tracing::Instrument;
 
 use super::{PodWorker, TaskResult};
 use crate::container::{probes_and_hooks, start};
 use crate::error_message::ErrorMessage;
+use crate::state_machine::container_state::MINIMUM_RUN_TIME;
 use crate::state_machine::types::{KubernetesEvent, StateMachineEvent};
 
 impl PodWorker {
@@ -41,6 +44,22 @@ impl PodWorker {
         if let Some(old_task) = self.probe_tasks.insert(name, probe_task) {
             old_task.abort();
         }
+    }
+
+    /// Reports when a new container has outlasted [`MINIMUM_RUN_TIME`].
+    pub(super) fn watch_minimum_run_time(&mut self, container: String, id: String) {
+        let (runtime, task_results) = (self.node.runtime.clone(), self.task_results.clone());
+        self.spawn(async move {
+            tokio::time::sleep(MINIMUM_RUN_TIME).await;
+            // The runtime reports an exit only after the shim has synced it, which can take seconds on an SD card.
+            let pid = runtime.get_container(&id).await.ok().and_then(|container| container.pid);
+            let pid = pid.and_then(|pid| Pid::from_raw(pid.cast_signed()));
+            if pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH)) {
+                let event = StateMachineEvent::MinimumRunTimePassed { container, id };
+                // Sending fails only if the worker has ended.
+                let _ = task_results.send(TaskResult::Event(event));
+            }
+        });
     }
 
     pub(super) fn run_post_start_hook(&mut self, name: &str, id: &str) {

@@ -36,3 +36,20 @@ async fn hook_follows_redirects_and_succeeds_with_any_status() {
     assert_eq!(server.requests().len(), 2);
     assert!(harness.api.lock_state().objects.values().all(|object| object["reason"] != "FailedPreStopHook"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn program_that_ends_at_once_is_never_ready() {
+    let harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    let is_running = |pod: &Value| pod["status"]["phase"] == "Running";
+    let pod = harness.api.wait_until(POD_PATH, "running", is_running).await;
+    assert_eq!(condition_status(&pod, "Ready"), "False");
+    // The process has ended, and the runtime has not recorded its exit yet. No process has this ID.
+    let id = harness.runtime.running_container_id("c").unwrap();
+    harness.runtime.lock_state().containers.get_mut(&id).unwrap().pid = Some(i32::MAX.cast_unsigned());
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(condition_status(&harness.api.get(POD_PATH).unwrap(), "Ready"), "False");
+    harness.runtime.exit_container(&id, 1);
+    let pod = harness.wait_until_pod_ready().await;
+    assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 1);
+}
