@@ -58,8 +58,7 @@ impl VolumeMounter<'_> {
         }
         let prior_use = VolumePriorUse::new(&volume, self.pod);
         let spec = volume.spec.clone().unwrap_or_default();
-        if let Some(node_names) =
-            required_node_names(&spec).filter(|nodes| !nodes.iter().any(|node| node == self.node_name))
+        if let Some(node_names) = required_node_names(&spec).filter(|nodes| !nodes.contains(&self.node_name))
         {
             return Err(VolumeError::VolumeOnOtherNode {
                 claim: claim.clone(),
@@ -196,8 +195,33 @@ impl VolumeMounter<'_> {
 }
 
 /// Names of the nodes that can access the volume. `None`: all nodes.
-fn required_node_names(volume: &PersistentVolumeSpec) -> Option<&Vec<String>> {
-    let terms = &volume.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms;
-    let mut requirements = terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
-    requirements.find(|r| r.key == "kubernetes.io/hostname" && r.operator == "In")?.values.as_ref()
+fn required_node_names(volume: &PersistentVolumeSpec) -> Option<Vec<&str>> {
+    let mut names = Vec::new();
+    // The terms are alternatives. The scheduler checks those that select nodes by other labels.
+    for term in &volume.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms {
+        let mut requirements = term.match_expressions.iter().flatten();
+        let requirement = requirements.find(|r| r.key == "kubernetes.io/hostname" && r.operator == "In")?;
+        names.extend(requirement.values.iter().flatten().map(String::as_str));
+    }
+    Some(names).filter(|names| !names.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn each_term_of_a_node_affinity_adds_nodes() {
+        let term =
+            |key, value| json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
+        let host = |name| term("kubernetes.io/hostname", name);
+        let nodes = |terms: &[Value]| {
+            let spec = json!({"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
+            required_node_names(&serde_json::from_value(spec).unwrap()).map(|names| names.join(" "))
+        };
+        assert_eq!(nodes(&[host("n1"), host("n2")]).as_deref(), Some("n1 n2"));
+        assert_eq!(nodes(&[host("n1"), term("disk", "shared")]), None);
+    }
 }
