@@ -1,10 +1,13 @@
 //! Passes file descriptors over Unix sockets, with `SCM_RIGHTS` (see unix(7)). Callers define the messages.
+//!
+//! Interrupted calls are repeated here. The kernel does not restart them on a socket with a timeout, see signal(7).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::cmsg_space;
+use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
@@ -27,7 +30,7 @@ pub fn send_with_fds(
     if fds.len() > max_fds || (!fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds))) {
         return Err(io::Error::other("the message has too many file descriptors"));
     }
-    Ok(sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
+    Ok(retry_on_intr(|| sendmsg(&socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL))?)
 }
 
 /// Receives bytes and the descriptors attached to them. Returns the number of bytes, which is zero after the other
@@ -39,7 +42,8 @@ pub fn receive_with_fds(
 ) -> io::Result<(usize, Vec<OwnedFd>)> {
     let mut control_buffer = [MaybeUninit::uninit(); CONTROL_BUFFER_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut control_buffer);
-    let received = recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let mut buffers = [IoSliceMut::new(buffer)];
+    let received = retry_on_intr(|| recvmsg(&socket, &mut buffers, &mut control, RecvFlags::CMSG_CLOEXEC))?;
     let mut fds = Vec::new();
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(rights) = message {
@@ -53,8 +57,11 @@ pub fn receive_with_fds(
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixStream;
+    use std::time::Duration;
 
     use rustix::io::{FdFlags, fcntl_getfd};
+    use rustix::process::{Signal, kill_process};
+    use tokio::signal::unix::{SignalKind, signal};
 
     use super::*;
 
@@ -83,5 +90,27 @@ mod tests {
             send_with_fds(&sender, b"a", &fds, KERNEL_MAX_FDS).unwrap();
             assert_eq!(receive_with_fds(&receiver, &mut [0], max_fds).unwrap().1.len(), max_fds);
         }
+    }
+
+    #[tokio::test]
+    async fn signal_does_not_end_the_wait_for_a_message() {
+        let mut signals = signal(SignalKind::window_change()).unwrap();
+        let (sender, receiver) = UnixStream::pair().unwrap();
+        receiver.set_read_timeout(Some(Duration::from_secs(180))).unwrap();
+        let (id_sender, thread_id) = std::sync::mpsc::channel();
+        let thread = std::thread::spawn(move || {
+            id_sender.send(rustix::thread::gettid()).unwrap();
+            receive_with_fds(&receiver, &mut [0], 0).map(|(length, _)| length)
+        });
+        let thread_id = thread_id.recv().unwrap();
+        let stat_path = format!("/proc/self/task/{}/stat", thread_id.as_raw_nonzero());
+        while !std::fs::read_to_string(&stat_path).unwrap().contains(") S ") {
+            std::thread::yield_now();
+        }
+        // Linux delivers a signal for the ID of a thread to that thread.
+        kill_process(thread_id, Signal::WINCH).unwrap();
+        signals.recv().await.unwrap();
+        send_with_fds(&sender, b"a", &[], 0).unwrap();
+        assert_eq!(thread.join().unwrap().unwrap(), 1);
     }
 }

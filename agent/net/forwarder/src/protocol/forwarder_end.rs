@@ -1,6 +1,7 @@
 //! Ends a running forwarder.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -19,8 +20,7 @@ pub fn stop_forwarder(socket: &Path) -> Result<(), ForwarderError> {
             let process = (connection.process() != std::process::id()).then(|| connection.open_process());
             connection.stop()?;
             if let Some(process) = process {
-                poll(&mut [PollFd::new(&process?, PollFlags::IN)], Some(&STOP_TIMEOUT))
-                    .map_err(io::Error::from)?;
+                wait_for_exit(&process?)?;
             }
             Ok(())
         }
@@ -42,6 +42,10 @@ pub(crate) fn kill_forwarder(socket: &Path) -> io::Result<()> {
     }
     let pidfd = pidfd_open(process, PidfdFlags::empty())?;
     pidfd_send_signal(&pidfd, Signal::KILL)?;
-    poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&STOP_TIMEOUT))?;
+    wait_for_exit(&pidfd)
+}
+
+fn wait_for_exit(pidfd: &OwnedFd) -> io::Result<()> {
+    rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&STOP_TIMEOUT)))?;
     Ok(())
 }

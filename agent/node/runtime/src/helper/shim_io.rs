@@ -309,7 +309,7 @@ impl StreamRelay {
                 .collect();
             let poll_timeout =
                 Timespec { tv_sec: 0, tv_nsec: i64::from(time_left.subsec_nanos().min(500_000_000)) as _ };
-            if poll(&mut fds, Some(&poll_timeout)).is_err() {
+            if poll(&mut fds, Some(&poll_timeout)).is_err_and(|error| error != rustix::io::Errno::INTR) {
                 return;
             }
         }
