@@ -305,6 +305,9 @@ fn check_agent_restart(cluster: &TestCluster, address: &str) {
         wait_for_holder(cluster, address, Some(holder));
         cluster.run(holder, "kube-config healthy --wait 180");
     });
+    let log =
+        std::fs::read(cluster.host_directory().join(format!("n{holder}.log"))).expect("the agent's log");
+    assert!(!String::from_utf8_lossy(&log).contains("cannot hold floating addresses"));
     let holder = wait_for_known_holder(cluster, 1, address, Some(wait_for_holder(cluster, address, None)));
     let output = cluster.run(1, "kube-config cluster-address");
     assert!(output.contains(&format!("held by node{holder}")), "{output}");

@@ -219,6 +219,10 @@ impl FloatingAddressTask {
                 statuses: self.addresses.statuses.clone(),
             };
             let error = self.run_election(config).await;
+            // The shutdown ends the thread of the election, which is not a fault.
+            if self.shutdown.is_cancelled() {
+                return;
+            }
             if let Some(AddressError::NotEthernet(address)) = error.downcast_ref() {
                 tracing::info!(%address, "leaving floating addresses to other nodes, this one is on a VPN");
                 return;
