@@ -1,6 +1,6 @@
 //! The limits of containers, their changes, and the metrics of their cgroups.
 
-use api_client::pod::{container_restarts, pod_condition};
+use api_client::pod::container_restarts;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use tests::TestCluster;
 use tests::pods::{apply_manifest, pod_manifest};
@@ -84,6 +84,31 @@ fn cgroup_limits_match_and_can_be_resized() {
     check_in_place_resize(cluster, &read_cgroup_file);
 }
 
+#[test]
+fn containers_see_the_limits_of_their_pod_when_it_grows_and_shrinks() {
+    let cluster = &TestCluster::shared("pod-limits", "");
+    let manifest = pod_manifest("whole", "exec sleep 1000000", "");
+    let limits =
+        "\nspec:\n  resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {cpu: 500m, memory: 64Mi}}\n";
+    apply_manifest(cluster, &manifest.replacen("\nspec:\n", limits, 1));
+    cluster.wait_for_ready_pod("whole");
+    let read_limits = "kubectl exec whole -- sh -c 'cd /sys/fs/cgroup; \
+        cat cpu.max memory.max 2>/dev/null || cat cpu/cpu.cfs_quota_us memory/memory.limit_in_bytes'";
+    for (milli_cpu, mebibytes) in [(500, 64), (750, 96), (250, 48)] {
+        let (cpu, memory) = (format!("{milli_cpu}m"), format!("{mebibytes}Mi"));
+        let patch =
+            format!(r#"{{"spec":{{"resources":{{"limits":{{"cpu":"{cpu}","memory":"{memory}"}}}}}}}}"#);
+        cluster.run(1, &format!("kubectl patch pod whole --subresource resize -p '{patch}'"));
+        cluster.api::<Pod>().wait_for("whole", &format!("has the limit {memory}"), |pod| {
+            let limits = pod.status.as_ref().and_then(|status| status.resources.as_ref()?.limits.as_ref());
+            limits.is_some_and(|limits| limits["memory"].0 == memory)
+        });
+        let output = cluster.run(1, read_limits).replace(" 100000", "");
+        assert_eq!(output, format!("{}\n{}\n", milli_cpu * 100, mebibytes << 20));
+    }
+    assert_eq!(container_restarts(&cluster.api::<Pod>().get("whole")), 0);
+}
+
 fn find_cgroup_file(cluster: &TestCluster, path_end: &str) -> String {
     let paths = cluster.try_run(1, &format!("find /sys/fs/cgroup -path '*/{path_end}'")).stdout;
     paths.lines().next().unwrap_or_else(|| panic!("no cgroup has {path_end}")).to_owned()
@@ -150,10 +175,8 @@ fn check_in_place_resize(cluster: &TestCluster, read_cgroup_file: &dyn Fn(&str) 
     }
     let output = patch(r#""requests":{"cpu":"750m","memory":"96Mi"}"#);
     assert!(output.stderr.contains("Pod QOS Class may not change as a result of resizing"), "{output:?}");
-    assert_eq!(patch(r#""requests":{"cpu":"1k"},"limits":{"cpu":"1k"}"#).code, 0);
-    cluster
-        .api()
-        .wait_for("small", "has a pending resize", |pod| pod_condition(pod, "PodResizePending").is_some());
+    let output = patch(r#""requests":{"cpu":"1k"},"limits":{"cpu":"1k"}"#);
+    assert!(output.stderr.contains("node didn't have enough allocatable resources: cpu"), "{output:?}");
     assert_eq!(patch(r#""requests":{"cpu":"250m"},"limits":{"cpu":"500m","memory":"64Mi"}"#).code, 0);
     wait_for_memory_limit("64Mi");
     let edit = "EDITOR='sed -i s/64Mi/80Mi/' kubectl edit pod small --subresource resize";

@@ -11,6 +11,7 @@ mod limit_ranger;
 mod mutation;
 mod namespace_lifecycle;
 mod node_restriction;
+mod pod_resize;
 mod pod_security;
 mod policies;
 mod priority;
@@ -54,6 +55,7 @@ pub const ADMISSION_PLUGINS: &[&str] = &[
     "NamespaceLifecycle",
     "NodeRestriction",
     "PersistentVolumeClaimResize",
+    "PodResizeValidator",
     "PodSecurity",
     "PodTopologyLabels",
     "Priority",
@@ -91,6 +93,7 @@ fn ordered_plugins(
         ("CertificateSigning", Box::new(certificates::SignerPermission::TO_SIGN)),
         ("CertificateSubjectRestriction", Box::new(certificates::CertificateSubjectRestriction)),
         ("DefaultIngressClass", Box::new(default_classes::DefaultIngressClass)),
+        ("PodResizeValidator", Box::new(pod_resize::PodResizeValidator)),
         ("MutatingAdmissionPolicy", Box::new(policies::MutatingPolicies::default())),
         ("MutatingAdmissionWebhook", Box::new(webhooks::MutatingWebhooks(Arc::clone(webhook_client)))),
         ("ValidatingAdmissionPolicy", Box::new(policies::ValidatingPolicies::default())),

@@ -43,7 +43,7 @@ impl Status {
         self
     }
 
-    fn with_causes(mut self, causes: Value) -> Self {
+    pub(crate) fn with_causes(mut self, causes: Value) -> Self {
         self.details.get_or_insert_with(|| json!({}))["causes"] = causes;
         self
     }

@@ -335,8 +335,14 @@ impl VolumeMounter<'_> {
                 let container =
                     container.ok_or_else(|| DownwardApiError::ContainerNotFound(name.to_owned()))?;
                 let divisor = reference.divisor.as_ref().map(|divisor| divisor.0.as_str());
-                env::extract_resource_value(&container, &reference.resource, divisor, &self.node_capacity)
-                    .ok_or_else(|| DownwardApiError::UnsupportedResource(reference.resource.clone()))?
+                env::extract_resource_value(
+                    self.pod,
+                    &container,
+                    &reference.resource,
+                    divisor,
+                    &self.node_capacity,
+                )
+                .ok_or_else(|| DownwardApiError::UnsupportedResource(reference.resource.clone()))?
             } else {
                 continue;
             };

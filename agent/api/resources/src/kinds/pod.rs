@@ -168,7 +168,7 @@ pub fn validate_pod_resize(new: &Value, old: &Value) -> StatusCauses {
     if is_mirror_pod(old) {
         return vec![forbidden_field("", "static pods cannot be resized")];
     }
-    let mut causes = validate_pod_with_spec(new, &pod_spec::resize::with_container_resources(old, new), old);
+    let mut causes = validate_pod_with_spec(new, &pod_spec::resize::with_resources(old, new), old);
     pod_spec::resize::validate_resize_changes(new, old, &mut causes);
     causes
 }

@@ -39,10 +39,14 @@ fn trim_status(status: &mut PodStatus) {
     shrink_list(&mut status.host_ips);
     shrink_list(&mut status.pod_ips);
     status.ephemeral_container_statuses = None;
+    // The scheduler needs the allocated resources only while they differ from the requests.
+    let is_resize_pending = status.conditions.iter().flatten().any(|c| c.type_ == "PodResizePending");
+    status.allocated_resources.take_if(|_| !is_resize_pending);
+    status.resources = None;
     for containers in [&mut status.container_statuses, &mut status.init_container_statuses] {
         shrink_list(containers);
         for container in containers.iter_mut().flatten() {
-            container.allocated_resources = None;
+            container.allocated_resources.take_if(|_| !is_resize_pending);
             container.resources = None;
             container.user = None;
             container.volume_mounts = None;

@@ -22,6 +22,7 @@ use crate::cache::snapshot::{ClusterSnapshot, NodeInfo, ServiceSelector, is_not_
 use crate::cache::volumes::{PodVolumesError, VolumeCache};
 use crate::metrics::SchedulingAttempt;
 use crate::preemption::pod_priority;
+use crate::rules::pod_resources::reserved_requests;
 use crate::rules::pod_volumes::{PodVolumes, VolumePlan};
 
 pub(crate) use crate::cache::objects::NamespacedName;
@@ -172,9 +173,13 @@ impl SchedulerCache {
         let old_pod = self.pods.insert(key.clone(), pod);
         self.invalidate_node_of_pod(&key);
         let pod = &self.pods[&key];
-        if is_pod_finished(pod) || (is_bound && old_pod.is_none_or(|old| assigned_node(&old).is_none())) {
-            // The finished pod released its resources, or affinity rules of other pods can now match the
-            // bound pod.
+        let is_new_on_node_or_resized = is_bound
+            && old_pod.is_none_or(|old| {
+                assigned_node(&old).is_none() || reserved_requests(&old) != reserved_requests(pod)
+            });
+        if is_pod_finished(pod) || is_new_on_node_or_resized {
+            // A finished or resized pod can have released resources, or affinity rules of other pods can now match
+            // the bound pod.
             self.move_all_to_active();
         }
         let pod = &self.pods[&key];

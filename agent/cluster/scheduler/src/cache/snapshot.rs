@@ -13,8 +13,8 @@ use api_client::{
 use k8s_openapi::api::core::v1::{Node, Pod, Service, Taint};
 
 use crate::rules::pod_resources::{
-    HostPort, MilliResources, add_resources, default_requests, pod_host_ports, to_milli_resources,
-    total_requests,
+    HostPort, MilliResources, add_resources, default_requests, pod_host_ports, reserved_requests,
+    to_milli_resources,
 };
 
 /// A node with its pods and the resources that they request.
@@ -140,7 +140,7 @@ impl NodeInfo {
     }
 
     pub(crate) fn add_pod(&mut self, pod: Arc<Pod>) {
-        add_resources(&mut self.requested, &total_requests(&pod));
+        add_resources(&mut self.requested, &reserved_requests(&pod));
         add_resources(&mut self.default_requests, &default_requests(&pod));
         self.used_host_ports.extend(pod_host_ports(&pod));
         self.pods.push(pod);

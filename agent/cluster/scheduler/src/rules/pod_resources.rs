@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::{
-    api::core::v1::{Container, Pod, PodSpec},
+    api::core::v1::{Container, Pod, PodCondition, PodSpec, ResourceRequirements},
     apimachinery::pkg::api::resource::Quantity,
 };
 
@@ -64,6 +64,24 @@ pub(crate) fn total_requests(pod: &Pod) -> MilliResources {
     apply_pod_level_requests(&mut total, spec);
     add_resources(&mut total, &to_milli_resources(spec.overhead.as_ref()));
     total
+}
+
+/// Returns what a pod takes of the node that runs it. An infeasible resize is never granted, so it does not count.
+pub(crate) fn reserved_requests(pod: &Pod) -> MilliResources {
+    let is_infeasible =
+        |c: &PodCondition| c.type_ == "PodResizePending" && c.reason.as_deref() == Some("Infeasible");
+    let status = pod.status.as_ref().filter(|status| status.conditions.iter().flatten().any(is_infeasible));
+    let Some(status) = status else { return total_requests(pod) };
+    let as_requests = |requests| Some(ResourceRequirements { requests, ..ResourceRequirements::default() });
+    let mut spec = pod.spec.clone().unwrap_or_default();
+    spec.resources = as_requests(status.allocated_resources.clone());
+    for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
+        let mut statuses = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        let container_status = statuses.find(|status| status.name == container.name);
+        container.resources =
+            as_requests(container_status.and_then(|status| status.allocated_resources.clone()));
+    }
+    total_requests(&Pod { spec: Some(spec), ..Pod::default() })
 }
 
 /// Requests for the whole pod replace the sum of its containers' requests.
@@ -137,5 +155,19 @@ mod tests {
             "initContainers": [{"name": "b", "ports": ports(2), "restartPolicy": "Always"}, {"name": "c", "ports": ports(3)}]}});
         let host_ports = pod_host_ports(&serde_json::from_value(pod).unwrap());
         assert_eq!(host_ports.iter().map(|port| port.port).collect::<Vec<_>>(), [1, 2]);
+    }
+
+    #[test]
+    fn infeasible_resize_reserves_nothing() {
+        for (reason, expected_cpu) in [("Infeasible", 1000), ("Deferred", 900_000)] {
+            let container_status = json!({"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
+                "allocatedResources": {"cpu": "1"}});
+            let pod = json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "900"}}}]},
+                "status": {"containerStatuses": [container_status],
+                    "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]}});
+            let mut pod = serde_json::from_value(pod).unwrap();
+            resources::trim_pod_for_cache(&mut pod);
+            assert_eq!(reserved_requests(&pod)["cpu"], expected_cpu);
+        }
     }
 }

@@ -55,14 +55,18 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
 
 /// Returns a container's request or limit as the downward API offers it: in units of `divisor`, rounded up.
 pub fn extract_resource_value(
+    pod: &Pod,
     container: &Container,
     name: &str,
     divisor: Option<&str>,
     node_capacity: &NodeCapacity,
 ) -> Option<String> {
     let (section, resource_name) = name.split_once('.')?;
+    let no_spec = Default::default();
     let quantity = match section {
-        "limits" => resource_limits::container_limit(container, resource_name),
+        "limits" => {
+            resource_limits::effective_limit(pod.spec.as_ref().unwrap_or(&no_spec), container, resource_name)
+        }
         "requests" => resource_limits::container_request(container, resource_name),
         _ => return None,
     };
@@ -230,8 +234,14 @@ fn downward_api_value(
             .and_then(|name| crate::pod::containers::find_container(spec?, name));
         let container = referenced_container.as_ref().unwrap_or(context.container);
         let divisor = reference.divisor.as_ref().map(|divisor| divisor.0.as_str());
-        return extract_resource_value(container, &reference.resource, divisor, &context.node_capacity)
-            .ok_or_else(|| DownwardApiError::UnsupportedResource(reference.resource.clone()).into());
+        return extract_resource_value(
+            context.pod,
+            container,
+            &reference.resource,
+            divisor,
+            &context.node_capacity,
+        )
+        .ok_or_else(|| DownwardApiError::UnsupportedResource(reference.resource.clone()).into());
     }
     Err(EnvironmentError::UnsupportedSource)
 }

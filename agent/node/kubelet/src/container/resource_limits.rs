@@ -68,6 +68,12 @@ pub fn container_limit<'a>(container: &'a Container, name: &str) -> Option<&'a Q
     positive_quantity(container.resources.as_ref()?.limits.as_ref(), name)
 }
 
+/// Returns a container's limit or, if it has none, the limit of the pod itself.
+pub fn effective_limit<'a>(spec: &'a PodSpec, container: &'a Container, name: &str) -> Option<&'a Quantity> {
+    container_limit(container, name)
+        .or_else(|| positive_quantity(spec.resources.as_ref()?.limits.as_ref(), name))
+}
+
 /// Returns a container's request or, if it has none, its limit.
 pub fn container_request<'a>(container: &'a Container, name: &str) -> Option<&'a Quantity> {
     positive_quantity(container.resources.as_ref()?.requests.as_ref(), name)
@@ -122,7 +128,7 @@ pub fn pod_cgroup_settings(pod: &Pod, pids_limit: Option<u64>) -> LinuxContainer
     let whole_pod = pod.spec.as_ref().map(pod_as_container).unwrap_or_default();
     LinuxContainerResources {
         cpu_shares: Some(pod_cpu_shares(pod)),
-        cpu_quota: cpu_quota(&whole_pod),
+        cpu_quota: container_limit(&whole_pod, "cpu").and_then(cpu_quota),
         memory_limit: container_limit(&whole_pod, "memory").and_then(quantity_integer_value),
         pids_limit: pids_limit.filter(|limit| *limit > 0).and_then(|limit| i64::try_from(limit).ok()),
         ..LinuxContainerResources::default()
@@ -170,16 +176,17 @@ pub fn container_cgroup_settings(
     let cpu_request = container_request(container, "cpu").and_then(quantity_milli_value).unwrap_or(0);
     LinuxContainerResources {
         cpu_shares: Some(cpu_shares(cpu_request)),
-        cpu_quota: cpu_quota(container),
-        memory_limit: container_limit(container, "memory").and_then(quantity_integer_value),
+        // Runtimes such as Java and Go can only read the limits of the container's own cgroup.
+        cpu_quota: effective_limit(spec, container, "cpu").and_then(cpu_quota),
+        memory_limit: effective_limit(spec, container, "memory").and_then(quantity_integer_value),
         oom_score_adj: Some(oom_score_adj(spec, container, node_memory)),
         huge_page_limits: huge_page_limits(container),
         ..LinuxContainerResources::default()
     }
 }
 
-fn cpu_quota(container: &Container) -> Option<i64> {
-    let limit = container_limit(container, "cpu").and_then(quantity_milli_value)?;
+fn cpu_quota(limit: &Quantity) -> Option<i64> {
+    let limit = quantity_milli_value(limit)?;
     Some((limit.saturating_mul(CPU_QUOTA_PERIOD_MICROS) / 1000).max(MIN_CPU_QUOTA_MICROS))
 }
 

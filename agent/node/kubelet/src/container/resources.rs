@@ -15,6 +15,8 @@ type QuantityTexts = BTreeMap<String, String>;
 pub struct ContainerResources {
     requests: QuantityTexts,
     limits: QuantityTexts,
+    /// The pod-level resources, if the pod has any. The container inherits the limits that it lacks.
+    pod_resources: Option<Box<ContainerResources>>,
 }
 
 impl ContainerResources {
@@ -27,7 +29,27 @@ impl ContainerResources {
         ContainerResources {
             requests: to_texts(get_list(|r| r.requests.as_ref())),
             limits: to_texts(get_list(|r| r.limits.as_ref())),
+            pod_resources: None,
         }
+    }
+
+    /// Adds the resources of the pod itself, so that their change counts as a resize of the container.
+    pub fn with_pod_resources(self, resources: Option<&ResourceRequirements>) -> ContainerResources {
+        let resources = Self::from_requirements(resources);
+        ContainerResources { pod_resources: (!resources.is_empty()).then(|| Box::new(resources)), ..self }
+    }
+
+    /// Returns the pod-level resources in the form that a pod's status has.
+    pub fn to_pod_requirements(&self) -> ResourceRequirements {
+        self.pod_resources.as_ref().map(|resources| resources.to_requirements()).unwrap_or_default()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.requests.is_empty() && self.limits.is_empty()
+    }
+
+    fn effective_limit(&self, name: &str) -> Option<&String> {
+        self.limits.get(name).or_else(|| self.pod_resources.as_ref()?.limits.get(name))
     }
 
     /// Returns the requests in the form that a container's status has.
@@ -46,7 +68,7 @@ impl ContainerResources {
     pub fn requires_restart(&self, old_resources: &ContainerResources, policy: &ResizePolicy) -> bool {
         let has_changed = |name: &str| {
             self.requests.get(name) != old_resources.requests.get(name)
-                || self.limits.get(name) != old_resources.limits.get(name)
+                || self.effective_limit(name) != old_resources.effective_limit(name)
         };
         RESIZABLE_RESOURCES.iter().zip(policy.0).any(|(name, restarts)| restarts && has_changed(name))
     }

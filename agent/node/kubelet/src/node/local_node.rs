@@ -26,7 +26,7 @@ use crate::metrics::counters::{KubeletCounters, ProbeCounters};
 use crate::metrics::instrumented_runtime::InstrumentedRuntime;
 use crate::node::machine_info::MachineInfo;
 use crate::node::pressure::NodePressure;
-use crate::node::resize::{self, CpuAndMemory, PendingResize};
+use crate::node::resize::{self, CpuAndMemory, DeferredResize, PendingResize};
 use crate::node::stats::CpuUsageHistory;
 use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::{KubernetesEvent, PodFailure, ProbeType};
@@ -87,6 +87,9 @@ struct PodWorkerHandle {
     updates: mpsc::UnboundedSender<PodUpdate>,
     /// The CPU and memory that the node has allocated to the pod. An in-place resize changes it.
     allocated_requests: CpuAndMemory,
+    /// The last version of the pod whose requests the node has allocated.
+    allocated_pod: Arc<Pod>,
+    deferred_resize: Option<DeferredResize>,
     /// The pod was admitted, and uses resources and ports of the node until its containers have ended.
     is_active: bool,
     netns: Option<PathBuf>,
@@ -257,19 +260,35 @@ impl LocalNode {
     }
 
     /// Allocates the requested CPU and memory to a running pod, if the node has enough.
-    pub(crate) fn allocate_requests(&self, uid: &str, requests: CpuAndMemory) -> Result<(), PendingResize> {
+    pub(crate) fn allocate_requests(&self, uid: &str, pod: &Arc<Pod>) -> Result<(), PendingResize> {
         let mut pods = self.pod_workers.lock();
-        let mut used_by_others = [0, 0];
-        for (_, handle) in
-            pods.iter().filter(|(other_uid, handle)| *other_uid != uid && !is_pod_finished(&handle.pod))
-        {
-            used_by_others =
-                [0, 1].map(|i: usize| i64::saturating_add(used_by_others[i], handle.allocated_requests[i]));
+        let Some(handle) = pods.get(uid) else { return Ok(()) };
+        let (request, allocated) =
+            (DeferredResize::new(pod, handle.deferred_resize), handle.allocated_requests);
+        let mut result = Ok(());
+        if request.requests != allocated {
+            let others =
+                pods.iter().filter(|(other_uid, other)| *other_uid != uid && !is_pod_finished(&other.pod));
+            let used = others
+                .clone()
+                .map(|(_, other)| other.allocated_requests)
+                .fold(allocated, resize::add_requests);
+            let deferred =
+                others.filter_map(|(_, other)| Some((other.deferred_resize?, other.allocated_requests)));
+            let used = resize::reserve_for_earlier_resizes(used, request, deferred.collect(), self.capacity);
+            let used_by_others = resize::subtract_requests(used, allocated);
+            result = resize::check_resize_fits(request.requests, allocated, used_by_others, self.capacity);
         }
         let Some(handle) = pods.get_mut(uid) else { return Ok(()) };
-        resize::check_resize_fits(requests, handle.allocated_requests, used_by_others, self.capacity)?;
-        handle.allocated_requests = requests;
-        Ok(())
+        let was_deferred = handle.deferred_resize.is_some();
+        handle.deferred_resize = result.is_err().then_some(request);
+        if result.is_ok() {
+            (handle.allocated_pod, handle.allocated_requests) = (pod.clone(), request.requests);
+            if was_deferred || request.requests != allocated {
+                self.resources_released.send_replace(());
+            }
+        }
+        result
     }
 
     /// Counts a pod's resources as used, without checking whether they are available.
@@ -289,7 +308,7 @@ impl LocalNode {
         let other_pods = pods.iter().filter(|(other_uid, handle)| {
             *other_uid != uid && handle.is_active && !is_pod_finished(&handle.pod)
         });
-        check(other_pods.map(|(_, handle)| handle.pod.clone()).collect())?;
+        check(other_pods.map(|(_, handle)| handle.allocated_pod.clone()).collect())?;
         if let Some(handle) = pods.get_mut(uid) {
             handle.is_active = true;
         }
@@ -371,15 +390,15 @@ impl LocalNode {
         // pod.
         let is_active =
             pod.status.as_ref().is_some_and(|status| status.start_time.is_some() && !is_pod_finished(pod));
-        let allocated_requests = resize::total_requests(
-            resize::with_container_resources(pod, &resize::allocated_resources(pod)).spec.as_ref(),
-        );
+        let allocated_pod = Arc::new(resize::with_resources(pod, &resize::allocated_resources(pod)));
         pods.insert(
             uid,
             PodWorkerHandle {
                 pod: pod.clone(),
                 updates,
-                allocated_requests,
+                allocated_requests: resize::total_requests(&allocated_pod),
+                allocated_pod,
+                deferred_resize: None,
                 is_active,
                 netns: None,
                 probe_counters: Vec::new(),

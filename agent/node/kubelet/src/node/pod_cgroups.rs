@@ -87,3 +87,17 @@ pub async fn limit_pod(node: &LocalNode, pod: &Pod) -> Result<(), RuntimeError> 
     let limits = resource_limits::pod_cgroup_settings(pod, node.config.pod_pids_limit);
     node.runtime.update_cgroup_resources(&cgroup, limits).await
 }
+
+/// Changes the limits of a running container and of its pod.
+pub async fn resize_container(
+    node: &LocalNode,
+    pod: &Pod,
+    container_id: &str,
+    resources: LinuxContainerResources,
+) -> Result<(), RuntimeError> {
+    // With cgroup v1, no container may have a higher CPU limit than its pod. So the pod's limit has to rise first,
+    // and can only fall afterwards.
+    let is_pod_limited = limit_pod(node, pod).await.is_ok();
+    node.runtime.update_container_resources(container_id, resources).await?;
+    if is_pod_limited { Ok(()) } else { limit_pod(node, pod).await }
+}

@@ -1,37 +1,47 @@
 //! In-place pod resize: what containers request, and what the node has allocated to them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, ResourceRequirements};
+use tokio::time::Instant;
 
 use crate::container::env::NodeCapacity;
 use crate::container::resource_limits;
 use crate::container::resources::{ContainerResources, RESIZABLE_RESOURCES};
 use crate::pod::containers::all_containers;
-use crate::state_machine::types::ContainerKind;
+use crate::pod::priority::pod_priority;
 
-pub type ResourcesByContainer = BTreeMap<String, ContainerResources>;
-
-/// Returns the resources that the containers of a pod request.
-pub fn requested_resources(pod: &Pod) -> ResourcesByContainer {
-    let containers = pod.spec.as_ref().map(all_containers).unwrap_or_default();
-    containers
-        .into_iter()
-        .map(|(_, c)| (c.name.clone(), ContainerResources::from_requirements(c.resources.as_ref())))
-        .collect()
+/// All resources of a pod that a resize can change.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ResizableResources {
+    containers: BTreeMap<String, ContainerResources>,
+    pod_level: Option<ResourceRequirements>,
 }
 
-/// Returns the resources that the node has allocated to the containers of a pod: those in the pod's status,
+/// Returns the resources that a pod and its containers request.
+pub fn requested_resources(pod: &Pod) -> ResizableResources {
+    let containers = pod.spec.as_ref().map(all_containers).unwrap_or_default();
+    let containers = containers
+        .into_iter()
+        .map(|(_, c)| (c.name.clone(), ContainerResources::from_requirements(c.resources.as_ref())))
+        .collect();
+    ResizableResources { containers, pod_level: pod.spec.as_ref().and_then(|spec| spec.resources.clone()) }
+}
+
+/// Returns the resources that the node has allocated to a pod and its containers: those in the pod's status,
 /// or else the requested ones.
-pub fn allocated_resources(pod: &Pod) -> ResourcesByContainer {
-    let mut resources_by_container = requested_resources(pod);
+pub fn allocated_resources(pod: &Pod) -> ResizableResources {
+    let mut resources = requested_resources(pod);
+    if let Some(pod_level) = pod.status.as_ref().and_then(|status| status.resources.as_ref()) {
+        resources.pod_level = resources.pod_level.map(|_| pod_level.clone());
+    }
     for status in container_statuses(pod).filter(|status| status.resources.is_some()) {
-        if let Some(container_resources) = resources_by_container.get_mut(&status.name) {
+        if let Some(container_resources) = resources.containers.get_mut(&status.name) {
             *container_resources = ContainerResources::from_requirements(status.resources.as_ref());
         }
     }
-    resources_by_container
+    resources
 }
 
 fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
@@ -44,11 +54,12 @@ fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 }
 
 /// Returns the pod with these resources in its spec instead of the requested ones.
-pub fn with_container_resources(pod: &Pod, resources_by_container: &ResourcesByContainer) -> Pod {
+pub fn with_resources(pod: &Pod, resources: &ResizableResources) -> Pod {
     let mut pod = pod.clone();
     let spec = pod.spec.get_or_insert_default();
+    spec.resources.clone_from(&resources.pod_level);
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
-        if let Some(container_resources) = resources_by_container.get(&container.name) {
+        if let Some(container_resources) = resources.containers.get(&container.name) {
             let claims = container.resources.take().and_then(|resources| resources.claims);
             container.resources =
                 Some(ResourceRequirements { claims, ..container_resources.to_requirements() });
@@ -60,24 +71,56 @@ pub fn with_container_resources(pod: &Pod, resources_by_container: &ResourcesByC
 /// CPU in thousandths, and memory in bytes.
 pub type CpuAndMemory = [i64; 2];
 
-/// Returns the sum of what the containers of a pod request while they run at the same time.
-pub fn total_requests(spec: Option<&PodSpec>) -> CpuAndMemory {
-    let containers = spec.map(all_containers).unwrap_or_default();
-    let running_containers = || {
-        containers
-            .iter()
-            .filter(|(kind, _)| matches!(kind, ContainerKind::Main | ContainerKind::Sidecar))
-            .map(|(_, c)| c)
-    };
-    let sum = |name, to_integer: fn(&Quantity) -> Option<i64>| {
-        running_containers()
-            .filter_map(|c| resource_limits::container_request(c, name).and_then(to_integer))
-            .fold(0, i64::saturating_add)
-    };
-    [
-        sum("cpu", resource_limits::quantity_milli_value),
-        sum("memory", resource_limits::quantity_integer_value),
-    ]
+/// Returns what a pod requests of its node, as the scheduler counts it.
+pub fn total_requests(pod: &Pod) -> CpuAndMemory {
+    let requests = scheduler::pod_requests(pod);
+    RESIZABLE_RESOURCES.map(|name| requests.get(name).copied().unwrap_or(0))
+}
+
+pub fn add_requests(total: CpuAndMemory, requests: CpuAndMemory) -> CpuAndMemory {
+    [0, 1].map(|i: usize| total[i].saturating_add(requests[i]))
+}
+
+/// A resize that waits for resources of the node.
+#[derive(Clone, Copy, Debug)]
+pub struct DeferredResize {
+    pub requests: CpuAndMemory,
+    /// Upstream's order: high priority first, then Guaranteed pods, then the resize that has waited longest.
+    pub rank: (Reverse<i32>, Reverse<bool>, Instant),
+}
+
+impl DeferredResize {
+    /// `previous` is the resize for which the pod has waited until now.
+    pub fn new(pod: &Pod, previous: Option<DeferredResize>) -> DeferredResize {
+        let is_guaranteed = resource_limits::qos_class(pod.spec.as_ref()) == "Guaranteed";
+        let since = previous.map_or_else(Instant::now, |previous| previous.rank.2);
+        let rank = (Reverse(pod_priority(pod).unwrap_or(0)), Reverse(is_guaranteed), since);
+        DeferredResize { requests: total_requests(pod), rank }
+    }
+}
+
+/// Adds to `used` what the resizes of other pods will take that come before `resize` and fit. `used` is allocated to
+/// all pods of the node. `others` has the deferred resizes, each with the allocated requests of its pod.
+pub fn reserve_for_earlier_resizes(
+    mut used: CpuAndMemory,
+    resize: DeferredResize,
+    mut others: Vec<(DeferredResize, CpuAndMemory)>,
+    capacity: NodeCapacity,
+) -> CpuAndMemory {
+    others.retain(|(other, _)| other.rank < resize.rank);
+    others.sort_by_key(|(other, _)| other.rank);
+    for (other, allocated) in others {
+        let used_by_rest = subtract_requests(used, allocated);
+        if check_resize_fits(other.requests, allocated, used_by_rest, capacity).is_ok() {
+            // What the other pod gives up is only free after its resize.
+            used = add_requests(used_by_rest, [0, 1].map(|i: usize| other.requests[i].max(allocated[i])));
+        }
+    }
+    used
+}
+
+pub fn subtract_requests(total: CpuAndMemory, requests: CpuAndMemory) -> CpuAndMemory {
+    add_requests(total, requests.map(i64::saturating_neg))
 }
 
 /// Why a pod does not get the resources that it requests.
@@ -143,9 +186,9 @@ mod tests {
         .unwrap();
         let allocation = allocated_resources(&pod);
         assert_ne!(allocation, requested_resources(&pod));
-        let effective_pod = with_container_resources(&pod, &allocation);
+        let effective_pod = with_resources(&pod, &allocation);
         assert_eq!(requested_resources(&effective_pod), allocation);
-        assert_eq!(total_requests(effective_pod.spec.as_ref()), [1000, 0]);
-        assert_eq!(total_requests(pod.spec.as_ref()), [2000, 0]);
+        assert_eq!(total_requests(&effective_pod), [1000, 0]);
+        assert_eq!(total_requests(&pod), [2000, 0]);
     }
 }

@@ -53,9 +53,10 @@ impl PodProblem {
     ) -> Option<PodProblem> {
         let start_and_end = termination.started_at.zip(termination.finished_at);
         let ran = start_and_end.map(|(start, end)| end.duration_since(start).unsigned_abs());
-        let spec = pod.spec.as_ref().and_then(|spec| find_container(spec, container));
-        let memory_limit =
-            spec.and_then(|spec| Some(resource_limits::container_limit(&spec, "memory")?.0.clone()));
+        let memory_limit = pod.spec.as_ref().and_then(|spec| {
+            let container = find_container(spec, container)?;
+            resource_limits::effective_limit(spec, &container, "memory").map(|limit| limit.0.clone())
+        });
         let container = container.to_owned();
         match termination.reason.as_str() {
             "OOMKilled" => Some(PodProblem::OutOfMemory { container, memory_limit, ran }),

@@ -32,6 +32,8 @@ pub struct PodStatusContext<'a> {
     pub container_users: &'a HashMap<String, ContainerUser>,
     /// Why the node has not applied the pod's requested resources.
     pub pending_resize: Option<PendingResize>,
+    /// Whether the pod in the API has `spec.resources`, even if the node has not granted them.
+    pub has_pod_level_resources: bool,
     /// Transition time of conditions that change.
     pub now: Timestamp,
 }
@@ -65,7 +67,14 @@ pub fn generate_pod_status(
         None => (failure.map(|failure| failure.reason.to_string()), failure.map(|f| f.message.clone())),
     };
     let pod_ips: Vec<PodIP> = context.pod_ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
+    let granted_resources = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let applied_resources = match machine.containers.iter().find(|container| container.is_resize_pending()) {
+        Some(container) => container.applied_resources.to_pod_requirements(),
+        None => granted_resources.cloned().unwrap_or_default(),
+    };
     PodStatus {
+        resources: context.has_pod_level_resources.then_some(applied_resources),
+        allocated_resources: granted_resources.and_then(|resources| resources.requests.clone()),
         phase: Some(phase.to_owned()),
         reason,
         message,
@@ -186,6 +195,12 @@ fn container_status(machine: &PodStateMachine, container: &ContainerState) -> Co
         ),
     };
     let is_successful_init = container.settings.kind == ContainerKind::Init && container.has_succeeded();
+    // The next agent reads here what was granted, also to a container that waits for a restart.
+    let resources = match container.running_id() {
+        Some(_) => Some(&container.applied_resources),
+        None => Some(&container.settings.resources).filter(|resources| !resources.is_empty()),
+    };
+    let resources = resources.map(|resources| resources.to_requirements());
     ContainerStatus {
         name: container.settings.name.clone(),
         image: container.settings.image.clone(),
@@ -196,10 +211,8 @@ fn container_status(machine: &PodStateMachine, container: &ContainerState) -> Co
         restart_count: i32::try_from(container.attempt.unwrap_or(0)).unwrap_or(i32::MAX),
         state: Some(state),
         last_state: last_termination.map(terminated_state),
-        resources: container.running_id().map(|_| container.applied_resources.to_requirements()),
-        allocated_resources: container
-            .running_id()
-            .and_then(|_| container.settings.resources.to_request_list()),
+        resources,
+        allocated_resources: container.settings.resources.to_request_list(),
         ..ContainerStatus::default()
     }
 }

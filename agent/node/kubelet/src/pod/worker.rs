@@ -26,7 +26,7 @@ use crate::container::start::{self, PodSandboxError, StartContainerJob, StartedC
 use crate::error_message::ErrorMessage;
 use crate::metrics::counters::PodOperation;
 use crate::node::local_node::{LocalNode, PodUpdate};
-use crate::node::resize::{self, PendingResize, ResourcesByContainer};
+use crate::node::resize::{self, PendingResize, ResizableResources};
 use crate::node::{pod_cgroups, shutdown};
 use crate::pod::containers::find_container;
 use crate::pod::files::PodDir;
@@ -61,7 +61,7 @@ struct PodWorker {
     volume_updates: watch::Sender<Arc<Pod>>,
     /// `None` once the task that updates the volumes has started.
     volume_update_receiver: Option<watch::Receiver<Arc<Pod>>>,
-    granted_resources: ResourcesByContainer,
+    granted_resources: ResizableResources,
     pending_resize: Option<PendingResize>,
     uid: String,
     pod_dir: PodDir,
@@ -142,8 +142,7 @@ impl PodWorker {
         }
         let now = ClockReading { monotonic: Duration::ZERO, wall_clock: Timestamp::now() };
         let granted_resources = resize::allocated_resources(&pod);
-        let (api_pod, pod) =
-            (pod.clone(), Arc::new(resize::with_container_resources(&pod, &granted_resources)));
+        let (api_pod, pod) = (pod.clone(), Arc::new(resize::with_resources(&pod, &granted_resources)));
         let machine =
             PodStateMachine::new(pod_settings::read_pod_settings(&pod, now.wall_clock), recovered_pod, now);
         let (status_request, status_requests) =
@@ -259,18 +258,11 @@ impl PodWorker {
 
     /// Applies the resources that the pod requests, or retains the granted ones if the node has no room.
     fn allocate_resources(&mut self) {
-        let requested_resources = resize::requested_resources(&self.api_pod);
-        let result = match requested_resources == self.granted_resources {
-            true => Ok(()),
-            false => {
-                self.node.allocate_requests(&self.uid, resize::total_requests(self.api_pod.spec.as_ref()))
-            }
-        };
-        self.pending_resize = result.err();
+        self.pending_resize = self.node.allocate_requests(&self.uid, &self.api_pod).err();
         self.pod = if self.pending_resize.is_some() {
-            Arc::new(resize::with_container_resources(&self.api_pod, &self.granted_resources))
+            Arc::new(resize::with_resources(&self.api_pod, &self.granted_resources))
         } else {
-            self.granted_resources = requested_resources;
+            self.granted_resources = resize::requested_resources(&self.api_pod);
             self.api_pod.clone()
         };
     }
@@ -350,6 +342,7 @@ impl PodWorker {
             pod_ips: self.pod_ips.clone(),
             container_users: &self.container_users,
             pending_resize: self.pending_resize.clone(),
+            has_pod_level_resources: self.api_pod.spec.as_ref().is_some_and(|spec| spec.resources.is_some()),
             now: Timestamp::now(),
         };
         let no_status = PodStatus::default();
@@ -478,10 +471,7 @@ impl PodWorker {
         let (node, pod) = (self.node.clone(), self.pod.clone());
         self.spawn_task(async move {
             let started_at = Instant::now();
-            let result = match pod_cgroups::limit_pod(&node, &pod).await {
-                Ok(()) => node.runtime.update_container_resources(&id, resources).await,
-                Err(error) => Err(error),
-            };
+            let result = pod_cgroups::resize_container(&node, &pod, &id, resources).await;
             node.counters.observe_pod_operation(PodOperation::Update, started_at);
             let result = result.map_err(|error| ErrorMessage::new(&error));
             StateMachineEvent::ContainerResized {

@@ -29,9 +29,15 @@ pub fn read_pod_settings(pod: &Pod, now: Timestamp) -> PodSettings {
     let ephemeral_containers = ephemeral_containers.map(|container| {
         container_settings(&ephemeral_to_container(container), ContainerKind::Ephemeral, RestartPolicy::Never)
     });
+    let containers = init_containers.chain(main_containers).chain(ephemeral_containers).map(|container| {
+        ContainerSettings {
+            resources: container.resources.with_pod_resources(spec.resources.as_ref()),
+            ..container
+        }
+    });
     PodSettings {
         display_name: format_pod(pod),
-        containers: init_containers.chain(main_containers).chain(ephemeral_containers).collect(),
+        containers: containers.collect(),
         termination_grace_period: duration_from_seconds(
             spec.termination_grace_period_seconds.unwrap_or(DEFAULT_TERMINATION_GRACE_SECONDS),
         ),

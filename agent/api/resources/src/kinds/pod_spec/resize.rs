@@ -10,7 +10,7 @@ use crate::validation::status_causes::{StatusCauses, duplicate_value, forbidden_
 const RESIZABLE_CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
-/// Returns `old` with the container resources of `sent_pod`. If the two pods have different containers, the
+/// Returns `old` with the resources of `sent_pod` and its containers. If the two pods have different containers, the
 /// result gets the whole spec of `sent_pod`, which validation then rejects.
 pub fn apply_resize(old: &Value, sent_pod: &Value) -> Value {
     let mut resized_pod = old.clone();
@@ -21,6 +21,7 @@ pub fn apply_resize(old: &Value, sent_pod: &Value) -> Value {
             return resized_pod;
         }
     }
+    copy_field(&mut resized_pod["spec"], &sent_pod["spec"], "resources");
     for list in RESIZABLE_CONTAINER_LISTS {
         let containers =
             resized_pod["spec"].get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
@@ -33,10 +34,11 @@ pub fn apply_resize(old: &Value, sent_pod: &Value) -> Value {
     resized_pod
 }
 
-/// Returns `old` with the container resources of `new`, so that a comparison with `new` only finds other
-/// changes.
-pub fn with_container_resources(old: &Value, new: &Value) -> Value {
+/// Returns `old` with the resources of `new` and its containers, so that a comparison with `new` only finds
+/// other changes.
+pub fn with_resources(old: &Value, new: &Value) -> Value {
     let mut resized_pod = old.clone();
+    copy_field(&mut resized_pod["spec"], &new["spec"], "resources");
     for list in RESIZABLE_CONTAINER_LISTS {
         let containers =
             resized_pod["spec"].get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
@@ -74,10 +76,7 @@ pub fn validate_resize_policies(spec: &Value, field: &str, causes: &mut StatusCa
 }
 
 pub fn validate_resize_changes(new: &Value, old: &Value, causes: &mut StatusCauses) {
-    if [new, old].into_iter().any(|pod| object_at(pod, "/spec/resources").is_some_and(|all| !all.is_empty()))
-    {
-        return causes.push(forbidden_field("spec", "pods with pod-level resources cannot be resized"));
-    }
+    validate_resource_changes(&new["spec"], &old["spec"], "spec.resources", causes);
     let (old_class, new_class) = (qos::qos_class(old), qos::qos_class(new));
     if old_class != new_class {
         causes.push(invalid_value("spec", new_class, "Pod QOS Class may not change as a result of resizing"));
@@ -87,17 +86,20 @@ pub fn validate_resize_changes(new: &Value, old: &Value, causes: &mut StatusCaus
             array_at(new, &format!("/spec/{list}")).iter().zip(array_at(old, &format!("/spec/{list}")));
         for (i, (new, old)) in pairs.enumerate() {
             let keeps_running = list == "containers" || str_at(new, "/restartPolicy") == "Always";
-            if !keeps_running && new.get("resources") != old.get("resources") {
-                let message = "resources for non-sidecar init containers are immutable";
-                causes.push(forbidden_field("spec", message));
-                continue;
+            let mut policies = array_at(new, "/resizePolicy").iter();
+            let restarts = policies.any(|policy| str_at(policy, "/restartPolicy") == "RestartContainer");
+            if !keeps_running && restarts && new.get("resources") != old.get("resources") {
+                let message =
+                    "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+                causes.push(forbidden_field(format!("spec.{list}[{i}]"), message));
             }
-            validate_container_resize(new, old, &format!("spec.{list}[{i}].resources"), causes);
+            validate_resource_changes(new, old, &format!("spec.{list}[{i}].resources"), causes);
         }
     }
 }
 
-fn validate_container_resize(new: &Value, old: &Value, field: &str, causes: &mut StatusCauses) {
+/// `new` and `old` are containers, or the specs of pods.
+fn validate_resource_changes(new: &Value, old: &Value, field: &str, causes: &mut StatusCauses) {
     let mut has_other_changes = new.get("resizePolicy") != old.get("resizePolicy")
         || new.pointer("/resources/claims") != old.pointer("/resources/claims");
     for list in ["limits", "requests"] {

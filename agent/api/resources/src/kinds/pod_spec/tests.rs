@@ -102,3 +102,28 @@ fn misspelt_security_policies_are_refused() {
         ],
     );
 }
+
+#[test]
+fn pod_level_resources_and_init_containers_can_be_resized() {
+    let limit = |memory: &str| json!({"limits": {"memory": memory}});
+    let pod = |pod_resources: Value, init_memory: &str, policy: &str| {
+        let init_container = json!({"name": "i", "image": "a", "resources": limit(init_memory),
+            "resizePolicy": [{"resourceName": "memory", "restartPolicy": policy}]});
+        let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"},
+            "spec": {"resources": pod_resources, "initContainers": [init_container],
+                "containers": [{"name": "c", "image": "a"}]}});
+        pod_kind().set_defaults(&mut pod);
+        pod
+    };
+    let invalid_fields = |old: &Value, sent: &Value| {
+        let new = crate::apply_resize(old, sent);
+        assert_eq!(new["spec"], sent["spec"]);
+        crate::validate_pod_resize(&new, old).into_iter().map(|cause| cause.field).collect::<Vec<_>>()
+    };
+    let old = pod(limit("64Mi"), "32Mi", "NotRequired");
+    assert_eq!(invalid_fields(&old, &pod(limit("96Mi"), "48Mi", "NotRequired")), [""; 0]);
+    let without_limit = pod(json!({"requests": {"memory": "32Mi"}}), "32Mi", "NotRequired");
+    assert!(invalid_fields(&old, &without_limit).contains(&"spec.resources.limits".to_owned()));
+    let restarting = |memory| pod(limit("64Mi"), memory, "RestartContainer");
+    assert_eq!(invalid_fields(&restarting("32Mi"), &restarting("48Mi")), ["spec.initContainers[0]"]);
+}

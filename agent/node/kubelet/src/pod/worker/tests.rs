@@ -96,6 +96,7 @@ mod eviction;
 mod node_shutdown;
 mod probes;
 mod recovery;
+mod resize;
 mod security_fields;
 mod static_pods;
 mod status;
@@ -524,7 +525,9 @@ async fn running_container_is_resized() {
     // A change of the memory restarts this container.
     request_resources("500m", "16Mi");
     let expected_requests = json!({"cpu": "500m", "memory": "16Mi"});
-    let pod = harness.api.wait_until(POD_PATH, "resized", |pod| requests(pod) == expected_requests).await;
+    let is_resized =
+        |pod: &Value| requests(pod) == expected_requests && condition_status(pod, "Ready") == "True";
+    let pod = harness.api.wait_until(POD_PATH, "resized", is_resized).await;
     assert_eq!(condition_status(&pod, "PodResizePending"), "");
     assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 1);
     assert_ne!(harness.runtime.running_container_id("c"), Some(id));
