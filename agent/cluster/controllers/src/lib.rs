@@ -124,6 +124,16 @@ impl ReservedPort {
     }
 }
 
+/// Selects nodes by their names.
+#[derive(Clone)]
+pub struct NodePredicate(pub Arc<dyn Fn(&str) -> bool + Send + Sync>);
+
+impl std::fmt::Debug for NodePredicate {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("NodePredicate")
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct ControllerManagerConfig {
     /// Run only the controllers that complete the API itself.
@@ -148,6 +158,8 @@ pub struct ControllerManagerConfig {
     pub ca_pem: String,
     /// If there are more finished pods than this, the oldest are deleted.
     pub terminated_pod_limit: usize,
+    /// Whether a node joined with `--no-vote`. The Node object cannot tell, because the node itself writes it.
+    pub is_untrusted_node: NodePredicate,
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
 }
@@ -171,6 +183,7 @@ impl ControllerManagerConfig {
             api_addresses: Vec::new(),
             ca_pem: String::new(),
             terminated_pod_limit: 500,
+            is_untrusted_node: NodePredicate(Arc::new(|_| false)),
             metrics: Arc::default(),
         }
     }

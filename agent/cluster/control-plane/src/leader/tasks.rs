@@ -164,7 +164,11 @@ impl LeaderTasks {
                 holder: "the image registry",
             });
         }
+        let roster = self.roster.clone();
+        let is_untrusted_node =
+            move |name: &str| roster.find_by_name(name).is_some_and(|member| !member.vote);
         let config = controllers::ControllerManagerConfig {
+            is_untrusted_node: controllers::NodePredicate(Arc::new(is_untrusted_node)),
             only_api_controllers: !self.options.run_controllers,
             reserved_ports,
             load_balancer: self.settings.load_balancer,

@@ -96,6 +96,27 @@ fn specs_of_pods_that_stay() -> [(Value, &'static str); 3] {
 }
 
 #[test]
+fn node_without_a_vote_keeps_a_copy_only_if_the_user_names_it() {
+    let is_untrusted_node = crate::NodePredicate(std::sync::Arc::new(|name| name == "b"));
+    let config = crate::ControllerManagerConfig { is_untrusted_node, ..test_config() };
+    let automatic = json!({COPY_INTERVAL_ANNOTATION: "1m"});
+    let named = json!({COPY_INTERVAL_ANNOTATION: "1m", COPY_NODE_ANNOTATION: "b"});
+    for (nodes, settings, expected) in [
+        (&["a", "b", "c"][..], &automatic, Some("c")),
+        (&["a", "b"], &automatic, None),
+        (&["a", "b", "c"], &named, Some("b")),
+    ] {
+        let mut sim = cluster_with_volume(nodes, settings, None);
+        let (now, key) = (Instant::now(), ReconcileKey::new(&VOLUME_COPY_CONTROLLER, "", "pvc-1"));
+        for _ in 0..3 {
+            let writes = run_reconcile(&sim.cluster_state(now), &key, &config, now, 1).writes;
+            sim.execute(writes).1.unwrap();
+        }
+        assert_eq!(LocalVolume::parse(&read_volume(&sim)).unwrap().copy_node.as_deref(), expected);
+    }
+}
+
+#[test]
 fn annotations_do_not_make_an_old_volume_look_new() {
     let mut sim = cluster_with_volume(&["a", "b"], &json!({COPY_INTERVAL_ANNOTATION: "1m"}), None);
     let revision = initial_revision(&read_volume(&sim));
