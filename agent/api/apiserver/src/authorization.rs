@@ -126,7 +126,7 @@ pub(crate) enum AuthorizationDecision {
 pub(crate) trait AuthorizationData: Sync {
     fn get_pod(&self, namespace: &str, name: &str) -> Option<Value>;
     /// Reports whether a pod on this node or one of its volumes refers to a Secret, ConfigMap, claim or service
-    /// account, or whether a VolumeAttachment is for this node.
+    /// account, whether such a claim is bound to a PersistentVolume, or whether a VolumeAttachment is for this node.
     fn node_references_object(&self, node: &str, namespace: &str, plural: &str, name: &str) -> bool;
     /// Reports whether an Ingress or Gateway that the nodes serve refers to a Secret.
     fn ingress_references_secret(&self, namespace: &str, name: &str) -> bool;
@@ -161,6 +161,15 @@ pub(crate) fn authorize(
         }
         Some(NodeDecision::Allow | NodeDecision::Deny(None)) | None => AuthorizationDecision::Deny(denial),
     }
+}
+
+/// Whether a user may make a request even without the permissions of nodes.
+pub(crate) fn is_allowed_without_node_authorizer(
+    user: &User,
+    attributes: &RequestAttributes<'_>,
+    facts: &dyn AuthorizationData,
+) -> bool {
+    user.is_in_group(MASTERS_GROUP) || rbac::rbac_allow_reason(user, attributes, facts).is_some()
 }
 
 /// Like [`authorize`], but returns a `Forbidden` error.
@@ -217,18 +226,11 @@ enum NodeDecision {
     NoRelationship(String),
 }
 
-/// Whether a request lists or watches a kind of which nodes get only summaries, for their status pages.
-pub(crate) fn is_summary_request(a: &RequestAttributes<'_>) -> bool {
-    let has_summary = matches!(
-        (a.group, a.plural),
-        ("apps", "statefulsets" | "daemonsets") | ("batch", "jobs") | ("", "persistentvolumeclaims")
-    );
-    has_summary && ["list", "watch"].contains(&a.verb) && a.name.is_empty() && a.subresource.is_empty()
-}
-
-/// Allows what the components of a node need: kubelet, service proxy, DNS and status page.
+/// Allows what the components of a node need: kubelet, service proxy, DNS and status page. Of the kinds
+/// that upstream's nodes cannot list, `NodeProjection` removes the fields that these do not need.
 fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn AuthorizationData) -> NodeDecision {
     let is_read = ["get", "list", "watch"].contains(&a.verb);
+    let is_list = is_read && a.verb != "get" && a.name.is_empty();
     let is_change = ["update", "patch"].contains(&a.verb);
     let is_own_pod =
         || facts.get_pod(a.namespace, a.name).is_some_and(|pod| str_at(&pod, "/spec/nodeName") == node);
@@ -241,7 +243,18 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
         }
     };
     match (a.group, a.plural, a.subresource) {
-        _ if is_summary_request(a) => NodeDecision::Allow,
+        ("apps", "deployments" | "statefulsets" | "daemonsets", "")
+        | ("batch", "jobs", "")
+        | ("", "persistentvolumeclaims", "")
+            if is_list =>
+        {
+            NodeDecision::Allow
+        }
+        // The kubelet learns from `NotFound` that its pod was deleted.
+        ("", "pods", "") if a.verb == "get" => match facts.get_pod(a.namespace, a.name) {
+            Some(pod) if str_at(&pod, "/spec/nodeName") != node => no_relationship(node),
+            _ => NodeDecision::Allow,
+        },
         ("", "pods", "") if a.verb == "create" => NodeDecision::Allow, // The NodeRestriction plugin checks the pod
         ("", "pods", "") if a.verb == "delete" => {
             allow_own(is_own_pod(), "can only delete pods with spec.nodeName set to itself")
@@ -286,16 +299,16 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
             allow_own(a.name == node, "can only access CSINode with the same name as the requesting node")
         }
         ("", "serviceaccounts", "token") if a.verb == "create" => authorize_referenced_object(node, a, facts),
-        ("", "pods" | "services" | "endpoints" | "namespaces", "") => allow_if(is_read),
+        ("", "pods" | "services" | "namespaces", "") => allow_if(is_read),
+        ("", "endpoints", "") => allow_if(a.verb == "get"),
         ("discovery.k8s.io", "endpointslices", "") | ("networking.k8s.io", "networkpolicies", "") => {
             allow_if(is_read)
         }
-        ("apps", "replicasets" | "deployments", "") => allow_if(is_read),
         ("", "nodes", "") if a.verb == "create" => NodeDecision::Allow, // The NodeRestriction plugin checks the name
         ("", "nodes", "" | "status") if is_change => {
             allow_own(a.name == node, &format!("is not allowed to modify node {:?}", a.name))
         }
-        ("", "nodes", "" | "status") => allow_if(is_read),
+        ("", "nodes", "") => allow_if(is_read),
         ("" | "events.k8s.io", "events", "") => allow_if(is_read || is_change || a.verb == "create"),
         ("coordination.k8s.io", "leases", "") if a.namespace == NODE_LEASE_NAMESPACE => match a.verb {
             "create" => NodeDecision::Allow, // The NodeRestriction plugin checks the name
@@ -326,8 +339,12 @@ fn authorize_referenced_object(
     } else if facts.node_references_object(node, a.namespace, a.plural, a.name) || is_ingress_secret() {
         NodeDecision::Allow
     } else {
-        NodeDecision::NoRelationship(format!("no relationship found between node '{node}' and this object"))
+        no_relationship(node)
     }
+}
+
+fn no_relationship(node: &str) -> NodeDecision {
+    NodeDecision::NoRelationship(format!("no relationship found between node '{node}' and this object"))
 }
 
 /// Reports whether a claim is that of one of the pod's generic ephemeral volumes.
@@ -368,7 +385,7 @@ fn has_matching_field(value: &Value, is_match: &dyn Fn(&str, &Value) -> bool) ->
     }
 }
 
-const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
+pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 const SETTINGS_CONFIG_MAPS: [&str; 2] = ["bramble-registry", "coredns-custom"];
 const REGISTRY_API_GROUP: &str = "registry.bramble.io";
 
@@ -419,6 +436,7 @@ mod tests {
     fn nodes_are_allowed_only_what_their_components_need() {
         for line in [
             "list pods",
+            "get pods default/on-n1",
             "watch services",
             "get configmaps default/for-n1",
             "watch secrets default/for-n1",
@@ -457,6 +475,11 @@ mod tests {
         for line in [
             "create apps/deployments default/x",
             "get apps/statefulsets default/x",
+            "get apps/deployments default/x",
+            "list apps/replicasets",
+            "list endpoints",
+            "get pods default/on-n2",
+            "get nodes+status /n2",
             "watch batch/jobs default/x",
             "list batch/cronjobs",
             "get persistentvolumeclaims default/for-n2",

@@ -4,6 +4,7 @@
 //! bound to exist: the service account, and the pod, Secret or node that it names.
 
 pub(crate) mod jwt;
+mod node_requests;
 
 use crate::authorization::User;
 use crate::object::{self, array_at, object_name, str_at};
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 
 pub(crate) use jwt::SigningKeyError;
 use jwt::{JwtError, TokenSigner};
+use node_requests::check_node_token_request;
 
 /// Store key of the key that signs tokens of service accounts. The API server creates a new one if it is missing.
 pub const SERVICE_ACCOUNT_STORE_KEY: &str = "/bramble/service-account-key";
@@ -151,10 +153,9 @@ impl ServiceAccountTokens {
         }
         let namespace = str_at(service_account, "/metadata/namespace");
         let bound_object = self.find_bound_object(namespace, account, spec.get("boundObjectRef"))?;
-        if let Some(node) = user.node_name() {
-            check_node_token_request(node, &bound_object)
-                .map_err(|message| Status::forbidden("", "serviceaccounts", account, message))?;
-        }
+        let pod = if let BoundObject::Pod(pod, _) = &bound_object { Some(pod) } else { None };
+        check_node_token_request(&self.storage, user, spec, pod, &self.issuer)
+            .map_err(|denial| Status::forbidden("", "serviceaccounts", account, &denial.to_string()))?;
         let now = object::unix_now();
         let mut kubernetes_claims =
             json!({"namespace": namespace, "serviceaccount": name_and_uid(service_account)});
@@ -353,15 +354,6 @@ impl BoundObject {
             Self::Secret(secret) => claims["secret"] = name_and_uid(secret),
             Self::Node(node) => claims["node"] = name_and_uid(node),
         }
-    }
-}
-
-/// Refuses a token for a node unless it is bound to a pod on that node.
-fn check_node_token_request(node: &str, bound_object: &BoundObject) -> std::result::Result<(), &'static str> {
-    match bound_object {
-        BoundObject::Pod(pod, _) if str_at(pod, "/spec/nodeName") == node => Ok(()),
-        BoundObject::Pod(..) => Err("node requested token bound to a pod scheduled on a different node"),
-        _ => Err("node requested token not bound to a pod"),
     }
 }
 

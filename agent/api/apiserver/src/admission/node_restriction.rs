@@ -1,96 +1,158 @@
 //! The NodeRestriction admission plugin: limits what nodes can write. Without it, an attacker on one node
 //! could label that node so that it gets the pods of other nodes, with their Secrets.
+//!
+//! The rules also apply if a role gives a node further permissions. Tokens are checked where they are signed.
 
 use std::collections::BTreeSet;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use resources::find_object_reference;
 use serde_json::Value;
+use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::prelude::FromDer;
 
-use super::{AdmissionDenial, AdmissionOperation, AdmissionPlugin, MutationRequest};
-use crate::authorization::User;
-use crate::object::{array_at, object_name, str_at};
+use super::{AdmissionAttributes, AdmissionDenial, AdmissionOperation, AdmissionPlugin, MutationRequest};
+use crate::authorization::NODE_LEASE_NAMESPACE;
+use crate::object::{array_at, str_at};
 use crate::status::Result;
 use crate::storage::ObjectStorage;
 
 pub(super) struct NodeRestriction;
 
+type Verdict = std::result::Result<(), AdmissionDenial>;
+
 impl AdmissionPlugin for NodeRestriction {
     fn mutate(&self, storage: &ObjectStorage, request: &mut MutationRequest<'_>) -> Result<()> {
         let attributes = request.attributes();
-        let (user, plural) = (&attributes.context.user, &attributes.kind.plural);
-        let result = match (attributes.operation, attributes.object, attributes.old_object) {
-            // Policies and webhooks may add to a new object what the node itself may not.
-            (AdmissionOperation::Create, Some(new), _)
-                if attributes.subresource().is_empty() && !request.rounds.is_reinvocation() =>
-            {
-                validate_node_create(user, plural, new).and_then(|()| {
-                    let Some(node) = user.node_name().filter(|_| plural == "pods") else { return Ok(()) };
-                    let node_object = storage.get_object("", "nodes", "", node).unwrap_or_default();
-                    validate_mirror_pod_owner(node, str_at(&node_object, "/metadata/uid"), new)
-                })
-            }
-            (AdmissionOperation::Update, Some(new), Some(old)) => {
-                validate_node_update(user, plural, old, new)
-                    .and_then(|()| validate_claim_update(user, plural, old, new))
-            }
-            _ => Ok(()),
-        };
-        result.map_err(|denial| attributes.forbidden(&denial))
+        let Some(node) = attributes.context.user.node_name() else { return Ok(()) };
+        // Policies and webhooks may add to an object what the node itself may not.
+        if request.rounds.is_reinvocation() || attributes.operation == AdmissionOperation::Connect {
+            return Ok(());
+        }
+        validate_node_request(storage, node, &attributes).map_err(|denial| attributes.forbidden(&denial))
     }
 }
 
-/// Rejects the new objects of a node, except for its own Node, Lease and CSINode, and the mirror pods of its static
-/// pods.
-fn validate_node_create(
-    user: &User,
-    plural: &str,
-    object: &Value,
-) -> std::result::Result<(), AdmissionDenial> {
-    let Some(node) = user.node_name() else { return Ok(()) };
-    let deny = |message: String| Err(AdmissionDenial(message));
-    match plural {
-        "nodes" | "leases" | "csinodes" if object_name(object) != node => {
-            deny(format!("node {node:?} is not allowed to create {plural} {:?}", object_name(object)))
+fn validate_node_request(storage: &ObjectStorage, node: &str, request: &AdmissionAttributes<'_>) -> Verdict {
+    use AdmissionOperation::{Create, Delete, Update};
+    let (old, new) = (request.old_object.unwrap_or(&Value::Null), request.object.unwrap_or(&Value::Null));
+    let (namespace, name) = (request.namespace().unwrap_or_default(), request.name());
+    let require = |is_allowed: bool, message: &str| match is_allowed {
+        true => Ok(()),
+        false => Err(AdmissionDenial(format!("node {node:?} {message}"))),
+    };
+    let require_own = |object: &Value, action: &str| {
+        let message = format!("can only {action} with spec.nodeName set to itself");
+        require(str_at(object, "/spec/nodeName") == node, &message)
+    };
+    match (&*request.kind.group, &*request.kind.plural, request.subresource(), request.operation) {
+        ("", "pods", "", Create) => {
+            validate_mirror_pod(node, new)?;
+            let node_object = storage.get_object("", "nodes", "", node).unwrap_or_default();
+            validate_mirror_pod_owner(node, str_at(&node_object, "/metadata/uid"), new)
         }
-        // A node may set its role label when it joins, because it authenticated with a join token.
-        "nodes" => validate_new_node_labels(node, object),
-        "pods" => {
-            let is_mirror_pod =
-                !str_at(object, "/metadata/annotations/kubernetes.io~1config.mirror").is_empty();
-            if !is_mirror_pod {
-                deny(format!(
-                    "pod does not have \"kubernetes.io/config.mirror\" annotation, node {node:?} can only create mirror pods"
-                ))
-            } else if str_at(object, "/spec/nodeName") != node {
-                deny(format!("node {node:?} can only create pods with spec.nodeName set to itself"))
-            } else if ["serviceAccountName", "serviceAccount"]
-                .iter()
-                .any(|f| !str_at(&object["spec"], &format!("/{f}")).is_empty())
-            {
-                // Otherwise the node could request tokens of that account.
-                deny(format!("node {node:?} can not create pods that reference a service account"))
-            } else if let Some(reference) = find_object_reference(&object["spec"]) {
-                // Otherwise the node could read any object by referring to it in such a pod.
-                deny(format!("node {node:?} can not create pods that reference {}", reference.plural))
-            } else {
-                Ok(())
+        ("", "pods", "", Delete) => require_own(old, "delete pods"),
+        ("", "pods", "status", Update) => {
+            require_own(old, "update pod status for pods")?;
+            validate_pod_status_update(node, old, new)
+        }
+        ("", "pods", "eviction", Create) => storage
+            .get_object("", "pods", namespace, name)
+            .map_or(Ok(()), |pod| require_own(&pod, "evict pods")),
+        ("", "pods", ..) => {
+            require(false, "can only create mirror pods, and update the status of, evict or delete its pods")
+        }
+        ("", "nodes", _, operation) => {
+            require(name == node, &format!("is not allowed to modify node {name:?}"))?;
+            let source = &new["spec"]["configSource"];
+            require(
+                source.is_null() || *source == old["spec"]["configSource"],
+                "is not allowed to set configSource",
+            )?;
+            match operation {
+                Create => validate_new_node_labels(node, new),
+                Update => validate_node_update(node, old, new),
+                _ => Ok(()),
             }
         }
+        ("", "persistentvolumeclaims", "status", Update) => validate_claim_update(node, old, new),
+        ("", "persistentvolumeclaims", ..) => require(false, "may only update the status of claims"),
+        ("coordination.k8s.io", "leases", ..) => require(
+            name == node && namespace == NODE_LEASE_NAMESPACE,
+            "can only access node lease with the same name as the requesting node",
+        ),
+        ("storage.k8s.io", "csinodes", ..) => {
+            require(name == node, "can only access CSINode with the same name as the requesting node")
+        }
+        ("resource.k8s.io", "resourceslices", _, operation) => {
+            require_own(if operation == Create { new } else { old }, "write ResourceSlices")
+        }
+        ("certificates.k8s.io", "certificatesigningrequests", "", Create) => require(
+            !KUBELET_SIGNERS.contains(&str_at(new, "/spec/signerName"))
+                || has_only_common_name(new, &request.context.user.name),
+            "can only request certificates of kubelets for its own name",
+        ),
         _ => Ok(()),
     }
 }
 
+/// Rejects a new pod unless it represents a static pod of this node.
+fn validate_mirror_pod(node: &str, pod: &Value) -> Verdict {
+    let deny = |message: String| Err(AdmissionDenial(message));
+    if str_at(pod, "/metadata/annotations/kubernetes.io~1config.mirror").is_empty() {
+        deny(format!(
+            "pod does not have \"kubernetes.io/config.mirror\" annotation, node {node:?} can only create mirror pods"
+        ))
+    } else if str_at(pod, "/spec/nodeName") != node {
+        deny(format!("node {node:?} can only create pods with spec.nodeName set to itself"))
+    } else if let Some(reference) = find_object_reference(&pod["spec"]) {
+        // Otherwise the node could read any object, or request any account's tokens, by referring to it in such a pod.
+        deny(format!("node {node:?} can not create pods that reference {}", reference.plural))
+    } else {
+        Ok(())
+    }
+}
+
+/// Rejects changes of a pod's labels, which would add the pod to Services and network policies, and of its resource
+/// claims. Writes to `pods/status` never change owner references.
+fn validate_pod_status_update(node: &str, old: &Value, new: &Value) -> Verdict {
+    const PROTECTED_FIELDS: [(&str, &str); 4] = [
+        ("/metadata/labels", "labels"),
+        ("/status/resourceClaimStatuses", "resource claim statuses"),
+        ("/status/extendedResourceClaimStatus", "extended resource claim status"),
+        ("/status/nodeAllocatableResourceClaimStatuses", "node allocatable resource claim statuses"),
+    ];
+    let is_set = |value: &&Value| match value {
+        Value::Object(fields) => !fields.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        other => !other.is_null(),
+    };
+    let is_changed = |pointer| old.pointer(pointer).filter(is_set) != new.pointer(pointer).filter(is_set);
+    match PROTECTED_FIELDS.into_iter().find(|(pointer, _)| is_changed(*pointer)) {
+        Some((_, name)) => {
+            Err(AdmissionDenial(format!("node {node:?} cannot update {name} through pod status")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Whether the subject of a CertificateSigningRequest has this common name and no other.
+fn has_only_common_name(request: &Value, name: &str) -> bool {
+    let pem = STANDARD.decode(str_at(request, "/spec/request")).unwrap_or_default();
+    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(&pem) else { return false };
+    let Ok((_, csr)) = X509CertificationRequest::from_der(&pem.contents) else { return false };
+    let names = csr.certification_request_info.subject.iter_common_name();
+    names.map(|name| name.as_str().ok()).eq([Some(name)])
+}
+
 /// Rejects a mirror pod that belongs to anything but its node. Otherwise a node could add a pod to a controller,
 /// which would then delete another one.
-fn validate_mirror_pod_owner(
-    node: &str,
-    node_uid: &str,
-    pod: &Value,
-) -> std::result::Result<(), AdmissionDenial> {
+fn validate_mirror_pod_owner(node: &str, node_uid: &str, pod: &Value) -> Verdict {
     let owners = array_at(pod, "/metadata/ownerReferences");
-    let Some(owner) = owners.first() else { return Ok(()) };
     let can_only_create =
         |pods: &str| Err(AdmissionDenial(format!("node {node:?} can only create pods with {pods}")));
+    let Some(owner) = owners.first() else { return can_only_create("an owner reference set to itself") };
     let owner_uid = str_at(owner, "/uid");
     if owners.len() > 1 {
         can_only_create("a single owner reference set to itself")
@@ -111,7 +173,7 @@ fn validate_mirror_pod_owner(
 
 /// Validates the labels of a node that joins the cluster. It may set its role label, because it authenticated
 /// with a join token.
-fn validate_new_node_labels(node: &str, object: &Value) -> std::result::Result<(), AdmissionDenial> {
+fn validate_new_node_labels(node: &str, object: &Value) -> Verdict {
     let labels = changed_restricted_labels(&Value::Null, object, |domain| {
         is_same_or_subdomain(domain, NODE_RESTRICTION_DOMAIN)
     });
@@ -123,13 +185,7 @@ fn validate_new_node_labels(node: &str, object: &Value) -> std::result::Result<(
 
 /// Rejects changes that a node makes to its own taints, owner references, and the labels that decide which
 /// pods it gets.
-fn validate_node_update(
-    user: &User,
-    plural: &str,
-    old: &Value,
-    new: &Value,
-) -> std::result::Result<(), AdmissionDenial> {
-    let Some(node) = user.node_name().filter(|_| plural == "nodes") else { return Ok(()) };
+fn validate_node_update(node: &str, old: &Value, new: &Value) -> Verdict {
     if array_at(old, "/spec/taints") != array_at(new, "/spec/taints") {
         return Err(AdmissionDenial(format!("node {node:?} is not allowed to modify taints")));
     }
@@ -138,10 +194,7 @@ fn validate_node_update(
     if array_at(old, "/metadata/ownerReferences") != array_at(new, "/metadata/ownerReferences") {
         return Err(AdmissionDenial(format!("node {node:?} is not allowed to modify ownerReferences")));
     }
-    let domains = ["kubernetes.io", "k8s.io"];
-    let labels = changed_restricted_labels(old, new, |domain| {
-        domains.iter().any(|parent| is_same_or_subdomain(domain, parent))
-    });
+    let labels = changed_restricted_labels(old, new, is_kubernetes_domain);
     if labels.is_empty() {
         Ok(())
     } else {
@@ -150,14 +203,8 @@ fn validate_node_update(
 }
 
 /// Rejects changes that a node makes to a claim, except for those that report the expansion of its volume.
-fn validate_claim_update(
-    user: &User,
-    plural: &str,
-    old: &Value,
-    new: &Value,
-) -> std::result::Result<(), AdmissionDenial> {
+fn validate_claim_update(node: &str, old: &Value, new: &Value) -> Verdict {
     const EXPANSION_FIELDS: [&str; 3] = ["capacity", "conditions", "allocatedResourceStatuses"];
-    let Some(node) = user.node_name().filter(|_| plural == "persistentvolumeclaims") else { return Ok(()) };
     let protected_fields = |claim: &Value| {
         let mut status = claim["status"].as_object().cloned().unwrap_or_default();
         status.retain(|field, _| !EXPANSION_FIELDS.contains(&field.as_str()));
@@ -171,6 +218,8 @@ fn validate_claim_update(
     Err(AdmissionDenial(format!("node {node:?} may only update these fields of a claim's status: {fields}")))
 }
 
+const KUBELET_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 /// Labels in this domain are for administrators only, who use them to keep pods away from nodes they do not
 /// trust.
 const NODE_RESTRICTION_DOMAIN: &str = "node-restriction.kubernetes.io";
@@ -188,6 +237,10 @@ const ALLOWED_NODE_LABELS: [&str; 10] = [
     "failure-domain.beta.kubernetes.io/region",
 ];
 const ALLOWED_NODE_LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+
+fn is_kubernetes_domain(domain: &str) -> bool {
+    ["kubernetes.io", "k8s.io"].iter().any(|parent| is_same_or_subdomain(domain, parent))
+}
 
 fn is_same_or_subdomain(domain: &str, parent: &str) -> bool {
     domain.strip_suffix(parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -217,22 +270,18 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn node_user() -> User {
-        User { name: "system:node:n1".into(), groups: vec!["system:nodes".into()], ..User::default() }
-    }
-
     #[test]
     fn mirror_pods_cannot_reference_secrets() {
         let pod = |volumes: Value| {
             let mut pod = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}},
                 "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}});
             pod["spec"]["volumes"] = volumes;
-            validate_node_create(&node_user(), "pods", &pod)
+            validate_mirror_pod("n1", &pod)
         };
         assert_eq!(pod(json!([{"name": "v", "emptyDir": {}}])), Ok(()));
         let with_service_account = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}},
             "spec": {"nodeName": "n1", "serviceAccountName": "default"}});
-        assert!(validate_node_create(&node_user(), "pods", &with_service_account).is_err());
+        assert!(validate_mirror_pod("n1", &with_service_account).is_err());
         for volume in [
             json!({"secret": {"secretName": "s"}}),
             json!({"projected": {"sources": [{"configMap": {"name": "s"}}]}}),
@@ -249,7 +298,7 @@ mod tests {
             let pod = json!({"metadata": {"ownerReferences": owners}});
             validate_mirror_pod_owner("n1", "u", &pod).is_ok()
         };
-        assert!(is_allowed(json!([])) && is_allowed(json!([owner])));
+        assert!(is_allowed(json!([owner])) && !is_allowed(json!([])));
         assert!(!is_allowed(json!([owner, owner])));
         for (field, value) in [
             ("kind", json!("ReplicaSet")),
@@ -265,34 +314,19 @@ mod tests {
     }
 
     #[test]
-    fn nodes_create_only_their_own_objects() {
-        assert!(validate_node_create(&node_user(), "nodes", &json!({"metadata": {"name": "n1"}})).is_ok());
-        assert!(validate_node_create(&node_user(), "nodes", &json!({"metadata": {"name": "n2"}})).is_err());
-        let mirror = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}}, "spec": {"nodeName": "n1"}});
-        assert!(validate_node_create(&node_user(), "pods", &mirror).is_ok());
-        assert!(validate_node_create(&node_user(), "pods", &json!({"spec": {"nodeName": "n1"}})).is_err());
-    }
-
-    #[test]
     fn nodes_only_report_the_expansion_of_claims() {
         let old = json!({"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}, "conditions": [{}]}});
-        let is_allowed =
-            |new: Value| validate_claim_update(&node_user(), "persistentvolumeclaims", &old, &new).is_ok();
+        let is_allowed = |new: Value| validate_claim_update("n1", &old, &new).is_ok();
         assert!(is_allowed(json!({"status": {"phase": "Bound", "capacity": {"storage": "2Gi"}}})));
         assert!(!is_allowed(json!({"status": {"phase": "Lost"}})));
         assert!(!is_allowed(json!({"metadata": {"ownerReferences": [{}]}, "status": {"phase": "Bound"}})));
-        assert!(
-            validate_node_create(&node_user(), "csinodes", &json!({"metadata": {"name": "n2"}})).is_err()
-        );
     }
 
     #[test]
     fn nodes_cannot_change_labels_that_attract_pods() {
         let node_object = |labels: Value, taints: Value| json!({"metadata": {"name": "n1", "labels": labels}, "spec": {"taints": taints}});
-        let node =
-            User { name: "system:node:n1".into(), groups: vec!["system:nodes".into()], ..User::default() };
         let old = node_object(json!({"a": "b", "node-role.kubernetes.io/worker": ""}), json!([]));
-        let is_allowed = |new: &Value| validate_node_update(&node, "nodes", &old, new).is_ok();
+        let is_allowed = |new: &Value| validate_node_update("n1", &old, new).is_ok();
         let labels = |key: &str| {
             node_object(json!({"a": "b", "node-role.kubernetes.io/worker": "", key: "x"}), json!([]))
         };
@@ -315,7 +349,6 @@ mod tests {
         node_with_owner["metadata"]["ownerReferences"] =
             json!([{"apiVersion": "v1", "kind": "Node", "name": "x", "uid": "y"}]);
         assert!(!is_allowed(&node_with_owner));
-        assert_eq!(validate_node_update(&User::admin(), "nodes", &old, &labels("k8s.io/a")), Ok(()));
         let can_join_with_label =
             |key: &str| validate_new_node_labels("n1", &node_object(json!({key: ""}), json!([]))).is_ok();
         assert!(

@@ -11,14 +11,15 @@ use serde_json::{Value, json};
 
 use super::RequestHandler;
 use super::audit::AuditTrail;
+use super::encoding::node_projection::NodeProjection;
 use super::encoding::raw_list::RawList;
 use super::encoding::request_body;
-use super::encoding::response_format::{ObjectView, ResponseEncoding, ResponseFormat};
+use super::encoding::response_format::{ResponseEncoding, ResponseFormat};
 use super::encoding::responses::add_warning_headers;
 use super::encoding::watch_response::watch_response;
 use super::encoding::websocket;
 use super::request_options::{read_patch_options, read_write_options};
-use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize, is_summary_request};
+use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::object::{metadata_mut, str_at};
 use crate::request::{QueryParams, RequestContext, ResourceTarget, record_change};
 use crate::status::{Result, Status, success_status};
@@ -86,17 +87,17 @@ impl RequestHandler {
         }
         let trail = AuditTrail::from_request(&request);
         self.authorize(&user, &attributes, &trail)?;
-        let is_summary = user.node_name().is_some() && is_summary_request(&attributes);
         if target.kind.aggregated.is_some() {
             let api = self.storage.remote_api_service(&target.kind.group, &target.kind.version);
             let api = api.ok_or_else(Status::unknown_resource)?;
             return self.api_services.forward(&user, &api, request).await.inspect(|_| record_change());
         }
+        let projection = NodeProjection::for_request(&user, &target, &query, &attributes, &*self.storage)?;
         let mut context = RequestContext::new(user, verb, target, query, trail.annotations());
         let response = if context.target.subresource.is_some() {
             self.serve_subresource(&mut context, request).await?
         } else {
-            self.serve_verb(&mut context, request, is_summary).await?
+            self.serve_verb(&mut context, request, projection).await?
         };
         let response = add_warning_headers(response, &context.take_warnings());
         Ok(add_warning_headers(response, context.target.kind.deprecation_warning.as_slice()))
@@ -107,13 +108,10 @@ impl RequestHandler {
         &self,
         context: &mut RequestContext,
         request: Request<Body>,
-        is_summary: bool,
+        projection: Option<NodeProjection>,
     ) -> Result<Response<Body>> {
         let kind = context.target.kind.clone();
-        let format = match is_summary {
-            true => ResponseFormat::summary_json(),
-            false => ResponseFormat::negotiate_for_kind(&kind, request.headers(), &context.query)?,
-        };
+        let format = ResponseFormat::negotiate_for_kind(&kind, request.headers(), &context.query)?;
         match context.verb {
             verb if !kind.verbs().contains(&verb) => Err(Status::method_not_allowed()),
             "get" if kind.computed => {
@@ -124,10 +122,24 @@ impl RequestHandler {
                 let items = self.computed_resources.list(context).await?;
                 Ok(format.value_response(StatusCode::OK, &format.convert_list(&kind, items, json!({}))))
             }
-            "get" => format.record_response(&kind, &self.verbs.get_record(&context.target).await?),
-            "list" => self.list(context, &format).await,
+            "get" => {
+                let mut record = self.verbs.get_record(&context.target).await?;
+                if let Some(projection) = projection {
+                    projection.reduce_record(&mut record)?;
+                }
+                format.record_response(&kind, &record)
+            }
+            "list" => {
+                let mut list = self.verbs.list(context).await?;
+                if let Some(projection) = projection {
+                    projection.reduce_records(&mut list.records).await?;
+                }
+                let metadata = list.metadata();
+                list_response(&kind, list, metadata, &format).await
+            }
             "watch" => {
-                let watch = watch_response(&self.verbs, context, format, self.is_leader.clone()).await?;
+                let watch =
+                    watch_response(&self.verbs, context, format, projection, self.is_leader.clone()).await?;
                 websocket::upgrade_watch(request, watch).await
             }
             "create" => {
@@ -156,13 +168,6 @@ impl RequestHandler {
                 list_response(&kind, list, metadata, &format).await
             }
         }
-    }
-
-    async fn list(&self, context: &RequestContext, format: &ResponseFormat) -> Result<Response<Body>> {
-        let kind = &context.target.kind;
-        let list = self.verbs.list(context).await?;
-        let metadata = list.metadata();
-        list_response(kind, list, metadata, format).await
     }
 
     async fn serve_subresource(
@@ -393,7 +398,7 @@ async fn list_response(
     let is_large =
         || list.records.iter().map(|record| record.value.len()).sum::<usize>() > MAX_PRETTY_LIST_BYTES;
     let is_compact = format.is_compact() || (format.encoding == ResponseEncoding::Pretty && is_large());
-    if is_compact && format.view != ObjectView::Summary {
+    if is_compact {
         return RawList::new(kind, list.records, metadata, format).await?.into_response(format).await;
     }
     let objects = list.decode_objects(kind).await?;

@@ -44,6 +44,10 @@ impl AuthorizationData for ObjectStorage {
             let attachment = self.get_object("storage.k8s.io", plural, "", name);
             return attachment.is_some_and(|attachment| str_at(&attachment, "/spec/nodeName") == node);
         }
+        if plural == "persistentvolumes" {
+            let volume = self.get_object("", plural, "", name);
+            return volume.is_some_and(|volume| self.is_volume_of_pod_on_node(node, &volume));
+        }
         self.is_referenced_by_pod_on_node(node, namespace, plural, name)
             || (plural == "secrets" && self.is_secret_of_volume_on_node(node, namespace, name))
     }
@@ -96,7 +100,9 @@ impl ObjectStorage {
         // An empty namespace would select the pods of all namespaces.
         !namespace.is_empty()
             && self.decode_objects_if(kind, namespace, may_match).any(|pod| {
+                // The node chooses the content of its mirror pods, so their references must not count.
                 str_at(&pod, "/spec/nodeName") == node
+                    && pod.pointer("/metadata/annotations/kubernetes.io~1config.mirror").is_none()
                     && (pod_references_object(&pod["spec"], plural, name)
                         || (is_claim && is_ephemeral_claim_of_pod(&pod, name)))
             })
@@ -104,12 +110,15 @@ impl ObjectStorage {
 
     fn is_secret_of_volume_on_node(&self, node: &str, namespace: &str, name: &str) -> bool {
         let volumes = self.list_objects("", "persistentvolumes", "");
-        volumes.iter().filter(|volume| volume_references_secret(volume, namespace, name)).any(|volume| {
-            let (namespace, claim) =
-                (str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
-            !claim.is_empty()
-                && self.is_referenced_by_pod_on_node(node, namespace, "persistentvolumeclaims", claim)
-        })
+        let mut volumes = volumes.iter().filter(|volume| volume_references_secret(volume, namespace, name));
+        volumes.any(|volume| self.is_volume_of_pod_on_node(node, volume))
+    }
+
+    fn is_volume_of_pod_on_node(&self, node: &str, volume: &Value) -> bool {
+        let (namespace, claim) =
+            (str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
+        !claim.is_empty()
+            && self.is_referenced_by_pod_on_node(node, namespace, "persistentvolumeclaims", claim)
     }
 
     /// Whether a Secret has the users of a Middleware that an Ingress of the nodes names, directly or through chains.

@@ -33,9 +33,7 @@ impl SelectionPredicate {
     }
 
     fn new(labels: Selector, fields: FieldSelector) -> Self {
-        let label_pointer = (!labels.is_empty()).then_some("/metadata/labels");
-        let compared_fields =
-            FieldMask::from_pointers(label_pointer.into_iter().chain(fields.json_pointers()));
+        let compared_fields = FieldMask::from_pointers(compared_pointers(&labels, &fields));
         // An empty name selects the objects without the field.
         let required_name = |field| fields.required_field_value(field).filter(|name| !name.is_empty());
         let name = required_name("metadata.name").or_else(|| required_name("spec.nodeName"));
@@ -54,6 +52,16 @@ impl SelectionPredicate {
     /// Returns the name that the field selector requires, if any.
     pub fn required_name(&self) -> Option<String> {
         self.fields.required_field_value("metadata.name").map(str::to_owned)
+    }
+
+    /// Returns the value that the field selector requires of a field such as `spec.nodeName`, if any.
+    pub fn required_value(&self, field: &str) -> Option<&str> {
+        self.fields.required_field_value(field)
+    }
+
+    /// Returns the JSON pointers of the fields that the selectors compare.
+    pub fn compared_pointers(&self) -> impl Iterator<Item = &str> {
+        compared_pointers(&self.labels, &self.fields)
     }
 
     pub fn selects_all(&self) -> bool {
@@ -82,6 +90,10 @@ impl SelectionPredicate {
         let object = parsed_fields.map_or_else(|| decode_record(kind, record), Ok)?;
         Ok(self.labels.matches(value_at(&object, "/metadata/labels")) && self.fields.matches(&object))
     }
+}
+
+fn compared_pointers<'a>(labels: &Selector, fields: &'a FieldSelector) -> impl Iterator<Item = &'a str> {
+    (!labels.is_empty()).then_some("/metadata/labels").into_iter().chain(fields.json_pointers())
 }
 
 #[cfg(test)]

@@ -24,6 +24,8 @@ mod metrics;
 mod metrics_api;
 mod namespaces;
 mod node_authorization;
+mod node_projection;
+mod node_restriction;
 mod objects;
 mod objects_of_earlier_versions;
 mod openapi;

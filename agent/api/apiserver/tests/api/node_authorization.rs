@@ -3,11 +3,21 @@
 use super::authorization::request_as_user;
 use super::*;
 
-async fn send_as_node(server: &TestApiServer, method: Method, path: &str) -> ApiResponse {
+pub(super) async fn send_as_node(server: &TestApiServer, method: Method, path: &str) -> ApiResponse {
     let body = if method == Method::PATCH { json!({}) } else { Value::Null };
     let mut request = request_as_user(method, path, "system:node:n1", "system:nodes", body);
     request.headers_mut().insert(header::CONTENT_TYPE, "application/merge-patch+json".parse().unwrap());
     server.send_request(request).await
+}
+
+/// Binds a new ClusterRole with one rule to all nodes.
+pub(super) async fn grant_to_nodes(server: &TestApiServer, rule: Value) {
+    let role = json!({"metadata": {"generateName": "nodes-"}, "rules": [rule]});
+    let role = server.create_object("/apis/rbac.authorization.k8s.io/v1/clusterroles", role).await;
+    let name = &role["metadata"]["name"];
+    let binding = json!({"metadata": {"name": name}, "subjects": [{"kind": "Group", "name": "system:nodes"}],
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name}});
+    server.create_object("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await;
 }
 
 #[tokio::test]
@@ -192,46 +202,6 @@ async fn node_cannot_change_its_restricted_labels_and_taints() {
     let (_, message) =
         patch(json!({"spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}})).await.expect_failure(403);
     assert!(message.ends_with("is not allowed to modify taints"), "{message}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn node_lists_and_watches_only_summaries_of_workloads_and_claims() {
-    let server = TestApiServer::new().await;
-    let mut set = deployment_manifest("db");
-    set["kind"] = "StatefulSet".into();
-    set["metadata"]["annotations"] = json!({"applied": "hunter2"});
-    set["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{"name": "A", "value": "hunter2"}]);
-    let sets_path = "/apis/apps/v1/namespaces/default/statefulsets";
-    server.create_object(sets_path, set).await;
-    let claim = json!({"metadata": {"name": "db", "annotations": {"applied": "hunter2"}},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
-    let claims_path = "/api/v1/namespaces/default/persistentvolumeclaims";
-    server.create_object(claims_path, claim).await;
-    for (path, kept_field) in [(sets_path, r#""replicas":3"#), (claims_path, r#""storage":"1Gi""#)] {
-        for (query, accept) in [
-            ("", "application/json"),
-            ("?pretty=true", "application/yaml"),
-            ("", "application/vnd.kubernetes.protobuf"),
-            ("?includeObject=Object", "application/json;as=Table;v=v1;g=meta.k8s.io"),
-            ("", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"),
-            ("?watch=true&timeoutSeconds=1", "application/json"),
-        ] {
-            let uri = format!("{path}{query}");
-            let mut request =
-                request_as_user(Method::GET, &uri, "system:node:n1", "system:nodes", Value::Null);
-            request.headers_mut().insert(header::ACCEPT, accept.parse().unwrap());
-            let text = server.send_request(request).await.expect_code(200).to_string();
-            assert!(text.contains(kept_field) && !text.contains("hunter2"), "{uri} {accept}: {text}");
-        }
-        for suffix in ["/db", "/db/status", "?fieldSelector=metadata.name%3Ddb"] {
-            assert_eq!(
-                send_as_node(&server, Method::GET, &format!("{path}{suffix}")).await.code,
-                403,
-                "{suffix}"
-            );
-        }
-        assert!(server.get(path).await.expect_code(200).to_string().contains("hunter2"));
-    }
 }
 
 #[tokio::test]

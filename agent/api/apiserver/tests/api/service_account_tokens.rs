@@ -150,7 +150,10 @@ async fn node_gets_tokens_only_for_its_own_pods() {
     let (_, message) = server.post_as_node("n1", &path, json!({})).await.expect_failure(403);
     assert!(message.contains("not bound to a pod"), "{message}");
     // A node cannot get a token by creating a mirror pod that uses a service account.
-    let mirror_pod = json!({"metadata": {"name": "m", "annotations": {"kubernetes.io/config.mirror": "x"}},
+    let node = server.create_object("/api/v1/nodes", json!({"metadata": {"name": "n3"}})).await;
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n3", "uid": node["metadata"]["uid"], "controller": true});
+    let mirror_pod = json!({
+        "metadata": {"name": "m", "annotations": {"kubernetes.io/config.mirror": "x"}, "ownerReferences": [owner]},
         "spec": {"nodeName": "n3", "containers": [{"name": "c", "image": "i"}]}});
     let created_pod = server.post_as_node("n3", PODS_PATH, mirror_pod).await.expect_code(201);
     assert_eq!(created_pod["spec"]["serviceAccountName"], Value::Null);

@@ -2,10 +2,10 @@
 
 pub(crate) mod body_chunks;
 mod field_order;
+pub(crate) mod node_projection;
 pub(crate) mod raw_list;
 pub(crate) mod request_body;
 pub(crate) mod response_format;
 pub(crate) mod responses;
-mod summary;
 pub(crate) mod watch_response;
 pub(crate) mod websocket;

@@ -166,7 +166,6 @@ impl ItemEncoder {
             ObjectView::Object => IncludeObject::Object,
             ObjectView::Metadata => IncludeObject::Metadata,
             ObjectView::Table(_) => format.include,
-            ObjectView::Summary => return Err(Status::internal_error("summaries need decoded objects")),
         };
         let encoding = if format.view.is_table() {
             ItemEncoding::TableRow(RowEncoder::new(kind, unix_now()))

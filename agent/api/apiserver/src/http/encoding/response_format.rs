@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use store::{KvRecord, Revision};
 
 use super::field_order::OrderedJson;
-use super::summary::summarize_object;
 use crate::object::{self, unix_now};
 use crate::request::QueryParams;
 use crate::status::{Result, Status};
@@ -33,8 +32,6 @@ pub(in crate::http) enum ObjectView {
     /// A Table with this `apiVersion`. Both versions have the same fields.
     Table(&'static str),
     Metadata,
-    /// The fields that nodes may read of all workloads and claims. Clients cannot request this view.
-    Summary,
 }
 
 impl ObjectView {
@@ -74,11 +71,6 @@ impl ResponseFormat {
             include: IncludeObject::Metadata,
             gzip: false,
         }
-    }
-
-    /// Returns the format for a node that may read only summaries.
-    pub fn summary_json() -> Self {
-        Self { view: ObjectView::Summary, ..Self::default_json() }
     }
 
     /// Reads the requested format from the headers and the query. `protobuf`: whether the response has a
@@ -133,7 +125,6 @@ impl ResponseFormat {
         match self.view {
             ObjectView::Object => object,
             ObjectView::Metadata => to_partial_object_metadata(object),
-            ObjectView::Summary => summarize_object(object),
             ObjectView::Table(version) => {
                 let meta = json!({"resourceVersion": object::str_at(&object, "/metadata/resourceVersion")});
                 self.convert_to_table(kind, version, vec![object], meta, columns)
@@ -160,10 +151,6 @@ impl ResponseFormat {
             ObjectView::Object => json!({
                 "kind": kind.list_kind, "apiVersion": kind.api_version(), "metadata": meta, "items": items,
             }),
-            ObjectView::Summary => {
-                let summaries = items.into_iter().map(summarize_object).collect();
-                Self::default_json().convert_list(kind, summaries, meta)
-            }
             ObjectView::Metadata => {
                 let items: Vec<Value> = items.into_iter().map(to_partial_object_metadata).collect();
                 json!({"kind": "PartialObjectMetadataList", "apiVersion": META_API_VERSION, "metadata": meta, "items": items})
@@ -246,8 +233,7 @@ impl ResponseFormat {
         revision: Revision,
         columns: bool,
     ) -> Result<Bytes> {
-        if self.encoding != ResponseEncoding::Json || self.view.is_table() || self.view == ObjectView::Summary
-        {
+        if self.encoding != ResponseEncoding::Json || self.view.is_table() {
             return self.encode_event(
                 event_type,
                 &self.convert_object(kind, decode_record_at(kind, record, revision)?, columns),

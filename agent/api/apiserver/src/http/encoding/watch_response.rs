@@ -14,6 +14,7 @@ use store::{KvEvent, KvRecord, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+use crate::http::encoding::node_projection::NodeProjection;
 use crate::http::encoding::response_format::{ObjectView, ResponseFormat};
 use crate::request::{QueryParams, RequestContext, ResourceVersionMatch};
 use crate::status::{Result, Status};
@@ -84,6 +85,7 @@ pub(in crate::http) async fn watch_response(
     verbs: &ResourceVerbs,
     context: &RequestContext,
     format: ResponseFormat,
+    projection: Option<NodeProjection>,
     is_leader: watch::Receiver<bool>,
 ) -> Result<Response<Body>> {
     let (target, kind) = (&context.target, &context.target.kind);
@@ -96,8 +98,15 @@ pub(in crate::http) async fn watch_response(
         Ok(watch) => {
             let user = &context.user;
             let is_low_priority = user.name == "system:bramble" || user.node_name().is_some();
-            let stream =
-                WatchStream::new(Arc::clone(kind), format, watch, &params, is_leader, is_low_priority);
+            let stream = WatchStream::new(
+                Arc::clone(kind),
+                format,
+                projection,
+                watch,
+                &params,
+                is_leader,
+                is_low_priority,
+            );
             Body::from_stream(stream.into_chunks())
         }
         Err(status) => Body::from(format.encode_event("ERROR", &status.to_value())?),
@@ -111,6 +120,7 @@ pub(in crate::http) async fn watch_response(
 struct WatchStream {
     kind: Arc<KindDescriptor>,
     format: ResponseFormat,
+    projection: Option<NodeProjection>,
     watch: ObjectWatch,
     /// Revision of the bookmark after the existing objects; `None` if there is none or it was sent.
     initial_bookmark: Option<Revision>,
@@ -131,6 +141,7 @@ impl WatchStream {
     fn new(
         kind: Arc<KindDescriptor>,
         format: ResponseFormat,
+        projection: Option<NodeProjection>,
         watch: ObjectWatch,
         params: &WatchParams,
         is_leader: watch::Receiver<bool>,
@@ -145,6 +156,7 @@ impl WatchStream {
         Self {
             kind,
             format,
+            projection,
             initial_bookmark: params.bookmark_initial_events.then_some(watch.start_revision),
             progress_bookmark: params.bookmark_progress.then_some(watch.store_revision),
             last_bookmark: watch.start_revision,
@@ -187,7 +199,7 @@ impl WatchStream {
         let mut bytes = 0;
         while self.encoded_events.len() < MAX_BATCH_EVENTS && bytes < MAX_BATCH_BYTES && !self.is_finished {
             let result = if let Some(record) = self.watch.next_existing().await {
-                record.and_then(|record| self.push_record_event("ADDED", &record, record.mod_revision))
+                record.and_then(|record| self.push_record_event("ADDED", record.mod_revision, record))
             } else if let Some(revision) = self.initial_bookmark.take() {
                 self.push_bookmark_event(revision, true)
             } else {
@@ -242,14 +254,22 @@ impl WatchStream {
 
     async fn encode_change(&mut self, event: Arc<KvEvent>) -> Result<()> {
         match self.watch.read_change(event).await? {
-            Some(change) => self.push_record_event(change.event_type, &change.record, change.revision),
+            Some(change) => self.push_record_event(change.event_type, change.revision, change.record),
             None => Ok(()),
         }
     }
 
-    fn push_record_event(&mut self, event_type: &str, record: &KvRecord, revision: Revision) -> Result<()> {
+    fn push_record_event(
+        &mut self,
+        event_type: &str,
+        revision: Revision,
+        mut record: KvRecord,
+    ) -> Result<()> {
+        if let Some(projection) = &self.projection {
+            projection.reduce_record(&mut record)?;
+        }
         let encoded_event =
-            self.format.encode_record_event(&self.kind, event_type, record, revision, !self.columns_sent)?;
+            self.format.encode_record_event(&self.kind, event_type, &record, revision, !self.columns_sent)?;
         self.columns_sent = true;
         self.encoded_events.push_back(encoded_event);
         Ok(())
@@ -270,7 +290,6 @@ impl WatchStream {
                 table["metadata"] = json!({"resourceVersion": revision.to_string()});
                 table
             }
-            ObjectView::Summary => object,
             _ => self.format.convert_object(&self.kind, object, false),
         };
         self.last_bookmark = revision;
