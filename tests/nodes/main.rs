@@ -1,5 +1,6 @@
 //! Tests that stop, disconnect or reconfigure nodes. Each starts a cluster of its own.
 
+mod api_overload;
 mod applications;
 mod hack_up;
 mod health;

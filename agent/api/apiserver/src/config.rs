@@ -17,6 +17,10 @@ pub struct ApiServerConfig {
     pub service_cidrs: Vec<ipnet::IpNet>,
     pub node_port_range: RangeInclusive<u16>,
     pub max_body_bytes: usize,
+    /// The budget for requests in progress is a part of this memory.
+    pub node_memory_bytes: u64,
+    /// Gets the cause whenever a client is refused because of a limit, such as `alice has too many watches`.
+    pub refusals: watch::Sender<String>,
     /// The port on which nodes serve the API.
     pub port: u16,
     /// The Kubernetes version that clients see, such as `v1.36.0+bramble`.
@@ -42,6 +46,8 @@ impl Default for ApiServerConfig {
             service_cidrs: vec![ipnet::Ipv4Net::new_assert([10, 0, 0, 0].into(), 24).into()],
             node_port_range: 30_000..=32_767,
             max_body_bytes: 3 * 1024 * 1024,
+            node_memory_bytes: 1 << 30,
+            refusals: watch::Sender::default(),
             port: 6443,
             git_version: "v1.36.0+bramble".to_owned(),
             git_commit: String::new(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod auth;
+mod client_limits;
 mod computed_resources;
 pub(crate) mod discovery;
 pub(crate) mod encoding;
@@ -16,6 +17,7 @@ mod route;
 
 pub use audit::{AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress};
 pub use auth::static_tokens::{StaticTokens, StaticTokensError};
+pub(crate) use client_limits::ComponentRequest;
 pub(crate) use forwarding::aggregated_apis::ApiServiceProxy;
 pub use forwarding::aggregated_apis::FRONT_PROXY_STORE_KEY;
 pub use forwarding::connection::relay_streams;
@@ -26,7 +28,7 @@ pub use metrics::{ClientCertificateExpiry, ForwardedScrape};
 
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::config::ApiServerConfig;
-use crate::request::{QueryParams, RequestChanges, WebhookTime};
+use crate::request::{QueryParams, RequestAccount, RequestChanges, WebhookTime};
 use crate::service_account_tokens::ServiceAccountTokens;
 use crate::status::{Result, Status};
 use crate::storage::{BINDINGS_RESOURCE, ObjectStorage};
@@ -34,9 +36,11 @@ use crate::verbs::ResourceVerbs;
 use audit::AuditTrail;
 use auth::authentication::Authenticator;
 use axum::body::Body;
+use client_limits::{ClientLimits, REQUEST_BYTES, RequestWork, STREAMED_RESPONSE_BYTES, admit_with_body};
 use computed_resources::ComputedResources;
 use encoding::response_format::{ErrorResponder, ResponseFormat, header_str};
 use encoding::responses::{json_response, response_with_etag, without_body};
+use encoding::unread_responses::charged_body;
 use forwarding::kubelet_proxy::KubeletProxy;
 use forwarding::proxy::BackendProxy;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -44,6 +48,7 @@ use metrics::{ApiServerMetrics, TerminatedRequest};
 use openapi::OpenApiDocuments;
 use route::Route;
 use serde_json::json;
+use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::Instrument;
@@ -55,6 +60,7 @@ pub(crate) struct RequestHandler {
     verbs: Arc<ResourceVerbs>,
     tokens: Arc<ServiceAccountTokens>,
     authenticator: Authenticator,
+    client_limits: ClientLimits,
     is_leader: watch::Receiver<bool>,
     pub health: Arc<HealthChecks>,
     pub metrics: ApiServerMetrics,
@@ -82,6 +88,7 @@ impl RequestHandler {
                 Arc::clone(&tokens),
                 config.issuer.clone(),
             ),
+            client_limits: ClientLimits::new(&config),
             api_services: ApiServiceProxy::new(Arc::clone(&storage)),
             backend_proxy: BackendProxy::new(Arc::clone(&storage), Arc::clone(&verbs), kubelets),
             computed_resources: ComputedResources::new(
@@ -180,7 +187,12 @@ impl RequestHandler {
         self.metrics.requests.enter_term(term);
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let changes = RequestChanges::default();
-        let result = changes.record_during(self.serve_on_leader(route, user, query, request, &trail)).await;
+        let account = user.as_ref().map_or_else(
+            |_| Ok(RequestAccount::default()),
+            |user| self.client_limits.open_account(user, &request),
+        )?;
+        let serve = pin!(self.serve_on_leader(route, user, query, request, &trail));
+        let result = changes.record_during(account.charge_during(serve)).await;
         // While this process was frozen, another node may have become the leader. Then this one has read old data.
         // A request that has changed something keeps its response: a majority has confirmed the write, and clients
         // would repeat it after status 503.
@@ -192,7 +204,10 @@ impl RequestHandler {
         if is_repeatable && depends_on_reads && !self.storage.durable().confirm_leadership(term).await {
             return Err(not_leader());
         }
-        result
+        match account.take_permit() {
+            Some(permit) => Ok(result?.map(|body| charged_body(body, permit))),
+            None => result,
+        }
     }
 
     async fn serve_on_leader(
@@ -217,6 +232,8 @@ impl RequestHandler {
                 if request.method() != Method::POST {
                     return Err(Status::method_not_allowed());
                 }
+                let request =
+                    admit_with_body(request, RequestWork::WITHOUT_OBJECT, self.config.max_body_bytes).await?;
                 let (object, _) = self.read_body(request).await?;
                 let result = if plural == BINDINGS_RESOURCE {
                     self.create_binding(user, &namespace, object, query, trail).await?
@@ -229,6 +246,12 @@ impl RequestHandler {
                 let path = request.uri().path();
                 let attributes = RequestAttributes { verb: "get", path, ..RequestAttributes::default() };
                 self.authorize(&user, &attributes, trail)?;
+                let is_large = matches!(
+                    route,
+                    Route::Metrics | Route::OpenApiV2 | Route::OpenApiV3Group { .. } | Route::GroupList
+                );
+                let bytes = if is_large { STREAMED_RESPONSE_BYTES } else { REQUEST_BYTES };
+                RequestAccount::current().wait_for_admission(bytes).await?;
                 if matches!(route, Route::Metrics) {
                     return Ok(self.metrics.response(&request, &self.config, &self.storage));
                 }

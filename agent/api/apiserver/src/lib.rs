@@ -41,7 +41,7 @@ pub use service_account_tokens::SERVICE_ACCOUNT_STORE_KEY;
 pub use storage::{CONTROLLER_USER, csr_storage_key};
 pub use webhook_client::BidirectionalStream;
 
-use crate::http::RequestHandler;
+use crate::http::{ComponentRequest, RequestHandler};
 use ::http::{Request, Response};
 use admission::AdmissionChain;
 use api_client::ApiClient;
@@ -118,7 +118,11 @@ impl ApiServer {
 
     /// Answers a request of another component in that component's task. The work of both would occupy a shared thread
     /// for too long, so other tasks run before and after the server's part.
-    pub async fn handle_in_process(&self, request: Request<Body>) -> Response<Body> {
+    pub async fn handle_in_process(&self, mut request: Request<Body>) -> Response<Body> {
+        // The status pages pass on the tokens of users, whose limits apply.
+        if request.extensions().get::<User>().is_some() {
+            request.extensions_mut().insert(ComponentRequest);
+        }
         tokio::task::yield_now().await;
         let response = self.handle(request).await;
         tokio::task::yield_now().await;

@@ -1,10 +1,14 @@
 //! A client's request, as all layers see it.
 
 mod changes;
+mod fair_pool;
+mod memory_budget;
 mod query;
 mod webhook_time;
 
 pub(crate) use changes::{RequestChanges, record_change};
+pub(crate) use fair_pool::PoolPermit;
+pub(crate) use memory_budget::{DECODED_SIZE_FACTOR, MemoryBudget, RequestAccount};
 pub(crate) use query::{QueryParams, ResourceVersionMatch};
 pub(crate) use webhook_time::{WebhookCallTimer, WebhookTime};
 

@@ -244,6 +244,15 @@ impl Status {
         status.with_causes(json!([{"reason": "DisruptionBudget", "message": cause}]))
     }
 
+    /// The request had no effect, and clients repeat it.
+    pub fn too_many_requests(cause: &str) -> Self {
+        let message = format!("Too many requests, please try again later: {cause}");
+        let mut status = Self::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message);
+        status.details = Some(json!({"retryAfterSeconds": 1}));
+        status.retry_after = Some(1);
+        status
+    }
+
     pub fn service_unavailable(message: impl Into<String>) -> Self {
         let mut status = Self::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message);
         status.details = Some(json!({"retryAfterSeconds": 1}));

@@ -100,6 +100,13 @@ impl ObjectStorage {
             .ok_or_else(|| Status::not_found(kind, name))
     }
 
+    /// Returns the size of an object's JSON, or 0 if it does not exist.
+    pub fn stored_size(&self, kind: &KindDescriptor, namespace: Option<&str>, name: &str) -> usize {
+        self.store_for_kind(kind)
+            .get(&storage_key(kind, namespace, name))
+            .map_or(0, |record| record.value.len())
+    }
+
     /// Returns one object of a built-in kind without `managedFields`, or `None` if it does not exist or is unreadable.
     pub fn get_object(&self, group: &str, plural: &str, namespace: &str, name: &str) -> Option<Value> {
         let kind = resources::find_builtin_by_resource(group, "v1", plural)?;

@@ -16,20 +16,20 @@ use cluster::join::{CHANNEL_BINDING_LENGTH, TLS_EXPORTER_LABEL};
 use cluster::pki::{self, CertificateSubject};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, Version, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use store::{RaftRole, Store};
 use tcp_connections::{
-    ConnectionLimiter, ConnectionPermit, MonitoredStream, accept_connections, enable_tcp_keepalive,
-    record_connection_purpose,
+    ConnectionLimiter, ConnectionOwner, ConnectionPermit, ConnectionShare, MonitoredStream,
+    accept_connections, enable_tcp_keepalive, limit_unsent_bytes, record_connection_purpose,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -55,7 +55,18 @@ const MAX_CLIENT_STREAMS: u32 = 256;
 /// A node has only one connection, with a watch for each ConfigMap and Secret that its pods mount. Its heartbeats wait if
 /// no stream is left.
 const MAX_NODE_STREAMS: u32 = 4096;
-/// Longest wait for the first byte, a TLS handshake or an HTTP request.
+/// The connections that a node forwards for one address. They exceed those that the leader allows an authenticated client,
+/// and are fewer than those that it allows this node before their authentication.
+const FORWARDED_CONNECTIONS: ConnectionShare =
+    ConnectionShare { max_connections: 384, reserved_for_others: 0 };
+/// The connections that a node forwards for a node. They include those of all its pods to the cluster IP.
+const FORWARDED_NODE_CONNECTIONS: ConnectionShare =
+    ConnectionShare { max_connections: 896, reserved_for_others: 0 };
+/// Limits the buffers for a response that the client does not read, and the header of an HTTP/1 request.
+const MAX_BUFFER_BYTES: usize = 128 << 10;
+/// How long an HTTP/1 connection stays open between two requests, as upstream's does.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Longest wait for the first byte, a TLS handshake or the first HTTP request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client's connection waits until there is a leader.
 const LEADER_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,6 +76,12 @@ const LEADER_START_TIMEOUT: Duration = Duration::from_secs(1);
 const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// A client whose kernel does not respond for this long is considered gone.
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The response on a refused connection waits this long. A client that ignores `Retry-After` would otherwise keep the
+/// processor busy with TLS handshakes.
+const REFUSAL_DELAY: Duration = Duration::from_secs(3);
+/// Further refusals are sent at once, so that refused connections do not take the permits of other clients.
+static DELAYED_REFUSALS: Semaphore = Semaphore::const_new(128);
 
 /// Serves and forwards all connections to the API port.
 pub struct ApiListener {
@@ -87,6 +104,8 @@ pub struct ApiListener {
     /// The CAs that this node trusts.
     pub credentials: watch::Receiver<Arc<NodeCredentials>>,
     pub stream_handlers: MemberStreamHandlers,
+    /// Gets the cause when a connection is not forwarded because of a limit.
+    pub refusals: watch::Sender<String>,
 }
 
 impl ApiListener {
@@ -173,9 +192,7 @@ impl ApiListener {
         permit: ConnectionPermit,
     ) -> Result<()> {
         match first_byte {
-            TLS_HANDSHAKE_RECORD => {
-                self.handle_client(MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))?).await
-            }
+            TLS_HANDSHAKE_RECORD => self.handle_client(monitor_client(stream, permit)?).await,
             byte if byte.is_ascii_uppercase() => {
                 let response = b"HTTP/1.0 400 Bad Request\r\nConnection: close\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
                 Ok(stream.write_all(response).await?)
@@ -222,17 +239,29 @@ impl ApiListener {
     ) -> Result<()> {
         if self.accepts_requests_soon().await {
             stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
-            return self.serve_client(MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))?).await;
+            return self.serve_client(monitor_client(stream, permit)?).await;
         }
         let leader = if may_relay { self.leader_dialer.connect_to_leader(false).await.ok() } else { None };
         let Some(leader) = leader else {
             return Ok(stream.write_all(&[node_stream::STREAM_REJECTED]).await?);
         };
         stream.write_all(&[node_stream::STREAM_ACCEPTED]).await?;
-        self.relay_client(MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))?, leader).await
+        self.relay_client(monitor_client(stream, permit)?, leader).await
     }
 
     async fn relay_client(&self, client_stream: MonitoredStream, leader_stream: TcpStream) -> Result<()> {
+        let address = client_stream.peer_ip()?.to_canonical();
+        let is_node = address.is_loopback()
+            || self.roster.get().iter().any(|member| member.addresses.contains(&address));
+        let share = if is_node { FORWARDED_NODE_CONNECTIONS } else { FORWARDED_CONNECTIONS };
+        if let Some(owner) = client_stream.owner() {
+            owner.assign(|| format!("the address {address}"), share).inspect_err(|error| {
+                self.refusals.send_replace(error.to_string());
+            })?;
+        }
+        // The kernel would otherwise keep megabytes for each client that stops reading.
+        rustix::net::sockopt::set_socket_recv_buffer_size(&leader_stream, MAX_BUFFER_BYTES)?;
+        limit_unsent_bytes(&leader_stream, u16::MAX)?;
         let leader = self.leader_dialer.member_at(leader_stream.peer_addr()?);
         let leader_stream = MonitoredStream::new(leader_stream, node_stream::PEER_TIMEOUT, None)?;
         relay_to_leader(client_stream, leader_stream, leader, &self.leader_dialer).await;
@@ -267,6 +296,8 @@ impl ApiListener {
     async fn serve_client(&self, stream: MonitoredStream) -> Result<()> {
         record_connection_purpose("api");
         let address = stream.peer_ip()?;
+        let owner = stream.owner().context("the connection has no permit")?.clone();
+        let refusal = owner.refusal().clone();
         let config = self.client_tls.borrow().clone();
         let (stream, certificate) = accept_tls(stream, config, HANDSHAKE_TIMEOUT).await?;
         let tls = stream.get_ref().1;
@@ -283,6 +314,7 @@ impl ApiListener {
             certificate: certificate.clone(),
             channel_binding: binding,
             address,
+            owner,
         });
         let respond = move |request| {
             let connection = Arc::clone(&connection);
@@ -291,7 +323,7 @@ impl ApiListener {
         let is_node = certificate.as_ref().is_some_and(|client| client.subject.node_name().is_some());
         let max_streams = if is_node { MAX_NODE_STREAMS } else { MAX_CLIENT_STREAMS };
         tokio::select! {
-            result = serve_http(stream, respond, max_streams, self.accepts_requests.clone()) => result,
+            result = serve_http(stream, respond, max_streams, self.accepts_requests.clone(), refusal) => result,
             () = poll_when_woken(self.wait_until_rejected(certificate)) => {
                 bail!("the client's certificate was revoked")
             }
@@ -318,6 +350,11 @@ impl ApiListener {
             () = self.roster.wait_until_revoked(&subject.key_fingerprint) => {}
         }
     }
+}
+
+fn monitor_client(stream: TcpStream, permit: ConnectionPermit) -> std::io::Result<MonitoredStream> {
+    limit_unsent_bytes(&stream, u16::MAX)?;
+    MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))
 }
 
 /// Runs the requests of an HTTP/2 connection in tasks of their own, with the connection's span.
@@ -352,13 +389,14 @@ async fn poll_when_woken(future: impl Future<Output = ()>) {
     futures.next().await;
 }
 
-/// Serves HTTP on a connection until it ends or this node stops leading. If this node does not lead, the
+/// Serves HTTP on a connection until it ends or is refused, or this node stops leading. If this node does not lead, the
 /// client still gets one response: HTTP 503 with `Retry-After`.
 async fn serve_http<A, F>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     respond: A,
     max_streams: u32,
     mut is_leading: watch::Receiver<bool>,
+    refusal: CancellationToken,
 ) -> Result<()>
 where
     A: Fn(Request<Incoming>) -> F + Send + 'static,
@@ -373,20 +411,35 @@ where
             std::future::pending().await
         }
     };
+    let request_refusal = refusal.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let is_http1 = request.version() < Version::HTTP_2;
         request_received.send_if_modified(|is_received| !std::mem::replace(is_received, true));
         // The future is boxed because each idle connection would otherwise reserve memory for the largest
         // one.
-        let response = Box::pin(respond(request));
-        async move { Ok::<_, std::convert::Infallible>(response.await) }
+        let (response, refusal) = (Box::pin(respond(request)), request_refusal.clone());
+        async move {
+            let mut response = response.await;
+            if refusal.is_cancelled() {
+                if is_http1 {
+                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                if let Ok(_permit) = DELAYED_REFUSALS.try_acquire() {
+                    tokio::time::sleep(REFUSAL_DELAY).await;
+                }
+            }
+            Ok::<_, std::convert::Infallible>(response)
+        }
     });
     let mut builder = auto::Builder::new(ConnectionExecutor);
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
+    // hyper's timeout for a header begins at the end of the previous response.
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(HTTP2_KEEP_ALIVE)
         .keep_alive_timeout(HTTP2_KEEP_ALIVE)
+        .max_send_buf_size(MAX_BUFFER_BYTES)
         .max_concurrent_streams(max_streams);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
@@ -398,11 +451,12 @@ where
     tokio::select! {
         result = connection.as_mut() => return result.map_err(|e| anyhow::anyhow!(e)),
         () = poll_when_woken(leadership_lost) => connection.as_mut().graceful_shutdown(),
+        () = poll_when_woken(refusal.cancelled()) => connection.as_mut().graceful_shutdown(),
         () = poll_when_woken(idle_timeout) => bail!("the client sent no request"),
     }
     timeout(HANDSHAKE_TIMEOUT, connection)
         .await
-        .context("the client keeps its connection to a node that no longer leads")?
+        .context("the client keeps a connection that this node has ended")?
         .map_err(|e| anyhow::anyhow!(e))
 }
 
@@ -421,6 +475,7 @@ struct ClientConnection {
     channel_binding: Option<[u8; CHANNEL_BINDING_LENGTH]>,
     /// The address of the forwarding node if the connection was forwarded.
     address: IpAddr,
+    owner: ConnectionOwner,
 }
 
 impl ClientConnection {
@@ -468,6 +523,7 @@ impl ClientConnection {
             request.extensions_mut().insert(certificate_user(subject.clone()));
         }
         request.extensions_mut().insert(ClientAddress(self.address));
+        request.extensions_mut().insert(self.owner.clone());
         self.api_server.handle(request).await
     }
 }
@@ -485,12 +541,44 @@ mod tests {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
             response
         };
-        let server_task = tokio::spawn(serve_http(server, respond, MAX_CLIENT_STREAMS, is_leading));
+        let server_task = tokio::spawn(serve_http(
+            server,
+            respond,
+            MAX_CLIENT_STREAMS,
+            is_leading,
+            CancellationToken::new(),
+        ));
         client.write_all(b"GET /api HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut text = String::new();
         client.read_to_string(&mut text).await.unwrap();
         server_task.await.unwrap().unwrap();
         text
+    }
+
+    /// Sends bytes and nothing more. Returns the seconds until the server closes the connection.
+    async fn seconds_until_closed(bytes: &[u8], is_refused: bool) -> u64 {
+        let ((mut client, server), (_sender, is_leading)) = (tokio::io::duplex(4096), watch::channel(true));
+        let (refusal, start) = (CancellationToken::new(), Instant::now());
+        let request_refusal = refusal.clone();
+        let respond = move |_| {
+            if is_refused {
+                request_refusal.cancel();
+            }
+            async { Response::new(Body::empty()) }
+        };
+        tokio::spawn(serve_http(server, respond, MAX_CLIENT_STREAMS, is_leading, refusal));
+        client.write_all(bytes).await.unwrap();
+        client.read_to_end(&mut Vec::new()).await.unwrap();
+        start.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_connections_with_an_accepted_request_may_be_idle() {
+        let request = b"GET /api HTTP/1.1\r\nHost: x\r\n\r\n";
+        assert_eq!(seconds_until_closed(request, false).await, 90);
+        assert_eq!(seconds_until_closed(request, true).await, REFUSAL_DELAY.as_secs());
+        assert_eq!(seconds_until_closed(&request[..25], false).await, 10);
+        assert_eq!(seconds_until_closed(b"", false).await, 10);
     }
 
     #[tokio::test]

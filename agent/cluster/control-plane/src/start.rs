@@ -15,12 +15,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api_listener::{ApiListener, MAX_CLIENT_CONNECTIONS};
+use crate::health::api_overload::record_api_overload;
 use crate::health::fault_registry::FaultRegistry;
 use crate::health::file_monitor::keep_files_intact;
 use crate::health::node_health::NodeHealth;
 use crate::health::readiness::api_readiness;
 use crate::health::store_faults::record_store_faults;
-use crate::health::store_space::start_space_monitor;
+use crate::health::store_space::{read_own_memory, start_space_monitor};
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
 use crate::keys::serving_certificate::ServingCertificate;
@@ -62,7 +63,7 @@ impl ControlPlane {
         if let Some(bootstrap) = bootstrap {
             bootstrap_store(&starter.store, &starter.cluster_keys, state, &bootstrap).await?;
         }
-        let api_server = starter.create_api_server()?;
+        let api_server = starter.create_api_server(sys::run_blocking(read_own_memory).await)?;
         let client = NodeClient::new(
             api_server.clone(),
             node_client::node_user(&state.member.name),
@@ -104,6 +105,8 @@ struct ControlPlaneStarter<'a> {
     connection_limiter: ConnectionLimiter,
     stream_handlers: MemberStreamHandlers,
     faults: FaultRegistry,
+    /// Why the API last refused a client.
+    refusals: watch::Sender<String>,
     tasks: TaskTracker,
     stop_accepting: CancellationToken,
     shutdown: CancellationToken,
@@ -159,6 +162,7 @@ impl<'a> ControlPlaneStarter<'a> {
             connection_limiter: ConnectionLimiter::new(MAX_CLIENT_CONNECTIONS, MAX_CLIENT_CONNECTIONS / 2),
             stream_handlers: MemberStreamHandlers::default(),
             faults: FaultRegistry::default(),
+            refusals: watch::Sender::default(),
             tasks: TaskTracker::new(),
             stop_accepting: shutdown.child_token(),
             settings,
@@ -186,10 +190,13 @@ impl<'a> ControlPlaneStarter<'a> {
         self.spawn(record_store_faults(self.store.status(), self.faults.clone()));
     }
 
-    fn create_api_server(&self) -> Result<ApiServer> {
+    fn create_api_server(&self, node_memory_bytes: u64) -> Result<ApiServer> {
+        self.spawn(record_api_overload(self.refusals.subscribe(), self.faults.clone()));
         let Self { settings, state, options, .. } = self;
         let config = apiserver::ApiServerConfig {
             service_cidrs: state.settings.service_cidrs(),
+            node_memory_bytes,
+            refusals: self.refusals.clone(),
             port: settings.api_port,
             git_version: KUBERNETES_VERSION.to_owned(),
             issuer: format!("https://kubernetes.default.svc.{}", state.settings.domain),
@@ -281,6 +288,7 @@ impl<'a> ControlPlaneStarter<'a> {
             raft_tls: self.tls.raft_server.subscribe(),
             credentials: self.tls.credentials.subscribe(),
             stream_handlers: self.stream_handlers.clone(),
+            refusals: self.refusals.clone(),
         });
         let listener = move_to_runtime(listener, &self.raft_runtime).context("cannot use the API port")?;
         let serve = api_listener.run(listener, self.stop_accepting.clone(), self.shutdown.clone());

@@ -1,4 +1,4 @@
-//! Accepts connections and limits how many are served at once, in total and for each client address.
+//! Accepts connections and limits how many are served at once, in total and for each client.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -31,31 +31,123 @@ pub struct ConnectionLimiter {
     max_per_address: usize,
     /// Their addresses can have any number of connections.
     unlimited_networks: Arc<[IpNet]>,
-    connections_by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    connections_by_client: Arc<Mutex<HashMap<ClientKey, usize>>>,
     /// The number of connections whose client sent data last, so it may be waiting for a response.
     waiting_clients: Arc<watch::Sender<usize>>,
 }
 
 /// Allows one connection to be served. Dropping it allows another one.
 pub struct ConnectionPermit {
-    client_address: IpAddr,
-    limiter: ConnectionLimiter,
+    owner: ConnectionOwner,
     is_client_waiting: bool,
     _permit: OwnedSemaphorePermit,
 }
 
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum ClientKey {
+    Address(IpAddr),
+    Name(String),
+}
+
+/// The client for which a connection counts. At first this is its address. It is cheap to clone.
+#[derive(Clone)]
+pub struct ConnectionOwner(Arc<OwnerState>);
+
+struct OwnerState {
+    limiter: ConnectionLimiter,
+    client: Mutex<ClientKey>,
+    refused: CancellationToken,
+}
+
+/// How many connections a named client may have.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionShare {
+    /// The limit while no other client has connections. It is proportionally lower while they have some.
+    pub max_connections: usize,
+    /// The client gets none of the last permits.
+    pub reserved_for_others: usize,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{largest_client} has too many connections")]
+pub struct TooManyConnections {
+    /// The client with the most connections, which may not be the refused one.
+    largest_client: String,
+}
+
+impl ConnectionOwner {
+    /// Counts the connection for a named client instead of its address, which many clients can share. Only the first call
+    /// has an effect.
+    ///
+    /// # Errors
+    /// If the client already has its share. The caller then has to end the connection.
+    pub fn assign(
+        &self,
+        name: impl FnOnce() -> String,
+        share: ConnectionShare,
+    ) -> Result<(), TooManyConnections> {
+        let OwnerState { limiter, client, refused } = &*self.0;
+        let mut client = client.lock();
+        if matches!(*client, ClientKey::Address(_)) {
+            let mut connections = limiter.connections_by_client.lock();
+            remove_connection(&mut connections, &std::mem::replace(&mut *client, ClientKey::Name(name())));
+            let count = connections.entry(client.clone()).or_default();
+            *count += 1;
+            let remaining_permits = *count + limiter.free_permits.available_permits();
+            let usable_permits = remaining_permits.saturating_sub(share.reserved_for_others);
+            if *count > (share.max_connections * usable_permits).div_ceil(limiter.max_connections) {
+                refused.cancel();
+            }
+        }
+        if !refused.is_cancelled() {
+            return Ok(());
+        }
+        let connections = limiter.connections_by_client.lock();
+        let largest_client =
+            match connections.iter().max_by_key(|(_, count)| **count).map_or(&*client, |(key, _)| key) {
+                ClientKey::Address(address) => format!("the address {address}"),
+                ClientKey::Name(name) => name.clone(),
+            };
+        Err(TooManyConnections { largest_client })
+    }
+
+    /// Is cancelled when `assign` has failed.
+    pub fn refusal(&self) -> &CancellationToken {
+        &self.0.refused
+    }
+}
+
+impl Drop for OwnerState {
+    fn drop(&mut self) {
+        remove_connection(&mut self.limiter.connections_by_client.lock(), self.client.get_mut());
+    }
+}
+
+fn remove_connection(connections: &mut HashMap<ClientKey, usize>, client: &ClientKey) {
+    if let Some(count) = connections.get_mut(client) {
+        *count -= 1;
+        if *count == 0 {
+            connections.remove(client);
+        }
+    }
+}
+
 impl ConnectionPermit {
+    pub fn owner(&self) -> &ConnectionOwner {
+        &self.owner
+    }
+
     /// Records that the client sent this many bytes.
     pub fn record_received(&mut self, bytes: usize) {
         if bytes > MAX_HTTP2_CONTROL_BYTES && !std::mem::replace(&mut self.is_client_waiting, true) {
-            self.limiter.change_waiting_clients(|count| *count += 1);
+            self.owner.0.limiter.change_waiting_clients(|count| *count += 1);
         }
     }
 
     /// Records that the client was sent something.
     pub fn record_response(&mut self) {
         if std::mem::replace(&mut self.is_client_waiting, false) {
-            self.limiter.change_waiting_clients(|count| *count -= 1);
+            self.owner.0.limiter.change_waiting_clients(|count| *count -= 1);
         }
     }
 }
@@ -70,7 +162,7 @@ impl ConnectionLimiter {
             max_connections,
             max_per_address,
             unlimited_networks: Arc::default(),
-            connections_by_address: Arc::default(),
+            connections_by_client: Arc::default(),
             waiting_clients,
         }
     }
@@ -118,8 +210,9 @@ impl ConnectionLimiter {
         permit: OwnedSemaphorePermit,
         client_address: IpAddr,
     ) -> Option<ConnectionPermit> {
-        let mut connections = self.connections_by_address.lock();
-        let count = connections.entry(client_address).or_default();
+        let client = ClientKey::Address(client_address);
+        let mut connections = self.connections_by_client.lock();
+        let count = connections.entry(client.clone()).or_default();
         // The permits that other addresses do not have. One of them is `permit`.
         let remaining_permits = *count + self.free_permits.available_permits() + 1;
         let limit = (self.max_per_address * remaining_permits / self.max_connections).max(1);
@@ -128,9 +221,13 @@ impl ConnectionLimiter {
             return None;
         }
         *count += 1;
-        Some(ConnectionPermit {
-            client_address,
+        let state = OwnerState {
             limiter: self.clone(),
+            client: Mutex::new(client),
+            refused: CancellationToken::new(),
+        };
+        Some(ConnectionPermit {
+            owner: ConnectionOwner(Arc::new(state)),
             is_client_waiting: false,
             _permit: permit,
         })
@@ -140,13 +237,6 @@ impl ConnectionLimiter {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.record_response();
-        let mut connections = self.limiter.connections_by_address.lock();
-        if let Some(count) = connections.get_mut(&self.client_address) {
-            *count -= 1;
-            if *count == 0 {
-                connections.remove(&self.client_address);
-            }
-        }
     }
 }
 
@@ -234,8 +324,28 @@ mod tests {
         assert!(take_permits(&limiter, [10, 0, 0, 1]).is_empty());
         drop(permits);
         assert_eq!(limiter.free_permits.available_permits(), 100);
-        assert!(limiter.connections_by_address.lock().is_empty());
+        assert!(limiter.connections_by_client.lock().is_empty());
         assert_eq!(take_permits(&limiter, [10, 0, 0, 1]).len(), 50);
+    }
+
+    #[test]
+    fn clients_behind_one_address_have_their_own_shares() {
+        let limiter = ConnectionLimiter::new(100, 10);
+        let connect = |name: &str, reserved_for_others| {
+            let permit = limiter.free_permits.clone().try_acquire_owned().unwrap();
+            let permit = limiter.permit_for_address(permit, [10, 0, 0, 1].into()).unwrap();
+            let share = ConnectionShare { max_connections: 50, reserved_for_others };
+            let result = permit.owner().assign(|| name.to_owned(), share);
+            assert_eq!(permit.owner().refusal().is_cancelled(), result.is_err());
+            result.map(|()| permit)
+        };
+        let take_share = |name| std::iter::from_fn(|| connect(name, 20).ok()).collect::<Vec<_>>();
+        let permits = ["a", "b", "c", "d", "e", "f", "g", "h"].map(take_share);
+        assert_eq!(permits.each_ref().map(Vec::len), [40, 20, 10, 5, 3, 1, 1, 0]);
+        assert_eq!(connect("h", 20).err().unwrap().to_string(), "a has too many connections");
+        assert!(connect("administrator", 0).is_ok());
+        drop(permits);
+        assert!(limiter.connections_by_client.lock().is_empty());
     }
 
     #[test]

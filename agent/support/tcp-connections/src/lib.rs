@@ -9,7 +9,8 @@ mod http_client;
 mod monitored_stream;
 
 pub use connection_limiter::{
-    ConnectionLimiter, ConnectionPermit, accept_connections, record_connection_purpose,
+    ConnectionLimiter, ConnectionOwner, ConnectionPermit, ConnectionShare, TooManyConnections,
+    accept_connections, record_connection_purpose,
 };
 pub use http_client::{
     HttpConnection, HttpFetchError, HttpResponseLimits, fetch_http_response, send_http_request,

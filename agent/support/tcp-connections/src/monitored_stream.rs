@@ -18,15 +18,17 @@ use std::time::Duration;
 
 use nix::libc;
 use rustix::net::sockopt;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use crate::connection_limiter::ConnectionPermit;
+use crate::connection_limiter::{ConnectionOwner, ConnectionPermit};
 
 /// Longest time in which the other end can finish sending after this end was shut down.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// A longer pause means that the other end has finished. A client that leaks its connections never closes them.
+const MAX_DISCARD_PAUSE: Duration = Duration::from_secs(2);
 
 /// A TCP stream that fails when the other end has vanished. It holds the connection's permit until the connection
 /// has ended.
@@ -77,6 +79,11 @@ impl MonitoredStream {
 
     pub fn peer_ip(&self) -> io::Result<IpAddr> {
         Ok(self.stream.peer_addr()?.ip())
+    }
+
+    /// `None` if the other end is a server.
+    pub fn owner(&self) -> Option<&ConnectionOwner> {
+        self.permit.as_ref().map(ConnectionPermit::owner)
     }
 
     /// Makes the kernel discard unsent data and reset the connection when the stream is dropped.
@@ -210,7 +217,9 @@ impl Drop for MonitoredStream {
             let _permit = permit;
             let discard = async {
                 let mut stream = TcpStream::from_std(socket.into())?;
-                tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+                let mut buffer = vec![0; 8 << 10];
+                while timeout(MAX_DISCARD_PAUSE, stream.read(&mut buffer)).await?? > 0 {}
+                io::Result::Ok(())
             };
             // It does not matter how the connection ends.
             let _ = timeout(DISCARD_TIMEOUT, discard).await;

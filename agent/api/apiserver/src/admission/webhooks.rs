@@ -203,6 +203,7 @@ impl<'v> WebhookInvocation<'v> {
             let message = format!("admission webhook {name:?} does not support dry run");
             return Err(WebhookError::Denied(Status::bad_request(message)));
         }
+        crate::request::RequestAccount::current().begin_external_call().map_err(WebhookError::Denied)?;
         let seconds = webhook["timeoutSeconds"].as_u64().unwrap_or(10);
         let remaining = request.context.admission_deadline.saturating_duration_since(Instant::now());
         let timeout = Duration::from_secs(seconds).min(remaining);

@@ -11,17 +11,18 @@ use serde_json::{Value, json};
 
 use super::RequestHandler;
 use super::audit::AuditTrail;
+use super::client_limits::{REQUEST_BYTES, RequestWork, admit_with_body};
 use super::encoding::node_projection::NodeProjection;
 use super::encoding::raw_list::RawList;
 use super::encoding::request_body;
-use super::encoding::response_format::{ResponseEncoding, ResponseFormat};
+use super::encoding::response_format::ResponseFormat;
 use super::encoding::responses::add_warning_headers;
 use super::encoding::watch_response::watch_response;
 use super::encoding::websocket;
 use super::request_options::{read_patch_options, read_write_options};
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::object::{metadata_mut, str_at};
-use crate::request::{QueryParams, RequestContext, ResourceTarget, record_change};
+use crate::request::{QueryParams, RequestAccount, RequestContext, ResourceTarget, record_change};
 use crate::status::{Result, Status, success_status};
 use crate::verbs::{
     DeleteOptions, PatchType, RecordList, SelectionPredicate, check_fields, check_object_identity,
@@ -41,6 +42,12 @@ fn is_agent_log_request(target: &ResourceTarget, request: &Request<Body>) -> boo
     let node = node.and_then(|rest| rest.strip_suffix("/proxy/logs/bramble"));
     // A name with a colon selects another port.
     request.method() == Method::GET && node == Some(target.name()) && !target.name().contains(':')
+}
+
+/// Whether another server answers a request. Its body is then streamed, and has no limit.
+fn is_forwarded(target: &ResourceTarget) -> bool {
+    target.kind.aggregated.is_some()
+        || matches!(target.subresource(), "attach" | "exec" | "log" | "portforward" | "proxy")
 }
 
 impl RequestHandler {
@@ -87,6 +94,13 @@ impl RequestHandler {
         }
         let trail = AuditTrail::from_request(&request);
         self.authorize(&user, &attributes, &trail)?;
+        let request = if is_forwarded(&target) {
+            RequestAccount::current().wait_for_admission(REQUEST_BYTES).await?;
+            request
+        } else {
+            let work = RequestWork::estimate(verb, &target, &self.storage);
+            admit_with_body(request, work, self.config.max_body_bytes).await?
+        };
         if target.kind.aggregated.is_some() {
             let api = self.storage.remote_api_service(&target.kind.group, &target.kind.version);
             let api = api.ok_or_else(Status::unknown_resource)?;
@@ -185,6 +199,7 @@ impl RequestHandler {
                 return response.inspect(|_| record_change());
             }
             Subresource::Proxy => {
+                RequestAccount::current().begin_external_call()?;
                 return self.backend_proxy.forward(context, request).await.inspect(|_| record_change());
             }
             _ => {}
@@ -338,9 +353,11 @@ impl RequestHandler {
         Ok(decoded_body)
     }
 
+    /// `admit_with_body` has already received the body, and checked its size.
     async fn read_body_bytes(&self, request: Request<Body>) -> Result<(String, Bytes)> {
         let media_type = request_body::media_type(request.headers());
-        Ok((media_type, request_body::read_body(request.into_body(), self.config.max_body_bytes).await?))
+        let bytes = axum::body::to_bytes(request.into_body(), self.config.max_body_bytes).await;
+        Ok((media_type, bytes.map_err(Status::internal_error)?))
     }
 }
 
@@ -393,14 +410,8 @@ async fn list_response(
     metadata: Value,
     format: &ResponseFormat,
 ) -> Result<Response<Body>> {
-    /// Larger lists are not indented, because that needs all objects and the whole response in memory.
-    const MAX_PRETTY_LIST_BYTES: usize = 4 << 20;
-    let is_large =
-        || list.records.iter().map(|record| record.value.len()).sum::<usize>() > MAX_PRETTY_LIST_BYTES;
-    let is_compact = format.is_compact() || (format.encoding == ResponseEncoding::Pretty && is_large());
-    if is_compact {
-        return RawList::new(kind, list.records, metadata, format).await?.into_response(format).await;
+    if list.records.is_empty() && !format.is_compact() {
+        return Ok(format.value_response(StatusCode::OK, &format.convert_list(kind, Vec::new(), metadata)));
     }
-    let objects = list.decode_objects(kind).await?;
-    Ok(format.value_response(StatusCode::OK, &format.convert_list(kind, objects, metadata)))
+    RawList::new(kind, list.records, metadata, format).await?.into_response(format).await
 }

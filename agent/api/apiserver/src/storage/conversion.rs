@@ -16,6 +16,7 @@ use store::KvRecord;
 use super::ObjectStorage;
 use super::record::encode_object;
 use crate::object::{metadata_mut, new_uid, str_at};
+use crate::request::{DECODED_SIZE_FACTOR, RequestAccount};
 use crate::status::{Result, Status, describe_error};
 
 const CONVERSION_BATCH_SIZE: usize = 500;
@@ -67,6 +68,13 @@ impl ObjectStorage {
         let requested_version = kind.api_version();
         let mut outdated_records: Vec<&mut KvRecord> =
             records.into_iter().filter(|record| stored_api_version(record) != requested_version).collect();
+        if !outdated_records.is_empty() {
+            let stored_bytes: usize = outdated_records.iter().map(|record| record.value.len()).sum();
+            let account = RequestAccount::current();
+            account.add_bytes(stored_bytes.saturating_mul(DECODED_SIZE_FACTOR));
+            // A refused request must not decode the objects first.
+            account.begin_external_call()?;
+        }
         for batch in outdated_records.chunks_mut(CONVERSION_BATCH_SIZE) {
             let objects = batch.iter().map(|record| serde_json::from_slice(&record.value));
             let objects =
@@ -123,6 +131,7 @@ impl ObjectStorage {
         objects: Vec<Value>,
     ) -> Result<Vec<Value>> {
         let Some(webhook) = conversion_webhook(kind) else { return Ok(objects) };
+        RequestAccount::current().begin_external_call()?;
         let source_version =
             objects.first().map(|object| str_at(object, "/apiVersion")).unwrap_or_default().to_owned();
         let review = conversion::build_conversion_review(webhook, &new_uid(), target_version, objects);

@@ -12,7 +12,9 @@ use super::ResourceVerbs;
 use super::selection::SelectionPredicate;
 use crate::object;
 use crate::processing_budget::ProcessingBudget;
-use crate::request::{QueryParams, RequestContext, ResourceTarget, ResourceVersionMatch};
+use crate::request::{
+    DECODED_SIZE_FACTOR, QueryParams, RequestAccount, RequestContext, ResourceTarget, ResourceVersionMatch,
+};
 use crate::status::{Result, Status};
 use crate::storage::{ObjectStorage, decode_record, storage_prefix};
 
@@ -94,6 +96,8 @@ pub(crate) struct RecordList {
 impl RecordList {
     pub async fn decode_objects(&self, kind: &KindDescriptor) -> Result<Vec<Value>> {
         let mut budget = ProcessingBudget::default();
+        let stored_bytes: usize = self.records.iter().map(|record| record.value.len()).sum();
+        RequestAccount::current().add_bytes(stored_bytes.saturating_mul(DECODED_SIZE_FACTOR));
         let mut objects = Vec::with_capacity(self.records.len());
         for record in &self.records {
             budget.consume(record.value.len()).await;
@@ -137,7 +141,9 @@ impl ResourceVerbs {
     /// them.
     pub async fn list(&self, context: &RequestContext) -> Result<RecordList> {
         let selection = SelectionPredicate::from_query(&context.target.kind, &context.query)?;
-        self.select_records(&context.target, &context.query, &selection).await
+        let list = self.select_records(&context.target, &context.query, &selection).await?;
+        charge_records(&list.records);
+        Ok(list)
     }
 
     /// Returns the records in a collection that a list request with this query selects.
@@ -198,6 +204,14 @@ impl ResourceVerbs {
             }
         }
     }
+}
+
+/// Adds records that are encoded one after the other to the memory of the request. They share their values with the store.
+pub(super) fn charge_records(records: &[KvRecord]) {
+    // An object can be in the encoder, in a chunk and in the connection's buffer.
+    const COPIES: usize = 3;
+    let largest_size = records.iter().map(|record| record.value.len()).max().unwrap_or(0);
+    RequestAccount::current().add_bytes(size_of_val(records) + COPIES * largest_size);
 }
 
 /// Reads a list from the store in chunks.

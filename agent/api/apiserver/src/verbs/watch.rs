@@ -6,6 +6,7 @@ use resources::KindDescriptor;
 use store::{KvEvent, KvRecord, Revision, Watch};
 
 use super::ResourceVerbs;
+use super::list::charge_records;
 use super::selection::SelectionPredicate;
 use crate::processing_budget::ProcessingBudget;
 use crate::request::ResourceTarget;
@@ -80,6 +81,7 @@ impl ResourceVerbs {
         }
         let watch = kv.watch(&prefix, start_revision).map_err(|_| expired_error(requested_revision))?;
         self.storage.convert_records(kind, &mut existing_records).await?;
+        charge_records(&existing_records);
         Ok(ObjectWatch {
             storage: Arc::clone(&self.storage),
             kind: Arc::clone(kind),
@@ -94,6 +96,10 @@ impl ResourceVerbs {
 }
 
 impl ObjectWatch {
+    pub fn has_existing(&self) -> bool {
+        self.existing.len() > 0
+    }
+
     /// Returns the next existing object, or `None` after the last one.
     pub async fn next_existing(&mut self) -> Option<Result<KvRecord>> {
         loop {

@@ -29,6 +29,7 @@ mod node_restriction;
 mod objects;
 mod objects_of_earlier_versions;
 mod openapi;
+mod overload;
 mod pod_security;
 mod pods;
 mod protobuf;

@@ -56,7 +56,7 @@ fn quota_for_memory(memory_bytes: u64) -> u64 {
 }
 
 /// The memory of the machine, or the limit of this process's cgroup or of one above it.
-fn read_own_memory() -> u64 {
+pub fn read_own_memory() -> u64 {
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     runtime::NodeResources::read(memory_cgroup(&cgroups), "").memory.capacity
 }

@@ -18,6 +18,7 @@ use store::{
     StoreSpace, Txn, Watch,
 };
 
+use crate::state::decrypted_values::DecryptedValues;
 use crate::state::member_roster::CA_KEY;
 use crate::state::node_storage_keys::NodeStorageKeys;
 
@@ -35,6 +36,7 @@ const MAX_DECRYPTED_PAGE_BYTES: usize = 16 << 20;
 pub struct EncryptedKv {
     inner: Arc<dyn Kv>,
     keys: Arc<NodeStorageKeys>,
+    decrypted_values: DecryptedValues,
     reported_errors: Arc<Mutex<BTreeSet<String>>>,
     /// The last revision at which all values were encrypted with the active key.
     encrypted_revision: Arc<AtomicU64>,
@@ -42,7 +44,13 @@ pub struct EncryptedKv {
 
 impl EncryptedKv {
     pub fn new(inner: Arc<dyn Kv>, keys: Arc<NodeStorageKeys>) -> Self {
-        Self { inner, keys, reported_errors: Arc::default(), encrypted_revision: Arc::default() }
+        Self {
+            inner,
+            keys,
+            decrypted_values: DecryptedValues::default(),
+            reported_errors: Arc::default(),
+            encrypted_revision: Arc::default(),
+        }
     }
 
     /// The id of the key that encrypts new values, or `None` if they are not encrypted yet.
@@ -106,8 +114,9 @@ impl EncryptedKv {
         if !is_encrypted_key(&record.key) {
             return record;
         }
-        match self.keys.get().decrypt(&record.key, &record.value) {
-            Ok(Some(value)) => record.value = value.into(),
+        let decrypt = || self.keys.get().decrypt(&record.key, &record.value);
+        match self.decrypted_values.get_or_decrypt(&record, decrypt) {
+            Ok(Some(value)) => record.value = value,
             Ok(None) => {}
             Err(error) => {
                 if self.is_new_error(&record.key, &error) {
@@ -286,7 +295,9 @@ mod tests {
 
         assert_eq!(storage_key_id(&store.get(SECRET).unwrap().value), Some(id.as_str()));
         assert_eq!(store.get(CONFIG_MAP).unwrap().value, "plain");
-        assert_eq!(kv.get(SECRET).unwrap().value, "new");
+        let [first_read, second_read] = [(); 2].map(|()| kv.get(SECRET).unwrap().value);
+        assert_eq!(first_read, "new");
+        assert_eq!(first_read.as_ptr(), second_read.as_ptr(), "readers share the plain text");
         let values = |page: RecordPage| page.records.into_iter().map(|r| r.value).collect::<Vec<_>>();
         assert_eq!(values(kv.list("/registry/", None, 0)), ["plain", "new"]);
         assert_eq!(values(kv.list("/registry/core/secrets/default/", None, 1)), ["new"]);

@@ -1,5 +1,6 @@
 //! What a node stores: its own files, and its records in the cluster's store.
 
+pub mod decrypted_values;
 pub mod encrypted_kv;
 pub mod join_tokens;
 pub mod lease_store;

@@ -7,5 +7,6 @@ pub(crate) mod raw_list;
 pub(crate) mod request_body;
 pub(crate) mod response_format;
 pub(crate) mod responses;
+pub(crate) mod unread_responses;
 pub(crate) mod watch_response;
 pub(crate) mod websocket;

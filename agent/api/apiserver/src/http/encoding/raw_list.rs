@@ -7,7 +7,7 @@ use axum::body::Body;
 use http::{Response, StatusCode};
 use resources::KindDescriptor;
 use resources::encoding::object_text::write_without_type_meta;
-use resources::encoding::protobuf;
+use resources::encoding::{protobuf, yaml};
 use resources::table::{IncludeObject, META_API_VERSION, RowEncoder};
 use serde_json::Value;
 use store::KvRecord;
@@ -17,6 +17,7 @@ use crate::http::encoding::response_format::{
     GZIP_THRESHOLD_BYTES, ObjectView, PROTOBUF_MEDIA_TYPE, ResponseEncoding, ResponseFormat, empty_response,
     set_gzip_headers,
 };
+use crate::http::encoding::unread_responses::end_when_unread;
 use crate::object::{str_at, unix_now};
 use crate::processing_budget::{MAX_BYTES_WITHOUT_YIELD, ProcessingBudget};
 use crate::status::{Result, Status};
@@ -28,6 +29,7 @@ use crate::storage::{
 pub(in crate::http) struct RawList {
     records: std::vec::IntoIter<KvRecord>,
     items: ItemEncoder,
+    encoding: ResponseEncoding,
     header: Vec<u8>,
     /// `None` after the last chunk.
     trailer: Option<Vec<u8>>,
@@ -42,7 +44,7 @@ impl RawList {
     /// encoded twice.
     const MAX_BUFFERED_BYTES: usize = 256 << 10;
 
-    /// `metadata` is that of the list. The encoding must be compact JSON or protobuf.
+    /// `metadata` is that of the list. An empty list must be compact JSON or protobuf.
     pub async fn new(
         kind: &Arc<KindDescriptor>,
         records: Vec<KvRecord>,
@@ -62,24 +64,28 @@ impl RawList {
                 (header, Vec::new(), buffered_count)
             }
             _ => {
-                let items_field = if format.view.is_table() { "\"rows\":[" } else { "\"items\":[" };
-                let text = format!("{empty_list}\n");
-                let items_start = text.find(items_field).map_or(0, |start| start + items_field.len());
-                let (header, trailer) = text.split_at(items_start);
+                let (header, trailer) = split_empty_list(&empty_list, format)?;
                 (header.into(), trailer.into(), 0)
             }
         };
         let mut records = records.into_iter();
         records.by_ref().take(buffered_count).for_each(drop);
-        Ok(Self { records, items, header, trailer: Some(trailer), needs_comma: false })
+        Ok(Self {
+            records,
+            items,
+            encoding: format.encoding,
+            header,
+            trailer: Some(trailer),
+            needs_comma: false,
+        })
     }
 
     /// Returns a response that encodes the list while the client reads it.
     pub async fn into_response(mut self, format: &ResponseFormat) -> Result<Response<Body>> {
-        let media_type = if format.encoding == ResponseEncoding::Protobuf {
-            PROTOBUF_MEDIA_TYPE
-        } else {
-            "application/json"
+        let media_type = match format.encoding {
+            ResponseEncoding::Protobuf => PROTOBUF_MEDIA_TYPE,
+            ResponseEncoding::Yaml => "application/yaml",
+            ResponseEncoding::Json | ResponseEncoding::Pretty => "application/json",
         };
         let mut response = empty_response(StatusCode::OK, media_type);
         // The size decides whether the response is compressed.
@@ -97,12 +103,12 @@ impl RawList {
             Body::from(first_chunks.concat())
         } else {
             let chunks = first_chunks.into_iter().map(Ok).chain(self);
-            if format.gzip {
+            end_when_unread(if format.gzip {
                 set_gzip_headers(&mut response);
                 body_from_chunks(GzipChunks::new(chunks))
             } else {
                 body_from_chunks(chunks)
-            }
+            })
         };
         Ok(response)
     }
@@ -127,11 +133,13 @@ impl Iterator for RawList {
                 break;
             };
             read_bytes += record.value.len();
-            if !matches!(self.items.encoding, ItemEncoding::Protobuf(_)) {
+            if matches!(self.encoding, ResponseEncoding::Json | ResponseEncoding::Pretty) {
                 chunk.extend(self.needs_comma.then_some(b','));
                 self.needs_comma = true;
             }
-            if let Err(status) = self.items.encode_item(&record, &mut chunk) {
+            let start = chunk.len();
+            let result = self.items.encode_item(&record, &mut chunk);
+            if let Err(status) = result.and_then(|()| indent_item(self.encoding, &mut chunk, start)) {
                 // The client notices the error because the end of the list is missing.
                 self.trailer = None;
                 return Some(Err(io::Error::other(status.message)));
@@ -139,6 +147,35 @@ impl Iterator for RawList {
         }
         Some(Ok(chunk))
     }
+}
+
+/// Returns the text before and after the items of a list.
+fn split_empty_list(empty_list: &Value, format: &ResponseFormat) -> Result<(String, String)> {
+    let field = if format.view.is_table() { "rows" } else { "items" };
+    let (empty_field, before_items, after_items) = match format.encoding {
+        ResponseEncoding::Yaml => (format!("\n{field}: []\n"), format!("\n{field}:\n"), ""),
+        ResponseEncoding::Pretty => (format!("\"{field}\": []"), format!("\"{field}\": ["), "\n  ]"),
+        _ => (format!("\"{field}\":[]"), format!("\"{field}\":["), "]"),
+    };
+    let text = String::from_utf8(format.encode(empty_list)?.1).map_err(Status::internal_error)?;
+    let parts = text.split_once(&empty_field);
+    let (header, trailer) = parts.ok_or_else(|| Status::internal_error("cannot encode the list"))?;
+    Ok((format!("{header}{before_items}"), format!("{after_items}{trailer}")))
+}
+
+/// Converts the compact JSON of the item that begins at `start`, if the list is indented JSON or YAML.
+fn indent_item(encoding: ResponseEncoding, chunk: &mut Vec<u8>, start: usize) -> Result<()> {
+    let item = || serde_json::from_slice::<Value>(&chunk[start..]).map_err(Status::internal_error);
+    let text = match encoding {
+        ResponseEncoding::Json | ResponseEncoding::Protobuf => return Ok(()),
+        ResponseEncoding::Pretty => format!("\n{:#}", item()?).replace('\n', "\n    "),
+        ResponseEncoding::Yaml => {
+            yaml::write_document(&Value::Array(vec![item()?])).map_err(Status::internal_error)?
+        }
+    };
+    chunk.truncate(start);
+    chunk.extend_from_slice(text.as_bytes());
+    Ok(())
 }
 
 enum ItemEncoding {
@@ -273,6 +310,26 @@ mod tests {
         assert_eq!(chunks.len(), 11, "one for each object, and the end");
         let table: Value = serde_json::from_slice(&chunks.concat()).unwrap();
         assert_eq!(table["rows"].as_array().unwrap().len(), 10);
+    }
+
+    #[tokio::test]
+    async fn indented_lists_equal_those_of_decoded_objects() {
+        let kind = resources::find_builtin_by_resource("", "v1", "configmaps").unwrap();
+        let records = ["one\ntwo\n\n", "items: []", "yes"].map(|text| {
+            let value = json!({"data": {"a": text}, "metadata": {"name": "a"}}).to_string().into();
+            KvRecord { key: "a".into(), value, create_revision: 1, mod_revision: 1 }
+        });
+        for encoding in [ResponseEncoding::Pretty, ResponseEncoding::Yaml] {
+            for view in [ObjectView::Object, ObjectView::Metadata, ObjectView::Table(META_API_VERSION)] {
+                let format = ResponseFormat { view, encoding, ..ResponseFormat::default_json() };
+                let metadata = json!({"resourceVersion": "1"});
+                let list = RawList::new(kind, records.to_vec(), metadata.clone(), &format).await.unwrap();
+                let text = list.collect::<io::Result<Vec<_>>>().unwrap().concat();
+                let objects = records.iter().map(|record| decode_record(kind, record).unwrap()).collect();
+                let (_, expected) = format.encode(&format.convert_list(kind, objects, metadata)).unwrap();
+                assert_eq!(String::from_utf8(text), String::from_utf8(expected), "{encoding:?} {view:?}");
+            }
+        }
     }
 
     #[tokio::test]

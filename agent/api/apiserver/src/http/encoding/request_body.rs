@@ -11,10 +11,10 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use resources::encoding::yaml::{self, YamlLimits};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::object::MAX_NESTING_DEPTH;
+use crate::request::RequestAccount;
 use crate::status::{Result, Status};
 
 /// Memory that a decoded document may use, as a multiple of the size limit of bodies.
@@ -22,14 +22,9 @@ const MAX_MEMORY_FACTOR: usize = 8;
 
 const ACCEPTED_MEDIA_TYPES: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 
-/// Maximum total size of the large bodies that arrive at the same time, because many users can send one at
-/// once.
-static LARGE_BODY_MEMORY: Semaphore = Semaphore::const_new(32 << 20);
-/// Bodies up to this size do not count as large, so they never wait for memory.
+/// Bodies up to this size are not charged while they arrive.
 const SMALL_BODY_BYTES: usize = 16 << 10;
-/// The timeout for a whole body, and a shorter one for the rest of a large body while it holds memory that
-/// others wait for.
-const BODY_TIMEOUTS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(20)];
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a body, and stops with an error if it is longer than `limit` bytes.
 pub(in crate::http) async fn read_body(body: Body, limit: usize) -> Result<Bytes> {
@@ -37,13 +32,13 @@ pub(in crate::http) async fn read_body(body: Body, limit: usize) -> Result<Bytes
     if hint.lower() > limit as u64 {
         return Err(Status::request_too_large(limit));
     }
-    // Reserve the maximum at once: two bodies that each wait for more memory would block each other.
-    let max_bytes = hint.upper().and_then(|bytes| u32::try_from(bytes).ok()).unwrap_or(u32::MAX);
-    let max_bytes = max_bytes.min(u32::try_from(limit).unwrap_or(u32::MAX));
+    // Reserve the maximum at once: otherwise many bodies could fail when they are half read.
+    let max_bytes =
+        hint.upper().and_then(|bytes| usize::try_from(bytes).ok()).map_or(limit, |bytes| bytes.min(limit));
     let mut body = Limited::new(body, limit);
     // Collect the data in one buffer, because many small chunks need much more memory.
-    let (mut bytes, mut memory_permit) = (BytesMut::new(), None);
-    let mut deadline = Instant::now() + BODY_TIMEOUTS[0];
+    let mut bytes = BytesMut::new();
+    let deadline = Instant::now() + BODY_TIMEOUT;
     let timeout_error = |_| Status::bad_request("the request body did not arrive in time");
     while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(timeout_error)? {
         let frame = frame.map_err(|error| match error.is::<LengthLimitError>() {
@@ -51,16 +46,11 @@ pub(in crate::http) async fn read_body(body: Body, limit: usize) -> Result<Bytes
             false => Status::bad_request(format!("the request body cannot be read: {error}")),
         })?;
         let Ok(data) = frame.into_data() else { continue };
-        let is_last = body.is_end_stream();
-        if is_last && bytes.is_empty() {
-            return Ok(data);
+        if bytes.len() <= SMALL_BODY_BYTES && bytes.len() + data.len() > SMALL_BODY_BYTES {
+            RequestAccount::current().reserve_body(max_bytes)?;
         }
-        if !is_last && memory_permit.is_none() && bytes.len() + data.len() > SMALL_BODY_BYTES {
-            let permit = timeout_at(deadline, LARGE_BODY_MEMORY.acquire_many(max_bytes))
-                .await
-                .map_err(timeout_error)?;
-            memory_permit = Some(permit.map_err(Status::internal_error)?);
-            deadline = Instant::now() + BODY_TIMEOUTS[1];
+        if body.is_end_stream() && bytes.is_empty() {
+            return Ok(data);
         }
         bytes.extend_from_slice(&data);
     }

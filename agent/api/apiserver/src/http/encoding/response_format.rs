@@ -276,7 +276,8 @@ impl ResponseFormat {
         }
     }
 
-    fn encode(&self, value: &Value) -> Result<(&'static str, Vec<u8>)> {
+    /// Returns the media type and the encoded value.
+    pub fn encode(&self, value: &Value) -> Result<(&'static str, Vec<u8>)> {
         let bytes = match self.encoding {
             ResponseEncoding::Yaml => {
                 let text =

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::{HeaderValue, Response, header};
+use http::{HeaderValue, Response, StatusCode, header};
 use resources::KindDescriptor;
 use serde_json::json;
 use store::{KvEvent, KvRecord, Revision};
@@ -16,7 +16,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::http::encoding::node_projection::NodeProjection;
 use crate::http::encoding::response_format::{ObjectView, ResponseFormat};
-use crate::request::{QueryParams, RequestContext, ResourceVersionMatch};
+use crate::http::encoding::unread_responses::{charged_chunk, end_when_unread};
+use crate::request::{PoolPermit, QueryParams, RequestAccount, RequestContext, ResourceVersionMatch};
 use crate::status::{Result, Status};
 use crate::verbs::{ObjectWatch, ResourceVerbs, SelectionPredicate, WatchStart};
 
@@ -94,11 +95,13 @@ pub(in crate::http) async fn watch_response(
         selection = selection.with_name(kind, name)?;
     }
     let params = WatchParams::from_query(&context.query)?;
+    let account = RequestAccount::current();
+    let watch_permit = account.reserve_watch()?;
     let body = match verbs.watch(target, selection, params.start).await {
         Ok(watch) => {
             let user = &context.user;
             let is_low_priority = user.name == "system:bramble" || user.node_name().is_some();
-            let stream = WatchStream::new(
+            let mut stream = WatchStream::new(
                 Arc::clone(kind),
                 format,
                 projection,
@@ -107,8 +110,11 @@ pub(in crate::http) async fn watch_response(
                 is_leader,
                 is_low_priority,
             );
-            Body::from_stream(stream.into_chunks())
+            let initial_events = account.take_permit().filter(|_| stream.watch.has_existing());
+            stream.memory = WatchMemory { account, _watch: watch_permit, initial_events, batch: None };
+            end_when_unread(Body::from_stream(stream.into_chunks()))
         }
+        Err(status) if status.code == StatusCode::TOO_MANY_REQUESTS => return Err(status),
         Err(status) => Body::from(format.encode_event("ERROR", &status.to_value())?),
     };
     let mut response = Response::new(body);
@@ -117,7 +123,19 @@ pub(in crate::http) async fn watch_response(
     Ok(response)
 }
 
+/// What a watch has of its client's budget.
+#[derive(Default)]
+struct WatchMemory {
+    account: RequestAccount,
+    _watch: Option<PoolPermit>,
+    /// The watch counts as a list until it has encoded the existing objects.
+    initial_events: Option<PoolPermit>,
+    /// One permit covers all events of the next batch. Watches that each waited for a second one could block each other.
+    batch: Option<PoolPermit>,
+}
+
 struct WatchStream {
+    memory: WatchMemory,
     kind: Arc<KindDescriptor>,
     format: ResponseFormat,
     projection: Option<NodeProjection>,
@@ -154,6 +172,7 @@ impl WatchStream {
             interval
         });
         Self {
+            memory: WatchMemory::default(),
             kind,
             format,
             projection,
@@ -186,11 +205,14 @@ impl WatchStream {
         }
         let count = self.encoded_events.len().min(MAX_BATCH_EVENTS);
         let batch: Vec<Bytes> = self.encoded_events.drain(..count).collect();
-        match batch.as_slice() {
-            [] => None,
-            [event] => Some(event.clone()),
-            many => Some(many.concat().into()),
-        }
+        let chunk = match batch.as_slice() {
+            [] => return None,
+            [event] => event.clone(),
+            many => many.concat().into(),
+        };
+        let Some(mut permit) = self.memory.batch.take() else { return Some(chunk) };
+        permit.set_bytes(chunk.len());
+        Some(charged_chunk(chunk, Arc::new(permit)))
     }
 
     /// Encodes the next existing objects, but only as many as the client reads at once. So a client that does
@@ -199,10 +221,14 @@ impl WatchStream {
         let mut bytes = 0;
         while self.encoded_events.len() < MAX_BATCH_EVENTS && bytes < MAX_BATCH_BYTES && !self.is_finished {
             let result = if let Some(record) = self.watch.next_existing().await {
-                record.and_then(|record| self.push_record_event("ADDED", record.mod_revision, record))
+                match record {
+                    Ok(record) => self.push_record_event("ADDED", record.mod_revision, record).await,
+                    Err(status) => Err(status),
+                }
             } else if let Some(revision) = self.initial_bookmark.take() {
                 self.push_bookmark_event(revision, true)
             } else {
+                self.memory.initial_events = None;
                 return;
             };
             if let Err(status) = result {
@@ -254,17 +280,20 @@ impl WatchStream {
 
     async fn encode_change(&mut self, event: Arc<KvEvent>) -> Result<()> {
         match self.watch.read_change(event).await? {
-            Some(change) => self.push_record_event(change.event_type, change.revision, change.record),
+            Some(change) => self.push_record_event(change.event_type, change.revision, change.record).await,
             None => Ok(()),
         }
     }
 
-    fn push_record_event(
+    async fn push_record_event(
         &mut self,
         event_type: &str,
         revision: Revision,
         mut record: KvRecord,
     ) -> Result<()> {
+        if self.memory.batch.is_none() {
+            self.memory.batch = self.memory.account.reserve_events(record.value.len()).await?;
+        }
         if let Some(projection) = &self.projection {
             projection.reduce_record(&mut record)?;
         }

@@ -11,6 +11,7 @@ pub use front_proxy::FRONT_PROXY_STORE_KEY;
 use crate::authorization::{MASTERS_GROUP, User};
 use crate::http::forwarding::proxy::{backend_unreachable, forward_to_backend};
 use crate::object::{array_at, str_at};
+use crate::request::RequestAccount;
 use crate::status::{Result, Status, describe_error};
 use crate::storage::ObjectStorage;
 use crate::webhook_client::{TlsClientConfigs, connect_api_service};
@@ -52,6 +53,7 @@ impl ApiServiceProxy {
 
     /// Forwards a request to the server behind an APIService.
     pub async fn forward(&self, user: &User, api: &Value, request: Request<Body>) -> Result<Response<Body>> {
+        RequestAccount::current().begin_external_call()?;
         if is_unavailable(api) {
             let message = "service unavailable".to_owned();
             return Err(Status::from_parts(
@@ -78,6 +80,7 @@ impl ApiServiceProxy {
         if request.method() != Method::GET || !user.is_in_group(MASTERS_GROUP) {
             return self.forward(user, api, request).await;
         }
+        RequestAccount::current().begin_external_call()?;
         let response = tokio::time::timeout(RESOURCE_LIST_TIMEOUT, self.fetch(user, api, request)).await;
         let response = response.unwrap_or_else(|_| Err(backend_unreachable("context deadline exceeded")));
         self.update_kinds(api, response.as_ref().ok());

@@ -67,6 +67,7 @@ impl KubeletProxy {
         let dial_error = |e: &dyn std::fmt::Display| {
             Status::internal_error(format!("error dialing backend: node {host}: {e}"))
         };
+        crate::request::RequestAccount::current().begin_external_call()?;
         let stream = self.kubelets.connect(&node).await.map_err(|e| dial_error(&e))?;
         let response = forward_request(stream, request, path, host, &dial_error).await?;
         if subresource == Subresource::Log { convert_kubelet_error(response).await } else { Ok(response) }
