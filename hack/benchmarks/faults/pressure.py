@@ -29,8 +29,8 @@ RECOVERY_SECONDS = 60
 STABLE_SECONDS = 10
 # Ends a step or a request that hangs. On a busy machine, a node without free memory can stall for a minute.
 DEADLINE_SECONDS = 360
-# The API closes a connection after 10 s without a request.
-MAX_IDLE_SECONDS = 5
+# The API closes a connection after 90 s without a request.
+MAX_IDLE_SECONDS = 45
 # `eviction.pressure_transition_period`: how long a node reports a pressure after its end. This is not recovery time.
 TRANSITION_SECONDS = 30
 # The target for the 99th percentile of the API's response times.

@@ -114,6 +114,7 @@ SECTION_TITLES = {
     "pod-start": "Pod start",
     "failover": "Failover",
     "overload": "Overloaded nodes",
+    "noisy-clients": "Noisy clients",
     "delays": "Delays",
     "pressure": "Resource pressure",
     "pull": "Image pulls",
@@ -188,7 +189,7 @@ def publish_section(name: str, args: argparse.Namespace, description: str, table
     if name == "failover" and args.load:
         title += " under load"
         description = f"As [without load](#failover), while {args.load} busy loops run on the three nodes together."
-    if name in ("board", "daily-writes") and args.board != DEFAULT_OPTIONS["board"]:
+    if name in ("board", "daily-writes", "noisy-clients") and args.board != DEFAULT_OPTIONS["board"]:
         title += f" ({args.board})"
     body = f"\n{inspect.cleandoc(description)}\n\n{origin}\n{describe_build(name, args)}\n\n{table}\n"
     print(f"## {title}\n{body}", flush=True)
