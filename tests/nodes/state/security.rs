@@ -55,9 +55,9 @@ fn create_administrator_request(cluster: &TestCluster, node: usize, name: &str) 
 /// Waits until the API refuses `old_request` while it accepts a certificate of the new CA.
 fn wait_for_old_ca_refusal(cluster: &TestCluster, node: usize, old_request: &str) {
     let new_request = create_administrator_request(cluster, node, "new");
-    cluster.wait_until("only the certificate of the new CA is accepted", |cluster| {
+    cluster.wait_until_ok("only the certificate of the new CA is accepted", |cluster| {
         let statuses = cluster.try_run(node, &format!("{new_request}; {old_request}; {new_request}")).stdout;
-        ["200000200", "200401200"].contains(&statuses.as_str()).then_some(())
+        if ["200000200", "200401200"].contains(&statuses.as_str()) { Ok(()) } else { Err(statuses) }
     });
 }
 

@@ -30,7 +30,8 @@ pub fn create_administrator_kubeconfig(
     let default_server =
         cluster_server.map_or_else(|| node_server.clone(), |server| format!("https://{server}"));
     let contexts = &[(DEFAULT_CONTEXT, default_server.as_str()), (NODE_CONTEXT, &node_server)];
-    create_kubeconfig(cas, &cas.signing_authority()?, contexts)
+    // Nothing renews this kubeconfig, so a certificate of the old CA would stop working at the end of a rotation.
+    create_kubeconfig(cas, &cas.newest_authority()?, contexts)
 }
 
 /// Writes a new administrator kubeconfig to the node's data directory.

@@ -103,6 +103,13 @@ impl ClusterCas {
         Ok(CertificateAuthority::from_certificate_and_key(self.signing_ca.clone())?)
     }
 
+    /// The CA that remains after the current rotation. Running nodes trust it a few seconds after the rotation has started.
+    pub fn newest_authority(&self) -> Result<CertificateAuthority> {
+        let new_ca = self.rotation.as_ref().filter(|rotation| rotation.phase == Phase::Distributing);
+        let pair = new_ca.map_or(&self.signing_ca, |rotation| &rotation.other_ca);
+        Ok(CertificateAuthority::from_certificate_and_key(pair.clone())?)
+    }
+
     /// The CA that signs the API's serving certificate. All clients know the old CA until it is dropped.
     pub fn serving_authority(&self) -> Result<CertificateAuthority> {
         let old_ca = self.rotation.as_ref().filter(|rotation| rotation.phase == Phase::Replacing);
@@ -264,6 +271,9 @@ impl ClusterCas {
                 "the CA is being replaced: waiting until {names} can {action} (kube-config rotate-ca --finish skips nodes that are off)"
             ));
         }
+        if rotation.phase == Phase::Distributing {
+            return Some("the CA is being replaced: all nodes trust the new CA".to_owned());
+        }
         let drop_time = jiff::Timestamp::from_second(rotation.drop_at).unwrap_or_default();
         Some(format!(
             "the CA was replaced, the old one is valid until {drop_time}: until then, write new kubeconfigs with kube-config kubeconfig --print"
@@ -344,8 +354,12 @@ mod tests {
         assert_eq!(cas().signing_authority().unwrap().id(), old_id, "node2 does not trust the new CA");
         assert!(cas().describe_rotation(&members).unwrap().contains("until node2 can trust"));
         sync(&mut members[1], &cas());
+        assert!(cas().describe_rotation(&members).unwrap().starts_with("the CA is being replaced"));
+        let id_for_kubeconfigs = cas().newest_authority().unwrap().id();
         advance(&members, 1_000).await;
         let new_id = cas().signing_authority().unwrap().id();
+        assert_eq!(id_for_kubeconfigs, new_id);
+        assert_eq!(cas().newest_authority().unwrap().id(), new_id);
         assert_ne!(new_id, old_id);
         assert_eq!(cas().serving_authority().unwrap().id(), old_id);
         assert_eq!(pki::ca_ids(&cas().trusted_certificates()), [new_id.clone(), old_id]);
