@@ -30,6 +30,8 @@ const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-schedu
 const MAX_REQUEUE_INTERVAL: Duration = Duration::from_secs(60);
 /// If the last scheduled time is further in the future than this, it was stored while the clock was wrong.
 const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_hours(24);
+/// Without this limit, the jobs of a cron job whose pods never start would fill the memory of the leader within days.
+const MAX_ACTIVE_JOBS: usize = 100;
 
 pub(crate) static CRON_JOB_CONTROLLER: Controller = Controller {
     name: COMPONENT,
@@ -228,6 +230,17 @@ fn start_due_run(
         Some("Replace") => {
             writes.extend(active_jobs.into_iter().map(|j| delete_job(cron, j)));
             status.active = None;
+        }
+        _ if active_jobs.len() >= MAX_ACTIVE_JOBS => {
+            let message = format!(
+                "Not starting job because {MAX_ACTIVE_JOBS} earlier jobs have not finished. Delete them, or set concurrencyPolicy."
+            );
+            return vec![ApiWrite::RecordEvent(ApiEvent::warning(
+                COMPONENT,
+                cron,
+                "TooManyActiveJobs",
+                message,
+            ))];
         }
         _ => {}
     }

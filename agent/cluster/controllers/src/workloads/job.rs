@@ -28,6 +28,7 @@ use crate::framework::write::{ApiWrite, DeletionPropagation, ReconcileOutcome, T
 use crate::workloads::shared::ownership::{
     self, count_to_i32, is_namespace_terminating, omit_zero, owner_reference,
 };
+use crate::workloads::shared::pending_limit::pending_limit_event;
 use crate::{pod, selector};
 pub(crate) use finish::is_condition_true;
 use indexes::IndexRanges;
@@ -154,6 +155,7 @@ fn reconcile_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> 
         } else if !writes.is_empty() {
             return ReconcileOutcome { writes, ..outcome };
         }
+        later_writes.extend(pending_limit_event(COMPONENT, job, cx.cluster));
         job_result = finish::check_success(&view);
     }
     outcome.writes = sync_job_status(&view, job_result, cx);

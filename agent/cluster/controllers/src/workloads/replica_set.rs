@@ -22,6 +22,7 @@ use crate::workloads::shared::ownership::{
     self, BURST_REPLICAS, count_to_i32, duration_from_seconds, is_namespace_terminating, omit_zero,
     owner_reference,
 };
+use crate::workloads::shared::pending_limit::{creatable_pod_count, pending_limit_event};
 use crate::{pod, selector};
 
 /// The specification that ReplicaSets and ReplicationControllers have in common.
@@ -162,7 +163,7 @@ fn reconcile_replication_controller(
 }
 
 /// Creates or deletes pods to reach the desired number. Returns the counts if the status can be written: once
-/// the number is right, or after a failure.
+/// no pod is created or deleted, or after a failure.
 fn manage_replicas<K: TypedKind>(
     view: &ReplicaControllerSpec<'_>,
     object: &K,
@@ -185,11 +186,12 @@ fn manage_replicas<K: TypedKind>(
         return (outcome, Some(counts));
     }
     let backoff = ownership::rejection_backoff(cx, view.meta.uid.as_deref());
-    if active_pods.len() < view.desired_replicas && !backoff.is_zero() {
+    let missing_count = view.desired_replicas.saturating_sub(active_pods.len());
+    if missing_count > 0 && !backoff.is_zero() {
         outcome.requeue_within(backoff);
-    } else if active_pods.len() < view.desired_replicas {
-        let missing_count = (view.desired_replicas - active_pods.len()).min(BURST_REPLICAS);
-        outcome.writes = (0..missing_count).filter_map(|_| create_replica(view, object, cx)).collect();
+    } else if missing_count > 0 {
+        let new_count = missing_count.min(creatable_pod_count(object, cx.cluster));
+        outcome.writes = (0..new_count).filter_map(|_| create_replica(view, object, cx)).collect();
     } else if active_pods.len() > view.desired_replicas {
         let surplus_count = (active_pods.len() - view.desired_replicas).min(BURST_REPLICAS);
         outcome.writes = select_pods_to_delete(active_pods, surplus_count, cx)
@@ -200,6 +202,9 @@ fn manage_replicas<K: TypedKind>(
     // After a failure, the status is written before the next attempt. It comes first, as a failed write skips
     // the rest.
     let can_write_status = outcome.writes.is_empty() || cx.last_failure.is_some();
+    if missing_count > 0 {
+        outcome.writes.extend(pending_limit_event(view.component, object, cx.cluster));
+    }
     (outcome, can_write_status.then_some(counts))
 }
 

@@ -22,6 +22,7 @@ use crate::pod;
 use crate::workloads::shared::ownership::{
     self, count_name_collision, duration_from_seconds, is_namespace_terminating, owner_reference,
 };
+use crate::workloads::shared::pending_limit::pending_limit_event;
 use crate::workloads::shared::revision::{
     self, RevisionAction, RevisionHistory, RevisionManager, revision_name,
 };
@@ -182,6 +183,7 @@ fn sync_stateful_set(
         outcome.writes.push(ApiWrite::update_status(set));
     }
     outcome.writes.extend(writes);
+    outcome.writes.extend(pending_limit_event(COMPONENT, view.set, cx.cluster));
     let ready_pods = view.pods.values().filter(|p| is_running_and_ready(p));
     let availability_waits = ready_pods
         .map(|p| ownership::time_until_available(p, view.min_ready, cx))

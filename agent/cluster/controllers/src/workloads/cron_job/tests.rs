@@ -4,7 +4,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::CRON_JOB_CONTROLLER;
+use super::{CRON_JOB_CONTROLLER, MAX_ACTIVE_JOBS};
 use crate::cache::kind::TypedKind;
 use crate::testing::ControllerFixture;
 
@@ -56,6 +56,17 @@ fn finish_run(fixture: &mut ControllerFixture, minute: i64, condition_type: &str
     let status = json!({"startTime": timestamp, "completionTime": timestamp, "conditions": [
         {"type": condition_type, "status": "True", "lastTransitionTime": timestamp}]});
     fixture.sim.edit::<Job>("default", &format!("tick-{}", minute + START_MINUTE), |j| j["status"] = status);
+}
+
+#[test]
+fn jobs_that_never_finish_do_not_pile_up() {
+    let mut fixture = fixture_with_cron_job(json!({"schedule": "* * * * *"}));
+    advance_minutes(&mut fixture, MAX_ACTIVE_JOBS as u64 + 5);
+    assert_eq!(run_minutes(&fixture).len(), MAX_ACTIVE_JOBS);
+    assert!(fixture.recorded_events.iter().any(|event| event.starts_with("TooManyActiveJobs: ")));
+    finish_run(&mut fixture, 1, "Complete");
+    fixture.reconcile_until_idle();
+    assert_eq!(run_minutes(&fixture).last(), Some(&(MAX_ACTIVE_JOBS as i64 + 5)));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::pod;
 use crate::workloads::replica_set::select_pods_to_delete;
 use crate::workloads::shared::generated_names::random_name;
 use crate::workloads::shared::ownership::{self, BURST_REPLICAS};
+use crate::workloads::shared::pending_limit::creatable_pod_count;
 
 const COMPLETION_INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// The wait before a new pod is created after the first failure.
@@ -33,7 +34,8 @@ pub(super) fn manage_job_pods(
         return surplus_pods.into_iter().flat_map(|p| delete_uncounted_pod(view, p)).collect();
     }
     let terminating_count = if only_replaces_failed_pods(view.spec) { view.terminating_count } else { 0 };
-    let missing_count = desired_count.saturating_sub(active_count + terminating_count).min(BURST_REPLICAS);
+    let missing_count = desired_count.saturating_sub(active_count + terminating_count);
+    let missing_count = missing_count.min(creatable_pod_count(view.job, cx.cluster));
     if missing_count == 0 || view.is_suspended() {
         return Vec::new();
     }

@@ -20,8 +20,7 @@ use crate::framework::write::{ApiWrite, DeletionPropagation, TargetObject};
 use crate::workloads::shared::pod_backoff::{self, REJECTED_PODS_BACKOFF_KEY};
 use crate::{pod, selector};
 
-/// Maximum number of pods that one reconcile creates or deletes, as in upstream. The next reconcile
-/// continues.
+/// Maximum number of pods that one reconcile deletes or replaces, as in upstream. The next reconcile continues.
 pub(crate) const BURST_REPLICAS: usize = 500;
 
 /// Returns a reference that makes `object` the managing controller of a dependent.

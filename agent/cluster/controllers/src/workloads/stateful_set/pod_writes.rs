@@ -9,6 +9,7 @@ use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, DeletionPropagation, TargetObject};
 use crate::pod;
 use crate::workloads::shared::ownership::{self, BURST_REPLICAS, scale_int_or_percent};
+use crate::workloads::shared::pending_limit::creatable_pod_count;
 use crate::workloads::shared::revision::{self, CONTROLLER_REVISION_HASH_LABEL};
 
 /// Returns the next writes for the pods and claims of a stateful set.
@@ -18,7 +19,14 @@ pub(super) fn next_pod_writes(view: &StatefulSetView<'_>, cx: &ReconcileContext<
         return writes;
     }
     let mut is_any_unavailable = false;
+    let mut creatable_count = creatable_pod_count(view.set, cx.cluster);
     for ordinal in view.first_ordinal..view.first_ordinal.saturating_add(view.replica_count) {
+        if !view.pods.contains_key(&ordinal) {
+            if creatable_count == 0 {
+                break;
+            }
+            creatable_count -= 1;
+        }
         writes.extend(process_replica(view, ordinal, cx));
         let is_available =
             view.pods.get(&ordinal).is_some_and(|p| !is_terminating(p) && view.is_available(p, cx));

@@ -1,0 +1,94 @@
+//! Limits the pending pods of one owner. Each pod uses memory of the leader, so a mistyped `replicas: 100000` would
+//! otherwise exhaust that memory, and delay all other workloads.
+
+use api_client::ApiEvent;
+
+use crate::cache::cluster_state::ClusterState;
+use crate::cache::kind::TypedKind;
+use crate::framework::write::ApiWrite;
+use crate::pod;
+
+const MAX_PENDING_PODS: usize = 200;
+
+/// Returns how many pods `owner` may create now. It may create more after some of them have started.
+pub(crate) fn creatable_pod_count<K: TypedKind>(owner: &K, cluster: &ClusterState) -> usize {
+    let meta = owner.meta();
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let pods = cluster.pods_of_controller(namespace, meta.uid.as_deref().unwrap_or_default());
+    let pending_pods = pods.filter(|p| pod::is_pod_active(p) && pod::pod_phase(p) == "Pending");
+    MAX_PENDING_PODS.saturating_sub(pending_pods.count())
+}
+
+/// Returns a warning if `owner` may create no pod.
+pub(crate) fn pending_limit_event<K: TypedKind>(
+    component: &'static str,
+    owner: &K,
+    cluster: &ClusterState,
+) -> Option<ApiWrite> {
+    (creatable_pod_count(owner, cluster) == 0).then(|| {
+        let message = format!(
+            "{MAX_PENDING_PODS} pods are pending. More pods are created only after some of these have started."
+        );
+        ApiWrite::RecordEvent(ApiEvent::warning(component, owner, "TooManyPendingPods", message))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
+    use k8s_openapi::api::batch::v1::Job;
+    use k8s_openapi::api::core::v1::Pod;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::framework::controller::Controller;
+    use crate::testing::ControllerFixture;
+    use crate::workloads::job::JOB_CONTROLLER;
+    use crate::workloads::replica_set::REPLICA_SET_CONTROLLER;
+    use crate::workloads::stateful_set::STATEFUL_SET_CONTROLLER;
+
+    /// `size_field` is the field of the specification that sets the number of pods.
+    fn assert_pods_are_limited<K: TypedKind>(controller: &'static Controller, size_field: &str) {
+        let mut fixture = ControllerFixture::new(&[controller]);
+        let labels = json!({"app": "typo"});
+        fixture.sim.add::<K>(json!({
+            "metadata": {"name": "typo", "namespace": "default"},
+            "spec": {
+                size_field: i32::MAX, "podManagementPolicy": "Parallel", "selector": {"matchLabels": labels},
+                "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "i"}]}},
+            },
+        }));
+        fixture.reconcile_until_idle();
+        let pods = fixture.sim.all::<Pod>();
+        assert_eq!(pods.len(), MAX_PENDING_PODS);
+        assert!(fixture.recorded_events.iter().any(|event| event.starts_with("TooManyPendingPods: ")));
+        let owner: Value = json!(fixture.sim.get::<K>("default", "typo"));
+        let status = &owner["status"];
+        assert_eq!(status.get("replicas").or(status.get("active")), Some(&json!(MAX_PENDING_PODS)));
+
+        for started_pod in &pods[..3] {
+            fixture.make_pod_ready(started_pod.metadata.name.as_deref().unwrap_or_default());
+        }
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.sim.all::<Pod>().len(), MAX_PENDING_PODS + 3);
+
+        fixture.sim.edit::<K>("default", "typo", |owner| owner["spec"][size_field] = json!(1));
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.sim.all::<Pod>().iter().filter(|p| pod::is_pod_active(p)).count(), 1);
+    }
+
+    #[test]
+    fn replica_set_creates_more_pods_only_as_others_start() {
+        assert_pods_are_limited::<ReplicaSet>(&REPLICA_SET_CONTROLLER, "replicas");
+    }
+
+    #[test]
+    fn parallel_stateful_set_creates_more_pods_only_as_others_start() {
+        assert_pods_are_limited::<StatefulSet>(&STATEFUL_SET_CONTROLLER, "replicas");
+    }
+
+    #[test]
+    fn job_creates_more_pods_only_as_others_start() {
+        assert_pods_are_limited::<Job>(&JOB_CONTROLLER, "parallelism");
+    }
+}
