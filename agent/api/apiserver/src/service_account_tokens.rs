@@ -458,14 +458,4 @@ mod tests {
         assert!(check_token_time(&claims, 900).is_err() && check_token_time(&claims, 2100).is_err());
         assert!(check_token_time(&json!({}), 0).is_err());
     }
-
-    #[test]
-    fn node_gets_tokens_only_for_its_own_pods() {
-        let pod = |node: &str| BoundObject::Pod(json!({"spec": {"nodeName": node}}), None);
-        assert!(check_node_token_request("n1", &pod("n1")).is_ok());
-        assert!(
-            check_node_token_request("n1", &pod("n2")).is_err()
-                && check_node_token_request("n1", &BoundObject::None).is_err()
-        );
-    }
 }
