@@ -64,20 +64,22 @@ def create_credentials(directory: Path, server_address: str = "127.0.0.1") -> No
     (directory / "kubeconfig").write_text(KUBECONFIG)
 
 
-def program_arguments(bind_address: str = "127.0.0.1") -> dict[str, list[str]]:
+def program_arguments(
+    bind_address: str = "127.0.0.1", etcd_url: str = ETCD_URL, peer_url: str = ETCD_PEER_URL
+) -> dict[str, list[str]]:
     """The arguments of each program, in the order of their start. Everything that need not be set has its default."""
     client = ["--kubeconfig=kubeconfig", "--secure-port=0"]
     return {
         "etcd": [
             "--data-dir=etcd",
-            f"--listen-client-urls={ETCD_URL}",
-            f"--advertise-client-urls={ETCD_URL}",
-            f"--listen-peer-urls={ETCD_PEER_URL}",
-            f"--initial-advertise-peer-urls={ETCD_PEER_URL}",
-            f"--initial-cluster=default={ETCD_PEER_URL}",
+            f"--listen-client-urls={etcd_url}",
+            f"--advertise-client-urls={etcd_url}",
+            f"--listen-peer-urls={peer_url}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster=default={peer_url}",
         ],
         "kube-apiserver": [
-            f"--etcd-servers={ETCD_URL}",
+            f"--etcd-servers={etcd_url}",
             f"--bind-address={bind_address}",
             # The endpoints of the service `kubernetes` cannot have a loopback address.
             "--advertise-address=127.0.0.1",
