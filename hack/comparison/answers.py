@@ -48,9 +48,25 @@ def to_answer(response: Response, previous_version: str | None) -> Answer:
     for pattern, replacement in GENERATED_VALUES:
         text = pattern.sub(replacement, text)
     body = json.loads(text)
+    if body.get("kind", "").endswith("Review"):
+        return Answer(response.code, review_result(body), "")
+    if "items" in body:
+        # A list has the revision of the whole store.
+        del body["metadata"]
     for item in [body, *(body.get("items") or [])]:
         normalize_object(item, body.get("kind", "").removesuffix("List"), previous_version)
     return Answer(response.code, body, "")
+
+
+def review_result(review: Any) -> Any:
+    """The status without its wording, and with its rules in a fixed order. The rest of a review repeats the request."""
+
+    def sort_lists(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: sort_lists(value[key]) for key in sorted(value) if key not in ("reason", "error", "evaluationError")}
+        return sorted(map(sort_lists, value), key=json.dumps) if isinstance(value, list) else value
+
+    return {"status": sort_lists(review["status"])}
 
 
 def normalize_object(item: Any, kind: str, previous_version: str | None) -> None:
@@ -60,9 +76,6 @@ def normalize_object(item: Any, kind: str, previous_version: str | None) -> None
     if kind in BACKGROUND_STATUS_KINDS:
         item.pop("status", None)
         metadata.pop("resourceVersion", None)
-    if kind.endswith("Review"):
-        for wording in ("reason", "error", "evaluationError"):
-            item.get("status", {}).pop(wording, None)
     # The order of the entries depends on their times.
     entries = [entry for entry in metadata.pop("managedFields", []) if entry.get("manager") in CLIENT_MANAGERS]
     item["ownership"] = {

@@ -73,7 +73,9 @@ class ApiClient:
 
     def send(self, method: str, path: str, body: Any = None, content_type: str = JSON, accept: str = JSON) -> Response:
         if body is not None:
-            body = (body if isinstance(body, bytes) else json.dumps(body).encode()).replace(RUN.encode(), RUN_ID.encode())
+            # Upstream compares embedded JSON as text, and writes it in this form after a patch.
+            body = body if isinstance(body, bytes) else json.dumps(body, separators=(",", ":"), sort_keys=True).encode()
+            body = body.replace(RUN.encode(), RUN_ID.encode())
         # The user agent is the name of the field manager, unless a request names one.
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": content_type, "Accept": accept}
         headers["User-Agent"] = "editor"

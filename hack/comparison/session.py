@@ -82,9 +82,13 @@ class Session:
             for change in changes:
                 self.original = change.applied_to(self.original)
             self.metadata = self.client.require("POST", f"{self.kind.path}?fieldManager=creator", self.original)["metadata"]
-            if self.kind.name == "CustomResourceDefinition":
-                wait_until(f"{self.path} is established", lambda: b'"Established"' in self.client.send("GET", self.path).content)
+            if self.kind.name in BACKGROUND_STATUS_KINDS:
+                reads = [b""]
+                wait_until(f"{self.path} no longer changes", lambda: reads.append(self.read()) or reads[-1] == reads[-2])
             yield
+
+    def read(self) -> bytes:
+        return self.client.send("GET", self.path).content
 
     @contextmanager
     def prepared_server(self) -> Generator[None]:

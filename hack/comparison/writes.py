@@ -126,6 +126,9 @@ def protobuf(session: Session) -> None:
             session.record(description, decoder.send("POST", path, encoded.content, PROTOBUF))
 
     original = session.kind.new_object(0)
+    if session.kind.name == "Service":
+        # In a dry run, upstream answers with a cluster IP that it does not accept.
+        original["spec"].update(type="ClusterIP", clusterIP="None")
     if session.kind.definition:
         session.record("a custom kind", session.client.send("GET", session.kind.path, accept=PROTOBUF))
         return
