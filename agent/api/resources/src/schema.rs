@@ -149,6 +149,17 @@ impl SchemaField {
         Self { name: name.into(), schema, presence: FieldPresence::Explicit, tag: 0, enclosing_tags: [0; 2] }
     }
 
+    /// Returns the value that upstream has in this field if an object has `value`. A field that Go always writes is
+    /// never absent or null there, although Bramble does not store its zero value.
+    pub fn value_or_zero<'v>(&self, value: Option<&'v Value>) -> Option<Cow<'v, Value>> {
+        match value {
+            None | Some(Value::Null) if self.presence == FieldPresence::Always => {
+                Some(Cow::Owned(self.schema.zero_value()))
+            }
+            value => value.map(Cow::Borrowed),
+        }
+    }
+
     /// Whether this value means that the field is not set.
     pub fn is_unset(&self, value: &Value) -> bool {
         self.presence == FieldPresence::OmitZero
@@ -247,6 +258,39 @@ impl StructuralSchema {
     /// Returns the schema of a field, whether it is declared or not. `None` if it has none.
     pub(crate) fn field_schema(&self, name: &str) -> Option<&Self> {
         self.property(name).or_else(|| self.additional_schema())
+    }
+
+    /// Returns the zero value of the type, or null if it has none.
+    pub(crate) fn zero_value(&self) -> Value {
+        match self.value_type {
+            ValueType::String | ValueType::Bytes => "".into(),
+            ValueType::Boolean => false.into(),
+            ValueType::Int32 | ValueType::Int64 | ValueType::Integer | ValueType::Number => 0.into(),
+            ValueType::Any if self.is_int_or_string => 0.into(),
+            ValueType::Quantity => "0".into(),
+            ValueType::StringList | ValueType::Array => Value::Array(Vec::new()),
+            ValueType::Object => Value::Object(serde_json::Map::new()),
+            ValueType::Time | ValueType::MicroTime | ValueType::Any | ValueType::OneOf => Value::Null,
+        }
+    }
+
+    /// Whether two values differ at most in zero values that Go always writes.
+    pub(crate) fn is_same_value(&self, a: &Value, b: &Value) -> bool {
+        match (a, b, &self.items) {
+            _ if a == b => true,
+            (Value::Array(a), Value::Array(b), Some(items)) => {
+                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| items.is_same_value(a, b))
+            }
+            (Value::Object(_), Value::Object(_), _) if self.message.is_some() => {
+                self.fields().iter().all(|field| {
+                    match [a, b].map(|object| field.value_or_zero(object.get(&*field.name))) {
+                        [Some(a), Some(b)] => field.schema.is_same_value(&a, &b),
+                        [a, b] => a == b,
+                    }
+                })
+            }
+            _ => false,
+        }
     }
 
     /// Whether server-side apply replaces the value as a whole because it or its message is marked so.

@@ -31,7 +31,7 @@ pub(super) fn keyed_item_path_element(list_schema: MergeSchema<'_>, item: &Value
         // An applied port with `protocol: ""` is stored with TCP, and the next apply has to find that port.
         let is_defaulted = |value: &Value| default.is_some() && list_schema.is_unset_item_field(key, value);
         let explicit_value = item.get(key).filter(|value| !value.is_null() && !is_defaulted(value));
-        if let Some(value) = explicit_value.or(default) {
+        if let Some(value) = explicit_value.or(default.as_deref()) {
             key_values.insert(key.to_owned(), value.clone());
         }
     }
@@ -145,7 +145,11 @@ impl FieldDifference {
 }
 
 fn compare_values(schema: MergeSchema<'_>, old: Option<&Value>, new: Option<&Value>) -> ValueDifference {
-    let has_parts = |value: Option<&Value>| value.is_some_and(|value| has_managed_parts(schema, value));
+    let has_zero_fields =
+        |value: &Value| value.is_object() && schema.always_written_fields().next().is_some();
+    let has_parts = |value: Option<&Value>| {
+        value.is_some_and(|value| has_managed_parts(schema, value) || has_zero_fields(value))
+    };
     let (old_has_parts, new_has_parts) = (has_parts(old), has_parts(new));
     let mut difference = ValueDifference::default();
     if old_has_parts || new_has_parts {
@@ -173,7 +177,7 @@ fn compare_values(schema: MergeSchema<'_>, old: Option<&Value>, new: Option<&Val
     match (old, new) {
         (None, Some(_)) => difference.is_added = true,
         (Some(_), None) => difference.is_removed = true,
-        (Some(old), Some(new)) if !old_has_parts && !new_has_parts && old != new => {
+        (Some(old), Some(new)) if !old_has_parts && !new_has_parts && !schema.is_same_value(old, new) => {
             difference.is_modified = true;
         }
         _ => {}
@@ -187,17 +191,23 @@ fn compare_fields(
     new: Option<&Map<String, Value>>,
 ) -> FieldDifference {
     let mut difference = FieldDifference::default();
-    for (name, value) in old.into_iter().flatten() {
-        let new_value = new.and_then(|new| new.get(name));
-        if let Some(inner) = schema.field_schema(name).filter(|_| new_value != Some(value)) {
-            let part = compare_values(inner, Some(value), new_value);
-            difference.insert_part(&field_path_element(name), part);
+    let mut compare_field = |name: &str, old: Option<&Value>, new: Option<&Value>| {
+        if let Some(inner) = schema.field_schema(name).filter(|_| old != new) {
+            difference.insert_part(&field_path_element(name), compare_values(inner, old, new));
         }
+    };
+    let always_written: Vec<_> = schema.always_written_fields().collect();
+    for field in &always_written {
+        let [old, new] = [old, new].map(|object| field.value_or_zero(object?.get(&*field.name)));
+        compare_field(&field.name, old.as_deref(), new.as_deref());
     }
-    for (name, value) in new.into_iter().flatten() {
-        let is_in_old = old.is_some_and(|old| old.contains_key(name));
-        if let Some(inner) = schema.field_schema(name).filter(|_| !is_in_old) {
-            difference.insert_part(&field_path_element(name), compare_values(inner, None, Some(value)));
+    let is_optional = |name: &str| always_written.iter().all(|field| field.name != name);
+    for (name, value) in old.into_iter().flatten().filter(|(name, _)| is_optional(name)) {
+        compare_field(name, Some(value), new.and_then(|new| new.get(name)));
+    }
+    for (name, value) in new.into_iter().flatten().filter(|(name, _)| is_optional(name)) {
+        if old.is_none_or(|old| !old.contains_key(name)) {
+            compare_field(name, None, Some(value));
         }
     }
     difference

@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 
 use super::compare::{collect_fields, compare_objects, validate_value};
-use super::empty_object;
 use super::field_set::FieldSet;
 use super::merge::{merge_values, remove_field_set};
 use super::merge_schema::MergeSchema;
@@ -224,7 +223,7 @@ fn without_unmanaged_fields(mut set: FieldSet) -> FieldSet {
 
 /// Sets `metadata.managedFields` of a new object that was not created by apply.
 pub fn record_managers_on_create(schema: MergeSchema<'_>, new: &mut Value, field_manager: &FieldManager<'_>) {
-    let changes = compare_objects(schema, &empty_object::empty_object_of_kind(new), new);
+    let changes = compare_objects(schema, &json!({}), new);
     let mut set = changes.added;
     set.insert_paths_of(&changes.modified);
     let set = without_unmanaged_fields(set);
@@ -435,7 +434,7 @@ impl ServerSideApply<'_> {
         if !entries.is_empty() {
             return entries;
         }
-        let changes = compare_objects(self.schema, &empty_object::empty_object_of_kind(self.live), self.live);
+        let changes = compare_objects(self.schema, &json!({}), self.live);
         let field_manager = FieldManager { manager: BEFORE_FIRST_APPLY_MANAGER, ..*self.field_manager };
         vec![ManagedFieldsEntry::new(
             &field_manager,

@@ -1,8 +1,12 @@
 //! How server-side apply merges the values of a schema.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 
-use crate::schema::{AdditionalProperties, MergeStrategy, StructuralSchema, ValueType, builtin};
+use crate::schema::{
+    AdditionalProperties, FieldPresence, MergeStrategy, SchemaField, StructuralSchema, ValueType, builtin,
+};
 
 /// How server-side apply merges a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +104,18 @@ impl<'a> MergeSchema<'a> {
         self.declared_field(name).is_some()
     }
 
+    /// Returns the fields of a struct that Go writes even if they are not set.
+    pub(super) fn always_written_fields(self) -> impl Iterator<Item = &'a SchemaField> {
+        let schema = self.schema.filter(|_| self.merge_type() == MergeType::Struct);
+        let fields = schema.map(StructuralSchema::fields).unwrap_or_default();
+        fields.iter().filter(|field| field.presence == FieldPresence::Always)
+    }
+
+    /// Whether two values differ at most in zero values that Go always writes.
+    pub(super) fn is_same_value(self, a: &Value, b: &Value) -> bool {
+        self.schema.map_or_else(|| a == b, |schema| schema.is_same_value(a, b))
+    }
+
     /// Returns the schema of a list's items.
     pub(super) fn item_schema(self) -> Self {
         match self.schema.and_then(|schema| schema.items.as_deref()) {
@@ -118,15 +134,15 @@ impl<'a> MergeSchema<'a> {
 
     /// Returns the fields that identify the items of a list, each with the value that it has in items that do
     /// not set it.
-    pub(super) fn list_keys(self) -> impl Iterator<Item = (&'a str, Option<&'a Value>)> {
+    pub(super) fn list_keys(self) -> impl Iterator<Item = (&'a str, Option<Cow<'a, Value>>)> {
         let keys = match self.schema.map(|schema| &schema.merge_strategy) {
             Some(MergeStrategy::Map(keys)) => &**keys,
             _ => &[],
         };
         let items = self.schema.and_then(|schema| schema.items.as_deref());
         keys.iter().map(move |key| {
-            let key_schema = items.and_then(|items| items.property(key));
-            (key.as_ref(), key_schema.and_then(|schema| schema.default.as_deref()))
+            let field = items.and_then(|items| items.field(key));
+            (key.as_ref(), field.and_then(|field| field.value_or_zero(field.schema.default.as_deref())))
         })
     }
 }

@@ -4,7 +4,6 @@
 //! No published crate implements these rules of Kubernetes.
 
 mod compare;
-mod empty_object;
 mod field_set;
 mod managed_fields;
 mod merge;

@@ -72,6 +72,23 @@ fn update_takes_over_changed_fields() {
     assert_eq!(unchanged_object, new);
 }
 
+#[test]
+fn fields_that_go_always_writes_count_as_zero() {
+    let schema = MergeSchema::for_built_in_kind("discovery.k8s.io/v1", "EndpointSlice").expect("a schema");
+    let slice =
+        |endpoints: Value| json!({"metadata": {"name": "a"}, "addressType": "IPv4", "endpoints": endpoints});
+    let mut live = slice(json!([{"addresses": ["10.1.0.2"]}]));
+    record_managers_on_create(schema, &mut live, &field_manager("one", "v1", T1));
+    for (endpoints, expected) in [
+        (json!([{"addresses": ["10.1.0.2"], "conditions": {}}]), Value::Null),
+        (Value::Null, json!({"f:endpoints": {}})),
+    ] {
+        let mut new = slice(endpoints);
+        record_managers_on_update(schema, &live, &mut new, &field_manager("two", "v1", T2));
+        assert_eq!(managed_fields_of(&new, "two"), expected);
+    }
+}
+
 /// Object references are atomic, but `claimRef` is marked as granular.
 #[test]
 fn granular_reference_is_merged() {
@@ -304,11 +321,8 @@ fn unknown_fields_are_reported_with_their_path() {
     let Err(ApplyError::Invalid(messages)) = result else { panic!("{result:?}") };
     let container = ".spec.template.spec.containers[name=\"a\"]";
     assert_eq!(messages[0], format!("{container}.env: duplicate entries for key [name=\"A\"]"));
-    assert!(
-        messages[1]
-            .starts_with(&format!("{container}.env: element 2: associative list with keys has an element"))
-    );
-    assert_eq!(messages[2], format!("{container}.imagee: field not declared in schema"));
+    assert_eq!(messages[1], format!("{container}.imagee: field not declared in schema"));
+    assert_eq!(messages.len(), 2, "the item without a name has the key \"\"");
 }
 
 /// The schema of a custom resource that uses every list and map type.

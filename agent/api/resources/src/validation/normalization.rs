@@ -114,8 +114,11 @@ impl ObjectNormalizer {
                 }
                 None => {}
             });
+            // Clients write an empty list to reset the managed fields.
+            let is_managed_fields = self.path == "metadata" && name == "managedFields";
             field.is_some_and(|field| {
-                !is_omitted_empty_collection(field, value) && (keeps_zeros || !field.is_unset(value))
+                (is_managed_fields || !is_omitted_empty_collection(field, value))
+                    && (keeps_zeros || !field.is_unset(value))
             })
         });
     }
@@ -124,7 +127,7 @@ impl ObjectNormalizer {
     /// null there.
     fn normalize_item(&mut self, schema: &StructuralSchema, value: &mut Value) {
         if value.is_null() {
-            *value = zero_value(schema);
+            *value = schema.zero_value();
         }
         self.normalize_value(schema, value);
     }
@@ -152,6 +155,10 @@ impl ObjectNormalizer {
                 let Some(values) = schema.additional_schema() else {
                     return self.normalize_fields(schema, fields);
                 };
+                // A time has no zero value in JSON, and typed clients other than Go's cannot read null in a map.
+                if values.value_type == ValueType::Time {
+                    fields.retain(|_, time| !time.is_null());
+                }
                 for (name, item) in fields.iter_mut() {
                     self.with_path_segment(name, |this| this.normalize_item(values, item));
                 }
@@ -281,20 +288,6 @@ fn restore_nested_zeros(schema: &StructuralSchema, old: &Value, new: &mut Value)
     }
 }
 
-/// Returns the zero value of a type, or null if it has none.
-fn zero_value(schema: &StructuralSchema) -> Value {
-    match schema.value_type {
-        ValueType::String | ValueType::Bytes => "".into(),
-        ValueType::Boolean => false.into(),
-        ValueType::Int32 | ValueType::Int64 | ValueType::Integer | ValueType::Number => 0.into(),
-        ValueType::Any if schema.is_int_or_string => 0.into(),
-        ValueType::Quantity => "0".into(),
-        ValueType::StringList | ValueType::Array => Value::Array(Vec::new()),
-        ValueType::Object => Value::Object(JsonObject::new()),
-        ValueType::Time | ValueType::MicroTime | ValueType::Any | ValueType::OneOf => Value::Null,
-    }
-}
-
 /// Whether a value is a valid quantity. A valid one is converted to the canonical form in which quantities
 /// are stored.
 fn normalize_quantity(value: &mut Value) -> bool {
@@ -388,6 +381,14 @@ mod tests {
         assert_eq!(pod["metadata"]["labels"], json!({"a": ""}));
         let containers = json!([{"args": ["x", ""], "resources": {"limits": {"memory": "0"}}}, {}]);
         assert_eq!(pod["spec"]["containers"], containers);
+    }
+
+    #[test]
+    fn null_times_in_a_map_are_removed() {
+        let mut budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
+            "status": {"disruptedPods": {"a": null, "b": "2016-03-21T21:06:00Z"}}});
+        assert_eq!(normalize_object(&mut budget), Some(SchemaViolations::default()));
+        assert_eq!(budget["status"]["disruptedPods"], json!({"b": "2016-03-21T21:06:00Z"}));
     }
 
     #[test]
