@@ -25,6 +25,9 @@ pub enum PatchError {
     /// A `test` operation of a JSON patch failed, or a path does not exist.
     #[error("the server rejected our request due to an error in our request: {0}")]
     NotApplicable(#[source] json_patch::PatchError),
+    /// An operation of a JSON patch is unknown or incomplete.
+    #[error("the server rejected our request due to an error in our request: {0}")]
+    InvalidOperation(#[source] serde_json::Error),
     /// An item of a list that is merged by key lacks this key.
     #[error("map: {0} does not contain declared merge key: {1}")]
     NoMergeKey(String, &'static str),
@@ -45,9 +48,15 @@ pub fn apply_json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError
     }
     let mut budget = MAX_JSON_VALUES;
     for operation in operations {
-        check_operation_size(doc, operation, &mut budget)?;
-        let parsed_operation = serde_json::from_value::<json_patch::PatchOperation>(operation.clone())
-            .map_err(|error| PatchError::Malformed(error.into()))?;
+        let mut operation = resolve_negative_index(doc, operation.clone());
+        if operation["op"] == "replace"
+            && is_absent_field(doc, operation["path"].as_str().unwrap_or_default())
+        {
+            // Unlike RFC 6902, upstream replaces a missing field, and many scripts rely on that.
+            operation["op"] = "add".into();
+        }
+        check_operation_size(doc, &operation, &mut budget)?;
+        let parsed_operation = serde_json::from_value(operation).map_err(PatchError::InvalidOperation)?;
         if is_null_test_of_absent_field(doc, &parsed_operation) {
             continue;
         }
@@ -56,13 +65,31 @@ pub fn apply_json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError
     check_size(doc, MAX_JSON_VALUES)
 }
 
+/// Replaces a negative index at the end of a path. Upstream counts it from the end of the list: -1 is the last item.
+fn resolve_negative_index(doc: &Value, mut operation: Value) -> Value {
+    let resolve = || {
+        let (parent, distance) = operation["path"].as_str()?.rsplit_once("/-")?;
+        let length = doc.pointer(parent)?.as_array()?.len() + usize::from(operation["op"] == "add");
+        let index = length.checked_sub(distance.parse().ok().filter(|distance| *distance > 0)?)?;
+        Some(format!("{parent}/{index}"))
+    };
+    if let Some(path) = resolve() {
+        operation["path"] = path.into();
+    }
+    operation
+}
+
 /// Whether this `test` operation expects null where the object has no such field. Upstream accepts that, and
 /// clients rely on it before they add the first finalizer.
 fn is_null_test_of_absent_field(doc: &Value, operation: &json_patch::PatchOperation) -> bool {
     let json_patch::PatchOperation::Test(test) = operation else { return false };
-    let path = test.path.as_str();
+    test.value.is_null() && is_absent_field(doc, test.path.as_str())
+}
+
+/// Whether the path leads to an object that lacks the last field of the path.
+fn is_absent_field(doc: &Value, path: &str) -> bool {
     let parent = path.rsplit_once('/').and_then(|(parent, _)| doc.pointer(parent));
-    test.value.is_null() && parent.is_some_and(Value::is_object) && doc.pointer(path).is_none()
+    parent.is_some_and(Value::is_object) && doc.pointer(path).is_none()
 }
 
 /// Checks how deep and how large an operation would make the document, before it is applied. Otherwise a few
@@ -157,10 +184,37 @@ mod tests {
     }
 
     #[test]
+    fn replace_adds_a_missing_field_but_no_item_or_parent() {
+        let replace = |path: &str| json!([{"op": "replace", "path": path, "value": 1}]);
+        let mut doc = json!({"list": []});
+        apply_json_patch(&mut doc, &replace("/a")).expect("as upstream");
+        assert_eq!(doc, json!({"a": 1, "list": []}));
+        for path in ["/list/0", "/b/c"] {
+            assert!(apply_json_patch(&mut doc, &replace(path)).is_err(), "{path}");
+        }
+    }
+
+    #[test]
+    fn negative_index_counts_from_the_end() {
+        let mut doc = json!({"a": [1, 2, 3], "b": {"-1": 1}});
+        let patch = json!([
+            {"op": "remove", "path": "/a/-1"},
+            {"op": "add", "path": "/a/-1", "value": 4},
+            {"op": "remove", "path": "/b/-1"},
+        ]);
+        apply_json_patch(&mut doc, &patch).expect("patch");
+        assert_eq!(doc, json!({"a": [1, 2, 4], "b": {}}));
+        assert!(apply_json_patch(&mut doc, &json!([{"op": "remove", "path": "/a/-4"}])).is_err());
+    }
+
+    #[test]
     fn invalid_json_patches_are_rejected() {
         let mut doc = json!({"a": 1});
         assert!(matches!(apply_json_patch(&mut doc, &json!({})), Err(PatchError::Malformed(_))));
-        assert!(matches!(apply_json_patch(&mut doc, &json!([{"op": "x"}])), Err(PatchError::Malformed(_))));
+        assert!(matches!(
+            apply_json_patch(&mut doc, &json!([{"op": "x"}])),
+            Err(PatchError::InvalidOperation(_))
+        ));
         let removal_of_missing_field = json!([{"op": "remove", "path": "/b"}]);
         assert!(matches!(
             apply_json_patch(&mut doc, &removal_of_missing_field),

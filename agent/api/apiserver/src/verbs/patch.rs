@@ -41,8 +41,7 @@ impl PatchType {
         let mut new = old.clone();
         let result = match self {
             Self::Json => resources::patch::apply_json_patch(&mut new, patch),
-            // `Apply` gets here only for a Scale. It has a single field that can be applied, so a merge is
-            // the same.
+            // `Apply` gets here only for a Scale, which has no lists. `update_scale` checks for conflicts.
             Self::Merge | Self::Apply => resources::patch::apply_merge_patch(&mut new, patch),
             // Nothing defines how lists of a custom kind are merged.
             Self::Strategic if kind.custom_version().is_some() => {
@@ -56,7 +55,9 @@ impl PatchType {
         match result {
             Ok(()) if !new.is_object() => Err(Status::bad_request("the patched document is not an object")),
             Ok(()) => Ok(new),
-            Err(error @ PatchError::NotApplicable(_)) => Err(Status::unprocessable(error.to_string())),
+            Err(error @ (PatchError::NotApplicable(_) | PatchError::InvalidOperation(_))) => {
+                Err(Status::unprocessable(error.to_string()))
+            }
             Err(error) => Err(Status::bad_request(error.to_string())),
         }
     }
