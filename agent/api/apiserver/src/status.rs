@@ -298,6 +298,11 @@ pub(crate) fn success_status(kind: &KindDescriptor, name: &str, uid: &str) -> Va
     json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details})
 }
 
+/// Returns the Status for a Binding or an Eviction, which are created but not stored.
+pub(crate) fn created_status() -> Value {
+    json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201})
+}
+
 /// Returns the resource with its group: `deployments.apps`, `pods`.
 fn qualified_resource(group: &str, name: &str) -> String {
     if group.is_empty() || name.is_empty() { name.to_owned() } else { format!("{name}.{group}") }

@@ -37,8 +37,8 @@ fn default_rbac_objects() -> Vec<DefaultRbacObject> {
         if let Some(subjects) = line.strip_prefix("bound") {
             let binding = parse_binding(role, subjects);
             objects.push(binding);
-        } else if let Some(rules) = role["rules"].as_array_mut() {
-            rules.extend(parse_rule(line));
+        } else {
+            role["rules"] = array_at(role, "/rules").iter().cloned().chain(parse_rule(line)).collect();
         }
     }
     objects
@@ -49,7 +49,7 @@ fn parse_role(line: &'static str) -> DefaultRbacObject {
     let mut role = json!({
         "metadata": {"name": words.next(), "annotations": {AUTO_UPDATE_ANNOTATION: "true"},
             "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"}},
-        "rules": [],
+        "rules": null,
     });
     let label = |target_role: &str| format!("{RBAC_GROUP}/aggregate-to-{target_role}");
     while let (Some(word), Some(value)) = (words.next(), words.next()) {

@@ -23,7 +23,7 @@ use super::request_options::{read_patch_options, read_write_options};
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::object::{metadata_mut, str_at};
 use crate::request::{QueryParams, RequestAccount, RequestContext, ResourceTarget, record_change};
-use crate::status::{Result, Status, success_status};
+use crate::status::{Result, Status, created_status};
 use crate::verbs::{
     DeleteOptions, PatchType, RecordList, SelectionPredicate, check_fields, check_object_identity,
     report_unknown_fields,
@@ -170,10 +170,11 @@ impl RequestHandler {
                 let (body, _) = self.read_body(request).await?;
                 let options = DeleteOptions::read(&body, context)?;
                 let result = self.verbs.delete(context, &options).await?;
+                let code = options.response_code(&kind, &result);
                 // The result is the object if it still exists, else a Status.
                 let is_status = str_at(&result, "/kind") == "Status";
                 let result = if is_status { result } else { format.convert_object(&kind, result, true) };
-                Ok(format.value_response(StatusCode::OK, &result))
+                Ok(format.value_response(code, &result))
             }
             _ => {
                 let (body, _) = self.read_body(request).await?;
@@ -229,6 +230,7 @@ impl RequestHandler {
             (Subresource::Scale, Method::PATCH) => {
                 let patch_type = PatchType::from_media_type(&request_body::media_type(request.headers()))?;
                 read_write_options(context, request.headers())?;
+                read_patch_options(context, patch_type)?;
                 let (patch, _) = self.read_patch(request).await?;
                 let change = |old: &Value| patch_type.apply_to(&kind, old, &patch);
                 Ok(format.value_response(StatusCode::OK, &self.verbs.update_scale(context, change).await?))
@@ -237,16 +239,13 @@ impl RequestHandler {
                 context.dry_run = context.query.is_dry_run()?;
                 let (binding, _) = self.read_body(request).await?;
                 self.verbs.bind_pod(context, binding).await?;
-                let status = success_status(&kind, context.target.name(), "");
-                Ok(format.value_response(StatusCode::CREATED, &status))
+                Ok(format.value_response(StatusCode::CREATED, &created_status()))
             }
             (Subresource::Eviction, Method::POST) => {
                 context.dry_run = context.query.is_dry_run()?;
                 let (eviction, _) = self.read_body(request).await?;
                 self.verbs.evict(context, eviction).await?;
-                let status =
-                    json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
-                Ok(format.value_response(StatusCode::CREATED, &status))
+                Ok(format.value_response(StatusCode::CREATED, &created_status()))
             }
             (Subresource::Token, Method::POST) => {
                 context.dry_run = context.query.is_dry_run()?;

@@ -65,7 +65,7 @@ impl ResourceVerbs {
 }
 
 /// Returns the object after the apply, without the empty values that are not stored.
-fn merge_configuration(
+pub(super) fn merge_configuration(
     context: &RequestContext,
     old: Option<&Value>,
     configuration: &Value,

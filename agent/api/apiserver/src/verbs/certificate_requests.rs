@@ -31,9 +31,8 @@ pub(super) fn set_requesting_user(user: &User, request: &mut Value) {
 /// Limits an update by an approver to the conditions.
 pub(super) fn keep_only_condition_changes(old: &Value, new: &mut Value) {
     let conditions = array_at(new, "/status/conditions").to_vec();
-    let mut status = old.get("status").cloned().unwrap_or_else(|| json!({}));
-    status["conditions"] = set_condition_defaults(conditions).into();
-    new["status"] = status;
+    new["status"] = old["status"].clone();
+    set_conditions(new, conditions);
 }
 
 /// Undoes changes that a signer makes to the conditions `Approved` and `Denied`.
@@ -43,7 +42,11 @@ pub(super) fn restore_approval_conditions(old: &Value, new: &mut Value) {
     let other_conditions =
         array_at(new, "/status/conditions").iter().filter(|condition| !is_verdict(condition));
     let conditions: Vec<Value> = verdict.chain(other_conditions).cloned().collect();
-    let status = map_field_mut(ensure_map(new), "status");
+    set_conditions(new, conditions);
+}
+
+fn set_conditions(request: &mut Value, conditions: Vec<Value>) {
+    let status = map_field_mut(ensure_map(request), "status");
     if conditions.is_empty() {
         status.remove("conditions");
     } else {

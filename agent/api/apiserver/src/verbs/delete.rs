@@ -1,6 +1,8 @@
 //! The verbs delete and deletecollection, with preconditions, grace periods and finalizers.
 
 use futures::future::join_all;
+use http::StatusCode;
+use resources::validation::normalization::normalize_object;
 use resources::{KindDescriptor, Subresource};
 use serde_json::{Value, json};
 use store::{CommitError, KvRecord, KvWrite, Precondition};
@@ -39,6 +41,8 @@ pub(crate) struct DeleteOptions {
     /// As upstream, a negative period counts as one second, so that it does not force the deletion.
     grace_period_seconds: Option<i64>,
     propagation: Option<DeletionPropagation>,
+    /// The deprecated option `orphanDependents`, which `propagation` already includes.
+    orphan_dependents: Option<bool>,
     expected_uid: Option<String>,
     expected_resource_version: Option<String>,
 }
@@ -50,6 +54,16 @@ impl DeleteOptions {
         let kind = str_at(body, "/kind");
         if !body.is_null() && !kind.is_empty() && kind != "DeleteOptions" {
             return Err(Status::bad_request(format!("{kind} cannot be handled as a DeleteOptions")));
+        }
+        let mut typed_body = json!({});
+        if body.is_object() {
+            typed_body.clone_from(body);
+        }
+        (typed_body["apiVersion"], typed_body["kind"]) = ("v1".into(), "DeleteOptions".into());
+        // An option of the wrong type must not be ignored: it may be a precondition or `dryRun`.
+        if let Some(message) = normalize_object(&mut typed_body).and_then(|mut found| found.type_errors.pop())
+        {
+            return Err(Status::bad_request(message));
         }
         let grace_seconds = match body["gracePeriodSeconds"].as_i64() {
             Some(seconds) => Some(seconds),
@@ -63,26 +77,36 @@ impl DeleteOptions {
         };
         let orphan_parameter = query.get("orphanDependents").map(|_| query.get_bool("orphanDependents"));
         let orphan_dependents = body["orphanDependents"].as_bool().or(orphan_parameter);
+        let invalid = |message: String| {
+            Err(Status::unprocessable(format!("DeleteOptions.meta.k8s.io \"\" is invalid: {message}")))
+        };
         let propagation = match policy {
             "" => orphan_dependents.map(|orphan| {
                 if orphan { DeletionPropagation::Orphan } else { DeletionPropagation::Background }
             }),
+            _ if orphan_dependents.is_some() => {
+                return invalid("orphanDependents and propagationPolicy cannot be both set".to_owned());
+            }
             "Background" => Some(DeletionPropagation::Background),
             "Foreground" => Some(DeletionPropagation::Foreground),
             "Orphan" => Some(DeletionPropagation::Orphan),
             other => {
-                return Err(Status::unprocessable(format!(
-                    "DeleteOptions.meta.k8s.io \"\" is invalid: propagationPolicy: Unsupported value: {other:?}: \
+                return invalid(format!(
+                    "propagationPolicy: Unsupported value: {other:?}: \
                      supported values: \"Background\", \"Foreground\", \"Orphan\""
-                )));
+                ));
             }
         };
         let precondition = |name: &str| body["preconditions"][name].as_str().map(str::to_owned);
-        let dry_run = query.is_dry_run()? || object::array_at(body, "/dryRun").iter().any(|v| v == "All");
-        context.dry_run = dry_run;
+        let dry_run_values = object::array_at(body, "/dryRun");
+        if let Some(value) = dry_run_values.iter().find(|value| *value != "All") {
+            return invalid(format!("dryRun: Unsupported value: {value}: supported values: \"All\""));
+        }
+        context.dry_run = query.is_dry_run()? || !dry_run_values.is_empty();
         Ok(Self {
             grace_period_seconds: grace_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds }),
             propagation,
+            orphan_dependents,
             expected_uid: precondition("uid"),
             expected_resource_version: precondition("resourceVersion"),
         })
@@ -96,6 +120,12 @@ impl DeleteOptions {
             .as_ref()
             .map(|_| str_at(object, "/metadata/resourceVersion").to_owned());
         Self { expected_resource_version: revision, ..self.clone() }
+    }
+
+    /// As upstream, only clients that set `orphanDependents` to false learn from the code that the object still exists.
+    pub fn response_code(&self, kind: &KindDescriptor, result: &Value) -> StatusCode {
+        let remains = is_deleting(result) && !is_ready_to_remove(kind, result);
+        if remains && self.orphan_dependents == Some(false) { StatusCode::ACCEPTED } else { StatusCode::OK }
     }
 
     pub fn check_preconditions(&self, kind: &KindDescriptor, object: &Value) -> Result<()> {
@@ -135,16 +165,27 @@ fn grace_period_seconds(kind: &KindDescriptor, object: &Value, options: &DeleteO
     }
 }
 
-/// Returns the object with its deletion timestamp and finalizers, or `None` if it can be removed at once.
-fn mark_deleting(kind: &KindDescriptor, object: &Value, options: &DeleteOptions) -> Option<Value> {
+/// Returns the object with its deletion timestamp and finalizers.
+fn mark_deleting(kind: &KindDescriptor, object: &Value, options: &DeleteOptions) -> Value {
     let mut next = object.clone();
+    let grace = grace_period_seconds(kind, object, options);
+    let old_grace = is_deleting(object)
+        .then(|| object.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0));
+    let is_namespace = kind.has_subresource(Subresource::Finalize);
+    // As upstream, another delete changes nothing while a pod stops or a namespace is emptied, unless it shortens the wait.
+    let has_content = is_namespace && !object::array_at(object, "/spec/finalizers").is_empty();
+    if old_grace.is_some_and(|seconds| has_content || seconds > 0 && grace >= seconds) {
+        return next;
+    }
     let mut finalizers: Vec<&str> = object::finalizers(object);
     // A finalizer of the garbage collector and an earlier deletion both take precedence over the kind's default.
     let has_policy = is_deleting(object)
         || finalizers.iter().any(|f| [FOREGROUND_FINALIZER, ORPHAN_FINALIZER].contains(f));
     let default_propagation =
         (orphans_by_default(kind) && !has_policy).then_some(DeletionPropagation::Orphan);
-    if let Some(propagation) = options.propagation.or(default_propagation) {
+    // Events own nothing, so they never wait for the garbage collector.
+    let is_event = kind.storage_group().is_empty() && kind.plural == "events";
+    if let Some(propagation) = options.propagation.or(default_propagation).filter(|_| !is_event) {
         finalizers.retain(|f| *f != FOREGROUND_FINALIZER && *f != ORPHAN_FINALIZER);
         match propagation {
             DeletionPropagation::Background => {}
@@ -152,29 +193,30 @@ fn mark_deleting(kind: &KindDescriptor, object: &Value, options: &DeleteOptions)
             DeletionPropagation::Orphan => finalizers.push(ORPHAN_FINALIZER),
         }
     }
-    let grace = grace_period_seconds(kind, object, options);
-    let old_grace = is_deleting(object)
-        .then(|| object.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0));
     let meta = metadata_mut(&mut next);
     if finalizers.is_empty() {
         meta.remove("finalizers");
     } else {
         meta.insert("finalizers".into(), json!(finalizers));
     }
+    // Upstream deletes these two kinds with code of their own, which sets only the timestamp.
+    let sets_only_timestamp = is_namespace || is_custom_resource_definition(kind);
     // Another delete may shorten the grace period, but not extend it.
     if old_grace.is_none_or(|seconds| grace < seconds) {
         meta.insert("deletionTimestamp".into(), object::timestamp_after(grace).into());
-        meta.insert("deletionGracePeriodSeconds".into(), grace.into());
+        if !sets_only_timestamp {
+            meta.insert("deletionGracePeriodSeconds".into(), grace.into());
+        }
     }
-    if old_grace.is_none() && kind.has_generation() {
+    if old_grace.is_none() && kind.has_generation() && !sets_only_timestamp {
         let generation = meta.get("generation").and_then(Value::as_i64).unwrap_or(0);
         meta.insert("generation".into(), generation.saturating_add(1).into());
     }
-    if kind.has_subresource(Subresource::Finalize) {
+    if is_namespace {
         object::map_field_mut(object::ensure_map(&mut next), "status")
             .insert("phase".into(), "Terminating".into());
     }
-    (!is_ready_to_remove(kind, &next)).then_some(next)
+    next
 }
 
 impl ResourceVerbs {
@@ -204,29 +246,29 @@ impl ResourceVerbs {
             } else {
                 mark_deleting(kind, &object, options)
             };
-            if let Some(next) = &mut next {
-                self.storage.update_definition_status(kind, next);
+            self.storage.update_definition_status(kind, &mut next);
+            let is_removed = is_ready_to_remove(kind, &next);
+            // Upstream marks a pod as deleted even if it removes the pod at once.
+            let is_marked = !is_removed || kind.is_served_at("", "v1", "pods");
+            let response = |next: Value, object: Value| if is_marked { next } else { object };
+            if context.dry_run || !is_removed && next == object {
+                return Ok(deletion_response(kind, response(next, object), is_removed));
             }
-            if context.dry_run || next.as_ref() == Some(&object) {
-                return Ok(next.unwrap_or_else(|| deletion_response(kind, &object)));
-            }
-            let value = match &mut next {
-                Some(next) => Some(self.storage.to_storage_version(kind, next).await?),
-                None => None,
-            };
+            let value =
+                if is_removed { None } else { Some(self.storage.to_storage_version(kind, &mut next).await?) };
             let precondition = Precondition::ModRevision(record.mod_revision);
             let mut writes = vec![KvWrite { key: record.key.to_string(), precondition, value }];
-            if next.is_none() {
+            if is_removed {
                 writes.extend(self.service_allocator.release(kind, &object));
             }
-            match (self.storage.commit(context, WriteKind::Deletion, writes).await, next) {
-                (Ok(revision), Some(mut next)) => {
-                    object::set_resource_version(&mut next, revision);
-                    return Ok(next);
+            match self.storage.commit(context, WriteKind::Deletion, writes).await {
+                Ok(revision) => {
+                    let mut last_state = response(next, object);
+                    object::set_resource_version(&mut last_state, revision);
+                    return Ok(deletion_response(kind, last_state, is_removed));
                 }
-                (Ok(_), None) => return Ok(deletion_response(kind, &object)),
-                (Err(CommitError::Conflict { .. }), _) => {}
-                (Err(error), _) => return Err(error.into()),
+                Err(CommitError::Conflict { .. }) => {}
+                Err(error) => return Err(error.into()),
             }
         }
         Err(Status::object_modified(kind, name))
@@ -283,10 +325,10 @@ fn undeletable_reason(kind: &KindDescriptor, name: &str) -> Option<&'static str>
     }
 }
 
-/// Returns the response for a removed object: the object itself for some kinds, otherwise a Status.
-fn deletion_response(kind: &KindDescriptor, object: &Value) -> Value {
-    if kind.returns_deleted_object() {
-        return object.clone();
+/// Returns the object if it still exists or if its kind always returns it, otherwise a Status.
+fn deletion_response(kind: &KindDescriptor, object: Value, is_removed: bool) -> Value {
+    if !is_removed || kind.returns_deleted_object() {
+        return object;
     }
-    status::success_status(kind, object::object_name(object), str_at(object, "/metadata/uid"))
+    status::success_status(kind, object::object_name(&object), str_at(&object, "/metadata/uid"))
 }

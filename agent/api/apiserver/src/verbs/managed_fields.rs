@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use resources::KindDescriptor;
 use resources::apply::{self, ApplyError, FieldManager};
+use resources::{KindDescriptor, Subresource};
 use serde_json::Value;
 
 use super::ResourceVerbs;
@@ -22,11 +22,17 @@ pub(super) fn with_field_manager<T>(
     call(&FieldManager { manager, subresource, api_version: &api_version, now: &now })
 }
 
-/// Sets the managed fields of a new object.
+/// Sets the managed fields of a new object. The creator does not own the initial status, or an apply of the status by
+/// a controller would conflict with it.
 pub(super) fn track_created_fields(context: &RequestContext, new: &mut Value) {
+    let kind = &context.target.kind;
+    let status = kind.has_subresource(Subresource::Status).then(|| object::ensure_map(new).remove("status"));
     with_field_manager(context, |manager| {
-        apply::record_managers_on_create(context.target.kind.merge_schema(), new, manager)
+        apply::record_managers_on_create(kind.merge_schema(), new, manager)
     });
+    if let Some(status) = status.flatten() {
+        new["status"] = status;
+    }
 }
 
 /// Updates the managed fields after a change other than an apply.

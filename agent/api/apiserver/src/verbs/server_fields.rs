@@ -9,6 +9,8 @@ use crate::object::{self, finalizers, is_deleting, metadata_mut, object_name, st
 use crate::request::ResourceTarget;
 use crate::status::{Result, Status};
 
+const DELETION_FIELDS: &[&str] = &["deletionTimestamp", "deletionGracePeriodSeconds"];
+
 /// The part of an object that an update may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectPart {
@@ -134,6 +136,9 @@ pub(super) fn prepare_for_update(
             format!("Precondition failed: UID in precondition: {sent_uid}, UID in object meta: {uid}");
         return Err(Status::conflict(kind, name, &message));
     }
+    if part == ObjectPart::AllButStatus || part == ObjectPart::Status && !kind.status_metadata().is_empty() {
+        refuse_deletion_by_update(kind, old, new)?;
+    }
     match part {
         ObjectPart::AllButStatus if kind.has_subresource(Subresource::Status) => {
             copy_field(old.get("status"), object::ensure_map(new), "status")
@@ -167,23 +172,36 @@ pub(super) fn prepare_for_update(
         _ => {}
     }
     let server_fields: &[&str] =
-        &["name", "namespace", "uid", "creationTimestamp", "resourceVersion", "generation", "generateName"];
-    let deletion_fields: &[&str] = &["deletionTimestamp", "deletionGracePeriodSeconds"];
+        &["name", "namespace", "uid", "creationTimestamp", "resourceVersion", "generation"];
     let old_meta = &old["metadata"];
     let new_meta = metadata_mut(new);
     new_meta.remove("selfLink");
     let preserved_fields =
-        if part == ObjectPart::Everything { [server_fields, &[]] } else { [server_fields, deletion_fields] };
+        if part == ObjectPart::Everything { [server_fields, &[]] } else { [server_fields, DELETION_FIELDS] };
     for field in preserved_fields.concat() {
         copy_field(old_meta.get(field), new_meta, field);
     }
     if kind.is_served_at("", "v1", "pods") {
         preserve_pod_priority(old, new);
     }
+    if part == ObjectPart::AllButStatus {
+        kind.prepare_for_update(new, old);
+    }
     validate_new_finalizers(kind, old, new)?;
     kind.set_defaults(new);
     update_generation(kind, old, new);
     Ok(())
+}
+
+/// Refuses the fields of a deletion in an object that is not being deleted.
+fn refuse_deletion_by_update(kind: &KindDescriptor, old: &Value, new: &Value) -> Result<()> {
+    let is_added = |field: &&&str| old["metadata"][**field].is_null() && !new["metadata"][**field].is_null();
+    let Some(field) = DELETION_FIELDS.iter().find(is_added).filter(|_| !is_deleting(old)) else {
+        return Ok(());
+    };
+    let message = format!("Invalid value: {}: field is immutable", new["metadata"][*field]);
+    let cause = StatusCause { reason: "FieldValueInvalid", message, field: format!("metadata.{field}") };
+    Err(Status::invalid(kind, object_name(old), &[cause]))
 }
 
 /// Restores the fields that the Priority admission plugin has set, for clients that update a pod without

@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 use store::{CommitError, KvWrite, Precondition};
 
 use super::ResourceVerbs;
+use super::apply::merge_configuration;
 use super::server_fields::ObjectPart;
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
 use crate::object::{self, str_at};
-use crate::request::{RequestContext, ResourceTarget};
+use crate::request::{FieldOwnership, RequestContext, ResourceTarget};
 use crate::status::{Result, Status};
 use crate::storage::{WriteKind, decode_record, encode_object};
 
@@ -60,13 +61,23 @@ impl ResourceVerbs {
         let kind = &context.target.kind;
         let make = |old: &Value| {
             let scale = change(&to_scale(kind, old))?;
-            let mut new = old.clone();
             let replicas = scale["spec"]["replicas"].clone();
             let replicas = if replicas.is_null() { json!(0) } else { replicas };
             if !replicas.is_i64() && !replicas.is_u64() {
-                return Err(Status::bad_request("spec.replicas is not a number"));
+                let status =
+                    if context.verb == "patch" { Status::unprocessable } else { Status::bad_request };
+                return Err(status("spec.replicas is not a number"));
             }
-            set_at_pointer(&mut new, &kind.scale_paths().spec_replicas, replicas);
+            let pointer = kind.scale_paths().spec_replicas;
+            let mut new = if context.field_ownership == FieldOwnership::Update {
+                let mut new = old.clone();
+                set_at_pointer(&mut new, &pointer, replicas);
+                new
+            } else {
+                let mut configuration = json!({"apiVersion": old["apiVersion"], "kind": old["kind"]});
+                set_at_pointer(&mut configuration, &pointer, replicas);
+                merge_configuration(context, Some(old), &configuration)?
+            };
             let resource_version = str_at(&scale, "/metadata/resourceVersion").to_owned();
             if !resource_version.is_empty() {
                 object::metadata_mut(&mut new).insert("resourceVersion".into(), resource_version.into());
@@ -84,6 +95,13 @@ impl ResourceVerbs {
         let node = str_at(&binding, "/target/name");
         if node.is_empty() {
             return Err(Status::bad_request("Binding: target.name: Required value"));
+        }
+        let target_kind = str_at(&binding, "/target/kind");
+        if !["", "Node"].contains(&target_kind) {
+            let message = format!(
+                "Binding: target.kind: Unsupported value: {target_kind:?}: supported values: \"Node\""
+            );
+            return Err(Status::bad_request(message));
         }
         for _ in 0..MAX_BIND_ATTEMPTS {
             let record = self.storage.get_record(kind, target.namespace.as_deref(), name)?;
@@ -111,6 +129,14 @@ impl ResourceVerbs {
                     &format!("pod {name} is already assigned to node {current_node:?}"),
                 ));
             }
+            if !object::array_at(&pod, "/spec/schedulingGates").is_empty() {
+                return Err(Status::conflict(
+                    kind,
+                    name,
+                    &format!("pod {name} has non-empty .spec.schedulingGates"),
+                ));
+            }
+            add_binding_annotations(kind, &mut pod, &binding)?;
             if context.dry_run {
                 return Ok(());
             }
@@ -151,6 +177,18 @@ impl ResourceVerbs {
     }
 }
 
+/// Copies the annotations of a Binding to its pod. They must be valid as an update of the pod.
+fn add_binding_annotations(kind: &KindDescriptor, pod: &mut Value, binding: &Value) -> Result<()> {
+    let Some(annotations) = binding["metadata"]["annotations"].as_object().filter(|map| !map.is_empty())
+    else {
+        return Ok(());
+    };
+    let old = pod.clone();
+    object::map_field_mut(object::metadata_mut(pod), "annotations").extend(annotations.clone());
+    let causes = kind.validate(pod, Some(&old));
+    if causes.is_empty() { Ok(()) } else { Err(Status::invalid(kind, object::object_name(pod), &causes)) }
+}
+
 /// Sets a pod's condition `PodScheduled`.
 fn set_pod_scheduled(pod: &mut Value) {
     let status = object::map_field_mut(object::ensure_map(pod), "status");
@@ -186,11 +224,15 @@ pub(super) fn to_scale(kind: &KindDescriptor, object: &Value) -> Value {
         (None, _) if is_label_map => Selector::from_labels(selector).to_string(),
         (None, _) => Selector::from_label_selector(selector).map(|s| s.to_string()).unwrap_or_default(),
     };
-    json!({
+    let mut scale = json!({
         "kind": "Scale", "apiVersion": "autoscaling/v1",
         "metadata": {"name": meta["name"], "namespace": meta["namespace"], "uid": meta["uid"],
             "resourceVersion": meta["resourceVersion"], "creationTimestamp": meta["creationTimestamp"]},
         "spec": {"replicas": number(&paths.spec_replicas)},
-        "status": {"replicas": number(&paths.status_replicas), "selector": selector},
-    })
+        "status": {"replicas": number(&paths.status_replicas)},
+    });
+    if !selector.is_empty() {
+        scale["status"]["selector"] = selector.into();
+    }
+    scale
 }

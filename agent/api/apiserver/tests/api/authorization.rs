@@ -297,7 +297,7 @@ async fn users_can_list_their_rules_and_admins_can_review_others() {
         "subjects": [{"kind": "User", "name": "eve"}]});
     server.create_object(&format!("{RBAC_API_PATH}/namespaces/default/rolebindings"), binding).await;
     let path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews";
-    assert_eq!(send_as_eve(&server, Method::POST, path, access_review.clone()).await.code, 400);
+    assert_eq!(send_as_eve(&server, Method::POST, path, access_review.clone()).await.code, 422);
     let mut namespaced_review = access_review;
     namespaced_review["spec"]["resourceAttributes"]["namespace"] = "default".into();
     assert_eq!(

@@ -113,3 +113,40 @@ async fn grace_period_of_the_request_replaces_that_of_the_pod() {
         );
     }
 }
+
+#[tokio::test]
+async fn invalid_options_delete_nothing() {
+    let server = TestApiServer::new().await;
+    server.create_object(PODS_PATH, pod_manifest("a")).await;
+    let path = format!("{PODS_PATH}/a");
+    for (options, code) in [
+        (json!({"dryRun": ["all"]}), 422),
+        (json!({"dryRun": "All"}), 400),
+        (json!({"preconditions": {"resourceVersion": 1}}), 400),
+        (json!({"orphanDependents": true, "propagationPolicy": "Background"}), 422),
+    ] {
+        server.delete(&path, options).await.expect_code(code);
+    }
+    server
+        .patch(&path, "merge", json!({"metadata": {"deletionTimestamp": "2016-03-21T21:06:00Z"}}))
+        .await
+        .expect_code(422);
+    assert!(server.get(&path).await.expect_code(200)["metadata"]["deletionTimestamp"].is_null());
+}
+
+#[tokio::test]
+async fn stopping_pod_changes_only_if_its_grace_period_gets_shorter() {
+    let server = TestApiServer::new().await;
+    let mut pod = pod_manifest("a");
+    pod["spec"]["nodeName"] = "pi".into();
+    server.create_object(PODS_PATH, pod).await;
+    let path = format!("{PODS_PATH}/a");
+    let stopping_pod = server.delete(&path, json!({"orphanDependents": false})).await.expect_code(202);
+    assert_eq!(
+        server.delete(&path, json!({"propagationPolicy": "Foreground"})).await.expect_code(200),
+        stopping_pod
+    );
+    let removed_pod = server.delete(&path, json!({"gracePeriodSeconds": 0})).await.expect_code(200);
+    assert_eq!(removed_pod["metadata"]["deletionGracePeriodSeconds"], 0);
+    server.get(&path).await.expect_code(404);
+}

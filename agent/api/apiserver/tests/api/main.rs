@@ -42,6 +42,7 @@ mod server_side_apply;
 mod service_account_tokens;
 mod services;
 mod store_space;
+mod subresources;
 mod watch_progress;
 mod watch_stress;
 mod watches;

@@ -318,3 +318,51 @@ async fn a_struct_that_is_applied_as_empty_stays() {
         );
     }
 }
+
+#[tokio::test]
+async fn role_without_rules_has_null_rules() {
+    let server = TestApiServer::new().await;
+    let path = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles/a";
+    let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "rules": []}).to_string();
+    let created_role = server.apply(path, "fieldManager=one", &role).await.expect_code(201);
+    assert_eq!(created_role.get("rules"), Some(&Value::Null));
+    assert_eq!(server.apply(path, "fieldManager=one", &role).await.expect_code(200), created_role);
+}
+
+#[tokio::test]
+async fn creator_does_not_own_the_initial_status() {
+    let server = TestApiServer::new().await;
+    server.create_object(crate::PODS_PATH, crate::pod_manifest("a")).await;
+    let status = json!({"apiVersion": "v1", "kind": "Pod", "status": {"phase": "Running"}}).to_string();
+    server
+        .apply(&format!("{}/a/status", crate::PODS_PATH), "fieldManager=one", &status)
+        .await
+        .expect_code(200);
+}
+
+#[tokio::test]
+async fn empty_list_resets_the_managed_fields() {
+    let server = TestApiServer::new().await;
+    server.create_object(CONFIG_MAPS_PATH, crate::config_map_manifest("a", "b")).await;
+    let patch = json!({"metadata": {"managedFields": [], "generateName": "a-"}});
+    let map = server.patch(&format!("{CONFIG_MAPS_PATH}/a"), "merge", patch).await.expect_code(200);
+    assert_eq!(
+        (map["metadata"].get("managedFields"), &map["metadata"]["generateName"]),
+        (None, &json!("a-"))
+    );
+}
+
+#[tokio::test]
+async fn applied_scale_conflicts_with_the_manager_of_the_replicas() {
+    let server = TestApiServer::new().await;
+    server.create_object(DEPLOYMENTS_PATH, crate::deployment_manifest("a")).await;
+    let path = format!("{DEPLOYMENTS_PATH}/a");
+    let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": {"replicas": 7}}).to_string();
+    server.apply(&format!("{path}/scale"), "fieldManager=one", &scale).await.expect_code(409);
+    server.apply(&format!("{path}/scale"), "fieldManager=one&force=true", &scale).await.expect_code(200);
+    let deployment = server.get(&path).await.expect_code(200);
+    assert_eq!(
+        (&deployment["spec"]["replicas"], &*field_managers(&deployment)[0]),
+        (&json!(7), "one Apply scale")
+    );
+}

@@ -14,7 +14,7 @@ use crate::describe::subresource::{CowStr, ScalePaths};
 use crate::encoding::json::{JsonObject, array_at, bool_at, object_at, str_at};
 use crate::schema::StructuralSchema;
 use crate::validation::normalization::{SchemaViolations, normalize_metadata};
-use crate::validation::status_causes::{StatusCauses, validate_with_ratcheting};
+use crate::validation::status_causes::{StatusCauses, invalid_value, validate_with_ratcheting};
 use crate::validation::{metadata, names};
 
 /// A version of a custom kind, with its schema and its other settings in the CRD.
@@ -99,10 +99,30 @@ impl CustomResourceVersion {
             metadata::validate_metadata(new, old, names::validate_dns_subdomain)
         });
         causes.extend(validate::validate_object(self.schema(), new, old));
+        if causes.is_empty() {
+            causes = validate_with_ratcheting(new, old, |object, _| self.validate_replicas(object));
+        }
         match &self.compiled_schema().validation_rules {
             Some(rules) if causes.is_empty() => rules.evaluate(self.schema(), new, old),
             _ => causes,
         }
+    }
+
+    /// Validates the fields that the subresource `scale` serves as 32-bit numbers.
+    fn validate_replicas(&self, object: &Value) -> StatusCauses {
+        let pointers =
+            self.scale_paths.iter().flat_map(|paths| [&paths.spec_replicas, &paths.status_replicas]);
+        let is_valid = |value: &Value| value.as_u64().is_some_and(|count| i32::try_from(count).is_ok());
+        pointers
+            .filter_map(|pointer| {
+                let value = object.pointer(pointer).filter(|value| !value.is_null() && !is_valid(value))?;
+                Some(invalid_value(
+                    pointer.replace('/', "."),
+                    value.clone(),
+                    "should be a non-negative integer",
+                ))
+            })
+            .collect()
     }
 
     /// Whether a change increments `metadata.generation`: anything except metadata and status differs.

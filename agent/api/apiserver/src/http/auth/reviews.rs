@@ -1,5 +1,6 @@
 //! Answers access reviews, token reviews and self subject reviews. They are not stored.
 
+use resources::validation::normalization::normalize_object;
 use serde_json::{Value, json};
 
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize, rbac};
@@ -7,7 +8,7 @@ use crate::http::RequestHandler;
 use crate::http::audit::AuditTrail;
 use crate::object::{array_at, object_name, str_at};
 use crate::request::{QueryParams, RequestContext, ResourceTarget};
-use crate::status::{Result, Status, describe_error, success_status};
+use crate::status::{Result, Status, created_status, describe_error};
 use crate::storage::{BINDINGS_RESOURCE, REVIEWS};
 
 impl RequestHandler {
@@ -32,13 +33,18 @@ impl RequestHandler {
             ..RequestAttributes::default()
         };
         self.authorize(user, &attributes, trail)?;
+        review_object["kind"] = review_kind.kind.into();
+        review_object["apiVersion"] = format!("{}/{}", review_kind.group, review_kind.version).into();
+        let violations = normalize_object(&mut review_object).unwrap_or_default();
+        if let Some(message) = violations.type_errors.into_iter().next() {
+            return Err(Status::bad_request(message));
+        }
+        validate_review(review_kind.kind, &review_object)?;
         if review_kind.namespaced && str_at(&review_object, "/spec/resourceAttributes/namespace") != namespace
         {
             let message = format!("spec.resourceAttributes.namespace must match namespace: {namespace}");
-            return Err(Status::bad_request(message));
+            return Err(Status::unprocessable(message));
         }
-        review_object["kind"] = review_kind.kind.into();
-        review_object["apiVersion"] = format!("{}/{}", review_kind.group, review_kind.version).into();
         review_object["status"] = match plural {
             "selfsubjectreviews" => {
                 json!({"userInfo": user.to_user_info()})
@@ -92,7 +98,7 @@ impl RequestHandler {
         let mut context = RequestContext::new(user, "create", target, query, trail.annotations());
         context.dry_run = context.query.is_dry_run()?;
         self.verbs.bind_pod(&context, binding).await?;
-        Ok(success_status(&context.target.kind, context.target.name(), ""))
+        Ok(created_status())
     }
 
     fn access_review_status(&self, user: &User, review_object: &Value) -> Value {
@@ -113,6 +119,32 @@ impl RequestHandler {
         let is_incomplete = user.node_name().is_some();
         json!({"resourceRules": resources, "nonResourceRules": paths, "incomplete": is_incomplete})
     }
+}
+
+/// Refuses a review that asks no question, or two.
+fn validate_review(kind: &str, review: &Value) -> Result<()> {
+    let has = |field: &str| !review["spec"][field].is_null();
+    let has_metadata = |field: &&str| !review["metadata"][*field].is_null();
+    let message = match kind {
+        "SelfSubjectRulesReview" if !has("namespace") => {
+            return Err(Status::bad_request("spec.namespace: Required value"));
+        }
+        _ if !kind.ends_with("AccessReview") => return Ok(()),
+        _ if has("resourceAttributes") == has("nonResourceAttributes") => {
+            "spec: exactly one of nonResourceAttributes or resourceAttributes must be specified"
+        }
+        _ if kind != "SelfSubjectAccessReview" && !has("user") && !has("groups") => {
+            "spec.user: at least one of user or group must be specified"
+        }
+        _ if ["name", "generateName", "labels", "annotations", "finalizers", "ownerReferences"]
+            .iter()
+            .any(has_metadata) =>
+        {
+            "metadata: must be empty except for namespace"
+        }
+        _ => return Ok(()),
+    };
+    Err(Status::unprocessable(format!("{kind} is invalid: {message}")))
 }
 
 fn reviewed_user(review_object: &Value) -> User {
