@@ -1,6 +1,7 @@
 //! The verb create.
 
 use resources::KindDescriptor;
+use resources::validation::status_causes::{StatusCauses, remove_inherited_causes};
 use serde_json::Value;
 use store::{CommitError, KvRecord, KvWrite, Precondition};
 
@@ -10,7 +11,7 @@ use super::managed_fields::{set_managed_fields, track_created_fields};
 use super::server_fields::{check_object_identity, copy_field, prepare_new_object, remove_initial_status};
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest, unserved_ingress_warning};
 use crate::authorization::check_privilege_escalation;
-use crate::object::{generate_name, metadata_mut, object_name, set_resource_version, str_at};
+use crate::object::{array_at, generate_name, metadata_mut, object_name, set_resource_version, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
 use crate::storage::{WriteKind, storage_key};
@@ -66,7 +67,10 @@ impl ResourceVerbs {
             kind.prepare_for_create(&mut new);
             let allocations = self.service_allocator.allocate(kind, None, &mut new)?;
             let name = object_name(&new).to_owned();
-            let causes = kind.validate(&new, None);
+            let mut causes = kind.validate(&new, None);
+            if !causes.is_empty() {
+                remove_inherited_causes(&mut causes, &self.validate_stored_owner(&new).unwrap_or_default());
+            }
             if !causes.is_empty() {
                 return Err(Status::invalid(kind, &name, &causes));
             }
@@ -124,6 +128,20 @@ impl ResourceVerbs {
             }
         }
         Err(Status::internal_error("no unused name was found"))
+    }
+
+    /// Returns the errors that today's rules find in the stored controller of an object. `None` if the object
+    /// has no controller of a built-in kind.
+    fn validate_stored_owner(&self, object: &Value) -> Option<StatusCauses> {
+        let reference =
+            array_at(object, "/metadata/ownerReferences").iter().find(|owner| owner["controller"] == true)?;
+        let kind =
+            resources::find_builtin_by_kind(str_at(reference, "/apiVersion"), str_at(reference, "/kind"))?;
+        let namespace = str_at(object, "/metadata/namespace");
+        let mut owner =
+            self.storage.get_object(&kind.group, &kind.plural, namespace, str_at(reference, "/name"))?;
+        kind.set_defaults(&mut owner);
+        (owner["metadata"]["uid"] == reference["uid"]).then(|| kind.validate(&owner, None))
     }
 
     /// Warns about an Ingress whose IngressClass does not exist, because probably no controller serves it.

@@ -83,3 +83,54 @@ async fn pods_stored_without_todays_defaults_can_be_updated() {
         assert_eq!(is_same_generation, !is_spec, "{change}");
     }
 }
+
+#[tokio::test]
+async fn object_that_breaks_a_newer_rule_can_be_updated_and_deleted() {
+    let server = TestApiServer::new().await;
+    let path = format!("{DEPLOYMENTS_PATH}/old");
+    server.create_object(DEPLOYMENTS_PATH, deployment_manifest("old")).await;
+    let break_rules = |deployment: &mut Value| {
+        deployment["metadata"]["finalizers"] = json!(["example.com/first", "unqualified"]);
+        deployment["spec"]["template"]["spec"]["hostname"] = "Not_A_Label".into();
+    };
+    server.edit_stored_object("/registry/apps/deployments/default/old", break_rules).await;
+    for (subresource, change, code) in [
+        ("", json!({"metadata": {"labels": {"a": "b"}}}), 200),
+        ("/status", json!({"status": {"observedGeneration": 1}}), 200),
+        ("/scale", json!({"spec": {"replicas": 3}}), 200),
+        ("", json!({"spec": {"template": {"spec": {"hostname": "Another_Error"}}}}), 422),
+        // The invalid finalizer moves to another index.
+        ("", json!({"metadata": {"finalizers": ["unqualified"]}}), 200),
+    ] {
+        server.patch(&format!("{path}{subresource}"), "merge", change).await.expect_code(code);
+    }
+    assert!(server.delete(&path, Value::Null).await.code < 300);
+    server.patch(&path, "merge", json!({"metadata": {"finalizers": null}})).await.expect_code(200);
+    server.get(&path).await.expect_code(404);
+}
+
+#[tokio::test]
+async fn objects_from_a_stored_template_may_have_its_errors() {
+    const REPLICA_SETS_PATH: &str = "/apis/apps/v1/namespaces/default/replicasets";
+    let server = TestApiServer::new().await;
+    server.create_object(DEPLOYMENTS_PATH, deployment_manifest("old")).await;
+    let break_rule =
+        |object: &mut Value| object["spec"]["template"]["spec"]["hostname"] = "Not_A_Label".into();
+    server.edit_stored_object("/registry/apps/deployments/default/old", break_rule).await;
+    let deployment = server.get(&format!("{DEPLOYMENTS_PATH}/old")).await.expect_code(200);
+    let owned_by = |owner: &Value, spec: Value| {
+        let reference = json!({"apiVersion": "apps/v1", "kind": owner["kind"], "name": owner["metadata"]["name"],
+            "uid": owner["metadata"]["uid"], "controller": true});
+        json!({"metadata": {"generateName": "old-", "ownerReferences": [reference]}, "spec": spec})
+    };
+    let template = &deployment["spec"]["template"];
+    let spec = json!({"selector": deployment["spec"]["selector"], "template": template});
+    let replica_set = server.create_object(REPLICA_SETS_PATH, owned_by(&deployment, spec)).await;
+    let pod = owned_by(&replica_set, template["spec"].clone());
+    server.create_object(PODS_PATH, pod.clone()).await;
+    for pointer in ["/spec/hostname", "/metadata/ownerReferences/0/uid", "/metadata/ownerReferences/0/name"] {
+        let mut other_pod = pod.clone();
+        *other_pod.pointer_mut(pointer).unwrap() = "Other".into();
+        server.post(PODS_PATH, other_pod).await.expect_failure(422);
+    }
+}

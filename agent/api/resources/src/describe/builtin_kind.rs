@@ -74,9 +74,12 @@ pub struct BuiltinKind {
     pub defaults: fn(&mut Value),
     /// Sets fields of a new object once, after mutating admission.
     pub prepare_for_create: fn(&mut Value),
+    /// Undoes the changes of an update that the kind ignores. It gets the new and the old object.
+    pub prepare_for_update: fn(&mut Value, &Value),
     /// The rules for valid objects and updates, in the order of the error messages.
     pub rules: &'static [FieldRule],
     /// The field whose changes increment `metadata.generation`, such as `spec`. It is empty if there is none.
+    /// Several fields are separated by spaces.
     pub generation_field: &'static str,
     /// The version in which objects are stored. `None` means that they are stored in `version`.
     pub storage_version: Option<StorageVersion>,
@@ -116,13 +119,14 @@ pub const BASE_KIND: BuiltinKind = BuiltinKind {
     memory_only: false,
     computed: false,
     subresources: &[],
-    status_metadata: &["labels", "annotations", "finalizers"],
+    status_metadata: &["labels", "annotations", "finalizers", "ownerReferences"],
     columns: &[],
     row_cells: None,
     column_fields: &[],
     selectable_fields: &[],
     defaults: |_| (),
     prepare_for_create: |_| (),
+    prepare_for_update: |_, _| (),
     rules: &[],
     generation_field: "",
     storage_version: None,

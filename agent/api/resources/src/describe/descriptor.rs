@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::apply::MergeSchema;
 use crate::custom::CustomResourceVersion;
 use crate::describe::builtin_kind::{BuiltinKind, CellContext, UNKNOWN_KIND};
+use crate::describe::field_rule::find_field;
 use crate::describe::subresource::{CowStr, ScalePaths, Subresource};
 use crate::validation::metadata;
 use crate::validation::normalization::{SchemaViolations, normalize_object};
@@ -18,6 +19,16 @@ const DEFAULT_VERBS: [&str; 8] =
 /// Namespaces cannot be deleted as a collection: a truncated path must not empty the cluster.
 const VERBS_WITHOUT_DELETECOLLECTION: [&str; 7] =
     ["create", "delete", "get", "list", "patch", "update", "watch"];
+
+/// In these groups, upstream accepts finalizers without a domain, as it does in custom resources.
+const GROUPS_WITH_FREE_FINALIZERS: [&str; 6] = [
+    "admissionregistration.k8s.io",
+    "apiextensions.k8s.io",
+    "apiregistration.k8s.io",
+    "coordination.k8s.io",
+    "node.k8s.io",
+    "policy",
+];
 
 /// A Kubernetes kind in one API version, as the API server serves it.
 #[derive(Clone)]
@@ -184,6 +195,13 @@ impl KindDescriptor {
         }
     }
 
+    /// Undoes the changes of an update that the kind ignores. Updates of subresources do not call this.
+    pub fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        if let KindRules::Builtin(kind) = &self.rules {
+            (kind.prepare_for_update)(new, old);
+        }
+    }
+
     /// Returns all validation errors. `old` is set on update, to check immutable fields.
     pub fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<StatusCause> {
         let kind = match &self.rules {
@@ -192,12 +210,13 @@ impl KindDescriptor {
         };
         let validate_all = |new: &Value, old: Option<&Value>| {
             let mut causes = kind.validate(new, old);
-            if !["apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&kind.group) {
+            if !GROUPS_WITH_FREE_FINALIZERS.contains(&kind.group) {
                 metadata::validate_builtin_finalizers(new, &mut causes);
             }
             causes
         };
-        validate_with_ratcheting(new, old, validate_all)
+        // The old object is validated as an update of itself, so that rules for updates are relaxed too.
+        validate_with_ratcheting(new, old, |object, previous| validate_all(object, previous.or(old)))
     }
 
     /// Returns the default grace period of a delete in seconds. `None` deletes the object at once.
@@ -245,7 +264,9 @@ impl KindDescriptor {
     /// Whether the change from `old` to `new` increments `metadata.generation`.
     pub fn changes_generation(&self, old: &Value, new: &Value) -> bool {
         match &self.rules {
-            KindRules::Builtin(kind) => old.get(kind.generation_field) != new.get(kind.generation_field),
+            KindRules::Builtin(kind) => {
+                kind.generation_field.split(' ').any(|path| find_field(old, path) != find_field(new, path))
+            }
             KindRules::Custom(version) => version.changes_generation(old, new),
         }
     }

@@ -1,14 +1,16 @@
 //! Rules for the fields of built-in kinds, as data. A kind lists them in the order in which upstream reports
 //! errors, with upstream's messages. Checks that involve several fields are functions in the list.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use crate::encoding::json::is_empty_value;
 use crate::validation::metadata::validate_metadata;
 use crate::validation::names::{self, NameValidator};
 use crate::validation::status_causes::{
-    StatusCauses, forbidden_field, invalid_value, required_value, too_many_items, unsupported_value,
-    validate_port,
+    StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, too_many_items,
+    unsupported_value, validate_port, validate_text,
 };
 
 /// A rule for a field of an object.
@@ -43,6 +45,8 @@ enum FieldCheck {
     Required(&'static str),
     /// The field is not null, but can be empty. The text is part of the error message.
     Present(&'static str),
+    /// The field is null. The text is part of the error message.
+    Forbidden(&'static str),
     OneOf(&'static [&'static str]),
     /// As `OneOf`, but a missing word is reported as unsupported and not as required.
     Supported(&'static [&'static str]),
@@ -57,6 +61,10 @@ enum FieldCheck {
     Port,
     /// A list in which `*` must be the only item.
     LoneWildcard(&'static str),
+    /// The items of a list differ in the field at this path.
+    Unique(&'static str),
+    /// The keys of a map are valid.
+    Keys(NameValidator),
     Immutable,
     /// As `Immutable`, with the error `Forbidden`.
     ForbiddenChange(&'static str),
@@ -94,6 +102,11 @@ impl FieldRule {
     /// The field is not missing, but can be empty. Error messages end with `detail`, which can be empty, too.
     pub const fn present(path: &'static str, detail: &'static str) -> Self {
         Self::new(path, FieldCheck::Present(detail))
+    }
+
+    /// The field is missing. Error messages end with `detail`.
+    pub const fn forbidden(path: &'static str, detail: &'static str) -> Self {
+        Self::new(path, FieldCheck::Forbidden(detail))
     }
 
     /// The string is one of these words.
@@ -153,6 +166,16 @@ impl FieldRule {
     /// If the list contains `*`, it has no other items.
     pub const fn lone_wildcard(path: &'static str, detail: &'static str) -> Self {
         Self::new(path, FieldCheck::LoneWildcard(detail))
+    }
+
+    /// The items of the list differ in their field `key`. If `key` is empty, whole items are compared.
+    pub const fn unique(path: &'static str, key: &'static str) -> Self {
+        Self::new(path, FieldCheck::Unique(key))
+    }
+
+    /// The keys of the map are valid.
+    pub const fn keys(path: &'static str, validator: NameValidator) -> Self {
+        Self::new(path, FieldCheck::Keys(validator))
     }
 
     /// An update does not change the field.
@@ -276,6 +299,23 @@ impl FieldRule {
             FieldCheck::LoneWildcard(detail) if items.len() > 1 && items.iter().any(|item| item == "*") => {
                 causes.push(invalid_value(field_path(), value.clone(), detail));
             }
+            FieldCheck::Forbidden(detail) if !value.is_null() => {
+                causes.push(forbidden_field(field_path(), detail));
+            }
+            FieldCheck::Unique(key) => {
+                let mut seen = HashSet::new();
+                for (i, item) in items.iter().enumerate() {
+                    if let Some(value) = find_field(item, key).filter(|value| !seen.insert(*value)) {
+                        let path = format!("{}[{i}].{key}", field_path());
+                        causes.push(duplicate_value(path.trim_end_matches('.'), value.clone()));
+                    }
+                }
+            }
+            FieldCheck::Keys(validator) => {
+                for (key, _) in value.as_object().into_iter().flatten() {
+                    validate_text(key, &format!("{}[{key}]", field_path()), validator, causes);
+                }
+            }
             FieldCheck::Immutable if is_changed() => {
                 causes.push(invalid_value(field_path(), value.clone(), "field is immutable"));
             }
@@ -314,6 +354,7 @@ pub fn validate_fields(rules: &[FieldRule], value: &Value, path: &str, causes: &
     rules.iter().for_each(|rule| rule.check(value, None, path, causes));
 }
 
-fn find_field<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
+/// Returns the field at a path of names that are separated by dots.
+pub(crate) fn find_field<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
     path.split('.').filter(|name| !name.is_empty()).try_fold(object, |value, name| value.get(name))
 }

@@ -4,4 +4,4 @@ pub(crate) mod formats;
 pub(crate) mod metadata;
 pub mod names;
 pub mod normalization;
-pub(crate) mod status_causes;
+pub mod status_causes;

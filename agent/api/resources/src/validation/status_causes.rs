@@ -1,5 +1,6 @@
 //! Builds a [`StatusCause`] for each validation error, with the wording of upstream's `field.Error`.
 
+use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 
 use serde_json::Value;
@@ -28,10 +29,53 @@ pub fn validate_with_ratcheting(
 ) -> StatusCauses {
     let mut causes = validate(new, old);
     if let Some(old) = old.filter(|_| !causes.is_empty()) {
-        let old_causes = validate(old, None);
-        causes.retain(|cause| !old_causes.contains(cause));
+        let mut old_causes = validate(old, None);
+        remove_matched_causes(&mut causes, &mut old_causes, str::to_owned);
+        // An invalid item of a list moves if other items are added or removed.
+        remove_matched_causes(&mut causes, &mut old_causes, without_indices);
     }
     causes
+}
+
+/// Removes each pair of causes with the same message and path from both lists. An old error therefore excuses
+/// only one new error.
+fn remove_matched_causes(causes: &mut StatusCauses, old_causes: &mut StatusCauses, path: fn(&str) -> String) {
+    let mut unmatched: HashMap<_, StatusCauses> = HashMap::new();
+    for cause in old_causes.drain(..) {
+        unmatched.entry((path(&cause.field), cause.message.clone())).or_default().push(cause);
+    }
+    causes.retain(|cause| {
+        unmatched.get_mut(&(path(&cause.field), cause.message.clone())).and_then(Vec::pop).is_none()
+    });
+    old_causes.extend(unmatched.into_values().flatten());
+}
+
+/// Removes the errors of a new object that the template in its stored owner has too, such as those of a pod that
+/// its ReplicaSet has. The owner was accepted under looser rules, and must not lose its pods.
+pub fn remove_inherited_causes(causes: &mut StatusCauses, owner_causes: &[StatusCause]) {
+    let mut template_fields = HashSet::new();
+    for cause in owner_causes {
+        let path = without_indices(&cause.field);
+        // A CronJob has a template within a template, so one error can match at several depths.
+        for (start, name) in path.match_indices("template.").chain(path.match_indices("Template.")) {
+            template_fields.insert((path[start + name.len()..].to_owned(), &cause.message));
+        }
+    }
+    causes.retain(|cause| {
+        let path = without_indices(&cause.field);
+        // A ReplicaSet has the template of its Deployment, and error paths in templates may lack `metadata`.
+        let paths = ["", "spec.template.", "metadata."].map(|prefix| path.strip_prefix(prefix));
+        !paths.into_iter().flatten().any(|path| template_fields.contains(&(path.to_owned(), &cause.message)))
+    });
+}
+
+/// Turns `ports[2].name` into `ports[].name`.
+fn without_indices(path: &str) -> String {
+    let without_index = |part| match str::trim_start_matches(part, |c: char| c.is_ascii_digit()) {
+        rest if rest.starts_with(']') => rest,
+        _ => part,
+    };
+    path.split_inclusive('[').map(without_index).collect()
 }
 
 /// Joins field names and indices such as `[0]` into a path, as error messages show it:
@@ -188,5 +232,51 @@ pub fn too_many_items(
         reason: "FieldValueTooMany",
         message: format!("Too many: {actual}: must have at most {max_items} {items}"),
         field: field.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn causes_at(fields: &Value) -> StatusCauses {
+        let fields = fields.as_array().into_iter().flatten().filter_map(Value::as_str);
+        fields.map(|field| required_value(field, "")).collect()
+    }
+
+    #[test]
+    fn update_is_refused_only_for_additional_errors() {
+        for (old, new, expected) in [
+            (json!(["a[0].b"]), json!(["a[0].b"]), json!([])),
+            (json!(["a[9].b[1]"]), json!(["a[10].b[0]"]), json!([])),
+            (json!(["a[1].b"]), json!(["a[0].b", "a[1].b"]), json!(["a[0].b"])),
+            (json!(["a[0].b"]), json!(["a[0].c"]), json!(["a[0].c"])),
+            (json!(["data[1a]"]), json!(["data[2a]"]), json!(["data[2a]"])),
+        ] {
+            let causes = validate_with_ratcheting(&new, Some(&old), |fields, _| causes_at(fields));
+            assert_eq!(causes, causes_at(&expected), "{old} {new}");
+        }
+    }
+
+    #[test]
+    fn only_errors_in_templates_are_inherited() {
+        for (owner_field, field, is_inherited) in [
+            ("spec.template.spec.containers[0].name", "spec.containers[1].name", true),
+            ("spec.template.spec.hostname", "spec.template.spec.hostname", true),
+            ("spec.jobTemplate.spec.parallelism", "spec.parallelism", true),
+            ("spec.jobTemplate.spec.template.spec.hostname", "spec.template.spec.hostname", true),
+            ("spec.template.annotations", "metadata.annotations", true),
+            ("spec.volumes[0].ephemeral.volumeClaimTemplate.spec.volumeMode", "spec.volumeMode", true),
+            ("spec.template.spec.hostname", "spec.subdomain", false),
+            ("spec.template.spec.containers[0].name", "metadata.name", false),
+            ("spec.selector", "spec.selector", false),
+        ] {
+            let mut causes = vec![required_value(field, "")];
+            remove_inherited_causes(&mut causes, &[invalid_value(owner_field, 1, "another error")]);
+            assert_eq!(causes.len(), 1);
+            remove_inherited_causes(&mut causes, &[required_value(owner_field, "")]);
+            assert_eq!(causes.is_empty(), is_inherited, "{owner_field} {field}");
+        }
     }
 }
