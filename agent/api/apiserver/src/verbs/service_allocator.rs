@@ -331,7 +331,7 @@ fn drop_type_dependent_fields(old: &Value, service: &mut Value) {
         && !may_have_node_ports(service)
         && service_node_ports(service).is_subset(&service_node_ports(old));
     let clears_load_balancer_status =
-        !is_load_balancer(service) && service["status"]["loadBalancer"].is_object();
+        is_load_balancer(old) && !is_load_balancer(service) && service["status"]["loadBalancer"].is_object();
     let spec = object::map_field_mut(object::ensure_map(service), "spec");
     for fields in unused_fields {
         if fields.iter().all(|field| spec.get(*field) == old["spec"].get(*field)) {

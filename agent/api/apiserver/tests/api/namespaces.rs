@@ -156,3 +156,11 @@ async fn namespaces_cannot_be_deleted_as_a_collection() {
         .unwrap();
     assert_eq!(resource["verbs"], json!(["create", "delete", "get", "list", "patch", "update", "watch"]));
 }
+
+#[tokio::test]
+async fn update_keeps_the_finalizers_of_a_namespace() {
+    let server = TestApiServer::new().await;
+    let change = json!({"spec": {"finalizers": ["example.com/other"]}});
+    let namespace = server.patch("/api/v1/namespaces/default", "merge", change).await.expect_code(200);
+    assert_eq!(namespace["spec"]["finalizers"], json!(["kubernetes"]));
+}

@@ -75,6 +75,14 @@ pub fn set_default(fields: &mut JsonObject, name: &str, value: impl Into<Value>)
     }
 }
 
+/// As [`set_default`], for a field that is a pointer in upstream's type. There, an empty string is a value,
+/// which validation can refuse.
+pub fn set_default_if_absent(fields: &mut JsonObject, name: &str, value: impl Into<Value>) {
+    if fields.get(name).is_none_or(Value::is_null) {
+        fields.insert(name.to_owned(), value.into());
+    }
+}
+
 /// Returns the object in a field and creates it if the field is not set. `None` if the field has a different
 /// type.
 pub fn ensure_object<'a>(fields: &'a mut JsonObject, name: &str) -> Option<&'a mut JsonObject> {

@@ -1,18 +1,23 @@
 //! ValidatingAdmissionPolicy, MutatingAdmissionPolicy and their bindings: defaults, validation and table
 //! columns.
 
+use std::collections::HashSet;
+
 use serde_json::{Value, json};
 
 use super::BASE_KIND;
+use super::status_rules::CONDITIONS_RULES;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, string_column, text_cell};
 use crate::cel::CelProgram;
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, array_objects_mut, ensure_object, ensure_spec, set_default, str_at};
-use crate::validation::names;
+use crate::encoding::json::{
+    array_at, array_objects_mut, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
+};
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, too_many_items, validate_enum,
     validate_required_text,
 };
+use crate::validation::{metadata, names};
 use crate::{BuiltinKind, Subresource, TableColumn};
 
 const ADMISSION_API_GROUP: &str = "admissionregistration.k8s.io";
@@ -35,7 +40,11 @@ pub const VALIDATING_ADMISSION_POLICY: BuiltinKind = BuiltinKind {
         AGE_COLUMN,
     ],
     defaults: set_admission_policy_defaults,
-    rules: &[FieldRule::METADATA, FieldRule::object(validate_validating_admission_policy)],
+    rules: &[
+        FieldRule::METADATA,
+        FieldRule::object(validate_validating_admission_policy),
+        FieldRule::fields("status", CONDITIONS_RULES),
+    ],
     generation_field: "spec",
     requires_resource_version: true,
     ..BASE_KIND
@@ -54,6 +63,7 @@ pub const VALIDATING_ADMISSION_POLICY_BINDING: BuiltinKind = BuiltinKind {
         FieldRule::fields("", POLICY_BINDING_RULES),
         FieldRule::required_because("spec.validationActions", "at least one validation action is required"),
         FieldRule::items("spec.validationActions", &[FieldRule::supported("", &["Audit", "Deny", "Warn"])]),
+        FieldRule::unique("spec.validationActions", ""),
         FieldRule::value("spec.validationActions", |actions, field, causes| {
             if ["Deny", "Warn"].iter().all(|action| array_at(actions, "").iter().any(|one| one == action)) {
                 let message = "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)";
@@ -80,6 +90,7 @@ pub const MUTATING_ADMISSION_POLICY: BuiltinKind = BuiltinKind {
     rules: &[
         FieldRule::METADATA,
         FieldRule::fields("", POLICY_RULES),
+        FieldRule::items("spec.matchConstraints.resourceRules", MUTATING_MATCH_RULES),
         FieldRule::required_because("spec.mutations", "mutations must contain at least one item"),
         FieldRule::items("spec.mutations", &[FieldRule::value("", validate_mutation)]),
         FieldRule::one_of("spec.reinvocationPolicy", &["IfNeeded", "Never"]),
@@ -91,7 +102,10 @@ pub const MUTATING_ADMISSION_POLICY_BINDING: BuiltinKind = BuiltinKind {
     kind: "MutatingAdmissionPolicyBinding",
     plural: "mutatingadmissionpolicybindings",
     singular: "mutatingadmissionpolicybinding",
-    rules: POLICY_BINDING_RULES,
+    rules: &[
+        FieldRule::fields("", POLICY_BINDING_RULES),
+        FieldRule::items("spec.matchResources.resourceRules", MUTATING_MATCH_RULES),
+    ],
     ..VALIDATING_ADMISSION_POLICY_BINDING
 };
 
@@ -126,14 +140,14 @@ fn set_policy_binding_defaults(object: &mut Value) {
 
 fn set_admission_policy_defaults(object: &mut Value) {
     let Some(spec) = ensure_spec(object) else { return };
-    set_default(spec, "failurePolicy", "Fail");
+    set_default_if_absent(spec, "failurePolicy", "Fail");
     if let Some(match_resources) = ensure_object(spec, "matchConstraints") {
         set_match_resources_defaults(match_resources);
     }
 }
 
 fn set_match_resources_defaults(match_resources: &mut crate::encoding::json::JsonObject) {
-    set_default(match_resources, "matchPolicy", "Equivalent");
+    set_default_if_absent(match_resources, "matchPolicy", "Equivalent");
     for selector in ["namespaceSelector", "objectSelector"] {
         set_default(match_resources, selector, json!({}));
     }
@@ -145,7 +159,7 @@ fn set_match_resources_defaults(match_resources: &mut crate::encoding::json::Jso
 /// Rules without a `scope` match both namespaced and cluster-scoped objects.
 pub(super) fn set_rule_scope_defaults(fields: &mut crate::encoding::json::JsonObject, rules: &str) {
     for rule in array_objects_mut(fields, rules) {
-        set_default(rule, "scope", "*");
+        set_default_if_absent(rule, "scope", "*");
     }
 }
 
@@ -156,11 +170,20 @@ const POLICY_VARIABLES: [&str; 7] =
 /// The rules that validating and mutating policies share.
 const POLICY_RULES: &[FieldRule] = &[
     FieldRule::required("spec.matchConstraints.resourceRules"),
+    FieldRule::fields("spec.matchConstraints", MATCH_RESOURCES_RULES),
     FieldRule::one_of("spec.failurePolicy", &["Fail", "Ignore"]),
+    FieldRule::fields(
+        "spec.paramKind",
+        &[
+            FieldRule::required_text("apiVersion", validate_api_version),
+            FieldRule::required_text("kind", |kind| names::validate_dns_1035_label(&kind.to_lowercase())),
+        ],
+    ),
     FieldRule::items(
         "spec.variables",
         &[
             FieldRule::required_because("name", "name is not specified"),
+            FieldRule::text("name", names::validate_identifier).if_not_empty(),
             FieldRule::value("expression", validate_policy_expression),
         ],
     ),
@@ -174,8 +197,13 @@ const VALIDATION_RULES: &[FieldRule] = &[
         validate_bool_expression(text, field, &POLICY_VARIABLES, causes);
     }),
     FieldRule::value("messageExpression", validate_policy_expression).if_not_empty(),
-    FieldRule::supported("reason", &["Unauthorized", "Forbidden", "Invalid", "RequestEntityTooLarge"])
-        .if_not_empty(),
+    FieldRule::text("message", |message| match message.trim() {
+        "" => vec!["message must be non-empty if specified".to_owned()],
+        text if text.contains(['\n', '\r']) => vec!["message must not contain line breaks".to_owned()],
+        _ => Vec::new(),
+    })
+    .if_not_empty(),
+    FieldRule::supported("reason", &["Forbidden", "Invalid", "RequestEntityTooLarge"]).if_present(),
 ];
 
 /// The rules that bindings of validating and mutating policies share.
@@ -183,6 +211,9 @@ const POLICY_BINDING_RULES: &[FieldRule] = &[
     FieldRule::METADATA,
     FieldRule::required_text("spec.policyName", names::validate_dns_subdomain),
     FieldRule::value("spec.paramRef", validate_param_ref).if_present(),
+    FieldRule::text("spec.paramRef.name", names::validate_path_segment_name),
+    FieldRule::value("spec.paramRef.selector", metadata::validate_label_selector),
+    FieldRule::fields("spec.matchResources", MATCH_RESOURCES_RULES),
 ];
 
 fn validate_policy_expression(text: &Value, field: &str, causes: &mut StatusCauses) {
@@ -231,8 +262,13 @@ fn validate_validating_admission_policy(new: &Value, _: Option<&Value>, causes: 
         FieldRule::items("spec.validations", VALIDATION_RULES),
         FieldRule::items(
             "spec.auditAnnotations",
-            &[FieldRule::value("valueExpression", validate_policy_expression)],
+            &[
+                FieldRule::required_text("key", names::validate_label_value),
+                FieldRule::value("valueExpression", validate_policy_expression),
+            ],
         ),
+        FieldRule::unique("spec.auditAnnotations", "key"),
+        FieldRule::max_items("spec.auditAnnotations", 20),
     ];
     validate_fields(EXPRESSION_RULES, new, "", causes);
 }
@@ -275,6 +311,7 @@ pub(super) fn validate_match_conditions(
     if all.len() > MAX_MATCH_CONDITIONS {
         return causes.push(too_many_items(field, all.len(), MAX_MATCH_CONDITIONS));
     }
+    validate_fields(&[FieldRule::unique("", "name")], conditions, field, causes);
     for (i, condition) in all.iter().enumerate() {
         let (name, field_path) = (str_at(condition, "/name"), format!("{field}[{i}].name"));
         validate_required_text(name, &field_path, names::validate_qualified_name, causes);
@@ -293,4 +330,74 @@ fn validate_param_ref(param_ref: &Value, field: &str, causes: &mut StatusCauses)
     if !["Allow", "Deny"].contains(&str_at(param_ref, "/parameterNotFoundAction")) {
         causes.push(required_value(format!("{field}.parameterNotFoundAction"), ""));
     }
+}
+
+/// The rules for an item that says which requests a webhook or a policy gets.
+pub(super) const REQUEST_MATCH_RULES: &[FieldRule] = &[
+    FieldRule::required("operations"),
+    FieldRule::lone_wildcard("operations", "if '*' is present, must not specify other operations"),
+    FieldRule::items(
+        "operations",
+        &[FieldRule::supported("", &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"])],
+    ),
+    FieldRule::required("apiGroups"),
+    FieldRule::lone_wildcard("apiGroups", "if '*' is present, must not specify other API groups"),
+    FieldRule::required("apiVersions"),
+    FieldRule::lone_wildcard("apiVersions", "if '*' is present, must not specify other versions"),
+    FieldRule::items("apiVersions", &[FieldRule::required("")]),
+    FieldRule::required("resources"),
+    FieldRule::items("resources", &[FieldRule::required("")]),
+    FieldRule::value("resources", validate_resource_wildcards),
+    FieldRule::supported("scope", &["*", "Cluster", "Namespaced"]),
+];
+
+/// Refuses a resource that a wildcard in the list covers. As upstream, `pods/*` and `*/scale` count only for
+/// later items, and `*` only if the last item without a subresource is another one.
+fn validate_resource_wildcards(list: &Value, field: &str, causes: &mut StatusCauses) {
+    let resources: Vec<&str> = array_at(list, "").iter().filter_map(Value::as_str).collect();
+    let mut earlier = HashSet::new();
+    let has_covered_subresource =
+        resources.iter().filter_map(|name| name.split_once('/')).any(|(resource, subresource)| {
+            let is_covered = earlier.contains(&(resource, "*")) || earlier.contains(&("*", subresource));
+            earlier.insert((resource, subresource));
+            is_covered
+        });
+    let has_covered_resource =
+        resources.contains(&"*") && resources.iter().rfind(|name| !name.contains('/')) != Some(&"*");
+    if has_covered_subresource || has_covered_resource || (resources.len() > 1 && resources.contains(&"*/*"))
+    {
+        causes.push(invalid_value(
+            field,
+            list.clone(),
+            "must not specify resources that a wildcard in the list includes",
+        ));
+    }
+}
+
+/// The rules for `matchConstraints` of a policy and `matchResources` of a binding.
+const MATCH_RESOURCES_RULES: &[FieldRule] = &[
+    FieldRule::supported("matchPolicy", &["Equivalent", "Exact"]),
+    FieldRule::value("namespaceSelector", metadata::validate_label_selector),
+    FieldRule::value("objectSelector", metadata::validate_label_selector),
+    FieldRule::items("resourceRules", NAMED_MATCH_RULES),
+    FieldRule::items("excludeResourceRules", NAMED_MATCH_RULES),
+];
+
+const NAMED_MATCH_RULES: &[FieldRule] = &[
+    FieldRule::items("resourceNames", &[FieldRule::text("", names::validate_path_segment_name)]),
+    FieldRule::unique("resourceNames", ""),
+    FieldRule::fields("", REQUEST_MATCH_RULES),
+];
+
+/// A deletion has no object that a policy could change.
+const MUTATING_MATCH_RULES: &[FieldRule] =
+    &[FieldRule::items("operations", &[FieldRule::supported("", &["*", "CONNECT", "CREATE", "UPDATE"])])];
+
+fn validate_api_version(api_version: &str) -> Vec<String> {
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    let mut messages = names::validate_dns_1035_label(version);
+    if !group.is_empty() {
+        messages.extend(names::validate_dns_subdomain(group));
+    }
+    messages
 }

@@ -7,7 +7,7 @@ use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{array_at, bool_at, ensure_spec, object_mut, set_default, str_at};
 use crate::validation::names;
-use crate::validation::status_causes::{StatusCauses, invalid_value};
+use crate::validation::status_causes::{StatusCauses, invalid_value, required_value};
 use crate::{BuiltinKind, Subresource};
 
 pub const API_SERVICE: BuiltinKind = BuiltinKind {
@@ -36,10 +36,23 @@ pub const API_SERVICE: BuiltinKind = BuiltinKind {
     rules: &[
         FieldRule::metadata(names::validate_path_segment_name),
         FieldRule::object(validate_api_service_name),
-        FieldRule::required("spec.version"),
+        FieldRule::object(|new, _, causes| {
+            if str_at(new, "/spec/group").is_empty() && new["spec"]["version"] != "v1" {
+                causes.push(required_value("spec.group", "only v1 may have an empty group"));
+            }
+        }),
+        FieldRule::text("spec.group", names::validate_dns_subdomain).if_not_empty(),
+        FieldRule::required_text("spec.version", names::validate_dns_1035_label),
         FieldRule::in_range("spec.groupPriorityMinimum", 1, 20_000, "must be positive and less than 20001"),
         FieldRule::in_range("spec.versionPriority", 1, 1000, "must be positive and less than 1001"),
-        FieldRule::fields("spec.service", &[FieldRule::required("namespace"), FieldRule::required("name")]),
+        FieldRule::fields(
+            "spec.service",
+            &[
+                FieldRule::required("namespace"),
+                FieldRule::required("name"),
+                FieldRule::port("port").if_present(),
+            ],
+        ),
         FieldRule::object(validate_tls_options),
     ],
     ..BASE_KIND

@@ -7,10 +7,38 @@ use serde_json::Value;
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_cell};
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{array_at, int_at, str_at};
+use crate::encoding::json::{array_at, copy_field, int_at, str_at};
 use crate::validation::names;
-use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value};
+use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, validate_enum};
 use crate::{BuiltinKind, Subresource};
+
+const KEY_USAGES: [&str; 23] = [
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "data encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+];
+/// Conditions that are either true or absent, and that cannot be removed.
+const FINAL_CONDITIONS: [&str; 3] = ["Approved", "Denied", "Failed"];
 
 pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
     group: "certificates.k8s.io",
@@ -29,10 +57,15 @@ pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
         string_column("Condition", |request, _| request_condition(request).into()),
     ],
     selectable_fields: &[("spec.signerName", "/spec/signerName")],
+    // The spec has the identity of the requester, which manifests lack. So an update ignores it.
+    prepare_for_update: |new, old| copy_field(new, old, "spec"),
     rules: &[
-        FieldRule::METADATA,
+        // Clients derive names from keys, in base64.
+        FieldRule::metadata(names::validate_path_segment_name),
         FieldRule::required_text("spec.request", validate_pem_request),
         FieldRule::required("spec.usages"),
+        FieldRule::items("spec.usages", &[FieldRule::supported("", &KEY_USAGES)]),
+        FieldRule::unique("spec.usages", ""),
         FieldRule::required_text("spec.signerName", validate_signer_name),
         FieldRule::at_least(
             "spec.expirationSeconds",
@@ -41,6 +74,11 @@ pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
         )
         .if_present(),
         FieldRule::immutable("spec"),
+        FieldRule::unique("status.conditions", "type"),
+        FieldRule::items(
+            "status.conditions",
+            &[FieldRule::required("type"), FieldRule::value("", validate_condition_status)],
+        ),
         FieldRule::object(validate_approval_conditions),
     ],
     ..BASE_KIND
@@ -55,8 +93,7 @@ fn requested_duration(request: &Value) -> String {
 fn request_condition(request: &Value) -> String {
     let has_condition =
         |kind: &str| array_at(request, "/status/conditions").iter().any(|c| str_at(c, "/type") == kind);
-    let mut states: Vec<&str> =
-        ["Approved", "Denied", "Failed"].into_iter().filter(|kind| has_condition(kind)).collect();
+    let mut states: Vec<&str> = FINAL_CONDITIONS.into_iter().filter(|kind| has_condition(kind)).collect();
     if !has_condition("Approved") && !has_condition("Denied") {
         states.insert(0, "Pending");
     }
@@ -74,11 +111,24 @@ fn validate_pem_request(request: &str) -> Vec<String> {
 
 fn validate_signer_name(signer: &str) -> Vec<String> {
     match signer.split_once('/') {
-        Some((domain, path)) if !path.is_empty() => names::validate_dns_subdomain(domain),
+        Some(("kubernetes.io", "legacy-unknown")) => {
+            vec!["the legacy signerName is not allowed via this API version".to_owned()]
+        }
+        Some((domain, path)) if !path.contains('/') => {
+            let mut messages = names::validate_fully_qualified_domain(domain);
+            messages.extend(path.split('.').flat_map(names::validate_dns_subdomain));
+            messages
+        }
         _ => {
             vec!["must be a fully qualified domain and path of the form 'example.com/signer-name'".to_owned()]
         }
     }
+}
+
+fn validate_condition_status(condition: &Value, field: &str, causes: &mut StatusCauses) {
+    let is_final = FINAL_CONDITIONS.contains(&str_at(condition, "/type"));
+    let allowed: &[&str] = if is_final { &["True"] } else { &["False", "True", "Unknown"] };
+    validate_enum(str_at(condition, "/status"), format!("{field}.status"), allowed, causes);
 }
 
 /// A certificate signing request cannot be both approved and denied, and neither can be undone.
@@ -90,7 +140,7 @@ fn validate_approval_conditions(new: &Value, old: Option<&Value>, causes: &mut S
     if has_condition(new, "Approved") && has_condition(new, "Denied") {
         causes.push(invalid_value(field, "Denied", "Approved and Denied conditions are mutually exclusive"));
     }
-    for kind in ["Approved", "Denied", "Failed"] {
+    for kind in FINAL_CONDITIONS {
         if old.is_some_and(|old| has_condition(old, kind) && !has_condition(new, kind)) {
             causes.push(forbidden_field(
                 field,

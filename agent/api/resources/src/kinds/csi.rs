@@ -6,15 +6,20 @@ use std::collections::HashSet;
 use serde_json::{Value, json};
 
 use super::BASE_KIND;
+use super::persistent_volume::SOURCE_RULES;
+use super::persistent_volume_claim::validate_access_modes;
 use super::pod_spec::TOKEN_EXPIRATION_RULES;
+use super::storage_class::validate_storage_class_parameters;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, boolean_column, integer_column, string_column, text_cell,
 };
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, bool_at, ensure_object, ensure_spec, set_default, str_at};
+use crate::encoding::json::{
+    array_at, bool_at, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
+};
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, unsupported_value,
-    validate_text, value_too_long,
+    validate_text,
 };
 use crate::validation::{metadata, names};
 use crate::values::quantity::ResourceQuantity;
@@ -50,7 +55,7 @@ pub const CSI_DRIVER: BuiltinKind = BuiltinKind {
         for field_name in ["podInfoOnMount", "storageCapacity", "requiresRepublish", "seLinuxMount"] {
             set_default(spec, field_name, false);
         }
-        set_default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+        set_default_if_absent(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
         if spec.get("volumeLifecycleModes").and_then(Value::as_array).is_none_or(Vec::is_empty) {
             spec.insert("volumeLifecycleModes".into(), json!(["Persistent"]));
         }
@@ -71,6 +76,13 @@ pub const CSI_DRIVER: BuiltinKind = BuiltinKind {
             "must be greater than or equal to 10 seconds",
         )
         .if_present(),
+        FieldRule::value("spec", |spec, field, causes| {
+            if !spec["serviceAccountTokenInSecrets"].is_null() && array_at(spec, "/tokenRequests").is_empty()
+            {
+                let field = format!("{field}.serviceAccountTokenInSecrets");
+                causes.push(forbidden_field(field, "may only be set together with tokenRequests"));
+            }
+        }),
         // Upstream spells the field `attachedRequired` in its error path.
         FieldRule::immutable("spec.attachRequired").reported_at("spec.attachedRequired"),
         FieldRule::immutable("spec.volumeLifecycleModes"),
@@ -112,9 +124,12 @@ pub const VOLUME_ATTACHMENT: BuiltinKind = BuiltinKind {
     },
     rules: &[
         FieldRule::METADATA,
-        FieldRule::value("spec.attacher", validate_csi_driver_name),
+        FieldRule::required_text("spec.attacher", names::validate_driver_name),
         FieldRule::value("spec.source", validate_attachment_source),
+        FieldRule::fields("spec.source.inlineVolumeSpec", INLINE_VOLUME_RULES),
         FieldRule::text("spec.nodeName", names::validate_dns_subdomain),
+        FieldRule::not_negative("status.attachError.errorCode"),
+        FieldRule::not_negative("status.detachError.errorCode"),
         FieldRule::immutable("spec"),
     ],
     ..BASE_STORAGE_KIND
@@ -164,22 +179,25 @@ pub const VOLUME_ATTRIBUTES_CLASS: BuiltinKind = BuiltinKind {
         FieldRule::METADATA,
         FieldRule::required_text("driverName", names::validate_qualified_name_ignoring_case),
         FieldRule::required_because("parameters", "must contain at least one key/value pair"),
+        FieldRule::value("parameters", validate_storage_class_parameters),
         FieldRule::forbidden_change("driverName", "updates to driverName are forbidden."),
         FieldRule::forbidden_change("parameters", "updates to parameters are forbidden."),
     ],
     ..BASE_STORAGE_KIND
 };
 
-fn validate_csi_driver_name(name: &Value, field: &str, causes: &mut StatusCauses) {
-    match name.as_str().unwrap_or_default() {
-        "" => causes.push(required_value(field, "")),
-        name if name.len() > 63 => causes.push(value_too_long(field, 63)),
-        name => {
-            let messages = names::validate_dns_subdomain(&name.to_lowercase());
-            causes.extend(messages.iter().map(|message| invalid_value(field, name, message)));
-        }
-    }
-}
+const INLINE_VOLUME_RULES: &[FieldRule] = &[
+    FieldRule::required_because("csi", "has to be specified in the context of inline volumes"),
+    FieldRule::forbidden("claimRef", NOT_INLINE),
+    FieldRule::forbidden("capacity", NOT_INLINE),
+    FieldRule::forbidden("nodeAffinity", NOT_INLINE),
+    FieldRule::forbidden("storageClassName", NOT_INLINE),
+    FieldRule::value("accessModes", |modes, field, causes| validate_access_modes(modes, field, "", causes)),
+    FieldRule::supported("persistentVolumeReclaimPolicy", &["Retain"]).if_not_empty(),
+    FieldRule::supported("volumeMode", &["Filesystem"]).if_present(),
+    FieldRule::fields("", SOURCE_RULES),
+];
+const NOT_INLINE: &str = "may not be specified in the context of inline volumes";
 
 fn validate_token_requests(requests: &Value, field: &str, causes: &mut StatusCauses) {
     let mut audiences = HashSet::new();
@@ -195,9 +213,10 @@ fn validate_token_requests(requests: &Value, field: &str, causes: &mut StatusCau
 
 fn validate_csi_node_drivers(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     const DRIVER_RULES: &[FieldRule] = &[
-        FieldRule::value("name", validate_csi_driver_name),
+        FieldRule::required_text("name", names::validate_driver_name),
         FieldRule::required("nodeID"),
-        FieldRule::max_length("nodeID", 192, "must be 192 characters or less"),
+        FieldRule::max_length("nodeID", 256, "must be 256 characters or less"),
+        FieldRule::unique("topologyKeys", ""),
         FieldRule::not_negative("allocatable.count"),
     ];
     let mut driver_names = HashSet::new();
@@ -212,7 +231,7 @@ fn validate_csi_node_drivers(new: &Value, old: Option<&Value>, causes: &mut Stat
         }
         let old_drivers = old.map(|old| array_at(old, "/spec/drivers")).unwrap_or_default();
         let immutable_fields =
-            |driver: &Value| ["nodeID", "topologyKeys"].map(|field| driver.get(field).cloned());
+            |driver: &Value| (driver["nodeID"].clone(), array_at(driver, "/topologyKeys").to_vec());
         if old_drivers
             .iter()
             .any(|b| str_at(b, "/name") == name && immutable_fields(b) != immutable_fields(driver))

@@ -1,19 +1,13 @@
 //! The kinds of dynamic resource allocation: DeviceClass, ResourceClaim, ResourceClaimTemplate and
 //! ResourceSlice.
 
-use std::collections::HashSet;
-
 use serde_json::Value;
 
 use super::BASE_KIND;
+use super::device_validation::{CLAIM_RULES, CLAIM_TEMPLATE_RULES, CLASS_RULES, SLICE_RULES};
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_cell};
-use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
-    JsonObject, array_at, array_objects_mut, bool_at, ensure_object, ensure_spec, set_default, str_at,
-};
-use crate::validation::names;
-use crate::validation::status_causes::{
-    StatusCauses, duplicate_value, forbidden_field, invalid_value, required_value, validate_text,
+    JsonObject, array_at, array_objects_mut, ensure_object, ensure_spec, set_default, str_at,
 };
 use crate::{BuiltinKind, Subresource};
 
@@ -26,7 +20,7 @@ pub const DEVICE_CLASS: BuiltinKind = BuiltinKind {
     singular: "deviceclass",
     namespaced: false,
     columns: &[NAME_COLUMN, AGE_COLUMN],
-    rules: &[FieldRule::METADATA, FieldRule::items("spec.selectors", DEVICE_SELECTOR_RULES)],
+    rules: CLASS_RULES,
     generation_field: "spec",
     ..BASE_DEVICE_KIND
 };
@@ -46,11 +40,7 @@ pub const RESOURCE_CLAIM: BuiltinKind = BuiltinKind {
             ensure_object(claim, "status");
         }
     },
-    rules: &[
-        FieldRule::METADATA,
-        FieldRule::value("spec.devices.requests", validate_device_requests),
-        FieldRule::immutable("spec"),
-    ],
+    rules: CLAIM_RULES,
     ..BASE_DEVICE_KIND
 };
 
@@ -60,15 +50,13 @@ pub const RESOURCE_CLAIM_TEMPLATE: BuiltinKind = BuiltinKind {
     singular: "resourceclaimtemplate",
     columns: &[NAME_COLUMN, AGE_COLUMN],
     defaults: |template| {
-        if let Some(claim_spec) = ensure_spec(template).and_then(|spec| ensure_object(spec, "spec")) {
+        let Some(spec) = ensure_spec(template) else { return };
+        ensure_object(spec, "metadata");
+        if let Some(claim_spec) = ensure_object(spec, "spec") {
             set_resource_claim_defaults(claim_spec);
         }
     },
-    rules: &[
-        FieldRule::METADATA,
-        FieldRule::value("spec.spec.devices.requests", validate_device_requests),
-        FieldRule::immutable("spec"),
-    ],
+    rules: CLAIM_TEMPLATE_RULES,
     ..BASE_DEVICE_KIND
 };
 
@@ -85,22 +73,7 @@ pub const RESOURCE_SLICE: BuiltinKind = BuiltinKind {
         AGE_COLUMN,
     ],
     selectable_fields: &[("spec.nodeName", "/spec/nodeName"), ("spec.driver", "/spec/driver")],
-    rules: &[
-        FieldRule::METADATA,
-        FieldRule::required_text("spec.driver", validate_pool_name),
-        FieldRule::immutable("spec.driver"),
-        FieldRule::required_text("spec.pool.name", validate_pool_name),
-        FieldRule::immutable("spec.pool.name"),
-        FieldRule::immutable("spec.nodeName"),
-        FieldRule::at_least("spec.pool.resourceSliceCount", 1, "must be greater than zero"),
-        FieldRule::value("spec", validate_node_selection),
-        FieldRule::value("spec.devices", |devices, field, causes| {
-            if array_at(devices, "").len() > 128 {
-                causes.push(forbidden_field(field, "must have at most 128 items"));
-            }
-            validate_unique_names(devices, field, causes);
-        }),
-    ],
+    rules: SLICE_RULES,
     generation_field: "spec",
     ..BASE_DEVICE_KIND
 };
@@ -135,85 +108,6 @@ fn set_device_request_defaults(request: &mut JsonObject) {
     }
     array_objects_mut(request, "tolerations")
         .for_each(|toleration| set_default(toleration, "operator", "Equal"));
-}
-
-/// Each device selector has a CEL expression, which is not compiled.
-const DEVICE_SELECTOR_RULES: &[FieldRule] = &[FieldRule::required("cel.expression")];
-
-const DEVICE_REQUEST_RULES: &[FieldRule] = &[
-    FieldRule::required_text("deviceClassName", names::validate_dns_subdomain),
-    FieldRule::items("selectors", DEVICE_SELECTOR_RULES),
-    FieldRule::one_of("allocationMode", &["All", "ExactCount"]),
-    FieldRule::value("", |request, field, causes| {
-        let (mode, count) = (str_at(request, "/allocationMode"), request["count"].as_i64().unwrap_or(0));
-        let message = match mode {
-            "ExactCount" if count <= 0 => "must be greater than zero",
-            "All" if count != 0 => "must not be specified when allocationMode is 'All'",
-            _ => return,
-        };
-        causes.push(invalid_value(format!("{field}.count"), count, message));
-    }),
-];
-
-/// Validates one or more DNS subdomains that are separated by slashes.
-fn validate_pool_name(name: &str) -> Vec<String> {
-    name.split('/').flat_map(names::validate_dns_subdomain).collect()
-}
-
-/// Requires each item of a list to have a unique name that is a DNS label.
-fn validate_unique_names(list: &Value, field: &str, causes: &mut StatusCauses) {
-    let mut names = HashSet::new();
-    for (i, name) in array_at(list, "").iter().map(|item| str_at(item, "/name")).enumerate() {
-        let field = format!("{field}[{i}].name");
-        if name.is_empty() {
-            causes.push(required_value(field, ""));
-        } else if !names.insert(name) {
-            causes.push(duplicate_value(field, name));
-        } else {
-            validate_text(name, &field, names::validate_dns_label, causes);
-        }
-    }
-}
-
-/// Validates the `requests` of a claim. A request has either one requirement for its devices, or a list of
-/// alternatives of which the first available one is used.
-fn validate_device_requests(requests: &Value, field: &str, causes: &mut StatusCauses) {
-    validate_unique_names(requests, field, causes);
-    for (i, request) in array_at(requests, "").iter().enumerate() {
-        let field = format!("{field}[{i}]");
-        let message = "exactly one of `exactly` or `firstAvailable` is required";
-        match (request["exactly"].is_object(), array_at(request, "/firstAvailable").is_empty()) {
-            (true, true) => {
-                let field = format!("{field}.exactly");
-                validate_fields(DEVICE_REQUEST_RULES, &request["exactly"], &field, causes);
-            }
-            (true, false) => causes.push(invalid_value(field, request.clone(), message)),
-            (false, true) => causes.push(required_value(field, message)),
-            (false, false) => {
-                const ALTERNATIVES: &[FieldRule] = &[
-                    FieldRule::value("firstAvailable", validate_unique_names),
-                    FieldRule::items("firstAvailable", DEVICE_REQUEST_RULES),
-                ];
-                validate_fields(ALTERNATIVES, request, &field, causes);
-            }
-        }
-    }
-}
-
-fn validate_node_selection(spec: &Value, field: &str, causes: &mut StatusCauses) {
-    let selections = [
-        !str_at(spec, "/nodeName").is_empty(),
-        spec["nodeSelector"].is_object(),
-        bool_at(spec, "/allNodes"),
-        bool_at(spec, "/perDeviceNodeSelection"),
-    ];
-    let message =
-        "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    match selections.into_iter().filter(|is_set| *is_set).count() {
-        0 => causes.push(required_value(field, message)),
-        1 => {}
-        _ => causes.push(invalid_value(field, "{}", message)),
-    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::BASE_KIND;
 use super::endpoints::{ENDPOINT_NAME_RULES, ENDPOINT_PORT_RULES};
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, join_at_most, string_column};
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, array_objects_mut, int_at, set_default, str_at};
+use crate::encoding::json::{array_at, array_objects_mut, int_at, set_default_if_absent, str_at};
 use crate::validation::names;
 use crate::validation::names::NameValidator;
 use crate::validation::status_causes::{
@@ -45,6 +45,7 @@ pub const ENDPOINT_SLICE: BuiltinKind = BuiltinKind {
         FieldRule::object(validate_slice_endpoints),
         FieldRule::immutable("addressType"),
     ],
+    generation_field: "endpoints ports metadata.labels",
     ..BASE_KIND
 };
 
@@ -52,7 +53,7 @@ fn set_endpoint_slice_defaults(object: &mut Value) {
     let Some(fields) = object.as_object_mut() else { return };
     for port in array_objects_mut(fields, "ports") {
         port.entry("name").or_insert_with(|| "".into());
-        set_default(port, "protocol", "TCP");
+        set_default_if_absent(port, "protocol", "TCP");
     }
 }
 
@@ -108,7 +109,9 @@ fn validate_endpoint(endpoint: &Value, kind: &str, field: &str, causes: &mut Sta
     for (i, address) in addresses.iter().filter_map(Value::as_str).enumerate() {
         let address_path = format!("{field_path}[{i}]");
         match (kind, address.parse::<IpAddr>()) {
-            ("FQDN", _) => validate_text(address, &address_path, names::validate_dns_subdomain, causes),
+            ("FQDN", _) => {
+                validate_text(address, &address_path, names::validate_fully_qualified_domain, causes)
+            }
             ("IPv4", Ok(ip)) if !ip.is_ipv4() => {
                 causes.push(invalid_value(field_path.as_str(), address, "must be an IPv4 address"));
             }
@@ -118,7 +121,10 @@ fn validate_endpoint(endpoint: &Value, kind: &str, field: &str, causes: &mut Sta
             _ => validate_text(address, &address_path, names::validate_endpoint_ip, causes),
         }
     }
+    const HINT_RULES: &[FieldRule] =
+        &[FieldRule::unique("hints.forZones", "name"), FieldRule::unique("hints.forNodes", "name")];
     validate_fields(ENDPOINT_NAME_RULES, endpoint, field, causes);
+    validate_fields(HINT_RULES, endpoint, field, causes);
     for (list, rule) in TOPOLOGY_HINTS {
         let hints = array_at(endpoint, &format!("/hints/{list}"));
         if hints.len() > MAX_TOPOLOGY_HINTS {
@@ -161,10 +167,11 @@ mod tests {
     #[test]
     fn endpoint_slice_limits_are_enforced() {
         let many = |count: usize, item: Value| Value::from(vec![item; count]);
+        let zones: Value = (0..9).map(|i| json!({"name": i.to_string()})).collect();
         let slice = json!({"metadata": {"name": "s"}, "addressType": "IPv4",
             "ports": [{"protocol": "TCP"}, {"protocol": "TCP"}],
             "endpoints": [{}, {"addresses": many(101, json!("10.0.0.1")),
-                "hints": {"forZones": many(9, json!({"name": "a"}))}}]});
+                "hints": {"forZones": zones}}]});
         let causes = ENDPOINT_SLICE.validate(&slice, None);
         let errors: Vec<String> = causes.iter().map(|c| format!("{}: {}", c.field, c.message)).collect();
         assert_eq!(

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::BASE_KIND;
 use super::table_columns::{string_column, wide_column};
-use crate::describe::field_rule::FieldRule;
+use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{int_at, str_at};
 use crate::validation::names;
 use crate::validation::status_causes::{StatusCauses, invalid_value};
@@ -34,9 +34,10 @@ pub const EVENT: BuiltinKind = BuiltinKind {
         ("type", "/type"),
     ],
     rules: &[
-        FieldRule::METADATA,
+        // The name of an event starts with that of its object, such as the role `system:node`.
+        FieldRule::metadata(names::validate_path_segment_name),
         FieldRule::object(|new, _, causes| {
-            validate_event_namespace(new, "/involvedObject/namespace", causes)
+            validate_event_source(new, "involvedObject", "reportingComponent", "message", causes)
         }),
     ],
     allows_create_on_update: true,
@@ -64,8 +65,24 @@ pub const EVENT_V1: BuiltinKind = BuiltinKind {
         store: |event| rename_fields(event, RENAMED_EVENT_FIELDS.iter().map(|(old, new)| (*new, *old))),
     }),
     rules: &[
-        FieldRule::METADATA,
-        FieldRule::object(|new, _, causes| validate_event_namespace(new, "/regarding/namespace", causes)),
+        FieldRule::metadata(names::validate_path_segment_name),
+        FieldRule::object(|new, _, causes| {
+            validate_event_source(new, "regarding", "reportingController", "note", causes)
+        }),
+        FieldRule::fields(
+            "series",
+            &[
+                FieldRule::at_least("count", 2, "should be at least 2"),
+                FieldRule::required("lastObservedTime"),
+            ],
+        ),
+        FieldRule::immutable("eventTime"),
+        FieldRule::immutable("related"),
+        FieldRule::immutable("deprecatedCount"),
+        FieldRule::immutable("deprecatedFirstTimestamp"),
+        FieldRule::immutable("deprecatedLastTimestamp"),
+        FieldRule::immutable("deprecatedSource.component"),
+        FieldRule::immutable("deprecatedSource.host"),
         FieldRule::immutable("regarding"),
         FieldRule::immutable("reason"),
         FieldRule::immutable("note"),
@@ -173,39 +190,60 @@ fn event_source(event: &Value) -> String {
     }
 }
 
-fn validate_event_namespace(event: &Value, pointer: &str, causes: &mut StatusCauses) {
-    let (event_namespace, object_namespace) = (str_at(event, "/metadata/namespace"), str_at(event, pointer));
-    // Events about cluster-scoped objects are in `default` or `kube-system`.
-    if event_namespace != object_namespace
-        && !(object_namespace.is_empty() && matches!(event_namespace, "default" | "kube-system"))
-    {
+/// Validates the object and the reporter of an event. The arguments name the fields that differ between the
+/// API versions.
+fn validate_event_source(
+    event: &Value,
+    object: &str,
+    controller: &'static str,
+    message: &'static str,
+    causes: &mut StatusCauses,
+) {
+    let (event_namespace, object_namespace) =
+        (str_at(event, "/metadata/namespace"), str_at(&event[object], "/namespace"));
+    let has_event_time = !event["eventTime"].is_null();
+    let is_namespace_valid = match object_namespace {
+        // Events about cluster-scoped objects are in `default` or `kube-system`.
+        "" => matches!(event_namespace, "" | "default" | "kube-system"),
+        namespace => has_event_time || namespace == event_namespace,
+    };
+    if !is_namespace_valid {
         causes.push(invalid_value(
             "involvedObject.namespace",
             object_namespace,
             "does not match event.namespace",
         ));
     }
+    if has_event_time {
+        let rules = [
+            FieldRule::required_text(controller, names::validate_qualified_name),
+            FieldRule::required("reportingInstance"),
+            FieldRule::max_length("reportingInstance", 128, "can have at most 128 characters"),
+            FieldRule::required("action"),
+            FieldRule::max_length("action", 128, "can have at most 128 characters"),
+            FieldRule::required("reason"),
+            FieldRule::max_length("reason", 128, "can have at most 128 characters"),
+            FieldRule::max_length(message, 1024, "can have at most 1024 characters"),
+        ];
+        validate_fields(&rules, event, "", causes);
+    }
 }
 
-/// In `events.k8s.io/v1`, a new event needs more fields than in core/v1. Updates do not need them, because
+/// In `events.k8s.io/v1`, a new event has stricter rules than in core/v1. Updates do not have them, because
 /// the event may have been created as core/v1.
 const NEW_EVENT_RULES: &[FieldRule] = &[
+    FieldRule::text("metadata.name", names::validate_dns_subdomain).if_not_empty(),
     FieldRule::required("eventTime"),
-    FieldRule::required_text("reportingController", names::validate_qualified_name),
-    FieldRule::required("reportingInstance"),
-    FieldRule::max_length("reportingInstance", 128, "can have at most 128 characters"),
-    FieldRule::required("action"),
-    FieldRule::max_length("action", 128, "can have at most 128 characters"),
-    FieldRule::required("reason"),
-    FieldRule::max_length("reason", 128, "can have at most 128 characters"),
     FieldRule::value("type", |kind, field, causes| {
         let kind = kind.as_str().unwrap_or_default();
         if !["Normal", "Warning"].contains(&kind) {
             causes.push(invalid_value(field, "", &format!("has invalid value: {kind}")));
         }
     }),
-    FieldRule::max_length("note", 1024, "can have at most 1024 characters"),
-    FieldRule::at_least("series.count", 2, "should be at least 2").if_present(),
+    FieldRule::in_range("deprecatedCount", 0, 0, "needs to be unset"),
+    FieldRule::forbidden("deprecatedFirstTimestamp", "needs to be unset"),
+    FieldRule::forbidden("deprecatedLastTimestamp", "needs to be unset"),
+    FieldRule::forbidden("deprecatedSource", "needs to be unset").if_not_empty(),
 ];
 
 #[cfg(test)]
@@ -234,10 +272,7 @@ mod tests {
         let minimal_event = json!({"metadata": {"name": "e", "namespace": "default"}});
         let fields: Vec<String> =
             EVENT_V1.validate(&minimal_event, None).into_iter().map(|c| c.field).collect();
-        assert_eq!(
-            fields,
-            ["eventTime", "reportingController", "reportingInstance", "action", "reason", "type"]
-        );
+        assert_eq!(fields, ["eventTime", "type"]);
         assert_eq!(EVENT_V1.validate(&minimal_event, Some(&minimal_event)), []);
     }
 }

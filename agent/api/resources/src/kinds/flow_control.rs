@@ -49,7 +49,7 @@ pub const FLOW_SCHEMA: BuiltinKind = BuiltinKind {
     ],
     defaults: |object| {
         if let Some(spec) = ensure_spec(object) {
-            set_default(spec, "matchingPrecedence", 1000);
+            set_default_if_zero(spec, "matchingPrecedence", 1000);
         }
         add_missing_status(object);
     },
@@ -73,6 +73,7 @@ pub const FLOW_SCHEMA: BuiltinKind = BuiltinKind {
         ),
         FieldRule::text("spec.priorityLevelConfiguration.name", names::validate_dns_subdomain).if_not_empty(),
         FieldRule::items("spec.rules", FLOW_SCHEMA_RULES),
+        CONDITIONS_RULE,
     ],
     ..BASE_FLOW_CONTROL_KIND
 };
@@ -110,6 +111,7 @@ pub const PRIORITY_LEVEL_CONFIGURATION: BuiltinKind = BuiltinKind {
         FieldRule::fields("spec.exempt", CONCURRENCY_RULES),
         FieldRule::fields("spec.limited", CONCURRENCY_RULES),
         FieldRule::fields("spec.limited", &[FieldRule::value("limitResponse", validate_limit_response)]),
+        CONDITIONS_RULE,
     ],
     ..BASE_FLOW_CONTROL_KIND
 };
@@ -124,6 +126,20 @@ fn add_missing_status(object: &mut Value) {
         ensure_object(object, "status");
     }
 }
+
+fn set_default_if_zero(fields: &mut JsonObject, name: &str, value: i64) {
+    if fields.get(name).is_none_or(|number| number.is_null() || number == 0) {
+        fields.insert(name.to_owned(), value.into());
+    }
+}
+
+const CONDITIONS_RULE: FieldRule = FieldRule::fields(
+    "status",
+    &[
+        FieldRule::unique("conditions", "type"),
+        FieldRule::items("conditions", &[FieldRule::required("type")]),
+    ],
+);
 
 fn set_priority_level_defaults(spec: &mut JsonObject) {
     if spec.get("type").is_some_and(|kind| kind == "Exempt") {
@@ -140,7 +156,7 @@ fn set_priority_level_defaults(spec: &mut JsonObject) {
         .and_then(|response| object_mut(response, "queuing"));
     if let Some(queuing) = queuing {
         for (name, value) in [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)] {
-            set_default(queuing, name, value);
+            set_default_if_zero(queuing, name, value);
         }
     }
 }
@@ -172,6 +188,10 @@ const RESOURCE_RULES: &[FieldRule] = &[
         }
     }),
     FieldRule::lone_wildcard("namespaces", "if '*' is present, must not specify other namespaces"),
+    FieldRule::items(
+        "namespaces",
+        &[FieldRule::text("", |name| if name == "*" { Vec::new() } else { names::validate_dns_label(name) })],
+    ),
 ];
 
 const NON_RESOURCE_RULES: &[FieldRule] = &[
@@ -181,7 +201,16 @@ const NON_RESOURCE_RULES: &[FieldRule] = &[
         "nonResourceURLs",
         "if '*' is present, must not specify other non-resource URLs",
     ),
+    FieldRule::items("nonResourceURLs", &[FieldRule::text("", validate_non_resource_url)]),
 ];
+
+fn validate_non_resource_url(url: &str) -> Vec<String> {
+    let path = url.strip_suffix("/*").map_or(url, |prefix| &url[..=prefix.len()]);
+    let is_valid =
+        url == "*" || (path.starts_with('/') && !path.contains([' ', '*']) && !path.contains("//"));
+    let message = "must start with a slash, have no spaces or double slashes, and have a wildcard only as its last segment";
+    if is_valid { Vec::new() } else { vec![message.to_owned()] }
+}
 
 const VERB_RULES: &[FieldRule] = &[
     FieldRule::required_because("verbs", "verbs must contain at least one value"),

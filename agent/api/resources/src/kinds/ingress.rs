@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::BASE_KIND;
+use super::status_rules::LOAD_BALANCER_ADDRESS_RULES;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, join_at_most, string_column, text_cell, text_or_none};
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, ensure_object, int_at, set_default, str_at};
+use crate::encoding::json::{array_at, ensure_object, int_at, set_default_if_absent, str_at};
 use crate::validation::names;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value, validate_enum,
@@ -65,6 +66,7 @@ pub const INGRESS: BuiltinKind = BuiltinKind {
         ),
         FieldRule::text("spec.ingressClassName", names::validate_dns_subdomain).if_present(),
         FieldRule::object(validate_class_annotation).on_create(),
+        FieldRule::items("status.loadBalancer.ingress", LOAD_BALANCER_ADDRESS_RULES),
     ],
     generation_field: "spec",
     ..BASE_KIND
@@ -85,7 +87,7 @@ pub const INGRESS_CLASS: BuiltinKind = BuiltinKind {
     defaults: |object| {
         let parameters = object.pointer_mut("/spec/parameters").and_then(Value::as_object_mut);
         if let Some(parameters) = parameters {
-            set_default(parameters, "scope", "Cluster");
+            set_default_if_absent(parameters, "scope", "Cluster");
         }
     },
     rules: &[

@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column};
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{ensure_object, set_default, str_at};
+use crate::encoding::json::{copy_field, ensure_object, set_default, str_at};
 use crate::rules::floating_addresses::validate_floating_address_annotations;
 use crate::validation::names;
+use crate::validation::status_causes::invalid_value;
 use crate::{BuiltinKind, Subresource};
 
 pub const NAMESPACE: BuiltinKind = BuiltinKind {
@@ -24,10 +25,27 @@ pub const NAMESPACE: BuiltinKind = BuiltinKind {
     ],
     selectable_fields: &[("status.phase", "/status/phase"), ("name", "/metadata/name")],
     defaults: set_namespace_defaults,
+    // Without this finalizer, the objects in the namespace would outlive it.
+    prepare_for_create: |namespace| {
+        if let Some(Value::Array(finalizers)) = namespace.pointer_mut("/spec/finalizers")
+            && !finalizers.iter().any(|name| name == "kubernetes")
+        {
+            finalizers.push("kubernetes".into());
+        }
+    },
+    // Only the subresource `finalize` changes the finalizers, which are all of the spec.
+    prepare_for_update: |new, old| copy_field(new, old, "spec"),
     rules: &[
         FieldRule::metadata(names::validate_dns_label),
         FieldRule::items("spec.finalizers", &[FieldRule::text("", validate_finalizer)]),
         FieldRule::object(validate_floating_address_annotations),
+        FieldRule::object(|new, _, causes| {
+            let phase = str_at(new, "/status/phase");
+            if new["metadata"]["deletionTimestamp"].is_null() && !["", "Active"].contains(&phase) {
+                let message = "may only be 'Active' if `deletionTimestamp` is empty";
+                causes.push(invalid_value("status.Phase", phase, message));
+            }
+        }),
     ],
     ..BASE_KIND
 };

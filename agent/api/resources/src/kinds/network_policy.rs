@@ -8,7 +8,9 @@ use super::pod_spec::validate_port_number_or_name;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, label_selector_cell, string_column};
 use crate::BuiltinKind;
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{array_at, array_objects_mut, ensure_object, int_at, set_default, str_at};
+use crate::encoding::json::{
+    array_at, array_objects_mut, ensure_object, int_at, set_default_if_absent, str_at,
+};
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, validate_enum, validate_port,
     validate_required_text, validate_text,
@@ -58,7 +60,7 @@ fn set_network_policy_defaults(object: &mut Value) {
     for side in ["ingress", "egress"] {
         for rule in array_objects_mut(spec, side) {
             for port in array_objects_mut(rule, "ports") {
-                set_default(port, "protocol", "TCP");
+                set_default_if_absent(port, "protocol", "TCP");
             }
         }
     }

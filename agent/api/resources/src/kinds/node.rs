@@ -5,9 +5,10 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::BASE_KIND;
+use super::resource_names::validate_resource_quantities;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, string_column, text_or_none, wide_column};
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, bool_at, object_at, str_at};
+use crate::encoding::json::{array_at, bool_at, ensure_spec, object_at, str_at};
 use crate::validation::names;
 use crate::validation::status_causes::{
     StatusCauses, duplicate_value, forbidden_field, invalid_value, validate_text,
@@ -40,6 +41,10 @@ pub const NODE: BuiltinKind = BuiltinKind {
     ],
     selectable_fields: &[("spec.unschedulable", "/spec/unschedulable")],
     defaults: |object| {
+        let pod_cidrs = Value::from(node_pod_cidrs(object));
+        if let (Some(first), Some(spec)) = (pod_cidrs.get(0).cloned(), ensure_spec(object)) {
+            spec.extend([("podCIDR".to_owned(), first), ("podCIDRs".to_owned(), pod_cidrs)]);
+        }
         let status = object.get_mut("status").and_then(Value::as_object_mut);
         if let Some(status) = status.filter(|status| !status.contains_key("allocatable"))
             && let Some(capacity) = status.get("capacity").cloned()
@@ -51,6 +56,9 @@ pub const NODE: BuiltinKind = BuiltinKind {
         FieldRule::METADATA,
         FieldRule::object(validate_pod_cidrs),
         FieldRule::object(validate_immutable_node_fields),
+        FieldRule::forbidden_change("spec.externalID", "may not be updated"),
+        FieldRule::value("status.capacity", validate_resource_quantities),
+        FieldRule::value("status.allocatable", validate_resource_quantities),
         // Upstream's error path is `metadata.taints`, although taints are in `spec`.
         FieldRule::value("spec.taints", validate_node_taints).reported_at("metadata.taints"),
     ],

@@ -9,6 +9,7 @@ use super::field_warnings::{
 };
 use super::ignored_fields::warn_ignored_fields;
 use super::ingress;
+use super::persistent_volume_claim::{STORAGE_CLASS_ANNOTATION, has_unsupported_data_source};
 use super::pod_spec::{pod_warnings, warn_deprecated_volume_source, warn_unsupported_volume_source};
 use crate::KindDescriptor;
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
@@ -16,7 +17,6 @@ use crate::rules::storage::PROVISIONED_BY_ANNOTATION;
 use crate::validation::formats::unrecognized_formats;
 use crate::validation::names;
 
-const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const STORAGE_CLASS_ANNOTATION_WARNING: &str =
     "deprecated since v1.8; use \"storageClassName\" attribute instead";
 /// If a Job exceeds both limits, upstream's Job controller may lose track of failed indexes.
@@ -36,6 +36,18 @@ pub fn object_warnings(kind: &KindDescriptor, new: &Value, old: Option<&Value>) 
         ("", "persistentvolumeclaims") => {
             warn_annotation(new, STORAGE_CLASS_ANNOTATION, STORAGE_CLASS_ANNOTATION_WARNING, &mut warnings);
             warn_volume_claim_spec(&new["spec"], "spec", &mut warnings);
+            if has_unsupported_data_source(&new["spec"]) {
+                let message = "is only for claims and VolumeSnapshots; use dataSourceRef for other kinds";
+                warnings.push(format!("spec.dataSource: {message}"));
+            }
+        }
+        ("", "serviceaccounts") => warn_each_item(new, "secrets", warn_secret_reference, &mut warnings),
+        ("coordination.k8s.io", "leases") => {
+            for name in
+                ["preferredHolder", "strategy"].into_iter().filter(|name| is_non_null(&new["spec"][name]))
+            {
+                warnings.push(format!("spec.{name}: has no effect; there is no coordinated leader election"));
+            }
         }
         ("", "nodes") => warn_node(new, &mut warnings),
         ("", "endpoints") => warn_endpoints(new, &mut warnings),
@@ -159,6 +171,9 @@ fn warn_service(service: &Value, warnings: &mut Vec<String>) {
     if has_external_ips && kind == "ExternalName" {
         warnings.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_owned());
     }
+    if kind == "ExternalName" && is_non_null(&service["spec"]["internalTrafficPolicy"]) {
+        warnings.push("spec.internalTrafficPolicy is ignored when spec.type is \"ExternalName\"".to_owned());
+    }
     if kind != "ExternalName" && !str_at(service, "/spec/externalName").is_empty() {
         warnings.push("spec.externalName is ignored when spec.type is not \"ExternalName\"".to_owned());
     }
@@ -207,6 +222,12 @@ fn warn_node(node: &Value, warnings: &mut Vec<String>) {
     warn_each_item(node, "spec.podCIDRs", warn_non_canonical_cidr, warnings);
 }
 
+fn warn_secret_reference(reference: &Value, field: &str, warnings: &mut Vec<String>) {
+    for (name, _) in object_at(reference, "").into_iter().flatten().filter(|(name, _)| *name != "name") {
+        warnings.push(format!("{field}.{name}: has no effect; the name identifies the Secret"));
+    }
+}
+
 fn warn_endpoints(endpoints: &Value, warnings: &mut Vec<String>) {
     for (i, subset) in array_at(endpoints, "/subsets").iter().enumerate() {
         for list in ["addresses", "notReadyAddresses"] {
@@ -219,6 +240,9 @@ fn warn_endpoints(endpoints: &Value, warnings: &mut Vec<String>) {
 
 fn warn_endpoint_slice(slice: &Value, warnings: &mut Vec<String>) {
     for (i, endpoint) in array_at(slice, "/endpoints").iter().enumerate() {
+        if is_non_null(&endpoint["deprecatedTopology"]) {
+            warnings.push(format!("endpoints[{i}].deprecatedTopology: has no effect; use zone and nodeName"));
+        }
         for (j, address) in array_at(endpoint, "/addresses").iter().enumerate() {
             warn_non_canonical_ip(address, &format!("endpoints[{i}].addresses[{j}]"), warnings);
         }

@@ -11,7 +11,9 @@ use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, access_modes_cell, string_column, text_cell, wide_column,
 };
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{ensure_object, ensure_spec, set_default, str_at};
+use crate::encoding::json::{
+    copy_field, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
+};
 use crate::rules::storage::EPOCH_ANNOTATION;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
@@ -51,11 +53,18 @@ pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
     defaults: |object| {
         if let Some(spec) = ensure_spec(object) {
             set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
-            set_default(spec, "volumeMode", "Filesystem");
+            set_default_if_absent(spec, "volumeMode", "Filesystem");
             set_volume_source_defaults(spec);
         }
         if let Some(status) = object.as_object_mut().and_then(|o| ensure_object(o, "status")) {
             set_default(status, "phase", "Pending");
+        }
+    },
+    prepare_for_create: |volume| {
+        if let Some(time) = volume["metadata"].get("creationTimestamp").cloned()
+            && let Some(Value::Object(status)) = volume.get_mut("status")
+        {
+            status.insert("lastPhaseTransitionTime".to_owned(), time);
         }
     },
     rules: &[
@@ -72,8 +81,7 @@ pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
                 FieldRule::value("required", validate_node_selector).if_present(),
             ],
         ),
-        FieldRule::value("spec", validate_volume_source),
-        FieldRule::fields("spec.csi", &[FieldRule::required("volumeHandle")]),
+        FieldRule::fields("spec", SOURCE_RULES),
         FieldRule::value("spec", validate_local_volume),
         FieldRule::text("spec.storageClassName", names::validate_dns_subdomain).if_not_empty(),
         FieldRule::one_of("spec.volumeMode", &VOLUME_MODES),
@@ -82,6 +90,55 @@ pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
     returns_deleted_object: true,
     ..BASE_KIND
 };
+
+/// The rules for the source of a volume, which is also part of an inline volume of a VolumeAttachment.
+pub const SOURCE_RULES: &[FieldRule] = &[
+    FieldRule::value("", validate_volume_source),
+    FieldRule::fields(
+        "csi",
+        &[
+            FieldRule::text("driver", names::validate_driver_name).if_not_empty(),
+            FieldRule::required("volumeHandle"),
+            FieldRule::fields("controllerPublishSecretRef", SECRET_REFERENCE_RULES),
+            FieldRule::fields("controllerExpandSecretRef", SECRET_REFERENCE_RULES),
+            FieldRule::fields("nodePublishSecretRef", SECRET_REFERENCE_RULES),
+            FieldRule::fields("nodeExpandSecretRef", SECRET_REFERENCE_RULES),
+        ],
+    ),
+    FieldRule::fields(
+        "iscsi",
+        &[
+            FieldRule::text("iqn", validate_iscsi_name).if_not_empty(),
+            FieldRule::text("initiatorName", validate_iscsi_name).if_present(),
+            FieldRule::in_range("lun", 0, 255, "must be between 0 and 255, inclusive"),
+            FieldRule::fields("secretRef", &[FieldRule::required("name")]),
+            FieldRule::value("", |source, field, causes| {
+                if (source["chapAuthDiscovery"] == true || source["chapAuthSession"] == true)
+                    && source["secretRef"].is_null()
+                {
+                    causes.push(required_value(format!("{field}.secretRef"), ""));
+                }
+            }),
+        ],
+    ),
+    FieldRule::required_text("volumeAttributesClassName", names::validate_dns_subdomain).if_present(),
+    FieldRule::value("", |spec, field, causes| {
+        if !spec["volumeAttributesClassName"].is_null() && spec["csi"].is_null() {
+            let message = "has to be specified when using volumeAttributesClassName";
+            causes.push(required_value(format!("{field}.csi"), message));
+        }
+    }),
+];
+
+const SECRET_REFERENCE_RULES: &[FieldRule] = &[
+    FieldRule::required_text("name", names::validate_dns_subdomain),
+    FieldRule::required_text("namespace", names::validate_dns_label),
+];
+
+fn validate_iscsi_name(name: &str) -> Vec<String> {
+    let is_valid = ["iqn.", "eui.", "naa."].iter().any(|prefix| name.starts_with(prefix));
+    if is_valid { Vec::new() } else { vec!["must start with 'iqn.', 'eui.' or 'naa.'".to_owned()] }
+}
 
 fn bound_claim_name(volume: &Value) -> String {
     match str_at(volume, "/spec/claimRef/name") {
@@ -112,11 +169,24 @@ fn validate_local_volume(spec: &Value, field: &str, causes: &mut StatusCauses) {
 
 fn validate_volume_update(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let Some(old_volume) = old else { return };
-    if present_volume_sources(old_volume) != present_volume_sources(new) {
+    // A volume that was created before its class allowed expansion can get the Secret for that.
+    let mut expected = old_volume.clone();
+    if let Some(csi) =
+        expected.pointer_mut("/spec/csi").filter(|csi| csi["controllerExpandSecretRef"].is_null())
+    {
+        copy_field(csi, &new["spec"]["csi"], "controllerExpandSecretRef");
+    }
+    if present_volume_sources(&expected) != present_volume_sources(new) {
         let message = "spec.persistentvolumesource is immutable after creation";
         causes.push(forbidden_field("spec.persistentvolumesource", message));
     }
     metadata::validate_immutable_field(new, old, "/spec/volumeMode", "volumeMode", causes);
+    if !old_volume["spec"]["volumeAttributesClassName"].is_null()
+        && new["spec"]["volumeAttributesClassName"].is_null()
+    {
+        let message = "update from non-nil value to nil is forbidden";
+        causes.push(forbidden_field("spec.volumeAttributesClassName", message));
+    }
     // A local volume changes its node together with its epoch.
     let [old_epoch, new_epoch] =
         [old_volume, new].map(|volume| &volume["metadata"]["annotations"][EPOCH_ANNOTATION]);

@@ -3,11 +3,14 @@
 use serde_json::Value;
 
 use super::BASE_KIND;
+use super::resource_names::{is_extended_resource, validate_resource_quantities};
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, access_modes_cell, string_column, text_cell, wide_column,
 };
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{JsonObject, array_at, ensure_object, set_default, str_at};
+use crate::encoding::json::{
+    JsonObject, array_at, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
+};
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
 };
@@ -17,6 +20,15 @@ use crate::{BuiltinKind, Subresource};
 
 pub const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 pub const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
+const RESIZE_STATUSES: [&str; 5] = [
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
+/// The older form of `storageClassName`.
+pub const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 pub const PERSISTENT_VOLUME_CLAIM: BuiltinKind = BuiltinKind {
     kind: "PersistentVolumeClaim",
@@ -47,12 +59,20 @@ pub const PERSISTENT_VOLUME_CLAIM: BuiltinKind = BuiltinKind {
         if let Some(claim) = object.as_object_mut() {
             set_volume_claim_defaults(claim);
         }
+        mirror_data_source(object);
     },
     rules: &[
         FieldRule::METADATA,
-        FieldRule::value("spec", validate_volume_claim_spec),
+        FieldRule::value("spec", |spec, field, causes| {
+            validate_volume_claim_spec(&without_ignored_sources(spec).into(), field, causes);
+        }),
         FieldRule::object(validate_claim_update),
         FieldRule::object(validate_claim_size_and_class_update),
+        FieldRule::value("status.capacity", validate_resource_quantities),
+        FieldRule::value("status.allocatedResources", validate_resource_quantities),
+        FieldRule::keys("status.allocatedResources", validate_claim_resource_name),
+        FieldRule::keys("status.allocatedResourceStatuses", validate_claim_resource_name),
+        FieldRule::supported("status.allocatedResourceStatuses.storage", &RESIZE_STATUSES).if_present(),
     ],
     returns_deleted_object: true,
     ..BASE_KIND
@@ -61,10 +81,52 @@ pub const PERSISTENT_VOLUME_CLAIM: BuiltinKind = BuiltinKind {
 /// Sets the defaults of a claim or of a claim template in a StatefulSet.
 pub fn set_volume_claim_defaults(claim: &mut JsonObject) {
     if let Some(spec) = ensure_object(claim, "spec") {
-        set_default(spec, "volumeMode", "Filesystem");
+        set_default_if_absent(spec, "volumeMode", "Filesystem");
     }
     if let Some(status) = ensure_object(claim, "status") {
         set_default(status, "phase", "Pending");
+    }
+}
+
+/// Whether `dataSource` names neither a claim nor a snapshot. Other sources belong into `dataSourceRef`.
+pub fn has_unsupported_data_source(spec: &Value) -> bool {
+    let source = (str_at(spec, "/dataSource/apiGroup"), str_at(spec, "/dataSource/kind"));
+    spec["dataSource"].is_object()
+        && spec["dataSourceRef"].is_null()
+        && !matches!(source, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))
+}
+
+/// Returns a claim's spec without the data sources that upstream drops. Bramble keeps them, with a warning.
+fn without_ignored_sources(spec: &Value) -> JsonObject {
+    let mut fields = spec.as_object().cloned().unwrap_or_default();
+    if has_unsupported_data_source(spec) {
+        fields.remove("dataSource");
+    }
+    if !str_at(spec, "/dataSourceRef/namespace").is_empty() {
+        fields.remove("dataSourceRef");
+    }
+    fields
+}
+
+/// Sets `dataSource` and `dataSourceRef` from each other. Provisioners read the first, populators the second.
+fn mirror_data_source(claim: &mut Value) {
+    let sources = without_ignored_sources(&claim["spec"]);
+    let (name, mut source) = match (sources.get("dataSource"), sources.get("dataSourceRef")) {
+        (Some(source), None) => ("dataSourceRef", source.clone()),
+        (None, Some(source)) => ("dataSource", source.clone()),
+        _ => return,
+    };
+    if let (Some(fields), Some(spec)) = (source.as_object_mut(), ensure_spec(claim)) {
+        fields.remove("namespace");
+        set_default(spec, name, source);
+    }
+}
+
+fn validate_claim_resource_name(name: &str) -> Vec<String> {
+    if name == "storage" || is_extended_resource(name) {
+        names::validate_qualified_name(name)
+    } else {
+        vec!["must be 'storage' or have a domain prefix".to_owned()]
     }
 }
 
@@ -77,7 +139,7 @@ fn validate_claim_update(new: &Value, old: Option<&Value>, causes: &mut StatusCa
 }
 
 /// The requested size of a claim cannot shrink to the size of its volume or below. A VolumeAttributesClass
-/// can be replaced but not removed.
+/// that is in effect can be replaced but not removed.
 fn validate_claim_size_and_class_update(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let Some(old) = old else { return };
     let size = |claim: &Value, pointer| claim.pointer(pointer).and_then(ResourceQuantity::from_json);
@@ -89,8 +151,17 @@ fn validate_claim_size_and_class_update(new: &Value, old: Option<&Value>, causes
         let message = "field can not be less than status.capacity";
         causes.push(forbidden_field("spec.resources.requests.storage", message));
     }
+    let [old_annotation, new_annotation] =
+        [old, new].map(|claim| &claim["metadata"]["annotations"][STORAGE_CLASS_ANNOTATION]);
+    let is_moved_to_spec = new_annotation.is_null() && *old_annotation == new["spec"]["storageClassName"];
+    if old_annotation.as_str().unwrap_or_default() != new_annotation.as_str().unwrap_or_default()
+        && !is_moved_to_spec
+    {
+        let field = format!("metadata.annotations.{STORAGE_CLASS_ANNOTATION}");
+        causes.push(invalid_value(field, new_annotation.clone(), "field is immutable"));
+    }
     let class = |claim: &Value| claim.pointer("/spec/volumeAttributesClassName").cloned().unwrap_or_default();
-    if !class(old).is_null() && class(new) != class(old) {
+    if !old["status"]["currentVolumeAttributesClassName"].is_null() && class(new) != class(old) {
         let message = match class(new).as_str() {
             None => "update from non-nil value to nil is forbidden",
             Some("") => "update from non-nil value to an empty string is forbidden",
@@ -103,7 +174,7 @@ fn validate_claim_size_and_class_update(new: &Value, old: Option<&Value>, causes
 /// The claim's spec without the fields that can still change. Which ones these are depends on the state of
 /// `old`.
 fn immutable_claim_fields(claim: &Value, old: &Value) -> JsonObject {
-    let mut spec = claim.get("spec").and_then(Value::as_object).cloned().unwrap_or_default();
+    let mut spec = without_ignored_sources(&claim["spec"]);
     if str_at(old, "/spec/volumeName").is_empty() {
         spec.remove("volumeName");
     }
@@ -137,9 +208,30 @@ pub fn validate_volume_claim_spec(spec: &Value, field: &str, causes: &mut Status
         })
         .reported_at("resources[storage]"),
         FieldRule::text("storageClassName", names::validate_dns_subdomain).if_not_empty(),
-        FieldRule::supported("volumeMode", &VOLUME_MODES).if_not_empty(),
+        FieldRule::supported("volumeMode", &VOLUME_MODES).if_present(),
+        FieldRule::fields("dataSource", SOURCE_RULES),
+        FieldRule::fields("dataSourceRef", SOURCE_RULES),
+        FieldRule::text("volumeAttributesClassName", names::validate_dns_subdomain).if_not_empty(),
+    ];
+    const SOURCE_RULES: &[FieldRule] = &[
+        FieldRule::required("name"),
+        FieldRule::required("kind"),
+        FieldRule::text("apiGroup", names::validate_dns_subdomain).if_not_empty(),
+        FieldRule::value("", |source, field, causes| {
+            if str_at(source, "/apiGroup").is_empty() && source["kind"] != "PersistentVolumeClaim" {
+                let message = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+                causes.push(invalid_value(field, str_at(source, "/kind"), message));
+            }
+        }),
     ];
     validate_fields(CLAIM_RULES, spec, field, causes);
+    let (source, reference) = (&spec["dataSource"], &spec["dataSourceRef"]);
+    if source.is_object()
+        && reference.is_object()
+        && ["apiGroup", "kind", "name"].iter().any(|name| source[name] != reference[name])
+    {
+        causes.push(invalid_value(format!("{field}.dataSource"), source.clone(), "must match dataSourceRef"));
+    }
 }
 
 /// Validates the access modes of a volume. `empty_detail` explains the error if there are none.

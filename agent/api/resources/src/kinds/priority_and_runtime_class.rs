@@ -9,7 +9,7 @@ use super::table_columns::{
 };
 use crate::BuiltinKind;
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{bool_at, int_at, set_default, str_at};
+use crate::encoding::json::{bool_at, int_at, set_default, set_default_if_absent, str_at};
 use crate::validation::status_causes::{StatusCauses, forbidden_field};
 use crate::validation::{metadata, names};
 
@@ -35,7 +35,7 @@ pub const PRIORITY_CLASS: BuiltinKind = BuiltinKind {
     defaults: |object| {
         if let Some(class) = object.as_object_mut() {
             set_default(class, "value", 0);
-            set_default(class, "preemptionPolicy", "PreemptLowerPriority");
+            set_default_if_absent(class, "preemptionPolicy", "PreemptLowerPriority");
         }
     },
     rules: &[
@@ -45,6 +45,7 @@ pub const PRIORITY_CLASS: BuiltinKind = BuiltinKind {
         FieldRule::forbidden_change("value", "may not be changed in an update."),
         FieldRule::immutable("preemptionPolicy"),
     ],
+    generation_field: "value",
     ..BASE_KIND
 };
 
@@ -62,6 +63,7 @@ pub const RUNTIME_CLASS: BuiltinKind = BuiltinKind {
             .reported_at("overhead.limits"),
         FieldRule::value("scheduling.nodeSelector", metadata::validate_labels),
         FieldRule::items("scheduling.tolerations", &[FieldRule::value("", pod_spec::validate_toleration)]),
+        FieldRule::unique("scheduling.tolerations", ""),
         FieldRule::immutable("handler"),
     ],
     allows_create_on_update: true,

@@ -21,9 +21,17 @@ const METADATA_RULE: FieldRule = FieldRule::metadata(names::validate_path_segmen
 const BASE_ROLE_KIND: BuiltinKind = BuiltinKind {
     group: RBAC_API_GROUP,
     columns: &[NAME_COLUMN, CREATED_AT_COLUMN],
+    defaults: set_role_defaults,
     allows_create_on_update: true,
     ..BASE_KIND
 };
+
+/// Upstream serves a role without rules with `rules: null`. Argo CD reports any other form as out of sync.
+fn set_role_defaults(role: &mut Value) {
+    if role.is_object() && array_at(role, "/rules").is_empty() {
+        role["rules"] = Value::Null;
+    }
+}
 
 pub const ROLE: BuiltinKind = BuiltinKind {
     kind: "Role",

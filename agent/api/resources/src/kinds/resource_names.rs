@@ -1,5 +1,7 @@
 //! Validation of resource names, such as `cpu` or `example.com/gpu`, and of their quantities.
 
+use serde_json::Value;
+
 use crate::validation::names;
 use crate::validation::status_causes::{StatusCauses, invalid_value, validate_text};
 use crate::values::quantity::ResourceQuantity;
@@ -63,6 +65,15 @@ pub fn validate_quota_resource_name(name: &str, field: &str, causes: &mut Status
     validate_resource_name(name, field, causes);
     if !name.contains('/') && !is_standard_quota_resource(name) {
         causes.push(invalid_value(field, name, "must be a standard resource for quota"));
+    }
+}
+
+/// Validates the quantities in a map from resource names to quantities.
+pub fn validate_resource_quantities(amounts: &Value, field: &str, causes: &mut StatusCauses) {
+    for (name, value) in amounts.as_object().into_iter().flatten() {
+        if let Some(amount) = ResourceQuantity::from_json(value) {
+            validate_resource_quantity(name, &amount, &format!("{field}[{name}]"), causes);
+        }
     }
 }
 

@@ -53,6 +53,8 @@ pub const RESOURCE_QUOTA: BuiltinKind = BuiltinKind {
         FieldRule::object(validate_scopes),
         FieldRule::object(|new, _, causes| validate_scope_selector(new, causes)),
         FieldRule::object(validate_scopes_update),
+        FieldRule::value("status.hard", validate_hard_limits),
+        FieldRule::value("status.used", validate_hard_limits),
     ],
     returns_deleted_object: true,
     ..BASE_KIND
@@ -90,13 +92,10 @@ fn quota_usage(quota: &Value, limits: bool) -> String {
 }
 
 fn validate_hard_limits(limits: &Value, field: &str, causes: &mut StatusCauses) {
-    for (name, value) in limits.as_object().into_iter().flatten() {
-        let field = format!("{field}[{name}]");
-        resource_names::validate_quota_resource_name(name, &field, causes);
-        if let Some(amount) = ResourceQuantity::from_json(value) {
-            resource_names::validate_resource_quantity(name, &amount, &field, causes);
-        }
+    for (name, _) in limits.as_object().into_iter().flatten() {
+        resource_names::validate_quota_resource_name(name, &format!("{field}[{name}]"), causes);
     }
+    resource_names::validate_resource_quantities(limits, field, causes);
 }
 
 fn validate_scopes(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
@@ -208,6 +207,7 @@ fn validate_limits(limits: &Value, field: &str, causes: &mut StatusCauses) {
         validate_limit_resource_names(item, kind, &field, causes);
         validate_limit_order(item, &field, causes);
         validate_limit_request_ratios(item, &field, causes);
+        validate_default_overcommit(item, &field, causes);
     }
 }
 
@@ -278,6 +278,20 @@ fn validate_limit_order(item: &Value, field: &str, causes: &mut StatusCauses) {
                     &message,
                 ));
             }
+        }
+    }
+}
+
+/// Containers have to request all of their limit for resources such as devices, so the defaults must agree.
+fn validate_default_overcommit(item: &Value, field: &str, causes: &mut StatusCauses) {
+    for (name, limit) in object_at(item, "/default").into_iter().flatten() {
+        let request = &item["defaultRequest"][name];
+        if !resource_names::is_overcommit_allowed(name)
+            && !request.is_null()
+            && ResourceQuantity::from_json(request) != ResourceQuantity::from_json(limit)
+        {
+            let message = format!("must equal the default limit of {name}");
+            causes.push(invalid_value(format!("{field}.defaultRequest[{name}]"), request.clone(), &message));
         }
     }
 }

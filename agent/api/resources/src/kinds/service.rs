@@ -9,7 +9,8 @@ use super::service_exposure::is_spec_externally_accessible;
 use super::service_validation::SERVICE_RULES;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, labels_cell, string_column, text_or_none, wide_column};
 use crate::encoding::json::{
-    array_at, array_objects_mut, ensure_object, ensure_spec, int_at, set_default, str_at,
+    array_at, array_objects_mut, ensure_object, ensure_spec, int_at, set_default, set_default_if_absent,
+    str_at,
 };
 use crate::{BuiltinKind, CellContext, Subresource};
 
@@ -64,14 +65,17 @@ fn set_service_defaults(service: &mut Value) {
         }
     }
     match spec.get("type").and_then(Value::as_str).unwrap_or_default() {
-        "ExternalName" => return,
+        // The policy has no effect on a DNS alias. Another value than the default stays, and gets a warning.
+        "ExternalName" => {
+            return spec.retain(|name, value| name != "internalTrafficPolicy" || value != "Cluster");
+        }
         "LoadBalancer" => set_default(spec, "allocateLoadBalancerNodePorts", true),
         _ => {}
     }
     if is_spec_externally_accessible(spec) {
         set_default(spec, "externalTrafficPolicy", "Cluster");
     }
-    set_default(spec, "internalTrafficPolicy", "Cluster");
+    set_default_if_absent(spec, "internalTrafficPolicy", "Cluster");
 }
 
 fn set_status_defaults(service: &mut Value) {
@@ -80,7 +84,7 @@ fn set_status_defaults(service: &mut Value) {
     let Some(load_balancer) = status.and_then(|status| ensure_object(status, "loadBalancer")) else { return };
     for ingress in array_objects_mut(load_balancer, "ingress") {
         if is_load_balancer && ingress.get("ip").and_then(Value::as_str).is_some_and(|ip| !ip.is_empty()) {
-            set_default(ingress, "ipMode", "VIP");
+            set_default_if_absent(ingress, "ipMode", "VIP");
         }
     }
 }

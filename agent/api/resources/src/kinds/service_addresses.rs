@@ -43,8 +43,9 @@ pub(super) fn validate_cluster_ips(spec: &Value, path: &str, causes: &mut Status
             causes.push(duplicate_value(field, *family));
         }
     }
-    let policy = str_at(spec, "/ipFamilyPolicy");
-    if !policy.is_empty() && !IP_FAMILY_POLICIES.contains(&policy) {
+    if let Some(policy) =
+        spec["ipFamilyPolicy"].as_str().filter(|policy| !IP_FAMILY_POLICIES.contains(policy))
+    {
         causes.push(unsupported_value(format!("{path}.ipFamilyPolicy"), policy, &IP_FAMILY_POLICIES));
     }
     if addresses.first().is_some_and(|first| first == "None") {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::pod_spec::validate_port_number_or_name;
 use super::service_addresses::{validate_address_update, validate_cluster_ips};
 use super::service_exposure::{is_externally_accessible, needs_health_check};
+use super::status_rules::LOAD_BALANCER_ADDRESS_RULES;
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{array_at, int_at, str_at};
 use crate::validation::status_causes::{
@@ -16,6 +17,7 @@ use crate::validation::status_causes::{
 use crate::validation::{metadata, names};
 
 const TRAFFIC_POLICIES: [&str; 2] = ["Cluster", "Local"];
+const LOAD_BALANCER_ONLY_ERROR: &str = "may only be used when `type` is 'LoadBalancer'";
 
 pub const SERVICE_RULES: &[FieldRule] = &[
     FieldRule::metadata(names::validate_dns_label),
@@ -34,6 +36,8 @@ pub const SERVICE_RULES: &[FieldRule] = &[
     FieldRule::supported("spec.internalTrafficPolicy", &TRAFFIC_POLICIES).if_present(),
     FieldRule::supported("spec.trafficDistribution", &["PreferClose", "PreferSameNode", "PreferSameZone"])
         .if_present(),
+    FieldRule::object(validate_source_ranges_annotation),
+    FieldRule::object(validate_load_balancer_status),
 ];
 
 /// Only ExternalName services, which are DNS aliases, and headless ones need no ports.
@@ -58,7 +62,7 @@ fn validate_external_name_service(service: &Value, causes: &mut StatusCauses) {
     for (field, is_set) in [
         ("clusterIPs", !str_at(service, "/spec/clusterIP").is_empty()),
         ("ipFamilies", !array_at(service, "/spec/ipFamilies").is_empty()),
-        ("ipFamilyPolicy", !str_at(service, "/spec/ipFamilyPolicy").is_empty()),
+        ("ipFamilyPolicy", !service["spec"]["ipFamilyPolicy"].is_null()),
     ] {
         if is_set {
             causes.push(forbidden_field(format!("spec.{field}"), "may not be set for ExternalName services"));
@@ -145,7 +149,6 @@ fn validate_session_affinity(spec: &Value, field: &str, causes: &mut StatusCause
 
 /// Validates the fields that only services of type `LoadBalancer` can have.
 fn validate_load_balancer_fields(spec: &Value, field: &str, causes: &mut StatusCauses) {
-    const LOAD_BALANCER_ONLY_ERROR: &str = "may only be used when `type` is 'LoadBalancer'";
     let is_balancer = spec["type"] == "LoadBalancer";
     // Upstream capitalizes `LoadBalancerSourceRanges` in its error path.
     let ranges_field = format!("{field}.LoadBalancerSourceRanges");
@@ -166,6 +169,46 @@ fn validate_load_balancer_fields(spec: &Value, field: &str, causes: &mut StatusC
         let field = format!("{field}.loadBalancerClass");
         validate_text(class, &field, names::validate_qualified_name, causes);
     }
+}
+
+/// The annotation is the older form of `loadBalancerSourceRanges`, and counts only without that field.
+fn validate_source_ranges_annotation(service: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
+    const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    let ranges = service["metadata"]["annotations"][ANNOTATION].as_str();
+    let Some(ranges) = ranges.filter(|_| array_at(service, "/spec/loadBalancerSourceRanges").is_empty())
+    else {
+        return;
+    };
+    let field = format!("metadata.annotations[{ANNOTATION}]");
+    if service["spec"]["type"] != "LoadBalancer" {
+        causes.push(forbidden_field(&field, LOAD_BALANCER_ONLY_ERROR));
+    }
+    for range in ranges.split(',').filter(|_| !ranges.trim().is_empty()) {
+        validate_text(range.trim(), &field, names::validate_cidr, causes);
+    }
+}
+
+fn validate_load_balancer_status(service: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
+    const ADDRESS_RULES: &[FieldRule] = &[
+        FieldRule::fields("", LOAD_BALANCER_ADDRESS_RULES),
+        FieldRule::supported("ipMode", &["Proxy", "VIP"]).if_present(),
+        FieldRule::value("", |address, field, causes| {
+            if str_at(address, "/ip").is_empty() && !address["ipMode"].is_null() {
+                causes.push(forbidden_field(
+                    format!("{field}.ipMode"),
+                    "may not be specified when `ip` is not set",
+                ));
+            }
+        }),
+    ];
+    const FIELD: &str = "status.loadBalancer.ingress";
+    let rule = match str_at(service, "/spec/type") {
+        "LoadBalancer" => FieldRule::items(FIELD, ADDRESS_RULES),
+        _ => {
+            FieldRule::forbidden(FIELD, "may only be used when `spec.type` is 'LoadBalancer'").if_not_empty()
+        }
+    };
+    validate_fields(&[rule], service, "", causes);
 }
 
 fn validate_traffic_policies(service: &Value, _: Option<&Value>, causes: &mut StatusCauses) {

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::BASE_KIND;
 use super::table_columns::{AGE_COLUMN, boolean_column, string_column, text_cell};
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{bool_at, set_default, str_at};
+use crate::encoding::json::{bool_at, set_default, set_default_if_absent, str_at};
 use crate::rules::storage::is_local_provisioner;
 use crate::validation::names;
 use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, value_too_long};
@@ -45,7 +45,7 @@ pub const STORAGE_CLASS: BuiltinKind = BuiltinKind {
     defaults: |object| {
         if let Some(class) = object.as_object_mut() {
             set_default(class, "reclaimPolicy", "Delete");
-            set_default(class, "volumeBindingMode", "Immediate");
+            set_default_if_absent(class, "volumeBindingMode", "Immediate");
         }
     },
     rules: &[
@@ -54,6 +54,22 @@ pub const STORAGE_CLASS: BuiltinKind = BuiltinKind {
         FieldRule::value("parameters", validate_storage_class_parameters),
         FieldRule::one_of("reclaimPolicy", &["Delete", "Retain"]),
         FieldRule::one_of("volumeBindingMode", &["Immediate", "WaitForFirstConsumer"]),
+        FieldRule::unique("allowedTopologies", ""),
+        FieldRule::items(
+            "allowedTopologies",
+            &[
+                FieldRule::required("matchLabelExpressions"),
+                FieldRule::unique("matchLabelExpressions", "key"),
+                FieldRule::items(
+                    "matchLabelExpressions",
+                    &[
+                        FieldRule::required("values"),
+                        FieldRule::unique("values", ""),
+                        FieldRule::text("key", names::validate_qualified_name),
+                    ],
+                ),
+            ],
+        ),
         FieldRule::forbidden_change("parameters", "updates to parameters are forbidden."),
         FieldRule::object(validate_provisioner_update),
         FieldRule::forbidden_change("reclaimPolicy", "updates to reclaimPolicy are forbidden."),
@@ -72,7 +88,7 @@ fn validate_provisioner_update(new: &Value, old: Option<&Value>, causes: &mut St
     }
 }
 
-fn validate_storage_class_parameters(parameters: &Value, field: &str, causes: &mut StatusCauses) {
+pub(super) fn validate_storage_class_parameters(parameters: &Value, field: &str, causes: &mut StatusCauses) {
     let (mut count, mut size) = (0, 0);
     for (name, value) in parameters.as_object().into_iter().flatten() {
         if name.is_empty() {

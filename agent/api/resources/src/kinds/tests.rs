@@ -3,6 +3,8 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
+mod cases;
+
 use super::builtin_kinds;
 use crate::validation::normalization::normalize_object;
 

@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::BASE_KIND;
-use super::admission_policy::{set_rule_scope_defaults, validate_match_conditions};
+use super::admission_policy::{REQUEST_MATCH_RULES, set_rule_scope_defaults, validate_match_conditions};
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column};
 use crate::BuiltinKind;
 use crate::describe::field_rule::{FieldRule, validate_fields};
-use crate::encoding::json::{array_at, array_objects_mut, object_mut, set_default, str_at};
+use crate::encoding::json::{
+    array_at, array_objects_mut, object_mut, set_default, set_default_if_absent, str_at,
+};
 use crate::rules::webhook_client_config::{
     REVIEW_VERSIONS, set_client_config_defaults, validate_client_config,
 };
@@ -77,14 +79,14 @@ const WEBHOOK_COLUMNS: &[crate::TableColumn] = &[
 fn set_webhook_defaults(object: &mut Value, mutating: bool) {
     let Some(fields) = object.as_object_mut() else { return };
     for webhook in array_objects_mut(fields, "webhooks") {
-        set_default(webhook, "failurePolicy", "Fail");
-        set_default(webhook, "matchPolicy", "Equivalent");
+        set_default_if_absent(webhook, "failurePolicy", "Fail");
+        set_default_if_absent(webhook, "matchPolicy", "Equivalent");
         set_default(webhook, "timeoutSeconds", 10);
         for selector in ["namespaceSelector", "objectSelector"] {
             set_default(webhook, selector, json!({}));
         }
         if mutating {
-            set_default(webhook, "reinvocationPolicy", "Never");
+            set_default_if_absent(webhook, "reinvocationPolicy", "Never");
         }
         set_rule_scope_defaults(webhook, "rules");
         if let Some(client) = object_mut(webhook, "clientConfig") {
@@ -116,6 +118,8 @@ const WEBHOOK_RULES: &[FieldRule] = &[
         }
     })
     .if_not_empty(),
+    FieldRule::unique("admissionReviewVersions", ""),
+    FieldRule::items("admissionReviewVersions", &[FieldRule::text("", names::validate_dns_1035_label)]),
     FieldRule::supported("failurePolicy", &["Fail", "Ignore"]),
     FieldRule::supported("matchPolicy", &["Equivalent", "Exact"]),
 ];
@@ -146,24 +150,6 @@ fn validate_webhook_name(name: &str) -> Vec<String> {
     }
     messages
 }
-
-/// The rules for an item of `rules`, which says what requests a webhook gets.
-const REQUEST_MATCH_RULES: &[FieldRule] = &[
-    FieldRule::required("operations"),
-    FieldRule::lone_wildcard("operations", "if '*' is present, must not specify other operations"),
-    FieldRule::items(
-        "operations",
-        &[FieldRule::supported("", &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"])],
-    ),
-    FieldRule::required("apiGroups"),
-    FieldRule::lone_wildcard("apiGroups", "if '*' is present, must not specify other API groups"),
-    FieldRule::required("apiVersions"),
-    FieldRule::lone_wildcard("apiVersions", "if '*' is present, must not specify other versions"),
-    FieldRule::items("apiVersions", &[FieldRule::required("")]),
-    FieldRule::required("resources"),
-    FieldRule::items("resources", &[FieldRule::required("")]),
-    FieldRule::supported("scope", &["*", "Cluster", "Namespaced"]),
-];
 
 #[cfg(test)]
 mod tests {

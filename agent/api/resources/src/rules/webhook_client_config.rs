@@ -74,6 +74,14 @@ fn validate_service_path(path: &str) -> Vec<String> {
     let is_forbidden = |c: &char| c.is_control() || c.is_whitespace() || "?#".contains(*c);
     if let Some(forbidden) = path.chars().find(is_forbidden) {
         messages.push(format!("must be a path of segments, without {forbidden:?}"));
+    } else if let Some(segments) = path.strip_prefix('/').filter(|segments| !segments.is_empty()) {
+        for (i, segment) in segments.split_terminator('/').enumerate() {
+            messages.extend(
+                names::validate_dns_subdomain(segment)
+                    .iter()
+                    .map(|message| format!("segment[{i}]: {message}")),
+            );
+        }
     }
     messages
 }

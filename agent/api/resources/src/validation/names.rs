@@ -83,6 +83,29 @@ pub fn validate_dns_subdomain(text: &str) -> Vec<String> {
     length_and_format_errors(text, 253, text.split('.').all(is_dns_label), DNS_SUBDOMAIN_ERROR)
 }
 
+/// Validates the name of a CSI driver or of a driver for devices. It may have upper-case letters.
+pub fn validate_driver_name(text: &str) -> Vec<String> {
+    length_and_format_errors(text, 63, text.to_lowercase().split('.').all(is_dns_label), DNS_SUBDOMAIN_ERROR)
+}
+
+/// Validates a domain name with at least two labels. It may end with a dot.
+pub fn validate_fully_qualified_domain(text: &str) -> Vec<String> {
+    let domain = text.strip_suffix('.').unwrap_or(text);
+    let messages = validate_dns_subdomain(domain);
+    if messages.is_empty() && !domain.contains('.') {
+        return vec!["should be a domain with at least two segments separated by dots".to_owned()];
+    }
+    if messages.is_empty() { domain.split('.').flat_map(validate_dns_label).collect() } else { messages }
+}
+
+/// Validates a name of letters, digits and underscores that does not start with a digit.
+pub fn validate_identifier(text: &str) -> Vec<String> {
+    let is_valid = text.starts_with(|c: char| !c.is_ascii_digit())
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    let message = "must consist of alphanumeric characters or '_', and must not start with a digit";
+    if is_valid { Vec::new() } else { vec![message.to_owned()] }
+}
+
 /// Validates the host of an Ingress rule: a DNS name or a wildcard such as `*.example.com`.
 pub fn validate_ingress_host(text: &str) -> Vec<String> {
     if !text.contains('*') {
