@@ -195,7 +195,7 @@ impl KindDescriptor {
         }
     }
 
-    /// Undoes the changes of an update that the kind ignores. Updates of subresources do not call this.
+    /// Undoes the changes of an update that the kind ignores. The server's own writes do not call this.
     pub fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         if let KindRules::Builtin(kind) = &self.rules {
             (kind.prepare_for_update)(new, old);

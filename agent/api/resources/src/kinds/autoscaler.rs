@@ -11,7 +11,7 @@ use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, number_cell,
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
     JsonObject, array_at, default_status_counters, ensure_object, ensure_spec, int_at, object_mut,
-    set_default, str_at,
+    set_default, set_default_if_absent, str_at,
 };
 use crate::validation::names;
 use crate::validation::status_causes::{
@@ -125,6 +125,8 @@ pub const HORIZONTAL_POD_AUTOSCALER: BuiltinKind = BuiltinKind {
         FieldRule::object(validate_scaling_to_zero),
         FieldRule::fields("spec.behavior.scaleUp", SCALING_RULES),
         FieldRule::fields("spec.behavior.scaleDown", SCALING_RULES),
+        FieldRule::not_negative("status.currentReplicas"),
+        FieldRule::not_negative("status.desiredReplicas"),
     ],
     ..BASE_KIND
 };
@@ -214,12 +216,12 @@ fn set_autoscaler_defaults(object: &mut Value) {
             }
         }
     }
-    default_status_counters(object, &["currentReplicas", "desiredReplicas"]);
+    default_status_counters(object, &["desiredReplicas"]);
 }
 
 fn set_scaling_rules_defaults(behavior: &mut JsonObject, side: &str, policies: Value) {
     if let Some(rules) = ensure_object(behavior, side) {
-        set_default(rules, "selectPolicy", "Max");
+        set_default_if_absent(rules, "selectPolicy", "Max");
         set_default(rules, "policies", policies);
     }
 }
@@ -326,7 +328,7 @@ fn validate_metric_target(target: &Value, metric: &MetricSourceType, field: &str
 const SCALING_RULES: &[FieldRule] = &[
     FieldRule::at_least("stabilizationWindowSeconds", 0, "must be greater than or equal to zero"),
     FieldRule::at_most("stabilizationWindowSeconds", 3600, "must be less than or equal to 3600"),
-    FieldRule::supported("selectPolicy", &["Disabled", "Max", "Min"]).if_not_empty(),
+    FieldRule::supported("selectPolicy", &["Disabled", "Max", "Min"]).if_present(),
     FieldRule::items(
         "policies",
         &[

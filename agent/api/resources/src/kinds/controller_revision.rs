@@ -3,15 +3,14 @@
 use serde_json::Value;
 
 use super::BASE_KIND;
-use super::pod_spec;
+use super::pod_spec::PodSpecOwner;
 use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, container_fields_cell, integer_column, labels_cell, number_cell, string_column,
     text_or_none,
 };
-use super::workload::set_pod_template_defaults;
+use super::workload::{set_pod_template_defaults, validate_pod_template};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{array_at, ensure_object, set_default, str_at};
-use crate::validation::metadata;
 use crate::{BuiltinKind, CellContext};
 
 pub const CONTROLLER_REVISION: BuiltinKind = BuiltinKind {
@@ -56,14 +55,11 @@ pub const POD_TEMPLATE: BuiltinKind = BuiltinKind {
     },
     rules: &[
         FieldRule::METADATA,
-        FieldRule::value("template.metadata.labels", metadata::validate_labels)
-            .reported_at("template.labels"),
-        FieldRule::value("template.spec", |spec, field, causes| {
-            pod_spec::validate_pod_spec(spec, field, pod_spec::PodSpecOwner::Pod, causes);
+        FieldRule::object(|new, _, causes| {
+            validate_pod_template(new, "template", PodSpecOwner::Template, None, causes)
         }),
     ],
     generation_field: "template",
-    allows_create_on_update: true,
     returns_deleted_object: true,
     ..BASE_KIND
 };

@@ -8,7 +8,7 @@ use super::table_columns::{
     AGE_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, boolean_column, container_fields_cell, integer_column,
     string_column, text_or_none, wide_column,
 };
-use super::workload::{set_template_defaults, validate_pod_template};
+use super::workload::validate_pod_template;
 use super::{cron, job};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{array_at, bool_at, ensure_object, ensure_spec, set_default, str_at};
@@ -53,8 +53,13 @@ pub const CRON_JOB: BuiltinKind = BuiltinKind {
             causes.push(invalid_value(field, selector.clone(), "`selector` will be auto-generated"));
         })
         .if_present(),
-        FieldRule::value("spec.jobTemplate.spec.template", |template, field, causes| {
-            validate_pod_template(template, field, PodSpecOwner::Job, None, causes);
+        FieldRule::value("spec.jobTemplate.spec.manualSelector", |is_manual, field, causes| {
+            if is_manual == true {
+                causes.push(invalid_value(field, true, "`selector` will be auto-generated"));
+            }
+        }),
+        FieldRule::object(|new, _, causes| {
+            validate_pod_template(new, "spec.jobTemplate.spec.template", PodSpecOwner::Job, None, causes);
         }),
         FieldRule::not_negative("spec.successfulJobsHistoryLimit"),
         FieldRule::not_negative("spec.failedJobsHistoryLimit"),
@@ -79,7 +84,7 @@ fn set_cron_job_defaults(object: &mut Value) {
         if let Some(template) = ensure_object(spec, "jobTemplate") {
             ensure_object(template, "metadata");
             if let Some(spec) = ensure_object(template, "spec") {
-                set_template_defaults(spec);
+                job::set_job_template_defaults(spec);
             }
         }
     }
@@ -107,7 +112,8 @@ fn validate_time_zone(new: &Value, old: Option<&Value>, causes: &mut StatusCause
                 "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
             causes.push(invalid_value("spec.timeZone", zone, message));
         }
-        Some(zone) if cron::find_time_zone(zone).is_none() => {
+        // The search ignores case, which other implementations do not.
+        Some(zone) if cron::find_time_zone(zone).is_none_or(|found| found.iana_name() != Some(zone)) => {
             causes.push(invalid_value("spec.timeZone", zone, &format!("unknown time zone {zone}")));
         }
         _ => {}

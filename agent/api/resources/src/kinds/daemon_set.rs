@@ -9,11 +9,13 @@ use super::table_columns::{
     number_cell, string_column,
 };
 use super::workload::{
-    ensure_rolling_update, int_or_percent, set_template_defaults, validate_percentage_or_number,
-    validate_selector_and_template,
+    STATUS_COUNTERS_RULE, ensure_rolling_update, int_or_percent, set_template_defaults,
+    validate_percentage_or_number, validate_selector_and_template,
 };
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{default_status_counters, ensure_spec, set_default, str_at};
+use crate::encoding::json::{
+    default_status_counters, ensure_spec, set_default, set_default_if_absent, str_at,
+};
 use crate::validation::status_causes::{StatusCauses, invalid_value, required_value, unsupported_value};
 use crate::{BuiltinKind, Subresource};
 
@@ -48,6 +50,7 @@ pub const DAEMON_SET: BuiltinKind = BuiltinKind {
         FieldRule::not_negative("spec.minReadySeconds"),
         FieldRule::object(|new, _, causes| validate_daemon_set_strategy(new, causes)),
         FieldRule::not_negative("spec.revisionHistoryLimit"),
+        STATUS_COUNTERS_RULE,
     ],
     generation_field: "spec",
     ..BASE_KIND
@@ -57,8 +60,8 @@ fn set_daemon_set_defaults(object: &mut Value) {
     if let Some(spec) = ensure_spec(object) {
         set_default(spec, "revisionHistoryLimit", 10);
         if let Some(rolling_update) = ensure_rolling_update(spec, "updateStrategy") {
-            set_default(rolling_update, "maxUnavailable", 1);
-            set_default(rolling_update, "maxSurge", 0);
+            set_default_if_absent(rolling_update, "maxUnavailable", 1);
+            set_default_if_absent(rolling_update, "maxSurge", 0);
         }
         set_template_defaults(spec);
     }

@@ -9,11 +9,11 @@ use super::table_columns::{
     string_column,
 };
 use super::workload::{
-    ensure_rolling_update, int_or_percent, set_template_defaults, validate_int_or_percent,
-    validate_selector_and_template,
+    STATUS_COUNTERS_RULE, STATUS_REPLICAS_RULE, ensure_rolling_update, int_or_percent, set_template_defaults,
+    validate_int_or_percent, validate_selector_and_template,
 };
 use crate::describe::field_rule::FieldRule;
-use crate::encoding::json::{ensure_object, ensure_spec, int_at, set_default, str_at};
+use crate::encoding::json::{ensure_object, ensure_spec, int_at, set_default, set_default_if_absent, str_at};
 use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, unsupported_value};
 use crate::{BuiltinKind, Subresource, TableColumn};
 
@@ -25,7 +25,7 @@ pub const DEPLOYMENT: BuiltinKind = BuiltinKind {
     short_names: &["deploy"],
     categories: &["all"],
     subresources: &[Subresource::Status, Subresource::Scale],
-    status_metadata: &["annotations", "finalizers"],
+    status_metadata: &["annotations", "finalizers", "ownerReferences"],
     columns: DEPLOYMENT_COLUMNS,
     defaults: set_deployment_defaults,
     rules: &[
@@ -40,6 +40,8 @@ pub const DEPLOYMENT: BuiltinKind = BuiltinKind {
         FieldRule::not_negative("spec.progressDeadlineSeconds"),
         FieldRule::object(validate_progress_deadline),
         FieldRule::immutable("spec.selector"),
+        STATUS_COUNTERS_RULE,
+        STATUS_REPLICAS_RULE,
     ],
     generation_field: "spec",
     ..BASE_KIND
@@ -68,17 +70,16 @@ fn set_deployment_defaults(object: &mut Value) {
     set_default(spec, "revisionHistoryLimit", 10);
     set_default(spec, "progressDeadlineSeconds", 600);
     if let Some(rolling_update) = ensure_rolling_update(spec, "strategy") {
-        set_default(rolling_update, "maxSurge", "25%");
-        set_default(rolling_update, "maxUnavailable", "25%");
+        set_default_if_absent(rolling_update, "maxSurge", "25%");
+        set_default_if_absent(rolling_update, "maxUnavailable", "25%");
     }
     set_template_defaults(spec);
 }
 
 fn validate_progress_deadline(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
     let number = |name: &str| new["spec"][name].as_i64();
-    if let (Some(deadline), Some(ready_seconds)) =
-        (number("progressDeadlineSeconds"), number("minReadySeconds"))
-        && deadline <= ready_seconds
+    if let Some(deadline) = number("progressDeadlineSeconds")
+        && deadline <= number("minReadySeconds").unwrap_or(0)
     {
         let message = "must be greater than minReadySeconds";
         causes.push(invalid_value("spec.progressDeadlineSeconds", deadline, message));

@@ -3,8 +3,9 @@
 use serde_json::Value;
 
 use super::BASE_KIND;
+use super::status_rules::CONDITIONS_RULES;
 use super::table_columns::{AGE_COLUMN, NAME_COLUMN, integer_column, number_cell, string_column};
-use super::workload::validate_percentage_or_number;
+use super::workload::{STATUS_COUNTERS_RULE, validate_percentage_or_number};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{default_status_counters, ensure_object};
 use crate::validation::metadata;
@@ -46,7 +47,9 @@ pub const POD_DISRUPTION_BUDGET: BuiltinKind = BuiltinKind {
         FieldRule::value("spec.maxUnavailable", validate_percentage_or_number).if_present(),
         FieldRule::value("spec.selector", metadata::validate_label_selector),
         FieldRule::one_of("spec.unhealthyPodEvictionPolicy", &["AlwaysAllow", "IfHealthyBudget"])
-            .if_not_empty(),
+            .if_present(),
+        STATUS_COUNTERS_RULE,
+        FieldRule::fields("status", CONDITIONS_RULES),
     ],
     generation_field: "spec",
     requires_resource_version: true,

@@ -1,27 +1,34 @@
 //! Job: defaults, validation and table columns.
 
+mod policies;
+
 use serde_json::{Value, json};
 
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
+use super::pod_spec::strict_rules::is_written_by_user;
 use super::table_columns::{
     AGE_COLUMN, CONTAINERS_COLUMN, IMAGES_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, string_column,
 };
-use super::workload::{set_template_defaults, validate_selector_and_template};
+use super::workload::{STATUS_COUNTERS_RULE, set_template_defaults, validate_selector_and_template};
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
     JsonObject, array_at, array_objects_mut, bool_at, copy_field, ensure_object, ensure_spec, int_at,
-    object_at, object_mut, set_default, str_at,
+    object_mut, set_default, set_default_if_absent, str_at,
 };
+use crate::selectors::label_selector::Selector;
 use crate::validation::status_causes::{
-    StatusCauses, duplicate_value, invalid_long_value, invalid_value, required_value, too_many_items,
-    validate_enum, validate_text, value_too_long,
+    StatusCauses, invalid_value, required_value, validate_enum, validate_text, value_too_long,
 };
 use crate::validation::{metadata, names};
 use crate::values::time;
 use crate::{BuiltinKind, CellContext, Subresource};
 
 const MAX_INDEXED_PARALLELISM: i64 = 100_000;
+/// The status lists the failed indexes, so a Job with more completions must limit their number.
+const MANY_COMPLETIONS: i64 = 100_000;
+const MAX_FAILED_INDEXES_WITH_MANY_COMPLETIONS: i64 = 10_000;
+const UID_LABEL: &str = "batch.kubernetes.io/controller-uid";
 
 pub const JOB: BuiltinKind = BuiltinKind {
     group: "batch",
@@ -48,6 +55,7 @@ pub const JOB: BuiltinKind = BuiltinKind {
         FieldRule::object(|new, _, causes| {
             validate_selector_and_template(new, "job", PodSpecOwner::Job, causes);
         }),
+        FieldRule::object(validate_indexed_hostnames),
         FieldRule::object(validate_generated_selector),
         FieldRule::object(validate_completions_update),
         FieldRule::immutable("spec.selector"),
@@ -57,6 +65,7 @@ pub const JOB: BuiltinKind = BuiltinKind {
         FieldRule::immutable("spec.backoffLimitPerIndex"),
         FieldRule::immutable("spec.managedBy"),
         FieldRule::immutable("spec.successPolicy"),
+        STATUS_COUNTERS_RULE,
     ],
     generation_field: "spec",
     ..BASE_KIND
@@ -114,20 +123,16 @@ fn set_job_defaults(object: &mut Value) {
     set_default(spec, "parallelism", 1);
     let has_limit_per_index = spec.contains_key("backoffLimitPerIndex");
     set_default(spec, "backoffLimit", if has_limit_per_index { i32::MAX } else { 6 });
-    set_default(spec, "completionMode", "NonIndexed");
+    set_default_if_absent(spec, "completionMode", "NonIndexed");
     set_default(spec, "suspend", false);
+    set_default(spec, "manualSelector", false);
     let has_failure_policy = spec.contains_key("podFailurePolicy");
-    set_default(
+    set_default_if_absent(
         spec,
         "podReplacementPolicy",
         if has_failure_policy { "Failed" } else { "TerminatingOrFailed" },
     );
-    set_template_defaults(spec);
-    if let Some(policy) = object_mut(spec, "podFailurePolicy") {
-        let patterns =
-            array_objects_mut(policy, "rules").flat_map(|rule| array_objects_mut(rule, "onPodConditions"));
-        patterns.for_each(|pattern| set_default(pattern, "status", "True"));
-    }
+    set_job_template_defaults(spec);
     if !uid.is_empty() && spec.get("manualSelector") != Some(&Value::Bool(true)) {
         generate_job_selector(spec, &uid, &name);
     }
@@ -144,30 +149,104 @@ fn set_job_defaults(object: &mut Value) {
     }
 }
 
+/// Sets the defaults of a job spec that Jobs and CronJobs share.
+pub fn set_job_template_defaults(spec: &mut JsonObject) {
+    set_template_defaults(spec);
+    if let Some(policy) = object_mut(spec, "podFailurePolicy") {
+        let patterns =
+            array_objects_mut(policy, "rules").flat_map(|rule| array_objects_mut(rule, "onPodConditions"));
+        patterns.for_each(|pattern| set_default(pattern, "status", "True"));
+    }
+}
+
+/// The labels of the pods of a Job whose selector is generated.
+fn generated_labels<'a>(uid: &'a str, name: &'a str) -> [(&'static str, &'a str); 4] {
+    [("controller-uid", uid), ("job-name", name), (UID_LABEL, uid), ("batch.kubernetes.io/job-name", name)]
+}
+
 /// Labels the pods with the UID of the job, and selects them by that label.
 fn generate_job_selector(spec: &mut JsonObject, uid: &str, name: &str) {
     let template = spec.get_mut("template").and_then(Value::as_object_mut);
     let meta = template.and_then(|t| ensure_object(t, "metadata"));
     let Some(labels) = meta.and_then(|m| ensure_object(m, "labels")) else { return };
-    for (key, value) in [
-        ("controller-uid", uid),
-        ("job-name", name),
-        ("batch.kubernetes.io/controller-uid", uid),
-        ("batch.kubernetes.io/job-name", name),
-    ] {
+    for (key, value) in generated_labels(uid, name) {
         set_default(labels, key, value);
     }
-    set_default(spec, "selector", json!({"matchLabels": {"batch.kubernetes.io/controller-uid": uid}}));
+    if let Some(labels) =
+        ensure_object(spec, "selector").and_then(|selector| ensure_object(selector, "matchLabels"))
+    {
+        set_default(labels, UID_LABEL, uid);
+    }
 }
 
-/// Unless the user manages the selector, it must select the label with the UID of the job.
+/// Unless the user manages the selector, it selects the generated labels, and the template has them.
 fn validate_generated_selector(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
     let uid = str_at(new, "/metadata/uid");
-    let is_generated = object_at(new, "/spec/selector/matchLabels")
-        .is_some_and(|labels| labels.values().any(|value| value.as_str() == Some(uid)));
-    if !uid.is_empty() && !bool_at(new, "/spec/manualSelector") && !is_generated {
-        let selector = new["spec"]["selector"].clone();
-        causes.push(invalid_value("spec.selector", selector, "`selector` not auto-generated"));
+    if uid.is_empty() || bool_at(new, "/spec/manualSelector") {
+        return;
+    }
+    let (selector, labels) = (&new["spec"]["selector"], generated_labels(uid, str_at(new, "/metadata/name")));
+    if Selector::from_label_selector(selector)
+        .is_ok_and(|selector| !selector.matches(Some(&Value::from_iter(labels))))
+    {
+        causes.push(invalid_value("spec.selector", selector.clone(), "`selector` not auto-generated"));
+    }
+    for (key, value) in labels.into_iter().filter(|_| is_written_by_user(new)) {
+        let label = &new["spec"]["template"]["metadata"]["labels"][key];
+        if label != value {
+            let field = format!("spec.template.metadata.labels[{key}]");
+            causes.push(invalid_value(field, label.clone(), &format!("must be '{value}'")));
+        }
+    }
+}
+
+/// The pods of an indexed Job have the hostname `NAME-INDEX`.
+fn validate_indexed_hostnames(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
+    let (name, completions) = (str_at(new, "/metadata/name"), int_at(new, "/spec/completions").unwrap_or(0));
+    if new["spec"]["completionMode"] == "Indexed" && completions > 0 {
+        let hostname = format!("{name}-{}", completions - 1);
+        if !names::validate_dns_label(&hostname).is_empty() {
+            let message = format!("the hostname {hostname} of the last pod must be a DNS label");
+            causes.push(invalid_value("metadata.name", name, &message));
+        }
+    }
+}
+
+/// Validates the sizes of the policies, and the limits of a Job with many indexes.
+fn validate_job_limits(spec: &Value, field: &str, causes: &mut StatusCauses) {
+    const LIMIT_RULES: &[FieldRule] = &[
+        FieldRule::required("completionMode").if_present(),
+        FieldRule::required("podReplacementPolicy").if_present(),
+        FieldRule::max_items("successPolicy.rules", 20),
+        FieldRule::items("successPolicy.rules", &[FieldRule::not_negative("succeededCount")]),
+        FieldRule::max_items("podFailurePolicy.rules", 20),
+        FieldRule::items(
+            "podFailurePolicy.rules",
+            &[
+                FieldRule::max_items("onPodConditions", 20),
+                FieldRule::items(
+                    "onPodConditions",
+                    &[
+                        FieldRule::text("type", names::validate_qualified_name),
+                        FieldRule::one_of("status", &["False", "True", "Unknown"]),
+                    ],
+                ),
+            ],
+        ),
+    ];
+    const MANY_COMPLETIONS_RULES: &[FieldRule] = &[
+        FieldRule::present("maxFailedIndexes", "must be specified when completions is above 100000"),
+        FieldRule::at_most(
+            "maxFailedIndexes",
+            MAX_FAILED_INDEXES_WITH_MANY_COMPLETIONS,
+            MANY_COMPLETIONS_ERROR,
+        ),
+        FieldRule::at_most("parallelism", MAX_FAILED_INDEXES_WITH_MANY_COMPLETIONS, MANY_COMPLETIONS_ERROR),
+    ];
+    const MANY_COMPLETIONS_ERROR: &str = "must be at most 10000 when completions is above 100000";
+    validate_fields(LIMIT_RULES, spec, field, causes);
+    if !spec["backoffLimitPerIndex"].is_null() && int_at(spec, "/completions") > Some(MANY_COMPLETIONS) {
+        validate_fields(MANY_COMPLETIONS_RULES, spec, field, causes);
     }
 }
 
@@ -183,6 +262,7 @@ pub fn validate_job_spec(spec: &Value, field: &str, causes: &mut StatusCauses) {
         FieldRule::not_negative("maxFailedIndexes"),
     ];
     validate_fields(NUMBER_RULES, spec, field, causes);
+    validate_job_limits(spec, field, causes);
     let path_of = |name: &str| format!("{field}.{name}");
     let number = |name: &str| spec.get(name).and_then(Value::as_i64);
     if number("maxFailedIndexes").is_some() && number("backoffLimitPerIndex").is_none() {
@@ -217,11 +297,11 @@ pub fn validate_job_spec(spec: &Value, field: &str, causes: &mut StatusCauses) {
     }
     let has_failure_policy = spec["podFailurePolicy"].is_object();
     if has_failure_policy {
-        validate_pod_failure_policy(spec, &path_of("podFailurePolicy"), causes);
+        policies::validate_pod_failure_policy(spec, &path_of("podFailurePolicy"), causes);
     }
     if spec["successPolicy"].is_object() {
         if mode == "Indexed" {
-            validate_success_policy(spec, &path_of("successPolicy.rules"), causes);
+            policies::validate_success_policy(spec, &path_of("successPolicy.rules"), causes);
         } else {
             let message = "requires indexed completion mode";
             causes.push(invalid_value(path_of("successPolicy"), spec["successPolicy"].clone(), message));
@@ -257,128 +337,6 @@ fn validate_managed_by(name: &str, field: &str, causes: &mut StatusCauses) {
     }
     if name.len() > 63 {
         causes.push(value_too_long(field, 63));
-    }
-}
-
-/// Validates `successPolicy`: which indexes must succeed for the whole job to succeed.
-fn validate_success_policy(spec: &Value, field: &str, causes: &mut StatusCauses) {
-    let (rules, completions) =
-        (array_at(spec, "/successPolicy/rules"), int_at(spec, "/completions").unwrap_or(0));
-    if rules.is_empty() {
-        let message = "at least one rules must be specified when the successPolicy is specified";
-        causes.push(required_value(field, message));
-    }
-    for (i, rule) in rules.iter().enumerate() {
-        let (field, count) = (format!("{field}[{i}]"), int_at(rule, "/succeededCount"));
-        let succeeded_indexes = rule["succeededIndexes"].as_str();
-        if count.is_none() && succeeded_indexes.is_none() {
-            let message = "at least one of succeededCount or succeededIndexes must be specified";
-            causes.push(required_value(field.as_str(), message));
-        }
-        let mut limit = (completions, "the number of specified completions");
-        match succeeded_indexes.map(|list| (list, count_indexes(list, completions))) {
-            Some((_, Ok(total))) => {
-                limit = (total, "the number of indexes in the specified succeededIndexes field");
-            }
-            Some((list, Err(parse_error))) => {
-                let message = format!("error parsing succeededIndexes: {parse_error}");
-                causes.push(invalid_value(format!("{field}.succeededIndexes"), list, &message));
-            }
-            None => {}
-        }
-        if let Some(count) = count.filter(|count| *count > limit.0) {
-            let message = format!("must be less than or equal to {} ({})", limit.0, limit.1);
-            causes.push(invalid_value(format!("{field}.succeededCount"), count, &message));
-        }
-    }
-}
-
-/// Counts the indexes in a list such as `1,3-5`.
-fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
-    let (mut total, mut previous_index) = (0, -1);
-    for part in text.split(',').filter(|_| !text.is_empty()) {
-        if part.matches('-').count() > 1 {
-            return Err(format!(
-                "the fragment {part:?} violates the requirement that an index interval can have at most two parts \
-                 separated by '-'"
-            ));
-        }
-        let mut range_start = None;
-        for end in part.split('-') {
-            let index: i64 =
-                end.parse().map_err(|_| format!("cannot convert string to integer for index: {end:?}"))?;
-            if index >= completions {
-                return Err(format!("too large index: {end:?}"));
-            }
-            if index <= previous_index {
-                return Err(format!("non-increasing order, previous: {previous_index}, current: {index}"));
-            }
-            previous_index = index;
-            total += range_start.map_or(1, |first| index - first);
-            range_start = Some(index);
-        }
-    }
-    Ok(total)
-}
-
-/// Validates `onExitCodes` of a rule for failed pods.
-fn validate_exit_codes(spec: &Value, rule: &Value, field: &str, causes: &mut StatusCauses) {
-    let codes = &rule["onExitCodes"];
-    const OPERATOR_RULES: &[FieldRule] = &[
-        FieldRule::required_because("operator", r#"valid values: ["In" "NotIn"]"#),
-        FieldRule::supported("operator", &["In", "NotIn"]).if_not_empty(),
-    ];
-    validate_fields(OPERATOR_RULES, codes, field, causes);
-    if let Some(name) = codes["containerName"].as_str() {
-        let is_container_in =
-            |list: &str| array_at(spec, &format!("/template/spec/{list}")).iter().any(|c| c["name"] == name);
-        if !is_container_in("containers") && !is_container_in("initContainers") {
-            let message = "must be one of the container or initContainer names in the pod template";
-            causes.push(invalid_value(format!("{field}.containerName"), name, message));
-        }
-    }
-    let (values, field_path) = (array_at(codes, "/values"), format!("{field}.values"));
-    match values.len() {
-        0 => causes.push(invalid_value(field_path.as_str(), Value::Null, "at least one value is required")),
-        count if count > 255 => causes.push(too_many_items(field_path.as_str(), count, 255)),
-        _ => {}
-    }
-    for (i, code) in values.iter().enumerate() {
-        if *code == 0 && codes["operator"] == "In" {
-            causes.push(invalid_value(format!("{field_path}[{i}]"), 0, "must not be 0 for the In operator"));
-        }
-        if values[..i].contains(code) {
-            causes.push(duplicate_value(format!("{field_path}[{i}]"), code.clone()));
-        }
-    }
-    if !values.is_sorted_by_key(Value::as_i64) {
-        causes.push(invalid_value(field_path, codes["values"].clone(), "must be ordered"));
-    }
-}
-
-/// Validates `podFailurePolicy`: how failed pods are handled, depending on exit codes or conditions.
-fn validate_pod_failure_policy(spec: &Value, field: &str, causes: &mut StatusCauses) {
-    const ACTION_RULES: &[FieldRule] = &[
-        FieldRule::required_because("action", r#"valid values: ["Count" "FailIndex" "FailJob" "Ignore"]"#),
-        FieldRule::supported("action", &["Count", "FailIndex", "FailJob", "Ignore"]).if_not_empty(),
-    ];
-    for (i, rule) in array_at(spec, "/podFailurePolicy/rules").iter().enumerate() {
-        let field = format!("{field}.rules[{i}]");
-        validate_fields(ACTION_RULES, rule, &field, causes);
-        if rule["action"] == "FailIndex" && spec["backoffLimitPerIndex"].is_null() {
-            let message = "requires the backoffLimitPerIndex to be set";
-            causes.push(invalid_value(format!("{field}.action"), "FailIndex", message));
-        }
-        if rule["onExitCodes"].is_object() {
-            validate_exit_codes(spec, rule, &format!("{field}.onExitCodes"), causes);
-        }
-        let message = match (rule["onExitCodes"].is_object(), !array_at(rule, "/onPodConditions").is_empty())
-        {
-            (true, true) => "specifying both OnExitCodes and OnPodConditions is not supported",
-            (false, false) => "specifying one of OnExitCodes and OnPodConditions is required",
-            _ => continue,
-        };
-        causes.push(invalid_long_value(field, message));
     }
 }
 
@@ -459,7 +417,8 @@ mod tests {
         assert_eq!(job["metadata"]["labels"], job["spec"]["template"]["metadata"]["labels"]);
         assert_eq!((&job["spec"]["backoffLimit"], &job["spec"]["completions"]), (&json!(6), &json!(1)));
         let mut manual = job.clone();
-        manual["spec"]["selector"] = json!({"matchLabels": {"job-name": "pi"}});
+        manual["spec"]["selector"] = json!({"matchLabels": {"app": "pi"}});
+        manual["spec"]["template"]["metadata"]["labels"]["app"] = "pi".into();
         assert_eq!(
             JOB.validate(&manual, None)[0].message.split(": ").last(),
             Some("`selector` not auto-generated")

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::BASE_KIND;
 use super::pod_columns::{POD_COLUMN_FIELDS, POD_COLUMNS, pod_cells};
-use super::pod_spec::{self, PodSpecOwner};
+use super::pod_spec::{self, PodSpecOwner, strict_rules};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{
     JsonObject, array_at, copy_field, ensure_object, ensure_spec, int_at, set_default, str_at,
@@ -36,6 +36,7 @@ pub const POD: BuiltinKind = BuiltinKind {
         Subresource::PortForward,
         Subresource::Proxy,
     ],
+    status_metadata: &["labels", "annotations", "finalizers"],
     columns: POD_COLUMNS,
     row_cells: Some(pod_cells),
     column_fields: POD_COLUMN_FIELDS,
@@ -57,9 +58,19 @@ pub const POD: BuiltinKind = BuiltinKind {
         FieldRule::object(|new, old, causes| {
             // Most updates only change the status or metadata, so an unchanged spec is not validated again.
             if old.is_none_or(|old| old.get("spec") != new.get("spec")) {
-                validate_spec(new, old, causes);
+                causes.extend(validate_with_ratcheting(new, old, |pod, previous_pod| {
+                    let mut causes = StatusCauses::new();
+                    validate_spec(pod, previous_pod, &mut causes);
+                    causes
+                }));
             }
         }),
+        FieldRule::object(validate_strict_pod_rules),
+        FieldRule::items("status.conditions", &[FieldRule::text("type", names::validate_qualified_name)]),
+        FieldRule::items("status.podIPs", &[FieldRule::text("ip", names::validate_ip_address)]),
+        FieldRule::items("status.hostIPs", &[FieldRule::text("ip", names::validate_ip_address)]),
+        FieldRule::text("status.nominatedNodeName", names::validate_dns_subdomain).if_not_empty(),
+        FieldRule::not_negative("status.observedGeneration"),
     ],
     generation_field: "spec",
     grace: pod_grace_period,
@@ -121,6 +132,23 @@ fn validate_mirror_pod_annotation(new: &Value, old: Option<&Value>, causes: &mut
         "may not add mirror pod annotation"
     };
     causes.push(forbidden_field(format!("metadata.annotations[{MIRROR_POD_ANNOTATION}]"), message));
+}
+
+/// Of the fields that the strict rules cover, an update can only change the annotations.
+fn validate_strict_pod_rules(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
+    if old.is_some_and(|old| old["metadata"]["annotations"] == new["metadata"]["annotations"]) {
+        return;
+    }
+    if let Some(old) = old {
+        strict_rules::validate_apparmor_annotations_update(new, old, causes);
+    }
+    if strict_rules::is_written_by_user(new) {
+        causes.extend(validate_with_ratcheting(new, old, |pod, _| {
+            let mut causes = StatusCauses::new();
+            strict_rules::validate_strict_rules(pod, "", &mut causes);
+            causes
+        }));
+    }
 }
 
 fn validate_spec(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
@@ -263,8 +291,8 @@ fn validate_scheduling_gates_update(new: &Value, old: &Value, causes: &mut Statu
     }
 }
 
-/// While scheduling gates hold a pod, labels can be added to its node selector. A node affinity can be added
-/// if the pod had no affinity.
+/// While scheduling gates hold a pod, labels can be added to its node selector, and requirements to the terms
+/// of its node affinity.
 fn validate_gated_pod_update(reverted_spec: &mut Value, old: &Value, causes: &mut StatusCauses) {
     let labels =
         |spec: &Value| spec.get("nodeSelector").and_then(Value::as_object).cloned().unwrap_or_default();
@@ -274,9 +302,20 @@ fn validate_gated_pod_update(reverted_spec: &mut Value, old: &Value, causes: &mu
         causes.push(invalid_value("spec.nodeSelector", Value::Object(new), message));
     }
     copy_field(reverted_spec, old, "nodeSelector");
-    if old.get("affinity").is_none()
-        && reverted_spec["affinity"].as_object().is_some_and(|all| all.keys().all(|k| k == "nodeAffinity"))
-    {
+    const NODE_TERMS: &str =
+        "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms";
+    let (new_terms, old_terms) = (array_at(reverted_spec, NODE_TERMS), array_at(old, NODE_TERMS));
+    let is_extended = |(new, old): (&Value, &Value)| {
+        ["/matchExpressions", "/matchFields"]
+            .iter()
+            .all(|list| array_at(new, list).starts_with(array_at(old, list)))
+    };
+    let is_narrower = old_terms.is_empty()
+        || (new_terms.len() == old_terms.len() && new_terms.iter().zip(old_terms).all(is_extended));
+    let keeps_pod_affinity = ["podAffinity", "podAntiAffinity"]
+        .iter()
+        .all(|kind| reverted_spec["affinity"][*kind] == old["affinity"][*kind]);
+    if is_narrower && keeps_pod_affinity {
         copy_field(reverted_spec, old, "affinity");
     }
 }
@@ -349,6 +388,7 @@ mod tests {
     fn mirror_pod_annotation_cannot_change() {
         let pod_with_annotations = |annotations: Value| {
             let mut pod = minimal_pod();
+            pod["spec"]["nodeName"] = "pi".into();
             pod["metadata"]["annotations"] = annotations;
             pod
         };
@@ -356,7 +396,7 @@ mod tests {
         let pod = pod_with_annotations(json!({"other": "x"}));
         let errors = |new: &Value, old: &Value| error_messages(&POD.validate(new, Some(old)));
         assert_eq!(errors(&mirror_pod, &mirror_pod), [""; 0]);
-        assert_eq!(errors(&pod, &minimal_pod()), [""; 0]);
+        assert_eq!(errors(&pod, &pod_with_annotations(json!({}))), [""; 0]);
         let field = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not";
         assert_eq!(errors(&mirror_pod, &pod), [format!("{field} add mirror pod annotation")]);
         assert_eq!(errors(&pod, &mirror_pod), [format!("{field} remove or update mirror pod annotation")]);

@@ -14,6 +14,7 @@ pub mod qos;
 pub mod resize;
 mod restart_policy;
 mod security_context;
+pub mod strict_rules;
 #[cfg(test)]
 mod tests;
 mod validation;
@@ -33,6 +34,8 @@ pub use volumes::{TOKEN_EXPIRATION_RULES, VOLUME_SOURCES, validate_volume_source
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodSpecOwner {
     Pod,
+    /// A PodTemplate object.
+    Template,
     /// The pod template of a workload whose pods run until they are deleted. The value is the kind for error
     /// messages.
     Workload(&'static str),

@@ -6,7 +6,9 @@ use super::table_columns::{
     AGE_COLUMN, CONTAINERS_COLUMN, CURRENT_COLUMN, DESIRED_COLUMN, IMAGES_COLUMN, NAME_COLUMN, READY_COLUMN,
     SELECTOR_COLUMN,
 };
-use super::workload::{set_replica_defaults, validate_selector_and_template};
+use super::workload::{
+    STATUS_COUNTERS_RULE, STATUS_REPLICAS_RULE, set_replica_defaults, validate_selector_and_template,
+};
 use crate::describe::field_rule::FieldRule;
 use crate::{BuiltinKind, Subresource};
 
@@ -39,6 +41,8 @@ pub const REPLICA_SET: BuiltinKind = BuiltinKind {
             validate_selector_and_template(new, "deployment", PodSpecOwner::Workload("ReplicaSet"), causes);
         }),
         FieldRule::immutable("spec.selector"),
+        STATUS_COUNTERS_RULE,
+        STATUS_REPLICAS_RULE,
     ],
     generation_field: "spec",
     ..BASE_KIND

@@ -8,7 +8,9 @@ use super::table_columns::{
     AGE_COLUMN, CONTAINERS_COLUMN, CURRENT_COLUMN, DESIRED_COLUMN, IMAGES_COLUMN, NAME_COLUMN, READY_COLUMN,
     labels_cell, wide_column,
 };
-use super::workload::{set_replica_defaults, validate_pod_template};
+use super::workload::{
+    STATUS_COUNTERS_RULE, STATUS_REPLICAS_RULE, set_replica_defaults, validate_pod_template,
+};
 use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::ensure_object;
 use crate::selectors::label_selector::Selector;
@@ -41,8 +43,10 @@ pub const REPLICATION_CONTROLLER: BuiltinKind = BuiltinKind {
         FieldRule::object(|new, _, causes| {
             let (spec, owner) = (&new["spec"], PodSpecOwner::Workload("ReplicationController"));
             let selector = Selector::from_labels(&spec["selector"]);
-            validate_pod_template(&spec["template"], "spec.template", owner, Some(&selector), causes);
+            validate_pod_template(new, "spec.template", owner, Some(&selector), causes);
         }),
+        STATUS_COUNTERS_RULE,
+        STATUS_REPLICAS_RULE,
     ],
     generation_field: "spec",
     ..BASE_KIND

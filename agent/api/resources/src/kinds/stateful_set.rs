@@ -1,16 +1,21 @@
 //! StatefulSet: defaults, validation and table columns.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::BASE_KIND;
 use super::persistent_volume_claim::{set_volume_claim_defaults, validate_volume_claim_spec};
 use super::pod_spec::PodSpecOwner;
 use super::table_columns::{AGE_COLUMN, CONTAINERS_COLUMN, IMAGES_COLUMN, NAME_COLUMN, string_column};
-use super::workload::{ensure_rolling_update, set_template_defaults, validate_selector_and_template};
+use super::workload::{
+    STATUS_COUNTERS_RULE, STATUS_REPLICAS_RULE, ensure_rolling_update, set_template_defaults,
+    validate_percentage_or_number, validate_selector_and_template,
+};
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
     JsonObject, array_at, array_objects_mut, default_status_counters, ensure_object, ensure_spec, int_at,
-    set_default, str_at,
+    object_mut, set_default, str_at,
 };
 use crate::validation::names;
 use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
@@ -50,7 +55,7 @@ pub const STATEFUL_SET: BuiltinKind = BuiltinKind {
         FieldRule::one_of("spec.persistentVolumeClaimRetentionPolicy.whenScaled", &["Retain", "Delete"]),
         FieldRule::items(
             "spec.volumeClaimTemplates",
-            &[FieldRule::value("spec", validate_volume_claim_spec)],
+            &[FieldRule::required("metadata.name"), FieldRule::value("spec", validate_volume_claim_spec)],
         ),
         FieldRule::not_negative("spec.replicas"),
         FieldRule::not_negative("spec.minReadySeconds"),
@@ -61,6 +66,8 @@ pub const STATEFUL_SET: BuiltinKind = BuiltinKind {
             validate_selector_and_template(&new, "statefulset", owner, causes);
         }),
         FieldRule::object(validate_stateful_set_update),
+        STATUS_COUNTERS_RULE,
+        STATUS_REPLICAS_RULE,
     ],
     generation_field: "spec",
     ..BASE_KIND
@@ -81,16 +88,24 @@ fn set_stateful_set_defaults(object: &mut Value) {
         set_default(spec, "podManagementPolicy", "OrderedReady");
         set_default(spec, "replicas", 1);
         set_default(spec, "revisionHistoryLimit", 10);
-        if let Some(rolling_update) = ensure_rolling_update(spec, "updateStrategy") {
+        // As upstream, a strategy that has only a type gets no `rollingUpdate`.
+        let has_only_type = spec.get("updateStrategy").is_some_and(|strategy| {
+            !str_at(strategy, "/type").is_empty() && strategy["rollingUpdate"].is_null()
+        });
+        if !has_only_type && let Some(rolling_update) = ensure_rolling_update(spec, "updateStrategy") {
             set_default(rolling_update, "partition", 0);
+        }
+        set_default(spec, "serviceName", "");
+        if let Some(ordinals) = object_mut(spec, "ordinals") {
+            set_default(ordinals, "start", 0);
         }
         if let Some(policy) = ensure_object(spec, "persistentVolumeClaimRetentionPolicy") {
             set_default(policy, "whenDeleted", "Retain");
             set_default(policy, "whenScaled", "Retain");
         }
         for claim in array_objects_mut(spec, "volumeClaimTemplates") {
-            set_default(claim, "apiVersion", "v1");
-            set_default(claim, "kind", "PersistentVolumeClaim");
+            claim.insert("apiVersion".to_owned(), "v1".into());
+            claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
             ensure_object(claim, "metadata");
             set_volume_claim_defaults(claim);
         }
@@ -112,12 +127,12 @@ fn validate_stateful_set_update(new: &Value, old: Option<&Value>, causes: &mut S
 /// can refer to it.
 fn with_claim_volumes(object: &Value) -> Value {
     let claims = array_at(object, "/spec/volumeClaimTemplates").iter().map(|c| str_at(c, "/metadata/name"));
-    let claims: Vec<&str> = claims.filter(|name| !name.is_empty()).collect();
+    let claims: BTreeSet<&str> = claims.filter(|name| !name.is_empty()).collect();
     let mut extended_set = object.clone();
     let pod_spec = extended_set.pointer_mut("/spec/template/spec").and_then(Value::as_object_mut);
     let volumes = pod_spec.map(|spec| spec.entry("volumes").or_insert_with(|| json!([])));
     if let Some(volumes) = volumes.and_then(Value::as_array_mut) {
-        volumes.retain(|volume| !claims.contains(&str_at(volume, "/name")));
+        volumes.retain(|volume| !claims.contains(str_at(volume, "/name")));
         volumes.extend(claims.iter().map(|n| json!({"name": n, "persistentVolumeClaim": {"claimName": n}})));
     }
     extended_set
@@ -140,8 +155,16 @@ fn validate_stateful_set_strategy(new: &Value, _: Option<&Value>, causes: &mut S
         }
         "OnDelete" => {}
         "RollingUpdate" => {
-            const PARTITION_RULES: &[FieldRule] = &[FieldRule::not_negative("partition")];
-            validate_fields(PARTITION_RULES, rolling_update, "spec.updateStrategy.rollingUpdate", causes);
+            const ROLLING_UPDATE_RULES: &[FieldRule] = &[
+                FieldRule::not_negative("partition"),
+                FieldRule::value("maxUnavailable", validate_percentage_or_number).if_present(),
+            ];
+            validate_fields(
+                ROLLING_UPDATE_RULES,
+                rolling_update,
+                "spec.updateStrategy.rollingUpdate",
+                causes,
+            );
         }
         _ => {
             let message = "must be 'RollingUpdate' or 'OnDelete'";

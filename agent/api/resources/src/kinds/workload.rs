@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::pod_spec::{self, PodSpecOwner};
+use super::pod_spec::{self, PodSpecOwner, strict_rules};
+use crate::describe::field_rule::FieldRule;
 use crate::encoding::json::{JsonObject, default_status_counters, ensure_object, ensure_spec, set_default};
 use crate::selectors::label_selector::Selector;
 use crate::validation::metadata;
@@ -48,17 +49,18 @@ pub fn validate_selector_and_template(
     causes: &mut StatusCauses,
 ) {
     let selector = parse_workload_selector(object, kind, causes);
-    validate_pod_template(&object["spec"]["template"], "spec.template", owner, selector.as_ref(), causes);
+    validate_pod_template(object, "spec.template", owner, selector.as_ref(), causes);
 }
 
-/// Validates a pod template, whose labels must match `selector`. `field` is its path.
+/// Validates the pod template at the path `field` of an object. Its labels must match `selector`.
 pub fn validate_pod_template(
-    template: &Value,
+    object: &Value,
     field: &str,
     owner: PodSpecOwner,
     selector: Option<&Selector>,
     causes: &mut StatusCauses,
 ) {
+    let template = field.split('.').fold(object, |value, name| &value[name]);
     if !template.is_object() {
         return causes.push(required_value(field, ""));
     }
@@ -71,7 +73,43 @@ pub fn validate_pod_template(
     let annotations = &template["metadata"]["annotations"];
     metadata::validate_annotations(annotations, &format!("{field}.annotations"), causes);
     pod_spec::validate_pod_spec(&template["spec"], &format!("{field}.spec"), owner, causes);
+    if strict_rules::is_written_by_user(object) {
+        strict_rules::validate_strict_rules(template, &format!("{field}."), causes);
+    }
 }
+
+/// The counters in a `status` are not negative.
+pub const STATUS_COUNTERS_RULE: FieldRule = FieldRule::value("status", |status, field, causes| {
+    for (name, count) in status
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, count)| count.as_i64().is_some_and(i64::is_negative))
+    {
+        causes.push(invalid_value(
+            format!("{field}.{name}"),
+            count.clone(),
+            "must be greater than or equal to 0",
+        ));
+    }
+});
+
+/// The counters of pods in a certain state do not exceed the number of all pods.
+pub const STATUS_REPLICAS_RULE: FieldRule = FieldRule::value("status", |status, field, causes| {
+    for name in
+        ["readyReplicas", "availableReplicas", "currentReplicas", "updatedReplicas", "fullyLabeledReplicas"]
+    {
+        if let Some(count) =
+            status[name].as_i64().filter(|count| *count > status["replicas"].as_i64().unwrap_or(0))
+        {
+            causes.push(invalid_value(
+                format!("{field}.{name}"),
+                count,
+                "cannot be greater than status.replicas",
+            ));
+        }
+    }
+});
 
 /// The number in an `IntOrString`: 25 for both `25` and `"25%"`.
 pub fn int_or_percent(value: &Value) -> Option<i64> {
@@ -130,3 +168,6 @@ fn parse_workload_selector(new: &Value, kind: &str, causes: &mut StatusCauses) -
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -86,6 +86,10 @@ fn convert_from_v2(object: &mut Value) {
     if !annotation_metrics.is_empty() {
         new_annotations.push((METRICS_ANNOTATION, json!(annotation_metrics)));
     }
+    // Only v1 requires this field.
+    if object["status"].is_object() {
+        default_status_counters(object, &["currentReplicas"]);
+    }
     let Some(scaler) = object.as_object_mut() else { return };
     if let Some(spec) = object_mut(scaler, "spec") {
         spec.remove("metrics");
@@ -162,7 +166,7 @@ mod tests {
             "scaleTargetRef": {"kind": "Deployment", "name": "web"}, "metrics": [
                 {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 60}}},
                 {"type": "Resource", "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Gi"}}}]},
-            "status": {"desiredReplicas": 2, "conditions": [{"type": "AbleToScale", "status": "True"}],
+            "status": {"currentReplicas": 1, "desiredReplicas": 2, "conditions": [{"type": "AbleToScale", "status": "True"}],
                 "currentMetrics": [{"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 7}}}]}});
         let mut v1_scaler = v2_scaler.clone();
         convert_from_v2(&mut v1_scaler);

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::encoding::json::{JsonObject, array_objects_mut, ensure_object, object_mut, set_default};
+use crate::values::quantity::ResourceQuantity;
 
 /// The fields of a pod spec that list containers.
 pub const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
@@ -18,6 +19,8 @@ pub fn set_pod_spec_defaults(spec: &mut JsonObject) {
     set_default(spec, "schedulerName", "default-scheduler");
     set_default(spec, "terminationGracePeriodSeconds", 30);
     ensure_object(spec, "securityContext");
+    round_up_amounts(spec, "overhead");
+    round_up_resources(spec);
     sync_service_account_name(spec);
     for volume in array_objects_mut(spec, "volumes") {
         set_volume_defaults(volume);
@@ -77,6 +80,7 @@ fn set_container_defaults(container: &mut JsonObject) {
         }
     }
     ensure_object(container, "resources");
+    round_up_resources(container);
     for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
         if let Some(probe) = object_mut(container, probe) {
             set_probe_defaults(probe);
@@ -87,6 +91,24 @@ fn set_container_defaults(container: &mut JsonObject) {
             if let Some(http_get) = object_mut(lifecycle, hook).and_then(|h| object_mut(h, "httpGet")) {
                 set_http_get_defaults(http_get);
             }
+        }
+    }
+}
+
+fn round_up_resources(owner: &mut JsonObject) {
+    if let Some(resources) = object_mut(owner, "resources") {
+        round_up_amounts(resources, "limits");
+        round_up_amounts(resources, "requests");
+    }
+}
+
+/// Rounds the amounts in the field `name` up to thousandths, so that `100u` becomes `1m`.
+fn round_up_amounts(fields: &mut JsonObject, name: &str) {
+    for amount in object_mut(fields, name).into_iter().flat_map(JsonObject::values_mut) {
+        if amount.as_str().is_some_and(|text| text.ends_with(['u', 'n']))
+            && let Some(quantity) = ResourceQuantity::from_json(amount)
+        {
+            *amount = ResourceQuantity::from_milli(quantity.milli_value()).to_string().into();
         }
     }
 }
@@ -113,6 +135,10 @@ fn set_http_get_defaults(http_get: &mut JsonObject) {
 pub fn default_pull_policy(image: &str) -> &'static str {
     let name = image.rsplit('/').next().unwrap_or_default();
     match name.split_once('@').unwrap_or((name, "")) {
+        // A placeholder, such as `${IMAGE}`, has no tag that could default to `latest`.
+        (name, _) if name.split(':').take(1).any(|repository| !is_repository_name(repository)) => {
+            "IfNotPresent"
+        }
         (name, digest) if name.contains(':') || digest.is_empty() => {
             match name.split_once(':').map_or("latest", |(_, tag)| tag) {
                 "latest" => "Always",
@@ -121,6 +147,11 @@ pub fn default_pull_policy(image: &str) -> &'static str {
         }
         _ => "IfNotPresent",
     }
+}
+
+fn is_repository_name(name: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    name.ends_with(is_alphanumeric) && name.chars().all(|c| is_alphanumeric(c) || "._-".contains(c))
 }
 
 /// A resource with a limit but without a request gets the limit as its request.
@@ -219,6 +250,8 @@ mod tests {
             ("nginx", "Always"),
             ("nginx:latest", "Always"),
             ("nginx:1", "IfNotPresent"),
+            ("${IMAGE}", "IfNotPresent"),
+            ("Registry.local/nginx", "Always"),
             ("10.0.0.20:5000/nginx", "Always"),
             ("10.0.0.20:5000/nginx:1", "IfNotPresent"),
             ("nginx@sha256:abc", "IfNotPresent"),
@@ -233,7 +266,7 @@ mod tests {
         let mut spec = json!({
             "serviceAccount": "builder",
             "containers": [{"name": "a", "image": "a:1", "ports": [{"containerPort": 80}],
-                "resources": {"limits": {"cpu": "500m", "memory": "1Mi"}, "requests": {"memory": "1Ki"}},
+                "resources": {"limits": {"cpu": "499001u", "memory": "1Mi"}, "requests": {"memory": "1Ki"}},
                 "livenessProbe": {"httpGet": {"port": 80}},
                 "env": [{"name": "N", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]}],
             "volumes": [{"name": "v"}, {"name": "s", "secret": {"secretName": "x"}},

@@ -27,7 +27,7 @@ const AFFINITY_RULES: &[FieldRule] = &[
             FieldRule::value(REQUIRED_DURING_SCHEDULING, validate_node_selector).if_present(),
             FieldRule::items(
                 PREFERRED_DURING_SCHEDULING,
-                &[WEIGHT_RULE, FieldRule::value("preference", validate_node_selector_term)],
+                &[WEIGHT_RULE, FieldRule::value("preference", validate_node_preference)],
             ),
         ],
     ),
@@ -51,6 +51,13 @@ pub fn validate_node_selector(selector: &Value, field: &str, causes: &mut Status
         FieldRule::items("nodeSelectorTerms", &[FieldRule::value("", validate_node_selector_term)]),
     ];
     validate_fields(SELECTOR_RULES, selector, field, causes);
+}
+
+/// A preference may compare with values that no label can have, such as `-1`.
+fn validate_node_preference(term: &Value, field: &str, causes: &mut StatusCauses) {
+    let mut term_causes = StatusCauses::new();
+    validate_node_selector_term(term, field, &mut term_causes);
+    causes.extend(term_causes.into_iter().filter(|cause| !cause.field.contains(".values[")));
 }
 
 fn validate_node_selector_term(term: &Value, field: &str, causes: &mut StatusCauses) {
@@ -92,7 +99,7 @@ fn validate_pod_affinity_term(term: &Value, field: &str, causes: &mut StatusCaus
         .reported_at("namespace"),
         FieldRule::value("", validate_match_label_keys),
         TOPOLOGY_KEY_REQUIRED,
-        TOPOLOGY_KEY_VALID,
+        FieldRule::text("topologyKey", names::validate_qualified_name).if_not_empty(),
     ];
     validate_fields(TERM_RULES, term, field, causes);
 }
@@ -122,14 +129,11 @@ fn validate_match_label_keys(term: &Value, field_path: &str, causes: &mut Status
 }
 
 const TOPOLOGY_KEY_REQUIRED: FieldRule = FieldRule::required_because("topologyKey", "can not be empty");
-const TOPOLOGY_KEY_VALID: FieldRule =
-    FieldRule::text("topologyKey", names::validate_qualified_name).if_not_empty();
 
 fn validate_topology_spread_constraints(spec: &Value, field: &str, causes: &mut StatusCauses) {
     const CONSTRAINT_RULES: &[FieldRule] = &[
         FieldRule::at_least("maxSkew", 1, "must be greater than zero"),
         TOPOLOGY_KEY_REQUIRED,
-        TOPOLOGY_KEY_VALID,
         FieldRule::supported("whenUnsatisfiable", &["DoNotSchedule", "ScheduleAnyway"]),
     ];
     const SELECTION_RULES: &[FieldRule] = &[

@@ -29,12 +29,16 @@ pub fn prepare_new_pod(pod: &mut Value) {
     let is_gated = !array_at(pod, "/spec/schedulingGates").is_empty();
     let has_scheduled_condition =
         array_at(pod, "/status/conditions").iter().any(|condition| condition["type"] == "PodScheduled");
+    let creation_time = pod["metadata"]["creationTimestamp"].clone();
     if is_gated
         && !has_scheduled_condition
         && let Some(status) = pod.as_object_mut().and_then(|pod| ensure_object(pod, "status"))
     {
-        let condition = json!({"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
+        let mut condition = json!({"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
             "message": "Scheduling is blocked due to non-empty scheduling gates"});
+        if creation_time.is_string() {
+            condition["lastTransitionTime"] = creation_time;
+        }
         append_items(status, "conditions", vec![condition]);
     }
 }

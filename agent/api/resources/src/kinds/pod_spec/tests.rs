@@ -127,3 +127,55 @@ fn pod_level_resources_and_init_containers_can_be_resized() {
     let restarting = |memory| pod(limit("64Mi"), memory, "RestartContainer");
     assert_eq!(invalid_fields(&restarting("32Mi"), &restarting("48Mi")), ["spec.initContainers[0]"]);
 }
+
+#[test]
+fn names_that_upstream_does_not_check_are_accepted() {
+    let preference = json!({"matchExpressions": [{"key": "a", "operator": "Gt", "values": ["-1"]}]});
+    let preferences =
+        json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": preference}]});
+    for spec in [
+        json!({"schedulerName": "My scheduler"}),
+        json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "a b", "whenUnsatisfiable": "DoNotSchedule"}]}),
+        json!({"affinity": {"nodeAffinity": preferences}}),
+    ] {
+        assert_errors(spec, &[]);
+    }
+}
+
+#[test]
+fn node_affinity_of_a_gated_pod_can_only_get_narrower() {
+    let gated_pod = |terms: &[&[&str]]| {
+        let term = |keys: &&[&str]| json!({"matchExpressions": Value::from_iter(keys.iter().map(|key| json!({"key": key, "operator": "Exists"})))});
+        let mut affinity = json!({"podAffinity": {}});
+        if !terms.is_empty() {
+            affinity["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"] =
+                terms.iter().map(term).collect();
+        }
+        pod_with(json!({"schedulingGates": [{"name": "a"}], "affinity": affinity}))
+    };
+    for (old, new, is_allowed) in [
+        (gated_pod(&[]), gated_pod(&[&["a"], &["b"]]), true),
+        (gated_pod(&[&["a"]]), gated_pod(&[&["a", "b"]]), true),
+        (gated_pod(&[&["a"]]), gated_pod(&[&["b", "a"]]), false),
+        (gated_pod(&[&["a"]]), gated_pod(&[&["a"], &["b"]]), false),
+        (gated_pod(&[&["a"]]), gated_pod(&[]), false),
+        (gated_pod(&[]), pod_with(json!({"schedulingGates": [{"name": "a"}]})), false),
+    ] {
+        assert_eq!(pod_kind().validate(&new, Some(&old)).is_empty(), is_allowed, "{new}");
+    }
+}
+
+#[test]
+fn status_of_a_pod_is_validated() {
+    for (status, field) in [
+        (json!({"podIP": "localhost"}), "status.podIPs[0].ip"),
+        (json!({"hostIPs": [{"ip": ""}]}), "status.hostIPs[0].ip"),
+        (json!({"conditions": [{"type": "a b", "status": "True"}]}), "status.conditions[0].type"),
+        (json!({"nominatedNodeName": "A"}), "status.nominatedNodeName"),
+    ] {
+        let (old, mut new) = (pod_with(json!({})), pod_with(json!({})));
+        new["status"] = status;
+        pod_kind().set_defaults(&mut new);
+        assert_eq!(pod_kind().validate(&new, Some(&old))[0].field, field);
+    }
+}

@@ -45,7 +45,6 @@ const POD_SPEC_RULES: &[FieldRule] = &[
     FieldRule::text("serviceAccountName", names::validate_dns_subdomain).if_not_empty(),
     FieldRule::text("hostname", names::validate_dns_label).if_not_empty(),
     FieldRule::text("subdomain", names::validate_dns_label).if_not_empty(),
-    FieldRule::text("schedulerName", names::validate_qualified_name).if_not_empty(),
     FieldRule::items("tolerations", &[FieldRule::value("", validate_toleration)]),
     FieldRule::items(
         "hostAliases",
@@ -98,7 +97,9 @@ fn validate_restart_and_dns_policy(
         }
         (PodSpecOwner::Job, policy) => validate_enum(policy, field_path, &["OnFailure", "Never"], causes),
         (PodSpecOwner::Workload(_), policy) => validate_enum(policy, field_path, &["Always"], causes),
-        (PodSpecOwner::Pod, policy) => validate_enum(policy, field_path, &RESTART_POLICIES, causes),
+        (PodSpecOwner::Pod | PodSpecOwner::Template, policy) => {
+            validate_enum(policy, field_path, &RESTART_POLICIES, causes)
+        }
     }
     validate_enum(str_at(spec, "/dnsPolicy"), format!("{field}.dnsPolicy"), &DNS_POLICIES, causes);
 }

@@ -100,6 +100,11 @@ pub fn validate_volume_source(volume: &Value, field_path: &str, causes: &mut Sta
     if let Some((_, rules)) = VOLUME_SOURCE_RULES.iter().find(|(name, _)| *name == first) {
         validate_fields(rules, source, &source_path, causes);
     }
+    for (_, names) in REQUIRED_FIELDS.iter().filter(|(name, _)| *name == first) {
+        names
+            .iter()
+            .for_each(|name| validate_fields(&[FieldRule::required(name)], source, &source_path, causes));
+    }
     for extra in present_sources {
         causes.push(forbidden_field(
             format!("{field_path}.{extra}"),
@@ -108,7 +113,28 @@ pub fn validate_volume_source(volume: &Value, field_path: &str, causes: &mut Sta
     }
 }
 
-/// The rules for each volume source that has any.
+/// The required fields of the volume sources that nodes do not mount.
+const REQUIRED_FIELDS: &[(&str, &[&str])] = &[
+    ("awsElasticBlockStore", &["volumeID"]),
+    ("azureDisk", &["diskName", "diskURI"]),
+    ("azureFile", &["secretName", "shareName"]),
+    ("cephfs", &["monitors"]),
+    ("cinder", &["volumeID"]),
+    ("flexVolume", &["driver"]),
+    ("gcePersistentDisk", &["pdName"]),
+    ("gitRepo", &["repository"]),
+    ("glusterfs", &["endpoints", "path"]),
+    ("iscsi", &["targetPortal", "iqn"]),
+    ("photonPersistentDisk", &["pdID"]),
+    ("portworxVolume", &["volumeID"]),
+    ("quobyte", &["registry", "volume"]),
+    ("rbd", &["monitors", "image"]),
+    ("scaleIO", &["gateway", "system", "volumeName"]),
+    ("storageos", &["volumeName"]),
+    ("vsphereVolume", &["volumePath"]),
+];
+
+/// The rules for each volume source that nodes mount.
 const VOLUME_SOURCE_RULES: [(&str, &[FieldRule]); 10] = [
     ("configMap", &[FieldRule::required("name"), MODE_RULE, KEY_ITEMS_RULE]),
     ("csi", &[FieldRule::required("driver")]),
@@ -279,5 +305,17 @@ mod tests {
         let path_errors =
             error_messages(json!({"name": "v", "projected": {"sources": [token]}}), PodSpecOwner::Pod);
         assert!(path_errors[0].ends_with("must not start with '..'"), "{path_errors:?}");
+    }
+
+    #[test]
+    fn sources_that_nodes_do_not_mount_have_required_fields() {
+        for (name, fields) in REQUIRED_FIELDS {
+            let source: Value = fields.iter().map(|field| (*field, "a")).collect();
+            assert_eq!(error_messages(json!({"name": "v", *name: source}), PodSpecOwner::Pod), [""; 0]);
+            assert_eq!(
+                error_messages(json!({"name": "v", *name: {}}), PodSpecOwner::Pod).len(),
+                fields.len()
+            );
+        }
     }
 }
