@@ -37,7 +37,7 @@ class Difference(NamedTuple):
     upstream: str
 
     def __str__(self) -> str:
-        return f"{self.place}: Bramble {self.bramble[:200]}, upstream {self.upstream[:200]}"
+        return f"{self.place}: Bramble {self.bramble}, upstream {self.upstream}"
 
 
 def to_answer(response: Response, previous_version: str | None) -> Answer:
@@ -86,7 +86,7 @@ def normalize_object(item: Any, kind: str, previous_version: str | None) -> None
 
 def find_differences(bramble: Answer, upstream: Answer) -> list[Difference]:
     if bramble.code != upstream.code:
-        return [Difference("code", *(f"{answer.code} {answer.message}".strip() for answer in (bramble, upstream)))]
+        return [Difference("code", *(f"{answer.code} {answer.message}".replace("\n", " ") for answer in (bramble, upstream)))]
     return list(value_differences("", bramble.body, upstream.body))
 
 

@@ -14,6 +14,7 @@ class Report:
     def __init__(self, intended: list[IntendedDifference], details: TextIO) -> None:
         self.intended, self.details = intended, details
         self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self.excuse_counts: Counter[str] = Counter()
 
     def add(self, kind: str, bramble: Recording, upstream: Recording) -> None:
         # A server has no answer in protobuf for an object that it refuses. The operation `create` compares such refusals.
@@ -25,12 +26,13 @@ class Report:
                 verdict = DIFFER
                 differences = [item for item, excuse in zip(differences, excuses, strict=True) if not excuse]
             elif excuses:
+                self.excuse_counts.update({excuse.reason for excuse in excuses if excuse})
                 verdict = OLDER_UPSTREAM if any(excuse and excuse.upstream_before for excuse in excuses) else INTENDED
             else:
                 verdict = AGREE
             self.counts[operation][verdict] += 1
             if differences:
-                print(verdict, request, *(str(item).replace("\n", " ") for item in differences), sep="\t", file=self.details)
+                print(verdict, request, *differences, sep="\t", file=self.details)
 
     def total(self) -> Counter[str]:
         return sum(self.counts.values(), Counter[str]())
@@ -39,6 +41,10 @@ class Report:
         """The share of the answers that agree or are excused. It is 0 if nothing was compared."""
         total = self.total()
         return (total.total() - total[DIFFER]) / max(1, total.total())
+
+    def format_excuses(self) -> str:
+        """How many answers each entry has excused. An answer can need several entries."""
+        return "\n".join(f"{count:6} {reason}" for reason, count in self.excuse_counts.most_common())
 
     def format_table(self) -> str:
         rows = [["operation", "answers", *VERDICTS, "agree", "with excused"]]
