@@ -184,7 +184,7 @@ pub(super) fn prepare_for_update(
     if kind.is_served_at("", "v1", "pods") {
         preserve_pod_priority(old, new);
     }
-    if part == ObjectPart::AllButStatus {
+    if part != ObjectPart::Everything {
         kind.prepare_for_update(new, old);
     }
     validate_new_finalizers(kind, old, new)?;

@@ -11,7 +11,7 @@ const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 fn policy_manifest(spec: Value) -> Value {
     let mut policy = json!({"metadata": {"name": "short"}, "spec": {
         "matchConstraints": {"resourceRules": [{"apiGroups": [""], "apiVersions": ["v1"],
-            "operations": ["CREATE", "UPDATE", "DELETE"], "resources": ["configmaps"]}]}}});
+            "operations": ["*"], "resources": ["configmaps"]}]}}});
     for (name, value) in spec.as_object().unwrap() {
         policy["spec"][name] = value.clone();
     }

@@ -358,10 +358,14 @@ async fn events_are_available_in_both_api_groups() {
     );
     assert_eq!(converted_event["metadata"], created_event["metadata"]);
     server
-        .patch(&format!("{NEW_EVENTS_PATH}/e"), "merge", json!({"deprecatedCount": 7}))
+        .patch(
+            &format!("{NEW_EVENTS_PATH}/e"),
+            "merge",
+            json!({"series": {"count": 7, "lastObservedTime": "2026-01-01T00:00:00.000000Z"}}),
+        )
         .await
         .expect_code(200);
-    assert_eq!(server.get(&format!("{CORE_EVENTS_PATH}/e")).await.expect_code(200)["count"], 7);
+    assert_eq!(server.get(&format!("{CORE_EVENTS_PATH}/e")).await.expect_code(200)["series"]["count"], 7);
     let new_event = json!({"apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": "f"},
         "eventTime": "2026-01-01T00:00:00.000000Z", "regarding": {"kind": "Pod", "namespace": "default", "name": "db"},
         "reason": "Started", "action": "Start", "type": "Normal", "note": "It did too.",

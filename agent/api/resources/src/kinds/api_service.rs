@@ -54,7 +54,12 @@ pub const API_SERVICE: BuiltinKind = BuiltinKind {
             ],
         ),
         FieldRule::object(validate_tls_options),
+        FieldRule::items(
+            "status.conditions",
+            &[FieldRule::supported("status", &["True", "False", "Unknown"])],
+        ),
     ],
+    requires_resource_version: true,
     ..BASE_KIND
 };
 

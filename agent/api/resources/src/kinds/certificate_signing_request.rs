@@ -62,7 +62,7 @@ pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
     rules: &[
         // Clients derive names from keys, in base64.
         FieldRule::metadata(names::validate_path_segment_name),
-        FieldRule::required_text("spec.request", validate_pem_request),
+        FieldRule::required_text("spec.request", |text| validate_pem_block(text, "CERTIFICATE REQUEST")),
         FieldRule::required("spec.usages"),
         FieldRule::items("spec.usages", &[FieldRule::supported("", &KEY_USAGES)]),
         FieldRule::unique("spec.usages", ""),
@@ -74,6 +74,7 @@ pub const CERTIFICATE_SIGNING_REQUEST: BuiltinKind = BuiltinKind {
         )
         .if_present(),
         FieldRule::immutable("spec"),
+        FieldRule::text("status.certificate", |text| validate_pem_block(text, "CERTIFICATE")).if_not_empty(),
         FieldRule::unique("status.conditions", "type"),
         FieldRule::items(
             "status.conditions",
@@ -103,10 +104,10 @@ fn request_condition(request: &Value) -> String {
     states.join(",")
 }
 
-fn validate_pem_request(request: &str) -> Vec<String> {
-    let text = STANDARD.decode(request).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-    let is_valid = text.is_some_and(|text| text.contains("-----BEGIN CERTIFICATE REQUEST-----"));
-    if is_valid { Vec::new() } else { vec!["PEM block type must be CERTIFICATE REQUEST".to_owned()] }
+fn validate_pem_block(base64: &str, block_type: &str) -> Vec<String> {
+    let text = STANDARD.decode(base64).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let is_valid = text.is_some_and(|text| text.contains(&format!("-----BEGIN {block_type}-----")));
+    if is_valid { Vec::new() } else { vec![format!("PEM block type must be {block_type}")] }
 }
 
 fn validate_signer_name(signer: &str) -> Vec<String> {

@@ -25,8 +25,13 @@ use crate::validation::{metadata, names};
 use crate::values::quantity::ResourceQuantity;
 use crate::{BuiltinKind, Subresource};
 
-const BASE_STORAGE_KIND: BuiltinKind =
-    BuiltinKind { group: "storage.k8s.io", namespaced: false, returns_deleted_object: true, ..BASE_KIND };
+const BASE_STORAGE_KIND: BuiltinKind = BuiltinKind {
+    group: "storage.k8s.io",
+    namespaced: false,
+    returns_deleted_object: true,
+    requires_resource_version: true,
+    ..BASE_KIND
+};
 
 pub const CSI_DRIVER: BuiltinKind = BuiltinKind {
     kind: "CSIDriver",
@@ -87,6 +92,13 @@ pub const CSI_DRIVER: BuiltinKind = BuiltinKind {
         FieldRule::immutable("spec.attachRequired").reported_at("spec.attachedRequired"),
         FieldRule::immutable("spec.volumeLifecycleModes"),
     ],
+    generation_field: "spec",
+    // As upstream, the first change of the spec sets the generation to 1.
+    prepare_for_create: |driver| {
+        if let Some(Value::Object(metadata)) = driver.get_mut("metadata") {
+            metadata.remove("generation");
+        }
+    },
     ..BASE_STORAGE_KIND
 };
 
@@ -183,6 +195,7 @@ pub const VOLUME_ATTRIBUTES_CLASS: BuiltinKind = BuiltinKind {
         FieldRule::forbidden_change("driverName", "updates to driverName are forbidden."),
         FieldRule::forbidden_change("parameters", "updates to parameters are forbidden."),
     ],
+    requires_resource_version: false,
     ..BASE_STORAGE_KIND
 };
 

@@ -225,6 +225,15 @@ const VERB_RULES: &[FieldRule] = &[
     }),
 ];
 
+const SERVICE_ACCOUNT_RULES: &[FieldRule] = &[
+    FieldRule::text(
+        "name",
+        |name| if name == "*" { Vec::new() } else { names::validate_dns_subdomain(name) },
+    )
+    .if_not_empty(),
+    FieldRule::required_text("namespace", names::validate_dns_label),
+];
+
 fn validate_flow_schema_subject(subject: &Value, field: &str, causes: &mut StatusCauses) {
     const SUBJECT_KINDS: [&str; 3] = ["Group", "ServiceAccount", "User"];
     let kind = str_at(subject, "/kind");
@@ -251,9 +260,8 @@ fn validate_flow_schema_subject(subject: &Value, field: &str, causes: &mut Statu
                 if str_at(identity, "/name").is_empty() {
                     causes.push(required_value(format!("{field_path}.name"), ""));
                 }
-                if subject_kind == "ServiceAccount" && str_at(identity, "/namespace").is_empty() {
-                    let message = "must specify namespace for service account";
-                    causes.push(required_value(format!("{field_path}.namespace"), message));
+                if subject_kind == "ServiceAccount" {
+                    validate_fields(SERVICE_ACCOUNT_RULES, identity, &field_path, causes);
                 }
             }
             None => {}

@@ -67,6 +67,13 @@ pub const PERSISTENT_VOLUME: BuiltinKind = BuiltinKind {
             status.insert("lastPhaseTransitionTime".to_owned(), time);
         }
     },
+    prepare_for_update: |new, old| {
+        if let Some(status) =
+            new.get_mut("status").filter(|status| status["lastPhaseTransitionTime"].is_null())
+        {
+            copy_field(status, &old["status"], "lastPhaseTransitionTime");
+        }
+    },
     rules: &[
         FieldRule::METADATA,
         FieldRule::value("spec.accessModes", |modes, field, causes| {

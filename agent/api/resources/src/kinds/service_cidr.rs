@@ -55,6 +55,7 @@ pub const IP_ADDRESS: BuiltinKind = BuiltinKind {
         FieldRule::fields(
             "spec.parentRef",
             &[
+                FieldRule::text("group", names::validate_dns_subdomain).if_not_empty(),
                 FieldRule::required_text("resource", names::validate_path_segment_name),
                 FieldRule::required_text("name", names::validate_path_segment_name),
                 FieldRule::text("namespace", names::validate_path_segment_name),
