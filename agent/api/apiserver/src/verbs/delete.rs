@@ -183,9 +183,10 @@ fn mark_deleting(kind: &KindDescriptor, object: &Value, options: &DeleteOptions)
         || finalizers.iter().any(|f| [FOREGROUND_FINALIZER, ORPHAN_FINALIZER].contains(f));
     let default_propagation =
         (orphans_by_default(kind) && !has_policy).then_some(DeletionPropagation::Orphan);
-    // Events own nothing, so they never wait for the garbage collector.
-    let is_event = kind.storage_group().is_empty() && kind.plural == "events";
-    if let Some(propagation) = options.propagation.or(default_propagation).filter(|_| !is_event) {
+    // Upstream's events and definitions never wait for the garbage collector.
+    let ignores_policy =
+        kind.storage_group().is_empty() && kind.plural == "events" || is_custom_resource_definition(kind);
+    if let Some(propagation) = options.propagation.or(default_propagation).filter(|_| !ignores_policy) {
         finalizers.retain(|f| *f != FOREGROUND_FINALIZER && *f != ORPHAN_FINALIZER);
         match propagation {
             DeletionPropagation::Background => {}
@@ -208,8 +209,10 @@ fn mark_deleting(kind: &KindDescriptor, object: &Value, options: &DeleteOptions)
             meta.insert("deletionGracePeriodSeconds".into(), grace.into());
         }
     }
-    if old_grace.is_none() && kind.has_generation() && !sets_only_timestamp {
-        let generation = meta.get("generation").and_then(Value::as_i64).unwrap_or(0);
+    if old_grace.is_none()
+        && !sets_only_timestamp
+        && let Some(generation) = meta.get("generation").and_then(Value::as_i64)
+    {
         meta.insert("generation".into(), generation.saturating_add(1).into());
     }
     if is_namespace {

@@ -26,13 +26,16 @@ pub(super) fn with_field_manager<T>(
 /// a controller would conflict with it.
 pub(super) fn track_created_fields(context: &RequestContext, new: &mut Value) {
     let kind = &context.target.kind;
-    let status = kind.has_subresource(Subresource::Status).then(|| object::ensure_map(new).remove("status"));
+    // No update changes the spec of a certificate signing request or of a namespace, so it needs no owner.
+    let has_fixed_spec =
+        kind.has_subresource(Subresource::Approval) || kind.has_subresource(Subresource::Finalize);
+    let unowned = [("status", kind.has_subresource(Subresource::Status)), ("spec", has_fixed_spec)];
+    let names = unowned.into_iter().filter(|(_, is_unowned)| *is_unowned);
+    let fields: Vec<_> = names.filter_map(|(name, _)| object::ensure_map(new).remove_entry(name)).collect();
     with_field_manager(context, |manager| {
         apply::record_managers_on_create(kind.merge_schema(), new, manager)
     });
-    if let Some(status) = status.flatten() {
-        new["status"] = status;
-    }
+    object::ensure_map(new).extend(fields);
 }
 
 /// Updates the managed fields after a change other than an apply.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::structural;
 use super::validation_rules::is_excessive_cost;
@@ -34,8 +34,9 @@ pub fn set_crd_defaults(object: &mut Value) {
     if spec.get("preserveUnknownFields") == Some(&Value::Bool(false)) {
         spec.remove("preserveUnknownFields");
     }
-    if let Some(conversion) = ensure_object(spec, "conversion") {
-        set_default(conversion, "strategy", "None");
+    set_default(spec, "conversion", json!({"strategy": "None"}));
+    if let Some(conversion) = object_mut(spec, "conversion") {
+        conversion.retain(|name, value| name != "webhook" || *value != json!({}));
         let webhook = object_mut(conversion, "webhook");
         if let Some(client) = webhook.and_then(|webhook| object_mut(webhook, "clientConfig")) {
             webhook_client_config::set_client_config_defaults(client);
@@ -117,6 +118,7 @@ fn validate_conversion(conversion: &Value, causes: &mut StatusCauses) {
     let versions = array_at(conversion, "/webhook/conversionReviewVersions");
     match str_at(conversion, "/strategy") {
         "Webhook" => {}
+        "" => return causes.push(required_value("spec.conversion.strategy", "")),
         strategy => {
             if strategy != "None" {
                 causes.push(unsupported_value("spec.conversion.strategy", strategy, &["None", "Webhook"]));
@@ -207,7 +209,7 @@ fn validate_versions(new: &Value, old: Option<&Value>, causes: &mut StatusCauses
             causes.push(invalid_value("spec.versions", name, "must contain unique version names"));
         }
         let warning = str_at(version, "/deprecationWarning");
-        if !warning.is_empty() && !bool_at(version, "/deprecated") {
+        if version["deprecationWarning"].is_string() && !bool_at(version, "/deprecated") {
             let message = "can only be set for deprecated versions";
             causes.push(invalid_value(format!("{field_path}.deprecationWarning"), warning, message));
         }

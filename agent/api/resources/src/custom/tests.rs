@@ -351,3 +351,14 @@ fn version_can_be_added_to_a_stored_definition_with_an_expensive_rule() {
     assert!(kind.validate(&new, None).iter().any(is_excessive_cost));
     assert!(!kind.validate(&new, Some(&old)).iter().any(is_excessive_cost));
 }
+
+#[test]
+fn only_a_missing_conversion_gets_the_default_strategy() {
+    for (conversion, expected) in
+        [(Value::Null, json!({"strategy": "None"})), (json!({"webhook": {}}), json!({}))]
+    {
+        let mut definition = json!({"spec": {"conversion": conversion}});
+        super::definition::set_crd_defaults(&mut definition);
+        assert_eq!(definition["spec"]["conversion"], expected);
+    }
+}
