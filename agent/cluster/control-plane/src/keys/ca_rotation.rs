@@ -274,6 +274,11 @@ impl ClusterCas {
         if rotation.phase == Phase::Distributing {
             return Some("the CA is being replaced: all nodes trust the new CA".to_owned());
         }
+        if rotation.is_repeated {
+            return Some(
+                "the CA is being replaced a second time: write new kubeconfigs afterwards".to_owned(),
+            );
+        }
         let drop_time = jiff::Timestamp::from_second(rotation.drop_at).unwrap_or_default();
         Some(format!(
             "the CA was replaced, the old one is valid until {drop_time}: until then, write new kubeconfigs with kube-config kubeconfig --print"
@@ -403,6 +408,7 @@ mod tests {
         let known_ca = cas().signing_authority().unwrap().id();
         cas().start_rotation_after_theft(&kv, 2_000, Vec::new()).await.unwrap();
         sync(&mut members[0], &cas());
+        assert!(cas().describe_rotation(&members[..1]).unwrap().contains("a second time"));
         advance(&members).await;
         assert!(kv.get(SERVICE_ACCOUNT_STORE_KEY).is_none());
         assert!(cas().rotation.is_some_and(|rotation| rotation.phase == Phase::Distributing));
