@@ -32,6 +32,8 @@ struct DefinedPods {
     pods: StaticPods,
     /// A file is invalid, and has no valid copy. An earlier agent may have started a pod from that file.
     has_unknown_pods: bool,
+    /// The UIDs of the pods that had a valid copy when the agent started.
+    copied_uids: Vec<String>,
 }
 
 /// Runs the static pods until the future is dropped. `start_pod` starts the worker of a pod.
@@ -96,7 +98,10 @@ async fn start_and_stop_pods(
         };
         if may_have_orphans && have_files_changed {
             // Files can have changed while the agent was stopped. The old pod ends before the new one starts.
-            recovery::remove_orphaned_static_pods(node, &defined.pods, defined.has_unknown_pods).await;
+            let may_have_invalid_file = |uid: &str| {
+                defined.has_unknown_pods && defined.copied_uids.iter().all(|copied| copied != uid)
+            };
+            recovery::remove_orphaned_static_pods(node, &defined.pods, may_have_invalid_file).await;
             may_have_orphans = defined.has_unknown_pods;
         }
         let mut current_pods = node.pods();

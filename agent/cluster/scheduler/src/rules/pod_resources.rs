@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::{
-    api::core::v1::{Container, Pod, PodCondition, PodSpec, ResourceRequirements},
+    api::core::v1::{Container, Pod, PodSpec, ResourceRequirements},
     apimachinery::pkg::api::resource::Quantity,
 };
 
@@ -66,12 +66,12 @@ pub(crate) fn total_requests(pod: &Pod) -> MilliResources {
     total
 }
 
-/// Returns what a pod takes of the node that runs it. An infeasible resize is never granted, so it does not count.
+/// Returns what a pod takes of the node that runs it. An infeasible resize is never granted, so it does not count. During a
+/// deferred resize, the pod keeps its allocated resources, and may get the requested ones at any time.
 pub(crate) fn reserved_requests(pod: &Pod) -> MilliResources {
-    let is_infeasible =
-        |c: &PodCondition| c.type_ == "PodResizePending" && c.reason.as_deref() == Some("Infeasible");
-    let status = pod.status.as_ref().filter(|status| status.conditions.iter().flatten().any(is_infeasible));
-    let Some(status) = status else { return total_requests(pod) };
+    let Some(status) = &pod.status else { return total_requests(pod) };
+    let pending_resize = status.conditions.iter().flatten().find(|c| c.type_ == "PodResizePending");
+    let Some(pending_resize) = pending_resize else { return total_requests(pod) };
     let as_requests = |requests| Some(ResourceRequirements { requests, ..ResourceRequirements::default() });
     let mut spec = pod.spec.clone().unwrap_or_default();
     spec.resources = as_requests(status.allocated_resources.clone());
@@ -81,7 +81,11 @@ pub(crate) fn reserved_requests(pod: &Pod) -> MilliResources {
         container.resources =
             as_requests(container_status.and_then(|status| status.allocated_resources.clone()));
     }
-    total_requests(&Pod { spec: Some(spec), ..Pod::default() })
+    let mut reserved = total_requests(&Pod { spec: Some(spec), ..Pod::default() });
+    if pending_resize.reason.as_deref() != Some("Infeasible") {
+        raise_to_at_least(&mut reserved, &total_requests(pod));
+    }
+    reserved
 }
 
 /// Requests for the whole pod replace the sum of its containers' requests.
@@ -158,16 +162,17 @@ mod tests {
     }
 
     #[test]
-    fn infeasible_resize_reserves_nothing() {
+    fn pending_resize_frees_nothing_and_reserves_more_only_if_feasible() {
         for (reason, expected_cpu) in [("Infeasible", 1000), ("Deferred", 900_000)] {
             let container_status = json!({"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
-                "allocatedResources": {"cpu": "1"}});
-            let pod = json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "900"}}}]},
+                "allocatedResources": {"cpu": "1", "memory": "600"}});
+            let pod = json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "900", "memory": "100"}}}]},
                 "status": {"containerStatuses": [container_status],
                     "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]}});
             let mut pod = serde_json::from_value(pod).unwrap();
             resources::trim_pod_for_cache(&mut pod);
             assert_eq!(reserved_requests(&pod)["cpu"], expected_cpu);
+            assert_eq!(reserved_requests(&pod)["memory"], 600_000);
         }
     }
 }

@@ -28,6 +28,8 @@ pub mod label {
     pub const CONTAINER_NAME_LABEL: &str = "io.kubernetes.container.name";
     pub const RESTART_COUNT_LABEL: &str = "io.kubernetes.container.restartCount";
     pub const STOP_SIGNAL_LABEL: &str = "io.kubernetes.container.stopSignal";
+    /// Holds the image as the pod's spec named it. Containers of earlier agents lack this label.
+    pub const IMAGE_LABEL: &str = "io.kubernetes.container.image";
     /// Holds the image ID that the pod's status shows.
     pub const IMAGE_ID_LABEL: &str = "io.kubernetes.container.imageID";
     /// Holds the pod's termination grace period in seconds.
@@ -190,6 +192,7 @@ fn container_labels(
         (label::CONTAINER_NAME_LABEL, input.container.name.clone()),
         (label::RESTART_COUNT_LABEL, input.attempt.to_string()),
         (label::STOP_SIGNAL_LABEL, input.image.stop_signal.clone()),
+        (label::IMAGE_LABEL, text(&input.container.image)),
         (label::IMAGE_ID_LABEL, image_id_for_status(input.image)),
         (label::GRACE_PERIOD_LABEL, spec.termination_grace_period_seconds.unwrap_or(30).to_string()),
         (label::POD_CGROUP_LABEL, cgroup.to_owned()),

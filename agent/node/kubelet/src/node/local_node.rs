@@ -364,10 +364,16 @@ impl LocalNode {
         self.notify_worker(uid, PodUpdate::NodeShutdown(limit));
     }
 
-    /// Returns the pods that use resources of the node.
+    /// Returns the pods that use resources of the node. A pod that waits for a resize has its allocated resources.
     pub(crate) fn active_pods(&self) -> Vec<Arc<Pod>> {
         let pods = self.pod_workers.lock();
-        pods.values().filter(|handle| handle.is_active).map(|handle| handle.pod.clone()).collect()
+        let with_allocated_resources = |handle: &PodWorkerHandle| {
+            if handle.deferred_resize.is_none() {
+                return handle.pod.clone();
+            }
+            Arc::new(resize::with_resources(&handle.pod, &resize::requested_resources(&handle.allocated_pod)))
+        };
+        pods.values().filter(|handle| handle.is_active).map(with_allocated_resources).collect()
     }
 
     /// Stores the current version of a pod and passes it to the pod's worker. If the pod has none, returns the

@@ -65,7 +65,9 @@ pub async fn recover_pod_state(node: &LocalNode, pod: &Pod, dir: &PodDir) -> Rec
             let started = current_status.is_some_and(|status| status.started == Some(true));
             // The status of a static pod is not known yet. It counts as ready until a probe fails.
             let ready = current_status.map_or(is_static_pod(pod), |status| status.ready);
+            let started_image = newest.labels.get(label::IMAGE_LABEL);
             containers.push(RecoveredContainer {
+                has_old_image: started_image.is_some_and(|image| Some(image) != container.image.as_ref()),
                 name: container.name,
                 attempt,
                 running,
@@ -179,6 +181,7 @@ fn recover_from_status(status: &ContainerStatus) -> Option<RecoveredContainer> {
         name,
         attempt,
         running: None,
+        has_old_image: false,
         started: false,
         ready: false,
         last_termination: Some(termination),
@@ -194,23 +197,26 @@ pub async fn remove_orphaned_pods(node: Arc<LocalNode>, known_uids: HashSet<Stri
     remove_unknown_pods(&node, found_uids, &containers, &known_uids).await;
 }
 
-/// Removes what is left of static pods whose files were removed or changed while the agent was stopped. With
-/// `has_unknown_pods`, a running pod may belong to an invalid file, and stays unless a defined pod has its name.
+/// Removes what is left of static pods whose files were removed or changed while the agent was stopped. A running pod
+/// whose UID `may_have_invalid_file` stays, unless a defined pod has its name.
 pub async fn remove_orphaned_static_pods(
     node: &LocalNode,
     defined_pods: &[Arc<Pod>],
-    has_unknown_pods: bool,
+    may_have_invalid_file: impl Fn(&str) -> bool,
 ) {
     let (mut found_uids, containers) = find_pods_on_node(node).await;
     found_uids.retain(|uid| is_static_pod_uid(uid));
     let mut known_uids: HashSet<String> = defined_pods.iter().filter_map(|pod| pod.uid()).collect();
-    for container in containers.iter().filter(|container| has_unknown_pods && container.exit.is_none()) {
+    for container in containers.iter().filter(|container| container.exit.is_none()) {
         let has_same_name = |pod: &Arc<Pod>| {
             pod.metadata.name.as_ref() == container.labels.get(label::POD_NAME_LABEL)
                 && pod.metadata.namespace.as_ref() == container.labels.get(label::POD_NAMESPACE_LABEL)
         };
-        if !defined_pods.iter().any(has_same_name) {
-            known_uids.extend(container.labels.get(label::POD_UID_LABEL).cloned());
+        if let Some(uid) = container.labels.get(label::POD_UID_LABEL)
+            && may_have_invalid_file(uid)
+            && !defined_pods.iter().any(has_same_name)
+        {
+            known_uids.insert(uid.clone());
         }
     }
     remove_unknown_pods(node, found_uids, &containers, &known_uids).await;

@@ -236,7 +236,8 @@ impl PodWorker {
                 self.volume_updates.send_if_modified(|current_pod| {
                     let (old_metadata, new_metadata) = (&current_pod.metadata, &self.pod.metadata);
                     let is_changed = (&old_metadata.labels, &old_metadata.annotations)
-                        != (&new_metadata.labels, &new_metadata.annotations);
+                        != (&new_metadata.labels, &new_metadata.annotations)
+                        || resize::requested_resources(current_pod) != resize::requested_resources(&self.pod);
                     if is_changed {
                         *current_pod = self.pod.clone();
                     }

@@ -142,6 +142,7 @@ impl ContainerState {
         match (recovered_container.running, recovered_container.last_termination) {
             (Some(instance), termination) => {
                 self.last_termination = termination;
+                self.needs_restart = recovered_container.has_old_image;
                 // Zero if the clock was set back since the container started.
                 self.run_time_before_recovery =
                     Duration::try_from(now.wall_clock.duration_since(instance.started_at))

@@ -149,6 +149,8 @@ pub struct RecoveredContainer {
     pub attempt: u32,
     /// `None` if the container no longer runs.
     pub running: Option<ContainerInstance>,
+    /// Whether the image in the pod's spec has changed since the container started.
+    pub has_old_image: bool,
     /// Whether the API says that the container passed its startup probe.
     pub started: bool,
     /// Whether the API says that the container passed its readiness probe.

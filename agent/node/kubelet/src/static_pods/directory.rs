@@ -62,6 +62,8 @@ impl StaticPodDirectory {
         if let Err(error) = sys::run_blocking(move || std::fs::create_dir_all(path)).await {
             tracing::warn!(path = %self.path.display(), %error, "cannot create directory of static pods");
         }
+        let (copies, node_name) = (self.copies.clone(), self.node_name.clone());
+        let copied_uids = sys::run_blocking(move || copies.pod_uids(&node_name)).await;
         // The watch begins before the files are read, so that no change is missed.
         let mut watch = DirectoryWatch::new(&self.path);
         if let Err(error) = &watch {
@@ -73,7 +75,7 @@ impl StaticPodDirectory {
             let result = self.read_files(&open_files).await;
             match &result {
                 Ok(()) => {
-                    pods.send_replace(Some(self.unique_pods()));
+                    pods.send_replace(Some(self.unique_pods(copied_uids.clone())));
                 }
                 Err(error) => {
                     tracing::warn!(path = %self.path.display(), %error, "cannot read directory of static pods");
@@ -166,7 +168,7 @@ impl StaticPodDirectory {
     }
 
     /// Returns the pods in the order of their files. If several files define a pod of the same name, the first counts.
-    fn unique_pods(&mut self) -> DefinedPods {
+    fn unique_pods(&mut self, copied_uids: Vec<String>) -> DefinedPods {
         let mut pods: BTreeMap<String, &OsString> = BTreeMap::new();
         let mut duplicates = BTreeMap::new();
         for (file, pod) in &self.pods {
@@ -184,6 +186,7 @@ impl StaticPodDirectory {
         DefinedPods {
             pods: unique_pods.map(|(_, pod)| pod.clone()).collect(),
             has_unknown_pods: self.invalid_files.keys().any(|file| !self.pods.contains_key(file)),
+            copied_uids,
         }
     }
 

@@ -22,6 +22,12 @@ impl PodFileCopies {
         pod_file::read_pod_file(&self.0.join(file), node_name).ok().flatten()
     }
 
+    /// Returns the UIDs of the pods of all usable copies.
+    pub fn pod_uids(&self, node_name: &str) -> Vec<String> {
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        entries.filter_map(|entry| self.read(&entry.file_name(), node_name)?.pod.metadata.uid).collect()
+    }
+
     pub fn write(&self, file: &OsStr, text: &str) -> io::Result<()> {
         let path = self.0.join(file);
         if fs::read(&path).is_ok_and(|old_text| old_text == text.as_bytes()) {

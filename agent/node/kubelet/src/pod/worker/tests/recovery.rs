@@ -39,6 +39,20 @@ async fn ready_container_stays_ready_when_the_agent_restarts() {
     harness.api.wait_until(POD_PATH, "not ready", |pod| condition_status(pod, "Ready") == "False").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn container_gets_an_image_that_was_set_while_the_agent_was_stopped() {
+    let mut harness = KubeletHarness::new();
+    harness.create_pod(single_container_spec("serve"));
+    harness.wait_until_pod_ready().await;
+    harness.stop_kubelet().await;
+    let mut pod = harness.api.get(POD_PATH).unwrap();
+    pod["spec"]["containers"][0]["image"] = json!("img:2");
+    harness.api.put(POD_PATH, pod);
+    harness.start_kubelet();
+    let is_restarted = |pod: &Value| pod["status"]["containerStatuses"][0]["restartCount"] == 1;
+    harness.api.wait_until(POD_PATH, "restarted", is_restarted).await;
+}
+
 fn set_phase(harness: &KubeletHarness, phase: &str, reason: &str) {
     let mut pod = harness.api.get(POD_PATH).unwrap();
     pod["status"]["phase"] = json!(phase);

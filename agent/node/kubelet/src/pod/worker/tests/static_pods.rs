@@ -191,6 +191,22 @@ async fn next_agent_runs_the_last_pod_of_an_invalid_file() {
 
 /// An earlier agent may have accepted a file that this one refuses.
 #[tokio::test(start_paused = true)]
+async fn invalid_file_does_not_keep_the_pod_of_a_deleted_file() {
+    let mut harness = KubeletHarness::new();
+    write_pod_file(&harness, &json!({}));
+    let id = wait_for_container(&harness, "").await;
+    harness.api.wait_until(MIRROR_POD_PATH, "created", Value::is_object).await;
+    harness.stop_kubelet().await;
+    let directory = harness.state.path().join("static-pods");
+    std::fs::remove_file(directory.join("web.json")).unwrap();
+    std::fs::write(directory.join("other.json"), "{").unwrap();
+    harness.start_kubelet();
+    harness.api.wait_until(MIRROR_POD_PATH, "deleted", Value::is_null).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(harness.runtime.lock_state().sent_signals, [(id, 15)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn containers_of_an_invalid_file_without_a_copy_run_until_the_file_changes() {
     let mut harness = KubeletHarness::new();
     write_pod_file(&harness, &json!({}));
