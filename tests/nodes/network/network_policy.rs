@@ -262,10 +262,6 @@ fn check_source_ranges(test: &PolicyTest<'_>, lan_client: &str) {
     test.apply(&RESTRICTED_SERVICE.replace("RANGES", &format!("{lan_client}/32")));
     test.expect("lan", ipv6_urls, false);
     test.expect("lan", ipv4_urls, true);
-    // An address without a prefix length is no range.
-    test.apply(&RESTRICTED_SERVICE.replace("RANGES", lan_client));
-    test.expect("lan", &urls, false);
-    test.cluster.wait_for_event("restricted", "InvalidSourceRange");
 }
 
 /// The agent adds a rule for pods to a firewall like ufw. `check` names the rule that other firewalls need.

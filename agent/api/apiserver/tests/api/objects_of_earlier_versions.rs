@@ -114,8 +114,10 @@ async fn objects_from_a_stored_template_may_have_its_errors() {
     const REPLICA_SETS_PATH: &str = "/apis/apps/v1/namespaces/default/replicasets";
     let server = TestApiServer::new().await;
     server.create_object(DEPLOYMENTS_PATH, deployment_manifest("old")).await;
-    let break_rule =
-        |object: &mut Value| object["spec"]["template"]["spec"]["hostname"] = "Not_A_Label".into();
+    let break_rule = |object: &mut Value| {
+        object["spec"]["template"]["spec"]["hostname"] = "Not_A_Label".into();
+        object["spec"]["template"]["spec"]["readinessGates"] = json!([{"conditionType": "not a name"}]);
+    };
     server.edit_stored_object("/registry/apps/deployments/default/old", break_rule).await;
     let deployment = server.get(&format!("{DEPLOYMENTS_PATH}/old")).await.expect_code(200);
     let owned_by = |owner: &Value, spec: Value| {
@@ -133,4 +135,7 @@ async fn objects_from_a_stored_template_may_have_its_errors() {
         *other_pod.pointer_mut(pointer).unwrap() = "Other".into();
         server.post(PODS_PATH, other_pod).await.expect_failure(422);
     }
+    // The garbage collector removes the owner when the Deployment is deleted with --cascade=orphan.
+    let path = format!("{REPLICA_SETS_PATH}/{}", json_string(&replica_set["metadata"]["name"]));
+    server.patch(&path, "merge", json!({"metadata": {"ownerReferences": null}})).await.expect_code(200);
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
-use super::pod_spec::strict_rules::is_written_by_user;
+use super::pod_spec::strict_rules::is_from_template_or_file;
 use super::table_columns::{
     AGE_COLUMN, CONTAINERS_COLUMN, IMAGES_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, string_column,
 };
@@ -180,7 +180,7 @@ fn generate_job_selector(spec: &mut JsonObject, uid: &str, name: &str) {
 }
 
 /// Unless the user manages the selector, it selects the generated labels, and the template has them.
-fn validate_generated_selector(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
+fn validate_generated_selector(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
     let uid = str_at(new, "/metadata/uid");
     if uid.is_empty() || bool_at(new, "/spec/manualSelector") {
         return;
@@ -191,7 +191,7 @@ fn validate_generated_selector(new: &Value, _: Option<&Value>, causes: &mut Stat
     {
         causes.push(invalid_value("spec.selector", selector.clone(), "`selector` not auto-generated"));
     }
-    for (key, value) in labels.into_iter().filter(|_| is_written_by_user(new)) {
+    for (key, value) in labels.into_iter().filter(|_| old.is_none() && !is_from_template_or_file(new)) {
         let label = &new["spec"]["template"]["metadata"]["labels"][key];
         if label != value {
             let field = format!("spec.template.metadata.labels[{key}]");

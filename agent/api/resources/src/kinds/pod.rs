@@ -142,7 +142,7 @@ fn validate_strict_pod_rules(new: &Value, old: Option<&Value>, causes: &mut Stat
     if let Some(old) = old {
         strict_rules::validate_apparmor_annotations_update(new, old, causes);
     }
-    if strict_rules::is_written_by_user(new) {
+    if !strict_rules::is_from_template_or_file(new) {
         causes.extend(validate_with_ratcheting(new, old, |pod, _| {
             let mut causes = StatusCauses::new();
             strict_rules::validate_strict_rules(pod, "", &mut causes);

@@ -171,7 +171,8 @@ fn validate_load_balancer_fields(spec: &Value, field: &str, causes: &mut StatusC
     }
 }
 
-/// The annotation is the older form of `loadBalancerSourceRanges`, and counts only without that field.
+/// The annotation is the older form of `loadBalancerSourceRanges`, and counts only without that field. Upstream allows it
+/// only on load balancers, but here it also restricts node ports.
 fn validate_source_ranges_annotation(service: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
     const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
     let ranges = service["metadata"]["annotations"][ANNOTATION].as_str();
@@ -180,9 +181,6 @@ fn validate_source_ranges_annotation(service: &Value, _: Option<&Value>, causes:
         return;
     };
     let field = format!("metadata.annotations[{ANNOTATION}]");
-    if service["spec"]["type"] != "LoadBalancer" {
-        causes.push(forbidden_field(&field, LOAD_BALANCER_ONLY_ERROR));
-    }
     for range in ranges.split(',').filter(|_| !ranges.trim().is_empty()) {
         validate_text(range.trim(), &field, names::validate_cidr, causes);
     }

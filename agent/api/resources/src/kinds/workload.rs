@@ -73,9 +73,7 @@ pub fn validate_pod_template(
     let annotations = &template["metadata"]["annotations"];
     metadata::validate_annotations(annotations, &format!("{field}.annotations"), causes);
     pod_spec::validate_pod_spec(&template["spec"], &format!("{field}.spec"), owner, causes);
-    if strict_rules::is_written_by_user(object) {
-        strict_rules::validate_strict_rules(template, &format!("{field}."), causes);
-    }
+    strict_rules::validate_strict_rules(template, &format!("{field}."), causes);
 }
 
 /// The counters in a `status` are not negative.

@@ -1,5 +1,5 @@
 //! Rules of upstream that stored pod templates and files of static pods may violate, because earlier versions
-//! accepted them. They apply to what users write, and not to what is created from a template or a file.
+//! accepted them. They apply to all templates, but not to pods that are created from a template or a file.
 
 mod annotations;
 mod containers;
@@ -23,14 +23,14 @@ pub use annotations::validate_apparmor_annotations_update;
 /// The limit of resolvers for the line `search` in `resolv.conf`.
 const MAX_SEARCH_LIST_BYTES: usize = 2048;
 
-/// Whether a user or an operator wrote the object. Otherwise a built-in controller created it from a stored
-/// template, or a kubelet from a file.
-pub fn is_written_by_user(object: &Value) -> bool {
+/// Whether the object names a built-in controller or a file as its source. Any client can claim this, so a rule that
+/// protects a node must not depend on it.
+pub fn is_from_template_or_file(object: &Value) -> bool {
     let is_builtin_controller = |owner: &Value| {
         owner["controller"] == true && matches!(str_at(owner, "/apiVersion"), "v1" | "apps/v1" | "batch/v1")
     };
-    !array_at(object, "/metadata/ownerReferences").iter().any(is_builtin_controller)
-        && object["metadata"]["annotations"]["kubernetes.io/config.source"] != "file"
+    array_at(object, "/metadata/ownerReferences").iter().any(is_builtin_controller)
+        || object["metadata"]["annotations"]["kubernetes.io/config.source"] == "file"
 }
 
 /// Validates a pod or a pod template. `prefix` is empty for a pod, and else the template's path with a dot.

@@ -28,7 +28,7 @@ fn pod_with(mut spec: Value, mut container: Value) -> Value {
 fn assert_invalid_field(pod: &Value, field: &str) {
     let expected = |prefix: &str| Vec::from_iter((!field.is_empty()).then(|| format!("{prefix}{field}")));
     assert_eq!(invalid_fields("v1", "Pod", pod.clone(), None), expected(""), "{pod}");
-    let mut set = json!({"metadata": {"name": "web"},
+    let set = json!({"metadata": {"name": "web"},
         "spec": {"selector": {"matchLabels": {"app": "web"}}, "template": pod}});
     assert_eq!(
         invalid_fields("apps/v1", "ReplicaSet", set.clone(), None),
@@ -40,13 +40,10 @@ fn assert_invalid_field(pod: &Value, field: &str) {
     let owners =
         json!([{"apiVersion": "apps/v1", "kind": "Deployment", "name": "a", "uid": "1", "controller": true}]);
     let (mut owned_pod, mut static_pod) = (pod.clone(), pod.clone());
-    owned_pod["metadata"]["ownerReferences"] = owners.clone();
-    set["metadata"]["ownerReferences"] = owners;
+    owned_pod["metadata"]["ownerReferences"] = owners;
     static_pod["metadata"]["annotations"]["kubernetes.io/config.source"] = "file".into();
-    for (version, kind, object) in
-        [("v1", "Pod", owned_pod), ("v1", "Pod", static_pod), ("apps/v1", "ReplicaSet", set)]
-    {
-        assert_eq!(invalid_fields(version, kind, object, None), [""; 0], "{pod}");
+    for object in [owned_pod, static_pod] {
+        assert_eq!(invalid_fields("v1", "Pod", object, None), [""; 0], "{pod}");
     }
 }
 
