@@ -20,6 +20,26 @@ print('answers', sorted({(response.status, response.getheader('Retry-After', '')
 time.sleep(100000)
 ";
 
+/// Ends when the API has closed an HTTP/2 connection that sends no credentials, but answers pings.
+const ANONYMOUS_CLIENT: &str = r"
+import socket, ssl
+
+context = ssl._create_unverified_context()
+context.set_alpn_protocols(['h2'])
+stream = context.wrap_socket(socket.create_connection(('127.0.0.1', 6443))).makefile('rwb')
+def send(kind, flags, stream_id, payload=b''):
+    stream.write(len(payload).to_bytes(3, 'big') + bytes([kind, flags, 0, 0, 0, stream_id]) + payload)
+    stream.flush()
+HEADERS, SETTINGS, PING, GOAWAY = 1, 4, 6, 7
+stream.write(b'PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n')
+send(SETTINGS, 0, 0)
+send(HEADERS, 5, 1, bytes([0x82, 0x87, 0x84]))  # GET https /
+while (header := stream.read(9))[3] != GOAWAY:
+    payload = stream.read(int.from_bytes(header[:3], 'big'))
+    if header[3] in (SETTINGS, PING) and not header[4]:
+        send(header[3], 1, 0, payload if header[3] == PING else b'')
+";
+
 #[test]
 fn pod_that_leaks_watches_is_limited_and_named_behind_a_forwarding_node() {
     let cluster = &TestCluster::start("api-overload", "--nodes 2");
@@ -44,4 +64,5 @@ fn pod_that_leaks_watches_is_limited_and_named_behind_a_forwarding_node() {
         let url = format!("https://{server}/api/v1/namespaces/default/serviceaccounts");
         cluster.run(follower, &format!("curl -fsSk -H 'Authorization: Bearer {}' {url}", token.trim()));
     }
+    cluster.run(follower, &format!("timeout 120 /usr/bin/python3 - <<'E'\n{ANONYMOUS_CLIENT}\nE"));
 }

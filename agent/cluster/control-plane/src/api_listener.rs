@@ -7,6 +7,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
@@ -315,6 +316,10 @@ impl ApiListener {
             channel_binding: binding,
             address,
             owner,
+            is_joining: AtomicBool::new(false),
+        });
+        let _anonymous_timeout = certificate.is_none().then(|| {
+            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&connection).end_unless_authenticated()))
         });
         let respond = move |request| {
             let connection = Arc::clone(&connection);
@@ -476,9 +481,20 @@ struct ClientConnection {
     /// The address of the forwarding node if the connection was forwarded.
     address: IpAddr,
     owner: ConnectionOwner,
+    /// The membership API has received a request. It authenticates its clients itself.
+    is_joining: AtomicBool,
 }
 
 impl ClientConnection {
+    /// A connection without a user counts for its address, which is often that of a node. A pod with an expired token could
+    /// otherwise leak all connections of its node.
+    async fn end_unless_authenticated(self: Arc<Self>) {
+        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+        if !self.owner.is_assigned() && !self.is_joining.load(Ordering::Relaxed) {
+            self.owner.refusal().cancel();
+        }
+    }
+
     async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
         let logged_request = tracing::enabled!(Level::DEBUG)
             .then(|| (request.method().clone(), request.uri().clone(), Instant::now()));
@@ -501,6 +517,7 @@ impl ClientConnection {
         let certificate =
             self.certificate.as_ref().filter(|client| !client.has_expired || is_certificate_renewal(path));
         if path.starts_with(crate::peers::node_client::MEMBERSHIP_API_PREFIX) {
+            self.is_joining.store(true, Ordering::Relaxed);
             // The membership API checks the member records itself, and tells a former member why it is refused.
             let (subject, status) = (certificate.map(|client| client.subject.clone()), self.store.status());
             return self.membership_api.handle_request(request, subject, self.channel_binding, status).await;

@@ -111,7 +111,11 @@ impl ConnectionOwner {
         Err(TooManyConnections { largest_client })
     }
 
-    /// Is cancelled when `assign` has failed.
+    pub fn is_assigned(&self) -> bool {
+        matches!(*self.0.client.lock(), ClientKey::Name(_))
+    }
+
+    /// Is cancelled when the connection has to end, for example because `assign` has failed.
     pub fn refusal(&self) -> &CancellationToken {
         &self.0.refused
     }

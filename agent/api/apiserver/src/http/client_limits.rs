@@ -54,6 +54,8 @@ impl ClientLimits {
             self.assign_connection(request, || user.name.clone(), PRIVILEGED_CONNECTIONS)?;
             return Ok(RequestAccount::default());
         }
+        let owner = request.extensions().get::<ConnectionOwner>();
+        let end_of_connection = owner.map(|owner| owner.refusal().clone()).unwrap_or_default();
         if user.is_in_group(MASTERS_GROUP) {
             // All programs with the administrator's kubeconfig are one user, and kubectl has to work when another fails.
             let program = header_str(request.headers(), header::USER_AGENT).split(['/', ' ']).next();
@@ -62,7 +64,7 @@ impl ClientLimits {
                 program => format!("{} (program {program})", user.name),
             };
             self.assign_connection(request, || client.clone(), PRIVILEGED_CONNECTIONS)?;
-            return Ok(self.administrators.open_account(&client));
+            return Ok(self.administrators.open_account(&client, end_of_connection));
         }
         // The pods of a DaemonSet together can have more connections than one client may have.
         let client = || match user.extra.get(POD_NAME_EXTRA).and_then(|names| names.first()) {
@@ -70,7 +72,7 @@ impl ClientLimits {
             None => user.name.clone(),
         };
         self.assign_connection(request, client, USER_CONNECTIONS)?;
-        Ok(self.users.open_account(&user.name))
+        Ok(self.users.open_account(&user.name, end_of_connection))
     }
 
     /// The address of a connection is often that of a node that forwards it, so only authentication tells its client.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::fair_pool::{FairPool, PoolPermit};
 use crate::status::{Result, Status};
@@ -59,9 +60,18 @@ impl MemoryBudget {
         })
     }
 
-    pub fn open_account(self: &Arc<Self>, client: &str) -> RequestAccount {
+    pub fn open_account(
+        self: &Arc<Self>,
+        client: &str,
+        end_of_connection: CancellationToken,
+    ) -> RequestAccount {
         let (budget, stage) = (Arc::clone(self), Mutex::default());
-        RequestAccount(Some(Arc::new(AccountState { budget, client: client.into(), stage })))
+        RequestAccount(Some(Arc::new(AccountState {
+            budget,
+            client: client.into(),
+            stage,
+            end_of_connection,
+        })))
     }
 }
 
@@ -73,6 +83,7 @@ struct AccountState {
     budget: Arc<MemoryBudget>,
     client: Arc<str>,
     stage: Mutex<RequestStage>,
+    end_of_connection: CancellationToken,
 }
 
 #[derive(Default)]
@@ -111,6 +122,11 @@ impl RequestAccount {
 
     pub fn is_limited(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Returns the token that closes the request's connection, unless the request has no limits.
+    pub fn end_of_connection(&self) -> Option<CancellationToken> {
+        Some(self.0.as_ref()?.end_of_connection.clone())
     }
 
     /// Reserves memory for the request's body, until `wait_for_admission` returns.

@@ -131,6 +131,25 @@ async fn waiting_request_runs_when_a_response_was_read() {
     assert_eq!(waiting_list.await, 4);
 }
 
+#[tokio::test]
+async fn unread_list_ends_its_connection() {
+    let node = SmallNode::new().await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let _stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (sender, mut permits) = tokio::sync::mpsc::unbounded_channel();
+    let (limiter, never) = (tcp_connections::ConnectionLimiter::new(1024, 512), CancellationToken::new());
+    let pass_on = move |_, permit| std::future::ready(sender.send(permit).map_err(|_| "the test has ended"));
+    tokio::spawn(tcp_connections::accept_connections(listener, limiter, never.clone(), never, None, pass_on));
+    let permit = permits.recv().await.unwrap();
+    tokio::time::pause();
+    let mut request = request_of(&user("noisy"), Method::GET, CONFIG_MAPS_PATH, Body::empty());
+    request.extensions_mut().insert(permit.owner().clone());
+    let _unread_list = node.server.api.handle(request).await;
+    assert!(!permit.owner().refusal().is_cancelled());
+    tokio::time::sleep(Duration::from_secs(61)).await;
+    assert!(permit.owner().refusal().is_cancelled());
+}
+
 #[tokio::test(start_paused = true)]
 async fn leaked_watches_are_limited() {
     let node = SmallNode::new().await;
