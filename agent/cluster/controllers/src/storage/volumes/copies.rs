@@ -131,7 +131,7 @@ fn explain_unused_settings(volume: &LocalVolume, settings: &VolumeSettings) -> O
         return Some(format!("{name} has no effect without {COPY_INTERVAL_ANNOTATION}"));
     }
     (volume.copy_interval.is_some() && volume.copy_node.is_none())
-        .then(|| "no other node that accepts pods can keep a copy".to_owned())
+        .then(|| "no other node that accepts pods can keep a copy; one that joined with --no-vote does so only if bramble.io/copy-node names it".to_owned())
 }
 
 /// A node that is only switched off keeps its task, because another one would need a complete copy.
