@@ -9,7 +9,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from benchmarks.board.connection import API_PORT, STEP_ERRORS, NodeApi
+from benchmarks.board.connection import API_PORT, STEP_ERRORS, NodeApi, retry_until_true
 from benchmarks.faults.pressure import PODS, PressureReport, pod_manifest, wait_for_pods
 from benchmarks.harness import lab
 from benchmarks.harness.lab import ApiClient, first_match, run_command
@@ -105,6 +105,14 @@ def create_huge_deployment(api: ApiClient, report: PressureReport) -> None:
     api.request("POST", "/apis/apps/v1/namespaces/noisy/deployments", {"metadata": {"name": "typo"}, "spec": spec})
     time.sleep(REPLICAS_SECONDS)
     pods = api.request("GET", f"{NAMESPACE}/pods?limit=1")
+    other_labels = {"app": "other"}
+    template = {"metadata": {"labels": other_labels}, "spec": pod}
+    other = {"metadata": {"name": "other"}, "spec": {"selector": {"matchLabels": other_labels}, "template": template}}
+    start_time = time.monotonic()
+    api.request("POST", "/apis/apps/v1/namespaces/noisy/deployments", other)
+    other_pods = f"{NAMESPACE}/pods?labelSelector=app%3Dother"
+    retry_until_true("the pod of another Deployment", lambda: api.request("GET", other_pods)["items"])
+    report.add("replicas: until another Deployment has its pod", (time.monotonic() - start_time) * 1000, "ms")
     report.add("replicas: created pods", len(pods["items"]) + pods["metadata"].get("remainingItemCount", 0), "")
 
 

@@ -22,6 +22,7 @@ use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, DeletionPropagation, ReconcileOutcome, TargetObject};
 use crate::workloads::job;
 use crate::workloads::shared::ownership::{self, is_namespace_terminating, owner_reference};
+use crate::workloads::shared::pending_limit::{MAX_PENDING_PODS, count_pending_pods};
 
 const COMPONENT: &str = "cronjob-controller";
 /// The annotation of a Job with its scheduled time.
@@ -219,6 +220,7 @@ fn start_due_run(
         return Vec::new();
     }
     let active_jobs: Vec<&&Job> = jobs.iter().filter(|j| is_job_active(j)).collect();
+    let pending_pods: usize = active_jobs.iter().map(|job| count_pending_pods(**job, cx.cluster)).sum();
     let mut writes = Vec::new();
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !active_jobs.is_empty() => {
@@ -231,9 +233,10 @@ fn start_due_run(
             writes.extend(active_jobs.into_iter().map(|j| delete_job(cron, j)));
             status.active = None;
         }
-        _ if active_jobs.len() >= MAX_ACTIVE_JOBS => {
+        _ if active_jobs.len() >= MAX_ACTIVE_JOBS || pending_pods >= MAX_PENDING_PODS => {
             let message = format!(
-                "Not starting job because {MAX_ACTIVE_JOBS} earlier jobs have not finished. Delete them, or set concurrencyPolicy."
+                "Not starting job because {} earlier jobs with {pending_pods} pending pods have not finished. Delete them, or set concurrencyPolicy.",
+                active_jobs.len()
             );
             return vec![ApiWrite::RecordEvent(ApiEvent::warning(
                 COMPONENT,

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{CRON_JOB_CONTROLLER, MAX_ACTIVE_JOBS};
 use crate::cache::kind::TypedKind;
 use crate::testing::ControllerFixture;
+use crate::workloads::job::JOB_CONTROLLER;
 
 /// When a simulation begins, in minutes since the epoch: 2026-01-01T00:00:00Z.
 const START_MINUTE: i64 = 29_453_760;
@@ -67,6 +68,16 @@ fn jobs_that_never_finish_do_not_pile_up() {
     finish_run(&mut fixture, 1, "Complete");
     fixture.reconcile_until_idle();
     assert_eq!(run_minutes(&fixture).last(), Some(&(MAX_ACTIVE_JOBS as i64 + 5)));
+}
+
+#[test]
+fn no_job_starts_while_earlier_jobs_have_too_many_pending_pods() {
+    let mut fixture = ControllerFixture::new(&[&CRON_JOB_CONTROLLER, &JOB_CONTROLLER]);
+    let mut cron = cron_job_with_spec(json!({}));
+    cron["spec"]["jobTemplate"]["spec"]["parallelism"] = json!(100_000);
+    fixture.sim.add::<CronJob>(cron);
+    advance_minutes(&mut fixture, 10);
+    assert_eq!(run_minutes(&fixture), [5]);
 }
 
 #[test]

@@ -8,15 +8,18 @@ use crate::cache::kind::TypedKind;
 use crate::framework::write::ApiWrite;
 use crate::pod;
 
-const MAX_PENDING_PODS: usize = 200;
+pub(crate) const MAX_PENDING_PODS: usize = 200;
 
 /// Returns how many pods `owner` may create now. It may create more after some of them have started.
 pub(crate) fn creatable_pod_count<K: TypedKind>(owner: &K, cluster: &ClusterState) -> usize {
+    MAX_PENDING_PODS.saturating_sub(count_pending_pods(owner, cluster))
+}
+
+pub(crate) fn count_pending_pods<K: TypedKind>(owner: &K, cluster: &ClusterState) -> usize {
     let meta = owner.meta();
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let pods = cluster.pods_of_controller(namespace, meta.uid.as_deref().unwrap_or_default());
-    let pending_pods = pods.filter(|p| pod::is_pod_active(p) && pod::pod_phase(p) == "Pending");
-    MAX_PENDING_PODS.saturating_sub(pending_pods.count())
+    pods.filter(|p| pod::is_pod_active(p) && pod::pod_phase(p) == "Pending").count()
 }
 
 /// Returns a warning if `owner` may create no pod.
@@ -48,7 +51,10 @@ mod tests {
     use crate::workloads::stateful_set::STATEFUL_SET_CONTROLLER;
 
     /// `size_field` is the field of the specification that sets the number of pods.
-    fn assert_pods_are_limited<K: TypedKind>(controller: &'static Controller, size_field: &str) {
+    fn fixture_with_typo<K: TypedKind>(
+        controller: &'static Controller,
+        size_field: &str,
+    ) -> ControllerFixture {
         let mut fixture = ControllerFixture::new(&[controller]);
         let labels = json!({"app": "typo"});
         fixture.sim.add::<K>(json!({
@@ -59,6 +65,11 @@ mod tests {
             },
         }));
         fixture.reconcile_until_idle();
+        fixture
+    }
+
+    fn assert_pods_are_limited<K: TypedKind>(controller: &'static Controller, size_field: &str) {
+        let mut fixture = fixture_with_typo::<K>(controller, size_field);
         let pods = fixture.sim.all::<Pod>();
         assert_eq!(pods.len(), MAX_PENDING_PODS);
         assert!(fixture.recorded_events.iter().any(|event| event.starts_with("TooManyPendingPods: ")));
@@ -85,6 +96,16 @@ mod tests {
     #[test]
     fn parallel_stateful_set_creates_more_pods_only_as_others_start() {
         assert_pods_are_limited::<StatefulSet>(&STATEFUL_SET_CONTROLLER, "replicas");
+    }
+
+    #[test]
+    fn stateful_set_at_the_limit_replaces_a_failed_pod() {
+        let mut fixture = fixture_with_typo::<StatefulSet>(&STATEFUL_SET_CONTROLLER, "replicas");
+        fixture.make_pod_ready("typo-0");
+        fixture.reconcile_until_idle();
+        fixture.end_pod("typo-0", "Failed");
+        fixture.reconcile_until_idle();
+        assert!(fixture.sim.get::<Pod>("default", "typo-0").is_some_and(|p| pod::is_pod_active(&p)));
     }
 
     #[test]

@@ -21,7 +21,8 @@ pub(super) fn next_pod_writes(view: &StatefulSetView<'_>, cx: &ReconcileContext<
     let mut is_any_unavailable = false;
     let mut creatable_count = creatable_pod_count(view.set, cx.cluster);
     for ordinal in view.first_ordinal..view.first_ordinal.saturating_add(view.replica_count) {
-        if !view.pods.contains_key(&ordinal) {
+        // A lost pod is always replaced, because it may be one of those that could run.
+        if view.pods.last_key_value().is_none_or(|(highest, _)| ordinal > *highest) {
             if creatable_count == 0 {
                 break;
             }
