@@ -15,6 +15,8 @@ class IntendedDifference(NamedTuple):
     upstream_before: str | None = None
 
     def excuses(self, request: str, difference: Difference) -> bool:
+        if re.match(r"code: Bramble 5\d\d", str(difference)):
+            return False
         return bool(re.search(self.request, request) and re.search(self.difference, str(difference)))
 
 
