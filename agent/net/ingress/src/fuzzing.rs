@@ -60,7 +60,7 @@ pub fn check_annotations(input: &[u8]) {
         let mut ingress = Ingress::default();
         let key = format!("nginx.ingress.kubernetes.io/{name}");
         ingress.metadata.annotations = Some(BTreeMap::from([(key, text.to_owned())]));
-        let annotations = IngressAnnotations::parse(&ingress);
+        let annotations = IngressAnnotations::parse(&ingress, None);
         assert!(annotations.refusal.is_none() || !annotations.problems.is_empty(), "{name}");
     }
 }

@@ -36,12 +36,13 @@ use crate::routing::table::RoutingTable;
 use crate::routing::tls_certificates::{CertificateCache, CertificateError, create_default_certificate};
 use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
+use crate::serving::forwarded_headers::TrustedProxies;
 use crate::serving::host_resolver::HostResolver;
 use crate::serving::port_listeners::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS, PortListeners};
 use crate::serving::request_handler::RequestHandler;
 use crate::translate::gateway::routes::{add_gateways, served_gateways};
 use crate::translate::gateway::types::gateway_api_resource;
-use crate::translate::ingress_routes::{add_default_certificate, add_ingress};
+use crate::translate::ingress_routes::{add_default_certificate, add_ingress, add_site_settings};
 use crate::translate::routing_builder::{IngressPorts, RoutingBuilder};
 use crate::watches::middleware_watch::MiddlewareWatch;
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
@@ -115,7 +116,7 @@ pub async fn run_ingress_proxy(
     let handler = RequestHandler {
         table,
         ports: config.ports,
-        trusted_proxies: config.trusted_proxies.clone(),
+        trusted_proxies: TrustedProxies::default(),
         connections: connections.clone(),
         selector: selector.clone(),
         resolver: HostResolver::default(),
@@ -123,8 +124,7 @@ pub async fn run_ingress_proxy(
         passwords: PasswordCache::new(),
         upgraded_connections: TaskTracker::new(),
     };
-    let connection_limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS)
-        .with_unlimited_networks(&config.trusted_proxies);
+    let connection_limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS);
     let mut updater = TableUpdater {
         objects: NodeObjectWatch::start(&client, &config.node_name),
         secrets: SecretWatches::new(client.clone()),
@@ -307,6 +307,7 @@ impl TableUpdater {
         let mut builder =
             RoutingBuilder::new(self.config.ports, index, &self.secrets, &mut self.certificates);
         builder.middlewares = self.objects.middlewares.current_objects();
+        add_site_settings(&mut builder, &routes.classes);
         for ingress in &routes.ingresses {
             add_ingress(&mut builder, ingress);
         }
@@ -317,6 +318,8 @@ impl TableUpdater {
         // The leader reports problems of the objects, so that each has only one event.
         let (table, wanted_secrets, _) = builder.finish();
         self.secrets.set_watched_secrets(&wanted_secrets);
+        self.listeners
+            .set_trusted_proxies([&self.config.trusted_proxies[..], &table.trusted_proxies].concat());
         self.table.send_replace(Arc::new(table));
     }
 

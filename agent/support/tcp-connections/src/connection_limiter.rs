@@ -30,7 +30,7 @@ pub struct ConnectionLimiter {
     max_connections: usize,
     max_per_address: usize,
     /// Their addresses can have any number of connections.
-    unlimited_networks: Arc<[IpNet]>,
+    unlimited_networks: Arc<Mutex<Vec<IpNet>>>,
     connections_by_client: Arc<Mutex<HashMap<ClientKey, usize>>>,
     /// The number of connections whose client sent data last, so it may be waiting for a response.
     waiting_clients: Arc<watch::Sender<usize>>,
@@ -172,8 +172,8 @@ impl ConnectionLimiter {
     }
 
     /// Exempts networks from the limit for each address. The connections of a proxy are those of many clients.
-    pub fn with_unlimited_networks(self, networks: &[IpNet]) -> Self {
-        Self { unlimited_networks: networks.into(), ..self }
+    pub fn set_unlimited_networks(&self, networks: &[IpNet]) {
+        *self.unlimited_networks.lock() = networks.into();
     }
 
     /// Every request changes the number twice, so this notifies receivers only if there are any. A new receiver
@@ -220,7 +220,8 @@ impl ConnectionLimiter {
         // The permits that other addresses do not have. One of them is `permit`.
         let remaining_permits = *count + self.free_permits.available_permits() + 1;
         let limit = (self.max_per_address * remaining_permits / self.max_connections).max(1);
-        let is_unlimited = || self.unlimited_networks.iter().any(|network| network.contains(&client_address));
+        let is_unlimited =
+            || self.unlimited_networks.lock().iter().any(|network| network.contains(&client_address));
         if *count >= limit && !is_unlimited() {
             return None;
         }
@@ -354,8 +355,8 @@ mod tests {
 
     #[test]
     fn proxies_can_take_all_permits() {
-        let limiter =
-            ConnectionLimiter::new(100, 50).with_unlimited_networks(&["10.0.1.0/24".parse().unwrap()]);
+        let limiter = ConnectionLimiter::new(100, 50);
+        limiter.set_unlimited_networks(&["10.0.1.0/24".parse().unwrap()]);
         assert_eq!(take_permits(&limiter, [10, 0, 1, 1]).len(), 100);
         assert_eq!(take_permits(&limiter, [10, 0, 2, 1]).len(), 50);
     }

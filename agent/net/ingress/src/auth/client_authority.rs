@@ -15,7 +15,7 @@ use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 use x509_parser::x509::X509Version;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClientAuthority {
     /// Authorities with the same digest accept the same certificates.
     pub digest: Vec<u8>,
@@ -25,7 +25,7 @@ pub(crate) struct ClientAuthority {
     max_intermediates: usize,
 }
 
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct CertificateId {
     issuer: Vec<u8>,
     serial: Vec<u8>,

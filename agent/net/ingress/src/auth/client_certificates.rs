@@ -21,13 +21,13 @@ use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
 use crate::auth::client_authority::ClientAuthority;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClientCertificatePolicy {
     pub authority: ClientAuthority,
     pub options: ClientCertificateOptions,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ClientCertificateOptions {
     pub requirement: CertificateRequirement,
     /// Has to match the subject of a valid certificate.

@@ -8,12 +8,11 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use crate::serving::forwarded_headers::is_trusted_proxy;
+use crate::serving::forwarded_headers::TrustedProxies;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientLimits {
@@ -58,7 +57,7 @@ pub(crate) enum ChargePurpose {
 pub(crate) struct MemoryBudget {
     pub limits: ClientLimits,
     /// Their connections are those of many clients, so their share is all that the others leave.
-    trusted_proxies: Vec<IpNet>,
+    trusted_proxies: TrustedProxies,
     accounts: Mutex<Accounts>,
     released: Notify,
     shortage: Notify,
@@ -100,14 +99,14 @@ pub(crate) struct MemoryCharge {
 }
 
 impl MemoryBudget {
-    pub fn new(limits: ClientLimits, trusted_proxies: Vec<IpNet>) -> Arc<Self> {
+    pub fn new(limits: ClientLimits, trusted_proxies: TrustedProxies) -> Arc<Self> {
         let (released, shortage) = (Notify::new(), Notify::new());
         Arc::new(Self { limits, trusted_proxies, accounts: Mutex::default(), released, shortage })
     }
 
     pub fn client_key(&self, address: IpAddr) -> ClientKey {
         match address.to_canonical() {
-            address if is_trusted_proxy(address, &self.trusted_proxies) => ClientKey::TrustedProxy(address),
+            address if self.trusted_proxies.contains(address) => ClientKey::TrustedProxy(address),
             address => ClientKey::Network(client_network(address)),
         }
     }
@@ -260,7 +259,9 @@ mod tests {
 
     fn budget() -> Arc<MemoryBudget> {
         let limits = ClientLimits { total_bytes: 128_000, ..ClientLimits::default() };
-        MemoryBudget::new(limits, vec!["10.9.0.0/16".parse().unwrap()])
+        let trusted_proxies = TrustedProxies::default();
+        trusted_proxies.replace(vec!["10.9.0.0/16".parse().unwrap()]);
+        MemoryBudget::new(limits, trusted_proxies)
     }
 
     /// Returns all charges of 1000 bytes that an address can get.

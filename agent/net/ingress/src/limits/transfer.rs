@@ -240,7 +240,7 @@ mod tests {
         let seconds = Duration::from_secs;
         for (version, expected) in [(Version::HTTP_2, Some(seconds(100))), (Version::HTTP_11, None)] {
             let connection = ClientConnection { address: [192, 0, 2, 1].into(), port: 80, uses_tls: false };
-            let budget = MemoryBudget::new(ClientLimits::default(), Vec::new());
+            let budget = MemoryBudget::new(ClientLimits::default(), Default::default());
             let (usage, start) = (ConnectionUsage::open(budget, connection).unwrap(), Instant::now());
             let send_request = async {
                 sleep(seconds(40)).await;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::StatusCode;
+use ipnet::IpNet;
 use jiff::Timestamp;
 use rustls::DistinguishedName;
 use rustls::client::verify_server_name;
@@ -25,6 +26,8 @@ use crate::routing::url_path::{PathRewrite, UrlRedirect, normalize_rule_path};
 #[derive(Debug, Default)]
 pub(crate) struct RoutingTable {
     pub ports: BTreeMap<u16, PortRoutes>,
+    /// The proxies that the IngressClass trusts, in addition to those in the settings of the node.
+    pub trusted_proxies: Vec<IpNet>,
 }
 
 /// The routes and certificates of one port.
@@ -55,6 +58,8 @@ pub(crate) struct Route {
     pub enables_regex: bool,
     /// Set if the route restricts access.
     pub protection: Option<ProtectedPath>,
+    /// Set if the route was written for Traefik.
+    pub priority: Option<TraefikPriority>,
     pub policy: Arc<RoutePolicy>,
     pub action: RouteAction,
     pub order: RouteOrder,
@@ -70,8 +75,8 @@ pub(crate) struct ProtectedPath {
     pub is_implementation_specific: bool,
     /// The path and one below it. A route that matches them all would make the access rules useless.
     pub sample_paths: Vec<String>,
-    /// Traefik's `router.priority`.
-    pub priority: Option<i64>,
+    /// Whether the path of a wildcard is also protected on hosts with rules of their own. In ingress-nginx, it is not.
+    pub covers_exact_hosts: bool,
 }
 
 impl ProtectedPath {
@@ -84,7 +89,12 @@ impl ProtectedPath {
         let below =
             (!matches!(matcher, PathMatcher::Exact(_))).then(|| format!("{}/-", start.trim_end_matches('/')));
         let sample_paths = [start].into_iter().chain(below).collect();
-        Self { regex_matcher: None, is_implementation_specific: false, sample_paths, priority: None }
+        Self {
+            regex_matcher: None,
+            is_implementation_specific: false,
+            sample_paths,
+            covers_exact_hosts: false,
+        }
     }
 }
 
@@ -130,8 +140,26 @@ pub(crate) enum RedirectTarget {
     },
 }
 
-/// Traefik's default priority is the length of a rule. Returns what it adds to the length in
-/// [`MatchPrecedence`], which includes a final slash.
+/// The priority of a route in Traefik, where the highest one wins, whatever its host is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TraefikPriority {
+    value: i64,
+    /// False for the default, which is the length of the rule that Traefik writes for a path of an Ingress.
+    is_explicit: bool,
+}
+
+impl TraefikPriority {
+    /// `host` and `path` are empty if the rule has none.
+    pub fn of_ingress_rule(host: &str, path: &str, is_exact: bool) -> Self {
+        let host = (!host.is_empty()).then(|| format!("Host(`{host}`)"));
+        let path =
+            (!path.is_empty()).then(|| format!("Path{}(`{path}`)", if is_exact { "" } else { "Prefix" }));
+        let rule = host.into_iter().chain(path).collect::<Vec<_>>().join(" && ");
+        Self { value: rule.len().try_into().unwrap_or(i64::MAX), is_explicit: false }
+    }
+}
+
+/// Returns what Traefik's default priority adds to the length in [`MatchPrecedence`], which includes a final slash.
 fn base_priority(host: &str) -> i64 {
     let host_length = if host.is_empty() { 0 } else { "Host(``) && ".len() + host.len() };
     (host_length + "PathPrefix(``)".len() - 1).try_into().unwrap_or(i64::MAX)
@@ -141,19 +169,38 @@ impl Route {
     /// Sorts the route like one whose path is long enough to have this priority in Traefik.
     pub fn set_priority(&mut self, priority: i64, host: &str) {
         self.order.precedence.0.path_length = priority.saturating_sub(base_priority(host));
-        if let Some(protection) = &mut self.protection {
-            protection.priority = Some(priority);
-        }
+        self.priority = Some(TraefikPriority { value: priority, is_explicit: true });
     }
 
-    /// Whether this route has no access rules, and one for a less specific host has some and a higher priority.
-    fn yields_to_priority(&self, other: &Route, host: &str) -> bool {
-        let own_priority = self.order.precedence.0.path_length.saturating_add(base_priority(host));
-        let other_priority = other.protection.as_ref().and_then(|protection| protection.priority);
-        self.protection.is_none()
-            && self.policy.client_certificate.is_none()
-            && other_priority
-                .is_some_and(|priority| self.order.rank == RouteRank::Rule && priority > own_priority)
+    /// Whether this route has access rules, and Traefik would prefer it to the route that Bramble's order has chosen.
+    fn outranks(&self, chosen: &Route, host: &str) -> bool {
+        let Some(own) = self.priority.filter(|_| self.can_replace(chosen)) else { return false };
+        let other = match (chosen.order.rank, chosen.priority) {
+            (RouteRank::Fallback, _) => i64::MIN,
+            (_, Some(priority)) => priority.value,
+            (_, None) => chosen.order.precedence.0.path_length.saturating_add(base_priority(host)),
+        };
+        // Traefik may choose either of two routes with the same priority.
+        own.value > other || (own.value == other && chosen.protection.is_none())
+    }
+
+    /// Whether this route of a wildcard protects a longer path than the route of a more specific host has. In Traefik,
+    /// the result would depend on the version and on the length of the host's name.
+    fn protects_longer_path(&self, chosen: &Route) -> bool {
+        let is_ordered_by_user = |route: &Route| route.priority.is_some_and(|priority| priority.is_explicit);
+        self.protection.as_ref().is_some_and(|path| path.covers_exact_hosts)
+            && self.can_replace(chosen)
+            && !is_ordered_by_user(self)
+            && !is_ordered_by_user(chosen)
+            && self.order.precedence.0.path_length > chosen.order.precedence.0.path_length
+    }
+
+    /// A route with access rules only gives up requests if it was written for Traefik.
+    fn can_replace(&self, chosen: &Route) -> bool {
+        self.protection.is_some()
+            && chosen.order.rank >= RouteRank::Rule
+            && (chosen.protection.is_none() || chosen.priority.is_some())
+            && (chosen.policy.client_certificate.is_none() || self.policy.client_certificate.is_some())
     }
 
     /// Whether the route matches a path that no rule would name.
@@ -222,12 +269,24 @@ impl PortRoutes {
     }
 
     pub fn find_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<&Arc<Route>> {
-        let mut routes = self
-            .routes
-            .matches(host)
-            .filter_map(|(labels, routes)| select_route(routes, host, labels, request));
-        let first = routes.next()?;
-        Some(routes.find(|route| first.yields_to_priority(route, host)).unwrap_or(first))
+        self.routes.matches(host).fold(None, |chosen: Option<&Arc<Route>>, (labels, routes)| {
+            let has_better_route = |chosen: &Arc<Route>| {
+                routes.iter().any(|route| {
+                    (route.outranks(chosen, host) || (labels > 0 && route.protects_longer_path(chosen)))
+                        && route.serves_host(host, labels)
+                        && route.is_match(request, has_regex(routes))
+                })
+            };
+            if chosen.is_none_or(has_better_route) {
+                select_route(routes, host, labels, request)
+            } else {
+                chosen
+            }
+        })
+    }
+
+    pub fn routes_mut(&mut self) -> impl Iterator<Item = &mut Arc<Route>> {
+        self.routes.values_mut().flatten()
     }
 
     /// Like `find_route`, but without the routes of wildcards and those for all hosts.
@@ -272,12 +331,17 @@ fn select_route<'a>(
     wildcard_labels: usize,
     request: &RequestFacts<'_>,
 ) -> Option<&'a Arc<Route>> {
-    let has_regex = routes.iter().any(|route| route.enables_regex);
+    let has_regex = has_regex(routes);
     let mut routes = routes.iter().filter(|route| route.serves_host(host, wildcard_labels));
     let first = routes.find(|route| route.is_match(request, has_regex))?;
-    let hidden =
-        routes.find(|route| first.hides_protected_route(route) && route.is_match(request, has_regex));
-    Some(hidden.unwrap_or(first))
+    Some(routes.fold(first, |chosen, route| {
+        let is_preferred = chosen.hides_protected_route(route) || route.outranks(chosen, host);
+        if is_preferred && route.is_match(request, has_regex) { route } else { chosen }
+    }))
+}
+
+fn has_regex(routes: &[Arc<Route>]) -> bool {
+    routes.iter().any(|route| route.enables_regex)
 }
 
 fn has_host_name(certificate: &CertifiedKey, host: &str) -> bool {

@@ -1,9 +1,13 @@
 //! The headers of a proxy: which ones it removes, and with which it tells applications about the client.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use http::header::{CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, UPGRADE};
 use ipnet::IpNet;
+use parking_lot::RwLock;
+
+use crate::routing::filters::canonical_header_name;
 
 /// Headers that concern only one connection (RFC 9110, section 7.6.1). `Expect` is answered by this proxy.
 const CONNECTION_HEADERS: &[&str] = &[
@@ -74,26 +78,40 @@ pub(crate) fn requested_upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     (!names.split(',').any(is_http)).then(|| protocol.clone())
 }
 
-/// Whether the headers about the client are believed if they come from this address.
-pub(crate) fn is_trusted_proxy(address: IpAddr, trusted: &[IpNet]) -> bool {
-    trusted.iter().any(|network| network.contains(&address))
+/// The proxies whose headers about the client are believed. Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TrustedProxies(Arc<RwLock<Vec<IpNet>>>);
+
+impl TrustedProxies {
+    pub fn replace(&self, networks: Vec<IpNet>) {
+        *self.0.write() = networks;
+    }
+
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.0.read().iter().any(|network| network.contains(&address))
+    }
+}
+
+/// Whether a header says that a proxy in front of this one has received the request with TLS.
+pub(crate) fn is_forwarded_with_tls(headers: &HeaderMap) -> Option<bool> {
+    headers.get(FORWARDED_PROTO).map(|scheme| scheme == "https")
 }
 
 /// Returns the address of the client. Trusted proxies in front of this one say for whom they forward.
 pub(crate) fn client_address(
     connection: &ClientConnection,
     headers: &HeaderMap,
-    trusted: &[IpNet],
+    trusted: &TrustedProxies,
 ) -> IpAddr {
     let mut client = connection.address;
-    if !is_trusted_proxy(client, trusted) {
+    if !trusted.contains(client) {
         return client;
     }
     let values = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
     let forwarded: Vec<&str> = values.flat_map(|text| text.split(',')).collect();
     // Each proxy appends the address that it saw, so the last ones are the most reliable.
     for text in forwarded.iter().rev() {
-        if !is_trusted_proxy(client, trusted) {
+        if !trusted.contains(client) {
             break;
         }
         match text.trim().parse::<IpAddr>() {
@@ -109,9 +127,9 @@ pub(crate) fn set_forwarded_headers(
     headers: &mut HeaderMap,
     connection: &ClientConnection,
     client: IpAddr,
-    trusted: &[IpNet],
+    trusted: &TrustedProxies,
 ) {
-    let is_behind_proxy = is_trusted_proxy(connection.address, trusted);
+    let is_behind_proxy = trusted.contains(connection.address);
     let from_proxy = |name: HeaderName| is_behind_proxy.then(|| headers.get(name).cloned()).flatten();
     let scheme = from_proxy(FORWARDED_PROTO).unwrap_or_else(|| HeaderValue::from_static(connection.scheme()));
     let port = from_proxy(FORWARDED_PORT).unwrap_or_else(|| connection.port.into());
@@ -133,11 +151,11 @@ pub(crate) fn set_forwarded_headers(
 
 fn is_forwarded_header(name: &HeaderName) -> bool {
     let is_match = |name: &str| {
-        name.starts_with("x-forwarded-") || ["forwarded", "x-real-ip", "x-scheme"].contains(&name)
+        // CGI turns `Proxy` into the variable `HTTP_PROXY`, which sends the application's own requests to the client.
+        name.starts_with("x-forwarded-") || ["forwarded", "proxy", "x-real-ip", "x-scheme"].contains(&name)
     };
-    // Some servers treat `X_Real_IP` like `X-Real-IP`.
-    let name = name.as_str();
-    is_match(name) || (name.contains('_') && is_match(&name.replace('_', "-")))
+    let is_canonical = name.as_str().bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if is_canonical { is_match(name.as_str()) } else { is_match(&canonical_header_name(name)) }
 }
 
 /// HTTP/2 clients may send each cookie in a header of its own. Applications with HTTP/1 expect a single one (RFC 9113,
@@ -159,10 +177,11 @@ mod tests {
         fields.iter().map(|&(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value))).collect()
     }
 
-    fn forwarded(fields: &[(&'static str, &'static str)], trusted: &[&str]) -> HeaderMap {
+    fn forwarded(fields: &[(&'static str, &'static str)], networks: &[&str]) -> HeaderMap {
         let mut headers = header_map(fields);
         let connection = ClientConnection { address: "10.9.9.9".parse().unwrap(), port: 443, uses_tls: true };
-        let trusted: Vec<IpNet> = trusted.iter().map(|network| network.parse().unwrap()).collect();
+        let trusted = TrustedProxies::default();
+        trusted.replace(networks.iter().map(|network| network.parse().unwrap()).collect());
         let client = client_address(&connection, &headers, &trusted);
         set_forwarded_headers(&mut headers, &connection, client, &trusted);
         headers
@@ -174,6 +193,8 @@ mod tests {
             ("host", "a.example"),
             ("x-forwarded-for", "1.2.3.4"),
             ("x_forwarded_for", "1.2.3.4"),
+            ("x.real.ip", "1.2.3.4"),
+            ("proxy", "http://1.2.3.4"),
             ("forwarded", "for=1.2.3.4"),
             ("x-forwarded-proto", "http"),
             ("x-forwarded-user", "admin"),

@@ -17,6 +17,7 @@ use hyper::rt::Executor;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use ipnet::IpNet;
 use rustls::server::{NoClientAuth, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
 use rustls::{DistinguishedName, ServerConfig};
@@ -43,7 +44,7 @@ use crate::limits::paced_body::PacedBody;
 use crate::limits::transfer::Transfer;
 use crate::routing::table::PortRoutes;
 use crate::routing::tls_certificates::tls_server_config;
-use crate::serving::forwarded_headers::{ClientConnection, client_address, is_trusted_proxy};
+use crate::serving::forwarded_headers::{ClientConnection, client_address};
 use crate::serving::pod_network::is_link_local_pod;
 use crate::serving::proxy_protocol::read_proxy_header;
 use crate::serving::request_handler::{RequestHandler, too_many_requests};
@@ -106,6 +107,12 @@ impl PortListeners {
             connections: TaskTracker::new(),
             is_ending: CancellationToken::new(),
         }
+    }
+
+    /// Also applies to the next requests on open connections.
+    pub fn set_trusted_proxies(&self, networks: Vec<IpNet>) {
+        self.connection_limiter.set_unlimited_networks(&networks);
+        self.handler.trusted_proxies.replace(networks);
     }
 
     /// Uses these sockets when their ports are opened.
@@ -202,7 +209,7 @@ impl PortServer {
             return Err("pods cannot connect from their link-local address".into());
         }
         let mut address = peer.ip().to_canonical();
-        if is_trusted_proxy(address, &self.handler.trusted_proxies) {
+        if self.handler.trusted_proxies.contains(address) {
             let proxied_client = timeout(REQUEST_HEADER_TIMEOUT, read_proxy_header(&mut stream)).await??;
             address = proxied_client.unwrap_or(address);
         }

@@ -19,7 +19,6 @@ use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
-use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
@@ -41,8 +40,8 @@ use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
 use crate::serving::error_page::{error_page, preflight_response, redirect};
 use crate::serving::forwarded_headers::{
-    ClientConnection, client_address, is_trusted_proxy, remove_connection_headers, requested_upgrade,
-    set_forwarded_headers,
+    ClientConnection, TrustedProxies, client_address, is_forwarded_with_tls, remove_connection_headers,
+    requested_upgrade, set_forwarded_headers,
 };
 use crate::serving::host_resolver::HostResolver;
 use crate::serving::message_body::ResponseBody;
@@ -52,8 +51,7 @@ use crate::translate::routing_builder::IngressPorts;
 pub(crate) struct RequestHandler {
     pub table: watch::Receiver<Arc<RoutingTable>>,
     pub ports: IngressPorts,
-    /// Proxies whose headers about the client are believed.
-    pub trusted_proxies: Vec<IpNet>,
+    pub trusted_proxies: TrustedProxies,
     pub connections: Arc<EndpointConnections>,
     pub selector: Arc<EndpointSelector>,
     pub resolver: HostResolver,
@@ -74,6 +72,10 @@ struct RoutedRequest {
     path: String,
     route: Arc<Route>,
     has_certificate: bool,
+    /// Whether the client has used TLS, here or at a trusted proxy.
+    is_encrypted: bool,
+    /// True if a proxy that is not trusted says that it has received the request with TLS.
+    has_unverified_tls: bool,
 }
 
 /// A request on its way to the application.
@@ -92,6 +94,17 @@ type EarlyResponse = Box<Response<ResponseBody>>;
 impl RoutedRequest {
     fn variables<'a>(&'a self, head: &'a Parts) -> RequestVariables<'a> {
         RequestVariables { head, client: self.client, host: &self.host, authority: &self.authority }
+    }
+
+    /// Behind a proxy that is not trusted, the browser may be at `location` already, and would be redirected in a loop.
+    fn redirect(&self, uri: &Uri, status: StatusCode, location: &str) -> Response<ResponseBody> {
+        let path_and_query = uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        if self.has_unverified_tls && location == format!("https://{}{path_and_query}", self.authority) {
+            let message = "This site needs HTTPS, and does not know the proxy that has ended TLS. Its owner can add \
+                the proxy to the annotation bramble.io/trusted-proxies of the IngressClass.";
+            return error_page(StatusCode::BAD_REQUEST, message);
+        }
+        redirect(status, location)
     }
 }
 
@@ -119,7 +132,7 @@ impl RequestHandler {
         };
         let policy = routed.route.policy.clone();
         let origin = policy.cors.as_ref().and_then(|_| request.headers().get(ORIGIN)).cloned();
-        let hsts = policy.hsts.as_ref().filter(|_| self.is_encrypted(&routed, request.headers()));
+        let hsts = policy.hsts.as_ref().filter(|_| routed.is_encrypted);
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let mut response = match self.answer_directly(&routed, &request) {
             Some(response) => response,
@@ -174,7 +187,22 @@ impl RequestHandler {
         };
         let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);
         let client = client_address(&connection, request.headers(), &self.trusted_proxies);
-        Ok(RoutedRequest { connection, client, authority, host, path, route, has_certificate })
+        let has_forwarded_tls = is_forwarded_with_tls(request.headers());
+        let is_encrypted = has_forwarded_tls
+            .filter(|_| self.trusted_proxies.contains(connection.address))
+            .unwrap_or(connection.uses_tls);
+        let has_unverified_tls = has_forwarded_tls == Some(true) && !is_encrypted;
+        Ok(RoutedRequest {
+            connection,
+            client,
+            authority,
+            host,
+            path,
+            route,
+            has_certificate,
+            is_encrypted,
+            has_unverified_tls,
+        })
     }
 
     /// Returns the response if the request is not for an endpoint: redirects and CORS preflights.
@@ -187,13 +215,13 @@ impl RequestHandler {
         let path_and_query = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
         let is_redirected_to_https = match policy.https_redirect {
             HttpsRedirect::Never => false,
-            HttpsRedirect::WithCertificate => routed.has_certificate,
+            // This redirect is a convenience, so a client that lies about its proxy only harms itself.
+            HttpsRedirect::WithCertificate => routed.has_certificate && !routed.has_unverified_tls,
             HttpsRedirect::Always => true,
         };
-        // A proxy in front of this one may have received the request with TLS.
-        if is_redirected_to_https && !self.is_encrypted(routed, request.headers()) {
+        if is_redirected_to_https && !routed.is_encrypted {
             let location = format!("https://{}{}{path_and_query}", routed.host, self.https_port_suffix());
-            return Some(redirect(StatusCode::PERMANENT_REDIRECT, &location));
+            return Some(routed.redirect(request.uri(), StatusCode::PERMANENT_REDIRECT, &location));
         }
         if let Some(app_root) = policy.app_root.as_ref().filter(|_| routed.path == "/") {
             return Some(redirect(StatusCode::FOUND, app_root));
@@ -284,12 +312,6 @@ impl RequestHandler {
 
     fn https_port_suffix(&self) -> String {
         if self.ports.https == 443 { String::new() } else { format!(":{}", self.ports.https) }
-    }
-
-    fn is_encrypted(&self, routed: &RoutedRequest, headers: &HeaderMap) -> bool {
-        let is_behind_proxy = is_trusted_proxy(routed.connection.address, &self.trusted_proxies);
-        let forwarded_scheme = headers.get("x-forwarded-proto").filter(|_| is_behind_proxy);
-        forwarded_scheme.map_or(routed.connection.uses_tls, |scheme| scheme == "https")
     }
 
     async fn signed_in_user(&self, auth: &BasicAuth, headers: &HeaderMap) -> Option<String> {

@@ -29,13 +29,14 @@ use crate::routing::table::RoutingTable;
 use crate::routing::tls_certificates::{CertificateCache, create_default_certificate};
 use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
+use crate::serving::forwarded_headers::TrustedProxies;
 use crate::serving::host_resolver::HostResolver;
 use crate::serving::port_listeners::{MAX_CONNECTIONS, PortListeners};
 use crate::serving::request_handler::RequestHandler;
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
 use crate::translate::ingress_routes::{
-    add_default_certificate, add_ingress, report_class_parameters, report_other_classes,
+    add_default_certificate, add_ingress, add_site_settings, report_class_parameters, report_other_classes,
 };
 use crate::translate::routing_builder::{
     IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
@@ -81,10 +82,11 @@ pub(super) fn build_routes(objects: &TestObjects, ports: IngressPorts) -> BuiltR
     let index = ServiceIndex::new(&services, &slices);
     let mut builder = RoutingBuilder::new(ports, index, &secrets, &mut certificates);
     builder.middlewares = Some(objects.of_kind("Middleware"));
+    let classes = objects.of_kind("IngressClass");
+    add_site_settings(&mut builder, &classes);
     for ingress in objects.of_kind("Ingress") {
         add_ingress(&mut builder, &ingress);
     }
-    let classes = objects.of_kind("IngressClass");
     add_default_certificate(&mut builder, &classes);
     report_class_parameters(&mut builder, &classes);
     report_other_classes(&mut builder, &objects.of_kind("Ingress"), &classes);
@@ -149,11 +151,12 @@ impl TestProxy {
         trusted_proxies: Vec<IpNet>,
     ) -> Self {
         let table = build_routes(&TestObjects(objects), ports).table;
+        let trusted_proxies = [trusted_proxies, table.trusted_proxies.clone()].concat();
         let (sender, table) = watch::channel(Arc::new(table));
         let handler = RequestHandler {
             table,
             ports,
-            trusted_proxies,
+            trusted_proxies: TrustedProxies::default(),
             connections: Arc::new(EndpointConnections::new()),
             selector: Arc::new(EndpointSelector::default()),
             resolver: HostResolver::default(),
@@ -165,6 +168,7 @@ impl TestProxy {
         let limiter = ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS);
         let handler = Arc::new(handler);
         let listeners = PortListeners::new(handler.clone(), certificate, limiter);
+        listeners.set_trusted_proxies(trusted_proxies);
         Self { ports, listeners, handler, table: sender }
     }
 

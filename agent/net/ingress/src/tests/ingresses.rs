@@ -5,6 +5,7 @@ mod classes;
 mod external_names;
 mod forward_auth;
 mod middlewares;
+mod site_settings;
 mod tls;
 mod traffic;
 

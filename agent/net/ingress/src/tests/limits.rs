@@ -71,8 +71,8 @@ impl LimitedProxy {
         let objects = [ingresses, service("web", &[port]), service("echo", &[start_echo().await])].concat();
         let ports = IngressPorts { http: free_port(), https: free_port() };
         let trusted = vec!["127.0.0.1/32".parse().unwrap()];
-        let mut proxy = TestProxy::prepare_with_trusted_proxies(objects, ports, trusted.clone());
-        proxy.listeners.budget = MemoryBudget::new(limits, trusted);
+        let mut proxy = TestProxy::prepare_with_trusted_proxies(objects, ports, trusted);
+        proxy.listeners.budget = MemoryBudget::new(limits, proxy.handler.trusted_proxies.clone());
         proxy.open_ports();
         Self { proxy, open_requests, answer_polls }
     }

@@ -32,11 +32,11 @@ use self::forward_auth::ForwardAuthAnnotations;
 pub(crate) use self::snippet::is_connection_header;
 use self::snippet::{SnippetLocation, apply_snippet};
 use self::traffic::{HstsAnnotations, LimitAnnotations, read_canary_annotation};
-pub(crate) use self::values::parse_network;
 use self::values::{
-    common_networks, parse_bool, parse_header_value, parse_list, parse_networks, parse_number, parse_path,
+    common_networks, parse_bool, parse_header_value, parse_networks, parse_number, parse_path,
     parse_redirect_code, parse_seconds, parse_size,
 };
+pub(crate) use self::values::{parse_list, parse_network};
 use crate::auth::password_file::PasswordSecretFormat;
 use crate::routing::backend_protocol::BackendProtocol;
 use crate::routing::canary::CanaryRule;
@@ -78,7 +78,7 @@ pub(crate) struct IngressAnnotations {
     /// The Ingress has the class or an annotation of Traefik, which uses TLS for some ports of Services.
     has_traefik_defaults: bool,
     /// The Ingress has the class of ingress-nginx, which ignores Traefik's priorities and annotations of Services.
-    is_for_nginx: bool,
+    pub is_for_nginx: bool,
     /// Traefik's `router.priority`.
     pub priority: Option<i64>,
     /// The Ingress has an annotation for client certificates, which may be switched off.
@@ -166,7 +166,8 @@ struct PartialSettings {
 }
 
 impl IngressAnnotations {
-    pub fn parse(ingress: &Ingress) -> Self {
+    /// An Ingress whose class is neither `nginx` nor `traefik` is read as one of `default_class`.
+    pub fn parse(ingress: &Ingress, default_class: Option<AdoptedClass>) -> Self {
         let (mut parsed, mut partial) = (Self::default(), PartialSettings::default());
         let no_annotations = BTreeMap::new();
         let annotations = ingress.metadata.annotations.as_ref().unwrap_or(&no_annotations);
@@ -178,7 +179,7 @@ impl IngressAnnotations {
             annotations.get(&key).is_some_and(|value| !value.trim().is_empty())
                 && !waived.contains(&key.as_str())
         };
-        partial.class = AdoptedClass::of_ingress(ingress);
+        partial.class = AdoptedClass::of_ingress(ingress).or(default_class);
         let is_for_traefik = partial.class == Some(AdoptedClass::Traefik);
         parsed.has_text_prefixes = is_for_traefik || annotations.contains_key(MIDDLEWARES_ANNOTATION);
         parsed.is_for_nginx = partial.class == Some(AdoptedClass::Nginx);

@@ -4,6 +4,7 @@ mod authentication;
 mod classes;
 mod middlewares;
 mod paths;
+mod site_settings;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -21,13 +22,16 @@ pub(crate) use self::classes::{
 };
 use self::middlewares::add_middlewares;
 use self::paths::IngressPath;
+pub(crate) use self::site_settings::add_site_settings;
 use crate::routing::canary::{Canary, CanaryRule};
 use crate::routing::filters::RequestFilter;
 use crate::routing::namespaced_name::NamespacedName;
 use crate::routing::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, compile_regex};
 use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
 use crate::routing::service_endpoints::ServicePortRef;
-use crate::routing::table::{RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
+use crate::routing::table::{
+    RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, TraefikPriority, WeightedBackend,
+};
 use crate::routing::url_path::{PathRewrite, UrlRedirect, is_url};
 use crate::translate::annotations::{
     AnnotationProblem, IngressAnnotations, RefusalScope, waived_annotations,
@@ -43,7 +47,7 @@ const REFUSAL: RouteAction = RouteAction::Fail(
 
 /// Adds the routes of an Ingress.
 pub(crate) fn add_ingress(builder: &mut RoutingBuilder<'_>, ingress: &Ingress) {
-    let mut annotations = IngressAnnotations::parse(ingress);
+    let mut annotations = IngressAnnotations::parse(ingress, builder.site_settings.default_class);
     let (name, object) = (NamespacedName::from_metadata(&ingress.metadata), object_reference(ingress));
     for service in ingress.spec.iter().flat_map(service_names) {
         if let Some(service) = builder.services.find_service(&NamespacedName::new(&name.namespace, service)) {
@@ -217,8 +221,15 @@ impl IngressTranslation<'_, '_> {
             let protection = self
                 .annotations
                 .restricts_access()
-                .then(|| path.protection(&route.matcher.path, self.annotations.has_text_prefixes));
-            let mut route = Route { protection, ..route };
+                .then(|| path.protection(&route.matcher.path, &self.annotations));
+            let priority = self.annotations.has_text_prefixes.then(|| {
+                TraefikPriority::of_ingress_rule(
+                    host,
+                    rule.path.as_deref().unwrap_or_default(),
+                    path.is_exact,
+                )
+            });
+            let mut route = Route { protection, priority, ..route };
             if let Some(priority) = self.annotations.priority {
                 route.set_priority(priority, host);
             }
@@ -381,6 +392,7 @@ impl IngressTranslation<'_, '_> {
             excluded_hosts: Vec::new(),
             enables_regex: false,
             protection: None,
+            priority: None,
             policy: Arc::new(policy),
             action,
             order,

@@ -1,6 +1,7 @@
 //! Builds the routing table from the objects of the cluster. It does no I/O.
 
 mod ingress_hosts;
+mod site_settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use rustls::sign::CertifiedKey;
 
 use self::ingress_hosts::IngressHosts;
 pub(crate) use self::ingress_hosts::{CanaryCandidate, PassthroughCandidate};
+pub(crate) use self::site_settings::SiteSettings;
 use crate::auth::client_authority::ClientAuthorityError;
 use crate::routing::namespaced_name::NamespacedName;
 use crate::routing::service_endpoints::ServiceIndex;
@@ -68,6 +70,7 @@ pub(crate) struct RoutingBuilder<'a> {
     table: RoutingTable,
     ingress_rules: BTreeMap<IngressRuleKey, ObjectReference>,
     pub hosts: IngressHosts,
+    pub site_settings: SiteSettings,
     pub wanted_secrets: BTreeSet<NamespacedName>,
     /// Whether a route needs a Secret or a Middleware that was not read yet.
     pub has_unread_objects: bool,
@@ -90,6 +93,7 @@ impl<'a> RoutingBuilder<'a> {
             table: RoutingTable::default(),
             ingress_rules: BTreeMap::new(),
             hosts: IngressHosts::default(),
+            site_settings: SiteSettings::default(),
             wanted_secrets: BTreeSet::new(),
             has_unread_objects: false,
             problems: Vec::new(),
@@ -98,6 +102,7 @@ impl<'a> RoutingBuilder<'a> {
 
     pub fn finish(mut self) -> (RoutingTable, BTreeSet<NamespacedName>, Vec<RoutingProblem>) {
         self.complete_ingress_hosts();
+        self.site_settings.apply(&mut self.table, self.ports);
         self.table.sort_routes();
         self.certificates.retain(&self.wanted_secrets);
         (self.table, self.wanted_secrets, self.problems)

@@ -14,7 +14,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::translate::gateway::objects::{GatewayObjects, watch_gateway_objects};
 use crate::translate::gateway::routes::served_gateways;
 use crate::translate::ingress_routes::{
-    add_default_certificate, add_ingress, ingress_owner, report_class_parameters, report_other_classes,
+    add_default_certificate, add_ingress, add_site_settings, ingress_owner, report_class_parameters,
+    report_other_classes,
 };
 use crate::translate::routing_builder::RoutingBuilder;
 use crate::watches::watched_store::start_watch;
@@ -52,6 +53,7 @@ impl RouteObjects {
 
     /// Adds the routes of the Ingresses, and everything that users are told about them and their classes.
     pub fn add_ingresses_with_problems(&self, builder: &mut RoutingBuilder<'_>) {
+        add_site_settings(builder, &self.classes);
         for ingress in &self.ingresses {
             add_ingress(builder, ingress);
         }

@@ -27,6 +27,16 @@ impl HeaderChanges {
             headers.append(name, value.clone());
         }
     }
+
+    /// An application trusts the headers that the proxy sets or removes, so other spellings are removed too.
+    pub fn apply_to_request(&self, headers: &mut HeaderMap) {
+        let names = self.remove.iter().chain(self.set.iter().map(|(name, _)| name));
+        let names: Vec<String> = names.map(canonical_header_name).collect();
+        if !names.is_empty() {
+            remove_reserved_headers(headers, |name| names.iter().any(|reserved| reserved == name));
+        }
+        self.apply(headers);
+    }
 }
 
 /// The middleware `headers` of Traefik.
@@ -40,16 +50,6 @@ pub(crate) struct HeadersFilter {
 }
 
 impl HeadersFilter {
-    /// An application trusts the headers that the filter sets or removes, so other spellings are removed too.
-    pub fn change_request(&self, headers: &mut HeaderMap) {
-        let names = self.request.remove.iter().chain(self.request.set.iter().map(|(name, _)| name));
-        let names: Vec<String> = names.map(canonical_header_name).collect();
-        if !names.is_empty() {
-            remove_reserved_headers(headers, |name| names.iter().any(|reserved| reserved == name));
-            self.request.apply(headers);
-        }
-    }
-
     /// Whether the filter answers the request itself.
     pub fn is_preflight(&self, request: &Parts) -> bool {
         self.cors.is_some()

@@ -13,7 +13,6 @@ use crate::limits::transfer::Transfer;
 use crate::routing::filters::forward_auth::ForwardAuth;
 use crate::routing::filters::headers::HeadersFilter;
 use crate::routing::filters::{RequestFilter, canonical_header_name, remove_reserved_headers};
-use crate::serving::error_page::redirect;
 use crate::serving::message_body::ResponseBody;
 
 /// What a filter does with the response, whether it comes from the application or from a later filter.
@@ -78,7 +77,7 @@ impl RequestHandler {
         match filter {
             RequestFilter::Redirect(filter) => {
                 if let Some(location) = filter.location(&routed.variables(head), self.ports.https) {
-                    return Err(Box::new(redirect(filter.status(&head.method), &location)));
+                    return Err(Box::new(routed.redirect(&head.uri, filter.status(&head.method), &location)));
                 }
             }
             RequestFilter::Limit(limit) => self.check_limit(limit, routed, transfer)?,
@@ -86,7 +85,7 @@ impl RequestHandler {
             RequestFilter::Headers(filter) => {
                 let is_encrypted = routed.variables(head).scheme() == "https";
                 let origin = head.headers.get(ORIGIN).cloned();
-                filter.change_request(&mut head.headers);
+                filter.request.apply_to_request(&mut head.headers);
                 return Ok(Some(ResponseChange::Headers { filter, origin, is_encrypted }));
             }
             RequestFilter::AllowList(networks, status) => {

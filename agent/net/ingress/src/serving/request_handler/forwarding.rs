@@ -245,7 +245,7 @@ pub(super) fn prepare_request_head(
     if let Some(host) = &policy.upstream_host {
         headers.insert(HOST, host.clone());
     }
-    policy.request_headers.apply(headers);
+    policy.request_headers.apply_to_request(headers);
     let mut uri = http::uri::Parts::default();
     uri.path_and_query = Some(match &policy.rewrite {
         Some(rewrite) => {

@@ -293,3 +293,74 @@ fn priorities_order_rules_as_in_traefik() {
         (rule("open", &[], "a", "/", "1000"), rule("admin", &[ALLOW_LIST], "a", "/admin", ""));
     assert_eq!(find_ingress(&[&open, &admin], 80, "/admin"), "admin");
 }
+
+fn rule_of_class(class: &str, name: &str, (host, path_type, path): (&str, &str, &str)) -> Value {
+    let annotations = if name == "open" { &[][..] } else { &[ALLOW_LIST] };
+    let mut rule = ingress(name, annotations, &[(host, path_type, path, "web")]);
+    rule["spec"]["ingressClassName"] = class.into();
+    rule
+}
+
+#[test]
+fn protected_path_of_a_wildcard_also_covers_hosts_with_rules_of_their_own() {
+    let host = "a-long-name.test";
+    for (class, protected_path, open_path, open_priority, expected) in [
+        ("traefik", "/db", "/", "", "protected"),
+        ("bramble", "/db", "/", "", "protected"),
+        ("nginx", "/db", "/", "", "open"),
+        ("traefik", "/", "/", "", "open"),
+        ("traefik", "/db", "/db", "", "open"),
+        ("traefik", "/db", "/", "100", "open"),
+        ("traefik", "/", "/db", "1", "protected"),
+    ] {
+        let protected = rule_of_class(class, "protected", ("*.test", "Prefix", protected_path));
+        let mut open = rule_of_class(class, "open", (host, "Prefix", open_path));
+        open["metadata"]["annotations"]["traefik.ingress.kubernetes.io/router.priority"] =
+            open_priority.into();
+        let built = build_routes(&TestObjects(vec![protected, open]), PORTS);
+        let route = find_route(&built, 80, host, "/db/x").unwrap();
+        assert_eq!(route.order.object.name, expected, "{class} {protected_path} {open_path} {open_priority}");
+    }
+}
+
+#[test]
+fn protected_rule_that_is_longer_in_traefik_wins() {
+    for (class, protected, other, request, expected) in [
+        ("traefik", ("a", "Prefix", "/db"), ("a", "Exact", "/db/x"), "/db/x", "protected"),
+        ("bramble", ("a", "Prefix", "/db"), ("a", "Exact", "/db/x"), "/db/x", "other"),
+        ("traefik", ("a", "Prefix", "/db"), ("a", "Exact", "/db/healthz"), "/db/healthz", "other"),
+        (
+            "traefik",
+            ("", "Prefix", "/administration/"),
+            ("a", "Prefix", "/"),
+            "/administration/",
+            "protected",
+        ),
+        ("traefik", ("", "Prefix", "/db"), ("a", "Prefix", "/"), "/db", "other"),
+        ("traefik", ("", "Prefix", "/db"), ("a", "ImplementationSpecific", ""), "/db", "protected"),
+    ] {
+        // The other rule gives way whether or not it has access rules of its own.
+        for name in ["open", "weaker"] {
+            let rules = [rule_of_class(class, "protected", protected), rule_of_class(class, name, other)];
+            let expected = expected.replace("other", name);
+            assert_eq!(
+                find_ingress(&[&rules[0], &rules[1]], 80, request),
+                expected,
+                "{class} {protected:?} {other:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn other_spellings_of_a_header_that_a_snippet_sets_or_clears_are_removed() {
+    let snippet =
+        ("configuration-snippet", r#"proxy_set_header Remote-User ""; proxy_set_header X-Role guest;"#);
+    let objects =
+        [vec![one_path("web", &[snippet], "Prefix", "/")], service("web", &[start_application("web").await])];
+    let headers =
+        [("remote_user", "forged"), ("remote.user", "forged"), ("x_role", "forged"), ("my_key", "1")];
+    let response = TestProxy::start(objects.concat()).get_with("a", "/", &headers).await;
+    assert!(!response.body.contains("forged"), "{response:?}");
+    assert!(response.has_line("x-role: guest") && response.has_line("my_key: 1"), "{response:?}");
+}

@@ -12,7 +12,7 @@ use crate::routing::table::RouteAction;
 use crate::tests::fixture::{TestObjects, TestProxy, build_routes, ingress, service, start_application};
 use crate::translate::annotations::WAIVER_ANNOTATION;
 
-fn middleware(namespace: &str, name: &str, spec: &Value) -> Value {
+pub(super) fn middleware(namespace: &str, name: &str, spec: &Value) -> Value {
     json!({"kind": "Middleware", "metadata": {"namespace": namespace, "name": name}, "spec": spec})
 }
 
@@ -253,7 +253,7 @@ fn middlewares_that_cannot_be_used_refuse_requests() {
         (json!({"ipAllowList": {"sourceRange": []}}), "sourceRange has to be"),
         (
             json!({"ipAllowList": {"sourceRange": ["10.0.0.0/8"], "ipStrategy": {"depth": 1}}}),
-            "trusted_proxies",
+            "trusted-proxies",
         ),
         (json!({"forwardAuth": {"address": "http://web/", "forwardBody": true}}), "forwardBody"),
         (json!({"rateLimit": {"avarage": 5}}), "unknown field `avarage`"),

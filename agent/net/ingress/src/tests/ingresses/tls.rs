@@ -60,7 +60,7 @@ fn issue(params: &CertificateParams, authority: &Authority) -> CertifiedKey {
     load_certified_key(chain, PrivateKeyDer::try_from(key.serialize_der()).unwrap()).unwrap()
 }
 
-fn certificate_secret(name: &str, host: &str) -> (Value, CertificateDer<'static>) {
+pub(super) fn certificate_secret(name: &str, host: &str) -> (Value, CertificateDer<'static>) {
     let key = KeyPair::generate().unwrap();
     let certificate = params(host).self_signed(&key).unwrap();
     (
@@ -224,6 +224,11 @@ async fn client_certificates_cover_all_ways_to_a_host() {
     let sites = vec![
         ingress("second", &[("ssl-redirect", "false"), ("server-alias", "alias")], &rules),
         site("a", &[CA_SECRET]),
+        ingress(
+            "lax",
+            &[CA_SECRET, ("auth-tls-verify-client", "optional")],
+            &[("a", "Prefix", "/lax", "web")],
+        ),
         site("other", &[("auth-tls-secret", "other")]),
         site("open", &[]),
         secret("other", &[("ca.crt", &other_ca.pem())]),
@@ -233,7 +238,7 @@ async fn client_certificates_cover_all_ways_to_a_host() {
     let mut alice_params = params("alice");
     alice_params.serial_number = Some(7.into());
     let (alice, other) = (issue(&alice_params, &ca), issue(&params("other"), &other_ca));
-    for (host, path) in [("a", "/"), ("a", "/second"), ("alias", "/"), ("alias", "/second")] {
+    for (host, path) in [("a", "/"), ("a", "/second"), ("a", "/lax"), ("alias", "/"), ("alias", "/second")] {
         assert_eq!(get_with_tls(&proxy, host, path, None).await.status, 400, "{host}{path}");
         assert_eq!(get_with_tls(&proxy, host, path, Some(&alice)).await.status, 200, "{host}{path}");
         assert_eq!(proxy.get(host, path).await.status, 308, "{host}{path}");

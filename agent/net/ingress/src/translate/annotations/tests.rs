@@ -12,7 +12,7 @@ fn parse(annotations: &[(&str, &str)]) -> IngressAnnotations {
         (format!("{prefix}{name}"), (*value).to_owned())
     });
     ingress.metadata.annotations = Some(pairs.collect());
-    IngressAnnotations::parse(&ingress)
+    IngressAnnotations::parse(&ingress, None)
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub(super) fn parse_header_value(value: &str) -> Result<HeaderValue, AnnotationE
     HeaderValue::from_str(value).map_err(|_| AnnotationError::invalid("printable text"))
 }
 
-pub(super) fn parse_list(value: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn parse_list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 

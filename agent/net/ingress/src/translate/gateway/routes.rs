@@ -212,6 +212,7 @@ fn translate_rules(builder: &RoutingBuilder<'_>, source: RouteSource<'_>) -> (Ve
                 covers_nested_subdomains: true,
                 excluded_hosts: Vec::new(),
                 enables_regex: false,
+                priority: None,
                 protection,
                 policy: Arc::new(policy),
                 action,

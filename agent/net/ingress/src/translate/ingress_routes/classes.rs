@@ -48,12 +48,12 @@ pub(crate) fn report_other_classes<'a>(
             IngressOwner::Adopted(class) => {
                 let global_rules = match class {
                     AdoptedClass::Nginx => "whitelist-source-range or global-auth-url in its ConfigMap",
-                    AdoptedClass::Traefik => "middlewares of entry points or the default TLSOption",
+                    AdoptedClass::Traefik => "middlewares of entry points",
                 };
                 let message = format!(
                     "Bramble serves this Ingress, because no controller for the class {} is installed. If you install \
                      one, its IngressClass ends this. Access rules in the settings of that controller, such as \
-                     {global_rules}, do not apply: set them as annotations of the Ingress",
+                     {global_rules}, do not apply: set them as annotations of the Ingress or of the IngressClass bramble",
                     class.name()
                 );
                 (ADOPTED_CLASS_REASON, message)

@@ -85,10 +85,14 @@ pub(super) fn add_middlewares(
             );
             builder.report_problem(ingress, "InvalidMiddleware", message);
         } else {
-            let message = format!(
-                "{error}. It may restrict access, so all requests for the paths of this Ingress get an error. To serve \
+            let message = if ingress.kind.as_deref() == Some("IngressClass") {
+                format!("{error}. all sites")
+            } else {
+                format!(
+                    "{error}. It may restrict access, so all requests for the paths of this Ingress get an error. To serve \
                  them without it, remove it from the annotation {MIDDLEWARES_ANNOTATION}, or from its chain"
-            );
+                )
+            };
             builder.report_refusal(ingress, "InvalidMiddleware", message);
             annotations.refusal = Some(RefusalScope::Paths);
             annotations.policy.filters.clear();
@@ -260,8 +264,7 @@ impl MiddlewareTranslation<'_, '_> {
 
 fn allow_list(spec: AllowListSpec) -> Result<RequestFilter, MiddlewareError> {
     if spec.ip_strategy.depth > 0 || !spec.ip_strategy.excluded_ips.is_empty() {
-        let expected =
-            "removed: add the proxies in front of the nodes to the setting ingress.trusted_proxies instead";
+        let expected = "removed: add the proxies in front of the nodes to bramble.io/trusted-proxies of the IngressClass instead";
         return Err(MiddlewareError::invalid("ipStrategy", expected));
     }
     let networks: Option<Vec<_>> = spec.source_range.iter().map(|text| parse_network(text.trim())).collect();

@@ -5,6 +5,7 @@ use regex::Regex;
 
 use crate::routing::request_matcher::{PathMatcher, compile_regex, decode_regex_escapes, literal_prefix};
 use crate::routing::table::ProtectedPath;
+use crate::translate::annotations::IngressAnnotations;
 
 /// ACME servers request these paths without TLS and without a password.
 const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge";
@@ -63,12 +64,13 @@ impl<'a> IngressPath<'a> {
     }
 
     /// Describes the requests that the access rules of this path have to cover. `matcher` is the matcher of its route.
-    pub fn protection(&self, matcher: &PathMatcher, has_text_prefixes: bool) -> ProtectedPath {
+    pub fn protection(&self, matcher: &PathMatcher, annotations: &IngressAnnotations) -> ProtectedPath {
         let is_regex = matches!(matcher, PathMatcher::Regex { .. });
         ProtectedPath {
             regex_matcher: (!is_regex).then(|| self.regex_matcher()),
             is_implementation_specific: self.is_implementation_specific
-                || (has_text_prefixes && !self.is_exact),
+                || (annotations.has_text_prefixes && !self.is_exact),
+            covers_exact_hosts: !annotations.is_for_nginx,
             ..ProtectedPath::new(matcher)
         }
     }

@@ -79,11 +79,17 @@ impl IngressHosts {
             if self.hosts_with_certificate_headers.contains(host) {
                 change_policy(route, |policy| policy.reserves_certificate_headers = true);
             }
-            let policy = route.policy.client_certificate.as_ref().or(self.client_certificates.get(host));
-            let Some(policy) = policy.filter(|_| route.order.rank != RouteRank::AcmeChallenge).cloned()
+            let host_policy = self.client_certificates.get(host);
+            let policy = route.policy.client_certificate.as_ref().or(host_policy);
+            let Some(mut policy) = policy.filter(|_| route.order.rank != RouteRank::AcmeChallenge).cloned()
             else {
                 continue;
             };
+            // An Ingress keeps its own CA, but cannot make the certificate optional for a part of the host.
+            let requirement = host_policy.map(|policy| policy.options.requirement);
+            if let Some(stricter) = requirement.filter(|stricter| *stricter < policy.options.requirement) {
+                Arc::make_mut(&mut policy).options.requirement = stricter;
+            }
             change_policy(route, |route_policy| {
                 if policy.options.requirement == CertificateRequirement::Required {
                     route_policy.https_redirect = HttpsRedirect::Always;
@@ -222,7 +228,12 @@ impl RoutingBuilder<'_> {
 
     fn add_passthroughs(&mut self, hosts: &IngressHosts) {
         for candidate in &hosts.passthroughs {
-            match hosts.check_passthrough(candidate) {
+            let result = if self.site_settings.restricts_access() {
+                Err("it would bypass the default middlewares: remove them, or the annotation")
+            } else {
+                hosts.check_passthrough(candidate)
+            };
+            match result {
                 Ok(route) => {
                     let Some(port) = self.port(self.ports.https, true) else { continue };
                     let known = port
@@ -272,6 +283,6 @@ impl RoutingBuilder<'_> {
     }
 }
 
-fn change_policy(route: &mut Arc<Route>, change: impl FnOnce(&mut RoutePolicy)) {
+pub(super) fn change_policy(route: &mut Arc<Route>, change: impl FnOnce(&mut RoutePolicy)) {
     change(Arc::make_mut(&mut Arc::make_mut(route).policy));
 }

@@ -1,0 +1,87 @@
+//! Reads the settings for all sites from the annotations of this controller's IngressClasses.
+
+use std::sync::Arc;
+
+use api_client::object_reference;
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::networking::v1::IngressClass;
+use resources::rules::ingress_classes::{AdoptedClass, DEFAULT_CERTIFICATE_ANNOTATION, is_class_of_nodes};
+
+use super::REFUSAL;
+use super::middlewares::add_middlewares;
+use crate::translate::annotations::{IngressAnnotations, MiddlewareAnnotation, parse_list, parse_network};
+use crate::translate::routing_builder::RoutingBuilder;
+
+const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
+const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
+const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
+const CLASSLESS_ANNOTATION: &str = "bramble.io/classless-ingresses";
+
+/// Call this before the Ingresses are added. If several classes have a setting, all of their values apply.
+pub(crate) fn add_site_settings(builder: &mut RoutingBuilder<'_>, classes: &[Arc<IngressClass>]) {
+    let mut classes: Vec<_> = classes.iter().filter(|class| is_class_of_nodes(class)).collect();
+    classes.sort_by_key(|class| &class.metadata.name);
+    for class in classes {
+        let object = object_reference(&**class);
+        for (key, value) in class.metadata.annotations.iter().flatten() {
+            if let Err(problem) = read_setting(builder, &object, key, value.trim()) {
+                builder.report_problem(
+                    &object,
+                    "InvalidAnnotation",
+                    format!("the annotation {key} {problem}"),
+                );
+            }
+        }
+    }
+}
+
+fn read_setting(
+    builder: &mut RoutingBuilder<'_>,
+    class: &ObjectReference,
+    key: &str,
+    value: &str,
+) -> Result<(), String> {
+    let settings = &mut builder.site_settings;
+    match (key, value) {
+        (DEFAULT_CERTIFICATE_ANNOTATION, _) | (_, "") | (REDIRECT_ANNOTATION, "false") => {}
+        (REDIRECT_ANNOTATION, _) => {
+            settings.redirects_to_https = true;
+            if value != "true" {
+                return Err(format!(
+                    "is {value:?}, but has to be \"true\" or \"false\": requests are redirected"
+                ));
+            }
+        }
+        (DEFAULT_MIDDLEWARES_ANNOTATION, _) => add_default_middlewares(builder, class, value),
+        (TRUSTED_PROXIES_ANNOTATION, _) => {
+            settings.trusted_proxies.extend(parse_list(value).filter_map(parse_network));
+            if let Some(invalid) = parse_list(value).find(|text| parse_network(text).is_none()) {
+                return Err(format!(
+                    "has {invalid:?}, which is not trusted: list addresses or networks such as 10.1.0.0/16, separated by commas"
+                ));
+            }
+        }
+        (CLASSLESS_ANNOTATION, "traefik") => settings.default_class = Some(AdoptedClass::Traefik),
+        (CLASSLESS_ANNOTATION, _) => return Err(format!("is {value:?}, but has to be \"traefik\"")),
+        _ if key.starts_with("bramble.io/") => {
+            return Err(format!(
+                "is unknown and has no effect: the settings are {REDIRECT_ANNOTATION}, {DEFAULT_MIDDLEWARES_ANNOTATION}, \
+                 {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_ANNOTATION} and {DEFAULT_CERTIFICATE_ANNOTATION}"
+            ));
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn add_default_middlewares(builder: &mut RoutingBuilder<'_>, class: &ObjectReference, references: &str) {
+    let mut annotations = IngressAnnotations::default();
+    annotations.policy = std::mem::take(&mut builder.site_settings.default_policy);
+    annotations.middlewares =
+        Some(MiddlewareAnnotation { references: references.to_owned(), is_waived: false });
+    add_middlewares(builder, class, &mut annotations);
+    builder.site_settings.default_policy = annotations.policy;
+    if annotations.refusal.is_some() {
+        builder.site_settings.refusal = Some(REFUSAL);
+    }
+}
