@@ -38,6 +38,7 @@ fn is_valid_authority(text: &str) -> bool {
         };
         !text.contains('@')
             && !authority.host().is_empty()
+            && !authority.host().ends_with("..")
             && text.strip_prefix(authority.host()).is_some_and(|rest| rest.is_empty() || is_port(rest))
     })
 }
@@ -74,7 +75,7 @@ mod tests {
         for host in ["a", "a_b.example.:80", "[::1]:80", "10.0.0.1", "a:"] {
             assert_eq!(authority(Version::HTTP_11, "/", &[host]).as_deref(), Some(host));
         }
-        for host in ["", ":80", "a b", "a/b", "a?b", "u@a", "a:@a", "a:b", "a:1:2", "é"] {
+        for host in ["", ":80", "a b", "a/b", "a?b", "u@a", "a:@a", "a:b", "a:1:2", "é", "a..:80"] {
             assert_eq!(authority(Version::HTTP_11, "/", &[host]), None, "{host}");
         }
         for (version, uri, hosts, expected) in [

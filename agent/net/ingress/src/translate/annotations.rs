@@ -146,6 +146,8 @@ struct PartialSettings {
     force_ssl_redirect: bool,
     /// An annotation of another controller forbids requests without TLS.
     requires_tls: bool,
+    /// Traefik serves the Ingress only with TLS, on whichever entry points it names.
+    has_router_tls: bool,
     permanent_redirect: Option<String>,
     permanent_redirect_code: Option<StatusCode>,
     temporal_redirect: Option<String>,
@@ -368,14 +370,12 @@ impl IngressAnnotations {
                 self.priority = Some(priority).filter(|priority| *priority != 0);
             }
             "redirect-entry-point" if has_https => partial.requires_tls = true,
-            "router.tls" if value.is_empty() => partial.requires_tls = true,
-            "router.tls" | "force-ssl-redirect" | "redirect-to-https" => {
-                partial.requires_tls |= parse_switch()?
-            }
+            "router.tls" => partial.has_router_tls |= value.is_empty() || parse_switch()?,
+            "force-ssl-redirect" | "redirect-to-https" => partial.requires_tls |= parse_switch()?,
             "allow-http" => partial.requires_tls |= !parse_switch()?,
             // Traefik serves such a router only with TLS. Here, the certificate comes from a Secret.
             _ if name == "router.tls.certresolver" || name.starts_with("router.tls.domains.") => {
-                partial.requires_tls = true;
+                partial.has_router_tls = true;
                 partial.ignored.push(key.to_owned());
             }
             _ => return Err(AnnotationError::Unsupported),
@@ -454,6 +454,11 @@ impl IngressAnnotations {
         }
         let requires_tls = partial.requires_tls || self.has_passthrough;
         self.is_http_only &= !requires_tls;
+        if self.is_http_only && partial.has_router_tls {
+            let message =
+                "router.tls needs the entry point websecure: add it to router.entrypoints".to_owned();
+            self.problems.push(AnnotationProblem { reason: "InvalidAnnotation", message, is_refusal: true });
+        }
         if self.has_passthrough {
             self.backend_protocol.get_or_insert(BackendProtocol::Http1OverTls);
         }
@@ -461,7 +466,7 @@ impl IngressAnnotations {
         self.policy.hsts = partial.hsts.into_value(partial.class == Some(AdoptedClass::Nginx));
         // Traefik serves a host with a certificate also without TLS.
         let has_redirect = partial.ssl_redirect.unwrap_or(partial.class != Some(AdoptedClass::Traefik));
-        self.policy.https_redirect = if partial.force_ssl_redirect || requires_tls {
+        self.policy.https_redirect = if partial.force_ssl_redirect || requires_tls || partial.has_router_tls {
             HttpsRedirect::Always
         } else if !has_redirect || self.is_http_only {
             HttpsRedirect::Never

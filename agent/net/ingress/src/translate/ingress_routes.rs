@@ -261,8 +261,6 @@ impl IngressTranslation<'_, '_> {
                 .iter()
                 .filter_map(RequestFilter::for_acme_challenge)
                 .collect(),
-            // This only resolves `..`, so that no other page is available without the password.
-            rewrite: Some(PathRewrite::ReplacePrefix { prefix: String::new(), replacement: String::new() }),
             ..self.annotations.policy.clone()
         }
     }

@@ -17,6 +17,10 @@ pub(crate) enum PathChange {
     ReplaceRegex(Regex, String),
 }
 
+/// Marks a request whose whole path was stripped. A URI cannot have an empty path, so its path is `/`.
+#[derive(Clone, Copy)]
+struct EmptiedPath;
+
 impl PathChange {
     /// Returns `None` if the new path would be invalid.
     pub fn apply(&self, head: &mut Parts) -> Option<()> {
@@ -40,6 +44,9 @@ impl PathChange {
                 let header = ("x-forwarded-prefix", encode_path(prefix.as_str().as_bytes()));
                 (strip_prefix(&normalized, prefix.as_str())?, Some(header))
             }
+            Self::AddPrefix(prefix) if head.extensions.get::<EmptiedPath>().is_some() => {
+                (PathRewrite::ReplaceFullPath(prefix.clone()), None)
+            }
             Self::AddPrefix(prefix) => {
                 (PathRewrite::ReplacePrefix { prefix: String::new(), replacement: prefix.clone() }, None)
             }
@@ -59,6 +66,10 @@ impl PathChange {
             }
         };
         head.uri = rewrite.rewrite(path, query).parse().ok()?;
+        head.extensions.remove::<EmptiedPath>();
+        if matches!(&rewrite, PathRewrite::ReplacePrefix { prefix, .. } if *prefix == normalized) {
+            head.extensions.insert(EmptiedPath);
+        }
         if let Some((name, value)) = header {
             head.headers.insert(name, value.parse().ok()?);
         }

@@ -166,7 +166,7 @@ async fn password_covers_everything_but_acme_challenges() {
     let objects =
         vec![regex, ingress("web", &annotations, &rules), secret("users", &[("auth", "me:{PLAIN}x")])];
     let proxy = TestProxy::start([objects, service("web", &[port])].concat());
-    for path in [CHALLENGE.to_owned(), format!("/admin/..%2F{CHALLENGE}")] {
+    for path in [CHALLENGE.to_owned(), format!("/admin/%2e%2e{CHALLENGE}")] {
         assert_eq!(
             proxy.get("a", &path).await.body.lines().nth(1),
             Some(format!("GET {CHALLENGE}").as_str())

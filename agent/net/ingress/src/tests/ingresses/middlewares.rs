@@ -89,6 +89,7 @@ async fn paths_are_changed_in_the_order_of_the_middlewares() {
         ("strip", "/b/c", "/c"),
         ("strip", "/other/app", "/other/app"),
         ("both", "/app/", "/admin/"),
+        ("both", "/app", "/admin"),
         ("both", "/x/%2e%2e/app/y", "/admin/y"),
         ("regex", "/v12/files-a%20b%25?x", "/dav/a%20b%25?x"),
         ("regex", "/v1/files-a%2Fb", "/dav/a%2Fb"),
@@ -210,7 +211,6 @@ async fn authentication_service_and_application_see_the_cleaned_path() {
     for (target, expected) in [
         ("/public/../admin/secret", "/admin/secret"),
         ("/public/%2e%2e/admin/secret", "/admin/secret"),
-        ("/public/..%2fadmin/secret", "/admin/secret"),
         ("//%61dmin/./a%2Fb?next=//x/../%61", "/admin/a%2Fb?next=//x/../%61"),
     ] {
         for (host, header) in [("a", "x-forwarded-uri"), ("b", "x-original-uri")] {
@@ -219,6 +219,7 @@ async fn authentication_service_and_application_see_the_cleaned_path() {
             assert_eq!(auth.last_request().headers[header], expected, "{host}{target}");
         }
     }
+    assert_eq!(proxy.get_with("a", "/public/..%2fadmin/secret", &[SESSION]).await.status, 400);
 }
 
 #[tokio::test]
