@@ -104,7 +104,7 @@ mod tests {
         let error = find(&["sleep", "slep"], true).unwrap_err().to_string();
         assert_eq!(
             error,
-            "this addon doesn't exist: slep (there are gateway-api, monitoring, registry, sleep, traefik-middlewares)"
+            "this addon doesn't exist: slep (there are gateway-api, monitoring, registry, sleep, traefik)"
         );
     }
 }

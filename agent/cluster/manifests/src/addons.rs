@@ -1,6 +1,7 @@
 //! The add-ons of `kube-config enable-addon`.
 
 mod dashboards;
+mod traefik;
 
 use api_client::{ApiClient, ApiError};
 use kube_core::DynamicObject;
@@ -25,6 +26,10 @@ pub struct Addon {
     /// Tells users what to do after they have enabled the add-on.
     pub next_step: &'static str,
     manifests: fn(AddonSettings) -> Vec<ManifestFile>,
+    /// The name in earlier versions, which commands still accept.
+    former_name: Option<&'static str>,
+    /// The ingress controller, as its IngressClasses name it, whose definitions the add-on substitutes.
+    substituted_controller: Option<&'static str>,
 }
 
 /// The state of an add-on in the cluster.
@@ -65,38 +70,46 @@ pub static ADDONS: [Addon; 5] = [
         description: "The kinds Gateway, HTTPRoute and GRPCRoute",
         next_step: "Create a Gateway with gatewayClassName: bramble",
         manifests: |_| vec![embedded_file("gateway-api.yaml", include_str!("addons/gateway-api.yaml"))],
+        former_name: None,
+        substituted_controller: None,
     },
     Addon {
         name: "monitoring",
         description: "Metrics of nodes and pods for two weeks, with dashboards in Grafana",
         next_step: "Open http://NODE:3000 in a browser, with the address of any node, as soon as `kube-config addons` says running. With an address pool, `kube-config address-pool` shows the address of Grafana",
         manifests: monitoring_manifests,
+        former_name: None,
+        substituted_controller: None,
     },
     Addon {
         name: "registry",
         description: "An image registry on every node",
         next_step: "Push images to port 5000 of any node",
         manifests: |_| vec![embedded_file("registry.yaml", include_str!("addons/registry.yaml"))],
+        former_name: None,
+        substituted_controller: None,
     },
     Addon {
         name: "sleep",
         description: "A pod with a shell and network tools",
         next_step: "Open a shell in it with kubectl exec -it sleep-0 -- sh",
         manifests: |_| vec![embedded_file("sleep.yaml", include_str!("addons/sleep.yaml"))],
+        former_name: None,
+        substituted_controller: None,
     },
     Addon {
-        name: "traefik-middlewares",
-        description: "The kind Middleware, for Ingresses that were written for Traefik",
-        next_step: "Apply your Middlewares, and the Ingresses that name them",
-        manifests: |_| {
-            vec![embedded_file("traefik-middlewares.yaml", include_str!("addons/traefik-middlewares.yaml"))]
-        },
+        name: "traefik",
+        description: "The kinds of Traefik that the nodes serve, such as IngressRoute and Middleware",
+        next_step: "Apply your IngressRoutes and Middlewares",
+        manifests: |_| vec![embedded_file("traefik.json", &traefik::traefik_definitions().to_string())],
+        former_name: Some("traefik-middlewares"),
+        substituted_controller: Some("traefik.io/ingress-controller"),
     },
 ];
 
 impl Addon {
     pub fn find(name: &str) -> Option<&'static Self> {
-        ADDONS.iter().find(|addon| addon.name == name)
+        ADDONS.iter().find(|addon| addon.name == name || addon.former_name == Some(name))
     }
 
     /// The definitions of the kinds that the add-on installs.
@@ -114,13 +127,14 @@ impl Addon {
 
     /// Installs the add-on, or updates it to the version in this program. Restores objects that were deleted.
     pub async fn enable(&self, client: &ApiClient, settings: AddonSettings) -> Result<(), AddonError> {
-        AddonError::from_problems(self.source(client).apply_all((self.manifests)(settings)).await?)
+        let source = self.migrated_source(client).await?;
+        AddonError::from_problems(source.apply_all((self.manifests)(settings)).await?)
     }
 
     /// Deletes everything that belongs to the add-on, including its data. Returns the objects that it keeps, because
     /// they existed before or are also in a manifest.
     pub async fn disable(&self, client: &ApiClient) -> Result<Vec<String>, AddonError> {
-        let source = self.source(client);
+        let source = self.migrated_source(client).await?;
         let objects = source.applied_objects().await?;
         AddonError::from_problems(source.synchronize(Vec::new()).await?)?;
         let mut kinds = KindResolver::new(client.clone());
@@ -135,7 +149,10 @@ impl Addon {
     }
 
     pub async fn status(&self, client: &ApiClient) -> Result<AddonStatus, ApiError> {
-        let objects = self.source(client).applied_objects().await?;
+        let mut objects = self.source(client, self.name).applied_objects().await?;
+        if let Some(name) = self.former_name.filter(|_| objects.is_none()) {
+            objects = self.source(client, name).applied_objects().await?;
+        }
         let is_enabled = objects.is_some();
         let mut kinds = KindResolver::new(client.clone());
         let mut workloads = Vec::new();
@@ -145,8 +162,18 @@ impl Addon {
         Ok(AddonStatus { is_enabled, workloads })
     }
 
-    fn source(&self, client: &ApiClient) -> ManifestSource {
-        ManifestSource::new(client.clone(), format!("addon-{}", self.name), String::new())
+    fn source(&self, client: &ApiClient, name: &str) -> ManifestSource {
+        ManifestSource::new(client.clone(), format!("addon-{name}"), String::new())
+            .with_substituted_controller(self.substituted_controller)
+    }
+
+    /// Moves the inventory of the former name. An older leader would delete all objects in it that it does not know.
+    async fn migrated_source(&self, client: &ApiClient) -> Result<ManifestSource, ApiError> {
+        let source = self.source(client, self.name);
+        if let Some(name) = self.former_name {
+            source.take_inventory_of(&self.source(client, name)).await?;
+        }
+        Ok(source)
     }
 }
 
@@ -155,7 +182,7 @@ impl Addon {
 pub async fn update_enabled_addons(client: &ApiClient, settings: AddonSettings) -> Result<(), AddonError> {
     let mut problems = Vec::new();
     for addon in &ADDONS {
-        let source = addon.source(client);
+        let source = addon.migrated_source(client).await?;
         if source.applied_objects().await?.is_some() {
             problems.extend(source.synchronize((addon.manifests)(settings)).await?);
         }

@@ -29,6 +29,7 @@ mod parser;
 mod pending_deletions;
 mod source;
 mod static_chart;
+mod substitute_definitions;
 
 pub use addons::{
     ADDONS, Addon, AddonError, AddonSettings, AddonStatus, WorkloadStatus, update_enabled_addons,

@@ -15,6 +15,7 @@ use crate::inventory::{Inventory, SyncPlan};
 use crate::kind_resolver::{KindResolver, ObjectError};
 use crate::object::{ManifestObject, ObjectId};
 use crate::pending_deletions::PendingDeletions;
+use crate::substitute_definitions::{is_controller_installed, is_original_definition, release_schema};
 
 /// The owner of the fields of inventories and built-in definitions.
 pub(crate) const FIELD_MANAGER: &str = "bramble-manifests";
@@ -33,6 +34,8 @@ pub struct ManifestSource {
     client: ApiClient,
     name: String,
     directory_id: String,
+    /// Set if all objects are [substitutes](crate::substitute_definitions) for the definitions of this controller.
+    substituted_controller: Option<&'static str>,
 }
 
 impl ManifestSource {
@@ -40,7 +43,23 @@ impl ManifestSource {
     /// of an administrator. `directory_id` identifies the directory with the files: an empty directory on a new card
     /// does not mean that the files of the former one were deleted. It is empty for add-ons.
     pub fn new(client: ApiClient, name: String, directory_id: String) -> Self {
-        Self { client, name, directory_id }
+        Self { client, name, directory_id, substituted_controller: None }
+    }
+
+    pub(crate) fn with_substituted_controller(self, controller: Option<&'static str>) -> Self {
+        Self { substituted_controller: controller, ..self }
+    }
+
+    /// Makes the objects of another source part of this one, without changing them.
+    pub(crate) async fn take_inventory_of(&self, other: &Self) -> Result<(), ApiError> {
+        let taken = other.load_inventory().await?;
+        if taken.files.is_empty() {
+            return Ok(());
+        }
+        let mut inventory = self.load_inventory().await?.merged_with(&taken);
+        inventory.forget_checksums();
+        self.save_inventory(&inventory).await?;
+        other.save_inventory(&Inventory::default()).await
     }
 
     /// Applies new and changed files, and deletes objects that are no longer in any file. `files` are all files of the
@@ -194,6 +213,11 @@ impl ManifestSource {
         let (id, mut content) = (&object.id, object.content.clone());
         let kind = kinds.find_kind(id).await?;
         let existing_object = kinds.metadata_api(&kind, id).get_opt(&id.name).await?;
+        if let Some(object) =
+            existing_object.as_ref().filter(|object| self.must_leave_definition(&object.metadata))
+        {
+            return Ok(object.metadata.clone());
+        }
         let origin = match &existing_object {
             Some(object) => manifest_annotation(&object.metadata),
             None => Some(""),
@@ -204,9 +228,17 @@ impl ManifestSource {
             let origin = if is_of_other_source { origin.to_owned() } else { source_prefix + path };
             content["metadata"]["annotations"][MANIFEST_ANNOTATION] = origin.into();
         }
-        let stored_object =
-            kinds.object_api(&kind, id).apply(&id.name, &self.field_manager(), &content).await?;
+        let api = kinds.object_api(&kind, id);
+        let stored_object = api.apply(&id.name, &self.field_manager(), &content).await?;
+        if self.substituted_controller.is_some() {
+            release_schema(&api, &stored_object.metadata, &self.field_manager()).await?;
+        }
         Ok(stored_object.metadata)
+    }
+
+    fn must_leave_definition(&self, metadata: &ObjectMeta) -> bool {
+        self.substituted_controller.is_some()
+            && is_original_definition(metadata, manifest_annotation(metadata).is_some())
     }
 
     fn field_manager(&self) -> String {
@@ -234,7 +266,15 @@ impl ManifestSource {
         let api = kinds.object_api(&kind, id);
         let uid = object.metadata.uid.clone();
         let field_manager = self.field_manager();
-        let is_only_in_this_source = !has_other_source(&object.metadata, &field_manager);
+        if let Some(controller) = self.substituted_controller
+            && (self.must_leave_definition(&object.metadata)
+                || manifest_annotation(&object.metadata).is_none()
+                || is_controller_installed(&self.client, controller).await?)
+        {
+            return Ok(());
+        }
+        let is_only_in_this_source =
+            self.substituted_controller.is_some() || !has_other_source(&object.metadata, &field_manager);
         let result = if manifest_annotation(&object.metadata).is_some() && is_only_in_this_source {
             // Another source may apply the object just now. After a conflict, the next attempt decides again.
             let preconditions = Preconditions { uid, resource_version: object.metadata.resource_version };

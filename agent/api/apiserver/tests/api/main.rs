@@ -43,6 +43,7 @@ mod service_account_tokens;
 mod services;
 mod store_space;
 mod subresources;
+mod traefik_addon;
 mod watch_progress;
 mod watch_stress;
 mod watches;
