@@ -280,7 +280,12 @@ fn authorize_node(node: &str, a: &RequestAttributes<'_>, facts: &dyn Authorizati
             "gatewayclasses" | "gateways" | "httproutes" | "grpcroutes" | "referencegrants",
             "",
         )
-        | ("traefik.io" | "traefik.containo.us", "middlewares", "")
+        | (
+            "traefik.io" | "traefik.containo.us",
+            "ingressroutes" | "middlewares" | "serverstransports" | "tlsoptions" | "tlsstores"
+            | "traefikservices",
+            "",
+        )
         | ("apiregistration.k8s.io", "apiservices", "") => allow_if(is_read),
         ("", "configmaps" | "secrets" | "persistentvolumeclaims", "") if is_read => {
             authorize_referenced_object(node, a, facts)
@@ -463,6 +468,8 @@ mod tests {
             "watch secrets default/certificate",
             "watch networking.k8s.io/ingresses",
             "watch traefik.io/middlewares",
+            "watch traefik.io/traefikservices",
+            "list traefik.containo.us/serverstransports",
             "list gateway.networking.k8s.io/httproutes",
             "watch gateway.networking.k8s.io/grpcroutes",
             "get storage.k8s.io/csidrivers /x",
@@ -477,6 +484,7 @@ mod tests {
             "get apps/statefulsets default/x",
             "get apps/deployments default/x",
             "list apps/replicasets",
+            "update traefik.io/ingressroutes default/x",
             "list endpoints",
             "get pods default/on-n2",
             "get nodes+status /n2",

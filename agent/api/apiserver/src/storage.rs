@@ -7,6 +7,7 @@ mod kinds;
 mod record;
 mod record_cache;
 mod review_kinds;
+mod traefik_secrets;
 mod write_limits;
 
 pub(crate) use conversion::{needs_conversion, stored_api_version};

@@ -4,11 +4,9 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use resources::rules::ingress_classes::{
     DEFAULT_CERTIFICATE_ANNOTATION, INGRESS_CLASS_ANNOTATION, IngressOwner, is_class_of_nodes,
 };
-use resources::rules::traefik_middlewares::{
-    MIDDLEWARE_GROUPS, MIDDLEWARES_ANNOTATION, TraefikMiddleware, resolve_middlewares,
-};
 use serde_json::Value;
 
+use super::traefik_secrets::TraefikSecrets;
 use super::{ObjectStorage, json_string_finder};
 use crate::authorization::{
     AuthorizationData, RBAC_GROUP, User, is_ephemeral_claim_of_pod, pod_references_object,
@@ -58,7 +56,7 @@ impl AuthorizationData for ObjectStorage {
         let mut references =
             ingresses.iter().filter(|ingress| ingress_refers_to_secret(ingress, namespace, name));
         if references.any(|ingress| is_served_by_nodes(ingress, &classes))
-            || self.is_secret_of_used_middleware(namespace, name, &classes)
+            || self.is_secret_of_traefik_object(namespace, name, &classes)
             || classes.iter().any(|class| has_default_certificate(class, namespace, name))
         {
             return true;
@@ -121,29 +119,14 @@ impl ObjectStorage {
             && self.is_referenced_by_pod_on_node(node, namespace, "persistentvolumeclaims", claim)
     }
 
-    /// Whether a Secret has the users of a Middleware that an Ingress of the nodes names, directly or through chains.
-    fn is_secret_of_used_middleware(&self, namespace: &str, name: &str, classes: &[IngressClass]) -> bool {
-        let groups = MIDDLEWARE_GROUPS.iter();
-        let objects: Vec<Value> = groups
-            .flat_map(|group| self.list_custom_objects(&format!("/registry/{group}/middlewares/")))
-            .collect();
-        let middlewares = objects.iter().map(|object| TraefikMiddleware {
-            namespace: str_at(object, "/metadata/namespace"),
-            name: str_at(object, "/metadata/name"),
-            spec: &object["spec"],
-        });
-        let middlewares: Vec<_> = middlewares.collect();
-        let has_secret = |middleware: &TraefikMiddleware<'_>| {
-            middleware.namespace == namespace && middleware.spec["basicAuth"]["secret"] == name
+    fn is_secret_of_traefik_object(&self, namespace: &str, name: &str, classes: &[IngressClass]) -> bool {
+        let served_ingresses = &|| {
+            let mut ingresses = self.list_objects(INGRESS_GROUP, "ingresses", "");
+            ingresses.retain(|ingress| is_served_by_nodes(ingress, classes));
+            ingresses
         };
-        let uses_secret = |ingress: &Value| {
-            let annotation =
-                ingress["metadata"]["annotations"][MIDDLEWARES_ANNOTATION].as_str().unwrap_or_default();
-            let used = resolve_middlewares(annotation, str_at(ingress, "/metadata/namespace"), &middlewares);
-            used.iter().flatten().any(has_secret) && is_served_by_nodes(ingress, classes)
-        };
-        middlewares.iter().any(has_secret)
-            && self.list_objects(INGRESS_GROUP, "ingresses", "").iter().any(uses_secret)
+        let list_objects = &|prefix: &str| self.list_custom_objects(prefix);
+        TraefikSecrets { list_objects, served_ingresses, classes }.is_referenced(namespace, name)
     }
 
     fn list_custom_objects(&self, prefix: &str) -> Vec<Value> {

@@ -138,6 +138,64 @@ async fn node_reads_secrets_of_the_middlewares_of_its_ingresses() {
 }
 
 #[tokio::test]
+async fn node_reads_secrets_of_ingress_routes_until_traefik_is_installed() {
+    const CLASSES_PATH: &str = "/apis/networking.k8s.io/v1/ingressclasses";
+    let server = TestApiServer::new().await;
+    let (addon, client) =
+        (::manifests::Addon::find("traefik").unwrap(), server.api.in_process_client(User::admin()));
+    addon.enable(&client, ::manifests::AddonSettings { status_port: 8080 }).await.unwrap();
+    let metadata = json!({"name": "bramble", "annotations": {"bramble.io/default-middlewares": "default-all@kubernetescrd"}});
+    server
+        .create_object(
+            CLASSES_PATH,
+            json!({"metadata": metadata, "spec": {"controller": "bramble.io/ingress"}}),
+        )
+        .await;
+    let annotations =
+        json!({"traefik.ingress.kubernetes.io/router.tls.options": "default-annotated@kubernetescrd"});
+    let ingress = json!({"metadata": {"name": "web", "annotations": annotations},
+        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}});
+    server.create_object("/apis/networking.k8s.io/v1/namespaces/default/ingresses", ingress).await;
+    let route = json!({"routes": [{"middlewares": [{"name": "users"}]}],
+        "tls": {"secretName": "certificate", "options": {"name": "named"}}});
+    let client_auth = |secret: &str| json!({"clientAuth": {"secretNames": [secret]}});
+    let store = |secret: &str| json!({"defaultCertificate": {"secretName": secret}});
+    for (kind, name, spec) in [
+        ("IngressRoute", "web", route),
+        ("Middleware", "users", json!({"basicAuth": {"secret": "users"}})),
+        ("Middleware", "all", json!({"basicAuth": {"secret": "all-users"}})),
+        ("Middleware", "unused", json!({"basicAuth": {"secret": "unused"}})),
+        ("TLSOption", "named", client_auth("named-ca")),
+        ("TLSOption", "annotated", client_auth("annotated-ca")),
+        ("TLSOption", "default", client_auth("default-ca")),
+        ("TLSOption", "unused", client_auth("unused")),
+        ("TLSStore", "default", store("fallback")),
+        ("TLSStore", "unused", store("unused")),
+    ] {
+        let path = format!("/apis/traefik.io/v1alpha1/namespaces/default/{}s", kind.to_lowercase());
+        let object = json!({"apiVersion": "traefik.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        server.create_object(&path, object).await;
+        send_as_node(&server, Method::GET, &path).await.expect_code(200);
+    }
+    let names =
+        ["all-users", "annotated-ca", "certificate", "users", "named-ca", "default-ca", "fallback", "unused"];
+    let readable_secrets = async |namespace: &str| {
+        let mut readable = Vec::new();
+        for name in names {
+            let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
+            readable.extend((send_as_node(&server, Method::GET, &path).await.code != 403).then_some(name));
+        }
+        readable
+    };
+    assert_eq!(readable_secrets("default").await, names[..7]);
+    assert!(readable_secrets("kube-system").await.is_empty());
+    let class =
+        json!({"metadata": {"name": "traefik"}, "spec": {"controller": "traefik.io/ingress-controller"}});
+    server.create_object(CLASSES_PATH, class).await;
+    assert_eq!(readable_secrets("default").await, names[..2]);
+}
+
+#[tokio::test]
 async fn node_can_only_change_its_own_objects() {
     let server = TestApiServer::new().await;
     for name in ["n1", "n2"] {
