@@ -14,7 +14,9 @@ use super::other_dialects::check_ingresses_of_other_controllers;
 const TRAEFIK: &str = "
 apiVersion: networking.k8s.io/v1
 kind: IngressClass
-metadata: {name: traefik}
+metadata:
+  name: traefik
+  annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}
 spec: {controller: traefik.io/ingress-controller}
 ---
 apiVersion: networking.k8s.io/v1
@@ -28,7 +30,9 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: traefik}
+metadata:
+  name: traefik
+  labels: {app.kubernetes.io/name: traefik}
 spec:
   type: LoadBalancer
   selector: {app: traefik}
@@ -64,9 +68,17 @@ fn check_ports(client: &IngressClient<'_>) {
     wait_for_owner("service default/traefik");
     cluster.wait_for_service("traefik", 1);
     wait_for_page("traefik");
+    // Traefik serves Ingresses without a class, but not those of the class `bramble`.
+    cluster.wait_for_stdout(
+        1,
+        "kubectl get ingress plain -o 'jsonpath=class={.spec.ingressClassName}.'",
+        "class=.",
+    );
 
-    // Without the Service, Bramble serves the port again, until a pod needs it. ingress-nginx uses host ports on bare metal.
+    // Without Traefik's Service and default class, Bramble serves the port again, until a pod needs it.
+    // ingress-nginx uses host ports on bare metal.
     cluster.run(1, "kubectl delete service traefik");
+    cluster.run(1, "kubectl annotate ingressclass traefik ingressclass.kubernetes.io/is-default-class-");
     wait_for_page("application / 0");
     apply_manifest(cluster, &WebWorkload::pod("ingress-nginx", 1).with_host_port(80).manifest());
     wait_for_owner("pod default/ingress-nginx");

@@ -1,5 +1,5 @@
-//! Ingresses that were written for ingress-nginx and Traefik, as far as they need the API: their classes, the kind
-//! Middleware, and the Secrets that nodes have to read for them.
+//! Ingresses that were written for ingress-nginx and Traefik, as far as they need the API: their classes,
+//! Traefik's kinds, and the Secrets that nodes have to read for them.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -46,7 +46,7 @@ spec:
     http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: backend, port: {number: 8080}}}}]}
 "#;
 
-const MIDDLEWARES: &str = "
+const TRAEFIK_OBJECTS: &str = "
 apiVersion: traefik.io/v1alpha1
 kind: Middleware
 metadata: {name: chain}
@@ -61,6 +61,19 @@ apiVersion: traefik.containo.us/v1alpha1
 kind: Middleware
 metadata: {name: users, namespace: kube-system}
 spec: {basicAuth: {secret: traefik-users}}
+---
+apiVersion: traefik.io/v1alpha1
+kind: TLSOption
+metadata: {name: clients}
+spec: {clientAuth: {secretNames: [client-ca]}}
+---
+apiVersion: traefik.io/v1alpha1
+kind: IngressRoute
+metadata: {name: route}
+spec:
+  routes:
+  - {match: 'Host(`route.test`)', middlewares: [{name: chain}], services: [{name: backend, port: 8080}]}
+  tls: {options: {name: clients}}
 ";
 
 /// Before version 3.2, OpenSSL gives the client a certificate of X.509 version 1.
@@ -117,10 +130,16 @@ fn check_traefik_class(client: &IngressClient<'_>) {
     cluster.wait_until_caught_up();
     assert_eq!(client.fetch_status(page), "503");
     cluster.run(1, "kube-config enable-addon traefik-middlewares");
-    client.apply(MIDDLEWARES);
+    client.apply(TRAEFIK_OBJECTS);
     client.assert_page(page, "application /x 0");
     assert_eq!(client.fetch_status("http://k3s.test/app/x"), "401");
-    cluster.run(1, "kube-config disable-addon traefik-middlewares");
+    let route = "-k -u alice:correct https://route.test/app/y";
+    assert_eq!(client.fetch_status(route), "400");
+    client.assert_page(
+        &format!("--cert {0}/alice.crt --key {0}/alice.key {route}", client.directory),
+        "application /y 0",
+    );
+    cluster.run(1, "kube-config disable-addon traefik");
     for group in ["traefik.io", "traefik.containo.us"] {
         cluster.api::<CustomResourceDefinition>().wait_for_deletion(&format!("middlewares.{group}"));
     }

@@ -15,7 +15,7 @@ const REPLACED_GROUPS: [(&str, &str); 6] = [
     ("upgrade.cattle.io", "leave it out, and upgrade with `kube-config upgrade`"),
 ];
 const TRAEFIK_REMEDY: &str =
-    "use an Ingress, an HTTPRoute or a LoadBalancer service instead, or install Traefik";
+    "leave it out and publish TCP ports with a LoadBalancer service, or install Traefik";
 
 fn find_replacement(id: &ObjectId) -> Option<&'static str> {
     REPLACED_GROUPS.iter().find(|(group, _)| *group == id.group()).map(|(_, remedy)| *remedy)

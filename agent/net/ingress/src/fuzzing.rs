@@ -13,6 +13,7 @@ use crate::routing::url_path::{PathRewrite, clean_path, has_dot_segment, normali
 use crate::serving::proxy_protocol::{HeaderStart, classify_header_start, parse_client};
 use crate::serving::request_host::{host_of_authority, request_authority};
 use crate::translate::annotations::IngressAnnotations;
+use crate::translate::traefik::rule_syntax::{RuleSyntax, parse_rule};
 
 /// Further bytes never change a decision about the header, so it does not matter how they are split into segments.
 pub fn check_proxy_header(input: &[u8]) {
@@ -44,9 +45,14 @@ pub fn check_request_target(input: &[u8]) {
     assert!(rewritten.parse::<Uri>().is_ok(), "{rewritten}");
 }
 
-/// Reads the input as a snippet of nginx and as the value of other annotations. No refusal is without an event.
+/// Reads the input as a snippet of nginx, as the value of other annotations, and as the rule of an IngressRoute. No refusal
+/// is without an event.
 pub fn check_annotations(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else { return };
+    for syntax in [RuleSyntax::V2, RuleSyntax::V3] {
+        let rule = parse_rule(text, syntax);
+        assert!(!rule.is_malformed || rule.problem.is_some(), "{syntax:?}");
+    }
     for name in [
         "server-snippet",
         "auth-url",
@@ -114,6 +120,11 @@ mod tests {
         fn refusals_of_annotations_are_reported(
             text in r#"((location|rewrite|return|if|add_header|deny|all|301|~|=|/a|\$1|\$uri|[0-9]{1,20}[kms]?|[{}();"'\\#é]) ?){0,12}"#,
         ) {
+            check_annotations(text.as_bytes());
+        }
+
+        #[test]
+        fn malformed_rules_are_reported(text in r#"(Host|Path|HostRegexp|\(`|`\)|/\{a:|&&|\|\||[!(){}`",\\é İ]){0,12}"#) {
             check_annotations(text.as_bytes());
         }
 

@@ -1,5 +1,7 @@
 //! Runs on the leader: writes the status of Ingresses and Gateways, and reports what is wrong with them.
 
+mod traefik_handover;
+
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::traefik_handover::{TraefikHandover, check_ports_of_traefik};
 use crate::default_classes::{create_gateway_class, create_ingress_class};
 use crate::ingress_service::IngressServiceWriter;
 use crate::ingress_status::{AdoptedStatuses, PublishedAddresses, ignore_not_found, write_ingress_status};
@@ -30,7 +33,7 @@ use crate::translate::gateway::status::{gateway_class_status, gateway_status, ro
 use crate::translate::gateway::types::gateway_api_resource;
 use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, ingress_owner};
 use crate::translate::routing_builder::{IngressPorts, RoutingBuilder, RoutingProblem};
-use crate::watches::middleware_watch::MiddlewareWatch;
+use crate::translate::traefik::objects::TraefikKind;
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 use crate::watches::secret_watches::SecretWatches;
 use crate::watches::watched_store::start_watch;
@@ -52,7 +55,7 @@ pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts) {
     }
     let (events, event_writer) = EventRecorder::new(client.clone());
     let _event_writer = AbortOnDropHandle::new(tokio::spawn(event_writer));
-    let (objects, mut changes) = RouteObjectWatch::start(&client);
+    let (objects, mut changes) = RouteObjectWatch::start(&client, TraefikKind::ALL);
     let mut reporter = ProblemReporter { events, schedule: ProblemSchedule::default() };
     while changes.next().await.is_some() {
         let Some(routes) = objects.current_objects() else { continue };
@@ -67,7 +70,10 @@ pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts) {
 
 /// Whether there is nothing to manage. The definitions of the Gateway API are enough to need a GatewayClass.
 fn is_idle(routes: &RouteObjects) -> bool {
-    routes.is_empty() && routes.unserved_ingresses.is_empty() && !routes.gateways.is_installed
+    routes.is_empty()
+        && routes.unserved_ingresses.is_empty()
+        && routes.traefik.all_routes().next().is_none()
+        && !routes.gateways.is_installed
 }
 
 struct StatusWriter {
@@ -76,7 +82,7 @@ struct StatusWriter {
     nodes: ObjectStore<Node>,
     settings_namespace: ObjectStore<Namespace>,
     services: ObjectStore<Service>,
-    middlewares: MiddlewareWatch,
+    handover: TraefikHandover,
     own_service: IngressServiceWriter,
     changes: BoxStream<'static, ()>,
     secrets: SecretWatches,
@@ -93,11 +99,8 @@ impl StatusWriter {
         let namespace = ListWatch::new(ResourceApi::all(client.clone()))
             .with_field_selector(&format!("metadata.name={SETTINGS_NAMESPACE}"));
         let (settings_namespace, namespace_changes) = start_watch(namespace);
-        let (middlewares, middleware_changes) = MiddlewareWatch::start(&client);
         let (own_service, slice_changes) = IngressServiceWriter::start(&client, ports);
-        let changes =
-            select_all([node_changes, namespace_changes, service_changes, middleware_changes, slice_changes])
-                .boxed();
+        let changes = select_all([node_changes, namespace_changes, service_changes, slice_changes]).boxed();
         let secrets = SecretWatches::new(client.clone());
         let certificates = CertificateCache::default();
         Self {
@@ -106,7 +109,7 @@ impl StatusWriter {
             nodes,
             settings_namespace,
             services,
-            middlewares,
+            handover: TraefikHandover::default(),
             own_service,
             changes,
             secrets,
@@ -159,12 +162,17 @@ impl StatusWriter {
         let addresses =
             published_addresses(settings.unwrap_or_default().cluster_address, &self.nodes.state());
         self.adopted_statuses.observe(&routes.ingresses);
+        let has_traefik_on_ports;
         let (gateways, gateway_routes, wanted_secrets, problems) = {
             let services = self.services.state();
             let index = ServiceIndex::new(&services, &[]);
             let mut builder = RoutingBuilder::new(self.ports, index, &self.secrets, &mut self.certificates);
-            builder.middlewares = self.middlewares.current_objects();
             routes.add_ingresses_with_problems(&mut builder);
+            let nodes = self.nodes.state();
+            let node_addresses = nodes.iter().flat_map(|node| load_balancer_addresses(node));
+            let own_addresses = node_addresses.chain(addresses.iter().map(String::as_str));
+            let own_addresses: Vec<IpAddr> = own_addresses.filter_map(|text| text.parse().ok()).collect();
+            has_traefik_on_ports = check_ports_of_traefik(&mut builder, routes, &own_addresses);
             self.adopted_statuses.report_conflicts(&mut builder, &routes.ingresses);
             let (gateways, gateway_routes) = add_gateways(&mut builder, &routes.gateways);
             let (_, wanted_secrets, problems) = builder.finish();
@@ -174,6 +182,9 @@ impl StatusWriter {
         let next_report = reporter.report(problems);
         // An object that cannot be updated must not affect the others.
         let mut first_error = None;
+        if has_traefik_on_ports {
+            first_error = self.handover.remove_default_classes(&self.client, routes).await.err();
+        }
         for ingress in &routes.ingresses {
             let result = if matches!(ingress_owner(ingress, &routes.classes), IngressOwner::Adopted(_)) {
                 self.adopted_statuses.write_status(&self.client, ingress, &addresses).await

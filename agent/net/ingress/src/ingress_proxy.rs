@@ -41,9 +41,8 @@ use crate::serving::port_listeners::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRES
 use crate::serving::request_handler::RequestHandler;
 use crate::translate::gateway::routes::{add_gateways, served_gateways};
 use crate::translate::gateway::types::gateway_api_resource;
-use crate::translate::ingress_routes::{add_default_certificate, add_ingress};
 use crate::translate::routing_builder::{IngressPorts, RoutingBuilder};
-use crate::watches::middleware_watch::MiddlewareWatch;
+use crate::translate::traefik::objects::TraefikKind;
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 use crate::watches::port_claims::find_port_claims;
 use crate::watches::secret_watches::SecretWatches;
@@ -190,7 +189,6 @@ pub async fn run_ingress_proxy(
 /// The objects that decide what this node serves.
 struct NodeObjectWatch {
     routes: RouteObjectWatch,
-    middlewares: MiddlewareWatch,
     services: ObjectStore<Service>,
     slices: ObjectStore<EndpointSlice>,
     /// The pods of this node.
@@ -201,7 +199,7 @@ struct NodeObjectWatch {
 
 impl NodeObjectWatch {
     fn start(client: &ApiClient, node_name: &str) -> Self {
-        let (routes, route_changes) = RouteObjectWatch::start(client);
+        let (routes, route_changes) = RouteObjectWatch::start(client, TraefikKind::SERVED);
         let (services, service_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
         let (slices, slice_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
         let pods = ListWatch::new(ResourceApi::all(client.clone()))
@@ -210,17 +208,9 @@ impl NodeObjectWatch {
         let own_node = ListWatch::new(ResourceApi::all(client.clone()))
             .with_field_selector(&format!("metadata.name={node_name}"));
         let (own_node, node_changes) = start_watch(own_node);
-        let (middlewares, middleware_changes) = MiddlewareWatch::start(client);
-        let changes = select_all([
-            route_changes,
-            middleware_changes,
-            service_changes,
-            slice_changes,
-            pod_changes,
-            node_changes,
-        ])
-        .boxed();
-        Self { routes, middlewares, services, slices, pods, own_node, changes }
+        let changes =
+            select_all([route_changes, service_changes, slice_changes, pod_changes, node_changes]).boxed();
+        Self { routes, services, slices, pods, own_node, changes }
     }
 
     /// Returns `None` until all objects have been listed once.
@@ -246,7 +236,7 @@ struct TableUpdater {
     is_table_outdated: bool,
     /// Whether the table was built before all kinds of the Gateway API were listed.
     has_pending_lists: bool,
-    /// Whether the table was built before all its Secrets and Middlewares were read.
+    /// Whether the table was built before all its Secrets were read.
     has_unread_objects: bool,
     listeners: PortListeners,
     events: EventRecorder,
@@ -306,11 +296,7 @@ impl TableUpdater {
         let index = ServiceIndex::new(&services, &slices);
         let mut builder =
             RoutingBuilder::new(self.config.ports, index, &self.secrets, &mut self.certificates);
-        builder.middlewares = self.objects.middlewares.current_objects();
-        for ingress in &routes.ingresses {
-            add_ingress(&mut builder, ingress);
-        }
-        add_default_certificate(&mut builder, &routes.classes);
+        routes.add_ingresses_with_problems(&mut builder);
         add_gateways(&mut builder, &routes.gateways);
         self.has_pending_lists = routes.gateways.has_pending_lists;
         self.has_unread_objects = builder.has_unread_objects;
@@ -464,11 +450,13 @@ fn is_own_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
-/// Returns the Ingresses and Gateways that need a port.
+/// Returns the Ingresses, IngressRoutes and Gateways that need a port.
 fn objects_on_port(routes: &RouteObjects, port: u16, ingress_ports: IngressPorts) -> Vec<ObjectReference> {
     let is_ingress_port = port == ingress_ports.http || port == ingress_ports.https;
     let ingresses =
         routes.ingresses.iter().filter(|_| is_ingress_port).map(|ingress| object_reference(&**ingress));
+    let ingress_routes = routes.traefik.served_routes(&routes.classes).filter(|_| is_ingress_port);
+    let ingresses = ingresses.chain(ingress_routes.map(|route| route.reference.clone()));
     let gateways = served_gateways(&routes.gateways)
         .filter(|gateway| gateway.spec.listeners.iter().any(|listener| listener.port == i32::from(port)));
     let kind = gateway_api_resource("Gateway");

@@ -1,4 +1,5 @@
-//! The ingress controller of Bramble. It serves Ingresses of the class `bramble`, and the Gateway API.
+//! The ingress controller of Bramble. It serves Ingresses of the class `bramble`, Traefik's IngressRoutes, and the
+//! Gateway API.
 //!
 //! ```text
 //!     Ingresses, Gateways and routes, Services, EndpointSlices, Secrets  ──▶ RoutingBuilder ──▶ RoutingTable

@@ -1,5 +1,6 @@
-//! Predicts what the controller would report about Ingresses, Gateways and routes, for `kube-config check --manifests`.
-//! It translates the objects of an API once, with the functions that the controller and the proxies use.
+//! Predicts what the controller would report about Ingresses, Traefik's objects and Gateways, for
+//! `kube-config check --manifests`. It translates the objects of an API once, with the functions that the controller and
+//! the proxies use.
 
 use std::sync::Arc;
 
@@ -25,8 +26,9 @@ use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, ingress_owner};
 use crate::translate::routing_builder::{
     IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
 };
-use crate::watches::middleware_watch::middleware_api;
+use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
 use crate::watches::object_watch::RouteObjects;
+use crate::watches::traefik_watch::traefik_api;
 
 /// The messages about a missing Service, Secret or Middleware contain this.
 const MISSING_OBJECT_TEXT: &str = " does not exist";
@@ -85,18 +87,14 @@ pub async fn find_route_problems(
 ) -> Result<Vec<RouteFinding>, ApiError> {
     let ingresses: Vec<Arc<Ingress>> = list_objects(ResourceApi::all(client.clone())).await?;
     let classes = list_objects(ResourceApi::all(client.clone())).await?;
-    let routes = RouteObjects::new(ingresses.clone(), classes, Arc::new(list_gateway_objects(client).await?));
+    let gateways = Arc::new(list_gateway_objects(client).await?);
+    let routes = RouteObjects::new(ingresses.clone(), classes, gateways, list_traefik_objects(client).await?);
     let services = list_objects(ResourceApi::all(client.clone())).await?;
     let secrets = ListedSecrets(list_objects(ResourceApi::all(client.clone())).await?);
-    let mut middlewares = Vec::new();
-    for group in MIDDLEWARE_GROUPS {
-        middlewares.extend(list_objects(middleware_api(client, group)).await?);
-    }
 
     let mut certificates = CertificateCache::default();
     let mut builder =
         RoutingBuilder::new(ports, ServiceIndex::new(&services, &[]), &secrets, &mut certificates);
-    builder.middlewares = Some(middlewares);
     routes.add_ingresses_with_problems(&mut builder);
     let (gateways, gateway_routes) = add_gateways(&mut builder, &routes.gateways);
     let problems = builder.finish().2.into_iter().filter(|problem| problem.reason != ADOPTED_CLASS_REASON);
@@ -174,6 +172,18 @@ async fn list_gateway_objects(client: &ApiClient) -> Result<GatewayObjects, ApiE
         grants: list_objects(gateway_api(client, "ReferenceGrant")).await?,
         namespaces: list_objects(ResourceApi::all(client.clone())).await?,
     })
+}
+
+async fn list_traefik_objects(client: &ApiClient) -> Result<TraefikObjects, ApiError> {
+    let mut objects = Vec::new();
+    for group in MIDDLEWARE_GROUPS {
+        for kind in TraefikKind::ALL {
+            let listed = list_objects(traefik_api(client, *kind, group)).await?.into_iter();
+            objects
+                .extend(listed.map(|object| TraefikObject::new(*kind, group, Arc::unwrap_or_clone(object))));
+        }
+    }
+    Ok(objects.into_iter().collect())
 }
 
 /// Returns no objects if the kind is not installed.

@@ -1,10 +1,13 @@
 //! Decides whether a route applies to a request, and which route takes precedence.
 
+mod traefik_rule;
+
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, Method};
 use regex::{Regex, RegexBuilder};
 use resources::percent_decode;
 
+pub(crate) use self::traefik_rule::{RuleExpression, TraefikRule, TraefikRuleFacts};
 use crate::routing::url_path::normalize_rule_path;
 
 /// Maximum size of a compiled expression in bytes. Users could otherwise exhaust the memory of a node.
@@ -65,6 +68,7 @@ pub(crate) struct RequestFacts<'a> {
     pub query: Option<&'a str>,
     pub method: &'a Method,
     pub headers: &'a HeaderMap,
+    pub traefik: TraefikRuleFacts<'a>,
 }
 
 #[derive(Clone, Debug)]
@@ -172,6 +176,7 @@ pub(crate) struct RequestMatcher {
     pub headers: Vec<(HeaderName, TextMatcher)>,
     pub query_parameters: Vec<(String, TextMatcher)>,
     pub grpc: Option<GrpcMatcher>,
+    pub rule: Option<TraefikRule>,
 }
 
 /// Routes of the same host with a greater value come first. ingress-nginx sorts paths by their length and then by their
@@ -182,6 +187,7 @@ pub(crate) struct MatchPrecedence {
     grpc_name_lengths: Option<GrpcNameLengths>,
     /// A priority of Traefik replaces the length, and can make it negative.
     pub path_length: i64,
+    is_protected_rule: bool,
     is_exact: bool,
     has_method: bool,
     header_count: usize,
@@ -191,7 +197,7 @@ pub(crate) struct MatchPrecedence {
 
 impl RequestMatcher {
     pub fn from_path(path: PathMatcher) -> Self {
-        Self { path, method: None, headers: Vec::new(), query_parameters: Vec::new(), grpc: None }
+        Self { path, method: None, headers: Vec::new(), query_parameters: Vec::new(), grpc: None, rule: None }
     }
 
     pub fn is_match(&self, request: &RequestFacts<'_>) -> bool {
@@ -208,6 +214,7 @@ impl RequestMatcher {
             && self.headers.iter().all(has_header)
             && self.query_parameters.iter().all(has_parameter)
             && self.grpc.as_ref().is_none_or(|grpc| grpc.is_match(request))
+            && self.rule.as_ref().is_none_or(|rule| rule.is_match(request))
     }
 
     pub fn has_only_path(&self) -> bool {
@@ -215,6 +222,7 @@ impl RequestMatcher {
             && self.headers.is_empty()
             && self.query_parameters.is_empty()
             && self.grpc.is_none()
+            && self.rule.is_none()
     }
 
     pub fn precedence(&self) -> MatchPrecedence {
@@ -226,6 +234,7 @@ impl RequestMatcher {
         MatchPrecedence {
             grpc_name_lengths: self.grpc.as_ref().map(|grpc| grpc.name_lengths),
             path_length: path_text.len().try_into().unwrap_or(i64::MAX),
+            is_protected_rule: self.rule.as_ref().is_some_and(|rule| rule.is_protected),
             is_exact: matches!(self.path, PathMatcher::Exact(_)),
             has_method: self.method.is_some(),
             header_count: self.headers.len(),
@@ -237,14 +246,15 @@ impl RequestMatcher {
 
 /// Returns the first value of a parameter, decoded.
 fn query_parameter(query: &str, name: &str) -> Option<String> {
-    let decode = |text: &str| {
-        let decoded = percent_decode(&text.replace('+', " "))?;
-        Some(String::from_utf8_lossy(&decoded).into_owned())
-    };
     query.split('&').find_map(|parameter| {
         let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        if decode(key)? == name { decode(value) } else { None }
+        if decode_query_text(key)? == name { decode_query_text(value) } else { None }
     })
+}
+
+fn decode_query_text(text: &str) -> Option<String> {
+    let decoded = percent_decode(&text.replace('+', " "))?;
+    Some(String::from_utf8_lossy(&decoded).into_owned())
 }
 
 #[cfg(test)]
@@ -260,7 +270,13 @@ mod tests {
             headers.insert("x-version", HeaderValue::from_str(value).unwrap());
         }
         let method = method.parse().unwrap();
-        matcher.is_match(&RequestFacts { path, query: Some(query), method: &method, headers: &headers })
+        matcher.is_match(&RequestFacts {
+            path,
+            query: Some(query),
+            method: &method,
+            headers: &headers,
+            traefik: Default::default(),
+        })
     }
 
     #[test]
@@ -293,6 +309,7 @@ mod tests {
             )],
             query_parameters: vec![("q r".into(), TextMatcher::Exact("1+2".into()))],
             grpc: None,
+            rule: None,
         };
         assert!(is_match(&matcher, "POST", "/a?x&q+r=1%2B2&q+r=3", Some("v2")));
         assert!(!is_match(&matcher, "GET", "/a?q+r=1%2B2", Some("v2")));

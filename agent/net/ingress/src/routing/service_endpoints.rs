@@ -8,6 +8,7 @@ use api_client::endpoint_slice::service_name;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube_core::ResourceExt;
 
 use crate::routing::backend::{BackendHost, WeightedBackend, is_allowed_backend_address};
 use crate::routing::backend_protocol::BackendProtocol;
@@ -81,6 +82,14 @@ impl<'a> ServiceIndex<'a> {
     pub fn find_service(&self, name: &NamespacedName) -> Option<&'a Service> {
         let services: &HashMap<(&str, &str), &'a Service> = &self.services;
         services.get(&(name.namespace.as_str(), name.name.as_str())).copied()
+    }
+
+    /// The Services that have the label of Traefik's chart.
+    pub fn traefik_services(&self) -> impl Iterator<Item = &'a Service> {
+        let is_traefik = |service: &&Service| {
+            service.labels().get("app.kubernetes.io/name").is_some_and(|name| name == "traefik")
+        };
+        self.services.values().copied().filter(is_traefik)
     }
 
     /// Returns the backend for a port of a Service, which can have the type ExternalName.

@@ -40,6 +40,21 @@ pub(crate) struct PortRoutes {
     pub client_authorities: HostMap<Vec<DistinguishedName>>,
     /// The hosts whose TLS connections end at their application.
     pub passthrough_routes: BTreeMap<String, Arc<Route>>,
+    pub handshake_rules: HostMap<HandshakeRules>,
+}
+
+/// The TLS connections that a host refuses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HandshakeRules {
+    pub requires_tls13: bool,
+    /// Whether the client has to request a name that the certificate contains.
+    pub requires_known_name: bool,
+}
+
+impl HandshakeRules {
+    pub fn allows_name(self, host: &str, certificate: &CertifiedKey) -> bool {
+        !self.requires_known_name || has_host_name(certificate, host)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -156,6 +171,18 @@ impl Route {
                 .is_some_and(|priority| self.order.rank == RouteRank::Rule && priority > own_priority)
     }
 
+    /// Whether an IngressRoute for a less specific host has a higher priority than this route.
+    fn yields_to_rule(&self, other: &Route, own_host: &str) -> bool {
+        let priority = |route: &Route, host: &str| {
+            let host = route.matcher.rule.as_ref().map_or(host, |rule| &rule.host);
+            route.order.precedence.0.path_length.saturating_add(base_priority(host))
+        };
+        other.matcher.rule.is_some()
+            && other.order.rank == RouteRank::Rule
+            && (self.order.rank == RouteRank::Fallback
+                || (self.order.rank == RouteRank::Rule && priority(other, "") > priority(self, own_host)))
+    }
+
     /// Whether the route matches a path that no rule would name.
     pub fn is_catch_all(&self) -> bool {
         self.matcher.path.is_match("/-")
@@ -187,6 +214,7 @@ impl Route {
         self.order.rank == RouteRank::Rule
             && self.protection.is_none()
             && self.matcher.has_only_path()
+            && later.matcher.rule.is_none()
             && later.protection.as_ref().is_some_and(is_hidden)
     }
 }
@@ -227,7 +255,11 @@ impl PortRoutes {
             .matches(host)
             .filter_map(|(labels, routes)| select_route(routes, host, labels, request));
         let first = routes.next()?;
-        Some(routes.find(|route| first.yields_to_priority(route, host)).unwrap_or(first))
+        Some(
+            routes
+                .find(|route| first.yields_to_priority(route, host) || first.yields_to_rule(route, host))
+                .unwrap_or(first),
+        )
     }
 
     /// Like `find_route`, but without the routes of wildcards and those for all hosts.
@@ -246,6 +278,14 @@ impl PortRoutes {
             self.client_authorities.matches(host).filter(|(wildcard_labels, _)| *wildcard_labels <= 1);
         Some(matches.flat_map(|(_, names)| names.clone()).collect::<Vec<_>>())
             .filter(|names| !names.is_empty())
+    }
+
+    pub fn find_handshake_rules(&self, host: &str) -> HandshakeRules {
+        let mut matches = self.handshake_rules.matches(host);
+        matches
+            .find(|(wildcard_labels, _)| *wildcard_labels <= 1)
+            .map(|(_, rules)| *rules)
+            .unwrap_or_default()
     }
 
     /// Returns the certificate for a host that has none of its own.

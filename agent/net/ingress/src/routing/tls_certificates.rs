@@ -75,11 +75,10 @@ impl ResolvesServerCert for PortCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().unwrap_or_default().to_lowercase();
         let table = self.table.borrow().clone();
-        let certificate = table
-            .ports
-            .get(&self.port)
-            .and_then(|port| port.find_certificate(&host).or_else(|| port.find_fallback_certificate(&host)));
-        Some(certificate.unwrap_or(&self.default).clone())
+        let Some(port) = table.ports.get(&self.port) else { return Some(self.default.clone()) };
+        let certificate = port.find_certificate(&host).or_else(|| port.find_fallback_certificate(&host));
+        let certificate = certificate.unwrap_or(&self.default);
+        port.find_handshake_rules(&host).allows_name(&host, certificate).then(|| certificate.clone())
     }
 }
 

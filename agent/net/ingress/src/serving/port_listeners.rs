@@ -240,6 +240,16 @@ impl PortServer {
         }
         let mut stream =
             Box::pin(timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))).await??;
+        let session = stream.get_ref().1;
+        if session.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3) {
+            let name = session.server_name().unwrap_or_default();
+            if self
+                .read_routes(|routes| Some(routes.find_handshake_rules(name)))
+                .is_some_and(|rules| rules.requires_tls13)
+            {
+                return Err("the TLSOption of the host requires TLS 1.3".into());
+            }
+        }
         stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
         let certificates = asks_for_certificate.then(|| {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();

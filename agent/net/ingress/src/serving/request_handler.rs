@@ -33,7 +33,7 @@ use crate::routing::backend_protocol::BackendProtocol;
 use crate::routing::filters::request_limit::RequestLimit;
 use crate::routing::filters::request_template::RequestVariables;
 use crate::routing::filters::{RequestFilter, remove_reserved_headers};
-use crate::routing::request_matcher::RequestFacts;
+use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
 use crate::routing::route_policy::HttpsRedirect;
 use crate::routing::table::{RedirectTarget, Route, RouteAction, RoutingTable};
 use crate::routing::url_path::{clean_path, normalize_path};
@@ -162,18 +162,19 @@ impl RequestHandler {
             return Err(invalid_address());
         };
         let table = self.table.borrow().clone();
+        let client = client_address(&connection, request.headers(), &self.trusted_proxies);
         let facts = RequestFacts {
             path: &path,
             query: uri.query(),
             method: request.method(),
             headers: request.headers(),
+            traefik: TraefikRuleFacts { host: &host, client: Some(client), encoded_path: uri.path() },
         };
         let port = table.ports.get(&connection.port);
         let Some(route) = port.and_then(|port| port.find_route(&host, &facts)).cloned() else {
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
         let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);
-        let client = client_address(&connection, request.headers(), &self.trusted_proxies);
         Ok(RoutedRequest { connection, client, authority, host, path, route, has_certificate })
     }
 

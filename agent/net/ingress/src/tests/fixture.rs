@@ -40,6 +40,9 @@ use crate::translate::ingress_routes::{
 use crate::translate::routing_builder::{
     IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
 };
+use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
+use crate::translate::traefik::routes::add_traefik_objects;
+use crate::translate::traefik::tls::add_tls_settings;
 
 /// Objects as in a manifest.
 pub(super) struct TestObjects(pub Vec<Value>);
@@ -50,6 +53,16 @@ impl TestObjects {
         objects
             .map(|object| Arc::new(serde_json::from_value(object.clone()).expect("a valid object")))
             .collect()
+    }
+
+    fn traefik_objects(&self) -> Arc<TraefikObjects> {
+        let objects = self.0.iter().filter_map(|object| {
+            let kind = TraefikKind::ALL.iter().find(|kind| object["kind"] == kind.name())?;
+            let group = object["apiVersion"].as_str().and_then(|version| version.split('/').next());
+            let parsed = serde_json::from_value(object.clone()).expect("a valid object");
+            Some(TraefikObject::new(*kind, group.unwrap_or("traefik.io"), parsed))
+        });
+        Arc::new(objects.collect())
     }
 
     fn secrets(&self) -> HashMap<NamespacedName, Arc<Secret>> {
@@ -80,12 +93,13 @@ pub(super) fn build_routes(objects: &TestObjects, ports: IngressPorts) -> BuiltR
     let mut certificates = CertificateCache::default();
     let index = ServiceIndex::new(&services, &slices);
     let mut builder = RoutingBuilder::new(ports, index, &secrets, &mut certificates);
-    builder.middlewares = Some(objects.of_kind("Middleware"));
+    add_traefik_objects(&mut builder, &objects.traefik_objects(), &objects.of_kind("IngressClass"));
     for ingress in objects.of_kind("Ingress") {
         add_ingress(&mut builder, &ingress);
     }
     let classes = objects.of_kind("IngressClass");
     add_default_certificate(&mut builder, &classes);
+    add_tls_settings(&mut builder, &classes);
     report_class_parameters(&mut builder, &classes);
     report_other_classes(&mut builder, &objects.of_kind("Ingress"), &classes);
     let gateway_objects = GatewayObjects {

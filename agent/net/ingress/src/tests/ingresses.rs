@@ -6,6 +6,7 @@ mod external_names;
 mod forward_auth;
 mod middlewares;
 mod tls;
+mod traefik_routes;
 mod traffic;
 
 use std::sync::Arc;
@@ -45,8 +46,13 @@ pub(super) fn find_route<'a>(
     path: &str,
 ) -> Option<&'a Arc<Route>> {
     let (method, headers) = (Method::GET, HeaderMap::new());
-    let facts =
-        RequestFacts { path: &normalize_path(path)?, query: None, method: &method, headers: &headers };
+    let facts = RequestFacts {
+        path: &normalize_path(path)?,
+        query: None,
+        method: &method,
+        headers: &headers,
+        traefik: Default::default(),
+    };
     built.table.ports.get(&port)?.find_route(host, &facts)
 }
 

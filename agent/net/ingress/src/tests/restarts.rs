@@ -190,3 +190,46 @@ async fn forbidden_secret_does_not_block_ingresses() {
     assert!(StartingProxy::new(&api).is_ready_within(SHORT_WAIT).await);
     assert!(StartingProxy::with_predecessor(&api).is_ready_within(LONG_WAIT).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn ingresses_are_served_while_an_older_leader_refuses_the_kinds_of_traefik() {
+    let api = api_with_ingress();
+    for resource in ["ingressroutes", "traefikservices", "tlsoptions", "tlsstores", "serverstransports"] {
+        api.set_fault(resource, Some(RequestFault::Status(403)));
+    }
+    let (demand, _task) = watch_demand(api.client());
+    assert!(StartingProxy::with_predecessor(&api).is_ready_within(Duration::from_secs(1)).await);
+    assert_eq!(*demand.borrow(), Some([80, 443].into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ingresses_wait_for_the_ingress_routes_that_may_protect_them() {
+    let api = api_with_ingress();
+    api.set_fault("ingressroutes", Some(RequestFault::Status(503)));
+    let mut proxy = StartingProxy::new(&api);
+    assert!(!proxy.is_ready_within(LONG_WAIT).await);
+    api.clear_faults();
+    assert!(proxy.is_ready_within(SHORT_WAIT).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ingress_route_needs_the_process_until_traefik_is_installed() {
+    let class = |name: &str, controller: &str| json!({"metadata": {"name": name}, "spec": {"controller": controller}});
+    let route = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {}});
+    let api = api_with_objects([
+        ("ingressclasses", class("bramble", "bramble.io/ingress")),
+        ("ingressroutes", route),
+    ]);
+    // The first leader is older.
+    api.set_fault("ingressroutes", Some(RequestFault::Status(403)));
+    let (mut demand, _task) = watch_demand(api.client());
+    let mut wait_for_ports = async |ports: &[u16]| {
+        let expected = Some(ports.iter().copied().collect());
+        timeout(LONG_WAIT, demand.wait_for(|ports| *ports == expected)).await.unwrap().unwrap();
+    };
+    wait_for_ports(&[]).await;
+    api.clear_faults();
+    wait_for_ports(&[80, 443]).await;
+    api.put_object("ingressclasses", class("traefik", "traefik.io/ingress-controller"));
+    wait_for_ports(&[]).await;
+}

@@ -23,14 +23,13 @@ use k8s_openapi::api::networking::v1::Ingress;
 use resources::rules::ingress_classes::AdoptedClass;
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 
-pub(crate) use self::catalog::RefusalScope;
-use self::catalog::{
-    AnnotationDialect, NGINX_DOMAIN, TRAEFIK_PREFIX, is_harmless, is_listed, refusal_scope, split_key,
-};
+use self::catalog::{AnnotationDialect, NGINX_DOMAIN, is_harmless, is_listed, refusal_scope, split_key};
+pub(crate) use self::catalog::{RefusalScope, TRAEFIK_PREFIX};
 pub(crate) use self::client_certificates::ClientCertificateAnnotations;
 use self::forward_auth::ForwardAuthAnnotations;
 pub(crate) use self::snippet::is_connection_header;
 use self::snippet::{SnippetLocation, apply_snippet};
+pub(crate) use self::traefik_service::is_tls_port;
 use self::traffic::{HstsAnnotations, LimitAnnotations, read_canary_annotation};
 pub(crate) use self::values::parse_network;
 use self::values::{
@@ -64,6 +63,8 @@ pub(crate) struct IngressAnnotations {
     pub basic_auth: Option<BasicAuthAnnotations>,
     pub forward_auth: Option<ForwardAuth>,
     pub middlewares: Option<MiddlewareAnnotation>,
+    /// Traefik's `router.tls.options`.
+    pub tls_option: Option<String>,
     pub backend_protocol: Option<BackendProtocol>,
     pub server_aliases: Vec<String>,
     pub redirects_from_www: bool,
@@ -232,6 +233,13 @@ impl IngressAnnotations {
                     let references = value.to_owned();
                     let is_waived = waived.contains(&MIDDLEWARES_ANNOTATION);
                     parsed.middlewares = Some(MiddlewareAnnotation { references, is_waived });
+                    Ok(())
+                }
+                (AnnotationDialect::Other, "router.tls.options")
+                    if !value.is_empty() && !waived.contains(&key.as_str()) =>
+                {
+                    parsed.tls_option = Some(value.to_owned());
+                    partial.requires_tls = true;
                     Ok(())
                 }
                 (AnnotationDialect::Other, name) => {

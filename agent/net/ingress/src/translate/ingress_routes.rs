@@ -20,6 +20,7 @@ pub(crate) use self::classes::{
     report_class_parameters, report_other_classes,
 };
 use self::middlewares::add_middlewares;
+pub(crate) use self::middlewares::translate_middlewares;
 use self::paths::IngressPath;
 use crate::routing::canary::{Canary, CanaryRule};
 use crate::routing::filters::RequestFilter;
@@ -35,8 +36,10 @@ use crate::translate::annotations::{
 use crate::translate::routing_builder::{
     CanaryCandidate, IngressRuleKey, PassthroughCandidate, RoutingBuilder, RoutingProblem,
 };
+use crate::translate::traefik::objects::TlsHost;
+use crate::translate::traefik::transports::apply_transport_of_service;
 
-const REFUSAL: RouteAction = RouteAction::Fail(
+pub(crate) const REFUSAL: RouteAction = RouteAction::Fail(
     StatusCode::SERVICE_UNAVAILABLE,
     "An access rule of this site is invalid or not supported.",
 );
@@ -179,6 +182,18 @@ impl IngressTranslation<'_, '_> {
 
     /// Adds the routes and access rules that come before the rules of all Ingresses of these hosts.
     fn add_host_routes(&mut self, hosts: &[String]) {
+        for host in hosts.iter().filter(|_| !self.annotations.is_http_only) {
+            let option = self
+                .annotations
+                .tls_option
+                .as_ref()
+                .map(|name| NamespacedName::new(&self.name.namespace, name));
+            self.builder.traefik.tls_hosts.push(TlsHost {
+                host: host.clone(),
+                owner: self.object.clone(),
+                option,
+            });
+        }
         if let Some(policy) = &self.annotations.policy.client_certificate {
             hosts.iter().for_each(|host| self.builder.hosts.add_client_certificate_policy(host, policy));
         }
@@ -329,12 +344,23 @@ impl IngressTranslation<'_, '_> {
         let service_name = NamespacedName::new(&self.name.namespace, &service.name);
         match self.builder.services.find_backend(&service_name, port) {
             Ok(backend) => {
-                let service_protocol = self.builder.services.find_service(&service_name).map(|service| {
+                let service = self.builder.services.find_service(&service_name);
+                let service_protocol = service.map(|service| {
                     self.annotations.service_protocol(service, port.find_in(service), backend.protocol)
                 });
                 let protocol =
                     self.annotations.backend_protocol.or(service_protocol).unwrap_or(backend.protocol);
-                RouteAction::Forward(vec![WeightedBackend { protocol, ..backend }])
+                let mut backend = WeightedBackend { protocol, ..backend };
+                if let Some(service) = service {
+                    apply_transport_of_service(
+                        self.builder,
+                        &self.object,
+                        &self.annotations,
+                        service,
+                        &mut backend,
+                    );
+                }
+                RouteAction::Forward(vec![backend])
             }
             Err(error) => {
                 self.builder.report_problem(&self.object, "InvalidBackend", error.to_string());

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
-use kube_core::DynamicObject;
 use rustls::sign::CertifiedKey;
 
 use self::ingress_hosts::IngressHosts;
@@ -16,6 +15,7 @@ use crate::routing::namespaced_name::NamespacedName;
 use crate::routing::service_endpoints::ServiceIndex;
 use crate::routing::table::{PortRoutes, RoutingTable};
 use crate::routing::tls_certificates::CertificateCache;
+use crate::translate::traefik::objects::TraefikContext;
 
 /// The ports on which Ingresses are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,15 +61,14 @@ pub(crate) struct IngressRuleKey {
 pub(crate) struct RoutingBuilder<'a> {
     pub ports: IngressPorts,
     pub services: ServiceIndex<'a>,
-    /// Traefik's Middlewares of both API groups. `None` until they have been listed.
-    pub middlewares: Option<Vec<Arc<DynamicObject>>>,
+    pub traefik: TraefikContext,
     secrets: &'a dyn SecretSource,
     certificates: &'a mut CertificateCache,
     table: RoutingTable,
     ingress_rules: BTreeMap<IngressRuleKey, ObjectReference>,
     pub hosts: IngressHosts,
     pub wanted_secrets: BTreeSet<NamespacedName>,
-    /// Whether a route needs a Secret or a Middleware that was not read yet.
+    /// Whether a route needs a Secret that was not read yet.
     pub has_unread_objects: bool,
     pub problems: Vec<RoutingProblem>,
 }
@@ -84,7 +83,7 @@ impl<'a> RoutingBuilder<'a> {
         Self {
             ports,
             services,
-            middlewares: Some(Vec::new()),
+            traefik: TraefikContext::default(),
             secrets,
             certificates,
             table: RoutingTable::default(),

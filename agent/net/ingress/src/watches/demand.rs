@@ -8,16 +8,17 @@ use tokio::sync::watch;
 
 use crate::translate::gateway::routes::served_gateways;
 use crate::translate::routing_builder::IngressPorts;
+use crate::translate::traefik::objects::TraefikKind;
 use crate::watches::object_watch::{RouteObjectWatch, RouteObjects};
 
-/// Publishes the ports that the Ingresses and Gateways of this controller ask for. Without any, no process is needed. The
+/// Publishes the ports that the routes and Gateways of this controller ask for. Without any, no process is needed. The
 /// value is `None` until the API has answered.
 pub async fn watch_ingress_demand(
     client: ApiClient,
     ingress_ports: IngressPorts,
     demand: watch::Sender<Option<BTreeSet<u16>>>,
 ) {
-    let (objects, mut changes) = RouteObjectWatch::start(&client);
+    let (objects, mut changes) = RouteObjectWatch::start(&client, &[TraefikKind::IngressRoute]);
     loop {
         tokio::select! {
             change = changes.next() => if change.is_none() { return },
@@ -39,7 +40,7 @@ pub async fn watch_ingress_demand(
 fn requested_ports(objects: &RouteObjects, ingress_ports: IngressPorts) -> BTreeSet<u16> {
     let listeners = served_gateways(&objects.gateways).flat_map(|gateway| &gateway.spec.listeners);
     let mut ports: BTreeSet<u16> = listeners.filter_map(|listener| listener.port.try_into().ok()).collect();
-    if !objects.ingresses.is_empty() {
+    if objects.needs_ingress_ports() {
         ports.extend([ingress_ports.http, ingress_ports.https]);
     }
     ports

@@ -17,6 +17,10 @@ use crate::translate::ingress_routes::{
     add_default_certificate, add_ingress, ingress_owner, report_class_parameters, report_other_classes,
 };
 use crate::translate::routing_builder::RoutingBuilder;
+use crate::translate::traefik::objects::{TraefikKind, TraefikObjects};
+use crate::translate::traefik::routes::add_traefik_objects;
+use crate::translate::traefik::tls::add_tls_settings;
+use crate::watches::traefik_watch::TraefikWatch;
 use crate::watches::watched_store::start_watch;
 
 /// The objects with which users define routes.
@@ -30,6 +34,7 @@ pub(crate) struct RouteObjects {
     pub other_ingresses: Vec<Arc<Ingress>>,
     pub classes: Vec<Arc<IngressClass>>,
     pub gateways: Arc<GatewayObjects>,
+    pub traefik: Arc<TraefikObjects>,
 }
 
 impl RouteObjects {
@@ -37,6 +42,7 @@ impl RouteObjects {
         all_ingresses: Vec<Arc<Ingress>>,
         classes: Vec<Arc<IngressClass>>,
         gateways: Arc<GatewayObjects>,
+        traefik: TraefikObjects,
     ) -> Self {
         let (mut ingresses, mut unserved_ingresses, mut other_ingresses) =
             (Vec::new(), Vec::new(), Vec::new());
@@ -47,22 +53,28 @@ impl RouteObjects {
                 IngressOwner::Other => other_ingresses.push(ingress),
             }
         }
-        Self { ingresses, unserved_ingresses, other_ingresses, classes, gateways }
+        Self { ingresses, unserved_ingresses, other_ingresses, classes, gateways, traefik: Arc::new(traefik) }
     }
 
-    /// Adds the routes of the Ingresses, and everything that users are told about them and their classes.
+    /// Adds the routes of the Ingresses and IngressRoutes, and everything that users are told about them and their classes.
     pub fn add_ingresses_with_problems(&self, builder: &mut RoutingBuilder<'_>) {
+        add_traefik_objects(builder, &self.traefik, &self.classes);
         for ingress in &self.ingresses {
             add_ingress(builder, ingress);
         }
         add_default_certificate(builder, &self.classes);
+        add_tls_settings(builder, &self.classes);
         report_class_parameters(builder, &self.classes);
         report_other_classes(builder, self.ingresses.iter().chain(&self.unserved_ingresses), &self.classes);
     }
 
     /// Whether a node has to serve anything.
     pub fn is_empty(&self) -> bool {
-        self.ingresses.is_empty() && served_gateways(&self.gateways).next().is_none()
+        !self.needs_ingress_ports() && served_gateways(&self.gateways).next().is_none()
+    }
+
+    pub fn needs_ingress_ports(&self) -> bool {
+        !self.ingresses.is_empty() || self.traefik.served_routes(&self.classes).next().is_some()
     }
 }
 
@@ -72,11 +84,15 @@ pub(crate) struct RouteObjectWatch {
     classes: ObjectStore<IngressClass>,
     gateways: watch::Receiver<Option<Arc<GatewayObjects>>>,
     _gateway_watch: AbortOnDropHandle<()>,
+    traefik: TraefikWatch,
 }
 
 impl RouteObjectWatch {
     /// Starts the watch. The stream yields an item after each change.
-    pub fn start(client: &ApiClient) -> (Self, BoxStream<'static, ()>) {
+    pub fn start(
+        client: &ApiClient,
+        traefik_kinds: &'static [TraefikKind],
+    ) -> (Self, BoxStream<'static, ()>) {
         let (ingresses, ingress_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
         let (classes, class_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
         let (gateway_sender, gateways) = watch::channel(None);
@@ -85,9 +101,15 @@ impl RouteObjectWatch {
             gateways.changed().await.ok()?;
             Some(((), gateways))
         });
-        let changes = select_all([ingress_changes, class_changes, gateway_changes.boxed()]);
-        let watch =
-            Self { ingresses, classes, gateways, _gateway_watch: AbortOnDropHandle::new(gateway_watch) };
+        let (traefik, traefik_changes) = TraefikWatch::start(client, traefik_kinds);
+        let changes = select_all([ingress_changes, class_changes, gateway_changes.boxed(), traefik_changes]);
+        let watch = Self {
+            ingresses,
+            classes,
+            gateways,
+            _gateway_watch: AbortOnDropHandle::new(gateway_watch),
+            traefik,
+        };
         (watch, changes.boxed())
     }
 
@@ -97,6 +119,11 @@ impl RouteObjectWatch {
         if !self.ingresses.is_ready() || !self.classes.is_ready() {
             return None;
         }
-        Some(RouteObjects::new(self.ingresses.state(), self.classes.state(), gateways))
+        Some(RouteObjects::new(
+            self.ingresses.state(),
+            self.classes.state(),
+            gateways,
+            self.traefik.current_objects()?,
+        ))
     }
 }

@@ -18,7 +18,7 @@ use crate::routing::backend_protocol::BackendProtocol;
 use crate::routing::filters::RequestFilter;
 use crate::routing::filters::forward_auth::{AuthDenial, ForwardAuth};
 use crate::routing::filters::request_template::RequestVariables;
-use crate::routing::request_matcher::RequestFacts;
+use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
 use crate::routing::route_policy::RoutePolicy;
 use crate::routing::table::{Route, RouteRank};
 use crate::routing::url_path::normalize_path;
@@ -120,8 +120,14 @@ impl RequestHandler {
         let path = normalize_path(head.uri.path())?;
         // With its headers, the client could select another service. A gRPC server answers everything with 200.
         let headers = HeaderMap::new();
-        let facts =
-            RequestFacts { path: &path, query: head.uri.query(), method: &head.method, headers: &headers };
+        let traefik = TraefikRuleFacts { host: &routed.host, client: None, encoded_path: head.uri.path() };
+        let facts = RequestFacts {
+            path: &path,
+            query: head.uri.query(),
+            method: &head.method,
+            headers: &headers,
+            traefik,
+        };
         if auth.url.authority.is_none() {
             let route = table.ports.get(&routed.connection.port)?.find_route(&routed.host, &facts);
             // If the Ingress of the service is missing, a default backend could answer everything with success.

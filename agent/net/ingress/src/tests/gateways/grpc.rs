@@ -60,7 +60,13 @@ fn most_specific_match_gets_the_call() {
         let mut headers = HeaderMap::new();
         headers.insert("content-type", HeaderValue::from_static(content_type));
         headers.insert("x-beta", u16::from(is_beta).into());
-        let facts = RequestFacts { path, query: None, method: &Method::POST, headers: &headers };
+        let facts = RequestFacts {
+            path,
+            query: None,
+            method: &Method::POST,
+            headers: &headers,
+            traefik: Default::default(),
+        };
         let owner = built.table.ports[&80].find_route("a.test", &facts).map(|route| route.owner.as_str());
         assert_eq!(owner, expected, "{path} {content_type}");
     }

@@ -156,7 +156,13 @@ fn is_served(built: &BuiltRoutes, kind: &str) -> bool {
         return is_forwarded(built, 443, "a.test", "/");
     }
     let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))]);
-    let facts = RequestFacts { path: "/a/b", query: None, method: &Method::POST, headers: &headers };
+    let facts = RequestFacts {
+        path: "/a/b",
+        query: None,
+        method: &Method::POST,
+        headers: &headers,
+        traefik: Default::default(),
+    };
     let route = built.table.ports[&443].find_route("a.test", &facts).unwrap();
     assert_eq!(route.owner, "grpcroute shop/web");
     matches!(&route.action, RouteAction::Forward(backends) if backends[0].service_uid == "web")

@@ -1,5 +1,7 @@
 //! Shared and default certificates, client certificates, and passthrough.
 
+mod traefik_options;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -20,7 +20,7 @@ pub(crate) enum RefusalScope {
 }
 
 pub(super) const NGINX_DOMAIN: &str = "nginx.ingress.kubernetes.io";
-pub(super) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
+pub(crate) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
 
 /// The prefixes of other controllers, with their subdomains.
 const CONTROLLER_DOMAINS: &str = "
@@ -75,7 +75,7 @@ const HARMLESS_OTHER_NAMES: &str = "
 
 /// Annotations of Traefik on a Service. On an Ingress, Traefik itself ignores all that begin with `service.`.
 pub(super) const HARMLESS_SERVICE_NAMES: &str = "
-    service.nativelb service.nodeportlb service.passhostheader service.serverstransport service.sticky* service.strategy";
+    service.nativelb service.nodeportlb service.passhostheader service.sticky* service.strategy";
 
 /// Annotations that restrict nothing if they are off.
 const SWITCH_NAMES: &str = "

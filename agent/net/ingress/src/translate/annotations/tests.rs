@@ -207,7 +207,6 @@ fn annotations_that_may_restrict_access_refuse_requests_until_they_are_waived() 
         ("server-snippet", "location /.well-known { auth_basic x; }", Hosts),
         ("traefik.ingress.kubernetes.io/router.entrypoints", "internal", Paths),
         ("traefik.ingress.kubernetes.io/router.pathmatcher", "Path", Paths),
-        ("traefik.ingress.kubernetes.io/router.tls.options", "default-mtls@kubernetescrd", Hosts),
         ("traefik.ingress.kubernetes.io/whitelist-source-range", "10.0.0.0/8", Paths),
         ("traefik.frontend.auth.basic", "me:x", Paths),
         ("ingress.kubernetes.io/auth-type", "basic", Paths),

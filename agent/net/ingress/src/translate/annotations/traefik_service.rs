@@ -8,6 +8,7 @@ use super::{AnnotationError, AnnotationProblem, IngressAnnotations, RefusalScope
 use crate::routing::backend_protocol::BackendProtocol;
 
 const SCHEME_NAME: &str = "service.serversscheme";
+const TRANSPORT_NAME: &str = "service.serverstransport";
 
 struct ServiceAnnotation<'a> {
     key: &'a str,
@@ -25,7 +26,7 @@ impl IngressAnnotations {
                 SCHEME_NAME if parse_scheme(value).is_none() => {
                     AnnotationError::invalid("http, https or h2c")
                 }
-                SCHEME_NAME => continue,
+                SCHEME_NAME | TRANSPORT_NAME => continue,
                 "service.passhostheader" if value == "true" => continue,
                 name if is_listed(HARMLESS_SERVICE_NAMES, name) => {
                     ignored.push(key);
@@ -52,20 +53,23 @@ impl IngressAnnotations {
     ) -> BackendProtocol {
         let annotations = self.service_annotations(service);
         let scheme = annotations.iter().find(|annotation| annotation.name == SCHEME_NAME);
-        let implies_tls = |port: &ServicePort| {
-            port.port == 443 || port.name.as_ref().is_some_and(|name| name.starts_with("https"))
-        };
         match scheme.and_then(|annotation| parse_scheme(annotation.value)) {
             Some(protocol) if protocol.uses_tls() && app_protocol.is_http2() => protocol.to_http2(),
             Some(protocol) => protocol,
             None if self.has_traefik_defaults
                 && !app_protocol.is_http2()
-                && port.is_some_and(implies_tls) =>
+                && port.is_some_and(is_tls_port) =>
             {
                 BackendProtocol::Http1OverTls
             }
             None => app_protocol,
         }
+    }
+
+    /// Returns the name of the Service's ServersTransport.
+    pub fn servers_transport<'a>(&self, service: &'a Service) -> Option<&'a str> {
+        let mut annotations = self.service_annotations(service).into_iter();
+        annotations.find(|annotation| annotation.name == TRANSPORT_NAME).map(|annotation| annotation.value)
     }
 
     fn service_annotations<'a>(&self, service: &'a Service) -> Vec<ServiceAnnotation<'a>> {
@@ -76,6 +80,11 @@ impl IngressAnnotations {
         });
         annotations.filter(|found| found.name.starts_with("service.") && !found.value.is_empty()).collect()
     }
+}
+
+/// Whether Traefik connects to a port with TLS if nothing else is set.
+pub(crate) fn is_tls_port(port: &ServicePort) -> bool {
+    port.port == 443 || port.name.as_ref().is_some_and(|name| name.starts_with("https"))
 }
 
 fn parse_scheme(value: &str) -> Option<BackendProtocol> {

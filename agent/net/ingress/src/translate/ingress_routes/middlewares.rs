@@ -41,12 +41,44 @@ use crate::routing::route_policy::RoutePolicy;
 use crate::routing::url_path::normalize_rule_path;
 use crate::translate::annotations::{IngressAnnotations, RefusalScope, WAIVER_ANNOTATION, parse_network};
 use crate::translate::routing_builder::{RoutingBuilder, SecretProblem};
+use crate::translate::traefik::objects::TraefikKind;
 
 /// Kinds without which no client gets further.
 const HARMLESS_KINDS: [&str; 6] = ["circuitBreaker", "compress", "contentType", "errors", "grpcWeb", "retry"];
 /// The headers that Traefik sends to an authentication service, apart from those about the client.
 const AUTH_HEADERS: [(&str, &str); 2] =
     [("x-forwarded-method", "$request_method"), ("x-forwarded-uri", "$request_uri")];
+
+/// Why some Middlewares of a list cannot be used.
+pub(crate) struct MiddlewareErrors {
+    pub errors: Vec<String>,
+    exceeds_limit: bool,
+}
+
+/// Adds the filters of the usable Middlewares to `policy`. `references` has the form of `router.middlewares`.
+pub(crate) fn translate_middlewares(
+    builder: &mut RoutingBuilder<'_>,
+    owner: &ObjectReference,
+    references: &str,
+    policy: &mut RoutePolicy,
+) -> MiddlewareErrors {
+    let objects = builder.traefik.objects.clone();
+    let middlewares = objects.of_kind(TraefikKind::Middleware).iter().map(|object| TraefikMiddleware {
+        namespace: &object.name.namespace,
+        name: &object.name.name,
+        spec: object.spec(),
+    });
+    let namespace = owner.namespace.as_deref().unwrap_or_default();
+    let resolved = resolve_middlewares(references, namespace, &middlewares.collect::<Vec<_>>());
+    let exceeds_limit = matches!(resolved.last(), Some(Err(MiddlewareReferenceError::TooMany(_))));
+    let mut translation = MiddlewareTranslation { builder, ingress: owner, policy };
+    let results = resolved
+        .into_iter()
+        .map(|found| translation.add_middleware(found.map_err(|error| error.to_string())?));
+    let mut errors: Vec<String> = results.filter_map(Result::err).collect();
+    errors.dedup();
+    MiddlewareErrors { errors, exceeds_limit }
+}
 
 /// Adds the filters of `router.middlewares` to the policy of the annotations, or sets their refusal.
 pub(super) fn add_middlewares(
@@ -57,27 +89,10 @@ pub(super) fn add_middlewares(
     let Some(annotation) = annotations.middlewares.take().filter(|list| !list.references.is_empty()) else {
         return;
     };
-    let Some(middlewares) = builder.middlewares.clone() else {
-        builder.has_unread_objects = true;
-        annotations.refusal = Some(RefusalScope::Paths);
-        return;
-    };
-    let middlewares = middlewares.iter().map(|object| TraefikMiddleware {
-        namespace: object.metadata.namespace.as_deref().unwrap_or_default(),
-        name: object.metadata.name.as_deref().unwrap_or_default(),
-        spec: &object.data["spec"],
-    });
-    let namespace = ingress.namespace.as_deref().unwrap_or_default();
-    let resolved = resolve_middlewares(&annotation.references, namespace, &middlewares.collect::<Vec<_>>());
+    let MiddlewareErrors { errors, exceeds_limit } =
+        translate_middlewares(builder, ingress, &annotation.references, &mut annotations.policy);
     // The Middlewares after the limit may be usable and restrict access, so the waiver does not cover them.
-    let is_waived =
-        annotation.is_waived && !matches!(resolved.last(), Some(Err(MiddlewareReferenceError::TooMany(_))));
-    let mut translation = MiddlewareTranslation { builder, ingress, policy: &mut annotations.policy };
-    let results = resolved
-        .into_iter()
-        .map(|found| translation.add_middleware(found.map_err(|error| error.to_string())?));
-    let mut errors: Vec<String> = results.filter_map(Result::err).collect();
-    errors.dedup();
+    let is_waived = annotation.is_waived && !exceeds_limit;
     for error in &errors {
         if is_waived {
             let message = format!(

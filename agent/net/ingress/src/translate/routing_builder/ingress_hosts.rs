@@ -35,6 +35,7 @@ struct HostRoute {
     host: String,
     route: Arc<Route>,
     is_http_only: bool,
+    is_https_only: bool,
     /// Set if the route is that of a path in the Ingress.
     rule: Option<IngressRuleKey>,
 }
@@ -163,9 +164,20 @@ impl RoutingBuilder<'_> {
                 host: host.clone(),
                 route: route.clone(),
                 is_http_only,
+                is_https_only: false,
                 rule: None,
             });
         }
+    }
+
+    pub fn add_https_route(&mut self, host: &str, route: Arc<Route>) {
+        self.add_host_route(HostRoute {
+            host: host.to_owned(),
+            route,
+            is_http_only: false,
+            is_https_only: true,
+            rule: None,
+        });
     }
 
     /// Adds the route of a path, which can have a canary.
@@ -174,6 +186,7 @@ impl RoutingBuilder<'_> {
             host: rule.host.clone(),
             route,
             is_http_only: rule.is_http_only,
+            is_https_only: false,
             rule: Some(rule),
         });
     }
@@ -203,9 +216,11 @@ impl RoutingBuilder<'_> {
         hosts.apply_client_certificates();
         hosts.add_routes_of_aliases();
         hosts.apply_client_certificates();
-        for HostRoute { host, route, is_http_only, .. } in &hosts.routes {
+        for HostRoute { host, route, is_http_only, is_https_only, .. } in &hosts.routes {
             for (number, uses_tls) in self.ingress_ports(*is_http_only) {
-                let Some(port) = self.port(number, uses_tls) else { continue };
+                let Some(port) = self.port(number, uses_tls).filter(|_| uses_tls || !is_https_only) else {
+                    continue;
+                };
                 port.add_route(host, route.clone());
                 let policy = route.policy.client_certificate.iter().filter(|_| uses_tls);
                 for name in policy.flat_map(|policy| policy.authority.names()) {

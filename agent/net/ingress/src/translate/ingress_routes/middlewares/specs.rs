@@ -5,6 +5,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::translate::traefik::objects::remove_nulls;
+
 /// Why a Middleware cannot be used. The texts follow its name.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MiddlewareError {
@@ -28,14 +30,6 @@ pub(super) fn parse_spec<T: DeserializeOwned>(settings: &Value) -> Result<T, Mid
     let mut settings = settings.clone();
     remove_nulls(&mut settings);
     Ok(serde_json::from_value(settings)?)
-}
-
-/// Templates of charts leave keys without values. With the definitions of Traefik, the API drops them.
-fn remove_nulls(value: &mut Value) {
-    if let Value::Object(fields) = value {
-        fields.retain(|_, value| !value.is_null());
-        fields.values_mut().for_each(remove_nulls);
-    }
 }
 
 #[derive(Default, Deserialize)]

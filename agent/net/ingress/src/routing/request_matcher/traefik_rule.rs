@@ -1,0 +1,139 @@
+//! The rule of an IngressRoute, as a condition for requests.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::HeaderName;
+use ipnet::IpNet;
+use percent_encoding::percent_decode_str;
+use regex::Regex;
+
+use super::{RequestFacts, TextMatcher, decode_query_text};
+
+/// Traefik compares paths in which these characters are still escaped.
+const RESERVED_CHARACTERS: &[u8] = b":/?#[]@!$&'()*+,;=%";
+
+/// The facts about a request that only the rules of IngressRoutes compare.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TraefikRuleFacts<'a> {
+    pub host: &'a str,
+    /// `None` if the proxy itself sends the request.
+    pub client: Option<IpAddr>,
+    /// The cleaned path, which the application gets.
+    pub encoded_path: &'a str,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct TraefikRule {
+    pub expression: Arc<RuleExpression>,
+    /// The host or wildcard under which the route was added. Aliases of a host get copies of its routes, so requests
+    /// for an alias are compared as requests for this host.
+    pub host: String,
+    /// True if the route restricts access. It then also takes `/admin%2Fx` as `/admin/x`, as many applications do, and
+    /// comes before other routes with the same priority.
+    pub is_protected: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum RuleExpression {
+    All(Vec<Self>),
+    Any(Vec<Self>),
+    Not(Box<Self>),
+    /// A name in lower case, or a wildcard for one label.
+    Host(String),
+    HostRegex(Regex),
+    Path(TextMatcher),
+    /// Unlike the prefix of an Ingress, `/api` also matches `/api-docs`.
+    PathPrefix(String),
+    Method(String),
+    Header(HeaderName, TextMatcher),
+    Query(String, TextMatcher),
+    ClientIp(IpNet),
+    /// A condition that is invalid or not supported. The rule matches all requests for which it could be true.
+    Unknown,
+}
+
+impl TraefikRule {
+    pub(super) fn is_match(&self, request: &RequestFacts<'_>) -> bool {
+        let is_exact_host = !self.host.is_empty() && !self.host.starts_with('*');
+        let host = if is_exact_host { &self.host } else { request.traefik.host };
+        let is_match = |path: &str| self.expression.evaluate(request, host, path) != Some(false);
+        let path = decode_unreserved(request.traefik.encoded_path);
+        is_match(&path) || (self.is_protected && path != request.path && is_match(request.path))
+    }
+}
+
+impl RuleExpression {
+    /// Returns hosts and wildcards that include all matching requests, or `None` if any host can match.
+    pub fn hosts(&self) -> Option<BTreeSet<&str>> {
+        match self {
+            Self::Host(host) => Some([host.as_str()].into()),
+            Self::All(parts) => parts.iter().find_map(Self::hosts),
+            Self::Any(parts) => parts.iter().try_fold(BTreeSet::new(), |mut hosts, part| {
+                hosts.extend(part.hosts()?);
+                Some(hosts)
+            }),
+            _ => None,
+        }
+    }
+
+    /// Returns `None` if the result depends on an unknown condition.
+    fn evaluate(&self, request: &RequestFacts<'_>, host: &str, path: &str) -> Option<bool> {
+        let combine = |parts: &[Self], decisive: bool| {
+            let mut result = Some(!decisive);
+            for part in parts {
+                match part.evaluate(request, host, path) {
+                    Some(value) if value == decisive => return Some(decisive),
+                    Some(_) => {}
+                    None => result = None,
+                }
+            }
+            result
+        };
+        Some(match self {
+            Self::All(parts) => combine(parts, false)?,
+            Self::Any(parts) => combine(parts, true)?,
+            Self::Not(part) => !part.evaluate(request, host, path)?,
+            Self::Host(expected) => match expected.strip_prefix("*.") {
+                Some(domain) => host.split_once('.').is_some_and(|(_, rest)| rest == domain),
+                None => host == expected,
+            },
+            Self::HostRegex(regex) => regex.is_match(host),
+            Self::Path(matcher) => matcher.is_match(path),
+            Self::PathPrefix(prefix) => path.starts_with(prefix),
+            Self::Method(method) => request.method.as_str() == method,
+            Self::Header(name, matcher) => {
+                let mut values = request.headers.get_all(name).iter();
+                values.any(|value| matcher.is_match(&String::from_utf8_lossy(value.as_bytes())))
+            }
+            Self::Query(name, matcher) => has_parameter(request.query.unwrap_or_default(), name, matcher),
+            Self::ClientIp(network) => request.traefik.client.is_some_and(|client| network.contains(&client)),
+            Self::Unknown => return None,
+        })
+    }
+}
+
+/// As in Go, each value of a repeated parameter counts, and parameters with a semicolon are skipped.
+fn has_parameter(query: &str, name: &str, matcher: &TextMatcher) -> bool {
+    query.split('&').filter(|parameter| !parameter.contains(';')).any(|parameter| {
+        let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        decode_query_text(key).is_some_and(|key| key == name)
+            && decode_query_text(value).is_some_and(|value| matcher.is_match(&value))
+    })
+}
+
+/// Decodes a path, except for the escapes of [`RESERVED_CHARACTERS`], which are written in upper case.
+fn decode_unreserved(path: &str) -> Cow<'_, str> {
+    let Some((start, rest)) = path.split_once('%') else { return Cow::Borrowed(path) };
+    let mut escaped = start.to_owned();
+    for part in rest.split('%') {
+        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        match byte.filter(|byte| RESERVED_CHARACTERS.contains(byte)) {
+            Some(byte) => escaped.extend([format!("%25{byte:02X}").as_str(), &part[2..]]),
+            None => escaped.extend(["%", part]),
+        }
+    }
+    Cow::Owned(percent_decode_str(&escaped).decode_utf8_lossy().into_owned())
+}
