@@ -43,6 +43,21 @@ pub(crate) struct PortRoutes {
     pub client_authorities: HostMap<Vec<DistinguishedName>>,
     /// The hosts whose TLS connections end at their application.
     pub passthrough_routes: BTreeMap<String, Arc<Route>>,
+    pub handshake_rules: HostMap<HandshakeRules>,
+}
+
+/// The TLS connections that a host refuses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HandshakeRules {
+    pub requires_tls13: bool,
+    /// Whether the client has to request a name that the certificate contains.
+    pub requires_known_name: bool,
+}
+
+impl HandshakeRules {
+    pub fn allows_name(self, host: &str, certificate: &CertifiedKey) -> bool {
+        !self.requires_known_name || has_host_name(certificate, host)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -234,6 +249,7 @@ impl Route {
         self.order.rank == RouteRank::Rule
             && self.protection.is_none()
             && self.matcher.has_only_path()
+            && later.matcher.rule.is_none()
             && later.protection.as_ref().is_some_and(is_hidden)
     }
 }
@@ -305,6 +321,14 @@ impl PortRoutes {
             self.client_authorities.matches(host).filter(|(wildcard_labels, _)| *wildcard_labels <= 1);
         Some(matches.flat_map(|(_, names)| names.clone()).collect::<Vec<_>>())
             .filter(|names| !names.is_empty())
+    }
+
+    pub fn find_handshake_rules(&self, host: &str) -> HandshakeRules {
+        let mut matches = self.handshake_rules.matches(host);
+        matches
+            .find(|(wildcard_labels, _)| *wildcard_labels <= 1)
+            .map(|(_, rules)| *rules)
+            .unwrap_or_default()
     }
 
     /// Returns the certificate for a host that has none of its own.

@@ -7,6 +7,7 @@ mod forward_auth;
 mod middlewares;
 mod site_settings;
 mod tls;
+mod traefik_routes;
 mod traffic;
 
 use std::sync::Arc;
@@ -46,8 +47,13 @@ pub(super) fn find_route<'a>(
     path: &str,
 ) -> Option<&'a Arc<Route>> {
     let (method, headers) = (Method::GET, HeaderMap::new());
-    let facts =
-        RequestFacts { path: &normalize_path(path)?, query: None, method: &method, headers: &headers };
+    let facts = RequestFacts {
+        path: &normalize_path(path)?,
+        query: None,
+        method: &method,
+        headers: &headers,
+        traefik: Default::default(),
+    };
     built.table.ports.get(&port)?.find_route(host, &facts)
 }
 
