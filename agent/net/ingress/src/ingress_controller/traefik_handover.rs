@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::routing::host_map::is_below;
 use crate::translate::annotations::{IngressAnnotations, TRAEFIK_PREFIX};
+use crate::translate::ingress_routes::DEFAULT_MIDDLEWARES_ANNOTATION;
 use crate::translate::ingress_routes::{ingress_owner, is_default_class};
 use crate::translate::routing_builder::RoutingBuilder;
 use crate::translate::traefik::objects::CROSS_NAMESPACE_ANNOTATION;
@@ -24,7 +25,7 @@ use crate::watches::port_claims::find_port_claims;
 
 const TRAEFIK_CONTROLLER: &str = "traefik.io/ingress-controller";
 /// Traefik does not know these settings of the IngressClass. Without the second, it drops routes that may protect a path.
-const ACCESS_ANNOTATIONS: [&str; 2] = ["bramble.io/default-middlewares", CROSS_NAMESPACE_ANNOTATION];
+const ACCESS_ANNOTATIONS: [&str; 2] = [DEFAULT_MIDDLEWARES_ANNOTATION, CROSS_NAMESPACE_ANNOTATION];
 
 /// Returns true if Traefik has the default class and the port for HTTP. It also tells the Ingresses that the nodes still
 /// serve. A Traefik with an address of its own runs beside the nodes, which keep their Ingresses.
@@ -128,7 +129,7 @@ fn without_annotations_of_traefik(ingress: &Ingress) -> Ingress {
 
 /// Redirects, rewrites and canaries count too, because without them clients would reach other pages.
 fn has_access_rules(ingress: &Ingress) -> bool {
-    let annotations = IngressAnnotations::parse(ingress);
+    let annotations = IngressAnnotations::parse(ingress, None);
     annotations.restricts_access()
         || annotations.basic_auth.is_some()
         || annotations.forward_auth.is_some()

@@ -176,6 +176,7 @@ pub(crate) struct RequestMatcher {
     pub headers: Vec<(HeaderName, TextMatcher)>,
     pub query_parameters: Vec<(String, TextMatcher)>,
     pub grpc: Option<GrpcMatcher>,
+    /// Replaces `path` in the comparison with requests.
     pub rule: Option<TraefikRule>,
 }
 
@@ -209,12 +210,11 @@ impl RequestMatcher {
             query_parameter(request.query.unwrap_or_default(), name)
                 .is_some_and(|text| matcher.is_match(&text))
         };
-        self.path.is_match(request.path)
+        self.rule.as_ref().map_or_else(|| self.path.is_match(request.path), |rule| rule.is_match(request))
             && self.method.as_ref().is_none_or(|method| method == request.method)
             && self.headers.iter().all(has_header)
             && self.query_parameters.iter().all(has_parameter)
             && self.grpc.as_ref().is_none_or(|grpc| grpc.is_match(request))
-            && self.rule.as_ref().is_none_or(|rule| rule.is_match(request))
     }
 
     pub fn has_only_path(&self) -> bool {
@@ -222,7 +222,7 @@ impl RequestMatcher {
             && self.headers.is_empty()
             && self.query_parameters.is_empty()
             && self.grpc.is_none()
-            && self.rule.is_none()
+            && self.rule.as_ref().is_none_or(|rule| rule.has_only_path)
     }
 
     pub fn precedence(&self) -> MatchPrecedence {

@@ -1,4 +1,6 @@
-//! The routes of all ports, and which of them a request takes.
+//! The routes and certificates of all ports.
+
+mod selection;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,12 +15,11 @@ use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
+use self::selection::TraefikPriority;
 pub(crate) use crate::routing::backend::WeightedBackend;
-use crate::routing::host_map::{HostMap, is_below};
+use crate::routing::host_map::HostMap;
 use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{
-    MatchPrecedence, PathMatcher, RequestFacts, RequestMatcher, literal_prefix,
-};
+use crate::routing::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, literal_prefix};
 use crate::routing::route_policy::RoutePolicy;
 use crate::routing::url_path::{PathRewrite, UrlRedirect, normalize_rule_path};
 
@@ -155,69 +156,7 @@ pub(crate) enum RedirectTarget {
     },
 }
 
-/// The priority of a route in Traefik, where the highest one wins, whatever its host is.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TraefikPriority {
-    value: i64,
-    /// False for the default, which is the length of the rule that Traefik writes for a path of an Ingress.
-    is_explicit: bool,
-}
-
-impl TraefikPriority {
-    /// `host` and `path` are empty if the rule has none.
-    pub fn of_ingress_rule(host: &str, path: &str, is_exact: bool) -> Self {
-        let host = (!host.is_empty()).then(|| format!("Host(`{host}`)"));
-        let path =
-            (!path.is_empty()).then(|| format!("Path{}(`{path}`)", if is_exact { "" } else { "Prefix" }));
-        let rule = host.into_iter().chain(path).collect::<Vec<_>>().join(" && ");
-        Self { value: rule.len().try_into().unwrap_or(i64::MAX), is_explicit: false }
-    }
-}
-
-/// Returns what Traefik's default priority adds to the length in [`MatchPrecedence`], which includes a final slash.
-fn base_priority(host: &str) -> i64 {
-    let host_length = if host.is_empty() { 0 } else { "Host(``) && ".len() + host.len() };
-    (host_length + "PathPrefix(``)".len() - 1).try_into().unwrap_or(i64::MAX)
-}
-
 impl Route {
-    /// Sorts the route like one whose path is long enough to have this priority in Traefik.
-    pub fn set_priority(&mut self, priority: i64, host: &str) {
-        self.order.precedence.0.path_length = priority.saturating_sub(base_priority(host));
-        self.priority = Some(TraefikPriority { value: priority, is_explicit: true });
-    }
-
-    /// Whether this route has access rules, and Traefik would prefer it to the route that Bramble's order has chosen.
-    fn outranks(&self, chosen: &Route, host: &str) -> bool {
-        let Some(own) = self.priority.filter(|_| self.can_replace(chosen)) else { return false };
-        let other = match (chosen.order.rank, chosen.priority) {
-            (RouteRank::Fallback, _) => i64::MIN,
-            (_, Some(priority)) => priority.value,
-            (_, None) => chosen.order.precedence.0.path_length.saturating_add(base_priority(host)),
-        };
-        // Traefik may choose either of two routes with the same priority.
-        own.value > other || (own.value == other && chosen.protection.is_none())
-    }
-
-    /// Whether this route of a wildcard protects a longer path than the route of a more specific host has. In Traefik,
-    /// the result would depend on the version and on the length of the host's name.
-    fn protects_longer_path(&self, chosen: &Route) -> bool {
-        let is_ordered_by_user = |route: &Route| route.priority.is_some_and(|priority| priority.is_explicit);
-        self.protection.as_ref().is_some_and(|path| path.covers_exact_hosts)
-            && self.can_replace(chosen)
-            && !is_ordered_by_user(self)
-            && !is_ordered_by_user(chosen)
-            && self.order.precedence.0.path_length > chosen.order.precedence.0.path_length
-    }
-
-    /// A route with access rules only gives up requests if it was written for Traefik.
-    fn can_replace(&self, chosen: &Route) -> bool {
-        self.protection.is_some()
-            && chosen.order.rank >= RouteRank::Rule
-            && (chosen.protection.is_none() || chosen.priority.is_some())
-            && (chosen.policy.client_certificate.is_none() || self.policy.client_certificate.is_some())
-    }
-
     /// Whether the route matches a path that no rule would name.
     pub fn is_catch_all(&self) -> bool {
         self.matcher.path.is_match("/-")
@@ -227,30 +166,6 @@ impl Route {
     pub fn leads_to(&self, backend: &WeightedBackend) -> bool {
         let RouteAction::Forward(backends) = &self.action else { return false };
         backends.iter().any(|own| own.endpoints == backend.endpoints && own.host == backend.host)
-    }
-
-    fn serves_host(&self, host: &str, wildcard_labels: usize) -> bool {
-        (wildcard_labels <= 1 || self.covers_nested_subdomains)
-            && !self.excluded_hosts.iter().any(|excluded| host == excluded || is_below(host, excluded))
-    }
-
-    fn is_match(&self, request: &RequestFacts<'_>, host_has_regex: bool) -> bool {
-        let protection =
-            self.protection.as_ref().filter(|path| host_has_regex || path.is_implementation_specific);
-        let regex_matcher = protection.and_then(|path| path.regex_matcher.as_ref());
-        self.matcher.is_match(request) || regex_matcher.is_some_and(|matcher| matcher.is_match(request.path))
-    }
-
-    /// Whether this route has no access rules and would take all requests of a later one that has some. An example is
-    /// `/app(/|$)(.*)`, which is longer than `/app/admin`.
-    fn hides_protected_route(&self, later: &Route) -> bool {
-        let is_hidden =
-            |path: &ProtectedPath| path.sample_paths.iter().all(|path| self.matcher.path.is_match(path));
-        self.order.rank == RouteRank::Rule
-            && self.protection.is_none()
-            && self.matcher.has_only_path()
-            && later.matcher.rule.is_none()
-            && later.protection.as_ref().is_some_and(is_hidden)
     }
 }
 
@@ -284,30 +199,8 @@ impl PortRoutes {
         }
     }
 
-    pub fn find_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<&Arc<Route>> {
-        self.routes.matches(host).fold(None, |chosen: Option<&Arc<Route>>, (labels, routes)| {
-            let has_better_route = |chosen: &Arc<Route>| {
-                routes.iter().any(|route| {
-                    (route.outranks(chosen, host) || (labels > 0 && route.protects_longer_path(chosen)))
-                        && route.serves_host(host, labels)
-                        && route.is_match(request, has_regex(routes))
-                })
-            };
-            if chosen.is_none_or(has_better_route) {
-                select_route(routes, host, labels, request)
-            } else {
-                chosen
-            }
-        })
-    }
-
     pub fn routes_mut(&mut self) -> impl Iterator<Item = &mut Arc<Route>> {
         self.routes.values_mut().flatten()
-    }
-
-    /// Like `find_route`, but without the routes of wildcards and those for all hosts.
-    pub fn find_route_of_exact_host(&self, host: &str, request: &RequestFacts<'_>) -> Option<&Arc<Route>> {
-        select_route(self.routes.get_exact(host)?, host, 0, request)
     }
 
     /// Whether connections are treated differently according to the name in their handshake.
@@ -347,25 +240,6 @@ impl PortRoutes {
             all => all.iter().find(|certificate| has_host_name(certificate, host)).or(all.first()),
         }
     }
-}
-
-fn select_route<'a>(
-    routes: &'a [Arc<Route>],
-    host: &str,
-    wildcard_labels: usize,
-    request: &RequestFacts<'_>,
-) -> Option<&'a Arc<Route>> {
-    let has_regex = has_regex(routes);
-    let mut routes = routes.iter().filter(|route| route.serves_host(host, wildcard_labels));
-    let first = routes.find(|route| route.is_match(request, has_regex))?;
-    Some(routes.fold(first, |chosen, route| {
-        let is_preferred = chosen.hides_protected_route(route) || route.outranks(chosen, host);
-        if is_preferred && route.is_match(request, has_regex) { route } else { chosen }
-    }))
-}
-
-fn has_regex(routes: &[Arc<Route>]) -> bool {
-    routes.iter().any(|route| route.enables_regex)
 }
 
 fn has_host_name(certificate: &CertifiedKey, host: &str) -> bool {

@@ -184,7 +184,7 @@ impl RequestHandler {
             traefik: TraefikRuleFacts { host: &host, client: Some(client), encoded_path: uri.path() },
         };
         let port = table.ports.get(&connection.port);
-        let Some(route) = port.and_then(|port| port.find_route(&host, &facts)).cloned() else {
+        let Some(route) = port.and_then(|port| port.find_route_for_client(&host, &facts)) else {
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
         let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);

@@ -26,7 +26,7 @@ use super::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, free_port, get_request, ingress, service,
     start_application,
 };
-use crate::routing::request_matcher::RequestFacts;
+use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
 use crate::routing::table::Route;
 use crate::routing::url_path::normalize_path;
 use crate::translate::ingress_routes::{DEFAULT_CLASS_ANNOTATION, ingress_owner};
@@ -52,7 +52,7 @@ pub(super) fn find_route<'a>(
         query: None,
         method: &method,
         headers: &headers,
-        traefik: Default::default(),
+        traefik: TraefikRuleFacts { encoded_path: path, ..TraefikRuleFacts::default() },
     };
     built.table.ports.get(&port)?.find_route(host, &facts)
 }

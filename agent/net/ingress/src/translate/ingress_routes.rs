@@ -23,16 +23,16 @@ pub(crate) use self::classes::{
 use self::middlewares::add_middlewares;
 pub(crate) use self::middlewares::translate_middlewares;
 use self::paths::IngressPath;
-pub(crate) use self::site_settings::add_site_settings;
+pub(crate) use self::site_settings::{DEFAULT_MIDDLEWARES_ANNOTATION, add_site_settings};
 use crate::routing::canary::{Canary, CanaryRule};
 use crate::routing::filters::RequestFilter;
 use crate::routing::namespaced_name::NamespacedName;
-use crate::routing::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, compile_regex};
+use crate::routing::request_matcher::{
+    MatchPrecedence, PathMatcher, RequestMatcher, TraefikRule, compile_regex,
+};
 use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
 use crate::routing::service_endpoints::ServicePortRef;
-use crate::routing::table::{
-    RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, TraefikPriority, WeightedBackend,
-};
+use crate::routing::table::{RedirectTarget, Route, RouteAction, RouteOrder, RouteRank, WeightedBackend};
 use crate::routing::url_path::{PathRewrite, UrlRedirect, is_url};
 use crate::translate::annotations::{
     AnnotationProblem, IngressAnnotations, RefusalScope, waived_annotations,
@@ -237,14 +237,14 @@ impl IngressTranslation<'_, '_> {
                 .annotations
                 .restricts_access()
                 .then(|| path.protection(&route.matcher.path, &self.annotations));
-            let priority = self.annotations.has_text_prefixes.then(|| {
-                TraefikPriority::of_ingress_rule(
-                    host,
-                    rule.path.as_deref().unwrap_or_default(),
-                    path.is_exact,
-                )
-            });
-            let mut route = Route { protection, priority, ..route };
+            let mut route = Route { protection, ..route };
+            if self.annotations.has_text_prefixes && !self.annotations.is_for_nginx {
+                route.set_default_priority(host, rule.path.as_deref().unwrap_or_default(), path.is_exact);
+                // Traefik has no paths like those of `use-regex`.
+                route.matcher.rule = (!route.enables_regex).then(|| {
+                    TraefikRule::of_ingress_path(path.text, path.is_exact, route.protection.is_some())
+                });
+            }
             if let Some(priority) = self.annotations.priority {
                 route.set_priority(priority, host);
             }

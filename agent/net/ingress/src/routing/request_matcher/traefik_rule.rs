@@ -1,4 +1,4 @@
-//! The rule of an IngressRoute, as a condition for requests.
+//! The rule of an IngressRoute or of an Ingress for Traefik, as a condition for requests.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use super::{RequestFacts, TextMatcher, decode_query_text};
 /// Traefik compares paths in which these characters are still escaped.
 const RESERVED_CHARACTERS: &[u8] = b":/?#[]@!$&'()*+,;=%";
 
-/// The facts about a request that only the rules of IngressRoutes compare.
+/// The facts about a request that only Traefik's rules compare.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TraefikRuleFacts<'a> {
     pub host: &'a str,
@@ -34,6 +34,8 @@ pub(crate) struct TraefikRule {
     /// True if the route restricts access. It then also takes `/admin%2Fx` as `/admin/x`, as many applications do, and
     /// comes before other routes with the same priority.
     pub is_protected: bool,
+    /// True for the path of an Ingress.
+    pub has_only_path: bool,
 }
 
 #[derive(Debug)]
@@ -56,12 +58,31 @@ pub(crate) enum RuleExpression {
 }
 
 impl TraefikRule {
+    /// Returns the rule that Traefik writes for the path of an Ingress.
+    pub fn of_ingress_path(path: &str, is_exact: bool, is_protected: bool) -> Self {
+        let path = decode_unreserved(path).into_owned();
+        let expression = if is_exact {
+            RuleExpression::Path(TextMatcher::Exact(path))
+        } else {
+            RuleExpression::PathPrefix(path)
+        };
+        Self { expression: Arc::new(expression), host: String::new(), is_protected, has_only_path: true }
+    }
+
     pub(super) fn is_match(&self, request: &RequestFacts<'_>) -> bool {
+        let has_other_spelling = self.is_protected && request.path != request.traefik.encoded_path;
+        self.is_match_as_written(request)
+            || (has_other_spelling && self.is_match_with_path(request, request.path))
+    }
+
+    pub fn is_match_as_written(&self, request: &RequestFacts<'_>) -> bool {
+        self.is_match_with_path(request, &decode_unreserved(request.traefik.encoded_path))
+    }
+
+    fn is_match_with_path(&self, request: &RequestFacts<'_>, path: &str) -> bool {
         let is_exact_host = !self.host.is_empty() && !self.host.starts_with('*');
         let host = if is_exact_host { &self.host } else { request.traefik.host };
-        let is_match = |path: &str| self.expression.evaluate(request, host, path) != Some(false);
-        let path = decode_unreserved(request.traefik.encoded_path);
-        is_match(&path) || (self.is_protected && path != request.path && is_match(request.path))
+        self.expression.evaluate(request, host, path) != Some(false)
     }
 }
 

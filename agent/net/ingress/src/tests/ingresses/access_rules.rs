@@ -1,7 +1,9 @@
 //! Requests for a protected path never reach a route with fewer restrictions.
 
+use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 use serde_json::{Value, json};
 
+use super::middlewares::middleware;
 use super::{PORTS, find_route, secret};
 use crate::tests::fixture::{
     TestObjects, TestProxy, build_routes, get_request, ingress, service, start_application,
@@ -363,4 +365,51 @@ async fn other_spellings_of_a_header_that_a_snippet_sets_or_clears_are_removed()
     let response = TestProxy::start(objects.concat()).get_with("a", "/", &headers).await;
     assert!(!response.body.contains("forged"), "{response:?}");
     assert!(response.has_line("x-role: guest") && response.has_line("my_key: 1"), "{response:?}");
+}
+
+#[test]
+fn paths_for_traefik_match_as_text() {
+    let root = rule_of_class("traefik", "root", ("a", "Prefix", "/"));
+    for (path, request, expected) in [
+        ("/api", "/api-docs", "open"),
+        ("/public/", "/public/a%2Fb", "open"),
+        ("/my%20files", "/my%20files", "open"),
+        ("/public/", "/public", "root"),
+        ("/public/", "/public%2Fa", "root"),
+    ] {
+        let open = rule_of_class("traefik", "open", ("a", "Prefix", path));
+        assert_eq!(find_ingress(&[&root, &open], 80, request), expected, "{path} {request}");
+    }
+}
+
+#[tokio::test]
+async fn further_protection_of_a_path_admits_no_client_that_traefik_refuses() {
+    let rule = |host: &str, path: &str, middleware: &str| {
+        let mut rule = ingress(&format!("{host}-{middleware}"), &[], &[(host, "Prefix", path, "web")]);
+        rule["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] =
+            format!("shop-{middleware}@kubernetescrd").into();
+        rule
+    };
+    let allow = |name: &str, network: &str| {
+        middleware("shop", name, &json!({"ipAllowList": {"sourceRange": [network]}}))
+    };
+    let objects = vec![
+        allow("nobody", "192.0.2.1"),
+        allow("local", "127.0.0.1"),
+        middleware("shop", "https", &json!({"redirectScheme": {"scheme": "https"}})),
+        rule("alone", "/db", "local"),
+        rule("weaker", "/db", "local"),
+        rule("weaker", "/", "nobody"),
+        rule("stronger", "/db", "nobody"),
+        rule("stronger", "/", "local"),
+        rule("redirected", "/db", "local"),
+        rule("redirected", "/", "https"),
+    ];
+    let proxy = TestProxy::start([objects, service("web", &[start_application("web").await])].concat());
+    for (host, as_written, other_case) in
+        [("alone", 200, 404), ("weaker", 200, 403), ("stronger", 403, 403), ("redirected", 200, 302)]
+    {
+        assert_eq!(proxy.get(host, "/db").await.status, as_written, "{host}");
+        assert_eq!(proxy.get(host, "/DB").await.status, other_case, "{host}");
+    }
 }

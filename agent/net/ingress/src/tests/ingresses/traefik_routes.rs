@@ -146,6 +146,7 @@ fn highest_priority_wins_across_kinds_and_hosts() {
         (open_ingress(), guard("Host(`a`) && PathPrefix(`/admin/`)"), "a/admin%2Fx", "guard"),
         (open_ingress(), guard("HostRegexp(`.+`) && PathPrefix(`/admin`)"), "a/admin", "guard"),
         (open_ingress(), guard("PathPrefix(`/admin`)"), "a/admin", "open"),
+        (ingress("open", &[], &[("a", "Exact", "/admin/x", "web")]), guard(admin), "a/admin/x", "guard"),
         (aliased_ingress, guard(admin), "alias/admin", "guard"),
         (
             protected_ingress.clone(),

@@ -100,14 +100,10 @@ pub(super) fn add_middlewares(
             );
             builder.report_problem(ingress, "InvalidMiddleware", message);
         } else {
-            let message = if ingress.kind.as_deref() == Some("IngressClass") {
-                format!("{error}. all sites")
-            } else {
-                format!(
-                    "{error}. It may restrict access, so all requests for the paths of this Ingress get an error. To serve \
+            let message = format!(
+                "{error}. It may restrict access, so all requests for the paths of this Ingress get an error. To serve \
                  them without it, remove it from the annotation {MIDDLEWARES_ANNOTATION}, or from its chain"
-                )
-            };
+            );
             builder.report_refusal(ingress, "InvalidMiddleware", message);
             annotations.refusal = Some(RefusalScope::Paths);
             annotations.policy.filters.clear();

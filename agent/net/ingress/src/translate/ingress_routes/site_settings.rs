@@ -8,11 +8,12 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use resources::rules::ingress_classes::{AdoptedClass, DEFAULT_CERTIFICATE_ANNOTATION, is_class_of_nodes};
 
 use super::REFUSAL;
-use super::middlewares::add_middlewares;
-use crate::translate::annotations::{IngressAnnotations, MiddlewareAnnotation, parse_list, parse_network};
+use super::middlewares::translate_middlewares;
+use crate::translate::annotations::{parse_list, parse_network};
 use crate::translate::routing_builder::RoutingBuilder;
+use crate::translate::traefik::objects::CROSS_NAMESPACE_ANNOTATION;
 
-const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
+pub(crate) const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
 const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
 const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
 const CLASSLESS_ANNOTATION: &str = "bramble.io/classless-ingresses";
@@ -44,6 +45,10 @@ fn read_setting(
     let settings = &mut builder.site_settings;
     match (key, value) {
         (DEFAULT_CERTIFICATE_ANNOTATION, _) | (_, "") | (REDIRECT_ANNOTATION, "false") => {}
+        (CROSS_NAMESPACE_ANNOTATION, "true" | "false") => {}
+        (CROSS_NAMESPACE_ANNOTATION, _) => {
+            return Err(format!("is {value:?}, but has to be \"true\" or \"false\""));
+        }
         (REDIRECT_ANNOTATION, _) => {
             settings.redirects_to_https = true;
             if value != "true" {
@@ -66,7 +71,8 @@ fn read_setting(
         _ if key.starts_with("bramble.io/") => {
             return Err(format!(
                 "is unknown and has no effect: the settings are {REDIRECT_ANNOTATION}, {DEFAULT_MIDDLEWARES_ANNOTATION}, \
-                 {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_ANNOTATION} and {DEFAULT_CERTIFICATE_ANNOTATION}"
+                 {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_ANNOTATION}, {CROSS_NAMESPACE_ANNOTATION} and \
+                 {DEFAULT_CERTIFICATE_ANNOTATION}"
             ));
         }
         _ => {}
@@ -75,13 +81,14 @@ fn read_setting(
 }
 
 fn add_default_middlewares(builder: &mut RoutingBuilder<'_>, class: &ObjectReference, references: &str) {
-    let mut annotations = IngressAnnotations::default();
-    annotations.policy = std::mem::take(&mut builder.site_settings.default_policy);
-    annotations.middlewares =
-        Some(MiddlewareAnnotation { references: references.to_owned(), is_waived: false });
-    add_middlewares(builder, class, &mut annotations);
-    builder.site_settings.default_policy = annotations.policy;
-    if annotations.refusal.is_some() {
+    let mut policy = std::mem::take(&mut builder.site_settings.default_policy);
+    for error in translate_middlewares(builder, class, references, &mut policy).errors {
+        let message = format!(
+            "{error}. It may restrict access, so all sites answer with an error until you correct it, or remove it from the \
+             annotation {DEFAULT_MIDDLEWARES_ANNOTATION}"
+        );
+        builder.report_refusal(class, "InvalidMiddleware", message);
         builder.site_settings.refusal = Some(REFUSAL);
     }
+    builder.site_settings.default_policy = policy;
 }

@@ -306,8 +306,12 @@ impl IngressRouteTranslation<'_> {
 
     fn add_to_host(&self, builder: &mut RoutingBuilder<'_>, host: &str, translated: &TranslatedRoute) {
         let TranslatedRoute { index, priority, is_protected, .. } = *translated;
-        let rule =
-            TraefikRule { expression: translated.expression.clone(), host: host.to_owned(), is_protected };
+        let rule = TraefikRule {
+            expression: translated.expression.clone(),
+            host: host.to_owned(),
+            is_protected,
+            has_only_path: false,
+        };
         let matcher =
             RequestMatcher { rule: Some(rule), ..RequestMatcher::from_path(PathMatcher::from_prefix("/")) };
         let creation_time = self.object.object.metadata.creation_timestamp.as_ref().map(|time| time.0);
