@@ -62,6 +62,10 @@ fn check_exported_manifests(cluster: &TestCluster) {
     let report = cluster.run(1, &format!("{export} | kube-config check --manifests -"));
     assert!(report.contains("unknown  HelmChart kube-system/shop (standard input)"), "{report}");
     assert!(!report.contains("chart-content-shop"), "{report}");
+    let manual = include_str!("../../../docs/from-k3s.md").lines();
+    let documented_export = manual.filter(|line| line.starts_with("kinds=") || line.contains("export.yaml"));
+    let report = cluster.run(1, &documented_export.take(4).collect::<Vec<_>>().join(" && "));
+    assert!(report.contains("unknown  HelmChart kube-system/shop (export.yaml)"), "{report}");
     cluster.write_file(
         "typo.yaml",
         "\u{feff}apiVersion: v1\r\nkind: Secret\r\nmetadata: {name: a}\r\ndate: {}\r\n",

@@ -2,12 +2,28 @@
 
 use agent_socket::{FindingStatus, ManifestFinding};
 use manifests::{InvalidDocument, ManifestObject};
+use serde_json::Value;
+
+pub(crate) const API_REFUSAL_PREFIX: &str = "the API refuses it: ";
+pub(crate) const MISSING_ADDON_PREFIX: &str = "needs the add-on ";
 
 /// An object with the name of its file.
 #[derive(Debug)]
 pub(crate) struct InputObject {
     pub(crate) file: String,
     pub(crate) object: ManifestObject,
+}
+
+impl InputObject {
+    pub(crate) fn is_kind(&self, group: &str, kind: &str) -> bool {
+        self.object.id.group() == group && self.object.id.kind == kind
+    }
+
+    /// The spec of a Pod, or of the pod template of a built-in kind.
+    pub(crate) fn pod_spec(&self) -> Option<&Value> {
+        let kind = resources::find_builtin_by_kind(&self.object.id.api_version, &self.object.id.kind)?;
+        resources::find_pod_spec(&kind.group, &kind.plural, &self.object.content).map(|(_, spec)| spec)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -38,10 +54,29 @@ impl FindingList {
         message: String,
         remedy: &str,
     ) {
+        let object = input.object.id.to_string();
         match self.0.iter_mut().find(|finding| finding.message == message) {
-            Some(finding) => finding.further_objects.push(input.object.id.to_string()),
+            Some(finding)
+                if finding.object.iter().chain(&finding.further_objects).any(|known| *known == object) => {}
+            Some(finding) => finding.further_objects.push(object),
             None => self.add(status, input, message, remedy),
         }
+    }
+
+    /// Adds a finding that can concern many files. The first one lists the others.
+    pub(crate) fn add_file_once(&mut self, status: FindingStatus, file: &str, message: &str, remedy: &str) {
+        match self.0.iter_mut().find(|finding| finding.message == message) {
+            Some(finding) => finding.further_objects.push(file.to_owned()),
+            None => self.0.push(ManifestFinding::for_file(status, file, message.to_owned(), remedy)),
+        }
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ManifestFinding> {
+        self.0.iter_mut()
+    }
+
+    pub(crate) fn retain(&mut self, is_kept: impl FnMut(&ManifestFinding) -> bool) {
+        self.0.retain(is_kept);
     }
 
     pub(crate) fn add_invalid_document(&mut self, file: &str, error: &InvalidDocument) {

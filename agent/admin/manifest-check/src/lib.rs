@@ -1,7 +1,7 @@
 //! Finds out what a cluster would refuse in a set of manifests, or would not act on: `kube-config check --manifests`.
 //!
-//! It has no rules about objects of its own. It creates them in a trial cluster, which is the API server with a store in
-//! memory, and then asks the code that acts on them:
+//! It does not repeat the rules of other crates. It creates the objects in a trial cluster, which is the API server with a
+//! store in memory, and then asks the code that acts on them:
 //!
 //! ```text
 //!  manifests ──▶ trial cluster ──▶ refusals and warnings of the API
@@ -11,14 +11,19 @@
 //! ```
 //!
 //! The trial cluster runs no pods, opens no connections and writes no files.
+//!
+//! Its own rules are those that no part of a cluster has: `input` knows the tools that prepare manifests, such as Flux,
+//! SOPS and Kustomize, and `k3s` knows what only a k3s cluster provides.
 
 mod component_checks;
 mod findings;
-mod k3s_objects;
+mod input;
+mod k3s;
 mod missing_kinds;
 mod object_creation;
 #[cfg(test)]
 mod tests;
+mod text_fields;
 mod trial_cluster;
 
 use agent_socket::{FindingStatus, ManifestReport, ManifestText};
@@ -28,7 +33,8 @@ use ingress::IngressPorts;
 use ipnet::IpNet;
 
 use findings::{FindingList, InputObject};
-use k3s_objects::ObjectOrigin;
+use input::hidden_values::{self, Variables};
+use k3s::object_origin::{ObjectOrigin, find_origin};
 use object_creation::ObjectCreator;
 use trial_cluster::TrialCluster;
 
@@ -56,9 +62,10 @@ pub async fn check_manifests(
     settings: TargetClusterSettings,
 ) -> Result<ManifestReport, ManifestCheckError> {
     let mut findings = FindingList::default();
-    let mut objects = read_objects(files, &mut findings);
+    let mut variables = Variables::default();
+    let mut objects = input::manifest_files::read_objects(&files, &mut variables, &mut findings);
     let object_count = objects.len();
-    objects.retain(|input| match k3s_objects::find_origin(&input.object) {
+    objects.retain(|input| match find_origin(&input.object) {
         ObjectOrigin::User => true,
         ObjectOrigin::Cluster => false,
         ObjectOrigin::K3sComponent(component) => {
@@ -73,31 +80,34 @@ pub async fn check_manifests(
             false
         }
     });
+    let checked_objects = objects.len();
+    let recommended_class = report_expectations(&objects, &settings, &mut findings);
+    let (hidden_objects, mut objects): (Vec<_>, Vec<_>) =
+        objects.into_iter().partition(|input| hidden_values::report_if_hidden(input, &mut findings));
+    objects.splice(..0, recommended_class);
+
     let cluster = TrialCluster::start(&settings).await?;
     let created_objects = ObjectCreator::new(&cluster, &settings, &mut findings).create_all(&objects).await?;
     component_checks::check_objects(&cluster, &settings, &created_objects, &mut findings).await?;
-    Ok(ManifestReport {
-        checked_objects: objects.len(),
-        skipped_objects: object_count - objects.len(),
-        findings: findings.into_sorted(),
-    })
+
+    hidden_values::remove_findings_about_absence(&hidden_objects, &mut findings);
+    k3s::replaced_programs::qualify_findings_about_routes(&objects, &mut findings);
+    variables.restore_in_findings(&mut findings);
+    let skipped_objects = object_count - checked_objects;
+    Ok(ManifestReport { checked_objects, skipped_objects, findings: findings.into_sorted() })
 }
 
-fn read_objects(files: Vec<ManifestText>, findings: &mut FindingList) -> Vec<InputObject> {
-    let mut objects = Vec::new();
-    for ManifestText { name: file, text } in files {
-        for result in manifests::parse_documents(&text) {
-            match result {
-                Ok(object) => {
-                    let input = InputObject { file: file.clone(), object };
-                    for warning in &input.object.unquoted_strings {
-                        findings.add(FindingStatus::Warning, &input, warning.to_string(), "");
-                    }
-                    objects.push(input);
-                }
-                Err(error) => findings.add_invalid_document(&file, &error),
-            }
-        }
+/// Applies the rules that need no cluster. Returns the IngressClass that replaces the settings of Traefik.
+fn report_expectations(
+    objects: &[InputObject],
+    settings: &TargetClusterSettings,
+    findings: &mut FindingList,
+) -> Option<InputObject> {
+    for input in objects {
+        input::releases::report_if_unrendered(input, findings);
+        k3s::replaced_programs::report_replaced_programs(input, findings);
     }
-    objects
+    k3s::host_dependencies::report_host_dependencies(objects, settings, findings);
+    k3s::traefik::report_classless_ingresses(objects, findings);
+    k3s::traefik::report_traefik_values(objects, findings)
 }

@@ -8,7 +8,9 @@ use http::{Method, StatusCode};
 use manifests::{ADDONS, Addon, KindResolver, ManifestObject, ObjectError, ObjectId};
 use serde_json::{Value, json};
 
-use crate::findings::{FindingList, InputObject};
+use crate::findings::{API_REFUSAL_PREFIX, FindingList, InputObject, MISSING_ADDON_PREFIX};
+use crate::input::hidden_values::{VARIABLE_REMEDY, has_untyped_variable};
+use crate::input::releases::is_unrendered;
 use crate::missing_kinds::{report_kind_without_controller, report_unserved_kind};
 use crate::trial_cluster::{TrialCluster, TrialResponse};
 use crate::{ManifestCheckError, TargetClusterSettings};
@@ -80,7 +82,7 @@ impl<'a> ObjectCreator<'a> {
         self.findings.add_once(
             FindingStatus::Warning,
             input,
-            format!("needs the add-on {}", addon.name),
+            format!("{MISSING_ADDON_PREFIX}{}", addon.name),
             &remedy,
         );
         if self.enabled_addons.insert(addon.name) {
@@ -107,7 +109,10 @@ impl<'a> ObjectCreator<'a> {
                 | ObjectError::Api(ApiError::BuildRequest(_) | ApiError::InvalidResponse(_)),
             ) => {
                 let versions = self.custom_versions.get(&kind_key).map(Vec::as_slice).unwrap_or_default();
-                report_unserved_kind(input, versions, self.findings);
+                // These objects have a finding already, which says more.
+                if !(versions.is_empty() && is_unrendered(input)) {
+                    report_unserved_kind(input, versions, self.findings);
+                }
                 return Ok(false);
             }
             Err(ObjectError::Api(error)) => return Err(error.into()),
@@ -118,8 +123,8 @@ impl<'a> ObjectCreator<'a> {
         let collection = kind.collection_path(id);
         let mut content = content.clone();
         // The trial cluster would connect to the servers that these objects name.
-        let is_definition = is_kind(id, "apiextensions.k8s.io", "CustomResourceDefinition");
-        let is_dry_run = is_definition || is_kind(id, "apiregistration.k8s.io", "APIService");
+        let is_definition = input.is_kind("apiextensions.k8s.io", "CustomResourceDefinition");
+        let is_dry_run = is_definition || input.is_kind("apiregistration.k8s.io", "APIService");
         if !self.send_and_report(input, &collection, &mut content, is_dry_run).await? {
             return Ok(false);
         }
@@ -195,11 +200,15 @@ impl<'a> ObjectCreator<'a> {
                     message,
                     "remove the field, or correct its name or indentation",
                 );
-            } else if is_kind(id, "", "Service") && remove_refused_cluster_ips(content, &response) {
+            } else if input.is_kind("", "Service") && remove_refused_cluster_ips(content, &response) {
                 let remedy = "remove spec.clusterIP and spec.clusterIPs, or create the cluster with the service_cidr of the old one";
                 self.findings.add(FindingStatus::Problem, input, message, remedy);
+            } else if is_type_error(&response) && has_untyped_variable(content) {
+                let message = format!("cannot be checked without the values of its variables: {message}");
+                self.findings.add(FindingStatus::Unknown, input, message, VARIABLE_REMEDY);
+                return Ok(false);
             } else {
-                let is_exported_job = is_kind(id, "batch", "Job") && message.contains("not auto-generated");
+                let is_exported_job = input.is_kind("batch", "Job") && message.contains("not auto-generated");
                 let remedy = if is_exported_job {
                     "leave the Job out, or to run it again remove spec.selector and the labels controller-uid"
                 } else {
@@ -253,12 +262,13 @@ fn remove_refused_cluster_ips(service: &mut Value, response: &TrialResponse) -> 
     [spec.remove("clusterIP"), spec.remove("clusterIPs")].iter().any(Option::is_some)
 }
 
-fn refusal_message(response: &TrialResponse) -> String {
-    format!("the API refuses it: {}", response.body["message"].as_str().unwrap_or_default())
+/// Built-in kinds fail to decode, and custom kinds fail their schema.
+fn is_type_error(response: &TrialResponse) -> bool {
+    response.code == StatusCode::BAD_REQUEST || refusal_message(response).contains("must be of type")
 }
 
-fn is_kind(id: &ObjectId, group: &str, kind: &str) -> bool {
-    id.group() == group && id.kind == kind
+fn refusal_message(response: &TrialResponse) -> String {
+    format!("{API_REFUSAL_PREFIX}{}", response.body["message"].as_str().unwrap_or_default())
 }
 
 fn group_and_kind(id: &ObjectId) -> GroupAndKind {

@@ -2,16 +2,18 @@ use agent_socket::ManifestFinding;
 
 use super::*;
 
+/// A line `# file NAME` begins another file.
 async fn check(text: &str) -> ManifestReport {
+    let text = format!("a.yaml\n{text}");
+    let files = text.split("\n# file ").map(|part| part.split_once('\n').unwrap());
+    let files = files.map(|(name, text)| ManifestText { name: name.to_owned(), text: text.to_owned() });
     let settings = TargetClusterSettings {
         service_cidrs: vec!["10.0.0.0/24".parse().unwrap()],
         ingress_ports: IngressPorts { http: 80, https: 443 },
         controllers: ControllerManagerConfig::new("10.1.0.0/16".parse().unwrap(), 6443),
         addons: manifests::AddonSettings { status_port: 8080 },
     };
-    check_manifests(vec![ManifestText { name: "a.yaml".to_owned(), text: text.to_owned() }], settings)
-        .await
-        .unwrap()
+    check_manifests(files.collect(), settings).await.unwrap()
 }
 
 /// Checks manifests in which each line `# expect STATUS OBJECT: TEXT` names a finding. There must be no others.
@@ -77,6 +79,47 @@ async fn address_pool_in_the_manifests_applies_to_load_balancers() {
 #[tokio::test]
 async fn routes_are_checked_with_their_middlewares_and_classes() {
     assert_expected_findings(include_str!("../testdata/routes.yaml")).await;
+}
+
+#[tokio::test]
+async fn encrypted_values_and_variables_cause_no_problems_and_hide_none() {
+    assert_expected_findings(include_str!("../testdata/hidden-values.yaml")).await;
+}
+
+#[tokio::test]
+async fn repository_is_read_with_its_kustomizations_charts_and_releases() {
+    let report = assert_expected_findings(include_str!("../testdata/repository.yaml")).await;
+    let lists = report.findings.iter().flat_map(|finding| &finding.further_objects);
+    assert_eq!(lists.collect::<Vec<_>>(), ["HelmRelease second", "kubeconfig.yaml"]);
+}
+
+#[tokio::test]
+async fn what_only_k3s_provides_is_reported() {
+    assert_expected_findings(include_str!("../testdata/k3s-dependencies.yaml")).await;
+}
+
+#[tokio::test]
+async fn routes_of_an_installed_ingress_controller_are_no_problems() {
+    assert_expected_findings(include_str!("../testdata/own-traefik.yaml")).await;
+}
+
+#[tokio::test]
+async fn ingresses_without_a_class_get_one_warning_until_the_class_has_the_setting() {
+    let ingress = |name: &str| {
+        format!(
+            "---\n{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: {name}}}, \
+             spec: {{tls: [{{hosts: [{name}.example]}}], rules: [{{host: {name}.example}}]}}}}\n"
+        )
+    };
+    let ingresses = ingress("a") + &ingress("b");
+    assert_expected_findings(&format!("{ingresses}# expect Warning Ingress a: classless-ingresses=traefik`"))
+        .await;
+    let class = "---
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata: {name: bramble, annotations: {bramble.io/classless-ingresses: traefik}}
+spec: {controller: bramble.io/ingress}";
+    assert_expected_findings(&format!("{ingresses}{class}")).await;
 }
 
 #[tokio::test]

@@ -51,6 +51,7 @@ items:
   spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}, storageClassName: local-path, volumeName: pvc-1}
   status: {phase: Bound}
 # expect Problem PersistentVolume pvc-1: remove spec.claimRef.uid
+# expect Problem PersistentVolume pvc-1: Copy their data into new claims
 - apiVersion: v1
   kind: PersistentVolume
   metadata: {name: pvc-1}

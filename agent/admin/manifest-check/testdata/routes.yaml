@@ -33,6 +33,7 @@ items:
   metadata: {name: firewall, annotations: {nginx.ingress.kubernetes.io/enable-modsecurity: "true"}}
   spec: {ingressClassName: nginx, rules: [{host: d.example, http: *http}]}
 # expect Unknown Ingress tls: the Secret default/tls does not exist
+# expect Warning Ingress tls: classless-ingresses
 - apiVersion: networking.k8s.io/v1
   kind: Ingress
   metadata: {name: tls}

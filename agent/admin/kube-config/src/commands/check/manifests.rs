@@ -50,13 +50,16 @@ fn format_finding(finding: &ManifestFinding) -> String {
         FindingStatus::Warning => "warning",
         FindingStatus::Problem => "problem",
     };
-    let subject = match (&finding.object, finding.further_objects.len()) {
-        (None, _) => finding.file.clone(),
-        (Some(object), 0) => format!("{object} ({})", finding.file),
-        (Some(object), count) => format!("{object} ({}) and {count} more", finding.file),
+    let subject = match &finding.object {
+        None => finding.file.clone(),
+        Some(object) => format!("{object} ({})", finding.file),
     };
-    let remedy = finding.remedy.as_ref().map(|remedy| format!("\n         Remedy: {remedy}"));
-    format!("{status}  {subject}\n         {}{}", finding.message, remedy.unwrap_or_default())
+    let mut lines = vec![format!("{status}  {subject}"), finding.message.clone()];
+    lines.extend(finding.remedy.iter().map(|remedy| format!("Remedy: {remedy}")));
+    if !finding.further_objects.is_empty() {
+        lines.push(format!("Also: {}", finding.further_objects.join(", ")));
+    }
+    lines.join("\n         ")
 }
 
 #[derive(Debug, Default)]
@@ -123,6 +126,24 @@ impl ManifestFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finding_names_all_its_objects() {
+        let finding = ManifestFinding {
+            object: Some("Secret a".to_owned()),
+            further_objects: vec!["Secret b".to_owned(), "Secret c".to_owned()],
+            ..ManifestFinding::for_file(
+                FindingStatus::Unknown,
+                "a.yaml",
+                "is encrypted".to_owned(),
+                "decrypt it",
+            )
+        };
+        assert_eq!(
+            format_finding(&finding).split("\n         ").collect::<Vec<_>>(),
+            ["unknown  Secret a (a.yaml)", "is encrypted", "Remedy: decrypt it", "Also: Secret b, Secret c"]
+        );
+    }
 
     #[test]
     fn directories_are_read_once_and_unreadable_files_are_problems() {

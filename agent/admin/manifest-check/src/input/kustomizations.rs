@@ -1,0 +1,98 @@
+//! Reads as much of `kustomization.yaml` as is needed to check the files next to it. It renders nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+use agent_socket::{FindingStatus, ManifestText};
+use resources::encoding::yaml::read_document;
+use resources::str_at;
+
+use crate::findings::FindingList;
+use crate::text_fields::{TextField, text_fields};
+
+const FILE_NAMES: [&str; 2] = ["kustomization.yaml", "kustomization.yml"];
+/// The fields that name files which are not complete objects.
+const FRAGMENT_FIELDS: [&str; 8] = [
+    "configMapGenerator.files",
+    "configurations",
+    "helmCharts.valuesFile",
+    "patches",
+    "patches.path",
+    "patchesJson6902.path",
+    "patchesStrategicMerge",
+    "secretGenerator.files",
+];
+/// The fields that change nothing of what the check looks at.
+const NEUTRAL_FIELDS: [&str; 8] =
+    ["apiVersion", "commonLabels", "images", "kind", "labels", "metadata", "namespace", "resources"];
+
+#[derive(Debug, Default)]
+pub(super) struct Kustomizations {
+    /// The Kustomizations themselves, their patches, and the inputs of their generators.
+    own_files: BTreeSet<PathBuf>,
+    namespaces_by_directory: BTreeMap<PathBuf, String>,
+}
+
+impl Kustomizations {
+    /// Reports the Kustomizations whose result differs from the files.
+    pub(super) fn read(files: &[ManifestText], findings: &mut FindingList) -> Self {
+        let mut kustomizations = Self::default();
+        for file in files {
+            let path = normalize_path(Path::new(&file.name));
+            if !FILE_NAMES.iter().any(|name| path.ends_with(name)) {
+                continue;
+            }
+            // Flux has a kind of the same name, which is an object.
+            let document = read_document(&file.text).map(|document| document.value).ok();
+            let Some(value) = document.filter(|value| !str_at(value, "/apiVersion").contains("fluxcd.io"))
+            else {
+                continue;
+            };
+            let (directory, fields) = (path.parent().unwrap_or(&path), text_fields(&value));
+            for field in fields.iter().filter(|field| FRAGMENT_FIELDS.contains(&field.path.as_str())) {
+                // A generator can name a file as `KEY=PATH`.
+                let name = field.text.rsplit('=').next().unwrap_or_default();
+                kustomizations.own_files.insert(normalize_path(&directory.join(name)));
+            }
+            if let Some(namespace) = value["namespace"].as_str() {
+                kustomizations.namespaces_by_directory.insert(directory.to_owned(), namespace.to_owned());
+            }
+            if fields.iter().any(changes_objects) {
+                let message = "has patches, generators or remote resources, which are not checked";
+                let remedy = "pass the output of `kubectl kustomize DIRECTORY`";
+                findings.add_file_once(FindingStatus::Unknown, &file.name, message, remedy);
+            }
+            kustomizations.own_files.insert(path);
+        }
+        kustomizations
+    }
+
+    pub(super) fn owns_file(&self, file: &str) -> bool {
+        self.own_files.contains(&normalize_path(Path::new(file)))
+    }
+
+    /// The namespace that the nearest Kustomization above the file sets.
+    pub(super) fn namespace_of_file(&self, file: &str) -> Option<&str> {
+        let path = normalize_path(Path::new(file));
+        path.ancestors().find_map(|directory| self.namespaces_by_directory.get(directory)).map(String::as_str)
+    }
+}
+
+fn changes_objects(field: &TextField) -> bool {
+    let name = field.path.split('.').next().unwrap_or_default();
+    let is_remote = field.text.contains("://") || field.text.starts_with("github.com/");
+    !NEUTRAL_FIELDS.contains(&name) || (name == "resources" && is_remote)
+}
+
+/// Resolves `.` and `..` without the file system.
+fn normalize_path(path: &Path) -> PathBuf {
+    let mut result = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir if result.file_name().is_some() => drop(result.pop()),
+            _ => result.push(component),
+        }
+    }
+    result
+}

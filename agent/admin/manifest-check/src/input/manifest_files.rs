@@ -1,0 +1,85 @@
+//! Reads the objects of the files. A repository also has YAML for other programs, which is not a mistake.
+
+use std::path::Path;
+
+use agent_socket::{FindingStatus, ManifestText};
+use manifests::ManifestObject;
+use resources::encoding::yaml::read_documents;
+
+use super::hidden_values::Variables;
+use super::kustomizations::Kustomizations;
+use crate::findings::{FindingList, InputObject};
+
+const CHART_FILE: &str = "Chart.yaml";
+
+pub(crate) fn read_objects(
+    files: &[ManifestText],
+    variables: &mut Variables,
+    findings: &mut FindingList,
+) -> Vec<InputObject> {
+    let kustomizations = Kustomizations::read(files, findings);
+    let paths = files.iter().map(|file| Path::new(&file.name));
+    let chart_directories: Vec<&Path> =
+        paths.filter(|path| path.ends_with(CHART_FILE)).filter_map(Path::parent).collect();
+    let mut objects = Vec::new();
+    for ManifestText { name: file, text } in files {
+        let path = Path::new(file);
+        if path.ends_with(CHART_FILE) {
+            let (message, remedy) = (
+                "is a chart, whose templates are not checked",
+                "pass the output of `helm template DIRECTORY`",
+            );
+            findings.add_file_once(FindingStatus::Unknown, file, message, remedy);
+            continue;
+        }
+        let is_template = chart_directories.iter().any(|chart| path.starts_with(chart.join("templates")));
+        if is_template || kustomizations.owns_file(file) {
+            continue;
+        }
+        let text = variables.replace_with_placeholders(text);
+        let results = manifests::parse_documents(&text);
+        if !results.is_empty() && results.iter().all(Result::is_err) && !resembles_manifest(&text) {
+            let remedy =
+                "nothing has to change if the file is meant for another program, such as Helm or Ansible";
+            findings.add_file_once(FindingStatus::Unknown, file, "has no Kubernetes objects", remedy);
+            continue;
+        }
+        for result in results {
+            match result {
+                Ok(mut object) => {
+                    if let Some(namespace) = kustomizations.namespace_of_file(file) {
+                        set_default_namespace(&mut object, namespace);
+                    }
+                    let input = InputObject { file: file.clone(), object };
+                    for warning in &input.object.unquoted_strings {
+                        findings.add(FindingStatus::Warning, &input, warning.to_string(), "");
+                    }
+                    objects.push(input);
+                }
+                Err(error) => findings.add_invalid_document(file, &error),
+            }
+        }
+    }
+    objects
+}
+
+/// A kubeconfig also has `apiVersion` and `kind`, but neither `metadata` nor `spec`.
+fn resembles_manifest(text: &str) -> bool {
+    read_documents(text).iter().any(|result| match result {
+        Ok(document) => {
+            let has_any = |fields: &[&str]| fields.iter().any(|field| document.value.get(field).is_some());
+            has_any(&["apiVersion", "kind"]) && has_any(&["metadata", "spec", "items"])
+        }
+        Err(_) => text.contains("apiVersion"),
+    })
+}
+
+fn set_default_namespace(object: &mut ManifestObject, namespace: &str) {
+    let id = &mut object.id;
+    // The scope of a custom kind is not known yet. The API ignores the namespace if the kind has none.
+    let is_namespaced =
+        resources::find_builtin_by_kind(&id.api_version, &id.kind).is_none_or(|kind| kind.namespaced);
+    if is_namespaced && id.namespace.is_empty() {
+        namespace.clone_into(&mut id.namespace);
+    }
+}

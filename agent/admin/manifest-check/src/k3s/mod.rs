@@ -1,0 +1,7 @@
+//! Finds what manifests expect of k3s, and of the programs whose work Bramble does itself.
+
+pub(crate) mod host_dependencies;
+pub(crate) mod object_origin;
+pub(crate) mod replaced_programs;
+pub(crate) mod traefik;
+mod traefik_values;
