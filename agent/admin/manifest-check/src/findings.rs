@@ -5,6 +5,7 @@ use manifests::{InvalidDocument, ManifestObject};
 use serde_json::Value;
 
 pub(crate) const API_REFUSAL_PREFIX: &str = "the API refuses it: ";
+pub(crate) const INVALID_OBJECT_REMEDY: &str = "correct the object, or leave it out";
 pub(crate) const MISSING_ADDON_PREFIX: &str = "needs the add-on ";
 
 /// An object with the name of its file.

@@ -1,7 +1,7 @@
 //! Finds out what a cluster would refuse in a set of manifests, or would not act on: `kube-config check --manifests`.
 //!
-//! It does not repeat the rules of other crates. It creates the objects in a trial cluster, which is the API server with a
-//! store in memory, and then asks the code that acts on them:
+//! It does not repeat the rules of other crates. It creates the objects in a trial cluster, which is the API server
+//! with a store in memory, and then asks the code that acts on them:
 //!
 //! ```text
 //!  manifests ──▶ trial cluster ──▶ refusals and warnings of the API
@@ -34,6 +34,7 @@ use ipnet::IpNet;
 
 use findings::{FindingList, InputObject};
 use input::hidden_values::{self, Variables};
+use input::kustomizations::Kustomizations;
 use k3s::object_origin::{ObjectOrigin, find_origin};
 use object_creation::ObjectCreator;
 use trial_cluster::TrialCluster;
@@ -63,7 +64,9 @@ pub async fn check_manifests(
 ) -> Result<ManifestReport, ManifestCheckError> {
     let mut findings = FindingList::default();
     let mut variables = Variables::default();
-    let mut objects = input::manifest_files::read_objects(&files, &mut variables, &mut findings);
+    let kustomizations = Kustomizations::read(&files, &mut findings);
+    let mut objects =
+        input::manifest_files::read_objects(&files, &kustomizations, &mut variables, &mut findings);
     let object_count = objects.len();
     objects.retain(|input| match find_origin(&input.object) {
         ObjectOrigin::User => true,
@@ -92,7 +95,9 @@ pub async fn check_manifests(
 
     hidden_values::remove_findings_about_absence(&hidden_objects, &mut findings);
     k3s::replaced_programs::qualify_findings_about_routes(&objects, &mut findings);
+    k3s::replaced_programs::remove_findings_about_other_classes(&objects, &mut findings);
     variables.restore_in_findings(&mut findings);
+    kustomizations.qualify_findings_about_bases(&mut findings);
     let skipped_objects = object_count - checked_objects;
     Ok(ManifestReport { checked_objects, skipped_objects, findings: findings.into_sorted() })
 }

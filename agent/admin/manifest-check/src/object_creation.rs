@@ -8,9 +8,11 @@ use http::{Method, StatusCode};
 use manifests::{ADDONS, Addon, KindResolver, ManifestObject, ObjectError, ObjectId};
 use serde_json::{Value, json};
 
-use crate::findings::{API_REFUSAL_PREFIX, FindingList, InputObject, MISSING_ADDON_PREFIX};
+use crate::findings::{
+    API_REFUSAL_PREFIX, FindingList, INVALID_OBJECT_REMEDY, InputObject, MISSING_ADDON_PREFIX,
+};
 use crate::input::hidden_values::{VARIABLE_REMEDY, has_untyped_variable};
-use crate::input::releases::is_unrendered;
+use crate::input::releases::{find_chart_values, is_unrendered};
 use crate::missing_kinds::{report_kind_without_controller, report_unserved_kind};
 use crate::trial_cluster::{TrialCluster, TrialResponse};
 use crate::{ManifestCheckError, TargetClusterSettings};
@@ -66,6 +68,7 @@ impl<'a> ObjectCreator<'a> {
         let mut created_objects = Vec::new();
         for input in objects {
             self.enable_addon_for(input).await?;
+            self.try_node_selectors_of_charts(input).await?;
             if self.create_object(input).await? {
                 created_objects.push(input);
             }
@@ -92,6 +95,24 @@ impl<'a> ObjectCreator<'a> {
                 if self.cluster.send(Method::POST, path, &definition).await?.code.is_success() {
                     self.custom_versions.insert(defined_kind(&definition), served_versions(&definition));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// The pods of a chart are not visible, but the API would give the same warnings about their node selectors.
+    async fn try_node_selectors_of_charts(&mut self, input: &InputObject) -> Result<(), ApiError> {
+        for selector in find_chart_values(input, "nodeSelector") {
+            let spec = json!({"nodeSelector": selector, "containers": [{"name": "chart", "image": "chart"}]});
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "chart"}, "spec": spec});
+            let path = "/api/v1/namespaces/default/pods?dryRun=All";
+            for warning in self.cluster.send(Method::POST, path, &pod).await?.warnings {
+                self.findings.add(
+                    FindingStatus::Warning,
+                    input,
+                    format!("the pods of its chart: {warning}"),
+                    "",
+                );
             }
         }
         Ok(())
@@ -212,7 +233,7 @@ impl<'a> ObjectCreator<'a> {
                 let remedy = if is_exported_job {
                     "leave the Job out, or to run it again remove spec.selector and the labels controller-uid"
                 } else {
-                    "correct the object, or leave it out"
+                    INVALID_OBJECT_REMEDY
                 };
                 self.findings.add(FindingStatus::Problem, input, message, remedy);
                 return Ok(false);

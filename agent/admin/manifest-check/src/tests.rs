@@ -98,9 +98,25 @@ async fn what_only_k3s_provides_is_reported() {
     assert_expected_findings(include_str!("../testdata/k3s-dependencies.yaml")).await;
 }
 
+#[test]
+fn settings_of_traefik_are_given_to_the_trial_cluster() {
+    let text = "{apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: traefik}, \
+        spec: {values: {ports: {web: {middlewares: [auth-lan@kubernetescrd]}}}}}";
+    let object = manifests::parse_documents(text).remove(0).unwrap();
+    let config = InputObject { file: "a.yaml".to_owned(), object };
+    let class = k3s::traefik::report_traefik_values(&[config], &mut FindingList::default()).unwrap();
+    let annotations = &class.object.content["metadata"]["annotations"];
+    assert_eq!(annotations["bramble.io/default-middlewares"], "auth-lan@kubernetescrd");
+}
+
 #[tokio::test]
 async fn routes_of_an_installed_ingress_controller_are_no_problems() {
     assert_expected_findings(include_str!("../testdata/own-traefik.yaml")).await;
+}
+
+#[tokio::test]
+async fn classes_of_other_controllers_are_expected_from_their_charts() {
+    assert_expected_findings(include_str!("../testdata/other-controllers.yaml")).await;
 }
 
 #[tokio::test]

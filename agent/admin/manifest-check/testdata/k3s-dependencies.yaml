@@ -28,12 +28,15 @@ spec:
 ---
 # expect Problem Pod monitor: no CRI socket
 # expect Warning Pod monitor: node-role.kubernetes.io/etcd
+# expect Unknown Pod monitor: a node with the label disk="ssd"
+# expect Problem Pod monitor: status_port
 apiVersion: v1
 kind: Pod
 metadata: {name: monitor}
 spec:
-  nodeSelector: {node-role.kubernetes.io/etcd: "true"}
-  containers: [{name: c, image: traefik/whoami}]
+  nodeSelector: {node-role.kubernetes.io/etcd: "true", disk: ssd, kubernetes.io/os: linux}
+  hostNetwork: true
+  containers: [{name: c, image: traefik/whoami, ports: [{containerPort: 8080}]}]
   volumes:
   - {name: cri, hostPath: {path: /var/run/k3s/containerd/containerd.sock}}
   - {name: other, hostPath: {path: /var/lib/rancher-backups}}
@@ -67,6 +70,18 @@ apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata: {name: network}
 spec: {sources: [{chart: cilium, helm: {values: "socket: unix:///run/k3s/containerd/containerd.sock"}}]}
+---
+# expect Unknown HelmChart longhorn: helm template
+# expect Warning HelmChart longhorn: csi.kubeletRootDir
+# expect Warning HelmChart longhorn: the pods of its chart: spec.nodeSelector[beta.kubernetes.io/os]
+# expect Problem HelmChart longhorn: RuntimeClass crun
+apiVersion: helm.cattle.io/v1
+kind: HelmChart
+metadata: {name: longhorn}
+spec:
+  chart: longhorn
+  set: {ui.runtimeClassName: crun}
+  valuesContent: "manager: {nodeSelector: {beta.kubernetes.io/os: linux}}"
 ---
 # expect Warning Pod kube-system/coredns: coredns-custom
 {apiVersion: v1, kind: Pod, metadata: {name: coredns, namespace: kube-system}, spec: {containers: [{name: c, image: coredns/coredns}]}}

@@ -1,12 +1,13 @@
 # expect Unknown HelmRelease proxy: helm get manifest
 # expect Warning HelmRelease proxy: installs Traefik
 # expect Warning HelmRelease proxy: without Traefik: Traefik's plugins do not run
+# expect Warning HelmRelease proxy: allow-cross-namespace=true
 apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease
 metadata: {name: proxy}
 spec:
   chart: {spec: {chart: traefik}}
-  values: {experimental: {plugins: {bouncer: {version: v1}}}}
+  values: {providers: {kubernetesCRD: {allowCrossNamespace: true}}, experimental: {plugins: {bouncer: {version: v1}}}}
 ---
 {apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}
 ---

@@ -20,7 +20,17 @@ resources: [git/service.yaml]
 # expect Unknown file: kubectl kustomize
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
+resources: [../common]
 patches: [{path: ../patches/replicas.yaml}]
+# file common/service.yaml
+# expect Unknown Service incomplete: unless an overlay does that
+# expect Problem Service incomplete: unknown field
+{apiVersion: v1, kind: Service, metadata: {name: incomplete, lables: {}}}
+# file base/kustomization.yaml
+resources: [service.yaml]
+# file base/service.yaml
+# expect Unknown Service base: unless an overlay does that
+{apiVersion: v1, kind: Service, metadata: {name: base}}
 # file patches/replicas.yaml
 {apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 2}}
 # file chart/Chart.yaml

@@ -7,7 +7,7 @@ use agent_socket::{FindingStatus, ManifestText};
 use resources::encoding::yaml::read_document;
 use resources::str_at;
 
-use crate::findings::FindingList;
+use crate::findings::{FindingList, INVALID_OBJECT_REMEDY};
 use crate::text_fields::{TextField, text_fields};
 
 const FILE_NAMES: [&str; 2] = ["kustomization.yaml", "kustomization.yml"];
@@ -27,15 +27,17 @@ const NEUTRAL_FIELDS: [&str; 8] =
     ["apiVersion", "commonLabels", "images", "kind", "labels", "metadata", "namespace", "resources"];
 
 #[derive(Debug, Default)]
-pub(super) struct Kustomizations {
+pub(crate) struct Kustomizations {
     /// The Kustomizations themselves, their patches, and the inputs of their generators.
     own_files: BTreeSet<PathBuf>,
     namespaces_by_directory: BTreeMap<PathBuf, String>,
+    /// The files and directories whose objects an overlay may change.
+    bases: BTreeSet<PathBuf>,
 }
 
 impl Kustomizations {
     /// Reports the Kustomizations whose result differs from the files.
-    pub(super) fn read(files: &[ManifestText], findings: &mut FindingList) -> Self {
+    pub(crate) fn read(files: &[ManifestText], findings: &mut FindingList) -> Self {
         let mut kustomizations = Self::default();
         for file in files {
             let path = normalize_path(Path::new(&file.name));
@@ -57,6 +59,19 @@ impl Kustomizations {
             if let Some(namespace) = value["namespace"].as_str() {
                 kustomizations.namespaces_by_directory.insert(directory.to_owned(), namespace.to_owned());
             }
+            // The overlays of a base can be in another repository.
+            if directory.ends_with("base") {
+                kustomizations.bases.insert(directory.to_owned());
+            }
+            if fields
+                .iter()
+                .any(|field| field.path.starts_with("patches") || field.path.starts_with("replacements"))
+            {
+                let resources = fields.iter().filter(|field| field.path == "resources");
+                kustomizations
+                    .bases
+                    .extend(resources.map(|field| normalize_path(&directory.join(&field.text))));
+            }
             if fields.iter().any(changes_objects) {
                 let message = "has patches, generators or remote resources, which are not checked";
                 let remedy = "pass the output of `kubectl kustomize DIRECTORY`";
@@ -65,6 +80,20 @@ impl Kustomizations {
             kustomizations.own_files.insert(path);
         }
         kustomizations
+    }
+
+    /// An object of a base need not be valid before its overlay has completed it.
+    pub(crate) fn qualify_findings_about_bases(&self, findings: &mut FindingList) {
+        for finding in
+            findings.iter_mut().filter(|finding| finding.remedy.as_deref() == Some(INVALID_OBJECT_REMEDY))
+        {
+            if normalize_path(Path::new(&finding.file)).ancestors().any(|path| self.bases.contains(path)) {
+                finding.status = FindingStatus::Unknown;
+                let remedy = "correct the object, unless an overlay does that: \
+                    pass the output of `kubectl kustomize OVERLAY`";
+                finding.remedy = Some(remedy.to_owned());
+            }
+        }
     }
 
     pub(super) fn owns_file(&self, file: &str) -> bool {

@@ -14,10 +14,10 @@ const CHART_FILE: &str = "Chart.yaml";
 
 pub(crate) fn read_objects(
     files: &[ManifestText],
+    kustomizations: &Kustomizations,
     variables: &mut Variables,
     findings: &mut FindingList,
 ) -> Vec<InputObject> {
-    let kustomizations = Kustomizations::read(files, findings);
     let paths = files.iter().map(|file| Path::new(&file.name));
     let chart_directories: Vec<&Path> =
         paths.filter(|path| path.ends_with(CHART_FILE)).filter_map(Path::parent).collect();

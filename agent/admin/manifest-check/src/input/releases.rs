@@ -46,6 +46,22 @@ pub(crate) fn read_values(settings: &Value) -> Result<Vec<Value>, YamlError> {
     fields.filter_map(|field| settings.get(field)).map(read).collect()
 }
 
+/// Returns the values with this name, at any depth, of all charts that an object installs.
+pub(crate) fn find_chart_values(input: &InputObject, name: &str) -> Vec<Value> {
+    let releases = find_chart_releases(input);
+    let mut pending: Vec<Value> =
+        releases.iter().flat_map(|release| read_values(release.settings).unwrap_or_default()).collect();
+    let mut found = Vec::new();
+    while let Some(value) = pending.pop() {
+        let Value::Object(members) = value else { continue };
+        for (key, member) in members {
+            // The keys of `set` are whole paths.
+            if key.rsplit('.').next() == Some(name) { found.push(member) } else { pending.push(member) }
+        }
+    }
+    found
+}
+
 /// Says what the check cannot see of an object, and how to render it. The Helm controller does this for HelmCharts.
 fn describe_unrendered(input: &InputObject) -> Option<(&'static str, &'static str)> {
     let id = &input.object.id;

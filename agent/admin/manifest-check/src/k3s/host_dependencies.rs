@@ -13,10 +13,11 @@ use serde_json::Value;
 
 use crate::TargetClusterSettings;
 use crate::findings::{FindingList, InputObject};
-use crate::input::releases::{find_chart_releases, read_values};
+use crate::input::releases::{find_chart_releases, find_chart_values, read_values};
 use crate::text_fields::text_fields;
 
-const CONTAINERD_REMEDY: &str = "Bramble has no containerd and no CRI socket: turn off what needs them. The logs of pods are in /var/log/pods";
+const CONTAINERD_REMEDY: &str = "Bramble has no containerd and no CRI socket: turn off what needs them. \
+    The logs of pods are in /var/log/pods";
 const CNI_REMEDY: &str =
     "Bramble runs no CNI plugins: leave the program out. For a pod in the LAN, use hostNetwork";
 /// The first matching directory counts.
@@ -50,6 +51,14 @@ const K3S_RUNTIME_CLASSES: [&str; 10] = [
     "wasmtime",
     "wws",
 ];
+/// The labels that nodes have without a setting begin with these texts. The API warns about wrong values of the roles.
+const AUTOMATIC_NODE_LABELS: [&str; 5] = [
+    "beta.kubernetes.io/",
+    "bramble.io/",
+    "kubernetes.io/",
+    "node-role.kubernetes.io/control-plane",
+    "node-role.kubernetes.io/master",
+];
 const TRAEFIK_SERVICE: &str = "traefik.kube-system";
 /// The default ranges of k3s, and its addresses of the API and of DNS. Other addresses could be those of a LAN.
 static K3S_ADDRESS: LazyLock<Regex> = LazyLock::new(|| {
@@ -67,19 +76,51 @@ pub(crate) fn report_host_dependencies(
     for input in objects {
         report_host_paths(input, findings);
         report_names_and_addresses(input, settings, findings);
-        let Some(pod_spec) = input.pod_spec() else { continue };
-        report_node_labels(input, pod_spec, findings);
-        let class = str_at(pod_spec, "/runtimeClassName");
-        // The API itself refuses a Pod.
-        if K3S_RUNTIME_CLASSES.contains(&class)
-            && !runtime_classes.contains(class)
-            && !input.is_kind("", "Pod")
-        {
-            let message = format!("gets no pods, because only k3s has the RuntimeClass {class}");
-            let remedy =
-                "remove runtimeClassName. Bramble has one runtime, and gives devices to pods as resources";
-            findings.add_once(FindingStatus::Problem, input, message, remedy);
+        report_status_port(input, settings.addons.status_port, findings);
+        report_longhorn_directory(input, findings);
+        for selector in find_pod_settings(input, "nodeSelector") {
+            report_node_labels(input, &selector, findings);
         }
+        for class in find_pod_settings(input, "runtimeClassName").iter().filter_map(Value::as_str) {
+            // The API itself refuses a Pod.
+            if K3S_RUNTIME_CLASSES.contains(&class)
+                && !runtime_classes.contains(class)
+                && !input.is_kind("", "Pod")
+            {
+                let message = format!("gets no pods, because only k3s has the RuntimeClass {class}");
+                let remedy = "remove runtimeClassName. Bramble has one runtime, and gives devices to pods as resources";
+                findings.add_once(FindingStatus::Problem, input, message, remedy);
+            }
+        }
+    }
+}
+
+/// Returns a field of the pod spec. By convention, charts have values with the same name for it.
+fn find_pod_settings(input: &InputObject, name: &str) -> Vec<Value> {
+    match input.pod_spec() {
+        Some(pod_spec) => vec![pod_spec[name].clone()],
+        None => find_chart_values(input, name),
+    }
+}
+
+fn report_status_port(input: &InputObject, status_port: u16, findings: &mut FindingList) {
+    let Some(pod_spec) = input.pod_spec() else { return };
+    let field = if pod_spec["hostNetwork"] == true { "containerPort" } else { "hostPort" };
+    let mut ports =
+        array_at(pod_spec, "/containers").iter().flat_map(|container| array_at(container, "/ports"));
+    if ports.any(|port| port[field] == status_port && port["protocol"] != "UDP") {
+        let message = format!("needs port {status_port} of its node, which the status page uses");
+        findings.add_once(FindingStatus::Problem, input, message, "set another status_port in config.toml");
+    }
+}
+
+fn report_longhorn_directory(input: &InputObject, findings: &mut FindingList) {
+    let is_longhorn = find_chart_releases(input).iter().any(|release| release.chart == "longhorn");
+    if is_longhorn && !find_chart_values(input, "kubeletRootDir").iter().any(Value::is_string) {
+        let message =
+            "installs Longhorn, which looks for a kubelet process that Bramble does not have".to_owned();
+        let remedy = "set the value csi.kubeletRootDir=/var/lib/kubelet, unless a file or Secret has it";
+        findings.add_once(FindingStatus::Warning, input, message, remedy);
     }
 }
 
@@ -112,13 +153,16 @@ fn find_missing_directory(path: &str) -> Option<(&'static str, &'static str)> {
     MISSING_DIRECTORIES.into_iter().find(|(directory, _)| Path::new(path).starts_with(directory))
 }
 
-fn report_node_labels(input: &InputObject, pod_spec: &Value, findings: &mut FindingList) {
-    for (label, value) in pod_spec["nodeSelector"].as_object().into_iter().flatten() {
+fn report_node_labels(input: &InputObject, selector: &Value, findings: &mut FindingList) {
+    for (label, value) in selector.as_object().into_iter().flatten() {
         let is_instance_type = label.ends_with("kubernetes.io/instance-type") && value == "k3s";
         if is_instance_type || label == "node-role.kubernetes.io/etcd" || label.starts_with("k3s.io/") {
             let message = format!("stays pending, because only k3s gives nodes this label: {label}={value}");
-            let remedy = "remove it from nodeSelector, or add it with `kubectl label node`";
-            findings.add_once(FindingStatus::Warning, input, message, remedy);
+            findings.add_once(FindingStatus::Warning, input, message, "remove it from nodeSelector");
+        } else if !AUTOMATIC_NODE_LABELS.iter().any(|prefix| label.starts_with(prefix)) {
+            let message = format!("needs a node with the label {label}={value}");
+            let remedy = "add it with `kubectl label node`, unless a program in the cluster does that";
+            findings.add_once(FindingStatus::Unknown, input, message, remedy);
         }
     }
 }

@@ -5,7 +5,9 @@ use resources::rules::ingress_classes::{AdoptedClass, INGRESS_CLASS_ANNOTATION};
 use resources::{array_at, str_at};
 
 use crate::findings::{API_REFUSAL_PREFIX, FindingList, InputObject, MISSING_ADDON_PREFIX};
-use crate::input::releases::find_chart_releases;
+use crate::input::releases::{find_chart_releases, find_chart_values};
+
+const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 
 struct ReplacedProgram {
     name: &'static str,
@@ -130,6 +132,30 @@ pub(crate) fn qualify_findings_about_routes(objects: &[InputObject], findings: &
                 finding.message = format!("without {}: {}", program.name, finding.message);
             }
         }
+    }
+}
+
+/// The trial cluster lacks the IngressClasses and the kinds that the charts of other controllers install.
+pub(crate) fn remove_findings_about_other_classes(objects: &[InputObject], findings: &mut FindingList) {
+    let classes = objects.iter().flat_map(|input| find_chart_values(input, "ingressClassResource"));
+    for class in classes {
+        let name = str_at(&class, "/name");
+        let texts =
+            [format!("IngressClass {name:?} does not exist"), format!("does not serve the class {name}:")];
+        findings.retain(|finding| !texts.iter().any(|text| finding.message.contains(text)));
+    }
+    let of_kind = |kind| objects.iter().filter(move |input| input.is_kind(GATEWAY_GROUP, kind));
+    let has_other_controller = |gateway: &InputObject| {
+        of_kind("GatewayClass").any(|class| {
+            let controller = str_at(&class.object.content, "/spec/controllerName");
+            class.object.id.name == str_at(&gateway.object.content, "/spec/gatewayClassName")
+                && !["bramble.io/", "traefik.io/"].iter().any(|prefix| controller.starts_with(prefix))
+        })
+    };
+    if of_kind("Gateway").next().is_some() && of_kind("Gateway").all(has_other_controller) {
+        // The add-on would replace the definitions of that controller.
+        let texts = [&format!("{MISSING_ADDON_PREFIX}gateway-api"), "needs a Gateway that Bramble serves"];
+        findings.retain(|finding| !texts.iter().any(|text| finding.message.starts_with(text)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Reports what the Traefik of k3s did for all sites, and no single route says.
 
+use std::collections::BTreeMap;
+
 use agent_socket::FindingStatus;
 use manifests::{ManifestObject, ObjectId};
 use resources::array_at;
@@ -15,44 +17,49 @@ const CHART_NAME: &str = "traefik";
 const CLASSLESS_INGRESSES_ANNOTATION: &str = "bramble.io/classless-ingresses";
 const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
-/// Returns the IngressClass with the recommended default Middlewares, so that the ingress can check them.
+/// Returns the IngressClass with the recommended settings, so that the ingress checks the routes with them.
 pub(crate) fn report_traefik_values(
     objects: &[InputObject],
     findings: &mut FindingList,
 ) -> Option<InputObject> {
-    let mut has_own_chart = false;
+    let mut sources = Vec::new();
     for input in objects {
-        for release in find_chart_releases(input).iter().filter(|release| release.chart == CHART_NAME) {
-            has_own_chart = true;
-            report_values(input, release.settings, true, findings);
-        }
+        let releases = find_chart_releases(input).into_iter().filter(|release| release.chart == CHART_NAME);
+        sources.extend(releases.map(|release| (input, release.settings)));
     }
-    let is_config = |input: &&InputObject| {
+    let is_installed = !sources.is_empty();
+    let configs = objects.iter().filter(|input| {
         input.is_kind(K3S_HELM_GROUP, "HelmChartConfig") && input.object.id.name == CHART_NAME
-    };
+    });
+    sources.extend(configs.map(|config| (config, &config.object.content["spec"])));
     let mut ingress_class = None;
-    for config in objects.iter().filter(is_config) {
-        let middlewares = report_values(config, &config.object.content["spec"], has_own_chart, findings);
-        if !has_own_chart && !middlewares.is_empty() {
-            ingress_class = Some(class_with_middlewares(&config.file, &middlewares));
+    for (input, source) in sources {
+        let mut annotations = report_values(input, source, is_installed, findings);
+        if is_installed {
+            // A Middleware that only Traefik can run would be a problem of all sites.
+            annotations.remove(DEFAULT_MIDDLEWARES_ANNOTATION);
+        }
+        if !annotations.is_empty() {
+            ingress_class = Some(class_with_annotations(&input.file, &annotations));
         }
     }
     ingress_class
 }
 
-/// Returns the default Middlewares. With `is_installed`, the values stay in effect unless the user removes the chart.
+/// Returns annotations of the IngressClass. With `is_installed`, the values stay in effect unless the user
+/// removes the chart.
 fn report_values(
     input: &InputObject,
     source: &Value,
     is_installed: bool,
     findings: &mut FindingList,
-) -> String {
+) -> BTreeMap<&'static str, String> {
     let values = match read_values(source) {
         Ok(values) => values,
         Err(error) => {
             let message = format!("its values are not valid YAML: {error}");
             findings.add(FindingStatus::Problem, input, message, "correct them, and repeat the check");
-            return String::new();
+            return BTreeMap::new();
         }
     };
     let settings = TraefikSettings::from_values(&values);
@@ -72,15 +79,15 @@ fn report_values(
         let message = "its values in Secrets are not checked, and may restrict access".to_owned();
         findings.add(FindingStatus::Unknown, input, message, "copy them to valuesContent for the check");
     }
-    settings.default_middlewares()
+    settings.class_annotations()
 }
 
-fn class_with_middlewares(file: &str, middlewares: &str) -> InputObject {
+fn class_with_annotations(file: &str, annotations: &BTreeMap<&str, String>) -> InputObject {
     let [api_version, kind, name] = ["networking.k8s.io/v1", "IngressClass", "bramble"].map(str::to_owned);
     let content = json!({
         "apiVersion": api_version,
         "kind": kind,
-        "metadata": {"name": name, "annotations": {DEFAULT_MIDDLEWARES_ANNOTATION: middlewares}},
+        "metadata": {"name": name, "annotations": annotations},
         "spec": {"controller": INGRESS_CONTROLLER_NAME},
     });
     let id = ObjectId { api_version, kind, namespace: String::new(), name };

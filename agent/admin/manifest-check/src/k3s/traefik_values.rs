@@ -12,21 +12,24 @@ use serde_json::Value;
 use crate::text_fields::{TextField, text_fields};
 
 pub(super) const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
+const CROSS_NAMESPACE_ANNOTATION: &str = "bramble.io/allow-cross-namespace";
 const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
 const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
 
 /// The values and flags that concern Traefik's own pod, logs and metrics, in lower case and separated by spaces.
-const IRRELEVANT_SECTIONS: &str = "accesslog additionalvolumemounts affinity api autoscaling commonlabels dashboard \
-    deployment enabled env envfrom fullnameoverride global hostnetwork image ingressclass livenessprobe log logs metrics \
-    nameoverride nodeselector persistence ping poddisruptionbudget podsecuritycontext priorityclassname rbac \
-    readinessprobe resources securitycontext serviceaccount startupprobe tolerations topologyspreadconstraints tracing \
-    updatestrategy volumes";
+const IRRELEVANT_SECTIONS: &str = "\
+    accesslog additionalvolumemounts affinity api autoscaling commonlabels dashboard deployment enabled env \
+    envfrom fullnameoverride gateway gatewayclass global hostnetwork hub image ingressclass livenessprobe \
+    log logs metrics nameoverride nodeselector persistence ping poddisruptionbudget podsecuritycontext \
+    priorityclassname rbac readinessprobe resources securitycontext serviceaccount startupprobe tolerations \
+    topologyspreadconstraints tracing updatestrategy volumes";
 
 /// What a value of the chart does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
     Redirect,
     Middlewares,
+    CrossNamespace,
     TrustedProxies,
     TrustsAllClients,
     DefaultCertificate,
@@ -59,7 +62,17 @@ pub(super) struct TraefikSettings(BTreeMap<Purpose, Vec<TextField>>);
 impl TraefikSettings {
     pub(super) fn from_values(values: &[Value]) -> Self {
         let mut fields: Vec<TextField> = values.iter().flat_map(text_fields).collect();
-        fields.retain(|field| !field.text.is_empty());
+        // Users copy the chart's whole file of values, with the settings of features that are off.
+        let switches =
+            fields.iter().filter(|field| field.text == "false" && field.path.ends_with(".enabled"));
+        let disabled_sections: Vec<String> =
+            switches.map(|field| field.path.trim_end_matches("enabled").to_owned()).collect();
+        fields.retain(|field| {
+            let is_in = |section: &String| {
+                field.path.strip_prefix(section.as_str()).is_some_and(|name| name != "enabled")
+            };
+            !field.text.is_empty() && !disabled_sections.iter().any(is_in)
+        });
         let uses_node_ports = fields.iter().any(|field| {
             (field.path == "hostNetwork" && field.text == "true")
                 || (field.path.starts_with("ports.web")
@@ -82,7 +95,17 @@ impl TraefikSettings {
         Self(settings)
     }
 
-    pub(super) fn default_middlewares(&self) -> String {
+    /// The recommended annotations of the IngressClass that decide whether routes can be served.
+    pub(super) fn class_annotations(&self) -> BTreeMap<&'static str, String> {
+        let annotations = [
+            (Purpose::Middlewares, DEFAULT_MIDDLEWARES_ANNOTATION, self.default_middlewares()),
+            (Purpose::CrossNamespace, CROSS_NAMESPACE_ANNOTATION, "true".to_owned()),
+        ];
+        let needed = annotations.into_iter().filter(|(purpose, ..)| self.0.contains_key(purpose));
+        needed.map(|(_, name, value)| (name, value)).collect()
+    }
+
+    fn default_middlewares(&self) -> String {
         self.list_items(Purpose::Middlewares).join(",")
     }
 
@@ -113,6 +136,13 @@ impl TraefikSettings {
                 let effect = "the Middlewares for all sites do not apply";
                 return annotate(effect, DEFAULT_MIDDLEWARES_ANNOTATION, &self.default_middlewares());
             }
+            Purpose::CrossNamespace => {
+                return annotate(
+                    "IngressRoutes cannot refer to other namespaces",
+                    CROSS_NAMESPACE_ANNOTATION,
+                    "true",
+                );
+            }
             Purpose::TrustedProxies => {
                 let networks = self.list_items(purpose).join(",");
                 return annotate("proxies cannot name their clients", TRUSTED_PROXIES_ANNOTATION, &networks);
@@ -141,7 +171,7 @@ impl TraefikSettings {
             ),
             Purpose::InsecureBackends => (
                 Warning,
-                "the setting for the certificates of all backends does not apply",
+                "the certificates of hosts outside of the cluster are verified",
                 "create a ServersTransport with insecureSkipVerify, and name it in the routes that need it",
             ),
             Purpose::Address => (
@@ -234,12 +264,11 @@ fn classify(path: &str, value: &str, uses_node_ports: bool) -> Option<Purpose> {
         }
         ["service", ..] => return None,
         ["rbac", "namespaced"] | ["providers", _, "namespaces" | "labelselector"] => Purpose::LimitedRoutes,
+        ["providers", "kubernetescrd", "allowcrossnamespace"] => Purpose::CrossNamespace,
         ["providers", _, "ingressclass"] => Purpose::LimitedRoutes,
-        ["providers" | "experimental", "kubernetesgateway", ..] | ["gateway" | "gatewayclass", ..] => {
-            Purpose::GatewayApi
-        }
+        ["providers" | "experimental", "kubernetesgateway", ..] => Purpose::GatewayApi,
         ["providers", "kubernetescrd" | "kubernetesingress", ..] => return None,
-        ["providers" | "hub", ..] | ["configfile"] => Purpose::OtherRestriction,
+        ["providers", ..] | ["hub", "token"] | ["configfile"] => Purpose::OtherRestriction,
         ["experimental", "plugins", "enabled"] => return None,
         ["experimental", "plugins" | "localplugins", ..] => Purpose::Plugin,
         ["certificatesresolvers" | "certresolvers", ..] => Purpose::CertificateResolver,
@@ -356,7 +385,8 @@ mod tests {
                 ("ports: {websecure: {asDefault: true}}", redirect),
                 ("additionalArguments: ['--entrypoints.web.http.redirections.entryPoint.to=:443']", redirect),
                 (
-                    "ports: {web: {middlewares: [b@kubernetescrd]}, websecure: {http: {middlewares: [b@kubernetescrd, a@kubernetescrd]}}}",
+                    "ports: {web: {middlewares: [b@kubernetescrd]}, \
+                     websecure: {http: {middlewares: [b@kubernetescrd, a@kubernetescrd]}}}",
                     "default-middlewares=b@kubernetescrd,a@kubernetescrd`",
                 ),
                 (
@@ -364,7 +394,8 @@ mod tests {
                     "default-middlewares=b@kubernetescrd,a@kubernetescrd`",
                 ),
                 (
-                    "{additionalArguments: ['--entryPoints.web.proxyProtocol.trustedIPs=192.168.1.1'], ports: {web: {forwardedHeaders: {trustedIPs: [10.0.0.0/8]}}}}",
+                    "{additionalArguments: ['--entryPoints.web.proxyProtocol.trustedIPs=192.168.1.1'], \
+                     ports: {web: {forwardedHeaders: {trustedIPs: [10.0.0.0/8]}}}}",
                     "trusted-proxies=192.168.1.1,10.0.0.0/8`",
                 ),
                 (
@@ -383,6 +414,7 @@ mod tests {
                 ("ports: {websecure: {exposedPort: 8443}}", "ingress.https_port"),
                 ("ports: {mqtt: {port: 1883, expose: true}}", "(ports.mqtt): give each"),
                 ("providers: {kubernetesGateway: {enabled: true}}", "enable-addon gateway-api"),
+                ("providers: {kubernetesCRD: {allowCrossNamespace: true}}", "allow-cross-namespace=true`"),
                 ("extraObjects: [{kind: Middleware}]", "(extraObjects)"),
                 ("ingressRoute: {dashboard: {enabled: true, matchRule: a}}", "dashboard"),
             ],
@@ -421,7 +453,8 @@ mod tests {
         assert!(
             matches!(&advice[..], [only] if only.starts_with("Unknown") && only.contains("(--future.token)"))
         );
-        let harmless = "{logs: {access: {enabled: true}}, service: {type: ClusterIP}, providers: {file: {enabled: false}}, \
+        let harmless = "{logs: {access: {enabled: true}}, service: {type: ClusterIP}, \
+            providers: {file: {enabled: false, watch: true}}, \
             ports: {web: {hostPort: 80, redirectTo: null}, traefik: {expose: false}}}";
         assert_eq!(describe(harmless), [""; 0]);
     }

@@ -24,6 +24,9 @@ pub(super) async fn run(path: &Path, json: bool, check_manifests: ManifestChecke
     report.findings.append(&mut unreadable_files);
     let count = |status| report.findings.iter().filter(|finding| finding.status == status).count();
     let problems = count(FindingStatus::Problem);
+    if !json {
+        report.findings.iter().for_each(|finding| println!("{}", format_finding(finding)));
+    }
     ensure!(
         report.checked_objects + report.skipped_objects + problems > 0,
         "found no Kubernetes objects in {}",
@@ -32,7 +35,6 @@ pub(super) async fn run(path: &Path, json: bool, check_manifests: ManifestChecke
     if json {
         print_json(&report)?;
     } else {
-        report.findings.iter().for_each(|finding| println!("{}", format_finding(finding)));
         println!(
             "Objects: {} checked, {} skipped that a cluster creates itself. Problems: {problems}, warnings: {}, unknown: {}.",
             report.checked_objects,

@@ -1,0 +1,20 @@
+# expect Unknown HelmRelease lan: helm get manifest
+# expect Warning HelmRelease lan: installs ingress-nginx
+apiVersion: helm.toolkit.fluxcd.io/v2
+kind: HelmRelease
+metadata: {name: lan}
+spec:
+  chart: {spec: {chart: ingress-nginx}}
+  values: {controller: {ingressClassResource: {name: lan}}}
+---
+{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: a}, spec: {ingressClassName: lan, rules: [{host: a.example}]}}
+---
+{apiVersion: gateway.networking.k8s.io/v1, kind: GatewayClass, metadata: {name: other}, spec: {controllerName: example.org/other}}
+---
+# expect Warning Gateway web: install its controller
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: web}
+spec: {gatewayClassName: other, listeners: [{name: http, protocol: HTTP, port: 80}]}
+---
+{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: web}, spec: {parentRefs: [{name: web}]}}
