@@ -1,0 +1,120 @@
+//! Reports what the Traefik of k3s did for all sites, and no single route says.
+
+use std::collections::BTreeMap;
+
+use agent_socket::FindingStatus;
+use manifests::{ManifestObject, ObjectId};
+use resources::array_at;
+use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
+use serde_json::{Value, json};
+
+use super::replaced_programs::ingress_class;
+use super::traefik_values::{DEFAULT_MIDDLEWARES_ANNOTATION, TraefikSettings, annotate_command};
+use crate::findings::{FindingList, InputObject};
+use crate::input::releases::{K3S_HELM_GROUP, find_chart_releases, read_values};
+
+const CHART_NAME: &str = "traefik";
+const CLASSLESS_INGRESSES_ANNOTATION: &str = "bramble.io/classless-ingresses";
+const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+
+/// Returns the IngressClass with the recommended settings, so that the ingress checks the routes with them.
+pub(crate) fn report_traefik_values(
+    objects: &[InputObject],
+    findings: &mut FindingList,
+) -> Option<InputObject> {
+    let mut sources = Vec::new();
+    for input in objects {
+        let releases = find_chart_releases(input).into_iter().filter(|release| release.chart == CHART_NAME);
+        sources.extend(releases.map(|release| (input, release.settings)));
+    }
+    let is_installed = !sources.is_empty();
+    let configs = objects.iter().filter(|input| {
+        input.is_kind(K3S_HELM_GROUP, "HelmChartConfig") && input.object.id.name == CHART_NAME
+    });
+    sources.extend(configs.map(|config| (config, &config.object.content["spec"])));
+    let mut ingress_class = None;
+    for (input, source) in sources {
+        let mut annotations = report_values(input, source, is_installed, findings);
+        if is_installed {
+            // A Middleware that only Traefik can run would be a problem of all sites.
+            annotations.remove(DEFAULT_MIDDLEWARES_ANNOTATION);
+        }
+        if !annotations.is_empty() {
+            ingress_class = Some(class_with_annotations(&input.file, &annotations));
+        }
+    }
+    ingress_class
+}
+
+/// Returns annotations of the IngressClass. With `is_installed`, the values stay in effect unless the user
+/// removes the chart.
+fn report_values(
+    input: &InputObject,
+    source: &Value,
+    is_installed: bool,
+    findings: &mut FindingList,
+) -> BTreeMap<&'static str, String> {
+    let values = match read_values(source) {
+        Ok(values) => values,
+        Err(error) => {
+            let message = format!("its values are not valid YAML: {error}");
+            findings.add(FindingStatus::Problem, input, message, "correct them, and repeat the check");
+            return BTreeMap::new();
+        }
+    };
+    let settings = TraefikSettings::from_values(&values);
+    for advice in settings.advice() {
+        if is_installed {
+            let message = format!("without Traefik: {}", advice.message);
+            findings.add(advice.status.min(FindingStatus::Warning), input, message, &advice.remedy);
+        } else {
+            findings.add(advice.status, input, advice.message, &advice.remedy);
+        }
+    }
+    if !is_installed {
+        let message = "has no effect, because Bramble serves the routes without Traefik".to_owned();
+        findings.add(FindingStatus::Warning, input, message, "leave it out, and follow its other findings");
+    }
+    if !is_installed && !array_at(source, "/valuesSecrets").is_empty() {
+        let message = "its values in Secrets are not checked, and may restrict access".to_owned();
+        findings.add(FindingStatus::Unknown, input, message, "copy them to valuesContent for the check");
+    }
+    settings.class_annotations()
+}
+
+fn class_with_annotations(file: &str, annotations: &BTreeMap<&str, String>) -> InputObject {
+    let [api_version, kind, name] = ["networking.k8s.io/v1", "IngressClass", "bramble"].map(str::to_owned);
+    let content = json!({
+        "apiVersion": api_version,
+        "kind": kind,
+        "metadata": {"name": name, "annotations": annotations},
+        "spec": {"controller": INGRESS_CONTROLLER_NAME},
+    });
+    let id = ObjectId { api_version, kind, namespace: String::new(), name };
+    InputObject {
+        file: file.to_owned(),
+        object: ManifestObject { id, document: 1, content, unquoted_strings: Vec::new() },
+    }
+}
+
+/// On k3s, an Ingress without a class belongs to Traefik, which redirects nothing on its own.
+pub(crate) fn report_classless_ingresses(objects: &[InputObject], findings: &mut FindingList) {
+    let decides_about_classless = |class: &InputObject| {
+        let annotations = &class.object.content["metadata"]["annotations"];
+        annotations[CLASSLESS_INGRESSES_ANNOTATION].is_string()
+            || (annotations[DEFAULT_CLASS_ANNOTATION] == "true" && class.object.id.name != "bramble")
+    };
+    let of_kind = |kind| objects.iter().filter(move |input| input.is_kind("networking.k8s.io", kind));
+    if of_kind("IngressClass").any(decides_about_classless) {
+        return;
+    }
+    for ingress in of_kind("Ingress") {
+        if ingress_class(ingress).is_none() && !array_at(&ingress.object.content, "/spec/tls").is_empty() {
+            let message =
+                "has tls and no class, so requests without TLS are redirected to HTTPS, unlike under Traefik";
+            let command = annotate_command(CLASSLESS_INGRESSES_ANNOTATION, "traefik");
+            let remedy = format!("to keep the behaviour of Traefik, {command}");
+            findings.add_once(FindingStatus::Warning, ingress, message.to_owned(), &remedy);
+        }
+    }
+}
