@@ -1,8 +1,10 @@
 """The operations that write whole objects. Most requests are dry runs, so each of them finds the same stored object."""
 
+import functools
+import operator
 from typing import Any
 
-from comparison.changes import Change
+from comparison.changes import Change, FieldPath
 from comparison.client import APPLY_PATCH, JSON_PATCH, MERGE_PATCH, PROTOBUF, STRATEGIC_PATCH, ApiClient
 from comparison.session import DRY_RUN, Session
 
@@ -34,6 +36,7 @@ STRATEGIC_METADATA_PATCHES: list[Any] = [
     {"resourceVersion": "1"},
 ]
 FINALIZERS = Change(("metadata", "finalizers"), ["example.com/a", "example.com/b"])
+GENERATED_FIELDS: dict[str, list[FieldPath]] = {"Job": [("spec", "selector"), ("spec", "template", "metadata", "labels")]}
 
 
 def create(session: Session) -> None:
@@ -50,13 +53,22 @@ def create(session: Session) -> None:
             post("an existing name", session.original)
 
 
+def with_generated_fields(session: Session) -> Any:
+    """The original with the immutable fields that the server has added. Upstream refuses each update that lacks them."""
+    document, stored = session.original, session.client.require("GET", session.path)
+    for path in GENERATED_FIELDS.get(session.kind.name, []):
+        document = Change(path, functools.reduce(operator.getitem, path, stored)).applied_to(document)
+    return document
+
+
 def update(session: Session) -> None:
     with session.stored_object():
+        document = with_generated_fields(session)
         for change in session.spec_changes():
-            session.send(change, "PUT", f"?{DRY_RUN}", session.with_version(change.applied_to(session.original)))
-        session.send("without a version", "PUT", f"?{DRY_RUN}", session.original)
+            session.send(change, "PUT", f"?{DRY_RUN}", session.with_version(change.applied_to(document)))
+        session.send("without a version", "PUT", f"?{DRY_RUN}", document)
         outdated = Change(("metadata", "resourceVersion"), "1")
-        session.send(outdated, "PUT", f"?{DRY_RUN}", outdated.applied_to(session.original))
+        session.send(outdated, "PUT", f"?{DRY_RUN}", outdated.applied_to(document))
         session.send("what was read", "PUT", "", session.client.require("GET", session.path))
     with session.new_name():
         session.send("a missing object", "PUT", f"?{DRY_RUN}", session.original)
