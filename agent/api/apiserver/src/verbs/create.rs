@@ -10,11 +10,11 @@ use super::certificate_requests::{is_certificate_signing_request, set_requesting
 use super::managed_fields::{set_managed_fields, track_created_fields};
 use super::server_fields::{check_object_identity, copy_field, prepare_new_object, remove_initial_status};
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest, unserved_ingress_warning};
-use crate::authorization::check_privilege_escalation;
+use crate::authorization::{User, check_privilege_escalation};
 use crate::object::{array_at, generate_name, metadata_mut, object_name, set_resource_version, str_at};
 use crate::request::{FieldOwnership, RequestContext};
 use crate::status::{Result, Status};
-use crate::storage::{WriteKind, storage_key};
+use crate::storage::{CONTROLLER_USER, WriteKind, storage_key};
 
 /// How often a write is retried if another request changes the same keys.
 const MAX_CREATE_ATTEMPTS: usize = 64;
@@ -68,6 +68,9 @@ impl ResourceVerbs {
             let allocations = self.service_allocator.allocate(kind, None, &mut new)?;
             let name = object_name(&new).to_owned();
             let mut causes = kind.validate(&new, None);
+            if !is_from_template_or_file(&context.user, &new) {
+                causes.extend(kind.validate_strictly(&new));
+            }
             if !causes.is_empty() {
                 remove_inherited_causes(&mut causes, &self.validate_stored_owner(&new).unwrap_or_default());
             }
@@ -151,6 +154,12 @@ impl ResourceVerbs {
         }
         unserved_ingress_warning(&self.storage.list_ingress_classes(), new)
     }
+}
+
+/// Whether a built-in controller creates the object from a stored template, or a kubelet from the file of a static pod.
+fn is_from_template_or_file(user: &User, object: &Value) -> bool {
+    (user.name == CONTROLLER_USER || user.node_name().is_some())
+        && array_at(object, "/metadata/ownerReferences").iter().any(|owner| owner["controller"] == true)
 }
 
 /// Restores the fields that belong to the server, after policies or webhooks changed a new object.

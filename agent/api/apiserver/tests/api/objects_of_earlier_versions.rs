@@ -1,5 +1,6 @@
 //! Tests with objects as earlier versions stored them: with explicit zero values, and without newer defaults.
 
+use super::authorization::request_as_user;
 use super::*;
 use store::{KvWrite, Precondition, Txn};
 
@@ -138,4 +139,26 @@ async fn objects_from_a_stored_template_may_have_its_errors() {
     // The garbage collector removes the owner when the Deployment is deleted with --cascade=orphan.
     let path = format!("{REPLICA_SETS_PATH}/{}", json_string(&replica_set["metadata"]["name"]));
     server.patch(&path, "merge", json!({"metadata": {"ownerReferences": null}})).await.expect_code(200);
+}
+
+#[tokio::test]
+async fn only_controllers_and_kubelets_are_exempt_from_strict_rules() {
+    let server = TestApiServer::new().await;
+    let node = server.create_object("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
+    let mut pod = pod_manifest("a");
+    pod["spec"]["nodeName"] = "n1".into();
+    pod["spec"]["readinessGates"] = json!([{"conditionType": "not a name"}]);
+    pod["metadata"]["annotations"] =
+        json!({"kubernetes.io/config.source": "file", "kubernetes.io/config.mirror": "x"});
+    let create = |user, group, pod: &Value| {
+        let path = format!("{PODS_PATH}?dryRun=All");
+        server.send_request(request_as_user(Method::POST, &path, user, group, pod.clone()))
+    };
+    // The same user applies the manifests of a node.
+    create(apiserver::CONTROLLER_USER, "system:masters", &pod).await.expect_failure(422);
+    pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node", "name": "n1",
+        "uid": node["metadata"]["uid"], "controller": true}]);
+    create("admin", "system:masters", &pod).await.expect_failure(422);
+    create(apiserver::CONTROLLER_USER, "system:masters", &pod).await.expect_code(201);
+    create("system:node:n1", "system:nodes", &pod).await.expect_code(201);
 }

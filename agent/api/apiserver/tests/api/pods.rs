@@ -122,3 +122,32 @@ async fn pod_can_be_bound_through_the_bindings_resource() {
         "Conflict"
     );
 }
+
+#[tokio::test]
+async fn another_spelling_of_a_quantity_changes_no_immutable_field() {
+    let server = TestApiServer::new().await;
+    let objects = |size: &str| {
+        let container = json!({"name": "a", "image": "a", "resources": {"limits": {"memory": size}}});
+        let pod = json!({"restartPolicy": "Never", "containers": [container]});
+        let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
+        let mut stateful_set = deployment_manifest("a")["spec"].take();
+        stateful_set["volumeClaimTemplates"] = json!([{"metadata": {"name": "a"}, "spec": claim}]);
+        [
+            (PODS_PATH, pod.clone()),
+            ("/apis/batch/v1/namespaces/default/jobs", json!({"template": {"spec": pod}})),
+            ("/api/v1/namespaces/default/persistentvolumeclaims", claim),
+            ("/apis/apps/v1/namespaces/default/statefulsets", stateful_set),
+        ]
+    };
+    for (path, spec) in objects("1Gi") {
+        server.create_object(path, json!({"metadata": {"name": "a"}, "spec": spec})).await;
+    }
+    for (size, code) in [("1024Mi", 200), ("1073741824", 200), ("1G", 422)] {
+        for (path, spec) in objects(size) {
+            let path = format!("{path}/a");
+            let old_object = server.get(&path).await.expect_code(200);
+            server.patch(&path, "strategic-merge", json!({"spec": spec})).await.expect_code(code);
+            assert_eq!(server.get(&path).await.expect_code(200), old_object);
+        }
+    }
+}

@@ -78,6 +78,9 @@ pub struct BuiltinKind {
     pub prepare_for_update: fn(&mut Value, &Value),
     /// The rules for valid objects and updates, in the order of the error messages.
     pub rules: &'static [FieldRule],
+    /// Further rules for new objects. The objects of built-in controllers and static pods are exempt, because an earlier
+    /// version may have accepted their template or file. So no rule that protects a node belongs here.
+    pub strict_rules: &'static [FieldRule],
     /// The field whose changes increment `metadata.generation`, such as `spec`. It is empty if there is none.
     /// Several fields are separated by spaces.
     pub generation_field: &'static str,
@@ -128,6 +131,7 @@ pub const BASE_KIND: BuiltinKind = BuiltinKind {
     prepare_for_create: |_| (),
     prepare_for_update: |_, _| (),
     rules: &[],
+    strict_rules: &[],
     generation_field: "",
     storage_version: None,
     no_controller: false,

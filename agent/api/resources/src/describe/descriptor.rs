@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::apply::MergeSchema;
 use crate::custom::CustomResourceVersion;
 use crate::describe::builtin_kind::{BuiltinKind, CellContext, UNKNOWN_KIND};
-use crate::describe::field_rule::find_field;
+use crate::describe::field_rule::{find_field, validate_object_fields};
 use crate::describe::subresource::{CowStr, ScalePaths, Subresource};
 use crate::validation::metadata;
 use crate::validation::normalization::{SchemaViolations, normalize_object};
@@ -217,6 +217,15 @@ impl KindDescriptor {
         };
         // The old object is validated as an update of itself, so that rules for updates are relaxed too.
         validate_with_ratcheting(new, old, |object, previous| validate_all(object, previous.or(old)))
+    }
+
+    /// Returns the errors of a new object under [`BuiltinKind::strict_rules`], which `validate` does not check.
+    pub fn validate_strictly(&self, new: &Value) -> Vec<StatusCause> {
+        let mut causes = Vec::new();
+        if let KindRules::Builtin(kind) = &self.rules {
+            validate_object_fields(kind.strict_rules, new, None, &mut causes);
+        }
+        causes
     }
 
     /// Returns the default grace period of a delete in seconds. `None` deletes the object at once.

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use super::BASE_KIND;
 use super::pod_spec::PodSpecOwner;
-use super::pod_spec::strict_rules::is_from_template_or_file;
 use super::table_columns::{
     AGE_COLUMN, CONTAINERS_COLUMN, IMAGES_COLUMN, NAME_COLUMN, SELECTOR_COLUMN, string_column,
 };
@@ -17,6 +16,7 @@ use crate::encoding::json::{
     object_mut, set_default, set_default_if_absent, str_at,
 };
 use crate::selectors::label_selector::Selector;
+use crate::validation::normalization::restore_quantity_spellings;
 use crate::validation::status_causes::{
     StatusCauses, invalid_value, required_value, validate_enum, validate_text, value_too_long,
 };
@@ -49,6 +49,7 @@ pub const JOB: BuiltinKind = BuiltinKind {
     ],
     selectable_fields: &[("status.successful", "/status/succeeded")],
     defaults: set_job_defaults,
+    prepare_for_update: |new, old| restore_quantity_spellings(old, new, &["spec", "template"]),
     rules: &[
         FieldRule::METADATA,
         FieldRule::value("spec", validate_job_spec),
@@ -67,6 +68,7 @@ pub const JOB: BuiltinKind = BuiltinKind {
         FieldRule::immutable("spec.successPolicy"),
         STATUS_COUNTERS_RULE,
     ],
+    strict_rules: &[FieldRule::object(validate_generated_labels)],
     generation_field: "spec",
     ..BASE_KIND
 };
@@ -179,19 +181,25 @@ fn generate_job_selector(spec: &mut JsonObject, uid: &str, name: &str) {
     }
 }
 
-/// Unless the user manages the selector, it selects the generated labels, and the template has them.
-fn validate_generated_selector(new: &Value, old: Option<&Value>, causes: &mut StatusCauses) {
-    let uid = str_at(new, "/metadata/uid");
-    if uid.is_empty() || bool_at(new, "/spec/manualSelector") {
-        return;
-    }
-    let (selector, labels) = (&new["spec"]["selector"], generated_labels(uid, str_at(new, "/metadata/name")));
+/// Returns the generated labels of a Job, or `None` if the user manages its selector.
+fn expected_labels(job: &Value) -> Option<[(&'static str, &str); 4]> {
+    let uid = str_at(job, "/metadata/uid");
+    (!uid.is_empty() && !bool_at(job, "/spec/manualSelector"))
+        .then(|| generated_labels(uid, str_at(job, "/metadata/name")))
+}
+
+fn validate_generated_selector(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
+    let Some(labels) = expected_labels(new) else { return };
+    let selector = &new["spec"]["selector"];
     if Selector::from_label_selector(selector)
         .is_ok_and(|selector| !selector.matches(Some(&Value::from_iter(labels))))
     {
         causes.push(invalid_value("spec.selector", selector.clone(), "`selector` not auto-generated"));
     }
-    for (key, value) in labels.into_iter().filter(|_| old.is_none() && !is_from_template_or_file(new)) {
+}
+
+fn validate_generated_labels(new: &Value, _: Option<&Value>, causes: &mut StatusCauses) {
+    for (key, value) in expected_labels(new).into_iter().flatten() {
         let label = &new["spec"]["template"]["metadata"]["labels"][key];
         if label != value {
             let field = format!("spec.template.metadata.labels[{key}]");

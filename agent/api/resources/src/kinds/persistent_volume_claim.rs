@@ -11,6 +11,7 @@ use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{
     JsonObject, array_at, ensure_object, ensure_spec, set_default, set_default_if_absent, str_at,
 };
+use crate::validation::normalization::restore_quantity_spellings;
 use crate::validation::status_causes::{
     StatusCauses, forbidden_field, invalid_value, required_value, unsupported_value,
 };
@@ -60,6 +61,12 @@ pub const PERSISTENT_VOLUME_CLAIM: BuiltinKind = BuiltinKind {
             set_volume_claim_defaults(claim);
         }
         mirror_data_source(object);
+    },
+    prepare_for_update: |new, old| {
+        // The size is immutable until the claim is bound.
+        if old["status"]["phase"] != "Bound" {
+            restore_quantity_spellings(old, new, &["spec"]);
+        }
     },
     rules: &[
         FieldRule::METADATA,

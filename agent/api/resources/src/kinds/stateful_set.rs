@@ -18,6 +18,7 @@ use crate::encoding::json::{
     object_mut, set_default, str_at,
 };
 use crate::validation::names;
+use crate::validation::normalization::restore_quantity_spellings;
 use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
 use crate::{BuiltinKind, Subresource};
 
@@ -40,6 +41,7 @@ pub const STATEFUL_SET: BuiltinKind = BuiltinKind {
         IMAGES_COLUMN,
     ],
     defaults: set_stateful_set_defaults,
+    prepare_for_update: |new, old| restore_quantity_spellings(old, new, &["spec", "volumeClaimTemplates"]),
     rules: &[
         FieldRule::metadata(names::validate_dns_label).on_create(),
         FieldRule::METADATA.on_update(),

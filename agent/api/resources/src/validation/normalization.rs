@@ -288,6 +288,43 @@ fn restore_nested_zeros(schema: &StructuralSchema, old: &Value, new: &mut Value)
     }
 }
 
+/// Restores the stored spelling of equal quantities, such as `1Gi` and `1073741824`, in the field at `path`. An update
+/// must not seem to change an immutable field.
+pub(crate) fn restore_quantity_spellings(old: &Value, new: &mut Value, path: &[&str]) {
+    let message = builtin::find_kind(str_at(old, "/apiVersion"), str_at(old, "/kind"));
+    let field = message.and_then(|message| {
+        path.iter().try_fold((&message.schema, old, new), |(schema, old, new), &name| {
+            Some((schema.property(name)?, old.get(name)?, new.get_mut(name)?))
+        })
+    });
+    if let Some((schema, old, new)) = field.filter(|(_, old, new)| **old != **new) {
+        restore_nested_spellings(schema, old, new);
+    }
+}
+
+fn restore_nested_spellings(schema: &StructuralSchema, old: &Value, new: &mut Value) {
+    match (old, new) {
+        (Value::Array(old), Value::Array(new)) => {
+            let Some(item_schema) = &schema.items else { return };
+            old.iter().zip(new).for_each(|(old, new)| restore_nested_spellings(item_schema, old, new));
+        }
+        (Value::Object(old), Value::Object(new)) => {
+            for (name, new) in new {
+                if let (Some(schema), Some(old)) = (schema.field_schema(name), old.get(name)) {
+                    restore_nested_spellings(schema, old, new);
+                }
+            }
+        }
+        (old, new) if schema.value_type == ValueType::Quantity => {
+            let quantity = ResourceQuantity::from_json(old);
+            if quantity.is_some() && quantity == ResourceQuantity::from_json(new) {
+                new.clone_from(old);
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Whether a value is a valid quantity. A valid one is converted to the canonical form in which quantities
 /// are stored.
 fn normalize_quantity(value: &mut Value) -> bool {

@@ -5,8 +5,9 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::defaults::PULL_POLICIES;
+use super::resources::container_resources;
 use super::volumes::validate_relative_path;
-use super::{PodSpecOwner, container_resources, env_vars, restart_policy, security_context};
+use super::{PodSpecOwner, env_vars, restart_policy, security_context};
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{array_at, bool_at, int_at, str_at};
 use crate::validation::names;

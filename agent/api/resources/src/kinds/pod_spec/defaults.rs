@@ -51,7 +51,7 @@ pub fn set_pod_only_defaults(spec: &mut JsonObject) {
             }
         }
     }
-    super::pod_resources::set_pod_resource_defaults(spec);
+    super::resources::pod_resources::set_pod_resource_defaults(spec);
 }
 
 /// Keeps the deprecated `serviceAccount` field equal to `serviceAccountName`.

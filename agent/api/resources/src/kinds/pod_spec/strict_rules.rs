@@ -1,5 +1,5 @@
 //! Rules of upstream that stored pod templates and files of static pods may violate, because earlier versions
-//! accepted them. They apply to all templates, but not to pods that are created from a template or a file.
+//! accepted them. They apply to all templates, but not to the pods that built-in controllers and kubelets create.
 
 mod annotations;
 mod containers;
@@ -9,9 +9,9 @@ mod volumes;
 
 use serde_json::Value;
 
-use super::container_resources::validate_resource_list;
 use super::defaults::CONTAINER_LISTS;
 use super::placement::{PREFERRED_DURING_SCHEDULING, REQUIRED_DURING_SCHEDULING};
+use super::resources::container_resources::validate_resource_list;
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{array_at, bool_at, object_at, str_at};
 use crate::validation::names;
@@ -22,16 +22,6 @@ pub use annotations::validate_apparmor_annotations_update;
 
 /// The limit of resolvers for the line `search` in `resolv.conf`.
 const MAX_SEARCH_LIST_BYTES: usize = 2048;
-
-/// Whether the object names a built-in controller or a file as its source. Any client can claim this, so a rule that
-/// protects a node must not depend on it.
-pub fn is_from_template_or_file(object: &Value) -> bool {
-    let is_builtin_controller = |owner: &Value| {
-        owner["controller"] == true && matches!(str_at(owner, "/apiVersion"), "v1" | "apps/v1" | "batch/v1")
-    };
-    array_at(object, "/metadata/ownerReferences").iter().any(is_builtin_controller)
-        || object["metadata"]["annotations"]["kubernetes.io/config.source"] == "file"
-}
 
 /// Validates a pod or a pod template. `prefix` is empty for a pod, and else the template's path with a dot.
 pub fn validate_strict_rules(pod: &Value, prefix: &str, causes: &mut StatusCauses) {

@@ -4,10 +4,8 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::{
-    PodSpecOwner, containers, env_vars, ephemeral, placement, pod_resources, resize, security_context,
-    volumes,
-};
+use super::resources::{pod_resources, resize};
+use super::{PodSpecOwner, containers, env_vars, ephemeral, placement, security_context, volumes};
 use crate::describe::field_rule::{FieldRule, validate_fields};
 use crate::encoding::json::{array_at, bool_at, int_at, str_at};
 use crate::validation::status_causes::{

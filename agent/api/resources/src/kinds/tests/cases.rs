@@ -33,8 +33,11 @@ fn run_case(sample: &Value, changes: &[Value], expected: &str) -> String {
         kind.prepare_for_update(&mut new, &old);
         old
     });
-    let mut fields: Vec<String> =
-        kind.validate(&new, old.as_ref()).into_iter().map(|cause| cause.field).collect();
+    let mut causes = kind.validate(&new, old.as_ref());
+    if old.is_none() {
+        causes.extend(kind.validate_strictly(&new));
+    }
+    let mut fields: Vec<String> = causes.into_iter().map(|cause| cause.field).collect();
     fields.dedup();
     match expected.split_once(' ') {
         _ if !fields.is_empty() => fields.join(" "),

@@ -136,8 +136,8 @@ fn invalid_workloads_are_refused_unless_they_are_stored() {
         ),
     ] {
         let (kind, object) = workload_with(kind, &fields);
-        let invalid_fields: Vec<String> =
-            kind.validate(&object, None).into_iter().map(|cause| cause.field).collect();
+        let causes = kind.validate(&object, None).into_iter().chain(kind.validate_strictly(&object));
+        let invalid_fields: Vec<String> = causes.map(|cause| cause.field).collect();
         assert_eq!(invalid_fields, [format!("spec.{field}")]);
         assert_eq!(kind.validate(&object, Some(&object)), []);
     }
@@ -146,10 +146,8 @@ fn invalid_workloads_are_refused_unless_they_are_stored() {
 #[test]
 fn job_of_a_stored_cron_job_is_accepted() {
     let fields = json!({"template": {"metadata": {"labels": {"job-name": "b"}}}});
-    let (kind, mut job) = workload_with("Job", &fields);
-    assert_eq!(kind.validate(&job, None).len(), 1);
-    job["metadata"]["ownerReferences"] =
-        json!([{"apiVersion": "batch/v1", "kind": "CronJob", "name": "a", "uid": "1", "controller": true}]);
+    let (kind, job) = workload_with("Job", &fields);
+    assert_eq!(kind.validate_strictly(&job).len(), 1);
     assert_eq!(kind.validate(&job, None), []);
 }
 

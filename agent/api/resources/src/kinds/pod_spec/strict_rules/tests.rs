@@ -12,7 +12,8 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 fn invalid_fields(version: &str, kind: &str, mut object: Value, old: Option<&Value>) -> Vec<String> {
     let kind = find_builtin_by_kind(version, kind).expect("kind");
     kind.set_defaults(&mut object);
-    kind.validate(&object, old).into_iter().map(|cause| cause.field).collect()
+    let strict_causes = if old.is_none() { kind.validate_strictly(&object) } else { Vec::new() };
+    kind.validate(&object, old).into_iter().chain(strict_causes).map(|cause| cause.field).collect()
 }
 
 fn pod_with(mut spec: Value, mut container: Value) -> Value {
@@ -22,7 +23,7 @@ fn pod_with(mut spec: Value, mut container: Value) -> Value {
     json!({"metadata": {"name": "web", "labels": {"app": "web"}}, "spec": spec})
 }
 
-/// Checks the pod as a user writes it, as a template, as a controller creates it, and as a static pod.
+/// Checks the pod as a user writes it, as a template, and as a controller or a kubelet creates it.
 /// `field` is empty if the pod is valid.
 #[track_caller]
 fn assert_invalid_field(pod: &Value, field: &str) {
@@ -37,14 +38,9 @@ fn assert_invalid_field(pod: &Value, field: &str) {
     );
     assert_eq!(invalid_fields("apps/v1", "ReplicaSet", set.clone(), Some(&with_defaults(&set))), [""; 0]);
 
-    let owners =
-        json!([{"apiVersion": "apps/v1", "kind": "Deployment", "name": "a", "uid": "1", "controller": true}]);
-    let (mut owned_pod, mut static_pod) = (pod.clone(), pod.clone());
-    owned_pod["metadata"]["ownerReferences"] = owners;
-    static_pod["metadata"]["annotations"]["kubernetes.io/config.source"] = "file".into();
-    for object in [owned_pod, static_pod] {
-        assert_eq!(invalid_fields("v1", "Pod", object, None), [""; 0], "{pod}");
-    }
+    let (kind, mut pod) = (find_builtin_by_kind("v1", "Pod").expect("kind"), pod.clone());
+    kind.set_defaults(&mut pod);
+    assert_eq!(kind.validate(&pod, None), [], "{pod}");
 }
 
 fn with_defaults(set: &Value) -> Value {

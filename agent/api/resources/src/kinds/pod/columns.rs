@@ -2,8 +2,10 @@
 
 use serde_json::Value;
 
-use super::table_columns::{AGE_COLUMN, NAME_COLUMN, object_age, string_column, text_or_none, wide_column};
 use crate::encoding::json::{array_at, int_at, str_at, value_at};
+use crate::kinds::table_columns::{
+    AGE_COLUMN, NAME_COLUMN, object_age, string_column, text_or_none, wide_column,
+};
 use crate::values::time;
 use crate::{CellContext, TableColumn};
 

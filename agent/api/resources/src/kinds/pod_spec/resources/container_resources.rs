@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use super::super::resource_names;
 use crate::encoding::json::{JsonObject, object_at};
+use crate::kinds::resource_names;
 use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, required_value};
 use crate::values::quantity::ResourceQuantity;
 

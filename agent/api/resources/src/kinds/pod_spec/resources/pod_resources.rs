@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::super::resource_names;
 use super::container_resources;
 use crate::encoding::json::{JsonObject, array_at, object_at, object_mut, str_at};
+use crate::kinds::resource_names;
 use crate::rules::quota::total_container_resources;
 use crate::validation::status_causes::{StatusCauses, forbidden_field, invalid_value, unsupported_value};
 use crate::values::quantity::ResourceQuantity;

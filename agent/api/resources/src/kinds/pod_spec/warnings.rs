@@ -1,11 +1,12 @@
 //! Warnings about pods and pod templates that use deprecated fields, or probably do not do what the user
 //! intended. The texts are upstream's.
 
+mod overlapping_paths;
+
 use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
-use super::path_warnings::warn_overlapping_paths;
 use super::placement::{PREFERRED_DURING_SCHEDULING, REQUIRED_DURING_SCHEDULING};
 use crate::encoding::json::{array_at, int_at, object_at, str_at};
 use crate::kinds::field_warnings::{
@@ -13,6 +14,7 @@ use crate::kinds::field_warnings::{
     warn_non_canonical_ip, warn_volume_claim_spec,
 };
 use crate::validation::names;
+use overlapping_paths::warn_overlapping_paths;
 
 const DEPRECATED_POD_ANNOTATIONS: [(&str, &str); 3] = [
     (

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::placement::{PREFERRED_DURING_SCHEDULING, REQUIRED_DURING_SCHEDULING};
 use crate::encoding::json::{
     JsonObject, array_at, array_objects_mut, ensure_object, ensure_spec, object_mut,
 };
+use crate::kinds::pod_spec::{PREFERRED_DURING_SCHEDULING, REQUIRED_DURING_SCHEDULING};
 
 /// Resolves `matchLabelKeys` with the pod's own labels. A pod with scheduling gates gets the condition
 /// `PodScheduled` with the status `False`.
