@@ -88,6 +88,9 @@ fn validate_node_request(storage: &ObjectStorage, node: &str, request: &Admissio
         ("resource.k8s.io", "resourceslices", _, operation) => {
             require_own(if operation == Create { new } else { old }, "write ResourceSlices")
         }
+        ("registry.bramble.io", "imagerepositories", ..) => {
+            require(is_registry_enabled(storage), "can only change images while the registry is enabled")
+        }
         ("certificates.k8s.io", "certificatesigningrequests", "", Create) => require(
             !KUBELET_SIGNERS.contains(&str_at(new, "/spec/signerName"))
                 || has_only_common_name(new, &request.context.user.name),
@@ -95,6 +98,12 @@ fn validate_node_request(storage: &ObjectStorage, node: &str, request: &Admissio
         ),
         _ => Ok(()),
     }
+}
+
+/// While the registry is enabled, each node accepts pushes to all repositories, and records them with its own certificate.
+fn is_registry_enabled(storage: &ObjectStorage) -> bool {
+    let settings = storage.get_object("", "configmaps", "kube-system", "bramble-registry");
+    settings.is_some_and(|settings| str_at(&settings, "/data/enabled").trim() == "true")
 }
 
 /// Rejects a new pod unless it represents a static pod of this node.

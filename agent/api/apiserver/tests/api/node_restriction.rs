@@ -177,3 +177,26 @@ async fn role_does_not_let_a_node_write_the_objects_of_others() {
         write_as_node(&server, Method::POST, path, request).await.expect_code(code);
     }
 }
+
+#[tokio::test]
+async fn node_changes_images_only_while_the_registry_is_enabled() {
+    const REPOSITORIES_PATH: &str = "/apis/registry.bramble.io/v1/imagerepositories";
+    const SETTINGS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
+    let server = TestApiServer::new().await;
+    let definition = json!({"metadata": {"name": "imagerepositories.registry.bramble.io"}, "spec": {
+        "group": "registry.bramble.io", "scope": "Cluster",
+        "names": {"kind": "ImageRepository", "plural": "imagerepositories"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
+    server.create_object("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
+    let create =
+        || write_as_node(&server, Method::POST, REPOSITORIES_PATH, json!({"metadata": {"name": "app"}}));
+    create().await.expect_failure(403);
+    let settings = json!({"metadata": {"name": "bramble-registry"}, "data": {"enabled": "true"}});
+    server.create_object(SETTINGS_PATH, settings).await;
+    create().await.expect_code(201);
+    let disable = json!({"data": {"enabled": "false"}});
+    server.patch(&format!("{SETTINGS_PATH}/bramble-registry"), "merge", disable).await.expect_code(200);
+    for (method, code) in [(Method::GET, 200), (Method::PATCH, 403), (Method::DELETE, 403)] {
+        assert_eq!(send_as_node(&server, method, &format!("{REPOSITORIES_PATH}/app")).await.code, code);
+    }
+}
