@@ -18,6 +18,7 @@ mod route;
 pub use audit::{AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress};
 pub use auth::static_tokens::{StaticTokens, StaticTokensError};
 pub(crate) use client_limits::ComponentRequest;
+pub use client_limits::ResponseAbortToken;
 pub(crate) use forwarding::aggregated_apis::ApiServiceProxy;
 pub use forwarding::aggregated_apis::FRONT_PROXY_STORE_KEY;
 pub use forwarding::connection::relay_streams;
@@ -189,7 +190,7 @@ impl RequestHandler {
         let changes = RequestChanges::default();
         let account = user.as_ref().map_or_else(
             |_| Ok(RequestAccount::default()),
-            |user| self.client_limits.open_account(user, &request),
+            |user| self.client_limits.open_account(user, &route, &request),
         )?;
         let serve = pin!(self.serve_on_leader(route, user, query, request, &trail));
         let result = changes.record_during(account.charge_during(serve)).await;

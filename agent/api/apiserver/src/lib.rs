@@ -30,8 +30,8 @@ mod webhook_client;
 
 pub use crate::http::{
     AuditLogLimits, AuditLogger, AuditPolicy, AuditPolicyError, ClientAddress, ClientCertificateExpiry,
-    FRONT_PROXY_STORE_KEY, ForwardedScrape, KubeletConnector, ReadinessCheck, ReadinessSource, StaticTokens,
-    StaticTokensError, relay_streams,
+    FRONT_PROXY_STORE_KEY, ForwardedScrape, KubeletConnector, ReadinessCheck, ReadinessSource,
+    ResponseAbortToken, StaticTokens, StaticTokensError, relay_streams,
 };
 pub use admission::ADMISSION_PLUGINS;
 pub use authorization::User;

@@ -5,48 +5,44 @@
 //! The listener runs on Raft's own runtime, so that Raft connections are accepted quickly on a busy node. As soon
 //! as it knows that a connection is for the API, it moves it to the shared runtime.
 
-use std::net::IpAddr;
+mod client_connection;
+mod http_server;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use apiserver::{ApiServer, ClientAddress, ClientCertificateExpiry, ForwardedScrape, User};
-use axum::body::Body;
+use apiserver::ApiServer;
 use cluster::join::{CHANNEL_BINDING_LENGTH, TLS_EXPORTER_LABEL};
-use cluster::pki::{self, CertificateSubject};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use http::{HeaderValue, Request, Response, Version, header};
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
+use cluster::pki;
 use rustls::ServerConfig;
 use store::{RaftRole, Store};
 use tcp_connections::{
-    ConnectionLimiter, ConnectionOwner, ConnectionPermit, ConnectionShare, MonitoredStream,
+    ConnectionClient, ConnectionLimiter, ConnectionPermit, ConnectionShare, MonitoredStream,
     accept_connections, enable_tcp_keepalive, limit_unsent_bytes, record_connection_purpose,
 };
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{Instrument, Level};
+use tracing::Instrument;
 
 use crate::keys::node_tls::NodeCredentials;
 use crate::keys::serving_certificate::ServingCertificate;
-use crate::membership::api::{MembershipApi, is_certificate_renewal};
-use crate::peers::client_identity::{ClientCertificate, accept_tls, identify_client};
-use crate::peers::forwarded_scrape::is_forwarded_scrape;
+use crate::membership::api::MembershipApi;
+use crate::peers::client_identity::{ClientCertificate, accept_tls};
 use crate::peers::http_port::TLS_HANDSHAKE_RECORD;
 use crate::peers::leader_relay::relay_to_leader;
 use crate::peers::member_stream::MemberStreamHandlers;
 use crate::peers::node_stream::{self, LeaderDialer, NodeStreamKind};
 use crate::peers::raft_transport;
 use crate::state::member_roster::MemberRoster;
+use client_connection::ClientConnection;
+use http_server::{HANDSHAKE_TIMEOUT, HttpConnectionSettings, MAX_BUFFER_BYTES, poll_when_woken, serve_http};
 
 /// Maximum number of client connections that are served or forwarded at the same time. Further ones wait in
 /// the kernel's queue.
@@ -63,26 +59,12 @@ const FORWARDED_CONNECTIONS: ConnectionShare =
 /// The connections that a node forwards for a node. They include those of all its pods to the cluster IP.
 const FORWARDED_NODE_CONNECTIONS: ConnectionShare =
     ConnectionShare { max_connections: 896, reserved_for_others: 0 };
-/// Limits the buffers for a response that the client does not read, and the header of an HTTP/1 request.
-const MAX_BUFFER_BYTES: usize = 128 << 10;
-/// How long an HTTP/1 connection stays open between two requests, as upstream's does.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Longest wait for the first byte, a TLS handshake or the first HTTP request.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client's connection waits until there is a leader.
 const LEADER_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection waits for a new leader that does not answer requests yet.
 const LEADER_START_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval and timeout of HTTP/2 pings, which detect clients that vanished.
-const HTTP2_KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// A client whose kernel does not respond for this long is considered gone.
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The response on a refused connection waits this long. A client that ignores `Retry-After` would otherwise keep the
-/// processor busy with TLS handshakes.
-const REFUSAL_DELAY: Duration = Duration::from_secs(3);
-/// Further refusals are sent at once, so that refused connections do not take the permits of other clients.
-static DELAYED_REFUSALS: Semaphore = Semaphore::const_new(128);
 
 /// Serves and forwards all connections to the API port.
 pub struct ApiListener {
@@ -256,9 +238,11 @@ impl ApiListener {
             || self.roster.get().iter().any(|member| member.addresses.contains(&address));
         let share = if is_node { FORWARDED_NODE_CONNECTIONS } else { FORWARDED_CONNECTIONS };
         if let Some(owner) = client_stream.owner() {
-            owner.assign(|| format!("the address {address}"), share).inspect_err(|error| {
-                self.refusals.send_replace(error.to_string());
-            })?;
+            owner.assign(|| ConnectionClient::new(&format!("the address {address}")), share).inspect_err(
+                |error| {
+                    self.refusals.send_replace(error.to_string());
+                },
+            )?;
         }
         // The kernel would otherwise keep megabytes for each client that stops reading.
         rustix::net::sockopt::set_socket_recv_buffer_size(&leader_stream, MAX_BUFFER_BYTES)?;
@@ -298,7 +282,7 @@ impl ApiListener {
         record_connection_purpose("api");
         let address = stream.peer_ip()?;
         let owner = stream.owner().context("the connection has no permit")?.clone();
-        let refusal = owner.refusal().clone();
+        let close = CancellationToken::new();
         let config = self.client_tls.borrow().clone();
         let (stream, certificate) = accept_tls(stream, config, HANDSHAKE_TIMEOUT).await?;
         let tls = stream.get_ref().1;
@@ -315,11 +299,13 @@ impl ApiListener {
             certificate: certificate.clone(),
             channel_binding: binding,
             address,
-            owner,
+            owner: owner.clone(),
             is_joining: AtomicBool::new(false),
         });
         let _anonymous_timeout = certificate.is_none().then(|| {
-            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&connection).end_unless_authenticated()))
+            AbortOnDropHandle::new(tokio::spawn(
+                Arc::clone(&connection).close_unless_authenticated(close.clone()),
+            ))
         });
         let respond = move |request| {
             let connection = Arc::clone(&connection);
@@ -327,8 +313,10 @@ impl ApiListener {
         };
         let is_node = certificate.as_ref().is_some_and(|client| client.subject.node_name().is_some());
         let max_streams = if is_node { MAX_NODE_STREAMS } else { MAX_CLIENT_STREAMS };
+        let settings =
+            HttpConnectionSettings { max_streams, is_leading: self.accepts_requests.clone(), owner, close };
         tokio::select! {
-            result = serve_http(stream, respond, max_streams, self.accepts_requests.clone(), refusal) => result,
+            result = serve_http(stream, respond, settings) => result,
             () = poll_when_woken(self.wait_until_rejected(certificate)) => {
                 bail!("the client's certificate was revoked")
             }
@@ -362,16 +350,6 @@ fn monitor_client(stream: TcpStream, permit: ConnectionPermit) -> std::io::Resul
     MonitoredStream::new(stream, PEER_TIMEOUT, Some(permit))
 }
 
-/// Runs the requests of an HTTP/2 connection in tasks of their own, with the connection's span.
-#[derive(Clone)]
-struct ConnectionExecutor;
-
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for ConnectionExecutor {
-    fn execute(&self, future: F) {
-        sys::spawn_boxed(future.in_current_span());
-    }
-}
-
 /// Reads the preface with which connections from other nodes begin: their kind, and the incarnation of the
 /// cluster to which the other node belongs.
 async fn read_node_stream_preface(stream: &mut TcpStream) -> Result<(NodeStreamKind, u64)> {
@@ -386,229 +364,4 @@ async fn read_node_stream_preface(stream: &mut TcpStream) -> Result<(NodeStreamK
         NodeStreamKind::from_byte(preface[7]).context("the node requested an unknown kind of connection")?;
     let incarnation = timeout(HANDSHAKE_TIMEOUT, node_stream::read_incarnation(preface[7], stream)).await??;
     Ok((kind, incarnation))
-}
-
-/// Polls a future only after it was woken. `select!` alone would poll it for each request of the connection.
-async fn poll_when_woken(future: impl Future<Output = ()>) {
-    let mut futures: FuturesUnordered<_> = std::iter::once(future).collect();
-    futures.next().await;
-}
-
-/// Serves HTTP on a connection until it ends or is refused, or this node stops leading. If this node does not lead, the
-/// client still gets one response: HTTP 503 with `Retry-After`.
-async fn serve_http<A, F>(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    respond: A,
-    max_streams: u32,
-    mut is_leading: watch::Receiver<bool>,
-    refusal: CancellationToken,
-) -> Result<()>
-where
-    A: Fn(Request<Incoming>) -> F + Send + 'static,
-    F: Future<Output = Response<Body>> + Send + 'static,
-{
-    let (request_received, mut first_request) = watch::channel(false);
-    let mut any_request = first_request.clone();
-    let idle_timeout = async move {
-        let has_request =
-            timeout(HANDSHAKE_TIMEOUT, any_request.wait_for(|is_received| *is_received)).await.is_ok();
-        if has_request {
-            std::future::pending().await
-        }
-    };
-    let request_refusal = refusal.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let is_http1 = request.version() < Version::HTTP_2;
-        request_received.send_if_modified(|is_received| !std::mem::replace(is_received, true));
-        // The future is boxed because each idle connection would otherwise reserve memory for the largest
-        // one.
-        let (response, refusal) = (Box::pin(respond(request)), request_refusal.clone());
-        async move {
-            let mut response = response.await;
-            if refusal.is_cancelled() {
-                if is_http1 {
-                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-                }
-                if let Ok(_permit) = DELAYED_REFUSALS.try_acquire() {
-                    tokio::time::sleep(REFUSAL_DELAY).await;
-                }
-            }
-            Ok::<_, std::convert::Infallible>(response)
-        }
-    });
-    let mut builder = auto::Builder::new(ConnectionExecutor);
-    // hyper's timeout for a header begins at the end of the previous response.
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(HTTP2_KEEP_ALIVE)
-        .keep_alive_timeout(HTTP2_KEEP_ALIVE)
-        .max_send_buf_size(MAX_BUFFER_BYTES)
-        .max_concurrent_streams(max_streams);
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    tokio::pin!(connection);
-    let leadership_lost = async {
-        let _ = is_leading.wait_for(|leading| !leading).await;
-        // A shutdown before the first request would close the connection without a response.
-        let _ = timeout(HANDSHAKE_TIMEOUT, first_request.wait_for(|is_received| *is_received)).await;
-    };
-    tokio::select! {
-        result = connection.as_mut() => return result.map_err(|e| anyhow::anyhow!(e)),
-        () = poll_when_woken(leadership_lost) => connection.as_mut().graceful_shutdown(),
-        () = poll_when_woken(refusal.cancelled()) => connection.as_mut().graceful_shutdown(),
-        () = poll_when_woken(idle_timeout) => bail!("the client sent no request"),
-    }
-    timeout(HANDSHAKE_TIMEOUT, connection)
-        .await
-        .context("the client keeps a connection that this node has ended")?
-        .map_err(|e| anyhow::anyhow!(e))
-}
-
-/// The user that a certificate identifies.
-fn certificate_user(subject: CertificateSubject) -> User {
-    User { name: subject.user, groups: subject.groups, ..User::default() }.with_authenticated_group()
-}
-
-/// What the requests of a client's TLS connection share.
-struct ClientConnection {
-    api_server: ApiServer,
-    membership_api: MembershipApi,
-    roster: MemberRoster,
-    store: Store,
-    certificate: Option<ClientCertificate>,
-    channel_binding: Option<[u8; CHANNEL_BINDING_LENGTH]>,
-    /// The address of the forwarding node if the connection was forwarded.
-    address: IpAddr,
-    owner: ConnectionOwner,
-    /// The membership API has received a request. It authenticates its clients itself.
-    is_joining: AtomicBool,
-}
-
-impl ClientConnection {
-    /// A connection without a user counts for its address, which is often that of a node. A pod with an expired token could
-    /// otherwise leak all connections of its node.
-    async fn end_unless_authenticated(self: Arc<Self>) {
-        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
-        if !self.owner.is_assigned() && !self.is_joining.load(Ordering::Relaxed) {
-            self.owner.refusal().cancel();
-        }
-    }
-
-    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
-        let logged_request = tracing::enabled!(Level::DEBUG)
-            .then(|| (request.method().clone(), request.uri().clone(), Instant::now()));
-        let response = self.route_request(request.map(Body::new)).await;
-        if let Some((method, uri, started_at)) = logged_request {
-            tracing::debug!(
-                %method,
-                path = %uri.path(),
-                status = response.status().as_u16(),
-                took = format_args!("{:.1?}", started_at.elapsed()),
-                "answered request"
-            );
-        }
-        response
-    }
-
-    async fn route_request(&self, mut request: Request<Body>) -> Response<Body> {
-        let path = request.uri().path();
-        // A node can use an expired certificate only to renew it.
-        let certificate =
-            self.certificate.as_ref().filter(|client| !client.has_expired || is_certificate_renewal(path));
-        if path.starts_with(crate::peers::node_client::MEMBERSHIP_API_PREFIX) {
-            self.is_joining.store(true, Ordering::Relaxed);
-            // The membership API checks the member records itself, and tells a former member why it is refused.
-            let (subject, status) = (certificate.map(|client| client.subject.clone()), self.store.status());
-            return self.membership_api.handle_request(request, subject, self.channel_binding, status).await;
-        }
-        if path.starts_with("/api") {
-            self.store.wait_for_leader_lease().await;
-        }
-        if path == "/metrics"
-            && is_forwarded_scrape(&request, &self.roster.get(), self.store.status().borrow().id)
-        {
-            request.extensions_mut().insert(ForwardedScrape);
-        }
-        if let Some(client) = &self.certificate
-            && let Ok(seconds) = client.expiry.try_into()
-            && let Some(expiry) = UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
-        {
-            request.extensions_mut().insert(ClientCertificateExpiry(expiry));
-        }
-        if let Some(subject) = identify_client(certificate, &self.roster).subject() {
-            request.extensions_mut().insert(certificate_user(subject.clone()));
-        }
-        request.extensions_mut().insert(ClientAddress(self.address));
-        request.extensions_mut().insert(self.owner.clone());
-        self.api_server.handle(request).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use http::StatusCode;
-
-    /// Sends one request and returns the response.
-    async fn request_once(is_leading: watch::Receiver<bool>) -> String {
-        let (mut client, server) = tokio::io::duplex(4096);
-        let respond = |_| async {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-            response
-        };
-        let server_task = tokio::spawn(serve_http(
-            server,
-            respond,
-            MAX_CLIENT_STREAMS,
-            is_leading,
-            CancellationToken::new(),
-        ));
-        client.write_all(b"GET /api HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        let mut text = String::new();
-        client.read_to_string(&mut text).await.unwrap();
-        server_task.await.unwrap().unwrap();
-        text
-    }
-
-    /// Sends bytes and nothing more. Returns the seconds until the server closes the connection.
-    async fn seconds_until_closed(bytes: &[u8], is_refused: bool) -> u64 {
-        let ((mut client, server), (_sender, is_leading)) = (tokio::io::duplex(4096), watch::channel(true));
-        let (refusal, start) = (CancellationToken::new(), Instant::now());
-        let request_refusal = refusal.clone();
-        let respond = move |_| {
-            if is_refused {
-                request_refusal.cancel();
-            }
-            async { Response::new(Body::empty()) }
-        };
-        tokio::spawn(serve_http(server, respond, MAX_CLIENT_STREAMS, is_leading, refusal));
-        client.write_all(bytes).await.unwrap();
-        client.read_to_end(&mut Vec::new()).await.unwrap();
-        start.elapsed().as_secs()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_connections_with_an_accepted_request_may_be_idle() {
-        let request = b"GET /api HTTP/1.1\r\nHost: x\r\n\r\n";
-        assert_eq!(seconds_until_closed(request, false).await, 90);
-        assert_eq!(seconds_until_closed(request, true).await, REFUSAL_DELAY.as_secs());
-        assert_eq!(seconds_until_closed(&request[..25], false).await, 10);
-        assert_eq!(seconds_until_closed(b"", false).await, 10);
-    }
-
-    #[tokio::test]
-    async fn node_that_does_not_lead_responds_once_and_closes() {
-        let (_sender, is_leading) = watch::channel(false);
-        let text = request_once(is_leading).await;
-        assert!(text.starts_with("HTTP/1.1 503"), "{text:?}");
-        // The same applies if the node stops leading before the first request.
-        let (sender, is_leading) = watch::channel(true);
-        let client_task = tokio::spawn(request_once(is_leading));
-        tokio::task::yield_now().await;
-        sender.send_replace(false);
-        let text = client_task.await.unwrap();
-        assert!(text.starts_with("HTTP/1.1 503"), "{text:?}");
-    }
 }

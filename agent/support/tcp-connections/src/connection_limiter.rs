@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::error::Error;
+use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,7 @@ pub struct ConnectionLimiter {
     /// Their addresses can have any number of connections.
     unlimited_networks: Arc<[IpNet]>,
     connections_by_client: Arc<Mutex<HashMap<ClientKey, usize>>>,
+    connections_by_group: Arc<Mutex<HashMap<String, usize>>>,
     /// The number of connections whose client sent data last, so it may be waiting for a response.
     waiting_clients: Arc<watch::Sender<usize>>,
 }
@@ -55,8 +57,28 @@ pub struct ConnectionOwner(Arc<OwnerState>);
 
 struct OwnerState {
     limiter: ConnectionLimiter,
-    client: Mutex<ClientKey>,
-    refused: CancellationToken,
+    assignment: Mutex<ConnectionAssignment>,
+}
+
+struct ConnectionAssignment {
+    client: ClientKey,
+    group: Option<String>,
+    is_refused: bool,
+}
+
+/// A client that is known by more than its address.
+pub struct ConnectionClient {
+    pub name: String,
+    /// The clients of a group, such as the pods of a service account, together get at most half of the permits that others
+    /// leave. The first connection of a client is exempt, so that a client works while others in its group leak connections.
+    pub group: Option<String>,
+}
+
+impl ConnectionClient {
+    /// Returns a client that belongs to no group.
+    pub fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), group: None }
+    }
 }
 
 /// How many connections a named client may have.
@@ -83,55 +105,74 @@ impl ConnectionOwner {
     /// If the client already has its share. The caller then has to end the connection.
     pub fn assign(
         &self,
-        name: impl FnOnce() -> String,
+        client: impl FnOnce() -> ConnectionClient,
         share: ConnectionShare,
     ) -> Result<(), TooManyConnections> {
-        let OwnerState { limiter, client, refused } = &*self.0;
-        let mut client = client.lock();
-        if matches!(*client, ClientKey::Address(_)) {
+        let limiter = &self.0.limiter;
+        let assignment = &mut *self.0.assignment.lock();
+        if matches!(assignment.client, ClientKey::Address(_)) {
+            let ConnectionClient { name, group } = client();
             let mut connections = limiter.connections_by_client.lock();
-            remove_connection(&mut connections, &std::mem::replace(&mut *client, ClientKey::Name(name())));
-            let count = connections.entry(client.clone()).or_default();
-            *count += 1;
-            let remaining_permits = *count + limiter.free_permits.available_permits();
-            let usable_permits = remaining_permits.saturating_sub(share.reserved_for_others);
-            if *count > (share.max_connections * usable_permits).div_ceil(limiter.max_connections) {
-                refused.cancel();
-            }
+            remove_connection(&mut connections, &assignment.client);
+            let client = ClientKey::Name(name);
+            let count = add_connection(&mut connections, client.clone());
+            let group_count =
+                group.clone().map(|group| add_connection(&mut limiter.connections_by_group.lock(), group));
+            let free_permits = limiter.free_permits.available_permits();
+            let usable_permits =
+                |count: usize| (count + free_permits).saturating_sub(share.reserved_for_others);
+            let is_refused = count
+                > (share.max_connections * usable_permits(count)).div_ceil(limiter.max_connections)
+                || (count > 1 && group_count.is_some_and(|count| count > usable_permits(count) / 2));
+            *assignment = ConnectionAssignment { client, group, is_refused };
         }
-        if !refused.is_cancelled() {
+        if !assignment.is_refused {
             return Ok(());
         }
         let connections = limiter.connections_by_client.lock();
-        let largest_client =
-            match connections.iter().max_by_key(|(_, count)| **count).map_or(&*client, |(key, _)| key) {
-                ClientKey::Address(address) => format!("the address {address}"),
-                ClientKey::Name(name) => name.clone(),
-            };
+        let largest_client = connections.iter().max_by_key(|(_, count)| **count);
+        let largest_client = match largest_client.map_or(&assignment.client, |(key, _)| key) {
+            ClientKey::Address(address) => format!("the address {address}"),
+            ClientKey::Name(name) => name.clone(),
+        };
         Err(TooManyConnections { largest_client })
     }
 
     pub fn is_assigned(&self) -> bool {
-        matches!(*self.0.client.lock(), ClientKey::Name(_))
+        matches!(self.0.assignment.lock().client, ClientKey::Name(_))
     }
 
-    /// Is cancelled when the connection has to end, for example because `assign` has failed.
-    pub fn refusal(&self) -> &CancellationToken {
-        &self.0.refused
+    /// True after `assign` has failed.
+    pub fn is_refused(&self) -> bool {
+        self.0.assignment.lock().is_refused
+    }
+
+    /// Returns how many further connections the limiter allows.
+    pub fn free_permits(&self) -> usize {
+        self.0.limiter.free_permits.available_permits()
     }
 }
 
 impl Drop for OwnerState {
     fn drop(&mut self) {
-        remove_connection(&mut self.limiter.connections_by_client.lock(), self.client.get_mut());
+        let ConnectionAssignment { client, group, .. } = &*self.assignment.get_mut();
+        remove_connection(&mut self.limiter.connections_by_client.lock(), client);
+        if let Some(group) = group {
+            remove_connection(&mut self.limiter.connections_by_group.lock(), group);
+        }
     }
 }
 
-fn remove_connection(connections: &mut HashMap<ClientKey, usize>, client: &ClientKey) {
-    if let Some(count) = connections.get_mut(client) {
+/// Returns the new number of connections.
+fn add_connection<K: Eq + Hash>(connections: &mut HashMap<K, usize>, key: K) -> usize {
+    *connections.entry(key).and_modify(|count| *count += 1).or_insert(1)
+}
+
+fn remove_connection<K: Eq + Hash>(connections: &mut HashMap<K, usize>, key: &K) {
+    if let Some(count) = connections.get_mut(key) {
         *count -= 1;
         if *count == 0 {
-            connections.remove(client);
+            connections.remove(key);
         }
     }
 }
@@ -167,6 +208,7 @@ impl ConnectionLimiter {
             max_per_address,
             unlimited_networks: Arc::default(),
             connections_by_client: Arc::default(),
+            connections_by_group: Arc::default(),
             waiting_clients,
         }
     }
@@ -225,11 +267,8 @@ impl ConnectionLimiter {
             return None;
         }
         *count += 1;
-        let state = OwnerState {
-            limiter: self.clone(),
-            client: Mutex::new(client),
-            refused: CancellationToken::new(),
-        };
+        let assignment = Mutex::new(ConnectionAssignment { client, group: None, is_refused: false });
+        let state = OwnerState { limiter: self.clone(), assignment };
         Some(ConnectionPermit {
             owner: ConnectionOwner(Arc::new(state)),
             is_client_waiting: false,
@@ -339,8 +378,8 @@ mod tests {
             let permit = limiter.free_permits.clone().try_acquire_owned().unwrap();
             let permit = limiter.permit_for_address(permit, [10, 0, 0, 1].into()).unwrap();
             let share = ConnectionShare { max_connections: 50, reserved_for_others };
-            let result = permit.owner().assign(|| name.to_owned(), share);
-            assert_eq!(permit.owner().refusal().is_cancelled(), result.is_err());
+            let result = permit.owner().assign(|| ConnectionClient::new(name), share);
+            assert_eq!(permit.owner().is_refused(), result.is_err());
             result.map(|()| permit)
         };
         let take_share = |name| std::iter::from_fn(|| connect(name, 20).ok()).collect::<Vec<_>>();
@@ -350,6 +389,26 @@ mod tests {
         assert!(connect("administrator", 0).is_ok());
         drop(permits);
         assert!(limiter.connections_by_client.lock().is_empty());
+    }
+
+    #[test]
+    fn clients_of_one_group_leave_half_of_the_permits() {
+        let limiter = ConnectionLimiter::new(100, 10);
+        let take_share = |name: &str, group: &str| {
+            let connect = || {
+                let permit = limiter.free_permits.clone().try_acquire_owned().unwrap();
+                let permit = limiter.permit_for_address(permit, [10, 0, 0, 1].into()).unwrap();
+                let client = || ConnectionClient { name: name.to_owned(), group: Some(group.to_owned()) };
+                let share = ConnectionShare { max_connections: 25, reserved_for_others: 20 };
+                permit.owner().assign(client, share).is_ok().then_some(permit)
+            };
+            std::iter::from_fn(connect).collect::<Vec<_>>()
+        };
+        let permits = ["a", "b", "c", "d", "e"].map(|pod| take_share(pod, "leaking"));
+        assert_eq!(permits.each_ref().map(Vec::len), [20, 15, 5, 1, 1]);
+        assert_eq!(take_share("f", "other").len(), 10);
+        drop(permits);
+        assert!(limiter.connections_by_group.lock().is_empty());
     }
 
     #[test]

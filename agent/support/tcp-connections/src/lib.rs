@@ -9,8 +9,8 @@ mod http_client;
 mod monitored_stream;
 
 pub use connection_limiter::{
-    ConnectionLimiter, ConnectionOwner, ConnectionPermit, ConnectionShare, TooManyConnections,
-    accept_connections, record_connection_purpose,
+    ConnectionClient, ConnectionLimiter, ConnectionOwner, ConnectionPermit, ConnectionShare,
+    TooManyConnections, accept_connections, record_connection_purpose,
 };
 pub use http_client::{
     HttpConnection, HttpFetchError, HttpResponseLimits, fetch_http_response, send_http_request,

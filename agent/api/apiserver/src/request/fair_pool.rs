@@ -1,7 +1,8 @@
 //! Shares a number of bytes between clients.
 //!
 //! A client gets at most half of what the others leave, so there is room for the next client. Each client has its own queue,
-//! and free bytes go to the waiting client that uses the fewest.
+//! and free bytes go to the waiting client that uses the fewest. Of the clients that wait without using anything, the first has
+//! its bytes reserved. Otherwise a large request would wait for as long as other clients send small ones.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -9,6 +10,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+
+/// A client's only request ignores a reservation if it needs at most the capacity divided by this number. The reserved bytes
+/// may be those of responses that are never read, and a reservation must not stop all clients then.
+const SMALL_REQUEST_DIVISOR: usize = 16;
 
 pub(super) struct FairPool {
     capacity: usize,
@@ -52,6 +57,17 @@ pub(crate) struct PoolPermit {
 impl ClientUsage {
     fn used_bytes(&self) -> usize {
         self.granted_bytes + self.excess_bytes
+    }
+}
+
+impl PoolState {
+    /// Returns the waiter whose bytes are reserved.
+    fn reservation(&self) -> Option<&PoolWaiter> {
+        if self.waiting == 0 {
+            return None;
+        }
+        let idle_clients = self.clients.values().filter(|usage| usage.used_bytes() == 0);
+        idle_clients.filter_map(|usage| usage.queue.front()).min_by_key(|waiter| waiter.ticket)
     }
 }
 
@@ -100,7 +116,8 @@ impl FairPool {
         let bytes = bytes.min(self.capacity / 5 * 2);
         let (state, unused) = (&mut *self.state.lock(), ClientUsage::default());
         let usage = state.clients.get(client).unwrap_or(&unused);
-        let ticket = if usage.queue.is_empty() && self.has_room(state, usage, bytes) {
+        let reserved_bytes = || state.reservation().map_or(0, |waiter| waiter.bytes);
+        let ticket = if usage.queue.is_empty() && self.has_room(state, usage, bytes, reserved_bytes()) {
             state.granted_bytes += bytes;
             state.clients.entry(Arc::clone(client)).or_default().granted_bytes += bytes;
             None
@@ -117,18 +134,26 @@ impl FairPool {
         Some(PoolPermit { pool, client, granted_bytes: bytes, excess_bytes: 0, ticket })
     }
 
-    fn has_room(&self, state: &PoolState, usage: &ClientUsage, bytes: usize) -> bool {
+    fn has_room(&self, state: &PoolState, usage: &ClientUsage, bytes: usize, reserved_bytes: usize) -> bool {
         let left_by_others = self.capacity - (state.granted_bytes - usage.granted_bytes);
-        let share = if usage.used_bytes() == 0 { left_by_others } else { left_by_others / 2 };
+        let unreserved_bytes = left_by_others.saturating_sub(reserved_bytes);
+        let share = match usage.used_bytes() {
+            0 if bytes <= self.capacity / SMALL_REQUEST_DIVISOR => left_by_others,
+            0 => unreserved_bytes,
+            _ => unreserved_bytes / 2,
+        };
         usage.used_bytes() + bytes <= share
     }
 
     fn grant_to_waiters(&self, state: &mut PoolState) {
         while state.waiting > 0 {
+            let reservation = state.reservation();
             let candidates = state.clients.iter().filter_map(|(name, usage)| {
-                let waiter =
-                    usage.queue.front().filter(|waiter| self.has_room(state, usage, waiter.bytes))?;
-                Some((usage.used_bytes(), waiter.ticket, name))
+                let waiter = usage.queue.front()?;
+                let reserved_bytes =
+                    reservation.filter(|first| first.ticket != waiter.ticket).map_or(0, |first| first.bytes);
+                let has_room = self.has_room(state, usage, waiter.bytes, reserved_bytes);
+                has_room.then_some((usage.used_bytes(), waiter.ticket, name))
             });
             let name = candidates.min().map(|(_, _, name)| Arc::clone(name));
             let Some(usage) = name.and_then(|name| state.clients.get_mut(&name)) else { return };
@@ -227,6 +252,24 @@ mod tests {
         noisy_permits.pop();
         let quiet_permit = quiet_wait.await;
         assert!(quiet_permit.is_some() && noisy_wait.await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_request_does_not_starve_behind_small_ones() {
+        let (pool, large_client) = (FairPool::new(160, 10), "large".into());
+        let mut permits = ["a", "b"].map(|client| take_share(&pool, client));
+        let mut large_wait = pool.acquire(&large_client, usize::MAX, MAX_WAIT).boxed();
+        assert!(poll!(&mut large_wait).is_pending());
+        assert_eq!(take_share(&pool, "quiet").len(), 1, "one small request passes the reservation");
+        assert!(pool.try_acquire(&"later".into(), 40).is_none());
+        // Each small request that ends is followed by the next one.
+        for _ in 0..3 {
+            for (client, permits) in ["a", "b"].into_iter().zip(&mut permits) {
+                permits.pop();
+                permits.extend(take_share(&pool, client));
+            }
+        }
+        assert!(large_wait.await.is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,6 +22,9 @@ const MAX_QUEUE_TIME: Duration = Duration::from_secs(15);
 const MAX_WAITING_REQUESTS: usize = 2048;
 /// The estimated memory of an idle watch.
 const WATCH_BYTES: usize = 8 << 10;
+/// Nodes have this many times the watches of users. Each node watches all kinds that its components need, and each ConfigMap
+/// and Secret of its pods and of all Ingresses.
+const NODE_WATCH_FACTOR: usize = 4;
 /// Estimates the memory for decoding and changing an object, as a multiple of its JSON.
 pub(crate) const DECODED_SIZE_FACTOR: usize = 8;
 
@@ -31,6 +34,8 @@ tokio::task_local! {
 
 /// The memory for the requests of one class of clients.
 pub(crate) struct MemoryBudget {
+    /// The first bytes of all bodies, until the body has arrived. In `bodies`, large bodies would displace the small ones.
+    uploads: Arc<FairPool>,
     /// Large bodies, until their request runs. They do not wait, because an unread body fills the window of its HTTP/2
     /// connection, and the bodies of running requests could then not arrive.
     bodies: Arc<FairPool>,
@@ -47,31 +52,35 @@ pub(crate) struct MemoryBudget {
 
 impl MemoryBudget {
     pub fn new(node_memory_bytes: u64, refusals: watch::Sender<String>) -> Arc<Self> {
+        Self::with_watch_factor(node_memory_bytes, 1, refusals)
+    }
+
+    pub fn for_nodes(node_memory_bytes: u64, refusals: watch::Sender<String>) -> Arc<Self> {
+        Self::with_watch_factor(node_memory_bytes, NODE_WATCH_FACTOR, refusals)
+    }
+
+    fn with_watch_factor(
+        node_memory_bytes: u64,
+        watch_factor: usize,
+        refusals: watch::Sender<String>,
+    ) -> Arc<Self> {
         let bytes =
             (node_memory_bytes / MEMORY_DIVISOR).clamp(POOL_BYTES_RANGE.0, POOL_BYTES_RANGE.1) as usize;
         Arc::new(Self {
             // Pools without a queue are larger, so that a burst is not refused.
+            uploads: FairPool::new(2 * bytes, 0),
             bodies: FairPool::new(2 * bytes, 0),
             requests: FairPool::new(bytes, MAX_WAITING_REQUESTS),
             external_calls: FairPool::new(2 * bytes, 0),
-            watches: FairPool::new(bytes, 0),
+            watches: FairPool::new(watch_factor * bytes, 0),
             events: FairPool::new(bytes, usize::MAX),
             refusals,
         })
     }
 
-    pub fn open_account(
-        self: &Arc<Self>,
-        client: &str,
-        end_of_connection: CancellationToken,
-    ) -> RequestAccount {
+    pub fn open_account(self: &Arc<Self>, client: &str, abort_token: CancellationToken) -> RequestAccount {
         let (budget, stage) = (Arc::clone(self), Mutex::default());
-        RequestAccount(Some(Arc::new(AccountState {
-            budget,
-            client: client.into(),
-            stage,
-            end_of_connection,
-        })))
+        RequestAccount(Some(Arc::new(AccountState { budget, client: client.into(), stage, abort_token })))
     }
 }
 
@@ -83,7 +92,7 @@ struct AccountState {
     budget: Arc<MemoryBudget>,
     client: Arc<str>,
     stage: Mutex<RequestStage>,
-    end_of_connection: CancellationToken,
+    abort_token: CancellationToken,
 }
 
 #[derive(Default)]
@@ -124,12 +133,18 @@ impl RequestAccount {
         self.0.is_some()
     }
 
-    /// Returns the token that closes the request's connection, unless the request has no limits.
-    pub fn end_of_connection(&self) -> Option<CancellationToken> {
-        Some(self.0.as_ref()?.end_of_connection.clone())
+    /// Returns the token that aborts the response, unless the request has no limits.
+    pub fn abort_token(&self) -> Option<CancellationToken> {
+        Some(self.0.as_ref()?.abort_token.clone())
     }
 
-    /// Reserves memory for the request's body, until `wait_for_admission` returns.
+    /// Reserves memory for the first bytes of the request's body, while the body arrives.
+    pub fn reserve_upload(&self, bytes: usize) -> Result<Option<PoolPermit>> {
+        let Some(state) = &self.0 else { return Ok(None) };
+        state.try_acquire(&state.budget.uploads, bytes, "unfinished request bodies").map(Some)
+    }
+
+    /// Reserves memory for a large body, until `wait_for_admission` returns.
     pub fn reserve_body(&self, bytes: usize) -> Result<()> {
         let Some(state) = &self.0 else { return Ok(()) };
         state.stage.lock().permit =

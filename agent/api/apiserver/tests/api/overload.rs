@@ -35,7 +35,7 @@ impl SmallNode {
     /// Repeats a request without reading the responses, until one is refused.
     async fn exhaust_share(&self, user: &User, path: &str) -> Vec<Response<Body>> {
         let mut responses = Vec::new();
-        while responses.len() < 2000 {
+        while responses.len() < 5000 {
             let response = self.start_get(user, path).await;
             if response.status() != 200 {
                 assert_eq!(response.status(), 429);
@@ -60,6 +60,10 @@ fn large_config_map(number: usize) -> Value {
 
 fn user(name: &str) -> User {
     User { name: name.to_owned(), ..User::default() }
+}
+
+fn kubelet(node: &str) -> User {
+    User { groups: vec!["system:nodes".to_owned()], ..user(&format!("system:node:{node}")) }
 }
 
 fn request_of(user: &User, method: Method, path: &str, body: Body) -> Request<Body> {
@@ -94,8 +98,7 @@ async fn administrators_nodes_and_components_are_served_when_others_have_all_mem
         unread_lists.push(node.exhaust_share(&user, CONFIG_MAPS_PATH).await);
     }
     assert_eq!(*node.refusals.borrow(), "user-1 has too many requests in progress", "not the refused user");
-    let kubelet = User { groups: vec!["system:nodes".to_owned()], ..user("system:node:node1") };
-    assert_eq!(node.start_get(&kubelet, "/api/v1/nodes").await.status(), 200);
+    assert_eq!(node.start_get(&kubelet("n1"), "/api/v1/nodes").await.status(), 200);
     let list_request = || admin_request(Method::GET, CONFIG_MAPS_PATH, Body::empty());
     assert_eq!(node.server.api.handle_in_process(list_request()).await.status(), 200);
     let mut kubectl_request = list_request();
@@ -131,23 +134,78 @@ async fn waiting_request_runs_when_a_response_was_read() {
     assert_eq!(waiting_list.await, 4);
 }
 
-#[tokio::test]
-async fn unread_list_ends_its_connection() {
-    let node = SmallNode::new().await;
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let _stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (sender, mut permits) = tokio::sync::mpsc::unbounded_channel();
-    let (limiter, never) = (tcp_connections::ConnectionLimiter::new(1024, 512), CancellationToken::new());
-    let pass_on = move |_, permit| std::future::ready(sender.send(permit).map_err(|_| "the test has ended"));
-    tokio::spawn(tcp_connections::accept_connections(listener, limiter, never.clone(), never, None, pass_on));
-    let permit = permits.recv().await.unwrap();
-    tokio::time::pause();
+#[tokio::test(start_paused = true)]
+async fn unread_list_is_aborted() {
+    let (node, abort_token) = (SmallNode::new().await, CancellationToken::new());
     let mut request = request_of(&user("noisy"), Method::GET, CONFIG_MAPS_PATH, Body::empty());
-    request.extensions_mut().insert(permit.owner().clone());
+    request.extensions_mut().insert(apiserver::ResponseAbortToken(abort_token.clone()));
     let _unread_list = node.server.api.handle(request).await;
-    assert!(!permit.owner().refusal().is_cancelled());
+    assert!(!abort_token.is_cancelled());
     tokio::time::sleep(Duration::from_secs(61)).await;
-    assert!(permit.owner().refusal().is_cancelled());
+    assert!(abort_token.is_cancelled());
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_reads_no_lists_is_refused_but_sends_its_heartbeats() {
+    const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let (node, noisy) = (SmallNode::new().await, kubelet("n1"));
+    let unread_lists = node.exhaust_share(&noisy, CONFIG_MAPS_PATH).await;
+    assert_eq!(unread_lists.len(), LISTS_PER_CLIENT);
+    assert_eq!(*node.refusals.borrow(), "system:node:n1 has too many requests in progress");
+    assert_eq!(node.count_listed(&kubelet("n2")).await, 4);
+    // All further requests of the node wait behind this one.
+    let mut waiting_list = node.count_listed(&noisy).boxed();
+    assert!(futures::poll!(&mut waiting_list).is_pending());
+    let start = tokio::time::Instant::now();
+    for (method, path, code) in [
+        (Method::POST, "/api/v1/nodes", 201),
+        (Method::PUT, "/api/v1/nodes/n1/status", 200),
+        (Method::POST, LEASES_PATH, 201),
+        (Method::GET, &format!("{LEASES_PATH}/n1"), 200),
+    ] {
+        let body = json!({"metadata": {"name": "n1"}}).to_string();
+        node.server.send_request(request_of(&noisy, method, path, body.into())).await.expect_code(code);
+    }
+    assert_eq!(start.elapsed().as_secs(), 0);
+    assert_eq!(node.start_get(&noisy, "/api/v1/nodes/n2").await.status(), 429);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_has_a_watch_for_each_stream_of_its_connection() {
+    let node = SmallNode::new().await;
+    let path = format!("{PODS_PATH}?watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan");
+    assert_eq!(node.exhaust_share(&kubelet("n1"), &path).await.len(), 4096);
+}
+
+#[tokio::test(start_paused = true)]
+async fn yaml_with_aliases_counts_as_the_largest_body() {
+    let (node, helm) = (SmallNode::new().await, user("helm"));
+    let _unread_list = node.start_get(&helm, CONFIG_MAPS_PATH).await;
+    let _second_unread_list = node.start_get(&helm, CONFIG_MAPS_PATH).await;
+    for (body, code) in [
+        ("{metadata: {generateName: a}, data: {a: x, b: x}}", 201),
+        (r#"{"metadata": {"generateName": "a"}, "data": {"a": "&x", "b": "*x"}}"#, 201),
+        ("{metadata: {generateName: a}, data: {a: &x x, b: *x}}", 429),
+    ] {
+        let mut request = request_of(&helm, Method::POST, CONFIG_MAPS_PATH, body.into());
+        request.headers_mut().insert(header::CONTENT_TYPE, "application/yaml".parse().unwrap());
+        assert_eq!(node.server.send_request(request).await.code, code, "{body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bodies_that_never_begin_are_limited() {
+    let node = SmallNode::new().await;
+    let post =
+        |name, body| node.server.send_request(request_of(&user(name), Method::POST, CONFIG_MAPS_PATH, body));
+    let start_upload =
+        || post("noisy", Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>())).boxed();
+    let mut uploads: Vec<_> = (0..1024).map(|_| start_upload()).collect();
+    for upload in &mut uploads {
+        assert!(futures::poll!(upload).is_pending());
+    }
+    start_upload().await.expect_failure(429);
+    post("quiet", config_map_manifest("small", "x").to_string().into()).await.expect_code(201);
 }
 
 #[tokio::test(start_paused = true)]

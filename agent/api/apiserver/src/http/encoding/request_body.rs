@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use resources::encoding::yaml::{self, YamlLimits};
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout_at};
 
@@ -22,7 +22,7 @@ const MAX_MEMORY_FACTOR: usize = 8;
 
 const ACCEPTED_MEDIA_TYPES: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 
-/// Bodies up to this size are not charged while they arrive.
+/// Each body counts with this size while it arrives. A larger body also counts until its request runs.
 const SMALL_BODY_BYTES: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -35,6 +35,7 @@ pub(in crate::http) async fn read_body(body: Body, limit: usize) -> Result<Bytes
     // Reserve the maximum at once: otherwise many bodies could fail when they are half read.
     let max_bytes =
         hint.upper().and_then(|bytes| usize::try_from(bytes).ok()).map_or(limit, |bytes| bytes.min(limit));
+    let _upload_permit = RequestAccount::current().reserve_upload(SMALL_BODY_BYTES)?;
     let mut body = Limited::new(body, limit);
     // Collect the data in one buffer, because many small chunks need much more memory.
     let mut bytes = BytesMut::new();
@@ -61,6 +62,15 @@ pub(in crate::http) async fn read_body(body: Body, limit: usize) -> Result<Bytes
 pub(in crate::http) fn media_type(headers: &HeaderMap) -> String {
     let value = headers.get(http::header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
     value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+/// Whether a body may be YAML with aliases. However short it is, it can then become as large as the largest body.
+pub(in crate::http) fn may_have_aliases(media_type: &str, bytes: &[u8]) -> bool {
+    media_type.ends_with("yaml")
+        && bytes.contains(&b'&')
+        && bytes.contains(&b'*')
+        // Most clients apply JSON.
+        && serde_json::from_slice::<IgnoredAny>(bytes).is_err()
 }
 
 /// Decodes a body. Also returns the messages of strict field validation about duplicate fields.

@@ -73,12 +73,12 @@ impl HttpBody for ChargedBody {
 }
 
 /// Drops a streamed body whose client has stopped reading, because it keeps old versions of objects in memory. hyper does
-/// not poll such a body, so a task has to do this. It also closes the connection, whose buffers hold the request's permit.
+/// not poll such a body, so a task has to do this. It also aborts the response, whose buffered chunks hold the request's permit.
 pub(in crate::http) fn end_when_unread(body: Body) -> Body {
-    let Some(end_of_connection) = RequestAccount::current().end_of_connection() else { return body };
+    let Some(abort_token) = RequestAccount::current().abort_token() else { return body };
     let state = Arc::new(Mutex::new(ReadProgress { body: Some(body), unread_since: Some(Instant::now()) }));
     let timer =
-        AbortOnDropHandle::new(sys::spawn_boxed(drop_when_unread(Arc::downgrade(&state), end_of_connection)));
+        AbortOnDropHandle::new(sys::spawn_boxed(drop_when_unread(Arc::downgrade(&state), abort_token)));
     Body::new(TimedBody { state, _timer: timer })
 }
 
@@ -88,7 +88,7 @@ struct ReadProgress {
     unread_since: Option<Instant>,
 }
 
-async fn drop_when_unread(state: Weak<Mutex<ReadProgress>>, end_of_connection: CancellationToken) {
+async fn drop_when_unread(state: Weak<Mutex<ReadProgress>>, abort_token: CancellationToken) {
     let mut next_check = Instant::now() + UNREAD_TIMEOUT;
     loop {
         tokio::time::sleep_until(next_check).await;
@@ -97,7 +97,7 @@ async fn drop_when_unread(state: Weak<Mutex<ReadProgress>>, end_of_connection: C
         next_check = progress.unread_since.unwrap_or_else(Instant::now) + UNREAD_TIMEOUT;
         if next_check <= Instant::now() {
             progress.body = None;
-            end_of_connection.cancel();
+            abort_token.cancel();
             return;
         }
     }

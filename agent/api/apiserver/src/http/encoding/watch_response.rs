@@ -19,6 +19,7 @@ use crate::http::encoding::response_format::{ObjectView, ResponseFormat};
 use crate::http::encoding::unread_responses::{charged_chunk, end_when_unread};
 use crate::request::{PoolPermit, QueryParams, RequestAccount, RequestContext, ResourceVersionMatch};
 use crate::status::{Result, Status};
+use crate::storage::CONTROLLER_USER;
 use crate::verbs::{ObjectWatch, ResourceVerbs, SelectionPredicate, WatchStart};
 
 /// How often an idle watch sends a bookmark with the current revision.
@@ -100,7 +101,7 @@ pub(in crate::http) async fn watch_response(
     let body = match verbs.watch(target, selection, params.start).await {
         Ok(watch) => {
             let user = &context.user;
-            let is_low_priority = user.name == "system:bramble" || user.node_name().is_some();
+            let is_low_priority = user.name == CONTROLLER_USER || user.node_name().is_some();
             let mut stream = WatchStream::new(
                 Arc::clone(kind),
                 format,
