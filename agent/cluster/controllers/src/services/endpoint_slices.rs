@@ -167,15 +167,33 @@ fn sync_slices(
     for ((address_type, ports), endpoints) in groups {
         let has_same_ports = |s: &&EndpointSlice| s.address_type == address_type && slice_ports(s) == ports;
         let slices_with_ports: Vec<&EndpointSlice> = slices.iter().copied().filter(has_same_ports).collect();
-        for (slice, endpoints) in distribute_endpoints(&slices_with_ports, endpoints) {
+        // Clients read the API's addresses from one slice with the name of the service, as upstream has it.
+        let named_slice = slices
+            .iter()
+            .copied()
+            .find(|s| s.metadata.name.as_deref() == Some(name) && s.address_type == address_type);
+        let uses_service_name = is_api_service(namespace, name)
+            && managed_service.is_some_and(|service| ip_families(service)[0] == address_type)
+            && (named_slice.is_some() || cx.cluster.endpoint_slices.get(namespace, name).is_none());
+        let assignments = if uses_service_name {
+            vec![(named_slice, endpoints)]
+        } else {
+            distribute_endpoints(&slices_with_ports, endpoints)
+        };
+        for (slice, endpoints) in assignments {
             match slice {
                 Some(old_slice) => {
                     used_slices.push(old_slice.metadata.name.as_deref().unwrap_or_default());
-                    writes.extend(update_slice_if_changed(&labels, old_slice, endpoints));
+                    writes.extend(update_slice_if_changed(&labels, old_slice, &ports, endpoints));
                 }
                 None => {
+                    let slice_name = if uses_service_name {
+                        name.to_owned()
+                    } else {
+                        random_name(&format!("{name}-"), cx.rng)
+                    };
                     let metadata = ObjectMeta {
-                        name: Some(new_slice_name(namespace, name, cx)),
+                        name: Some(slice_name),
                         namespace: Some(namespace.to_owned()),
                         labels: Some(labels.clone()),
                         owner_references: Some(vec![owner.clone()]),
@@ -232,22 +250,17 @@ fn distribute_endpoints<'a>(
 fn update_slice_if_changed(
     labels: &BTreeMap<String, String>,
     old_slice: &EndpointSlice,
+    ports: &[BackendPort],
     endpoints: Vec<Endpoint>,
 ) -> Option<ApiWrite> {
     let is_unchanged = old_slice.metadata.labels.as_ref() == Some(labels)
+        && slice_ports(old_slice) == ports
         && old_slice.endpoints.as_deref().unwrap_or_default() == endpoints.as_slice();
     let metadata = ObjectMeta { labels: Some(labels.clone()), ..old_slice.metadata.clone() };
     (!is_unchanged).then(|| {
-        ApiWrite::update(EndpointSlice { metadata, endpoints: Some(endpoints), ..old_slice.clone() })
+        let ports = Some(ports.iter().map(to_slice_port).collect());
+        ApiWrite::update(EndpointSlice { metadata, endpoints: Some(endpoints), ports, ..old_slice.clone() })
     })
-}
-
-/// The first slice of the service `kubernetes` has the same name as the service, as in upstream.
-fn new_slice_name(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> String {
-    if is_api_service(namespace, name) && cx.cluster.endpoint_slices.get(namespace, name).is_none() {
-        return name.to_owned();
-    }
-    random_name(&format!("{name}-"), cx.rng)
 }
 
 fn slice_labels(service: &Service) -> BTreeMap<String, String> {

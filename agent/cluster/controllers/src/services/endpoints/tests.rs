@@ -167,6 +167,8 @@ fn api_service_has_address_of_every_ready_node() {
     let mut sim = SimulatedApi::new();
     sim.add::<Service>(json!({"metadata": {"name": "kubernetes", "namespace": "default"},
         "spec": {"clusterIP": "10.0.0.1", "ports": [{"name": "https", "port": 443, "targetPort": 6443}]}}));
+    // In a new cluster, the service exists before the first node.
+    reconcile_until_idle(&mut sim, "default", "kubernetes");
     for (name, ip, ready) in
         [("a", "192.168.1.100", "True"), ("b", "192.168.1.101", "Unknown"), ("c", "192.168.1.102", "True")]
     {
@@ -178,7 +180,33 @@ fn api_service_has_address_of_every_ready_node() {
         endpoint_addresses(&sim, "kubernetes").0,
         vec![("192.168.1.100".into(), 6443), ("192.168.1.102".into(), 6443)]
     );
-    assert_eq!(sim.all::<EndpointSlice>()[0].metadata.name.as_deref(), Some("kubernetes"));
+    assert_only_api_slice(&sim, 2);
+}
+
+fn assert_only_api_slice(sim: &SimulatedApi, endpoint_count: usize) {
+    let slices = json!(sim.all::<EndpointSlice>());
+    assert_eq!(slices.as_array().map(Vec::len), Some(1), "{slices}");
+    assert_eq!(slices[0]["metadata"]["name"], "kubernetes");
+    assert_eq!(slices[0]["ports"][0]["port"], 6443);
+    assert_eq!(slices[0]["endpoints"].as_array().map(Vec::len), Some(endpoint_count));
+}
+
+#[test]
+fn api_slice_of_an_earlier_version_is_replaced() {
+    let mut sim = SimulatedApi::new();
+    sim.add::<Service>(json!({"metadata": {"name": "kubernetes", "namespace": "default"},
+        "spec": {"clusterIP": "10.0.0.1", "ports": [{"name": "https", "port": 443, "targetPort": 6443}]}}));
+    sim.add::<Node>(json!({"metadata": {"name": "a"}, "status": {
+        "addresses": [{"type": "InternalIP", "address": "192.168.1.100"}], "conditions": [{"type": "Ready", "status": "True"}]}}));
+    let labels = json!({"kubernetes.io/service-name": "kubernetes",
+        "endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io"});
+    sim.add::<EndpointSlice>(
+        json!({"metadata": {"name": "kubernetes-x7k2p", "namespace": "default", "labels": labels},
+        "addressType": "IPv4", "endpoints": [{"addresses": ["192.168.1.100"]}],
+        "ports": [{"name": "https", "port": 6443, "protocol": "TCP"}]}),
+    );
+    reconcile_until_idle(&mut sim, "default", "kubernetes");
+    assert_only_api_slice(&sim, 1);
 }
 
 #[test]
