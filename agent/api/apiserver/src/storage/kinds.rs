@@ -50,23 +50,26 @@ impl ObjectStorage {
 
     /// Finds a built-in, aggregated or custom kind.
     pub fn find_kind(&self, group: &str, version: &str, plural: &str) -> Option<Arc<KindDescriptor>> {
-        let find_computed_kind =
-            || resources::computed_kinds().iter().find(|k| k.is_served_at(group, version, plural));
-        if let Some(kind) = find_builtin_by_resource(group, version, plural).or_else(find_computed_kind) {
+        if let Some(kind) = find_builtin_by_resource(group, version, plural) {
             return Some(Arc::clone(kind));
         }
         if self.remote_api_service(group, version).is_some() {
             return Some(Arc::new(KindDescriptor::aggregated(group, version, plural)));
+        }
+        if let Some(kind) =
+            resources::computed_kinds().iter().find(|k| k.is_served_at(group, version, plural))
+        {
+            return Some(Arc::clone(kind));
         }
         // The group of a custom kind always contains a dot, so other groups need no lookup.
         let record = group.contains('.').then(|| self.definition_record(group, plural))??;
         self.custom_kinds.parse_definition(&record).iter().find(|kind| kind.version == version).cloned()
     }
 
-    /// Returns the APIService if another server serves this group version. Group versions that this server
-    /// serves itself are never forwarded.
+    /// Returns the APIService if another server serves this group version. Group versions with stored built-in kinds or
+    /// reviews are never forwarded. The computed metrics API is, so that users can install metrics-server.
     pub fn remote_api_service(&self, group: &str, version: &str) -> Option<Value> {
-        let mut local_kinds = resources::builtin_kinds().iter().chain(resources::computed_kinds());
+        let mut local_kinds = resources::builtin_kinds().iter();
         let is_served_locally = local_kinds.any(|kind| kind.group == group && kind.version == version)
             || REVIEWS.iter().any(|review| review.group == group && review.version == version);
         let api = (!is_served_locally).then(|| {
@@ -77,7 +80,13 @@ impl ObjectStorage {
 
     /// Returns all kinds that this server serves itself.
     pub fn served_kinds(&self) -> Vec<Arc<KindDescriptor>> {
-        let mut kinds = [resources::builtin_kinds(), resources::computed_kinds()].concat();
+        let mut kinds = resources::builtin_kinds().to_vec();
+        let computed_kinds = resources::computed_kinds().iter();
+        kinds.extend(
+            computed_kinds
+                .filter(|kind| self.remote_api_service(&kind.group, &kind.version).is_none())
+                .cloned(),
+        );
         if let Some(definitions) = find_builtin_by_resource(CRD_GROUP, "v1", CRD_PLURAL) {
             let records = self.durable.list(&storage_prefix(definitions, None), None, 0).records;
             self.custom_kinds.parsed.retain_existing(&records);

@@ -13,6 +13,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 const API_SERVICES_PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const METRICS_API_PATH: &str = "/apis/metrics.k8s.io/v1beta1";
+const METRICS_API_SERVICE: &str = "v1beta1.metrics.k8s.io";
 const FISH_PATH: &str = "/apis/fish.example.com/v1/namespaces/default/fish";
 const EXTENSION_AUTHENTICATION_PATH: &str =
     "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
@@ -30,6 +32,11 @@ async fn handle_extension_request(
         let list = json!({"kind": "APIResourceList", "groupVersion": "fish.example.com/v1", "resources": [
             {"name": "fish", "singularName": "fish", "namespaced": true, "kind": "Fish", "verbs": verbs},
             {"name": "fish/scales", "singularName": "", "namespaced": true, "kind": "Scales", "verbs": ["get"]}]});
+        return http::Response::new(Body::from(list.to_string()));
+    }
+    if request.uri().path() == METRICS_API_PATH {
+        let list = json!({"kind": "APIResourceList", "groupVersion": "metrics.k8s.io/v1beta1", "resources": [
+            {"name": "nodes", "singularName": "", "namespaced": false, "kind": "NodeMetrics", "verbs": ["get", "list"]}]});
         return http::Response::new(Body::from(list.to_string()));
     }
     if request.uri().query() == Some("watch=true") {
@@ -230,6 +237,60 @@ async fn discovery_includes_aggregated_apis() {
     let service_patch = json!({"spec": {"service": api_service_manifest(&bundle)["spec"]["service"]}});
     server.patch(&format!("{API_SERVICES_PATH}/v1.apps"), "merge", service_patch).await.expect_code(200);
     assert_eq!(server.get(DEPLOYMENTS_PATH).await.expect_code(200)["kind"], "DeploymentList");
+}
+
+/// Returns how many resources of the metrics API discovery lists.
+async fn count_discovered_metrics_resources(server: &TestApiServer) -> usize {
+    let groups = server.discover_groups("/apis").await;
+    let group = groups.iter().find(|group| group["metadata"]["name"] == "metrics.k8s.io");
+    group.map_or(0, |group| group["versions"][0]["resources"].as_array().unwrap().len())
+}
+
+#[tokio::test]
+async fn metrics_api_is_forwarded_while_it_has_an_api_service() {
+    let server = TestApiServer::new().await;
+    let settings = server.get(EXTENSION_AUTHENTICATION_PATH).await.expect_code(200)["data"].take();
+    let (address, bundle, _) =
+        start_extension_server(&json_string(&settings["requestheader-client-ca-file"])).await;
+    let _controllers = server.run_controllers();
+    let (path, nodes_path) =
+        (format!("{API_SERVICES_PATH}/{METRICS_API_SERVICE}"), format!("{METRICS_API_PATH}/nodes"));
+    // Helm installs no object that exists already.
+    server.get(&path).await.expect_failure(404);
+    let mut api_service = api_service_manifest(&bundle);
+    api_service["metadata"]["name"] = METRICS_API_SERVICE.into();
+    api_service["spec"]["group"] = "metrics.k8s.io".into();
+    api_service["spec"]["version"] = "v1beta1".into();
+    server.create_object(API_SERVICES_PATH, api_service).await;
+    wait_for_available_condition(&server, METRICS_API_SERVICE, "False", "ServiceNotFound").await;
+    server.get(&nodes_path).await.expect_failure(503);
+    assert_eq!(count_discovered_metrics_resources(&server).await, 0);
+
+    let service = json!({"metadata": {"name": "sea"}, "spec": {"ports": [{"port": 443}]}});
+    server.create_object("/api/v1/namespaces/default/services", service).await;
+    create_endpoint_slice(&server, address).await;
+    wait_for_available_condition(&server, METRICS_API_SERVICE, "True", "Passed").await;
+    assert_eq!(server.get(&nodes_path).await.expect_code(202)["uri"], nodes_path);
+    assert_eq!(count_discovered_metrics_resources(&server).await, 1);
+
+    server.delete(&path, Value::Null).await.expect_code(200);
+    assert_eq!(server.get(&nodes_path).await.expect_code(200)["kind"], "NodeMetricsList");
+    assert_eq!(count_discovered_metrics_resources(&server).await, 2);
+}
+
+#[tokio::test]
+async fn metrics_api_service_of_an_earlier_version_is_deleted_unless_it_names_a_server() {
+    let server = TestApiServer::new().await;
+    for (service, expected_code) in
+        [(Value::Null, 404), (json!({"namespace": "default", "name": "sea"}), 200)]
+    {
+        let labels = json!({"kube-aggregator.kubernetes.io/automanaged": "onstart"});
+        let api_service = json!({"metadata": {"name": METRICS_API_SERVICE, "labels": labels}, "spec": {"group": "metrics.k8s.io",
+            "version": "v1beta1", "groupPriorityMinimum": 17_000, "versionPriority": 100, "service": service}});
+        server.create_object(API_SERVICES_PATH, api_service).await;
+        server.api.ensure_system_objects().await.unwrap();
+        server.get(&format!("{API_SERVICES_PATH}/{METRICS_API_SERVICE}")).await.expect_code(expected_code);
+    }
 }
 
 #[tokio::test]
