@@ -91,6 +91,7 @@ impl ControlPlaneArgs {
             run_controllers: !self.no_controllers,
             run_scheduler: !self.no_scheduler,
             api_addresses: vec![advertised_address(self.bind.ip())],
+            has_cluster_dns: false,
             static_tokens: tokens,
             disabled_admission_plugins: self.disable_admission.iter().cloned().collect::<BTreeSet<_>>(),
             is_kubeconfig_pending: Arc::new(AtomicBool::new(true)),

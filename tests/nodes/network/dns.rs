@@ -178,6 +178,10 @@ fn check_responses_to_dig(cluster: &TestCluster) {
     let output = dig("+dnssec example.org");
     assert!(output.contains("flags: do;") && output.contains("192.0.2.1"), "{output}");
     assert_eq!(dig("+short node1").trim(), cluster.node_address(1));
+    // Charts give this name to nginx as its resolver.
+    assert_eq!(dig("+short kube-dns.kube-system.svc.cluster.local"), "10.0.0.10\n");
+    let slice = cluster.kubectl_get("endpointslice kubernetes");
+    assert_eq!(slice["endpoints"][0]["addresses"], json!([cluster.node_address(1)]));
 }
 
 fn check_names_in_config_file(cluster: &TestCluster) {

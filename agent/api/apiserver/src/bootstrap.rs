@@ -1,6 +1,7 @@
 //! Creates the objects that every cluster needs.
 
 mod default_roles;
+mod dns_service;
 mod local_api_services;
 mod storage_class;
 mod stored_roles;
@@ -32,9 +33,19 @@ impl ApiBootstrapError {
     }
 }
 
-/// Creates the objects that users may delete by mistake, if they are missing: four namespaces, the Service
-/// `kubernetes`, its ServiceCIDR, the default StorageClass, and the APIServices of built-in APIs.
+/// Creates the objects that users may delete by mistake, if they are missing.
 pub(crate) async fn ensure_system_objects(
+    verbs: &ResourceVerbs,
+    config: &ApiServerConfig,
+) -> Result<(), ApiBootstrapError> {
+    ensure_required_objects(verbs, config).await?;
+    let Some(address) = config.dns_address else { return Ok(()) };
+    dns_service::ensure_dns_service(verbs, address).await
+}
+
+/// Creates four namespaces, the Service `kubernetes`, its ServiceCIDR, the default StorageClass, and the APIServices of
+/// built-in APIs.
+async fn ensure_required_objects(
     verbs: &ResourceVerbs,
     config: &ApiServerConfig,
 ) -> Result<(), ApiBootstrapError> {
@@ -88,7 +99,13 @@ pub(crate) async fn bootstrap(
     api_services: &ApiServiceProxy,
     health: &HealthChecks,
 ) -> Result<(), ApiBootstrapError> {
-    ensure_system_objects(verbs, config).await?;
+    // In an existing cluster, a webhook or a quota may refuse the Service `kube-dns`, and the API has to start anyway.
+    // The leader's next call of `ensure_system_objects` creates the Service there.
+    if verbs.storage().get_object("", "namespaces", "", "kube-system").is_some() {
+        ensure_required_objects(verbs, config).await?;
+    } else {
+        ensure_system_objects(verbs, config).await?;
+    }
     for (name, value) in
         [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000_i64)]
     {

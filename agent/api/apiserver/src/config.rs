@@ -1,6 +1,7 @@
 //! The configuration of the API server.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -15,6 +16,8 @@ pub struct ApiServerConfig {
     /// The ranges of cluster IPs, one for each IP family. Services use the first one by default. The first address of
     /// a range belongs to the API server, and the tenth to DNS.
     pub service_cidrs: Vec<ipnet::IpNet>,
+    /// The address that the Service `kube-dns` publishes. `None` if the cluster has no built-in DNS server.
+    pub dns_address: Option<IpAddr>,
     pub node_port_range: RangeInclusive<u16>,
     pub max_body_bytes: usize,
     /// The budget for requests in progress is a part of this memory.
@@ -44,6 +47,7 @@ impl Default for ApiServerConfig {
     fn default() -> Self {
         Self {
             service_cidrs: vec![ipnet::Ipv4Net::new_assert([10, 0, 0, 0].into(), 24).into()],
+            dns_address: None,
             node_port_range: 30_000..=32_767,
             max_body_bytes: 3 * 1024 * 1024,
             node_memory_bytes: 1 << 30,

@@ -139,8 +139,8 @@ impl ApiServer {
         ApiClient::new(InProcessTransport { api: self.clone(), user })
     }
 
-    /// Creates the objects that every cluster needs, if they are missing: four namespaces, the Service
-    /// `kubernetes`, its ServiceCIDR, the default StorageClass, and the APIServices of built-in APIs.
+    /// Creates the objects that every cluster needs, if they are missing: four namespaces, the Services
+    /// `kubernetes` and `kube-dns`, the ServiceCIDR, the default StorageClass, and the APIServices of built-in APIs.
     pub async fn ensure_system_objects(&self) -> Result<(), ApiBootstrapError> {
         bootstrap::ensure_system_objects(&self.verbs, &self.config).await
     }

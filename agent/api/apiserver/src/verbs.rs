@@ -12,6 +12,7 @@ mod eviction;
 mod field_validation;
 mod list;
 mod managed_fields;
+mod node_role_warnings;
 mod patch;
 mod selection;
 mod server_fields;
@@ -35,6 +36,7 @@ use crate::service_account_tokens::ServiceAccountTokens;
 use crate::storage::ObjectStorage;
 use service_allocator::ServiceAllocator;
 pub(crate) use service_allocator::nth_address;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -60,6 +62,10 @@ impl ResourceVerbs {
 
     pub fn storage(&self) -> &ObjectStorage {
         &self.storage
+    }
+
+    pub fn is_cluster_ip_allocated(&self, ip: IpAddr) -> bool {
+        self.service_allocator.is_allocated(ip)
     }
 
     pub fn tokens(&self) -> &ServiceAccountTokens {

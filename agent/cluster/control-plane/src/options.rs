@@ -13,6 +13,8 @@ pub struct ControlPlaneOptions {
     pub run_scheduler: bool,
     /// The endpoints of the Service `kubernetes` if there are no nodes. On a node this is empty.
     pub api_addresses: Vec<std::net::IpAddr>,
+    /// Whether nodes run the built-in DNS server. Otherwise the name `kube-dns` is left to the user's own server.
+    pub has_cluster_dns: bool,
     /// The users of `--token-file`.
     pub static_tokens: apiserver::StaticTokens,
     pub disabled_admission_plugins: BTreeSet<String>,
@@ -26,6 +28,7 @@ impl Default for ControlPlaneOptions {
             run_controllers: true,
             run_scheduler: true,
             api_addresses: Vec::new(),
+            has_cluster_dns: true,
             static_tokens: Default::default(),
             disabled_admission_plugins: BTreeSet::new(),
             is_kubeconfig_pending: Arc::default(),

@@ -195,6 +195,7 @@ impl<'a> ControlPlaneStarter<'a> {
         let Self { settings, state, options, .. } = self;
         let config = apiserver::ApiServerConfig {
             service_cidrs: state.settings.service_cidrs(),
+            dns_address: options.has_cluster_dns.then(|| state.settings.dns_service_ip().into()),
             node_memory_bytes,
             refusals: self.refusals.clone(),
             port: settings.api_port,

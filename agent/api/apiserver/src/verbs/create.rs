@@ -8,6 +8,7 @@ use store::{CommitError, KvRecord, KvWrite, Precondition};
 use super::ResourceVerbs;
 use super::certificate_requests::{is_certificate_signing_request, set_requesting_user};
 use super::managed_fields::{set_managed_fields, track_created_fields};
+use super::node_role_warnings::node_role_warnings;
 use super::server_fields::{check_object_identity, copy_field, prepare_new_object, remove_initial_status};
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest, unserved_ingress_warning};
 use crate::authorization::check_privilege_escalation;
@@ -89,6 +90,7 @@ impl ResourceVerbs {
                     "resourceVersion should not be set on objects to be created",
                 ));
             }
+            context.add_warnings(node_role_warnings(&self.storage, kind, &new, None));
             context.add_warnings(resources::object_warnings(kind, &new, None));
             context.add_warnings(self.ingress_warning(kind, &new));
             let key = storage_key(kind, target.namespace.as_deref(), &name);

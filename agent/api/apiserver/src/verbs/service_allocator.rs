@@ -92,6 +92,10 @@ impl ServiceAllocator {
             .collect()
     }
 
+    pub fn is_allocated(&self, ip: IpAddr) -> bool {
+        self.storage.durable().get(&cluster_ip_key(&ip.to_string())).is_some()
+    }
+
     /// Allocates an address for each IP family that the Service lacks one for, and checks those that it requests.
     fn assign_cluster_ips(&self, held_keys: &BTreeSet<String>, service: &mut Value) -> Result<()> {
         if !needs_cluster_ip(service) {
@@ -157,7 +161,7 @@ impl ServiceAllocator {
         // Requests at the same time start at different addresses, so that they seldom choose the same one.
         let start = rand::random_range(1..=last.max(1));
         // With thousands of Services, a list of all allocations would take much longer than some lookups.
-        let is_free = |ip: &IpAddr| self.storage.durable().get(&cluster_ip_key(&ip.to_string())).is_none();
+        let is_free = |ip: &IpAddr| !self.is_allocated(*ip);
         (start..=last)
             .chain(1..start)
             .filter(|number| ![1, 10].contains(number))

@@ -8,6 +8,7 @@ use store::{CommitError, KvWrite, Precondition};
 
 use super::ResourceVerbs;
 use super::managed_fields::{revert_timestamp_only_change, set_managed_fields, track_updated_fields};
+use super::node_role_warnings::node_role_warnings;
 use super::server_fields::{ObjectPart, check_object_identity, is_ready_to_remove, prepare_for_update};
 use super::subresources::{SCALE_GVK, set_at_pointer, to_scale};
 use crate::admission::{AdmissionAttributes, AdmissionOperation, MutationRequest};
@@ -190,6 +191,7 @@ impl ResourceVerbs {
         };
         let writes = self.admission.validate(attributes).await?;
         if target.subresource().is_empty() {
+            context.add_warnings(node_role_warnings(&self.storage, kind, new, Some(old)));
             context.add_warnings(resources::object_warnings(kind, new, Some(old)));
         }
         Ok(writes)

@@ -26,6 +26,7 @@ mod namespaces;
 mod node_authorization;
 mod node_projection;
 mod node_restriction;
+mod node_roles;
 mod objects;
 mod objects_of_earlier_versions;
 mod openapi;

@@ -303,3 +303,64 @@ async fn cluster_can_become_dual_stack() {
     let new_service = server.create_object(SERVICES_PATH, service_manifest("new", preferred)).await;
     assert_eq!(new_service["spec"]["clusterIPs"].as_array().unwrap().len(), 2);
 }
+
+const DNS_SERVICE_PATH: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
+const DNS_ENDPOINTS_PATH: &str = "/api/v1/namespaces/kube-system/endpoints/kube-dns";
+
+async fn server_with_dns(store: Arc<dyn Kv>) -> TestApiServer {
+    let config = ApiServerConfig { dns_address: Some([10, 0, 0, 10].into()), ..ApiServerConfig::default() };
+    TestApiServer::with_config(config, store, Arc::new(UnreachableKubelets)).await
+}
+
+async fn assert_dns_service(server: &TestApiServer, cluster_ip: &str) {
+    assert_eq!(server.get(DNS_SERVICE_PATH).await.expect_code(200)["spec"]["clusterIP"], cluster_ip);
+    let endpoints = server.get(DNS_ENDPOINTS_PATH).await.expect_code(200);
+    assert_eq!(endpoints["subsets"][0]["addresses"], json!([{"ip": "10.0.0.10"}]));
+}
+
+#[tokio::test]
+async fn dns_service_has_the_dns_address_and_is_restored() {
+    let server = server_with_dns(Arc::new(InMemoryKv::new(4096))).await;
+    assert_dns_service(&server, "10.0.0.10").await;
+    for path in [DNS_ENDPOINTS_PATH, DNS_SERVICE_PATH] {
+        server.delete(path, Value::Null).await.expect_code(200);
+        server.api.ensure_system_objects().await.unwrap();
+        assert_dns_service(&server, "10.0.0.10").await;
+    }
+}
+
+#[tokio::test]
+async fn dns_service_is_headless_if_another_service_has_the_address() {
+    let old_server = TestApiServer::new().await;
+    old_server.create_object(SERVICES_PATH, service_manifest("dns", json!({"clusterIP": "10.0.0.10"}))).await;
+    let server = server_with_dns(old_server.durable_store.clone()).await;
+    server.api.ensure_system_objects().await.unwrap();
+    assert_dns_service(&server, "None").await;
+}
+
+#[tokio::test]
+async fn dns_service_of_a_user_stays_unchanged() {
+    let old_server = TestApiServer::new().await;
+    let service = service_manifest("kube-dns", json!({"selector": null}));
+    let service = old_server.create_object("/api/v1/namespaces/kube-system/services", service).await;
+    let server = server_with_dns(old_server.durable_store.clone()).await;
+    server.api.ensure_system_objects().await.unwrap();
+    assert_eq!(server.get(DNS_SERVICE_PATH).await.expect_code(200), service);
+    server.get(DNS_ENDPOINTS_PATH).await.expect_failure(404);
+}
+
+#[tokio::test]
+async fn upgraded_server_starts_although_admission_refuses_the_dns_service() {
+    let old_server = TestApiServer::new().await;
+    let quotas = "/api/v1/namespaces/kube-system/resourcequotas";
+    let quota = json!({"metadata": {"name": "none"}, "spec": {"hard": {"services": "0"}}});
+    old_server.create_object(quotas, quota).await;
+    let status = json!({"status": {"hard": {"services": "0"}, "used": {"services": "0"}}});
+    old_server.patch(&format!("{quotas}/none/status"), "merge", status).await.expect_code(200);
+    let server = server_with_dns(old_server.durable_store.clone()).await;
+    let error = server.api.ensure_system_objects().await.unwrap_err();
+    assert_eq!(error.object, "services/kube-dns");
+    server.delete(&format!("{quotas}/none"), Value::Null).await.expect_code(200);
+    server.api.ensure_system_objects().await.unwrap();
+    assert_dns_service(&server, "10.0.0.10").await;
+}
