@@ -217,6 +217,11 @@ fn check_address_pool(cluster: &TestCluster) -> String {
     assert!(error.contains("is the address of node"), "{error}");
     cluster.run(1, &format!("kube-config address-pool {first}-{}", lan_address(cluster, 62)));
     wait_for_served_address(cluster, "web", 3, &first);
+    // This network ends with the broadcast address of the nodes.
+    let [start, end] = [252, 254].map(|host| lan_address(cluster, host));
+    let range = format!("{first}-{}", lan_address(cluster, 62));
+    let output = cluster.run(1, &format!("kube-config address-pool {range} {start}/30"));
+    assert!(output.contains(&format!("{range},{start}-{end}\n")), "{output}");
     assert_site_answers(cluster, &format!("{first}:81"));
     apply_manifest(cluster, &LOCAL_SERVICE.replace("ADDRESS", &second));
     for node in [2, 3] {

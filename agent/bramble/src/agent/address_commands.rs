@@ -39,7 +39,12 @@ impl NodeAgent {
                     self.config.load_balancer || text.is_none(),
                     "an address pool needs load_balancer = true in /etc/bramble/config.toml"
                 );
-                let pool = text.map(|text| text.parse()).transpose()?;
+                let mut pool: Option<AddressPool> = text.map(|text| text.parse()).transpose()?;
+                if let Some(pool) = &mut pool {
+                    let reserved = floating_address::find_reserved_addresses(node.state.address()?).await?;
+                    *pool = without_addresses(pool, &reserved)
+                        .context("the pool has only the network's own address or its broadcast address")?;
+                }
                 change_settings(&node, |settings| settings.pool = pool).await?;
             }
         }
@@ -63,6 +68,19 @@ impl NodeAgent {
         write_administrator_kubeconfig(&self.files, &cas, SocketAddr::from(([127, 0, 0, 1], port)))?;
         Ok(json!(format!("kubeconfig: {}", self.files.kubeconfig_path().display())))
     }
+}
+
+/// Returns the pool without some addresses, or `None` if nothing remains. For example, `192.168.1.240/28` ends with the
+/// broadcast address of `192.168.1.0/24`.
+fn without_addresses(pool: &AddressPool, excluded: &[IpAddr]) -> Option<AddressPool> {
+    let addresses: Vec<IpAddr> = pool.addresses().filter(|address| !excluded.contains(address)).collect();
+    let is_next = |a: &IpAddr, b: &IpAddr| match (a, b) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => a.to_bits().checked_add(1) == Some(b.to_bits()),
+        _ => false,
+    };
+    let ranges =
+        addresses.chunk_by(is_next).filter_map(|range| Some(format!("{}-{}", range.first()?, range.last()?)));
+    ranges.collect::<Vec<_>>().join(",").parse().ok()
 }
 
 /// Whether multicast DNS works between the members, and no node of another cluster answers for `bramble.local`.
@@ -149,4 +167,23 @@ async fn list_floating_addresses(node: &RunningNode) -> Result<FloatingAddressLi
         pool: settings.pool.as_ref().map(AddressPool::to_string),
         load_balancers: services_by_address.into_iter().map(describe).collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserved_addresses_are_removed_from_a_pool() {
+        let reserved = [[10, 9, 0, 0].into(), [10, 9, 1, 255].into()];
+        for (pool, expected) in [
+            ("10.9.1.240/28", Some("10.9.1.240-10.9.1.254")),
+            ("10.9.0.240/28", Some("10.9.0.240-10.9.0.255")),
+            ("10.9.1.7,10.9.0.0/30", Some("10.9.1.7,10.9.0.1-10.9.0.3")),
+            ("10.9.1.255", None),
+        ] {
+            let pool = without_addresses(&pool.parse().unwrap(), &reserved);
+            assert_eq!(pool.map(|pool| pool.to_string()).as_deref(), expected);
+        }
+    }
 }

@@ -17,6 +17,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 /// Keeps the probes of a large pool from overflowing the queue of the interface.
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
 
+/// Returns the network and broadcast addresses of this node's interface, which no machine can have.
+pub async fn find_reserved_addresses(node_address: IpAddr) -> Result<Vec<IpAddr>, AddressError> {
+    let link = Netlink::open()?.read_link(node_address).await?;
+    let addresses = link.networks().flat_map(|network| [network.network(), network.broadcast()]);
+    Ok(addresses.filter(|address| !link.is_on_link(*address)).collect())
+}
+
 /// Returns an error unless the addresses are in a network of this node's interface, and no machine answers for them.
 pub async fn ensure_addresses_are_free(
     node_address: IpAddr,

@@ -20,7 +20,7 @@ mod neighbours;
 mod plan;
 mod runner;
 
-pub use address_check::ensure_addresses_are_free;
+pub use address_check::{ensure_addresses_are_free, find_reserved_addresses};
 pub use error::AddressError;
 pub use frames::MacAddress;
 pub use link_sockets::send_gratuitous_arp;
