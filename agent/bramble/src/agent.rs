@@ -46,6 +46,9 @@ use crate::networking::node_address;
 use crate::node::running_node::{NodeStartConfig, RunningNode};
 use crate::ports::listeners::NodeListeners;
 
+/// Where Helm and other clients look for a kubeconfig if root runs them.
+const ROOT_KUBECONFIG: &str = "/root/.kube/config";
+
 /// How long a join token is valid. This is kubeadm's default.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
@@ -78,7 +81,7 @@ struct AgentStatus {
 
 impl NodeAgent {
     pub fn new(config: Arc<AgentConfig>, runtime: Arc<LibcontainerRuntime>) -> Self {
-        let files = NodeFiles::new(&config.data_dir);
+        let files = NodeFiles::new(&config.data_dir).with_kubeconfig_copy(Path::new(ROOT_KUBECONFIG));
         Self {
             config,
             files,

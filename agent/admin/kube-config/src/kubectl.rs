@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use cluster::pki::KUBECONFIG_COPY_HEADER;
 use serde_json::{Value, json};
 
 pub const NODE_KUBECONFIG: &str = "/var/lib/bramble/kubeconfig";
@@ -341,7 +342,14 @@ fn find_stock_kubectl() -> PathBuf {
 /// Whether kubectl finds a kubeconfig of the user, or runs in a pod and uses its service account.
 fn has_own_kubeconfig() -> bool {
     let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config"));
-    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() || home.is_some_and(|path| path.exists())
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+        || home.is_some_and(|path| path.exists() && !is_copy_of_node_kubeconfig(&path))
+}
+
+/// `kubectl config` must not rewrite the agent's copy: without its header, the agent would no longer renew the copy.
+fn is_copy_of_node_kubeconfig(path: &Path) -> bool {
+    Path::new(NODE_KUBECONFIG).exists()
+        && std::fs::read(path).is_ok_and(|text| text.starts_with(KUBECONFIG_COPY_HEADER.as_bytes()))
 }
 
 fn exec_kubectl(command: &mut Command, stock_kubectl: &OsStr) -> ExitCode {

@@ -28,6 +28,9 @@ pub use signing_request::{CertificatePurpose, SigningRequest};
 pub const API_SERVER_DNS_NAME: &str = "kubernetes.default.svc";
 /// The name that every node has in the local network.
 pub const CLUSTER_LOCAL_NAME: &str = "bramble.local";
+/// The first line of the copy of the administrator's kubeconfig in root's home. Later versions recognize the copy by it.
+pub const KUBECONFIG_COPY_HEADER: &str = "# Bramble replaces and deletes this copy of the node's kubeconfig. \
+    To keep your own changes, delete this line.\n";
 /// The domain of multicast DNS, in which computers of the same network find a node.
 pub const LOCAL_DOMAIN: &str = ".local";
 /// The names of the cluster's image registry, which runs on each node.

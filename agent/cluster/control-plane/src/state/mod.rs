@@ -3,6 +3,7 @@
 pub mod decrypted_values;
 pub mod encrypted_kv;
 pub mod join_tokens;
+mod kubeconfig_copy;
 pub mod lease_store;
 pub mod member_roster;
 pub mod node_files;

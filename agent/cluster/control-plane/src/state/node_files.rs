@@ -146,6 +146,7 @@ pub struct NodeFiles {
     protected_files: Arc<[ProtectedFile; NodeFile::ALL.len()]>,
     write_lock: Arc<Mutex<()>>,
     is_standalone: bool,
+    kubeconfig_copy: Option<PathBuf>,
 }
 
 impl NodeFiles {
@@ -156,12 +157,18 @@ impl NodeFiles {
             protected_files,
             write_lock: Arc::default(),
             is_standalone: false,
+            kubeconfig_copy: None,
         }
     }
 
     /// The files of `bramble agent --roles control-plane`. Their errors have other remedies.
     pub fn for_standalone_control_plane(data_dir: &Path) -> Self {
         Self { is_standalone: true, ..Self::new(data_dir) }
+    }
+
+    /// Also keeps a copy of the administrator's kubeconfig at this path.
+    pub fn with_kubeconfig_copy(self, path: &Path) -> Self {
+        Self { kubeconfig_copy: Some(path.to_owned()), ..self }
     }
 
     /// The directory of the replicated store.
@@ -294,6 +301,8 @@ impl NodeFiles {
                 Err(source) => errors.push(self.add_remedy(file, source)),
             }
         }
+        // Repairs run periodically, so a read-only home directory would fill the log with warnings.
+        let _ = self.update_kubeconfig_copy();
         errors
     }
 
@@ -422,7 +431,22 @@ impl NodeFiles {
     }
 
     pub fn save_kubeconfig(&self, kubeconfig: &str) -> Result<()> {
-        self.write(NodeFile::Kubeconfig, kubeconfig)
+        self.write(NodeFile::Kubeconfig, kubeconfig)?;
+        self.update_kubeconfig_copy_or_warn();
+        Ok(())
+    }
+
+    fn update_kubeconfig_copy(&self) -> Result<()> {
+        let Some(path) = &self.kubeconfig_copy else { return Ok(()) };
+        super::kubeconfig_copy::update_kubeconfig_copy(path, self.load_kubeconfig().as_deref())
+            .with_context(|| path.display().to_string())
+    }
+
+    /// The node works without the copy, so a failure is only logged.
+    fn update_kubeconfig_copy_or_warn(&self) {
+        if let Err(error) = self.update_kubeconfig_copy() {
+            tracing::warn!(error = format_args!("{error:#}"), "cannot update copy of kubeconfig");
+        }
     }
 
     /// Prepares a node with a damaged identity to join again. Its replica and its storage keys move to
@@ -445,6 +469,7 @@ impl NodeFiles {
     pub fn delete_cluster_files(&self) -> Result<()> {
         let _write_guard = self.write_lock.lock();
         self.protected_files.iter().try_for_each(ProtectedFile::remove)?;
+        self.update_kubeconfig_copy_or_warn();
         self.delete_pending_stores()?;
         for name in ["raft", "raft.damaged", PKI_DIRECTORY, "pods", "network"] {
             let directory = self.data_dir.join(name);
