@@ -14,6 +14,7 @@ fn joins_are_authenticated() {
     let error = cluster.expect_failure(1, "kube-config enable-master");
     assert!(error.contains("already") && error.contains("disable-node"), "{error}");
     wait_for_strictly_valid_certificates(cluster, 1);
+    check_helm_on_node(cluster);
     check_joins(cluster, &node1_address);
 }
 
@@ -33,6 +34,28 @@ fn check_errors_without_cluster(cluster: &TestCluster, node1_address: &str) {
     cluster.release_port("1", &server);
     assert!(error.contains("6443") && error.contains("in use"), "{error}");
     assert!(cluster.run(1, "kube-config info").contains("role: none"));
+}
+
+/// Clients other than the wrapper of kubectl find the agent's copy of the kubeconfig.
+fn check_helm_on_node(cluster: &TestCluster) {
+    // The wrapper changes the node's own file, so that the copy keeps its header and is still renewed.
+    cluster.run(
+        1,
+        "kubectl config set-context --current --namespace default && grep -q '^# Bramble' .kube/config",
+    );
+    // An earlier version has not written the copy.
+    cluster.run(1, "rm .kube/config");
+    cluster.run_node_actions(1, "--restart-agent");
+    cluster.wait_for_healthy_agent(1);
+    cluster.wait_for_success(1, "test -s .kube/config");
+    cluster.run(1, "kube-config disable-node && test ! -e .kube/config && kube-config enable-master");
+    // Package registries offer helm for this architecture only.
+    if cfg!(target_arch = "x86_64") {
+        let helm = tests::repository_root().join("out/clients/helm");
+        std::fs::copy(helm, cluster.working_dir_on_host(1).join("helm"))
+            .expect("hack/setup --test installs helm");
+        cluster.wait_for_success(1, "./helm list --all-namespaces");
+    }
 }
 
 fn check_joins(cluster: &TestCluster, node1_address: &str) {
@@ -57,7 +80,9 @@ fn check_joins(cluster: &TestCluster, node1_address: &str) {
     assert!(error.contains("not a Bramble master"), "{error}");
     // A node can also join through a node that is not the master.
     let node2_address = cluster.node_address(2);
-    cluster.run(3, &format!("kube-config enable-worker {node2_address}"));
+    cluster.run(3, &format!("echo '{node2_address} second.home' >> /etc/hosts"));
+    let output = cluster.run(3, "kube-config enable-worker second.home");
+    assert!(output.contains(&format!("Using master ip: {node2_address}")), "{output}");
     cluster.wait_for_ready_nodes(1, 3);
     cluster.run(3, "kube-config disable-node");
     assert!(cluster.run(3, "kube-config info").contains("role: none"));

@@ -15,8 +15,11 @@ fn loaded_images_run_without_a_registry() {
     // `kube-config load` accepts compressed docker-save archives and OCI layouts.
     let output = cluster.run(1, "gzip -c *.docker.tar > i.tar.gz && kube-config load /root/i.tar.gz");
     assert!(output.contains("Loaded image") && output.contains(IMAGE), "{output}");
-    let output = cluster.run(1, "kube-config load /root/bramble_web.oci.tar");
+    let output = cluster.run(1, "cat bramble_web.oci.tar | kube-config load -");
     assert!(output.contains("bramble/web"), "{output}");
+    let error = cluster.expect_failure(1, "head -c 100000 bramble_web.oci.tar | kube-config load -");
+    assert!(error.contains("standard input"), "{error}");
+    check_prune(cluster);
     let output =
         cluster.run_on_host(&format!("kill $(cat {}/registry.pid)", cluster.host_directory().display()));
     assert_eq!(output.code, 0, "{output:?}");
@@ -34,11 +37,29 @@ fn loaded_images_run_without_a_registry() {
     assert!(message.contains("refused"), "{message}");
 }
 
+/// Of a pulled image and two loaded ones, only the pulled one is removed, and only if it is neither used nor pinned.
+fn check_prune(cluster: &TestCluster) {
+    let assert_pruned = |count: usize| {
+        let output = cluster.run(1, "kube-config image prune");
+        assert!(output.contains(&format!("Unused images removed: {count}\n")), "{output}");
+    };
+    cluster.run(1, "kubectl run pulled --image=busybox --restart=Never -- sleep 600");
+    cluster.wait_for_ready_pod("pulled");
+    assert_pruned(0);
+    cluster.run(1, "kube-config image pin busybox && kubectl delete pod pulled --now");
+    wait_for_image_users(cluster, "busybox", &[]);
+    assert_pruned(0);
+    cluster.run(1, "kube-config image unpin busybox");
+    assert_pruned(1);
+    let table = cluster.run(1, "kube-config image ls");
+    assert!(!table.contains("busybox") && table.contains("bramble/web"), "{table}");
+}
+
 /// Waits until the agent knows that exactly these pods use the image.
-fn wait_for_image_users(cluster: &TestCluster, pods: &[&str]) {
+fn wait_for_image_users(cluster: &TestCluster, name: &str, pods: &[&str]) {
     cluster.wait_until_ok(&format!("{pods:?} use the image"), |cluster| {
         let images: Vec<NodeImage> = cluster.call_agent(1, "/image-command", &ImageCommand::List)?;
-        let image = images.iter().find(|image| image.tags.iter().any(|tag| tag.contains(IMAGE)));
+        let image = images.iter().find(|image| image.tags.iter().any(|tag| tag.contains(name)));
         image.is_some_and(|image| image.pods == pods).then_some(()).ok_or_else(|| format!("{images:#?}"))
     });
 }
@@ -52,7 +73,7 @@ fn check_image_commands(cluster: &TestCluster) {
     assert!(table.starts_with("NAME") && table.contains(IMAGE), "{table}");
     cluster.run_node_actions(1, "--kill-agent");
     cluster.wait_for_healthy_agent(1);
-    wait_for_image_users(cluster, &["default/loaded"]);
+    wait_for_image_users(cluster, IMAGE, &["default/loaded"]);
     let output = cluster.run(1, "kube-config image ls --json");
     let document: serde_json::Value = serde_json::from_str(&output).expect("one JSON document");
     let mut images = document["images"].as_array().expect("a list of images").iter();
@@ -61,7 +82,7 @@ fn check_image_commands(cluster: &TestCluster) {
     assert_eq!(image["pods"], serde_json::json!(["default/loaded"]));
     cluster.run(1, &format!("kube-config image unpin {IMAGE}"));
     cluster.run(1, "kubectl delete pod loaded --now");
-    wait_for_image_users(cluster, &[]);
+    wait_for_image_users(cluster, IMAGE, &[]);
     let output = cluster.run(1, &format!("kube-config image rm {IMAGE}"));
     assert!(output.contains("Removed image"), "{output}");
     let table = cluster.run(1, "kube-config image ls");

@@ -27,7 +27,7 @@ fn results_and_errors_are_json_documents() {
 
     for (command, code, text) in [
         ("kube-config enable-master --json", 1, "already"),
-        ("kube-config enable-worker nowhere --json", 2, "nowhere"),
+        ("kube-config enable-worker no/where --json", 2, "no/where"),
         ("kube-config --socket /run/none token --json", 1, "/run/none"),
     ] {
         let output = cluster.try_run(1, command);

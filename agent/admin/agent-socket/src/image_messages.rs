@@ -10,6 +10,8 @@ pub enum ImageCommand {
     List,
     /// Remove images that no pod uses.
     Remove { images: Vec<String> },
+    /// Remove all images that no pod uses, except pinned and loaded ones.
+    Prune,
     /// Keep images although no pod uses them and the disk fills up.
     Pin { images: Vec<String> },
     /// Undo `Pin`.

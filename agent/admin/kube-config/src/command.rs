@@ -7,9 +7,9 @@ use std::process::ExitCode;
 
 use agent_socket::{
     AGENT_SOCKET, AgentRequestError, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
-    KubeconfigRequest, LoadImagesRequest, command_as_root, is_in_sudo_path,
+    KubeconfigRequest, command_as_root, is_in_sudo_path,
 };
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
 use cluster::address_ranges::DualStackCidr;
 use cluster::key_command::KeyCommand;
@@ -21,6 +21,7 @@ use crate::commands::{
     addons, addresses, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info,
     install, services, support_bundle, uninstall, upgrade, volume,
 };
+use crate::node_host::NodeHost;
 use crate::output::json::{self, CollectedOutput, print_json};
 
 /// Make this machine a node of a Bramble cluster.
@@ -71,8 +72,8 @@ enum KubeConfigCommand {
     },
     /// Join the cluster that the node at this address belongs to.
     EnableWorker {
-        /// Address of any node of the cluster.
-        master: IpAddr,
+        /// Address or host name of any node of the cluster.
+        master: NodeHost,
         /// The token that enable-master printed (not needed on cards of one batch).
         #[arg(long)]
         token: Option<String>,
@@ -101,7 +102,7 @@ enum KubeConfigCommand {
     },
     /// Load container images from a docker-save or OCI archive, for a cluster without internet.
     Load {
-        /// The archives (.tar, .tar.gz, .tar.zst).
+        /// The archives (.tar, .tar.gz, .tar.zst), or - for standard input.
         #[arg(required = true)]
         archives: Vec<PathBuf>,
     },
@@ -295,7 +296,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
             }
         }
         KubeConfigCommand::EnableWorker { master, token, no_vote, address } => {
-            let (master, token) = (*master, token.clone());
+            let (master, token) = (master.resolve()?, token.clone());
             install::require_memory_controller()?;
             println!("Using master ip: {master}");
             let request = EnableWorkerRequest { master, token, no_vote: *no_vote, address: *address };
@@ -312,8 +313,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         }
         KubeConfigCommand::Load { archives } => {
             for archive in archives {
-                let path = std::fs::canonicalize(archive).with_context(|| archive.display().to_string())?;
-                print_result(post_to_agent(socket, "/load", &LoadImagesRequest { path }).await?);
+                print_result(image::load_archive(archive, socket).await?);
             }
         }
         KubeConfigCommand::Image(command) => image::run(command, socket, json).await?,
@@ -446,10 +446,10 @@ mod tests {
         ));
         let worker = parse("kube-config enable-worker 192.168.1.102").unwrap().command;
         assert!(
-            matches!(worker, KubeConfigCommand::EnableWorker { master, .. } if master.to_string() == "192.168.1.102")
+            matches!(worker, KubeConfigCommand::EnableWorker { master, .. } if master == NodeHost::Address([192, 168, 1, 102].into()))
         );
         assert!(parse("kube-config enable-worker").is_err());
-        assert!(parse("kube-config enable-worker nowhere").is_err());
+        assert!(parse("kube-config enable-worker no/where").is_err());
         assert!(matches!(
             parse("kube-config enable-addon dns sleep").unwrap().command,
             KubeConfigCommand::EnableAddon { names } if names == ["dns", "sleep"]

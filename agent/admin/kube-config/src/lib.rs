@@ -21,6 +21,7 @@ mod command;
 mod commands;
 mod host;
 pub mod kubectl;
+mod node_host;
 mod status_page;
 
 pub use command::{ControlPlaneFunctions, main};

@@ -19,6 +19,7 @@ impl NodeAgent {
         match command {
             ImageCommand::List => return Ok(serde_json::to_value(self.list_node_images().await)?),
             ImageCommand::Remove { images } => self.remove_images(&images, progress).await?,
+            ImageCommand::Prune => self.prune_images(progress).await?,
             ImageCommand::Pin { images } => self.set_images_pinned(&images, true, progress).await?,
             ImageCommand::Unpin { images } => self.set_images_pinned(&images, false, progress).await?,
         }
@@ -58,6 +59,33 @@ impl NodeAgent {
         for image in &images {
             self.runtime.remove_image(&image.id).await?;
             progress.report(format!("Removed image: {}", display_name(image)));
+        }
+        Ok(())
+    }
+
+    /// Removes the images that the kubelet would remove from a full disk.
+    async fn prune_images(&self, progress: &ProgressReporter) -> Result<()> {
+        let (mut removed_count, mut kept_count) = (0, 0);
+        for Image { id, .. } in self.runtime.list_images().await {
+            // A removal takes seconds on an SD card. Meanwhile, pods start and the kubelet removes images too.
+            let Some(image) = self.runtime.get_image(&id).await else { continue };
+            if self.pods_by_image().await.contains_key(&id) {
+                continue;
+            }
+            if kubelet::is_image_collectable(&image) {
+                self.runtime.remove_image(&id).await?;
+                progress.report(format!("Removed image: {}", display_name(&image)));
+                removed_count += 1;
+            } else {
+                kept_count += 1;
+            }
+        }
+        progress.report(format!("Unused images removed: {removed_count}"));
+        if kept_count > 0 {
+            progress.report(format!(
+                "Unused images kept because they are pinned or were loaded from an archive: {kept_count}. \
+                 `kube-config image rm` removes them"
+            ));
         }
         Ok(())
     }

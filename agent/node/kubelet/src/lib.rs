@@ -40,6 +40,7 @@ use api_client::watch::WatchHealth;
 pub use container::resource_limits::PODS_CGROUP;
 pub use devices::{BuiltinDeviceKind, DeviceSettings, NamedDevice};
 use error_message::ErrorMessage;
+pub use eviction::image_gc::is_image_collectable;
 pub use eviction::image_usage::find_pods_by_image;
 pub use eviction::{EvictionConfig, EvictionSettings, EvictionSettingsError, EvictionSignal};
 use k8s_openapi::api::core::v1::{Pod, Taint};

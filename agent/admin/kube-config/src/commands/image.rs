@@ -1,12 +1,14 @@
-//! `kube-config image`: lists, removes and pins the container images of this node.
+//! `kube-config image` and `load`: list, remove, pin and load the container images of this node.
 
+use std::io::{self, IsTerminal};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{ImageCommand, NodeImage, describe_age};
-use anyhow::Result;
+use agent_socket::{ImageCommand, LoadImagesRequest, NodeImage, describe_age};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::agent_request::post_to_agent;
 use crate::output::json::print_json;
@@ -25,6 +27,8 @@ pub(crate) enum ImageSubcommand {
         #[arg(required = true)]
         images: Vec<String>,
     },
+    /// Remove all images that no pod uses, except pinned and loaded ones.
+    Prune,
     /// Keep images although no pod uses them and the disk fills up.
     Pin {
         /// Names, or the first digits of a digest.
@@ -43,11 +47,40 @@ pub(crate) async fn run(command: &ImageSubcommand, socket: &Path, json: bool) ->
     let request = match command {
         ImageSubcommand::Ls => return list_images(socket, json).await,
         ImageSubcommand::Rm { images } => ImageCommand::Remove { images: images.clone() },
+        ImageSubcommand::Prune => ImageCommand::Prune,
         ImageSubcommand::Pin { images } => ImageCommand::Pin { images: images.clone() },
         ImageSubcommand::Unpin { images } => ImageCommand::Unpin { images: images.clone() },
     };
     post_to_agent(socket, "/image-command", &request).await?;
     Ok(())
+}
+
+/// Loads an archive, or standard input if its name is `-`. Returns the agent's result.
+pub(crate) async fn load_archive(archive: &Path, socket: &Path) -> Result<Value> {
+    if archive == Path::new("-") {
+        return load_standard_input(socket).await;
+    }
+    let path = std::fs::canonicalize(archive).with_context(|| archive.display().to_string())?;
+    Ok(post_to_agent(socket, "/load", &LoadImagesRequest { path }).await?)
+}
+
+/// Lets the agent read from a pipe of this process, because a temporary file would fill the memory or wear the card.
+/// Standard input itself may be a socket, which the agent cannot open through `/proc`.
+async fn load_standard_input(socket: &Path) -> Result<Value> {
+    ensure!(
+        !io::stdin().is_terminal(),
+        "standard input is a terminal: try `docker save IMAGE | kube-config load -`"
+    );
+    let (mut reader, mut writer) = io::pipe().context("cannot create a pipe")?;
+    let path = format!("/proc/{}/fd/{}", std::process::id(), reader.as_raw_fd());
+    // After a failed read, the agent reports the incomplete archive.
+    std::thread::spawn(move || io::copy(&mut io::stdin(), &mut writer));
+    let result = post_to_agent(socket, "/load", &LoadImagesRequest { path: path.clone().into() }).await;
+    let loaded_images =
+        result.map_err(|error| anyhow!(sys::format_error_chain(&error).replace(&path, "standard input")))?;
+    // The agent does not read the padding after an archive. The program that writes it would fail with SIGPIPE.
+    io::copy(&mut reader, &mut io::sink()).context("cannot read standard input")?;
+    Ok(loaded_images)
 }
 
 async fn list_images(socket: &Path, as_json: bool) -> Result<()> {

@@ -79,14 +79,18 @@ async fn is_image_needed(node: &LocalNode, id: &str) -> bool {
         || node.runtime.list_images().await.iter().any(|image| image.id == id && image.pinned)
 }
 
-/// Returns the images that can be removed if nothing uses them, least recently used first. Pinned images are kept. An
-/// image that was loaded manually cannot be pulled again, so it is kept as long as it has a name. It loses its name
-/// when a different image with that name is loaded.
+/// Returns the images that can be removed if nothing uses them, least recently used first.
 fn order_removable_images<'a>(images: &'a [Image], last_used: &HashMap<String, Instant>) -> Vec<&'a Image> {
-    let mut removable_images: Vec<_> =
-        images.iter().filter(|image| !image.pinned && !is_manually_loaded(image)).collect();
+    let mut removable_images: Vec<_> = images.iter().filter(|image| is_image_collectable(image)).collect();
     removable_images.sort_by_key(|image| last_used.get(&image.id).copied());
     removable_images
+}
+
+/// Whether an image may be removed when no pod uses it. Pinned images are kept. An image that was loaded manually cannot
+/// be pulled again, so it is kept as long as it has a name. It loses its name when a different image with that name is
+/// loaded.
+pub fn is_image_collectable(image: &Image) -> bool {
+    !image.pinned && !is_manually_loaded(image)
 }
 
 fn is_manually_loaded(image: &Image) -> bool {
