@@ -1,12 +1,26 @@
 {apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}
 ---
-# expect Warning Middleware https: enable-addon traefik-middlewares
+# expect Warning Middleware https: enable-addon traefik
 {apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: https}, spec: {redirectScheme: {scheme: https}}}
 ---
 {apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: bouncer}, spec: {plugin: {crowdsec: {}}}}
 ---
-# expect Problem IngressRoute web: use an Ingress
-{apiVersion: traefik.io/v1alpha1, kind: IngressRoute, metadata: {name: web}}
+apiVersion: traefik.io/v1alpha1
+kind: IngressRoute
+metadata: {name: good}
+spec: {routes: [{match: "Host(`good.example`)", middlewares: [{name: https}], services: [{name: web, port: 80}]}]}
+---
+# expect Problem IngressRoute country: Country is unknown
+apiVersion: traefik.io/v1alpha1
+kind: IngressRoute
+metadata: {name: country}
+spec: {routes: [{match: "Host(`country.example`) && Country(`DE`)", services: [{name: web, port: 80}]}]}
+---
+# expect Problem IngressRouteTCP ssh: LoadBalancer
+{apiVersion: traefik.io/v1alpha1, kind: IngressRouteTCP, metadata: {name: ssh}, spec: {}}
+---
+# expect Problem MiddlewareTCP lan: install Traefik
+{apiVersion: traefik.io/v1alpha1, kind: MiddlewareTCP, metadata: {name: lan}, spec: {}}
 ---
 apiVersion: v1
 kind: List

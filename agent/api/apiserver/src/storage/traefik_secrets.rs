@@ -1,7 +1,9 @@
 //! Finds the Secrets that nodes need for Traefik's objects: certificates, CAs of clients, and users of Middlewares.
 
 use k8s_openapi::api::networking::v1::IngressClass;
-use resources::rules::ingress_classes::{AdoptedClass, IngressOwner, is_class_of_nodes};
+use resources::rules::ingress_classes::{
+    AdoptedClass, DEFAULT_MIDDLEWARES_ANNOTATION, IngressOwner, is_class_of_nodes,
+};
 use resources::rules::traefik_middlewares::{
     MIDDLEWARE_GROUPS, MIDDLEWARES_ANNOTATION, TraefikMiddleware, resolve_middlewares,
 };
@@ -10,8 +12,6 @@ use serde_json::Value;
 use crate::object::{array_at, str_at};
 
 const TLS_OPTIONS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.tls.options";
-/// The annotation of an IngressClass that names the Middlewares of all sites.
-const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
 /// The TLSOption and the TLSStore with this name apply to all sites.
 const DEFAULT_NAME: &str = "default";
 

@@ -13,6 +13,8 @@ pub const INGRESS_CONTROLLER_NAME: &str = "bramble.io/ingress";
 pub const INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The annotation of an IngressClass that names the Secret for hosts without a certificate, as `NAMESPACE/NAME`.
 pub const DEFAULT_CERTIFICATE_ANNOTATION: &str = "bramble.io/default-certificate";
+/// The annotation of an IngressClass that names the Middlewares of all sites.
+pub const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
 
 pub fn ingress_class_name(ingress: &Ingress) -> Option<&str> {
     let annotation = ingress.metadata.annotations.as_ref().and_then(|all| all.get(INGRESS_CLASS_ANNOTATION));

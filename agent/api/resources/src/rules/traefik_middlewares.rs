@@ -34,7 +34,7 @@ impl<'a> TraefikMiddleware<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum MiddlewareReferenceError {
     #[error(
-        "the Middleware {0} does not exist: create it, after `kube-config enable-addon traefik-middlewares` if its kind is \
+        "the Middleware {0} does not exist: create it, after `kube-config enable-addon traefik` if its kind is \
          missing. In the annotation, its name is NAMESPACE-NAME@kubernetescrd"
     )]
     NotFound(String),

@@ -23,7 +23,7 @@ pub(crate) use self::classes::{
 use self::middlewares::add_middlewares;
 pub(crate) use self::middlewares::translate_middlewares;
 use self::paths::IngressPath;
-pub(crate) use self::site_settings::{DEFAULT_MIDDLEWARES_ANNOTATION, add_site_settings};
+pub(crate) use self::site_settings::add_site_settings;
 use crate::routing::canary::{Canary, CanaryRule};
 use crate::routing::filters::RequestFilter;
 use crate::routing::namespaced_name::NamespacedName;

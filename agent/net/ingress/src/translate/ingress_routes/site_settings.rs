@@ -5,7 +5,9 @@ use std::sync::Arc;
 use api_client::object_reference;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::IngressClass;
-use resources::rules::ingress_classes::{AdoptedClass, DEFAULT_CERTIFICATE_ANNOTATION, is_class_of_nodes};
+use resources::rules::ingress_classes::{
+    AdoptedClass, DEFAULT_CERTIFICATE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, is_class_of_nodes,
+};
 
 use super::REFUSAL;
 use super::middlewares::translate_middlewares;
@@ -13,7 +15,6 @@ use crate::translate::annotations::{parse_list, parse_network};
 use crate::translate::routing_builder::RoutingBuilder;
 use crate::translate::traefik::objects::CROSS_NAMESPACE_ANNOTATION;
 
-pub(crate) const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
 const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
 const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
 const CLASSLESS_ANNOTATION: &str = "bramble.io/classless-ingresses";
