@@ -1,15 +1,19 @@
 //! State of one container of a pod: decides when it starts, restarts, resizes and stops. Has no I/O;
 //! `PodStateMachine` calls it.
 
+mod probes;
+mod stop;
+
 use std::time::Duration;
 
+use self::probes::ProbeCounter;
+use self::stop::StopProgress;
 use crate::container::resources::ContainerResources;
 use crate::error_message::ErrorMessage;
 use crate::state_machine::retryable_operation::{OperationState, RetryableOperation};
 use crate::state_machine::types::{
     ClockReading, ContainerInstance, ContainerKind, ContainerSettings, ContainerStartError,
-    ContainerTermination, KubernetesEvent, ProbeThresholds, ProbeType, RecoveredContainer,
-    StateMachineAction,
+    ContainerTermination, KubernetesEvent, RecoveredContainer, StateMachineAction,
 };
 
 /// Delay before the first retry of a crashed container or a failed image pull. Each further failure doubles
@@ -23,10 +27,6 @@ pub const BACKOFF_RESET_RUN_TIME: Duration = Duration::from_secs(600);
 pub const MINIMUM_RUN_TIME: Duration = Duration::from_millis(500);
 /// A failed pull is shown as `ErrImagePull` for this long, then as `ImagePullBackOff`.
 const PULL_ERROR_DISPLAY_TIME: Duration = Duration::from_secs(3);
-/// SIGKILL is repeated at this interval until the container has exited.
-const SIGKILL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that a process gets to exit after its preStop hook has used up the grace period. Upstream's value.
-const MINIMUM_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerPhase {
@@ -47,38 +47,6 @@ pub enum ContainerPhase {
     },
     /// The container has exited. The restart policy decides whether it starts again.
     Terminated(ContainerTermination),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StopProgress {
-    deadline: Duration,
-    phase: StopPhase,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StopPhase {
-    PreStopHook,
-    StopSignalSent,
-    SigkillSent { repeat_at: Duration },
-}
-
-#[derive(Clone, Debug, Default)]
-struct ProbeCounter {
-    successes: u32,
-    failures: u32,
-}
-
-impl ProbeCounter {
-    /// Counts a probe's result. Returns whether the probe has passed or failed, once a threshold is reached.
-    fn record_result(&mut self, is_success: bool, threshold: ProbeThresholds) -> Option<bool> {
-        if is_success {
-            (self.successes, self.failures) = (self.successes + 1, 0);
-            (self.successes >= threshold.success_threshold).then_some(true)
-        } else {
-            (self.successes, self.failures) = (0, self.failures + 1);
-            (self.failures >= threshold.failure_threshold).then_some(false)
-        }
-    }
 }
 
 /// One container of a pod, across its restarts.
@@ -449,127 +417,6 @@ impl ContainerState {
         }
     }
 
-    /// Begins to stop the container. If it is being stopped already, only shortens the deadline.
-    pub(crate) fn begin_stop(
-        &mut self,
-        now: ClockReading,
-        deadline: Duration,
-        message: &str,
-        actions: &mut Vec<StateMachineAction>,
-    ) {
-        let (container, pre_stop) = (self.settings.name.clone(), self.settings.has_pre_stop_hook);
-        let ContainerPhase::Running { instance, stop, .. } = &mut self.phase else { return };
-        if let Some(stop) = stop {
-            stop.deadline = stop.deadline.min(deadline);
-            return;
-        }
-        let id = instance.id.clone();
-        let timeout = deadline.saturating_sub(now.monotonic);
-        let phase =
-            if pre_stop && !timeout.is_zero() { StopPhase::PreStopHook } else { StopPhase::StopSignalSent };
-        *stop = Some(StopProgress { deadline, phase });
-        actions.push(self.record_event_action(false, "Killing", message.to_owned()));
-        actions.push(match phase {
-            StopPhase::PreStopHook => StateMachineAction::RunPreStopHook { container, id, timeout },
-            _ => StateMachineAction::SignalContainer { container, id, is_kill: false },
-        });
-    }
-
-    pub(crate) fn handle_pre_stop_finished(
-        &mut self,
-        container_id: &str,
-        actions: &mut Vec<StateMachineAction>,
-    ) {
-        let container = self.settings.name.clone();
-        if let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase
-            && instance.id == container_id
-            && stop.phase == StopPhase::PreStopHook
-        {
-            stop.phase = StopPhase::StopSignalSent;
-            actions.push(StateMachineAction::SignalContainer {
-                container,
-                id: instance.id.clone(),
-                is_kill: false,
-            });
-        }
-    }
-
-    /// Sends SIGKILL once the grace period has passed, and repeats it until the container exits.
-    pub(crate) fn advance_stop(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
-        let container = self.settings.name.clone();
-        let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase else { return };
-        let id = instance.id.clone();
-        let kill_time = match stop.phase {
-            StopPhase::PreStopHook if now.monotonic >= stop.deadline => {
-                // The preStop hook used up the grace period. The process still gets a minimum of time to
-                // exit.
-                stop.phase = StopPhase::StopSignalSent;
-                stop.deadline = now.monotonic + MINIMUM_GRACE_PERIOD;
-                actions.push(StateMachineAction::SignalContainer { container, id, is_kill: false });
-                return;
-            }
-            StopPhase::PreStopHook => return,
-            StopPhase::StopSignalSent => stop.deadline,
-            StopPhase::SigkillSent { repeat_at } => repeat_at,
-        };
-        if now.monotonic >= kill_time {
-            stop.phase = StopPhase::SigkillSent { repeat_at: now.monotonic + SIGKILL_RETRY_INTERVAL };
-            actions.push(StateMachineAction::SignalContainer { container, id, is_kill: true });
-        }
-    }
-
-    pub(crate) fn handle_minimum_run_time(&mut self, container_id: &str) {
-        if self.running_id() == Some(container_id) && self.settings.readiness_probe.is_none() {
-            self.has_passed_readiness_probe = true;
-        }
-    }
-
-    pub(crate) fn handle_probe_result(
-        &mut self,
-        now: ClockReading,
-        container_id: &str,
-        probe: ProbeType,
-        result: Result<(), ErrorMessage>,
-        grace: Duration,
-        actions: &mut Vec<StateMachineAction>,
-    ) {
-        if self.running_id() != Some(container_id) {
-            return;
-        }
-        let (threshold, name) = match probe {
-            ProbeType::Startup => (self.settings.startup_probe, "Startup"),
-            ProbeType::Liveness => (self.settings.liveness_probe, "Liveness"),
-            ProbeType::Readiness => (self.settings.readiness_probe, "Readiness"),
-        };
-        let Some(threshold) = threshold else { return };
-        let outcome = self.probe_counters[probe as usize].record_result(result.is_ok(), threshold);
-        if let Err(message) = &result {
-            actions.push(self.record_event_action(
-                true,
-                "Unhealthy",
-                format!("{name} probe failed: {message}"),
-            ));
-        }
-        match (probe, outcome) {
-            (ProbeType::Startup, Some(true)) => self.has_passed_startup_probe = true,
-            (ProbeType::Readiness, Some(is_ready)) => self.has_passed_readiness_probe = is_ready,
-            (ProbeType::Liveness | ProbeType::Startup, Some(false)) => {
-                let message = format!(
-                    "Container {} failed {} probe, will be restarted",
-                    self.settings.name,
-                    name.to_lowercase()
-                );
-                self.begin_stop(
-                    now,
-                    now.monotonic + threshold.termination_grace_period.unwrap_or(grace),
-                    &message,
-                    actions,
-                );
-            }
-            _ => {}
-        }
-    }
-
     /// When a waiting container starts, on the monotonic clock.
     pub(crate) fn next_start_time(&self) -> Option<Duration> {
         match &self.phase {
@@ -586,10 +433,7 @@ impl ContainerState {
                     (start_time.saturating_sub(self.start_retry_backoff)) + PULL_ERROR_DISPLAY_TIME;
                 Some(if *reason == "ErrImagePull" { display_end.min(*start_time) } else { *start_time })
             }
-            ContainerPhase::Running { stop: Some(stop), .. } => Some(match stop.phase {
-                StopPhase::SigkillSent { repeat_at } => repeat_at,
-                _ => stop.deadline,
-            }),
+            ContainerPhase::Running { stop: Some(stop), .. } => Some(stop.next_signal_time()),
             ContainerPhase::Running { stop: None, .. } if !is_terminating && self.is_resize_pending() => {
                 self.resize_operation.state.retry_time()
             }
