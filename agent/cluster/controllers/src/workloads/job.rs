@@ -28,7 +28,7 @@ use crate::framework::write::{ApiWrite, DeletionPropagation, ReconcileOutcome, T
 use crate::workloads::shared::ownership::{
     self, count_to_i32, is_namespace_terminating, omit_zero, owner_reference,
 };
-use crate::workloads::shared::pending_limit::pending_limit_event;
+use crate::workloads::shared::pending_limit::PendingPodBudget;
 use crate::{pod, selector};
 pub(crate) use finish::is_condition_true;
 use indexes::IndexRanges;
@@ -148,14 +148,15 @@ fn reconcile_job(namespace: &str, name: &str, cx: &mut ReconcileContext<'_>) -> 
     } else if job_result.is_some() {
         later_writes.extend(view.active_pods.iter().map(|p| ownership::delete_pod(COMPONENT, job, p)));
     } else {
-        let writes = manage::manage_job_pods(&view, cx, &mut outcome);
+        let mut budget = PendingPodBudget::new(job, cx.cluster);
+        let writes = manage::manage_job_pods(&view, &mut budget, cx, &mut outcome);
         // Report the failure in the status before the next attempt.
         if cx.last_failure.is_some() {
             later_writes = writes;
         } else if !writes.is_empty() {
             return ReconcileOutcome { writes, ..outcome };
         }
-        later_writes.extend(pending_limit_event(COMPONENT, job, cx.cluster));
+        later_writes.extend(budget.warning(COMPONENT, job));
         job_result = finish::check_success(&view);
     }
     outcome.writes = sync_job_status(&view, job_result, cx);

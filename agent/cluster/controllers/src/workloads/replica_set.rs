@@ -22,7 +22,7 @@ use crate::workloads::shared::ownership::{
     self, BURST_REPLICAS, count_to_i32, duration_from_seconds, is_namespace_terminating, omit_zero,
     owner_reference,
 };
-use crate::workloads::shared::pending_limit::{creatable_pod_count, pending_limit_event};
+use crate::workloads::shared::pending_limit::PendingPodBudget;
 use crate::{pod, selector};
 
 /// The specification that ReplicaSets and ReplicationControllers have in common.
@@ -187,10 +187,13 @@ fn manage_replicas<K: TypedKind>(
     }
     let backoff = ownership::rejection_backoff(cx, view.meta.uid.as_deref());
     let missing_count = view.desired_replicas.saturating_sub(active_pods.len());
+    let mut limit_warning = None;
     if missing_count > 0 && !backoff.is_zero() {
         outcome.requeue_within(backoff);
     } else if missing_count > 0 {
-        let new_count = missing_count.min(creatable_pod_count(object, cx.cluster));
+        let mut budget = PendingPodBudget::new(object, cx.cluster);
+        let new_count = budget.take(missing_count);
+        limit_warning = budget.warning(view.component, object);
         outcome.writes = (0..new_count).filter_map(|_| create_replica(view, object, cx)).collect();
     } else if active_pods.len() > view.desired_replicas {
         let surplus_count = (active_pods.len() - view.desired_replicas).min(BURST_REPLICAS);
@@ -202,9 +205,7 @@ fn manage_replicas<K: TypedKind>(
     // After a failure, the status is written before the next attempt. It comes first, as a failed write skips
     // the rest.
     let can_write_status = outcome.writes.is_empty() || cx.last_failure.is_some();
-    if missing_count > 0 {
-        outcome.writes.extend(pending_limit_event(view.component, object, cx.cluster));
-    }
+    outcome.writes.extend(limit_warning);
     (outcome, can_write_status.then_some(counts))
 }
 

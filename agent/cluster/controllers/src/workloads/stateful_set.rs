@@ -22,7 +22,7 @@ use crate::pod;
 use crate::workloads::shared::ownership::{
     self, count_name_collision, duration_from_seconds, is_namespace_terminating, owner_reference,
 };
-use crate::workloads::shared::pending_limit::pending_limit_event;
+use crate::workloads::shared::pending_limit::PendingPodBudget;
 use crate::workloads::shared::revision::{
     self, RevisionAction, RevisionHistory, RevisionManager, revision_name,
 };
@@ -163,7 +163,8 @@ fn sync_stateful_set(
     cx: &ReconcileContext<'_>,
 ) -> ReconcileOutcome {
     let mut outcome = ReconcileOutcome::default();
-    let mut writes = pod_writes::next_pod_writes(view, cx);
+    let mut budget = PendingPodBudget::new(view.set, cx.cluster);
+    let mut writes = pod_writes::next_pod_writes(view, &mut budget, cx);
     if writes.is_empty() {
         let is_used = |r: &ControllerRevision| {
             let has_revision = |p: &&Pod| revision::revision_label(&p.metadata) == Some(revision_name(r));
@@ -183,7 +184,7 @@ fn sync_stateful_set(
         outcome.writes.push(ApiWrite::update_status(set));
     }
     outcome.writes.extend(writes);
-    outcome.writes.extend(pending_limit_event(COMPONENT, view.set, cx.cluster));
+    outcome.writes.extend(budget.warning(COMPONENT, view.set));
     let ready_pods = view.pods.values().filter(|p| is_running_and_ready(p));
     let availability_waits = ready_pods
         .map(|p| ownership::time_until_available(p, view.min_ready, cx))

@@ -14,7 +14,7 @@ use crate::pod;
 use crate::workloads::replica_set::select_pods_to_delete;
 use crate::workloads::shared::generated_names::random_name;
 use crate::workloads::shared::ownership::{self, BURST_REPLICAS};
-use crate::workloads::shared::pending_limit::creatable_pod_count;
+use crate::workloads::shared::pending_limit::PendingPodBudget;
 
 const COMPLETION_INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// The wait before a new pod is created after the first failure.
@@ -24,6 +24,7 @@ const MAX_JOB_BACKOFF: Duration = Duration::from_secs(600);
 /// Returns the writes that create or delete pods, to reach the desired number.
 pub(super) fn manage_job_pods(
     view: &JobView<'_>,
+    budget: &mut PendingPodBudget,
     cx: &mut ReconcileContext<'_>,
     outcome: &mut ReconcileOutcome,
 ) -> Vec<ApiWrite> {
@@ -35,7 +36,7 @@ pub(super) fn manage_job_pods(
     }
     let terminating_count = if only_replaces_failed_pods(view.spec) { view.terminating_count } else { 0 };
     let missing_count = desired_count.saturating_sub(active_count + terminating_count);
-    let missing_count = missing_count.min(creatable_pod_count(view.job, cx.cluster));
+    let missing_count = budget.take(missing_count);
     if missing_count == 0 || view.is_suspended() {
         return Vec::new();
     }

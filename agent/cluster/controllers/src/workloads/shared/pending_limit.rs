@@ -10,9 +10,37 @@ use crate::pod;
 
 pub(crate) const MAX_PENDING_PODS: usize = 200;
 
-/// Returns how many pods `owner` may create now. It may create more after some of them have started.
-pub(crate) fn creatable_pod_count<K: TypedKind>(owner: &K, cluster: &ClusterState) -> usize {
-    MAX_PENDING_PODS.saturating_sub(count_pending_pods(owner, cluster))
+/// The pods that an owner may create in one reconcile. It may create more after some of them have started.
+pub(crate) struct PendingPodBudget {
+    remaining_count: usize,
+    is_exceeded: bool,
+}
+
+impl PendingPodBudget {
+    pub(crate) fn new<K: TypedKind>(owner: &K, cluster: &ClusterState) -> Self {
+        Self {
+            remaining_count: MAX_PENDING_PODS.saturating_sub(count_pending_pods(owner, cluster)),
+            is_exceeded: false,
+        }
+    }
+
+    /// Returns how many of the missing pods may be created.
+    pub(crate) fn take(&mut self, missing_count: usize) -> usize {
+        let count = missing_count.min(self.remaining_count);
+        self.remaining_count -= count;
+        self.is_exceeded |= count < missing_count;
+        count
+    }
+
+    /// Returns a warning if the limit has kept a pod from being created.
+    pub(crate) fn warning<K: TypedKind>(&self, component: &'static str, owner: &K) -> Option<ApiWrite> {
+        self.is_exceeded.then(|| {
+            let message = format!(
+                "{MAX_PENDING_PODS} pods are pending. More pods are created only after some of these have started."
+            );
+            ApiWrite::RecordEvent(ApiEvent::warning(component, owner, "TooManyPendingPods", message))
+        })
+    }
 }
 
 pub(crate) fn count_pending_pods<K: TypedKind>(owner: &K, cluster: &ClusterState) -> usize {
@@ -20,20 +48,6 @@ pub(crate) fn count_pending_pods<K: TypedKind>(owner: &K, cluster: &ClusterState
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let pods = cluster.pods_of_controller(namespace, meta.uid.as_deref().unwrap_or_default());
     pods.filter(|p| pod::is_pod_active(p) && pod::pod_phase(p) == "Pending").count()
-}
-
-/// Returns a warning if `owner` may create no pod.
-pub(crate) fn pending_limit_event<K: TypedKind>(
-    component: &'static str,
-    owner: &K,
-    cluster: &ClusterState,
-) -> Option<ApiWrite> {
-    (creatable_pod_count(owner, cluster) == 0).then(|| {
-        let message = format!(
-            "{MAX_PENDING_PODS} pods are pending. More pods are created only after some of these have started."
-        );
-        ApiWrite::RecordEvent(ApiEvent::warning(component, owner, "TooManyPendingPods", message))
-    })
 }
 
 #[cfg(test)]
@@ -50,17 +64,20 @@ mod tests {
     use crate::workloads::replica_set::REPLICA_SET_CONTROLLER;
     use crate::workloads::stateful_set::STATEFUL_SET_CONTROLLER;
 
+    const MISTYPED_SIZE: usize = i32::MAX as usize;
+
     /// `size_field` is the field of the specification that sets the number of pods.
-    fn fixture_with_typo<K: TypedKind>(
+    fn fixture_with_size<K: TypedKind>(
         controller: &'static Controller,
         size_field: &str,
+        size: usize,
     ) -> ControllerFixture {
         let mut fixture = ControllerFixture::new(&[controller]);
         let labels = json!({"app": "typo"});
         fixture.sim.add::<K>(json!({
             "metadata": {"name": "typo", "namespace": "default"},
             "spec": {
-                size_field: i32::MAX, "podManagementPolicy": "Parallel", "selector": {"matchLabels": labels},
+                size_field: size, "podManagementPolicy": "Parallel", "selector": {"matchLabels": labels},
                 "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "i"}]}},
             },
         }));
@@ -69,10 +86,14 @@ mod tests {
     }
 
     fn assert_pods_are_limited<K: TypedKind>(controller: &'static Controller, size_field: &str) {
-        let mut fixture = fixture_with_typo::<K>(controller, size_field);
+        let has_warning = |fixture: &ControllerFixture| {
+            fixture.recorded_events.iter().any(|event| event.starts_with("TooManyPendingPods: "))
+        };
+        assert!(!has_warning(&fixture_with_size::<K>(controller, size_field, MAX_PENDING_PODS)));
+        let mut fixture = fixture_with_size::<K>(controller, size_field, MISTYPED_SIZE);
         let pods = fixture.sim.all::<Pod>();
         assert_eq!(pods.len(), MAX_PENDING_PODS);
-        assert!(fixture.recorded_events.iter().any(|event| event.starts_with("TooManyPendingPods: ")));
+        assert!(has_warning(&fixture));
         let owner: Value = json!(fixture.sim.get::<K>("default", "typo"));
         let status = &owner["status"];
         assert_eq!(status.get("replicas").or(status.get("active")), Some(&json!(MAX_PENDING_PODS)));
@@ -100,7 +121,8 @@ mod tests {
 
     #[test]
     fn stateful_set_at_the_limit_replaces_a_failed_pod() {
-        let mut fixture = fixture_with_typo::<StatefulSet>(&STATEFUL_SET_CONTROLLER, "replicas");
+        let mut fixture =
+            fixture_with_size::<StatefulSet>(&STATEFUL_SET_CONTROLLER, "replicas", MISTYPED_SIZE);
         fixture.make_pod_ready("typo-0");
         fixture.reconcile_until_idle();
         fixture.end_pod("typo-0", "Failed");

@@ -9,24 +9,24 @@ use crate::framework::reconcile::ReconcileContext;
 use crate::framework::write::{ApiWrite, DeletionPropagation, TargetObject};
 use crate::pod;
 use crate::workloads::shared::ownership::{self, BURST_REPLICAS, scale_int_or_percent};
-use crate::workloads::shared::pending_limit::creatable_pod_count;
+use crate::workloads::shared::pending_limit::PendingPodBudget;
 use crate::workloads::shared::revision::{self, CONTROLLER_REVISION_HASH_LABEL};
 
 /// Returns the next writes for the pods and claims of a stateful set.
-pub(super) fn next_pod_writes(view: &StatefulSetView<'_>, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {
+pub(super) fn next_pod_writes(
+    view: &StatefulSetView<'_>,
+    budget: &mut PendingPodBudget,
+    cx: &ReconcileContext<'_>,
+) -> Vec<ApiWrite> {
     let mut writes = claims::update_claim_owners(view, cx.cluster);
     if !writes.is_empty() {
         return writes;
     }
     let mut is_any_unavailable = false;
-    let mut creatable_count = creatable_pod_count(view.set, cx.cluster);
     for ordinal in view.first_ordinal..view.first_ordinal.saturating_add(view.replica_count) {
         // A lost pod is always replaced, because it may be one of those that could run.
-        if view.pods.last_key_value().is_none_or(|(highest, _)| ordinal > *highest) {
-            if creatable_count == 0 {
-                break;
-            }
-            creatable_count -= 1;
+        if view.pods.last_key_value().is_none_or(|(highest, _)| ordinal > *highest) && budget.take(1) == 0 {
+            break;
         }
         writes.extend(process_replica(view, ordinal, cx));
         let is_available =
