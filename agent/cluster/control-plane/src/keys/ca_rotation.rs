@@ -105,15 +105,18 @@ impl ClusterCas {
 
     /// The CA that remains after the current rotation. Running nodes trust it a few seconds after the rotation has started.
     pub fn newest_authority(&self) -> Result<CertificateAuthority> {
-        let new_ca = self.rotation.as_ref().filter(|rotation| rotation.phase == Phase::Distributing);
-        let pair = new_ca.map_or(&self.signing_ca, |rotation| &rotation.other_ca);
-        Ok(CertificateAuthority::from_certificate_and_key(pair.clone())?)
+        self.other_authority_during(Phase::Distributing)
     }
 
     /// The CA that signs the API's serving certificate. All clients know the old CA until it is dropped.
     pub fn serving_authority(&self) -> Result<CertificateAuthority> {
-        let old_ca = self.rotation.as_ref().filter(|rotation| rotation.phase == Phase::Replacing);
-        let pair = old_ca.map_or(&self.signing_ca, |rotation| &rotation.other_ca);
+        self.other_authority_during(Phase::Replacing)
+    }
+
+    /// The rotation's other CA during `phase`, and otherwise the signing CA.
+    fn other_authority_during(&self, phase: Phase) -> Result<CertificateAuthority> {
+        let rotation = self.rotation.as_ref().filter(|rotation| rotation.phase == phase);
+        let pair = rotation.map_or(&self.signing_ca, |rotation| &rotation.other_ca);
         Ok(CertificateAuthority::from_certificate_and_key(pair.clone())?)
     }
 
