@@ -1,6 +1,7 @@
 //! The certificate of a revoked node at each port that reads certificates.
 
 use tests::TestCluster;
+use tests::pods::{apply_manifest, pod_manifest};
 
 /// Sends a request with the copied certificate of node 2. Prints the status of the response, or `closed`. An optional
 /// preface selects a kind of stream between nodes.
@@ -61,9 +62,21 @@ fn certificate_of_a_revoked_node_is_refused_at_each_port() {
         cluster.wait_for_stdout(2, &command(request), request.answer_to_member);
     }
 
+    check_volumes_do_not_move_to_node2(&cluster);
     cluster.run(1, "kube-config revoke-node node2");
     for request in &REQUESTS {
         let answer = cluster.run(2, &command(request));
         assert_eq!(answer.trim(), request.answer_to_revoked_node, "{}", request.arguments);
     }
+}
+
+fn check_volumes_do_not_move_to_node2(cluster: &TestCluster) {
+    let claim = "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: data}\n\
+                 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}\n";
+    let pod = pod_manifest("db", "exec sleep 1000000", "volumeMounts: [{name: d, mountPath: /data}]");
+    let fields = "spec:\n  volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]\n";
+    apply_manifest(cluster, &format!("{claim}---\n{}", pod.replace("spec:\n", fields)));
+    cluster.wait_for_ready_pod("db");
+    let error = cluster.expect_failure(1, "kube-config disable-node --move-volumes");
+    assert!(error.contains("no other node accepts pods and joined without --no-vote"), "{error}");
 }

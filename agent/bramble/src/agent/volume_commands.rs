@@ -11,6 +11,7 @@ use agent_socket::{ClaimName, ProgressReporter, VolumeRequest, no_leader_fault};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use api_client::node::is_node_ready;
 use api_client::{ApiClient, ResourceApi};
+use bramble_control_plane::state::member_roster::MemberRoster;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::ResourceExt;
 use kube_core::params::Patch;
@@ -62,10 +63,7 @@ impl NodeAgent {
                 return Ok(json!(describe_volumes(&survey, &list_volumes(&client).await?)));
             }
             VolumeRequest::Move { claim, node } => command().await?.move_volume(&claim, &node).await?,
-            VolumeRequest::MoveOwn => {
-                let is_trusted = |name: &str| node.roster.find_by_name(name).is_none_or(|member| member.vote);
-                command().await?.move_own_volumes(own_name, is_trusted).await?;
-            }
+            VolumeRequest::MoveOwn => command().await?.move_own_volumes(own_name, &node.roster).await?,
             VolumeRequest::Cancel { claim } => command().await?.cancel_transfer(&claim).await?,
             VolumeRequest::Recover { claim, from } => {
                 command().await?.recover_volume(&claim, from.as_deref()).await?
@@ -131,16 +129,13 @@ impl VolumeCommand<'_> {
         self.move_volumes(&[self.find_volume(claim).await?], target).await
     }
 
-    async fn move_own_volumes(&self, own_name: &str, is_trusted: impl Fn(&str) -> bool) -> Result<()> {
+    async fn move_own_volumes(&self, own_name: &str, roster: &MemberRoster) -> Result<()> {
         let (volumes, nodes) =
             (list_own_volumes(&self.client, own_name).await?, list_nodes(&self.client).await?);
         let copy_nodes: Vec<String> =
             volumes.iter().filter_map(|owner| owner.volume.copy_node.clone()).collect();
-        let is_candidate = |node: &&Node| {
-            node.metadata.name.as_deref().is_some_and(|name| name == own_name || is_trusted(name))
-        };
-        let target =
-            choose_copy_node(own_name, &nodes.iter().filter(is_candidate).collect::<Vec<_>>(), &copy_nodes);
+        let nodes: Vec<&Node> = nodes.iter().collect();
+        let target = choose_copy_node(own_name, &nodes, &copy_nodes, |name| roster.joined_without_vote(name));
         let target = target.context(
             "no other node accepts pods and joined without --no-vote: name a node with kube-config volume move",
         )?;

@@ -159,7 +159,7 @@ pub struct ControllerManagerConfig {
     /// If there are more finished pods than this, the oldest are deleted.
     pub terminated_pod_limit: usize,
     /// Whether a node joined with `--no-vote`. The Node object cannot tell, because the node itself writes it.
-    pub is_untrusted_node: NodePredicate,
+    pub joined_without_vote: NodePredicate,
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
 }
@@ -183,7 +183,7 @@ impl ControllerManagerConfig {
             api_addresses: Vec::new(),
             ca_pem: String::new(),
             terminated_pod_limit: 500,
-            is_untrusted_node: NodePredicate(Arc::new(|_| false)),
+            joined_without_vote: NodePredicate(Arc::new(|_| false)),
             metrics: Arc::default(),
         }
     }

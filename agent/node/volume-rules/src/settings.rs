@@ -114,10 +114,12 @@ impl VolumeSettings {
 
 /// Chooses a node for the copy of a volume on `own_node`, where the volume's pods can also run. It is the same for all
 /// volumes of a node, because a pod needs its volumes together: one of `preferred_nodes` if possible.
+/// It is never a node that `joined_without_vote`, which is not trusted with the data of other nodes.
 pub fn choose_copy_node<'a>(
     own_node: &str,
     nodes: &[&'a Node],
     preferred_nodes: &[String],
+    joined_without_vote: impl Fn(&str) -> bool,
 ) -> Option<&'a str> {
     let name = |node: &'a Node| node.metadata.name.as_deref().unwrap_or_default();
     let architecture = |node: &'a Node| node.metadata.labels.as_ref()?.get("kubernetes.io/arch");
@@ -129,7 +131,8 @@ pub fn choose_copy_node<'a>(
         conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
             && taints.all(|taint| taint.effect == "PreferNoSchedule")
     };
-    let candidates = nodes.iter().copied().filter(|node| name(node) != own_node && accepts_pods(node));
+    let is_eligible = |name: &str| name != own_node && !joined_without_vote(name);
+    let candidates = nodes.iter().copied().filter(|node| is_eligible(name(node)) && accepts_pods(node));
     let rank = |node: &&'a Node| {
         let is_preferred = preferred_nodes.iter().any(|preferred| preferred == name(node));
         // The next name in the alphabet spreads the copies over the nodes.
@@ -200,8 +203,13 @@ mod tests {
             node("d", "arm64", "Unknown"),
         ];
         let nodes: Vec<&Node> = nodes.iter().collect();
-        assert_eq!(["a", "b", "c"].map(|own| choose_copy_node(own, &nodes, &[]).unwrap()), ["b", "a", "a"]);
-        assert_eq!(choose_copy_node("a", &nodes, &["c".to_owned(), "d".to_owned()]), Some("c"));
-        assert_eq!(choose_copy_node("a", &nodes[..1], &[]), None);
+        assert_eq!(
+            ["a", "b", "c"].map(|own| choose_copy_node(own, &nodes, &[], |_| false).unwrap()),
+            ["b", "a", "a"]
+        );
+        assert_eq!(choose_copy_node("a", &nodes, &["c".to_owned(), "d".to_owned()], |_| false), Some("c"));
+        assert_eq!(choose_copy_node("a", &nodes[..1], &[], |_| false), None);
+        assert_eq!(choose_copy_node("a", &nodes, &["b".to_owned()], |name| name == "b"), Some("c"));
+        assert_eq!(choose_copy_node("a", &nodes, &[], |name| name != "a"), None);
     }
 }

@@ -165,10 +165,10 @@ impl LeaderTasks {
             });
         }
         let roster = self.roster.clone();
-        let is_untrusted_node =
-            move |name: &str| roster.find_by_name(name).is_some_and(|member| !member.vote);
         let config = controllers::ControllerManagerConfig {
-            is_untrusted_node: controllers::NodePredicate(Arc::new(is_untrusted_node)),
+            joined_without_vote: controllers::NodePredicate(Arc::new(move |name| {
+                roster.joined_without_vote(name)
+            })),
             only_api_controllers: !self.options.run_controllers,
             reserved_ports,
             load_balancer: self.settings.load_balancer,

@@ -104,6 +104,11 @@ impl MemberRoster {
         member.map(|m| self.with_observed_address(m))
     }
 
+    /// Whether a node joined with `--no-vote`.
+    pub fn joined_without_vote(&self, name: &str) -> bool {
+        self.members.borrow().iter().any(|member| member.name == name && !member.vote)
+    }
+
     /// Records the names of the voters, with that of the leader first.
     pub fn record_voters(&self, names: Vec<String>) {
         self.last_voters.send_replace(names);

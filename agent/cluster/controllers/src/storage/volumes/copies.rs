@@ -150,10 +150,8 @@ fn select_copy_node(
         .filter(|other| other.placement.node == *own_node)
         .filter_map(|other| other.copy_node)
         .collect();
-    // The own node stays in the list, because its architecture matters.
-    let is_eligible = |name: &str| name == own_node || !(cx.config.is_untrusted_node.0)(name);
-    let nodes: Vec<_> = cx.cluster.nodes.all().filter(|node| is_eligible(&node.name_any())).collect();
-    choose_copy_node(own_node, &nodes, &used_nodes).map(str::to_owned)
+    let nodes: Vec<_> = cx.cluster.nodes.all().collect();
+    choose_copy_node(own_node, &nodes, &used_nodes, &*cx.config.joined_without_vote.0).map(str::to_owned)
 }
 
 #[cfg(test)]

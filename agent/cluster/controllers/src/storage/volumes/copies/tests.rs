@@ -97,8 +97,8 @@ fn specs_of_pods_that_stay() -> [(Value, &'static str); 3] {
 
 #[test]
 fn node_without_a_vote_keeps_a_copy_only_if_the_user_names_it() {
-    let is_untrusted_node = crate::NodePredicate(std::sync::Arc::new(|name| name == "b"));
-    let config = crate::ControllerManagerConfig { is_untrusted_node, ..test_config() };
+    let joined_without_vote = crate::NodePredicate(std::sync::Arc::new(|name| name == "b"));
+    let config = crate::ControllerManagerConfig { joined_without_vote, ..test_config() };
     let automatic = json!({COPY_INTERVAL_ANNOTATION: "1m"});
     let named = json!({COPY_INTERVAL_ANNOTATION: "1m", COPY_NODE_ANNOTATION: "b"});
     for (nodes, settings, expected) in [
