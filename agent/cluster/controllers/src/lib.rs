@@ -52,6 +52,7 @@ use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
+pub use cache::cluster_state::CachedVersions;
 pub use framework::queue_metrics::WorkQueueMetrics;
 pub use prediction::{PredictedEffect, PredictedProblem, predict_problems};
 
@@ -162,6 +163,8 @@ pub struct ControllerManagerConfig {
     pub joined_without_vote: NodePredicate,
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
+    /// Receives the content of the cache after each change, for tests that compare it with the API. This is slow.
+    pub cache_observer: Option<tokio::sync::watch::Sender<CachedVersions>>,
 }
 
 impl ControllerManagerConfig {
@@ -185,6 +188,7 @@ impl ControllerManagerConfig {
             terminated_pod_limit: 500,
             joined_without_vote: NodePredicate(Arc::new(|_| false)),
             metrics: Arc::default(),
+            cache_observer: None,
         }
     }
 }

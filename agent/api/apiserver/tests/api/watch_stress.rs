@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 
 use api_client::ResourceApi;
 use api_client::watch::{ListWatch, ObjectStore};
+use controllers::{CachedVersions, ControllerManagerConfig};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde::Serialize;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
@@ -18,6 +20,9 @@ const WRITERS: usize = 6;
 const ROUNDS: usize = 12;
 const SERVICES_PATH: &str = "/api/v1/namespaces/default/services";
 const ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints";
+const DEPLOYMENTS_PATH: &str = "/apis/apps/v1/namespaces/default/deployments";
+const DEFAULT_PODS_PATH: &str = "/api/v1/namespaces/default/pods";
+const REPLICAS: usize = 3;
 const SLICES_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
 /// Creates, changes, deletes or replaces a Service without a selector and its Endpoints, depending on the round.
@@ -52,6 +57,43 @@ async fn change_service(server: Arc<TestApiServer>, writer: usize, round: usize)
     }
 }
 
+/// Replaces a Deployment, and deletes pods and a ConfigMap while the controllers create them. So the controllers' own
+/// writes race with their watches.
+async fn change_workload(server: Arc<TestApiServer>, round: usize) {
+    let labels = json!({"round": round.to_string()});
+    let template =
+        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let spec = json!({"replicas": REPLICAS, "selector": {"matchLabels": labels}, "template": template});
+    if round > 0 {
+        server.delete(&format!("{DEPLOYMENTS_PATH}/app"), Value::Null).await.expect_code(200);
+    }
+    server.create_object(DEPLOYMENTS_PATH, json!({"metadata": {"name": "app"}, "spec": spec})).await;
+    let is_new = |pod: &Value| pod["metadata"]["labels"]["round"] == labels["round"];
+    for _ in 0..2 {
+        server.wait_for(DEFAULT_PODS_PATH, |response| list_items(response).any(is_new)).await;
+        server.delete(DEFAULT_PODS_PATH, Value::Null).await.expect_code(200);
+        server.delete(&format!("{CONFIG_MAPS_PATH}/kube-root-ca.crt"), Value::Null).await;
+    }
+}
+
+/// Compares each kind in the cache that all controllers read with the API.
+async fn wait_until_controller_cache_is_current(
+    server: &TestApiServer,
+    cache: &watch::Receiver<CachedVersions>,
+) {
+    let paths: Vec<String> = cache.borrow().keys().cloned().collect();
+    assert!(paths.iter().any(|path| path == "/api/v1/pods"), "{paths:?}");
+    for path in paths {
+        let is_current = |response: &ApiResponse| {
+            let metadata = list_items(response).map(|object| &object["metadata"]);
+            let versions =
+                metadata.map(|meta| (json_string(&meta["uid"]), json_string(&meta["resourceVersion"])));
+            cache.borrow()[&path] == versions.collect::<std::collections::BTreeMap<_, _>>()
+        };
+        server.wait_for(&path, is_current).await;
+    }
+}
+
 fn list_items(response: &ApiResponse) -> impl Iterator<Item = &Value> {
     response.body["items"].as_array().into_iter().flatten()
 }
@@ -72,8 +114,15 @@ async fn wait_until_cache_is_current<K: Serialize>(
 async fn assert_no_change_is_lost(history_events: usize) {
     let server = TestApiServer::with_kubelet_connector(Arc::new(UnreachableKubelets), history_events).await;
     let server = Arc::new(server);
-    let _controllers = server.run_controllers();
     let client = server.api.in_process_client(User::admin());
+    let (observer, controller_cache) = watch::channel(CachedVersions::new());
+    let config = ControllerManagerConfig {
+        cache_observer: Some(observer),
+        ..ControllerManagerConfig::new("10.1.0.0/16".parse().unwrap(), 6443)
+    };
+    let ([pods], shutdown) = (controllers::watch_pods(client.clone()), CancellationToken::new());
+    tokio::spawn(controllers::run(config, client.clone(), pods, shutdown.clone()));
+    let _controllers = shutdown.drop_guard();
     let (services, endpoints, slices) = Default::default();
     let changes = futures::stream::select_all([
         ListWatch::<Service>::new(ResourceApi::all(client.clone())).store_in(&services).boxed(),
@@ -83,13 +132,19 @@ async fn assert_no_change_is_lost(history_events: usize) {
     let _watches = AbortOnDropHandle::new(tokio::spawn(changes.count()));
     for round in 0..ROUNDS {
         let writers = (0..WRITERS).map(|writer| tokio::spawn(change_service(server.clone(), writer, round)));
-        try_join_all(writers).await.unwrap();
+        try_join_all(writers.chain([tokio::spawn(change_workload(server.clone(), round))])).await.unwrap();
         let last_address = json!([format!("10.9.{round}.2")]);
         let are_mirrored = |response: &ApiResponse| {
             let mirrors = list_items(response).filter(|slice| slice["metadata"]["name"] != "kubernetes");
             mirrors.map(|slice| &slice["endpoints"][0]["addresses"]).eq([&last_address; WRITERS])
         };
         server.wait_for(SLICES_PATH, are_mirrored).await;
+        let are_replaced = |response: &ApiResponse| {
+            let rounds = list_items(response).map(|pod| &pod["metadata"]["labels"]["round"]);
+            rounds.eq([&json!(round.to_string()); REPLICAS])
+        };
+        server.wait_for(DEFAULT_PODS_PATH, are_replaced).await;
+        wait_until_controller_cache_is_current(&server, &controller_cache).await;
         wait_until_cache_is_current(&server, SERVICES_PATH, &services).await;
         wait_until_cache_is_current(&server, ENDPOINTS_PATH, &endpoints).await;
         wait_until_cache_is_current(&server, SLICES_PATH, &slices).await;

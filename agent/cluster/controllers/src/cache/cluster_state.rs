@@ -13,7 +13,7 @@ use k8s_openapi::{
     api::{core::v1::Pod, discovery::v1::EndpointSlice},
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
 };
-use kube_core::Resource;
+use kube_core::{DynamicObject, Resource, ResourceExt};
 use tokio::time::Instant;
 
 use crate::cache::kind::{KindId, Kinds, Object, TYPED_KIND_COUNT, TypedKind, typed, with_typed_kinds};
@@ -26,6 +26,9 @@ use crate::workloads::shared::pod_backoff::{self, PodFailures};
 pub(crate) const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
 /// The API server sets this annotation together with the token.
 pub(crate) const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
+
+/// The resource versions of cached objects, by the URL path of their kind and by their UID.
+pub type CachedVersions = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The cached objects of one typed kind, by namespace and name.
 #[derive(Debug)]
@@ -156,7 +159,8 @@ macro_rules! define_cluster_state {
             /// response was lost.
             pub(crate) cidr_allocations: BTreeMap<String, Vec<ipnet::IpNet>>,
             relations: RelationIndex,
-            listed_kinds: HashSet<KindId>,
+            /// The resource version of the last list of each kind that has been listed.
+            list_versions: HashMap<KindId, u64>,
         }
 
         impl ClusterState {
@@ -174,6 +178,18 @@ macro_rules! define_cluster_state {
                     _ => None,
                 };
                 old.inspect(|old| self.relations.remove(old))
+            }
+
+            fn versions_of_kind(&self, kind: KindId) -> BTreeMap<String, String> {
+                match kind {
+                    $(typed::$kind::KIND => {
+                        self.$cache.all().filter_map(|object| object.uid().zip(object.resource_version())).collect()
+                    })*
+                    _ => {
+                        let entries = self.metadata.of_kind(kind);
+                        entries.map(|entry| (entry.uid.clone(), entry.resource_version.clone())).collect()
+                    }
+                }
             }
 
             fn mark_cached_object_deleting(&mut self, (kind, namespace, name): &ObjectKey) -> Option<Diff> {
@@ -195,7 +211,7 @@ impl ClusterState {
     /// Whether every typed kind has been listed once. Other kinds may never be listed: their webhook or API
     /// server may be down, and may itself wait for a controller.
     pub(crate) fn has_synced(&self) -> bool {
-        (0..TYPED_KIND_COUNT).all(|id| self.listed_kinds.contains(&KindId(id)))
+        (0..TYPED_KIND_COUNT).all(|id| self.list_versions.contains_key(&KindId(id)))
     }
 
     /// Whether this is the id of the kind with this API group and name.
@@ -206,7 +222,7 @@ impl ClusterState {
 
     /// Whether every kind has been listed once, including those of which only the metadata is cached.
     pub(crate) fn has_listed_all_kinds(&self) -> bool {
-        self.kinds.as_ref().is_some_and(|kinds| self.listed_kinds.len() >= kinds.len())
+        self.kinds.as_ref().is_some_and(|kinds| self.list_versions.len() >= kinds.len())
     }
 
     /// Applies a change and returns the objects that it changed.
@@ -217,6 +233,7 @@ impl ClusterState {
         }
         match change {
             Change::Listed { kind, version, objects } => self.apply_list(kind, version, objects, now),
+            Change::Applied(object) if self.precedes_last_list(&object) => Vec::new(),
             Change::Applied(object) => self.apply_object(object, now).into_iter().collect(),
             Change::Deleted(object) => {
                 let was_known = self.metadata.delete(object.kind(), object.meta());
@@ -238,12 +255,31 @@ impl ClusterState {
         }
     }
 
+    /// The response to a write can arrive after a newer list. If that list lacks the object, no watch reports its
+    /// deletion, and the response would keep it in the cache forever.
+    fn precedes_last_list(&self, object: &Object) -> bool {
+        let version =
+            object.meta().resource_version.as_deref().and_then(|version| version.parse::<u64>().ok());
+        version
+            .zip(self.list_versions.get(&object.kind()))
+            .is_some_and(|(version, listed)| version <= *listed)
+    }
+
+    /// Returns the objects of each kind that has been listed, as reconciles see them.
+    pub(crate) fn cached_versions(&self) -> CachedVersions {
+        let describe_kind = |kind: &KindId| {
+            let resource = &self.kinds.as_ref()?.get(*kind)?.resource;
+            Some((DynamicObject::url_path(resource, None), self.versions_of_kind(*kind)))
+        };
+        self.list_versions.keys().filter_map(describe_kind).collect()
+    }
+
     fn apply_list(&mut self, kind: KindId, version: u64, objects: Vec<Object>, now: Instant) -> Vec<Diff> {
         let listed_names: HashSet<_> = objects.iter().map(|o| namespaced_name(o.meta())).collect();
         let missing_keys = self.metadata.find_missing(kind, version, &listed_names);
         let mut diffs: Vec<Diff> = missing_keys.iter().filter_map(|key| self.remove_missing(key)).collect();
         diffs.extend(objects.into_iter().filter_map(|object| self.apply_object(object, now)));
-        self.listed_kinds.insert(kind);
+        self.list_versions.insert(kind, version);
         diffs
     }
 
@@ -448,4 +484,22 @@ fn account_of_missing_token(secret: &ObjectMeta) -> Option<&str> {
     let annotations = secret.annotations.as_ref()?;
     let account = annotations.get(ACCOUNT_NAME_ANNOTATION)?;
     (!annotations.contains_key(ACCOUNT_UID_ANNOTATION)).then_some(account)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn late_response_does_not_add_an_object_that_a_newer_list_lacks() {
+        let (mut cluster, now) = (ClusterState::default(), Instant::now());
+        cluster.apply(Change::Listed { kind: Pod::KIND, version: 12, objects: Vec::new() }, now);
+        for (version, is_cached) in [("10", false), ("13", true)] {
+            let pod = json!({"metadata": {"name": "p", "uid": version, "resourceVersion": version}});
+            cluster.apply(Change::Applied(Object::from_json(Pod::KIND, pod).unwrap()), now);
+            assert_eq!(cluster.pods.get("", "p").is_some(), is_cached);
+        }
+    }
 }

@@ -107,14 +107,17 @@ impl MetadataIndex {
         version: u64,
         listed_names: &HashSet<(String, String)>,
     ) -> Vec<ObjectKey> {
-        let start_key = (kind, String::new(), String::new());
-        let entries = self.by_key.range(start_key..).take_while(|(key, _)| key.0 == kind);
-        entries
-            .filter(|(key, entry)| {
-                entry.revision <= version && !listed_names.contains(&(key.1.clone(), key.2.clone()))
-            })
-            .map(|(key, _)| key.clone())
+        let is_listed =
+            |entry: &MetadataEntry| listed_names.contains(&(entry.namespace.clone(), entry.name.clone()));
+        self.of_kind(kind)
+            .filter(|entry| entry.revision <= version && !is_listed(entry))
+            .map(object_key)
             .collect()
+    }
+
+    pub(crate) fn of_kind(&self, kind: KindId) -> impl Iterator<Item = &MetadataEntry> {
+        let entries = self.by_key.range((kind, String::new(), String::new())..);
+        entries.take_while(move |(key, _)| key.0 == kind).map(|(_, entry)| entry.as_ref())
     }
 
     /// Removes an object that a list did not contain.

@@ -135,6 +135,9 @@ impl ControllerManager {
             last_iteration = now;
             self.queue.queue_due_keys(now);
             self.start_reconciles(&executor, now);
+            if let Some(observer) = &self.config.cache_observer {
+                observer.send_replace(self.cluster.cached_versions());
+            }
         }
     }
 
