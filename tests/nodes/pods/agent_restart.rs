@@ -5,6 +5,9 @@ use k8s_openapi::api::core::v1::Pod;
 use tests::TestCluster;
 use tests::pods::{apply_manifest, assert_container_kept_running, pod_manifest, wait_for_container_exit};
 
+const MOUNT_DISK: &str =
+    "mkdir -p /root/usb /var/lib/bramble/volumes && mount --bind /root/usb /var/lib/bramble/volumes";
+
 #[test]
 fn containers_keep_running_without_the_agent() {
     let cluster = &TestCluster::start("agent", "--nodes 1");
@@ -17,7 +20,55 @@ fn containers_keep_running_without_the_agent() {
 fn volumes_keep_their_directories_across_restarts() {
     let cluster = &TestCluster::start("volume-paths", "--nodes 1");
     check_pods_wait_for_missing_disk(cluster);
+    check_backup_program_sees_volumes(cluster);
     check_volume_in_configured_directory(cluster);
+}
+
+/// The pod `backup` looks for volumes as Velero's node agent does. It uses the claim of the running pod `db`.
+fn check_backup_program_sees_volumes(cluster: &TestCluster) {
+    let create_pod = |name: &str, mounts: &str, volumes: &str| {
+        let pod = pod_manifest(name, "exec sleep 1000000", &format!("volumeMounts: [{mounts}]"));
+        let pod = pod.replace("spec:\n", &format!("spec:\n  volumes: [{volumes}]\n"));
+        apply_manifest(cluster, &pod.replace("Never", "Always"));
+        let uid = cluster.wait_for_ready_pod(name).metadata.uid.expect("a UID");
+        cluster.wait_for_exec(1, name);
+        uid
+    };
+    let backup_uid = create_pod(
+        "backup",
+        "{name: pods, mountPath: /host_pods, mountPropagation: HostToContainer}",
+        "{name: pods, hostPath: {path: /var/lib/kubelet/pods}}",
+    );
+    let uid = create_pod(
+        "app",
+        "{name: d, mountPath: /data}, {name: cache, mountPath: /cache}",
+        "{name: d, persistentVolumeClaim: {claimName: data}}, {name: cache, emptyDir: {medium: Memory}}",
+    );
+    let volume = cluster.run(1, "kubectl get pvc data -o jsonpath={.spec.volumeName}");
+    let in_volumes =
+        |script: &str| format!("kubectl exec backup -- sh -c 'cd /host_pods/{uid}/volumes && {script}'");
+    cluster.run(
+        1,
+        &in_volumes(&format!("echo a >$(echo */{volume})/restored && echo b >$(echo */cache)/restored")),
+    );
+    assert_eq!(cluster.run(1, "kubectl exec app -- cat /data/restored /cache/restored"), "a\nb\n");
+
+    // An older agent has made neither the mounts nor the directories.
+    cluster.run(1, "cd /var/lib/kubelet/pods && umount */volumes/*/* && rm -r ./*");
+    cluster.run_node_actions(1, "--restart-agent");
+    cluster.wait_for_stdout(1, &in_volumes(&format!("cat */{volume}/restored */cache/restored")), "a\nb\n");
+
+    // After a power cut, the directory of a pod that no longer exists is removed.
+    cluster.run(
+        1,
+        &format!("cd /var/lib/kubelet/pods && mkdir -p gone/volumes/a/b && cp {uid}/bramble-mounts gone"),
+    );
+    cluster.run_node_actions(1, "--kill --start");
+    cluster.run(1, MOUNT_DISK);
+    cluster.wait_for_stdout(1, &in_volumes(&format!("cat */{volume}/restored")), "a\n");
+    cluster.run(1, "kubectl delete pod app db successor --now");
+    cluster.wait_for_stdout(1, "ls /var/lib/kubelet/pods", &backup_uid);
+    assert_eq!(cluster.run(1, "cat /root/usb/*/restored"), "a\n");
 }
 
 /// The agent has restarted, so it has never written this pod's status. The node controller makes the same change if
@@ -37,8 +88,6 @@ fn check_overwritten_status_is_repaired(cluster: &TestCluster) {
 /// The node boots without the disk of its volumes, then also without its records of them, as after an upgrade from a
 /// version that kept none.
 fn check_pods_wait_for_missing_disk(cluster: &TestCluster) {
-    const MOUNT_DISK: &str =
-        "mkdir -p /root/usb /var/lib/bramble/volumes && mount --bind /root/usb /var/lib/bramble/volumes";
     let create_pod = |name: &str| {
         let pod = pod_manifest(
             name,

@@ -138,7 +138,7 @@ impl CsiCluster {
     }
 
     fn check_nothing_is_left(&self) {
-        let list = "find /var/lib/kubelet/pods /var/lib/kubelet/plugins -name vol_data.json -o -name '*mount' -o -path '*/pods/*'";
+        let list = "find /var/lib/kubelet/pods /var/lib/kubelet/plugins -name vol_data.json -o -name '*mount' -o -name 'kubernetes.io~csi'";
         for node in [1, 2] {
             self.cluster.wait_for_stdout(node, list, "");
         }

@@ -128,8 +128,10 @@ fn x86_csi_driver_mounts_shares_again_after_a_power_cut() -> Result<()> {
     assert_eq!(boot_with_file_servers(guest)?, initiator_name);
     wait_for_pod_starts(guest, 2)?;
     guest.run_successfully("kubectl delete pod user", 3 * MINUTE)?;
-    guest
-        .run_successfully("! grep /var/lib/kubelet/ /proc/mounts && ! ls /var/lib/kubelet/pods/*", MINUTE)?;
+    guest.run_successfully(
+        "! grep '/var/lib/kubelet/.*csi' /proc/mounts && ! ls -d /var/lib/kubelet/pods/*/volumes/*csi",
+        MINUTE,
+    )?;
     wait_for_pod_starts(guest, 2)
 }
 

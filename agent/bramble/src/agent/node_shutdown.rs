@@ -81,6 +81,8 @@ impl NodeAgent {
                 tracing::warn!(%pod, %error, "cannot remove pod sandbox");
             }
         }
+        // These mounts would keep the disk of the data directory in use.
+        sys::run_blocking(|| kubelet::remove_exposed_mounts(Path::new(kubelet::DEFAULT_KUBELET_DIR))).await;
     }
 
     async fn hand_over_addresses(&self) {

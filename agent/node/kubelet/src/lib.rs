@@ -47,6 +47,7 @@ pub use metrics::workload_usage::{PodCgroupUsage, WorkloadName};
 pub use node::allocatable::{ReservedConfig, ReservedSettings, ReservedSettingsError};
 pub use node::plugins::clean_up_kubelet_directory;
 pub use node::shutdown::NodeShutdown;
+pub use node::status::NodeRegistration;
 pub use pod::logs::LogDirectories;
 pub use pod::recovery::stop_container;
 pub use pod::security::DEFAULT_ALLOWED_UNSAFE_SYSCTLS;
@@ -54,8 +55,11 @@ pub use pod::source::is_static_pod_uid;
 pub use server::ClientUser;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+pub use volumes::exposed_mounts::remove_exposed_mounts;
 
 pub const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
+/// Upstream's default.
+pub const DEFAULT_MAX_PODS: usize = 110;
 /// Far more than services need, and low enough that a node with 512 MB survives a fork bomb.
 pub const DEFAULT_POD_PIDS_LIMIT: u64 = 1024;
 /// The limit that containers have on k3s.
@@ -75,7 +79,7 @@ pub struct KubeletConfig {
     pub static_pod_path: Option<PathBuf>,
     /// Holds a directory `pods/<uid>` with the volumes and files of each pod.
     pub state_dir: PathBuf,
-    /// Has the sockets of plugins, the mounts of CSI volumes, and seccomp profiles. Manifests expect upstream's path.
+    /// Has the sockets of plugins, the mounts of volumes, and seccomp profiles. Manifests expect upstream's path.
     pub kubelet_dir: PathBuf,
     pub devices: DeviceSettings,
     /// The parent of the cgroups of all pods, as in the runtime's configuration. Its memory and PID limits are
@@ -152,7 +156,7 @@ impl Default for KubeletConfig {
             log_directories: LogDirectories::default(),
             cluster_dns: Ipv4Addr::new(10, 0, 0, 10),
             cluster_domain: "cluster.local".to_owned(),
-            max_pods: 110,
+            max_pods: DEFAULT_MAX_PODS,
             pod_pids_limit: Some(DEFAULT_POD_PIDS_LIMIT),
             pod_open_files_limit: DEFAULT_POD_OPEN_FILES_LIMIT,
             pod_swap: false,
@@ -210,6 +214,8 @@ fn create_directories(config: &KubeletConfig) -> Result<(), KubeletError> {
 pub struct Kubelet {
     pub(crate) node: Arc<node::local_node::LocalNode>,
     readiness: watch::Sender<Result<(), ErrorMessage>>,
+    /// Outlives [`Kubelet::run`], which is repeated after a failure.
+    registration: watch::Sender<NodeRegistration>,
 }
 
 impl Kubelet {
@@ -221,7 +227,8 @@ impl Kubelet {
         network: Arc<dyn PodNetwork>,
     ) -> Arc<Kubelet> {
         let node = Arc::new(node::local_node::LocalNode::new(config, client, runtime, network));
-        Arc::new(Kubelet { node, readiness: watch::Sender::new(Err("the pod network is not up yet".into())) })
+        let readiness = watch::Sender::new(Err("the pod network is not up yet".into()));
+        Arc::new(Kubelet { node, readiness, registration: watch::Sender::default() })
     }
 
     /// Sets whether the node can run pods. The text of an error is shown in the Node's Ready condition.
@@ -278,6 +285,10 @@ impl Kubelet {
         self.node.set_shutting_down(false);
     }
 
+    pub fn subscribe_to_registration(&self) -> watch::Receiver<NodeRegistration> {
+        self.registration.subscribe()
+    }
+
     pub fn local_volumes(&self) -> local_volumes::LocalVolumes {
         self.node.local_volumes.clone()
     }
@@ -329,6 +340,7 @@ impl Kubelet {
             volumes_in_use: self.node.csi.volumes_in_use(),
             device_capacity: self.node.devices.capacity(),
             lease_owner,
+            registration: self.registration.clone(),
         };
         let heartbeat = node::status::run_lease_heartbeat(
             self.node.config.clone(),

@@ -38,6 +38,8 @@ pub struct FakeRuntimeState {
     pub cgroup_stats: CgroupStats,
     /// Images that no registry has.
     pub missing_images: BTreeSet<String>,
+    /// Images whose pulls never end.
+    pub stalled_images: BTreeSet<String>,
     /// The only user who may pull an image, by image.
     pub private_image_users: BTreeMap<String, String>,
     /// User names of all image pulls, in order. An anonymous pull has an empty name.
@@ -143,6 +145,9 @@ impl ContainerRuntime for FakeRuntime {
         let is_allowed =
             self.lock_state().private_image_users.get(reference).is_none_or(|owner| *owner == user);
         self.lock_state().pull_users.push(user);
+        if self.lock_state().stalled_images.contains(reference) {
+            std::future::pending::<()>().await;
+        }
         if !is_allowed {
             return Err(RuntimeError::PullFailed {
                 reference: reference.to_owned(),

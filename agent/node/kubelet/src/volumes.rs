@@ -4,6 +4,7 @@
 
 pub(crate) mod atomic_writer;
 mod claims;
+pub(crate) mod exposed_mounts;
 mod host_path;
 mod memory_file_system;
 mod mount_options;

@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Service};
 use kube_core::ResourceExt;
 use runtime::{ContainerExit, ContainerSpec, Image, PodSandbox, PodSandboxSpec, ProcessUser, RuntimeError};
+use tokio_util::sync::CancellationToken;
 
 use crate::container::env::{self, EnvironmentError};
 use crate::container::image_pull;
@@ -45,6 +46,8 @@ pub struct StartContainerJob {
     pub attempt: u32,
     pub sandbox: PodSandbox,
     pub pod_ips: Vec<IpAddr>,
+    /// Ends the start while it waits for images. Later steps are short, and always complete.
+    pub pull_cancellation: CancellationToken,
 }
 
 impl StartContainerJob {
@@ -168,9 +171,13 @@ pub struct StartedContainer {
 
 pub async fn start_container(job: StartContainerJob) -> Result<StartedContainer, ContainerStartError> {
     let job = Arc::new(job);
-    // Images of volumes come first, as upstream: the container cannot start without them.
-    let volumes = image_pull::ensure_volume_images(&job.node, &job.pod, &job.container).await?;
-    let image = image_pull::ensure_container_image(&job.node, &job.pod, &job.container).await?;
+    let ensure_images = async {
+        // Images of volumes come first, as upstream: the container cannot start without them.
+        let volumes = image_pull::ensure_volume_images(&job.node, &job.pod, &job.container).await?;
+        Ok((volumes, image_pull::ensure_container_image(&job.node, &job.pod, &job.container).await?))
+    };
+    let images = job.pull_cancellation.run_until_cancelled(ensure_images).await;
+    let (volumes, image) = images.unwrap_or(Err(ContainerStartError::PullCancelled))?;
     let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
     let image_id = spec::image_id_for_status(&image);
     let spec = prepare_container(&job, &id, image, volumes).await.map_err(|error| {

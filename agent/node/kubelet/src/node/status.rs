@@ -44,6 +44,18 @@ const MAX_REPORTED_IMAGES: usize = 50;
 
 type ResourceList = BTreeMap<String, Quantity>;
 
+/// Whether the API has this node's Node object.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NodeRegistration {
+    /// The kubelet has not seen the object yet, and creates it if it is missing.
+    #[default]
+    Pending,
+    Registered,
+    /// As upstream, the kubelet does not create the object again. The new one would not be cordoned, and would get pods
+    /// just before the user switches the drained node off.
+    Deleted,
+}
+
 /// Keeps the Node object in the API up to date.
 pub struct NodeStatusUpdater {
     pub config: Arc<KubeletConfig>,
@@ -58,10 +70,11 @@ pub struct NodeStatusUpdater {
     pub device_capacity: watch::Receiver<DeviceCapacity>,
     /// Receives the reference to the Node object, which owns the node's Lease.
     pub lease_owner: watch::Sender<Option<OwnerReference>>,
+    pub registration: watch::Sender<NodeRegistration>,
 }
 
 impl NodeStatusUpdater {
-    /// Creates the Node object if necessary, and updates it until shut down.
+    /// Creates the Node object at the start if it is missing, and updates it until shut down.
     pub async fn run(mut self, shutdown: CancellationToken) {
         let api: ResourceApi<Node> = ResourceApi::all(self.client.clone());
         let mut last_report: Option<(NodeStatus, tokio::time::Instant)> = None;
@@ -92,15 +105,23 @@ impl NodeStatusUpdater {
         last_report: &mut Option<(NodeStatus, tokio::time::Instant)>,
         reachable_since: &mut Option<tokio::time::Instant>,
     ) -> Result<(), ApiError> {
+        let is_registering = *self.registration.borrow() == NodeRegistration::Pending;
         let current_node = match api.get_opt(&self.config.node_name).await? {
             Some(node) => self.update_node_labels(api, node).await?,
+            None if !is_registering => {
+                // The heartbeat continues, so that the node stays a member and keeps its vote. The garbage collector
+                // would delete a Lease that has the deleted owner.
+                self.lease_owner.send_replace(None);
+                self.set_registration(NodeRegistration::Deleted);
+                return Ok(());
+            }
             None => {
-                *last_report = None;
                 let node = api.create(&self.initial_node()).await?;
                 tracing::info!(node = self.config.node_name, "registered node");
                 node
             }
         };
+        self.set_registration(NodeRegistration::Registered);
         self.lease_owner.send_replace(current_node.owner_ref(&()));
         self.csi.observe_node(&current_node);
         let reachable_since = *reachable_since.get_or_insert_with(tokio::time::Instant::now);
@@ -138,6 +159,11 @@ impl NodeStatusUpdater {
         api.patch_status(&self.config.node_name, &Patch::Strategic(patch)).await?;
         *last_report = Some((status, tokio::time::Instant::now()));
         Ok(())
+    }
+
+    fn set_registration(&self, registration: NodeRegistration) {
+        self.registration
+            .send_if_modified(|current| std::mem::replace(current, registration) != registration);
     }
 
     /// Sets the configured labels on an existing Node object, except those that a node must not change.

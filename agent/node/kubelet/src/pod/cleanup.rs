@@ -11,6 +11,7 @@ use crate::container::spec::{label, restart_count_of};
 use crate::node::local_node::LocalNode;
 use crate::pod::files::PodDir;
 use crate::pod::source::is_static_pod_uid;
+use crate::volumes::exposed_mounts::ExposedPodDir;
 use crate::{LogDirectories, PodNetworkError, volumes};
 
 /// Why a pod's resources on the node cannot be released.
@@ -24,6 +25,8 @@ pub enum PodTeardownError {
     Volumes(#[source] io::Error),
     #[error("unmount volumes")]
     CsiVolumes(#[source] csi::CsiError),
+    #[error("unmount volumes")]
+    ExposedVolumes(#[source] volumes::VolumeError),
     #[error("release devices")]
     Devices(#[source] devices::DeviceError),
 }
@@ -42,6 +45,9 @@ pub async fn tear_down_pod(
         node.network.detach(uid).await.map_err(PodTeardownError::Network)?;
     }
     node.runtime.remove_sandbox(uid).await.map_err(PodTeardownError::Sandbox)?;
+    if let Some(directory) = ExposedPodDir::of_pod(node, uid) {
+        directory.remove().await.map_err(PodTeardownError::ExposedVolumes)?;
+    }
     let dir = dir.clone();
     sys::run_blocking(move || volumes::unmount_all(&dir)).await.map_err(PodTeardownError::Volumes)?;
     if let Some(cgroup) = cgroup

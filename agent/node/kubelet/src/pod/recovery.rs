@@ -22,6 +22,7 @@ use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::types::{
     ContainerInstance, ContainerTermination, RecoveredContainer, RecoveredPod,
 };
+use crate::volumes::exposed_mounts;
 
 const DEFAULT_GRACE_SECONDS: u64 = 30;
 
@@ -87,7 +88,8 @@ pub async fn recover_pod_state(node: &LocalNode, pod: &Pod, dir: &PodDir) -> Rec
         }
     }
     let has_sandbox = node.runtime.list_sandboxes().await.contains(&uid);
-    RecoveredPod { has_sandbox, rejection: None, containers }
+    let has_unknown_pod_resources = spec.resources.is_some() && status.resources.is_none();
+    RecoveredPod { has_sandbox, has_unknown_pod_resources, rejection: None, containers }
 }
 
 /// Returns the user of each container's last run, by the container's name. The pod's status in the API has those of
@@ -234,7 +236,10 @@ async fn find_pods_on_node(node: &LocalNode) -> (BTreeSet<String>, Vec<RuntimeCo
     let find_pod_files = move || {
         let directories = std::fs::read_dir(config.state_dir.join("pods")).into_iter().flatten().flatten();
         let uids = directories.filter_map(|entry| entry.file_name().into_string().ok());
-        uids.chain(config.log_directories.pod_uids()).collect::<Vec<_>>()
+        let exposed_uids = config.can_mount.then(|| exposed_mounts::list_pod_uids(&config.kubelet_dir));
+        uids.chain(config.log_directories.pod_uids())
+            .chain(exposed_uids.into_iter().flatten())
+            .collect::<Vec<_>>()
     };
     found_uids.extend(sys::run_blocking(find_pod_files).await);
     (found_uids, containers)

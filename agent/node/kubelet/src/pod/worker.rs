@@ -3,6 +3,7 @@
 
 mod measurements;
 mod probe_and_hook_tasks;
+mod volume_tasks;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,14 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ResourceApi;
+use api_client::pod::is_pod_finished;
 use futures::FutureExt;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, ContainerUser, Pod, PodStatus, Volume};
+use k8s_openapi::api::core::v1::{Container, ContainerUser, Pod, PodStatus};
 use kube_core::ResourceExt;
 use runtime::PodSandbox;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::container::resource_limits;
@@ -40,14 +43,14 @@ use crate::state_machine::pod_settings::namespaced_name;
 use crate::state_machine::pod_state_machine::PodStateMachine;
 use crate::state_machine::types::{ClockReading, KubernetesEvent, StateMachineAction, StateMachineEvent};
 use crate::static_pods::mirror_pods;
-use crate::volumes;
-use crate::volumes::sync::{self, volume_mounter};
+use crate::volumes::{self, exposed_mounts, sync};
 
 /// Result of a task that a worker has started.
 enum TaskResult {
     Event(StateMachineEvent),
     SandboxCreated(Result<(PodSandbox, Vec<IpAddr>), PodSandboxError>),
     ContainerStarted { name: String, started: StartedContainer },
+    VolumesNotExposed,
 }
 
 struct PodWorker {
@@ -61,6 +64,8 @@ struct PodWorker {
     volume_updates: watch::Sender<Arc<Pod>>,
     /// `None` once the task that updates the volumes has started.
     volume_update_receiver: Option<watch::Receiver<Arc<Pod>>>,
+    /// Mounts the volumes for backup programs, until that succeeds or the pod ends.
+    exposure_task: Option<AbortHandle>,
     granted_resources: ResizableResources,
     pending_resize: Option<PendingResize>,
     uid: String,
@@ -82,6 +87,8 @@ struct PodWorker {
     task_results: mpsc::UnboundedSender<TaskResult>,
     tasks: JoinSet<()>,
     probe_tasks: HashMap<String, AbortHandle>,
+    /// Cancels the image pulls of each container's last start.
+    pull_cancellations: HashMap<String, CancellationToken>,
     /// The last problem of the pod itself and of each container.
     last_problems: HashMap<Option<String>, PodProblem>,
 }
@@ -139,6 +146,8 @@ impl PodWorker {
         recovered_pod.rejection = node.admit_pod(&pod, was_admitted).await.err();
         if let Some(failure) = &recovered_pod.rejection {
             node.record_pod_failure(&pod, failure.clone());
+        } else if !is_pod_finished(&pod) {
+            exposed_mounts::create_exposed_pod_dir(&node, &pod).await;
         }
         let now = ClockReading { monotonic: Duration::ZERO, wall_clock: Timestamp::now() };
         let granted_resources = resize::allocated_resources(&pod);
@@ -178,8 +187,10 @@ impl PodWorker {
             task_results,
             tasks,
             probe_tasks: HashMap::new(),
+            pull_cancellations: HashMap::new(),
             last_problems: HashMap::new(),
             volume_updates,
+            exposure_task: None,
             volume_update_receiver: Some(volume_update_receiver),
             pod,
             api_pod,
@@ -196,23 +207,15 @@ impl PodWorker {
         if self.has_volume(volumes::may_be_csi_volume) {
             self.spawn(sync::maintain_csi_volumes(self.node.clone(), self.pod.clone()));
         }
+        // An older agent may have mounted the volumes.
+        if self.state_machine.volume_mount.is_done() {
+            self.expose_volumes_in_background();
+        }
         // A new pod mounts its volumes first. Otherwise, both tasks would request its tokens.
         if self.first_seen_at.is_none() {
             self.ensure_volume_sync();
         }
         self.handle_update(PodUpdate::Changed(self.api_pod.clone()));
-    }
-
-    fn ensure_volume_sync(&mut self) {
-        if let Some(pod_updates) = self.volume_update_receiver.take()
-            && self.has_volume(volumes::consists_of_api_objects)
-        {
-            self.spawn(sync::sync_pod_volumes(self.node.clone(), pod_updates, self.pod_dir.clone()));
-        }
-    }
-
-    fn has_volume(&self, is_of_kind: fn(&Volume) -> bool) -> bool {
-        self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_of_kind)
     }
 
     fn now(&self) -> ClockReading {
@@ -296,6 +299,7 @@ impl PodWorker {
                 self.run_post_start_hook(&name, &id);
                 self.watch_minimum_run_time(name, id);
             }
+            TaskResult::VolumesNotExposed => self.expose_volumes_in_background(),
             TaskResult::Event(event) => {
                 match &event {
                     StateMachineEvent::ContainerExited { container, .. } => {
@@ -317,6 +321,11 @@ impl PodWorker {
         self.count_termination(&event);
         for action in self.state_machine.handle_event(self.now(), event) {
             self.execute_action(action);
+        }
+        for (name, cancellation) in &self.pull_cancellations {
+            if self.state_machine.is_start_obsolete(name) {
+                cancellation.cancel();
+            }
         }
         if let Some(problem) = problem {
             self.log_problem(problem);
@@ -411,17 +420,6 @@ impl PodWorker {
         self.node.record_pod_event(&self.pod, event);
     }
 
-    fn mount_volumes(&mut self) {
-        let (node, pod, dir) = (self.node.clone(), self.pod.clone(), self.pod_dir.clone());
-        self.spawn_task(async move {
-            let (host_ip, started_at) = (node.host_ip(), Instant::now());
-            let result = volume_mounter(&node, &pod, &dir, &host_ip).mount_all().await;
-            node.counters.observe_volume_mount(result.is_ok(), started_at);
-            node.counters.observe_pod_operation(PodOperation::Create, started_at);
-            StateMachineEvent::VolumesMounted(result.map_err(|error| ErrorMessage::new(&error)))
-        });
-    }
-
     fn create_sandbox(&mut self) {
         let (node, pod, dir, task_results) =
             (self.node.clone(), self.pod.clone(), self.pod_dir.clone(), self.task_results.clone());
@@ -446,7 +444,9 @@ impl PodWorker {
             attempt,
             sandbox,
             pod_ips: self.pod_ips.clone(),
+            pull_cancellation: CancellationToken::new(),
         };
+        self.pull_cancellations.insert(name.clone(), job.pull_cancellation.clone());
         let span = tracing::debug_span!("start_container", container = name, attempt);
         let (task_results, counters) = (self.task_results.clone(), self.node.counters.clone());
         let operation = if attempt == 0 { PodOperation::Create } else { PodOperation::Sync };
@@ -529,6 +529,7 @@ impl PodWorker {
 
     fn start_teardown(&mut self) {
         self.probe_tasks.drain().for_each(|(_, probe_task)| probe_task.abort());
+        self.exposure_task.take().inspect(AbortHandle::abort);
         self.node.set_pod_netns(&self.uid, None);
         let (node, dir, uid) = (self.node.clone(), self.pod_dir.clone(), self.uid.clone());
         let cgroup = resource_limits::pod_cgroup_path(self.pod.spec.as_ref(), &uid);

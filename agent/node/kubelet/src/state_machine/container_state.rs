@@ -49,6 +49,12 @@ pub enum ContainerPhase {
     Terminated(ContainerTermination),
 }
 
+impl ContainerPhase {
+    fn creating() -> ContainerPhase {
+        ContainerPhase::Waiting { reason: "ContainerCreating", message: String::new(), not_before: None }
+    }
+}
+
 /// One container of a pod, across its restarts.
 #[derive(Clone, Debug)]
 pub struct ContainerState {
@@ -70,7 +76,9 @@ pub struct ContainerState {
     crash_backoff: Duration,
     start_retry_backoff: Duration,
     /// The image has changed since the start that is in progress began.
-    is_starting_old_image: bool,
+    pub(crate) is_starting_old_image: bool,
+    /// An older agent, which did not report pod-level resources, has started the container.
+    has_unknown_pod_resources: bool,
     /// Image that could not be pulled: the container's own, or one that it mounts as a volume.
     unavailable_image: String,
     /// Indexed by `ProbeType`.
@@ -83,11 +91,7 @@ impl ContainerState {
             applied_resources: settings.resources.clone(),
             resize_operation: RetryableOperation::new(false),
             settings,
-            phase: ContainerPhase::Waiting {
-                reason: "ContainerCreating",
-                message: String::new(),
-                not_before: None,
-            },
+            phase: ContainerPhase::creating(),
             last_termination: None,
             attempt: None,
             needs_restart: false,
@@ -97,6 +101,7 @@ impl ContainerState {
             crash_backoff: Duration::ZERO,
             start_retry_backoff: Duration::ZERO,
             is_starting_old_image: false,
+            has_unknown_pod_resources: false,
             unavailable_image: String::new(),
             probe_counters: Default::default(),
         }
@@ -126,6 +131,12 @@ impl ContainerState {
             (None, Some(termination)) => self.phase = ContainerPhase::Terminated(termination),
             (None, None) => {}
         }
+    }
+
+    /// Makes the pod-level resources count as not applied, so that a resize sets them.
+    pub(crate) fn forget_pod_resources(&mut self) {
+        self.applied_resources = self.applied_resources.clone().with_pod_resources(None);
+        self.has_unknown_pod_resources = true;
     }
 
     /// An init container has to run again if the pod's sandbox was lost.
@@ -223,7 +234,7 @@ impl ContainerState {
             self.last_termination = Some(termination.clone());
         }
         let attempt = self.next_attempt();
-        self.applied_resources = self.settings.resources.clone();
+        (self.applied_resources, self.has_unknown_pod_resources) = (self.settings.resources.clone(), false);
         self.phase = ContainerPhase::Starting;
         actions.push(StateMachineAction::StartContainer { container: self.settings.name.clone(), attempt });
     }
@@ -278,6 +289,7 @@ impl ContainerState {
             ContainerStartError::NotCreated { reason, message } => {
                 self.schedule_start_retry(now, reason, message)
             }
+            ContainerStartError::PullCancelled => self.phase = ContainerPhase::creating(),
             ContainerStartError::ProcessNotStarted(termination) => {
                 self.attempt = Some(self.next_attempt());
                 self.reset_probes();
@@ -292,9 +304,8 @@ impl ContainerState {
     /// Ends the delays that failures with another image or other resources have caused, as upstream does.
     fn reset_backoff(&mut self) {
         (self.crash_backoff, self.start_retry_backoff) = (Duration::ZERO, Duration::ZERO);
-        if let ContainerPhase::Waiting { reason, message, not_before: start_time @ Some(_) } = &mut self.phase
-        {
-            (*reason, *message, *start_time) = ("ContainerCreating", String::new(), None);
+        if self.next_start_time().is_some() {
+            self.phase = ContainerPhase::creating();
         }
     }
 
@@ -387,7 +398,13 @@ impl ContainerState {
         if self.applied_resources == self.settings.resources {
             return;
         }
-        if self.settings.resources.requires_restart(&self.applied_resources, &self.settings.resize_policy) {
+        let mut old_resources = self.applied_resources.clone();
+        if self.has_unknown_pod_resources {
+            // They have probably not changed, and an upgrade of the agent must not restart containers.
+            old_resources =
+                old_resources.with_pod_resources(Some(&self.settings.resources.to_pod_requirements()));
+        }
+        if self.settings.resources.requires_restart(&old_resources, &self.settings.resize_policy) {
             self.needs_restart = true;
         } else if self.resize_operation.begin_if_due(now) {
             let (container, resources) = (self.settings.name.clone(), self.settings.resources.clone());
@@ -411,7 +428,8 @@ impl ContainerState {
         }
         match result {
             Ok(()) => {
-                (self.applied_resources, self.resize_operation) = (resources, RetryableOperation::new(false))
+                (self.applied_resources, self.resize_operation) = (resources, RetryableOperation::new(false));
+                self.has_unknown_pod_resources = false;
             }
             Err(message) => self.resize_operation.finish(now, Err(message)),
         }

@@ -59,6 +59,9 @@ impl PodStateMachine {
             {
                 has_running_container |= recovered_container.running.is_some();
                 container.recover(recovered_container, now);
+                if recovered_pod.has_unknown_pod_resources {
+                    container.forget_pod_resources();
+                }
             }
         }
         let has_sandbox = recovered_pod.has_sandbox || has_running_container;
@@ -119,6 +122,13 @@ impl PodStateMachine {
     /// Whether all containers have to stop, and none may start.
     fn is_stopping(&self) -> bool {
         self.is_terminating() || self.is_node_shutting_down
+    }
+
+    /// Whether the start of a container that is in progress should not wait for its images.
+    pub fn is_start_obsolete(&self, name: &str) -> bool {
+        let mut containers = self.containers.iter();
+        self.is_stopping()
+            || containers.any(|container| container.settings.name == name && container.is_starting_old_image)
     }
 
     /// Whether all containers have stopped and the sandbox is removed.

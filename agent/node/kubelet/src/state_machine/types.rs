@@ -127,6 +127,8 @@ pub struct PodFailure {
 #[derive(Clone, Debug, Default)]
 pub struct RecoveredPod {
     pub has_sandbox: bool,
+    /// The pod's status does not tell which pod-level resources its containers have.
+    pub has_unknown_pod_resources: bool,
     /// Why the node rejects the pod, if it does.
     pub rejection: Option<PodFailure>,
     pub containers: Vec<RecoveredContainer>,
@@ -175,6 +177,8 @@ pub enum ContainerStartError {
     ImageUnavailable { image: String, reason: &'static str, message: String },
     /// The container could not be created: `CreateContainerConfigError` or `CreateContainerError`.
     NotCreated { reason: &'static str, message: String },
+    /// The worker has cancelled the pull, because the image has changed or the pod stops.
+    PullCancelled,
     /// The container was created, but its process did not start. This counts as an exit.
     ProcessNotStarted(Box<ContainerTermination>),
 }

@@ -93,6 +93,8 @@ fn single_container_spec(command: &str) -> Value {
 mod admission;
 mod environment;
 mod eviction;
+mod image_pulls;
+mod node_deletion;
 mod node_shutdown;
 mod probes;
 mod recovery;
@@ -431,23 +433,25 @@ async fn status_is_written_once_per_change_and_again_if_overwritten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleted_node_is_registered_again() {
-    let harness = KubeletHarness::new();
+async fn deleted_node_is_registered_again_after_a_restart() {
+    let mut harness = KubeletHarness::new();
     let is_ready = |node: &Value| condition_status(node, "Ready") == "True";
     let node = harness.api.wait_until(NODE_PATH, "ready", is_ready).await;
     assert_eq!(node["metadata"]["labels"]["kubernetes.io/hostname"], "n1");
     assert_eq!(node["status"]["addresses"][0], json!({"type": "InternalIP", "address": "192.0.2.1"}));
     assert_eq!(node["status"]["capacity"]["pods"], "110");
-    let wait_for_lease_of = async |node: &Value| {
+    let wait_for_lease_of = async |harness: &KubeletHarness, node: &Value| {
         let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1";
         let owners =
             json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": node["metadata"]["uid"]}]);
         harness.api.wait_until(path, "owned", |lease| lease["metadata"]["ownerReferences"] == owners).await
     };
-    assert_eq!(wait_for_lease_of(&node).await["spec"]["leaseDurationSeconds"], 10);
+    assert_eq!(wait_for_lease_of(&harness, &node).await["spec"]["leaseDurationSeconds"], 10);
     harness.api.remove(NODE_PATH);
+    harness.stop_kubelet().await;
+    harness.start_kubelet();
     let new_node = harness.api.wait_until(NODE_PATH, "there again", is_ready).await;
-    wait_for_lease_of(&new_node).await;
+    wait_for_lease_of(&harness, &new_node).await;
 }
 
 /// `kubectl debug` adds a container to a running pod. The new container can share the processes of another

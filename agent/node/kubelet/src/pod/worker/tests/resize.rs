@@ -62,6 +62,50 @@ async fn containers_have_the_limits_of_their_pod_also_after_a_resize() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pod_level_resize_that_an_older_agent_ignored_is_applied_without_a_restart() {
+    let mut harness = KubeletHarness::new();
+    let mut spec = single_container_spec("serve");
+    spec["resources"] = json!({"limits": {"cpu": "500m", "memory": "64Mi"}});
+    spec["containers"][0]["resizePolicy"] =
+        json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
+    harness.create_pod(spec);
+    harness.wait_until_pod_ready().await;
+    let id = harness.runtime.running_container_id("c").unwrap();
+    harness.stop_kubelet().await;
+    change_pod(&harness, POD_PATH, "/spec/resources/limits/memory", json!("96Mi"));
+    change_pod(&harness, POD_PATH, "/status/resources", Value::Null);
+    harness.start_kubelet();
+    harness
+        .api
+        .wait_until(POD_PATH, "resized", |pod| pod["status"]["resources"]["limits"]["memory"] == "96Mi")
+        .await;
+    let state = harness.runtime.lock_state();
+    assert_eq!(state.cgroup_resources["/kubepods/podu1"].memory_limit, Some(96 << 20));
+    assert_eq!(state.container_specs[&id].resources.memory_limit, Some(96 << 20));
+    assert_eq!(state.sent_signals, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn downward_api_file_has_the_granted_limit() {
+    let harness = KubeletHarness::new();
+    let mut spec = single_container_spec("serve");
+    spec["containers"][0]["resources"] = json!({"limits": {"memory": "64Mi"}});
+    let field = json!({"containerName": "c", "resource": "limits.memory", "divisor": "1Mi"});
+    spec["volumes"] =
+        json!([{"name": "v", "downwardAPI": {"items": [{"path": "limit", "resourceFieldRef": field}]}}]);
+    harness.create_pod(spec);
+    harness.wait_until_pod_ready().await;
+    let read_file = || std::fs::read_to_string(harness.state.path().join("pods/u1/volumes/v/limit")).unwrap();
+    let limit = "/spec/containers/0/resources/limits/memory";
+    change_pod(&harness, POD_PATH, limit, json!("900Ti"));
+    wait_for_pending_resize(&harness, "p", true).await;
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(read_file(), "64");
+    change_pod(&harness, POD_PATH, limit, json!("96Mi"));
+    harness.api.wait_until(POD_PATH, "resized in its file", |_| read_file() == "96").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn running_init_container_is_resized_if_it_fits() {
     let harness = KubeletHarness::new();
     let mut spec = single_container_spec("serve");
@@ -92,6 +136,11 @@ async fn pending_resize_takes_nothing_from_new_pods() {
     request_cpu(&harness, "a", node_cpu_milli(&harness));
     wait_for_pending_resize(&harness, "a", true).await;
     start_pod(&harness, "c", 0, 100).await;
+    // Eviction, preemption and the CPU shares of Burstable pods read this list.
+    let active_pods = harness.kubelet.as_ref().unwrap().active_pods();
+    let requests: Vec<i64> =
+        active_pods.iter().map(|pod| crate::node::resize::total_requests(pod)[0]).collect();
+    assert_eq!(requests, [100; 3]);
 }
 
 #[tokio::test(start_paused = true)]

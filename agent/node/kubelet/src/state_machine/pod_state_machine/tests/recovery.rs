@@ -15,6 +15,7 @@ fn recovered_containers_continue_after_agent_restart() {
     };
     let pod = || pod_settings(vec![container_settings("c", ContainerKind::Main, RestartPolicy::OnFailure)]);
     let recovered_pod = |running| RecoveredPod {
+        has_unknown_pod_resources: false,
         has_sandbox: true,
         rejection: None,
         containers: vec![recovered_container(running)],
@@ -52,6 +53,7 @@ fn init_containers_run_again_only_in_a_new_sandbox() {
         last_termination: Some(termination(name, 0)),
     };
     let recovered_pod = |has_sandbox| RecoveredPod {
+        has_unknown_pod_resources: false,
         has_sandbox,
         rejection: None,
         containers: vec![recovered_container("i"), recovered_container("m")],
