@@ -23,6 +23,8 @@ use crate::ports::status_port::StatusPageSettings;
 
 /// The shim of a container has the same limit, and needs some files of its own.
 const MIN_POD_OPEN_FILES_LIMIT: u64 = 256;
+/// The pod range of a node is a /24, of which a few addresses are not for pods.
+const MAX_PODS_IN_POD_RANGE: usize = 250;
 
 /// The content of the configuration file. `docs/reference/configuration.md` describes the keys.
 #[derive(Clone, Debug, Deserialize)]
@@ -79,6 +81,8 @@ pub struct AgentConfig {
     pub ingress: IngressSettings,
     /// What the system and the agent need of this node's resources.
     pub reserved: kubelet::ReservedSettings,
+    /// The most pods that this node runs.
+    pub max_pods: usize,
     /// The most processes and threads of one pod, or -1 for no limit.
     pub pod_pids_limit: i64,
     /// The soft limit of open files of each process in a container.
@@ -151,6 +155,7 @@ impl Default for AgentConfig {
             state_copies: StateCopiesConfig::default(),
             ingress: IngressSettings::default(),
             reserved: kubelet::ReservedSettings::default(),
+            max_pods: kubelet::DEFAULT_MAX_PODS,
             pod_pids_limit: kubelet::DEFAULT_POD_PIDS_LIMIT.cast_signed(),
             pod_open_files_limit: kubelet::DEFAULT_POD_OPEN_FILES_LIMIT,
             pod_swap: false,
@@ -187,6 +192,11 @@ impl AgentConfig {
         ensure!(
             config.pod_open_files_limit >= MIN_POD_OPEN_FILES_LIMIT,
             "pod_open_files_limit in /etc/bramble/config.toml must be at least {MIN_POD_OPEN_FILES_LIMIT}"
+        );
+        ensure!(
+            (1..=MAX_PODS_IN_POD_RANGE).contains(&config.max_pods),
+            "max_pods in /etc/bramble/config.toml must be between 1 and {MAX_PODS_IN_POD_RANGE}, because the pods of a \
+             node get their addresses from a /24"
         );
         if let Some(location) = &config.update_index {
             update_bundle::validate_index_location(location)
@@ -314,6 +324,8 @@ mod tests {
             ("cluster_secret = \"short\"", "at least 26"),
             ("tls_san = [\"pi.example:6443\"]", "without a port"),
             ("pod_open_files_limit = 0", "at least 256"),
+            ("max_pods = 0", "between 1 and 250"),
+            ("max_pods = 251", "between 1 and 250"),
             ("devices.zigbee.usb_id = \"10c4\"", "[devices] in"),
             ("update_index = \"example.org\"", "update_index in"),
             ("cluster_cidr = \"10.1.0.0/16,10.2.0.0/16\"", "10.1.0.0/16,fd01::/48"),

@@ -1,7 +1,7 @@
 //! Nodes that fail: the leader, a worker, and nodes whose disk is wiped.
 
 use api_client::pod::{assigned_node, is_pod_ready};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use tests::TestCluster;
 use tests::pods::{first_container_status, start_sleeping_pod};
 
@@ -36,6 +36,29 @@ fn killed_leader_loses_no_writes() {
     cluster.wait_for_ready_nodes(followers[0], 3);
     cluster.wait_for_healthy_agent(leader);
     check_wiped_node_joins_again(cluster, leader, followers[0]);
+    check_deleted_node_stays_away(cluster);
+}
+
+/// A running leader whose Node is deleted hands over and keeps its vote. It returns with a restart, or it can leave.
+fn check_deleted_node_stays_away(cluster: &TestCluster) {
+    let node = cluster.wait_for_leader(1);
+    let (other_node, name) = (node % 3 + 1, format!("node{node}"));
+    cluster.wait_for_success(other_node, "kube-config kubeconfig");
+    let delete_node = || {
+        cluster.run(other_node, &format!("kubectl cordon {name} && kubectl delete node {name}"));
+        cluster.wait_for_fault(node, "node-deleted", "the Node object of this node was deleted");
+    };
+    delete_node();
+    assert!(cluster.run(node, "kube-config info").contains("kube-config disable-node"));
+    wait_for_other_leader(cluster, other_node, node);
+    cluster.wait_for_three_voters(other_node);
+    let nodes = cluster.api::<Node>().through_node(other_node);
+    assert_eq!(nodes.get_opt(&name), None);
+    cluster.run_node_actions(node, "--restart-agent");
+    cluster.wait_for_ready_nodes(other_node, 3);
+    cluster.wait_for_healthy_agent(node);
+    delete_node();
+    cluster.run(node, "kube-config disable-node");
 }
 
 fn wait_for_other_leader(cluster: &TestCluster, node: usize, old_leader: usize) {

@@ -28,6 +28,7 @@ use tokio::time::timeout;
 
 use crate::networking::node_address::missing_address_fault;
 use crate::networking::pod_network::NodePodNetwork;
+use crate::node::deleted_node::NODE_DELETED_FAULT;
 
 /// How long the leader may take to answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -120,11 +121,15 @@ fn stops_api_or_writes(fault: &NodeFault) -> bool {
     matches!(fault.impact, FaultImpact::Api | FaultImpact::Writes | FaultImpact::Unknown)
 }
 
-/// Adds the faults that say something new. A failed `/readyz` has no reason, so it is left out if its cause is known.
+/// Adds the faults that say something new. A failed probe of the API is left out if its cause is known.
 fn add_new_faults(faults: &mut Vec<NodeFault>, new_faults: Vec<NodeFault>) {
     for fault in new_faults {
         let is_repeated = faults.iter().any(|known| known.name == fault.name && known.impact == fault.impact);
-        let is_explained = fault.name == api_probe::READYZ_CHECK && faults.iter().any(stops_api_or_writes);
+        let is_explained = match &*fault.name {
+            api_probe::READYZ_CHECK => faults.iter().any(stops_api_or_writes),
+            api_probe::NODE_READY_CHECK => faults.iter().any(|known| known.name == NODE_DELETED_FAULT),
+            _ => false,
+        };
         if !is_repeated && !is_explained {
             faults.push(fault);
         }
@@ -146,6 +151,13 @@ mod tests {
         assert!(message(QUOTA_FAULT, FaultImpact::Warning).is_some());
         assert_eq!(message("kubelet", FaultImpact::Pods), None);
         assert_eq!(message("network-policy", FaultImpact::Warning), None);
+    }
+
+    #[test]
+    fn deleted_node_is_not_also_reported_as_starting() {
+        let mut faults = vec![fault(NODE_DELETED_FAULT, FaultImpact::Pods)];
+        add_new_faults(&mut faults, vec![fault(api_probe::NODE_READY_CHECK, FaultImpact::Starting)]);
+        assert_eq!(faults.len(), 1);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 pub(crate) mod catch_up;
 pub(crate) mod cluster_images;
+pub(crate) mod deleted_node;
 pub(crate) mod drain;
 pub(crate) mod events;
 pub(crate) mod health_check;

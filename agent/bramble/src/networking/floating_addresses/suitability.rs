@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api_client::node::{EXCLUDE_NODE_LABEL, is_node_ready};
-use api_client::watch::ListWatch;
+use api_client::watch::{ListWatch, ObjectStore};
 use api_client::{ApiClient, ResourceApi};
 use cluster::raft_status::RaftStatus;
 use floating_address::{AddressKind, PlannedAddress, Suitability};
@@ -97,7 +97,8 @@ pub(super) async fn follow_node_health(
 ) {
     let nodes = ListWatch::new(ResourceApi::<Node>::all(client.clone()))
         .with_field_selector(&format!("metadata.name={node_name}"));
-    let mut nodes = std::pin::pin!(nodes.applied_objects());
+    let own_node = ObjectStore::default();
+    let mut changes = std::pin::pin!(nodes.store_in(&own_node));
     let (mut is_ready, mut grace_end) = (false, None);
     loop {
         let is_working = is_ready && raft_status.borrow_and_update().leader.is_some();
@@ -109,10 +110,13 @@ pub(super) async fn follow_node_health(
             });
         }
         tokio::select! {
-            Some(node) = nodes.next() => {
-                is_ready = is_node_ready(&node);
-                let is_excluded = node.labels().contains_key(EXCLUDE_NODE_LABEL);
-                inputs.send_if_modified(|inputs| std::mem::replace(&mut inputs.is_excluded, is_excluded) != is_excluded);
+            Some(()) = changes.next() => {
+                // A node whose Node object was deleted is not Ready.
+                let node = own_node.state().pop();
+                is_ready = node.as_deref().is_some_and(is_node_ready);
+                if let Some(is_excluded) = node.map(|node| node.labels().contains_key(EXCLUDE_NODE_LABEL)) {
+                    inputs.send_if_modified(|inputs| std::mem::replace(&mut inputs.is_excluded, is_excluded) != is_excluded);
+                }
             }
             Ok(()) = raft_status.changed() => {}
             () = sleep_until(remaining_grace.unwrap_or_else(Instant::now)), if remaining_grace.is_some() => {}

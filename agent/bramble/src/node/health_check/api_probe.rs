@@ -14,6 +14,8 @@ use tokio::time::timeout;
 
 /// The name of the fault for a `/readyz` that fails.
 pub const READYZ_CHECK: &str = "readyz";
+/// The name of the fault for a Node that is missing or not Ready.
+pub const NODE_READY_CHECK: &str = "node-ready";
 /// Conditions of a Node that keep new pods away and evict running ones.
 const PRESSURE_CONDITIONS: [&str; 3] = ["MemoryPressure", "DiskPressure", "PIDPressure"];
 
@@ -40,12 +42,12 @@ async fn send_requests(client: NodeClient, node_name: &str) -> Result<Vec<NodeFa
 fn condition_faults(node: Option<&Node>) -> Vec<NodeFault> {
     let Some((node, ready)) = node.and_then(|node| Some((node, node_condition(node, "Ready")?))) else {
         let message = "this node has not reported its status yet";
-        return vec![NodeFault::with_log_remedy("node-ready", FaultImpact::Starting, message)];
+        return vec![NodeFault::with_log_remedy(NODE_READY_CHECK, FaultImpact::Starting, message)];
     };
     let mut faults = Vec::new();
     if ready.status != "True" {
         let message = format!("this node is not Ready ({})", ready.message.as_deref().unwrap_or_default());
-        faults.push(NodeFault::with_log_remedy("node-ready", FaultImpact::Pods, message));
+        faults.push(NodeFault::with_log_remedy(NODE_READY_CHECK, FaultImpact::Pods, message));
     }
     let has_condition = |kind: &&str| node_condition(node, kind).is_some_and(|found| found.status == "True");
     let pressure: Vec<&str> = PRESSURE_CONDITIONS.into_iter().filter(has_condition).collect();

@@ -24,6 +24,7 @@ use crate::networking::forwarder_process;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::networking::unreachable_nodes;
+use crate::node::deleted_node::follow_node_deletion;
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
 use crate::node::update_check::run_update_checks;
@@ -169,6 +170,11 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(async move {
             starting_kubelet.set_ready(network.wait_until_ready().await);
         });
+        self.spawner.spawn_until_shutdown(follow_node_deletion(
+            kubelet_server.subscribe_to_registration(),
+            self.spawner.faults.clone(),
+            self.plane.leadership_transfer.clone(),
+        ));
         let kubelet = kubelet_server.clone();
         self.spawner.spawn_with_restart("kubelet", move |shutdown| kubelet_server.clone().run(shutdown));
         Ok(kubelet)
@@ -351,6 +357,7 @@ impl NodeStarter<'_> {
             certificate_expiry: self.watch_certificate_expiry(),
             eviction: self.config.eviction_config()?,
             reserved: self.config.reserved_resources()?,
+            max_pods: self.config.max_pods,
             pod_pids_limit: u64::try_from(self.config.pod_pids_limit).ok(),
             pod_open_files_limit: self.config.pod_open_files_limit,
             devices: self.config.device_settings()?,

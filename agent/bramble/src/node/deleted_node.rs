@@ -1,0 +1,33 @@
+//! Reacts when a user deletes the Node object of this node while it runs.
+
+use bramble_control_plane::health::fault_registry::FaultRegistry;
+use bramble_control_plane::leader::transfer::LeadershipTransfer;
+use kubelet::NodeRegistration;
+use machine_monitor::{FaultImpact, NodeFault};
+use tokio::sync::watch;
+
+pub const NODE_DELETED_FAULT: &str = "node-deleted";
+
+pub async fn follow_node_deletion(
+    mut registration: watch::Receiver<NodeRegistration>,
+    faults: FaultRegistry,
+    leadership_transfer: LeadershipTransfer,
+) {
+    while registration.changed().await.is_ok() {
+        let is_deleted = *registration.borrow_and_update() == NodeRegistration::Deleted;
+        faults.set(NODE_DELETED_FAULT, is_deleted.then(node_deleted_fault));
+        // The other nodes have removed their routes to this node's pod range, so it may not reach webhooks as the leader.
+        if is_deleted && let Err(error) = leadership_transfer.run().await {
+            tracing::warn!(%error, "cannot transfer leadership of deleted node");
+        }
+    }
+}
+
+fn node_deleted_fault() -> NodeFault {
+    NodeFault::new(
+        NODE_DELETED_FAULT,
+        FaultImpact::Pods,
+        "the Node object of this node was deleted, so it gets no pods",
+        "to take the node out of its cluster, run kube-config disable-node. To use it again, run systemctl restart bramble",
+    )
+}
