@@ -52,6 +52,7 @@ use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
+pub use cache::cluster_state::CachedVersions;
 pub use framework::queue_metrics::WorkQueueMetrics;
 pub use prediction::{PredictedEffect, PredictedProblem, predict_problems};
 
@@ -159,9 +160,11 @@ pub struct ControllerManagerConfig {
     /// If there are more finished pods than this, the oldest are deleted.
     pub terminated_pod_limit: usize,
     /// Whether a node joined with `--no-vote`. The Node object cannot tell, because the node itself writes it.
-    pub is_untrusted_node: NodePredicate,
+    pub joined_without_vote: NodePredicate,
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
+    /// Receives the content of the cache after each change, for tests that compare it with the API. This is slow.
+    pub cache_observer: Option<tokio::sync::watch::Sender<CachedVersions>>,
 }
 
 impl ControllerManagerConfig {
@@ -183,8 +186,9 @@ impl ControllerManagerConfig {
             api_addresses: Vec::new(),
             ca_pem: String::new(),
             terminated_pod_limit: 500,
-            is_untrusted_node: NodePredicate(Arc::new(|_| false)),
+            joined_without_vote: NodePredicate(Arc::new(|_| false)),
             metrics: Arc::default(),
+            cache_observer: None,
         }
     }
 }

@@ -1,15 +1,19 @@
 //! State of one container of a pod: decides when it starts, restarts, resizes and stops. Has no I/O;
 //! `PodStateMachine` calls it.
 
+mod probes;
+mod stop;
+
 use std::time::Duration;
 
+use self::probes::ProbeCounter;
+use self::stop::StopProgress;
 use crate::container::resources::ContainerResources;
 use crate::error_message::ErrorMessage;
 use crate::state_machine::retryable_operation::{OperationState, RetryableOperation};
 use crate::state_machine::types::{
     ClockReading, ContainerInstance, ContainerKind, ContainerSettings, ContainerStartError,
-    ContainerTermination, KubernetesEvent, ProbeThresholds, ProbeType, RecoveredContainer,
-    StateMachineAction,
+    ContainerTermination, KubernetesEvent, RecoveredContainer, StateMachineAction,
 };
 
 /// Delay before the first retry of a crashed container or a failed image pull. Each further failure doubles
@@ -23,10 +27,6 @@ pub const BACKOFF_RESET_RUN_TIME: Duration = Duration::from_secs(600);
 pub const MINIMUM_RUN_TIME: Duration = Duration::from_millis(500);
 /// A failed pull is shown as `ErrImagePull` for this long, then as `ImagePullBackOff`.
 const PULL_ERROR_DISPLAY_TIME: Duration = Duration::from_secs(3);
-/// SIGKILL is repeated at this interval until the container has exited.
-const SIGKILL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that a process gets to exit after its preStop hook has used up the grace period. Upstream's value.
-const MINIMUM_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerPhase {
@@ -49,35 +49,9 @@ pub enum ContainerPhase {
     Terminated(ContainerTermination),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StopProgress {
-    deadline: Duration,
-    phase: StopPhase,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StopPhase {
-    PreStopHook,
-    StopSignalSent,
-    SigkillSent { repeat_at: Duration },
-}
-
-#[derive(Clone, Debug, Default)]
-struct ProbeCounter {
-    successes: u32,
-    failures: u32,
-}
-
-impl ProbeCounter {
-    /// Counts a probe's result. Returns whether the probe has passed or failed, once a threshold is reached.
-    fn record_result(&mut self, is_success: bool, threshold: ProbeThresholds) -> Option<bool> {
-        if is_success {
-            (self.successes, self.failures) = (self.successes + 1, 0);
-            (self.successes >= threshold.success_threshold).then_some(true)
-        } else {
-            (self.successes, self.failures) = (0, self.failures + 1);
-            (self.failures >= threshold.failure_threshold).then_some(false)
-        }
+impl ContainerPhase {
+    fn creating() -> ContainerPhase {
+        ContainerPhase::Waiting { reason: "ContainerCreating", message: String::new(), not_before: None }
     }
 }
 
@@ -102,7 +76,9 @@ pub struct ContainerState {
     crash_backoff: Duration,
     start_retry_backoff: Duration,
     /// The image has changed since the start that is in progress began.
-    is_starting_old_image: bool,
+    pub(crate) is_starting_old_image: bool,
+    /// An older agent, which did not report pod-level resources, has started the container.
+    has_unknown_pod_resources: bool,
     /// Image that could not be pulled: the container's own, or one that it mounts as a volume.
     unavailable_image: String,
     /// Indexed by `ProbeType`.
@@ -115,11 +91,7 @@ impl ContainerState {
             applied_resources: settings.resources.clone(),
             resize_operation: RetryableOperation::new(false),
             settings,
-            phase: ContainerPhase::Waiting {
-                reason: "ContainerCreating",
-                message: String::new(),
-                not_before: None,
-            },
+            phase: ContainerPhase::creating(),
             last_termination: None,
             attempt: None,
             needs_restart: false,
@@ -129,6 +101,7 @@ impl ContainerState {
             crash_backoff: Duration::ZERO,
             start_retry_backoff: Duration::ZERO,
             is_starting_old_image: false,
+            has_unknown_pod_resources: false,
             unavailable_image: String::new(),
             probe_counters: Default::default(),
         }
@@ -158,6 +131,12 @@ impl ContainerState {
             (None, Some(termination)) => self.phase = ContainerPhase::Terminated(termination),
             (None, None) => {}
         }
+    }
+
+    /// Makes the pod-level resources count as not applied, so that a resize sets them.
+    pub(crate) fn forget_pod_resources(&mut self) {
+        self.applied_resources = self.applied_resources.clone().with_pod_resources(None);
+        self.has_unknown_pod_resources = true;
     }
 
     /// An init container has to run again if the pod's sandbox was lost.
@@ -255,7 +234,7 @@ impl ContainerState {
             self.last_termination = Some(termination.clone());
         }
         let attempt = self.next_attempt();
-        self.applied_resources = self.settings.resources.clone();
+        (self.applied_resources, self.has_unknown_pod_resources) = (self.settings.resources.clone(), false);
         self.phase = ContainerPhase::Starting;
         actions.push(StateMachineAction::StartContainer { container: self.settings.name.clone(), attempt });
     }
@@ -310,6 +289,7 @@ impl ContainerState {
             ContainerStartError::NotCreated { reason, message } => {
                 self.schedule_start_retry(now, reason, message)
             }
+            ContainerStartError::PullCancelled => self.phase = ContainerPhase::creating(),
             ContainerStartError::ProcessNotStarted(termination) => {
                 self.attempt = Some(self.next_attempt());
                 self.reset_probes();
@@ -324,9 +304,8 @@ impl ContainerState {
     /// Ends the delays that failures with another image or other resources have caused, as upstream does.
     fn reset_backoff(&mut self) {
         (self.crash_backoff, self.start_retry_backoff) = (Duration::ZERO, Duration::ZERO);
-        if let ContainerPhase::Waiting { reason, message, not_before: start_time @ Some(_) } = &mut self.phase
-        {
-            (*reason, *message, *start_time) = ("ContainerCreating", String::new(), None);
+        if self.next_start_time().is_some() {
+            self.phase = ContainerPhase::creating();
         }
     }
 
@@ -419,7 +398,13 @@ impl ContainerState {
         if self.applied_resources == self.settings.resources {
             return;
         }
-        if self.settings.resources.requires_restart(&self.applied_resources, &self.settings.resize_policy) {
+        let mut old_resources = self.applied_resources.clone();
+        if self.has_unknown_pod_resources {
+            // They have probably not changed, and an upgrade of the agent must not restart containers.
+            old_resources =
+                old_resources.with_pod_resources(Some(&self.settings.resources.to_pod_requirements()));
+        }
+        if self.settings.resources.requires_restart(&old_resources, &self.settings.resize_policy) {
             self.needs_restart = true;
         } else if self.resize_operation.begin_if_due(now) {
             let (container, resources) = (self.settings.name.clone(), self.settings.resources.clone());
@@ -443,130 +428,10 @@ impl ContainerState {
         }
         match result {
             Ok(()) => {
-                (self.applied_resources, self.resize_operation) = (resources, RetryableOperation::new(false))
+                (self.applied_resources, self.resize_operation) = (resources, RetryableOperation::new(false));
+                self.has_unknown_pod_resources = false;
             }
             Err(message) => self.resize_operation.finish(now, Err(message)),
-        }
-    }
-
-    /// Begins to stop the container. If it is being stopped already, only shortens the deadline.
-    pub(crate) fn begin_stop(
-        &mut self,
-        now: ClockReading,
-        deadline: Duration,
-        message: &str,
-        actions: &mut Vec<StateMachineAction>,
-    ) {
-        let (container, pre_stop) = (self.settings.name.clone(), self.settings.has_pre_stop_hook);
-        let ContainerPhase::Running { instance, stop, .. } = &mut self.phase else { return };
-        if let Some(stop) = stop {
-            stop.deadline = stop.deadline.min(deadline);
-            return;
-        }
-        let id = instance.id.clone();
-        let timeout = deadline.saturating_sub(now.monotonic);
-        let phase =
-            if pre_stop && !timeout.is_zero() { StopPhase::PreStopHook } else { StopPhase::StopSignalSent };
-        *stop = Some(StopProgress { deadline, phase });
-        actions.push(self.record_event_action(false, "Killing", message.to_owned()));
-        actions.push(match phase {
-            StopPhase::PreStopHook => StateMachineAction::RunPreStopHook { container, id, timeout },
-            _ => StateMachineAction::SignalContainer { container, id, is_kill: false },
-        });
-    }
-
-    pub(crate) fn handle_pre_stop_finished(
-        &mut self,
-        container_id: &str,
-        actions: &mut Vec<StateMachineAction>,
-    ) {
-        let container = self.settings.name.clone();
-        if let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase
-            && instance.id == container_id
-            && stop.phase == StopPhase::PreStopHook
-        {
-            stop.phase = StopPhase::StopSignalSent;
-            actions.push(StateMachineAction::SignalContainer {
-                container,
-                id: instance.id.clone(),
-                is_kill: false,
-            });
-        }
-    }
-
-    /// Sends SIGKILL once the grace period has passed, and repeats it until the container exits.
-    pub(crate) fn advance_stop(&mut self, now: ClockReading, actions: &mut Vec<StateMachineAction>) {
-        let container = self.settings.name.clone();
-        let ContainerPhase::Running { instance, stop: Some(stop), .. } = &mut self.phase else { return };
-        let id = instance.id.clone();
-        let kill_time = match stop.phase {
-            StopPhase::PreStopHook if now.monotonic >= stop.deadline => {
-                // The preStop hook used up the grace period. The process still gets a minimum of time to
-                // exit.
-                stop.phase = StopPhase::StopSignalSent;
-                stop.deadline = now.monotonic + MINIMUM_GRACE_PERIOD;
-                actions.push(StateMachineAction::SignalContainer { container, id, is_kill: false });
-                return;
-            }
-            StopPhase::PreStopHook => return,
-            StopPhase::StopSignalSent => stop.deadline,
-            StopPhase::SigkillSent { repeat_at } => repeat_at,
-        };
-        if now.monotonic >= kill_time {
-            stop.phase = StopPhase::SigkillSent { repeat_at: now.monotonic + SIGKILL_RETRY_INTERVAL };
-            actions.push(StateMachineAction::SignalContainer { container, id, is_kill: true });
-        }
-    }
-
-    pub(crate) fn handle_minimum_run_time(&mut self, container_id: &str) {
-        if self.running_id() == Some(container_id) && self.settings.readiness_probe.is_none() {
-            self.has_passed_readiness_probe = true;
-        }
-    }
-
-    pub(crate) fn handle_probe_result(
-        &mut self,
-        now: ClockReading,
-        container_id: &str,
-        probe: ProbeType,
-        result: Result<(), ErrorMessage>,
-        grace: Duration,
-        actions: &mut Vec<StateMachineAction>,
-    ) {
-        if self.running_id() != Some(container_id) {
-            return;
-        }
-        let (threshold, name) = match probe {
-            ProbeType::Startup => (self.settings.startup_probe, "Startup"),
-            ProbeType::Liveness => (self.settings.liveness_probe, "Liveness"),
-            ProbeType::Readiness => (self.settings.readiness_probe, "Readiness"),
-        };
-        let Some(threshold) = threshold else { return };
-        let outcome = self.probe_counters[probe as usize].record_result(result.is_ok(), threshold);
-        if let Err(message) = &result {
-            actions.push(self.record_event_action(
-                true,
-                "Unhealthy",
-                format!("{name} probe failed: {message}"),
-            ));
-        }
-        match (probe, outcome) {
-            (ProbeType::Startup, Some(true)) => self.has_passed_startup_probe = true,
-            (ProbeType::Readiness, Some(is_ready)) => self.has_passed_readiness_probe = is_ready,
-            (ProbeType::Liveness | ProbeType::Startup, Some(false)) => {
-                let message = format!(
-                    "Container {} failed {} probe, will be restarted",
-                    self.settings.name,
-                    name.to_lowercase()
-                );
-                self.begin_stop(
-                    now,
-                    now.monotonic + threshold.termination_grace_period.unwrap_or(grace),
-                    &message,
-                    actions,
-                );
-            }
-            _ => {}
         }
     }
 
@@ -586,10 +451,7 @@ impl ContainerState {
                     (start_time.saturating_sub(self.start_retry_backoff)) + PULL_ERROR_DISPLAY_TIME;
                 Some(if *reason == "ErrImagePull" { display_end.min(*start_time) } else { *start_time })
             }
-            ContainerPhase::Running { stop: Some(stop), .. } => Some(match stop.phase {
-                StopPhase::SigkillSent { repeat_at } => repeat_at,
-                _ => stop.deadline,
-            }),
+            ContainerPhase::Running { stop: Some(stop), .. } => Some(stop.next_signal_time()),
             ContainerPhase::Running { stop: None, .. } if !is_terminating && self.is_resize_pending() => {
                 self.resize_operation.state.retry_time()
             }
