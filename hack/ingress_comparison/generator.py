@@ -26,8 +26,8 @@ from ingress_comparison.objects import (
 T = TypeVar("T")
 
 MAIN_HOST, WILDCARD_HOST = "app.home.test", "*.home.test"
-REQUEST_HOSTS = {MAIN_HOST: 16, OTHER_HOST: 3, "new.home.test": 2, "a.app.home.test": 1, "home.test": 1, "other.test": 1}
-RULE_PATHS = {"/": 6, "/admin": 5, "/admin/": 1, "/admin/users": 2, "/app": 3, "/app/admin": 1, "/public": 1}
+REQUEST_HOSTS = {MAIN_HOST: 24, OTHER_HOST: 3, "new.home.test": 2, "a.app.home.test": 1, "home.test": 1, "other.test": 1}
+RULE_PATHS = {"/": 7, "/admin": 5, "/admin/": 1, "/admin/users": 2, "/app": 3, "/app/admin": 1, "/public": 1}
 PATH_ENDINGS = {"": 5, "/": 2, "/x": 4, "/admin": 1, "/admin/secret.txt": 1, "/public/x": 2}
 TRUSTED_CA, FOREIGN_CA = "trusted", "foreign"
 CLIENT_AUTH_TYPES = {"RequireAndVerifyClientCert": 5, "VerifyClientCertIfGiven": 1, "RequireAnyClientCert": 1}
@@ -188,7 +188,7 @@ class ScenarioGenerator:
             if not scenario.is_ambiguous:
                 return scenario
 
-    def request(self, scenario: Scenario) -> ClientRequest:
+    def request(self, scenario: Scenario, current_round: Round) -> ClientRequest:
         rules = " ".join(route.rule.text for route in scenario.routes)
         rule_paths: list[str] = re.findall(r'Path(?:Prefix)?\(["`]([^"`]+)', rules)
         start = self.one_of(*rule_paths) if rule_paths and self.happens(0.7) else self.weighted(RULE_PATHS)
@@ -205,7 +205,7 @@ class ScenarioGenerator:
             host_spelling=self.one_of(*client_requests.HOST_SPELLINGS) if self.happens(0.15) else "",
             headers=tuple(headers),
             is_from_member=self.happens(0.5),
-            uses_tls=self.happens(0.7 if scenario.tls_options else 0.45),
+            uses_tls=self.happens(0.75 if scenario.tls_options or current_round.redirects_to_https else 0.45),
             server_name=self.one_of("", host.upper(), *REQUEST_HOSTS) if self.happens(0.25) else None,
             certificate=self.weighted({"": 3, TRUSTED_CA: 3, FOREIGN_CA: 1}),
             uses_tls_1_2=self.happens(0.2),

@@ -56,7 +56,7 @@ def format_round(name: str, result: RoundResult, addresses: LabAddresses) -> Ite
         yield f"FAILURE, {result.counts[Verdict(Category.FAILURE, failure)]} times: {failure}"
         for group, example in sorted(result.failures.items(), key=lambda item: item[0] not in result.reduced_groups):
             if group[0] == failure:
-                yield f"  [scenario {example.number}, {group[1]}] {format_exchange(example, addresses)}"
+                yield f"  [scenario {example.number}, {example.group[1]}] {format_exchange(example, addresses)}"
                 if group in result.reduced_groups:
                     yield from (f"      {line}" for line in format_scenario(example.scenario))
 

@@ -76,7 +76,7 @@ class RoundRunner(NamedTuple):
         self.apply_scenario(scenario)
         counts: Counter[Verdict] = Counter()
         for _ in range(REQUESTS_PER_SCENARIO):
-            example = self.compare(number, scenario, generator.request(scenario))
+            example = self.compare(number, scenario, generator.request(scenario, current_round))
             verdict = example.verdict
             counts[verdict] += 1
             if verdict.category == Category.FAILURE:

@@ -18,7 +18,7 @@ MIDDLEWARE_HEADERS = ("Remote-User", "X-User", "X-Tenant")
 class Category(Enum):
     SERVED = "served by both"
     REFUSED = "refused by both"
-    NOT_FOUND = "no route in both"
+    UNROUTED = "invalid or without a route"
     STRICTER = "Bramble is stricter"
     HARMLESS = "other difference"
     FAILURE = "failures"
@@ -69,4 +69,4 @@ def judge(scenario: Scenario, sent_headers: list[str], bramble: Outcome, traefik
         return Verdict(Category.STRICTER, f"Traefik serves a request that gets {bramble.refusal} from Bramble")
     # Only agreement on a guard or a redirect shows that both proxies have a route.
     has_route = all(outcome.status not in (400, 404, 503) for outcome in (bramble, traefik))
-    return Verdict(Category.REFUSED if has_route else Category.NOT_FOUND)
+    return Verdict(Category.REFUSED if has_route else Category.UNROUTED)
