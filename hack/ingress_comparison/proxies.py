@@ -17,7 +17,7 @@ from typing import Any
 from benchmarks.harness import lab, upstream
 from benchmarks.harness.lab import run_command, run_on_node
 from benchmarks.network.ingress import TRAEFIK_PROGRAM
-from comparison.client import TIMEOUT_SECONDS, wait_until
+from comparison.client import TIMEOUT_SECONDS
 
 from ingress_comparison import objects
 from ingress_comparison.applications import APPLICATIONS, FIRST_APPLICATION_PORT
@@ -209,7 +209,7 @@ class ProxyPair:
             classes = (None, COPY_CLASS) if current_round.has_classless_ingresses else ("traefik",)
             items = {object_path(item): item for name in classes for item in scenario.manifests(name)}
             self.replace_objects([*items.values(), *marker_manifests(marker, classes[-1])])
-            wait_until("the node has applied the objects", self.has_node_caught_up)
+            self.wait_until_node_caught_up()
             deadline = time.monotonic() + TIMEOUT_SECONDS
             while not has_traefik_applied(marker):
                 if traefik.poll() is not None or time.monotonic() > deadline:
@@ -231,12 +231,15 @@ class ProxyPair:
                 self.api.request("POST", collection_path(item), item, connection)
         self.created = items
 
-    def has_node_caught_up(self) -> bool:
+    def wait_until_node_caught_up(self) -> None:
         """The agent answers as soon as all its parts have applied the current revision, or after the timeout."""
+        body = json.dumps({"timeoutSeconds": TIMEOUT_SECONDS})
         with closing(http.client.HTTPConnection("agent")) as connection:
             connection.sock = socket.socket(socket.AF_UNIX)
-            connection.sock.settimeout(TIMEOUT_SECONDS)
+            connection.sock.settimeout(2 * TIMEOUT_SECONDS)
             connection.sock.connect(self.agent_socket)
-            connection.request("POST", "/catch-up", json.dumps({"timeoutSeconds": 10}), {"Content-Type": "application/json"})
+            connection.request("POST", "/catch-up", body, {"Content-Type": "application/json"})
             result = json.loads(connection.getresponse().read().splitlines()[-1])
-        return "done" in result and "applied" in result["done"]["parts"]["ingress"]
+        if "done" not in result or "applied" not in result["done"]["parts"]["ingress"]:
+            log = (lab.CLUSTER.directory / "n1.log").read_text()
+            sys.exit(f"the node has not applied the objects: {result}\nthe end of its log:\n{log[-2000:]}")
