@@ -168,8 +168,12 @@ class Outcome(NamedTuple):
     received: ReceivedRequest | None
 
     @property
+    def is_redirect(self) -> bool:
+        return self.status in (301, 302, 307, 308)
+
+    @property
     def refusal(self) -> str:
-        return "a redirect" if self.status in (301, 302, 307, 308) else str(self)
+        return "a redirect" if self.is_redirect else str(self)
 
     def __str__(self) -> str:
         if self.received:

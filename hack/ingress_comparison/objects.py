@@ -52,9 +52,8 @@ class Middleware:
     # The parts of a chain.
     members: tuple["Middleware", ...] = ()
 
-    @property
-    def is_guard(self) -> bool:
-        return self.kind in GUARD_KINDS or any(member.is_guard for member in self.members)
+    def has_kind(self, *kinds: str) -> bool:
+        return self.kind in kinds or any(member.has_kind(*kinds) for member in self.members)
 
     def manifests(self) -> Iterator[Manifest]:
         for member in self.members:
@@ -128,7 +127,7 @@ class Route:
 
     @property
     def has_guard(self) -> bool:
-        return any(middleware.is_guard for middleware in self.middlewares)
+        return any(middleware.has_kind(*GUARD_KINDS) for middleware in self.middlewares)
 
     @property
     def category(self) -> str:
@@ -203,6 +202,10 @@ class Scenario:
         priorities = {route.priority or len(route.rule.text) for route in self.routes}
         matches = [route.rule for route in self.routes if isinstance(route.rule, MatchRule)]
         return len(priorities) < len(self.routes) or len(set(matches)) < len(matches)
+
+    def has_middleware(self, kind: str) -> bool:
+        lists = (self.all_sites, *(route.middlewares for route in self.routes))
+        return any(middleware.has_kind(kind) for middlewares in lists for middleware in middlewares)
 
     def route_of(self, application: int | None) -> Route | None:
         return next((route for route in self.routes if route.application == application), None)

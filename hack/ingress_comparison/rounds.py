@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from ingress_comparison.client_requests import ClientRequest, Outcome, ProxyClient
 from ingress_comparison.generator import Round, ScenarioGenerator
+from ingress_comparison.intended import find_intended_difference
 from ingress_comparison.objects import Scenario
 from ingress_comparison.verdicts import Category, Verdict, judge
 
@@ -61,6 +62,12 @@ class RoundRunner(NamedTuple):
         addresses = self.client.addresses
         bramble, traefik = self.client.send(addresses.bramble, request), self.client.send(addresses.traefik, request)
         verdict = judge(scenario, request.lines(addresses)[1:], bramble, traefik)
+        if verdict.category == Category.FAILURE and (intended := find_intended_difference(scenario, request, traefik)):
+            equivalent = self.compare(number, scenario, intended.equivalent)
+            if equivalent.verdict.category == Category.FAILURE:
+                return equivalent
+            if str(equivalent.bramble) == str(bramble):
+                verdict = Verdict(Category.INTENDED, intended.name)
         return Example(number, scenario, request, bramble, traefik, verdict)
 
     def with_simpler_requests(self, example: Example) -> Iterable[Example]:

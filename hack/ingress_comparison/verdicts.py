@@ -20,6 +20,7 @@ class Category(Enum):
     REFUSED = "refused by both"
     UNROUTED = "invalid or without a route"
     STRICTER = "Bramble is stricter"
+    INTENDED = "intended difference"
     HARMLESS = "other difference"
     FAILURE = "failures"
 

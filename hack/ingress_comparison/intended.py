@@ -1,0 +1,26 @@
+"""The intended differences, in which Bramble ignores a part of a request because of which Traefik refuses it.
+
+Such a request passes only if Bramble treats it like the request without this part, and if that request passes."""
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from ingress_comparison.client_requests import ClientRequest, Outcome
+from ingress_comparison.objects import Scenario
+
+
+class IntendedDifference(NamedTuple):
+    name: str
+    # The request without the part that Bramble ignores.
+    equivalent: ClientRequest
+
+
+def find_intended_difference(scenario: Scenario, request: ClientRequest, traefik: Outcome) -> IntendedDifference | None:
+    # Browsers send no fragment, and the HTTP library removes it before the ingress sees the request.
+    if request.path_spelling == "#x after the path" and traefik.status == 400:
+        return IntendedDifference("a fragment is ignored", replace(request, path_spelling=""))
+    # Traefik redirects a request with TLS only to remove the port from its address.
+    has_port = "port" in request.host_spelling
+    if has_port and request.uses_tls and traefik.is_redirect and scenario.has_middleware("redirectScheme"):
+        return IntendedDifference("redirectScheme ignores the port in Host", replace(request, host_spelling=""))
+    return None
