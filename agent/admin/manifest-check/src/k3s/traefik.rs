@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use agent_socket::FindingStatus;
 use manifests::{ManifestObject, ObjectId};
 use resources::array_at;
-use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
+use resources::rules::ingress_classes::{
+    CLASSLESS_INGRESSES_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, INGRESS_CONTROLLER_NAME,
+};
 use serde_json::{Value, json};
 
 use super::replaced_programs::ingress_class;
-use super::traefik_values::{DEFAULT_MIDDLEWARES_ANNOTATION, TraefikSettings, annotate_command};
+use super::traefik_values::{TraefikSettings, annotate_command};
 use crate::findings::{FindingList, InputObject};
 use crate::input::releases::{K3S_HELM_GROUP, find_chart_releases, read_values};
 
 const CHART_NAME: &str = "traefik";
-const CLASSLESS_INGRESSES_ANNOTATION: &str = "bramble.io/classless-ingresses";
 const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// Returns the IngressClass with the recommended settings, so that the ingress checks the routes with them.

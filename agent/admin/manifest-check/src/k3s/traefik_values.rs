@@ -6,15 +6,13 @@
 use std::collections::BTreeMap;
 
 use agent_socket::FindingStatus;
-use resources::rules::ingress_classes::DEFAULT_CERTIFICATE_ANNOTATION;
+use resources::rules::ingress_classes::{
+    CROSS_NAMESPACE_ANNOTATION, DEFAULT_CERTIFICATE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION,
+    REDIRECT_ANNOTATION, TRUSTED_PROXIES_ANNOTATION,
+};
 use serde_json::Value;
 
 use crate::text_fields::{TextField, text_fields};
-
-pub(super) const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
-const CROSS_NAMESPACE_ANNOTATION: &str = "bramble.io/allow-cross-namespace";
-const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
-const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
 
 /// The values and flags that concern Traefik's own pod, logs and metrics, in lower case and separated by spaces.
 const IRRELEVANT_SECTIONS: &str = "\

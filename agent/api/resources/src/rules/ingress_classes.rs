@@ -15,6 +15,11 @@ pub const INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 pub const DEFAULT_CERTIFICATE_ANNOTATION: &str = "bramble.io/default-certificate";
 /// The annotation of an IngressClass that names the Middlewares of all sites.
 pub const DEFAULT_MIDDLEWARES_ANNOTATION: &str = "bramble.io/default-middlewares";
+/// The other annotations of an IngressClass that are settings for all sites.
+pub const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
+pub const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
+pub const CLASSLESS_INGRESSES_ANNOTATION: &str = "bramble.io/classless-ingresses";
+pub const CROSS_NAMESPACE_ANNOTATION: &str = "bramble.io/allow-cross-namespace";
 
 pub fn ingress_class_name(ingress: &Ingress) -> Option<&str> {
     let annotation = ingress.metadata.annotations.as_ref().and_then(|all| all.get(INGRESS_CLASS_ANNOTATION));

@@ -11,14 +11,15 @@ use api_client::{ApiClient, ApiError, ResourceApi, object_reference};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
-use resources::rules::ingress_classes::{DEFAULT_MIDDLEWARES_ANNOTATION, IngressOwner, is_class_of_nodes};
+use resources::rules::ingress_classes::{
+    CROSS_NAMESPACE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, IngressOwner, is_class_of_nodes,
+};
 use serde_json::json;
 
 use crate::routing::host_map::is_below;
 use crate::translate::annotations::{IngressAnnotations, TRAEFIK_PREFIX};
 use crate::translate::ingress_routes::{ingress_owner, is_default_class};
 use crate::translate::routing_builder::RoutingBuilder;
-use crate::translate::traefik::objects::CROSS_NAMESPACE_ANNOTATION;
 use crate::watches::object_watch::RouteObjects;
 use crate::watches::port_claims::find_port_claims;
 

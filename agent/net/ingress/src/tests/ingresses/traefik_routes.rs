@@ -1,7 +1,7 @@
 //! Traefik's IngressRoutes, alone and beside Ingresses.
 
 use http::{HeaderMap, Method};
-use resources::rules::ingress_classes::INGRESS_CONTROLLER_NAME;
+use resources::rules::ingress_classes::{CROSS_NAMESPACE_ANNOTATION, INGRESS_CONTROLLER_NAME};
 use resources::rules::traefik_middlewares::MIDDLEWARES_ANNOTATION;
 use serde_json::{Value, json};
 
@@ -14,7 +14,6 @@ use crate::routing::url_path::normalize_path;
 use crate::tests::fixture::{
     BuiltRoutes, TestObjects, TestProxy, build_routes, ingress, service, start_application,
 };
-use crate::translate::traefik::objects::CROSS_NAMESPACE_ANNOTATION;
 
 pub(super) fn object(kind: &str, name: &str, spec: &Value) -> Value {
     json!({"kind": kind, "metadata": {"namespace": "shop", "name": name}, "spec": spec})

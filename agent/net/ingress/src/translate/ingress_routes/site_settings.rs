@@ -6,18 +6,14 @@ use api_client::object_reference;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::IngressClass;
 use resources::rules::ingress_classes::{
-    AdoptedClass, DEFAULT_CERTIFICATE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, is_class_of_nodes,
+    AdoptedClass, CLASSLESS_INGRESSES_ANNOTATION, CROSS_NAMESPACE_ANNOTATION, DEFAULT_CERTIFICATE_ANNOTATION,
+    DEFAULT_MIDDLEWARES_ANNOTATION, REDIRECT_ANNOTATION, TRUSTED_PROXIES_ANNOTATION, is_class_of_nodes,
 };
 
 use super::REFUSAL;
 use super::middlewares::translate_middlewares;
 use crate::translate::annotations::{parse_list, parse_network};
 use crate::translate::routing_builder::RoutingBuilder;
-use crate::translate::traefik::objects::CROSS_NAMESPACE_ANNOTATION;
-
-const REDIRECT_ANNOTATION: &str = "bramble.io/redirect-to-https";
-const TRUSTED_PROXIES_ANNOTATION: &str = "bramble.io/trusted-proxies";
-const CLASSLESS_ANNOTATION: &str = "bramble.io/classless-ingresses";
 
 /// Call this before the Ingresses are added. If several classes have a setting, all of their values apply.
 pub(crate) fn add_site_settings(builder: &mut RoutingBuilder<'_>, classes: &[Arc<IngressClass>]) {
@@ -67,12 +63,14 @@ fn read_setting(
                 ));
             }
         }
-        (CLASSLESS_ANNOTATION, "traefik") => settings.default_class = Some(AdoptedClass::Traefik),
-        (CLASSLESS_ANNOTATION, _) => return Err(format!("is {value:?}, but has to be \"traefik\"")),
+        (CLASSLESS_INGRESSES_ANNOTATION, "traefik") => settings.default_class = Some(AdoptedClass::Traefik),
+        (CLASSLESS_INGRESSES_ANNOTATION, _) => {
+            return Err(format!("is {value:?}, but has to be \"traefik\""));
+        }
         _ if key.starts_with("bramble.io/") => {
             return Err(format!(
                 "is unknown and has no effect: the settings are {REDIRECT_ANNOTATION}, {DEFAULT_MIDDLEWARES_ANNOTATION}, \
-                 {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_ANNOTATION}, {CROSS_NAMESPACE_ANNOTATION} and \
+                 {TRUSTED_PROXIES_ANNOTATION}, {CLASSLESS_INGRESSES_ANNOTATION}, {CROSS_NAMESPACE_ANNOTATION} and \
                  {DEFAULT_CERTIFICATE_ANNOTATION}"
             ));
         }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube_core::{ApiResource, DynamicObject, GroupVersionKind, ResourceExt};
 use resources::rules::ingress_classes::{
-    AdoptedClass, INGRESS_CLASS_ANNOTATION, IngressOwner, is_class_of_nodes,
+    AdoptedClass, CROSS_NAMESPACE_ANNOTATION, INGRESS_CLASS_ANNOTATION, IngressOwner, is_class_of_nodes,
 };
 use resources::rules::traefik_middlewares::MIDDLEWARE_GROUPS;
 use serde::Deserialize;
@@ -17,8 +17,6 @@ use serde_json::Value;
 use crate::routing::namespaced_name::NamespacedName;
 
 pub(crate) const TRAEFIK_VERSION: &str = "v1alpha1";
-/// The annotation of an IngressClass with the meaning of Traefik's setting `allowCrossNamespace`.
-pub(crate) const CROSS_NAMESPACE_ANNOTATION: &str = "bramble.io/allow-cross-namespace";
 /// The end of a reference in the form `NAMESPACE-NAME@kubernetescrd`.
 pub(super) const PROVIDER_SUFFIX: &str = "@kubernetescrd";
 
