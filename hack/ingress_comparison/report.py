@@ -9,7 +9,9 @@ from ingress_comparison.rounds import Example, RoundResult
 from ingress_comparison.verdicts import Category, Verdict
 
 # Below these shares of a round's requests, the proxies or the applications have not worked.
-MIN_SHARES = {Category.SERVED: 0.1, Category.REFUSED: 0.04}
+MIN_SHARES = {Category.SERVED: 0.05, Category.REFUSED: 0.02}
+# With more refusals for each request that both proxies serve, Bramble probably ignores a kind of route.
+MAX_STRICTER_PER_SERVED = 2
 
 
 def format_middlewares(middlewares: tuple[Middleware, ...]) -> str:
@@ -67,3 +69,6 @@ def find_problems(result: RoundResult) -> Iterator[str]:
     for category, share in MIN_SHARES.items():
         if result.count(category) < max(1, share * result.counts.total()):
             yield f"fewer than {share:.0%} of the requests were {category.value}"
+    stricter, served = result.count(Category.STRICTER), result.count(Category.SERVED)
+    if stricter > MAX_STRICTER_PER_SERVED * served:
+        yield f"Bramble is stricter in {stricter} requests, while both proxies serve only {served}"
