@@ -19,6 +19,7 @@ pub async fn check_with_node_settings(files: Vec<ManifestText>) -> Result<Manife
     let cluster = config.cluster_settings()?;
     let settings = TargetClusterSettings {
         service_cidrs: cluster.service_cidrs(),
+        dns_address: cluster.dns_service_ip().into(),
         ingress_ports: config.ingress.ports(),
         controllers: ControllerManagerConfig {
             reserved_ports: ReservedPort::of_all_nodes(

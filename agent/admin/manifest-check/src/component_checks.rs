@@ -6,12 +6,14 @@ use controllers::{PredictedEffect, PredictedProblem};
 use ingress::{RouteFinding, RouteFindingKind};
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use kube_core::params::ListParams;
+use resources::rules::ingress_classes::DEFAULT_CERTIFICATE_ANNOTATION;
 
 use crate::findings::{FindingList, InputObject};
 use crate::trial_cluster::TrialCluster;
 use crate::{ManifestCheckError, TargetClusterSettings};
 
 const MISSING_OBJECT_REMEDY: &str = "create it too, or add it to the manifests to have it checked";
+const SELF_SIGNED_TEXT: &str = "has a self-signed certificate";
 
 pub(crate) async fn check_objects(
     cluster: &TrialCluster,
@@ -22,14 +24,22 @@ pub(crate) async fn check_objects(
     let client = &cluster.client;
     let mut add = |status, object: &ObjectReference, message, remedy: &str| {
         // Later objects replace earlier ones with the same name.
-        if let Some(input) = objects.iter().rfind(|input| refers_to(object, input)) {
+        let Some(input) = objects.iter().rfind(|input| refers_to(object, input)) else { return };
+        if status == FindingStatus::Problem {
             findings.add(status, input, message, remedy);
+        } else {
+            // One missing Secret or StorageClass can concern most objects of a repository.
+            findings.add_once(status, input, message, remedy);
         }
     };
+    let has_default_certificate = objects.iter().any(|input| names_default_certificate(input));
     for RouteFinding { object, kind, message } in
         ingress::find_route_problems(client, settings.ingress_ports).await?
     {
         match kind {
+            // A default certificate that is missing or invalid has one finding, instead of one for each host.
+            RouteFindingKind::Difference if has_default_certificate && message.contains(SELF_SIGNED_TEXT) => {
+            }
             RouteFindingKind::NotServed => add(FindingStatus::Problem, &object, message, ""),
             RouteFindingKind::Difference => add(FindingStatus::Warning, &object, message, ""),
             RouteFindingKind::MissingObject => {
@@ -61,6 +71,15 @@ pub(crate) async fn check_objects(
         }
     }
     Ok(())
+}
+
+fn names_default_certificate(input: &InputObject) -> bool {
+    let (id, content) = (&input.object.id, &input.object.content);
+    match id.kind.as_str() {
+        "IngressClass" => content["metadata"]["annotations"][DEFAULT_CERTIFICATE_ANNOTATION].is_string(),
+        "TLSStore" => id.name == "default" && content["spec"]["defaultCertificate"].is_object(),
+        _ => false,
+    }
 }
 
 fn refers_to(reference: &ObjectReference, input: &InputObject) -> bool {

@@ -1,7 +1,8 @@
 //! Collects findings, each with the file and the object that it concerns.
 
 use agent_socket::{FindingStatus, ManifestFinding};
-use manifests::{InvalidDocument, ManifestObject};
+use manifests::{InvalidDocument, ManifestObject, ObjectId};
+use resources::str_at;
 use serde_json::Value;
 
 pub(crate) const API_REFUSAL_PREFIX: &str = "the API refuses it: ";
@@ -16,6 +17,15 @@ pub(crate) struct InputObject {
 }
 
 impl InputObject {
+    /// An object without a namespace that gives the trial cluster a setting which a finding about `file` recommends.
+    pub(crate) fn from_recommendation(file: &str, content: Value) -> Self {
+        let [api_version, kind, name] =
+            ["/apiVersion", "/kind", "/metadata/name"].map(|field| str_at(&content, field).to_owned());
+        let id = ObjectId { api_version, kind, namespace: String::new(), name };
+        let object = ManifestObject { id, document: 1, content, unquoted_strings: Vec::new() };
+        Self { file: file.to_owned(), object }
+    }
+
     pub(crate) fn is_kind(&self, group: &str, kind: &str) -> bool {
         self.object.id.group() == group && self.object.id.kind == kind
     }
@@ -56,7 +66,7 @@ impl FindingList {
         remedy: &str,
     ) {
         let object = input.object.id.to_string();
-        match self.0.iter_mut().find(|finding| finding.message == message) {
+        match self.0.iter_mut().find(|finding| finding.status == status && finding.message == message) {
             Some(finding)
                 if finding.object.iter().chain(&finding.further_objects).any(|known| *known == object) => {}
             Some(finding) => finding.further_objects.push(object),

@@ -26,6 +26,8 @@ mod tests;
 mod text_fields;
 mod trial_cluster;
 
+use std::net::IpAddr;
+
 use agent_socket::{FindingStatus, ManifestReport, ManifestText};
 use api_client::ApiError;
 use controllers::ControllerManagerConfig;
@@ -43,6 +45,8 @@ use trial_cluster::TrialCluster;
 #[derive(Clone, Debug)]
 pub struct TargetClusterSettings {
     pub service_cidrs: Vec<IpNet>,
+    /// The cluster IP of the Service `kube-dns`.
+    pub dns_address: IpAddr,
     pub ingress_ports: IngressPorts,
     pub controllers: ControllerManagerConfig,
     pub addons: manifests::AddonSettings,
@@ -84,10 +88,11 @@ pub async fn check_manifests(
         }
     });
     let checked_objects = objects.len();
-    let recommended_class = report_expectations(&objects, &settings, &mut findings);
+    let recommended_objects = report_expectations(&objects, &settings, &mut findings);
+    objects.retain(|input| !k3s::metallb::is_pool_setting(input));
     let (hidden_objects, mut objects): (Vec<_>, Vec<_>) =
         objects.into_iter().partition(|input| hidden_values::report_if_hidden(input, &mut findings));
-    objects.splice(..0, recommended_class);
+    objects.splice(..0, recommended_objects);
 
     let cluster = TrialCluster::start(&settings).await?;
     let created_objects = ObjectCreator::new(&cluster, &settings, &mut findings).create_all(&objects).await?;
@@ -102,17 +107,19 @@ pub async fn check_manifests(
     Ok(ManifestReport { checked_objects, skipped_objects, findings: findings.into_sorted() })
 }
 
-/// Applies the rules that need no cluster. Returns the IngressClass that replaces the settings of Traefik.
+/// Applies the rules that need no cluster. Returns the objects that replace the settings of Traefik and MetalLB.
 fn report_expectations(
     objects: &[InputObject],
     settings: &TargetClusterSettings,
     findings: &mut FindingList,
-) -> Option<InputObject> {
+) -> Vec<InputObject> {
     for input in objects {
         input::releases::report_if_unrendered(input, findings);
         k3s::replaced_programs::report_replaced_programs(input, findings);
     }
     k3s::host_dependencies::report_host_dependencies(objects, settings, findings);
     k3s::traefik::report_classless_ingresses(objects, findings);
-    k3s::traefik::report_traefik_values(objects, findings)
+    k3s::selectors::report_selectors(objects, findings);
+    let ingress_class = k3s::traefik::report_traefik_values(objects, findings);
+    ingress_class.into_iter().chain(k3s::metallb::report_address_pools(objects, findings)).collect()
 }

@@ -9,7 +9,7 @@ use crate::findings::{FindingList, InputObject};
 const REPLACED_GROUPS: [(&str, &str); 6] = [
     ("gateway.networking.k8s.io", "use a LoadBalancer service, or install a controller for this kind"),
     ("k3s.cattle.io", "leave it out"),
-    ("metallb.io", "leave it out, and give the addresses to `kube-config address-pool`"),
+    ("metallb.io", "leave it out and use `kube-config address-pool`, or for BGP install MetalLB"),
     ("traefik.containo.us", TRAEFIK_REMEDY),
     ("traefik.io", TRAEFIK_REMEDY),
     ("upgrade.cattle.io", "leave it out, and upgrade with `kube-config upgrade`"),

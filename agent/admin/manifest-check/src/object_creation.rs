@@ -68,7 +68,7 @@ impl<'a> ObjectCreator<'a> {
         let mut created_objects = Vec::new();
         for input in objects {
             self.enable_addon_for(input).await?;
-            self.try_node_selectors_of_charts(input).await?;
+            self.try_node_selection_of_charts(input).await?;
             if self.create_object(input).await? {
                 created_objects.push(input);
             }
@@ -100,10 +100,14 @@ impl<'a> ObjectCreator<'a> {
         Ok(())
     }
 
-    /// The pods of a chart are not visible, but the API would give the same warnings about their node selectors.
-    async fn try_node_selectors_of_charts(&mut self, input: &InputObject) -> Result<(), ApiError> {
-        for selector in find_chart_values(input, "nodeSelector") {
-            let spec = json!({"nodeSelector": selector, "containers": [{"name": "chart", "image": "chart"}]});
+    /// The pods of a chart are not visible, but the API would give the same warnings about their selection of nodes.
+    async fn try_node_selection_of_charts(&mut self, input: &InputObject) -> Result<(), ApiError> {
+        let selectors = find_chart_values(input, "nodeSelector").into_iter();
+        let affinities = find_chart_values(input, "nodeAffinity").into_iter();
+        let specs = (selectors.map(|selector| json!({"nodeSelector": selector})))
+            .chain(affinities.map(|affinity| json!({"affinity": {"nodeAffinity": affinity}})));
+        for mut spec in specs {
+            spec["containers"] = json!([{"name": "chart", "image": "chart"}]);
             let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "chart"}, "spec": spec});
             let path = "/api/v1/namespaces/default/pods?dryRun=All";
             for warning in self.cluster.send(Method::POST, path, &pod).await?.warnings {
@@ -207,7 +211,10 @@ impl<'a> ObjectCreator<'a> {
             let query = format!("fieldValidation={field_validation}{dry_run}");
             let response = self.create_or_patch(collection, &id.name, &query, content).await?;
             if response.code.is_success() {
-                for warning in response.warnings {
+                // The ingress also reports a missing class, and has a remedy.
+                for warning in
+                    response.warnings.into_iter().filter(|text| !text.starts_with("IngressClass \""))
+                {
                     self.findings.add(FindingStatus::Warning, input, warning, "");
                 }
                 return Ok(true);
@@ -222,7 +229,11 @@ impl<'a> ObjectCreator<'a> {
                     "remove the field, or correct its name or indentation",
                 );
             } else if input.is_kind("", "Service") && remove_refused_cluster_ips(content, &response) {
-                let remedy = "remove spec.clusterIP and spec.clusterIPs, or create the cluster with the service_cidr of the old one";
+                let remedy = if id.namespace == "kube-system" && id.name == "kube-dns" {
+                    "leave it out: the cluster has its own Service kube-dns"
+                } else {
+                    "remove spec.clusterIP and spec.clusterIPs, or create the cluster with the service_cidr of the old one"
+                };
                 self.findings.add(FindingStatus::Problem, input, message, remedy);
             } else if is_type_error(&response) && has_untyped_variable(content) {
                 let message = format!("cannot be checked without the values of its variables: {message}");

@@ -9,6 +9,7 @@ async fn check(text: &str) -> ManifestReport {
     let files = files.map(|(name, text)| ManifestText { name: name.to_owned(), text: text.to_owned() });
     let settings = TargetClusterSettings {
         service_cidrs: vec!["10.0.0.0/24".parse().unwrap()],
+        dns_address: [10, 0, 0, 10].into(),
         ingress_ports: IngressPorts { http: 80, https: 443 },
         controllers: ControllerManagerConfig::new("10.1.0.0/16".parse().unwrap(), 6443),
         addons: manifests::AddonSettings { status_port: 8080 },
@@ -77,6 +78,32 @@ async fn address_pool_in_the_manifests_applies_to_load_balancers() {
 }
 
 #[tokio::test]
+async fn pools_of_metallb_become_a_command_and_apply_to_load_balancers() {
+    let services = "---
+{apiVersion: metallb.io/v1beta1, kind: L2Advertisement, metadata: {name: lan}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: git}, spec: {type: LoadBalancer, ports: [{port: 22}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: dns}, spec: {type: LoadBalancer, loadBalancerIP: 192.168.1.9, ports: [{port: 53}]}}
+";
+    let one_pool = "---
+# expect Warning IPAddressPool lan: `kube-config address-pool 192.168.1.8-192.168.1.12`
+{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: lan}, spec: {addresses: [192.168.1.8 - 192.168.1.12]}}
+";
+    let two_pools = "---
+# expect Warning IPAddressPool lan: `kube-config address-pool 192.168.1.8/30,192.168.2.8/32`
+# expect Warning IPAddressPool lan: any load balancer can get any of its addresses
+{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: lan}, spec: {addresses: [192.168.1.8/30]}}
+---
+# expect Warning IPAddressPool guests: no IPv6 addresses
+{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: guests}, spec: {addresses: [192.168.2.8/32, 'fd00::/120']}}
+";
+    for pools in [one_pool, two_pools] {
+        assert_expected_findings(&format!("{pools}{services}")).await;
+    }
+}
+
+#[tokio::test]
 async fn routes_are_checked_with_their_middlewares_and_classes() {
     assert_expected_findings(include_str!("../testdata/routes.yaml")).await;
 }
@@ -110,6 +137,29 @@ fn settings_of_traefik_are_given_to_the_trial_cluster() {
 }
 
 #[tokio::test]
+async fn hosts_are_only_self_signed_without_a_default_certificate() {
+    let ingress = "---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: a}
+spec: {ingressClassName: traefik, tls: [{hosts: [a.example]}], rules: [{host: a.example, http: {paths: [
+  {path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}
+";
+    assert_expected_findings(&format!("{ingress}# expect Warning Ingress a: self-signed")).await;
+    let config = "---
+# expect Warning HelmChartConfig traefik: has no effect
+# expect Warning HelmChartConfig traefik: default-certificate=kube-system/wildcard`
+# expect Unknown IngressClass bramble: the Secret kube-system/wildcard does not exist
+apiVersion: helm.cattle.io/v1
+kind: HelmChartConfig
+metadata: {name: traefik}
+spec: {valuesContent: 'tlsStore: {default: {defaultCertificate: {secretName: wildcard}}}'}";
+    assert_expected_findings(&format!("{ingress}{config}")).await;
+}
+
+#[tokio::test]
 async fn routes_of_an_installed_ingress_controller_are_no_problems() {
     assert_expected_findings(include_str!("../testdata/own-traefik.yaml")).await;
 }
@@ -124,7 +174,8 @@ async fn ingresses_without_a_class_get_one_warning_until_the_class_has_the_setti
     let ingress = |name: &str| {
         format!(
             "---\n{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: {name}}}, \
-             spec: {{tls: [{{hosts: [{name}.example]}}], rules: [{{host: {name}.example}}]}}}}\n"
+             spec: {{tls: [{{hosts: [{name}.example]}}], rules: [{{host: {name}.example}}]}}}}\n\
+             # expect Warning Ingress {name}: self-signed\n"
         )
     };
     let ingresses = ingress("a") + &ingress("b");

@@ -44,6 +44,7 @@ impl TrialCluster {
     pub(crate) async fn start(settings: &TargetClusterSettings) -> Result<Self, ManifestCheckError> {
         let config = ApiServerConfig {
             service_cidrs: settings.service_cidrs.clone(),
+            dns_address: Some(settings.dns_address),
             disabled_admission_plugins: DISABLED_ADMISSION_PLUGINS.map(str::to_owned).into(),
             ..ApiServerConfig::default()
         };

@@ -69,3 +69,24 @@ items:
   kind: Ingress
   metadata: {name: lan, annotations: {nginx.ingress.kubernetes.io/allowlist-source-range: "10.0.0.0/8,${LAN}"}}
   spec: {ingressClassName: nginx, rules: [{host: c.example, http: *http}]}
+---
+# expect Problem Service ${APP}: spec.ports: Required value
+{apiVersion: v1, kind: Service, metadata: {name: "${APP}"}}
+---
+# expect Warning Middleware bouncer: enable-addon traefik
+{apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: bouncer}, spec: {plugin: {crowdsec: {}}}}
+---
+# expect Problem IngressRoute routes: has the kind plugin
+# expect Unknown IngressRoute routes: ClientIP(`${LAN}`)
+# expect Unknown IngressRoute routes: "${RULE}"
+apiVersion: traefik.io/v1alpha1
+kind: IngressRoute
+metadata: {name: routes}
+spec:
+  tls: {}
+  routes:
+  - {match: "Host(`d.${DOMAIN}`)", middlewares: [{name: bouncer}], services: &services [{name: web, port: 80}]}
+  - {match: "Host(`e.example`) && ClientIP(`${LAN}`)", services: *services}
+  - {match: "${RULE}", services: *services}
+---
+{apiVersion: traefik.io/v1alpha1, kind: TLSStore, metadata: {name: default}, spec: {defaultCertificate: {secretName: encrypted}}}

@@ -74,6 +74,7 @@ spec: {sources: [{chart: cilium, helm: {values: "socket: unix:///run/k3s/contain
 # expect Unknown HelmChart longhorn: helm template
 # expect Warning HelmChart longhorn: csi.kubeletRootDir
 # expect Warning HelmChart longhorn: the pods of its chart: spec.nodeSelector[beta.kubernetes.io/os]
+# expect Warning HelmChart longhorn: kubectl label node NAME node-role.kubernetes.io/control-plane=true
 # expect Problem HelmChart longhorn: RuntimeClass crun
 apiVersion: helm.cattle.io/v1
 kind: HelmChart
@@ -81,9 +82,23 @@ metadata: {name: longhorn}
 spec:
   chart: longhorn
   set: {ui.runtimeClassName: crun}
-  valuesContent: "manager: {nodeSelector: {beta.kubernetes.io/os: linux}}"
+  valuesContent: |
+    manager: {nodeSelector: {beta.kubernetes.io/os: linux}}
+    affinity:
+      nodeAffinity:
+        requiredDuringSchedulingIgnoredDuringExecution:
+          nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: In, values: ["true"]}]}]
 ---
 # expect Warning Pod kube-system/coredns: coredns-custom
 {apiVersion: v1, kind: Pod, metadata: {name: coredns, namespace: kube-system}, spec: {containers: [{name: c, image: coredns/coredns}]}}
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: coredns, namespace: lan}, spec: {containers: [{name: c, image: coredns/coredns}]}}
+---
+# expect Problem Service kube-system/vpn: selects the pods of Traefik
+{apiVersion: v1, kind: Service, metadata: {name: vpn, namespace: kube-system}, spec: {selector: {app.kubernetes.io/name: traefik}, ports: [{port: 80}]}}
+---
+# expect Problem Service kube-system/lan-dns: selects the pods of CoreDNS
+{apiVersion: v1, kind: Service, metadata: {name: lan-dns, namespace: kube-system}, spec: {selector: {k8s-app: kube-dns}, ports: [{port: 53}]}}
+---
+# expect Warning Service kube-system/metrics: selects the pods of CoreDNS
+{apiVersion: v1, kind: Service, metadata: {name: metrics, namespace: kube-system}, spec: {clusterIP: None, selector: {k8s-app: kube-dns}}}

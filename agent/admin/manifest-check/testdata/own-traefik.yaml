@@ -6,6 +6,7 @@ apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease
 metadata: {name: proxy}
 spec:
+  targetNamespace: edge
   chart: {spec: {chart: traefik}}
   values: {providers: {kubernetesCRD: {allowCrossNamespace: true}}, experimental: {plugins: {bouncer: {version: v1}}}}
 ---
@@ -13,6 +14,15 @@ spec:
 ---
 # expect Warning Middleware bouncer: without Traefik: needs the add-on
 {apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: bouncer}, spec: {plugin: {crowdsec: {}}}}
+---
+# expect Warning Service edge/api: without Traefik: has no endpoints
+{apiVersion: v1, kind: Service, metadata: {name: api, namespace: edge}, spec: {selector: {app.kubernetes.io/name: traefik}, ports: [{port: 80}]}}
+---
+# expect Warning NetworkPolicy web: bramble-ingress
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: web}
+spec: {podSelector: {}, ingress: [{from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: edge}}}]}]}
 ---
 apiVersion: v1
 kind: List

@@ -30,8 +30,14 @@ spec:
 # expect Unknown Certificate web: install its CustomResourceDefinition first
 {apiVersion: cert-manager.io/v1, kind: Certificate, metadata: {name: web}}
 ---
-# expect Problem IPAddressPool lan: kube-config address-pool
-{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: lan}}
+# expect Problem BGPPeer router: for BGP install MetalLB
+{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: router}}
+---
+# expect Problem Service kube-system/kube-dns: the cluster has its own Service kube-dns
+{apiVersion: v1, kind: Service, metadata: {name: kube-dns, namespace: kube-system}, spec: {clusterIP: 10.43.0.10, ports: [{port: 53}]}}
+---
+# expect Problem Service resolver: already allocated
+{apiVersion: v1, kind: Service, metadata: {name: resolver}, spec: {clusterIP: 10.0.0.10, ports: [{port: 53}]}}
 ---
 # expect Problem Service git: port 22 (TCP) is not served: used by SSH
 {apiVersion: v1, kind: Service, metadata: {name: git}, spec: {type: LoadBalancer, ports: [{port: 22}]}}

@@ -12,7 +12,16 @@ metadata: {name: first}
 {apiVersion: kustomize.toolkit.fluxcd.io/v1, kind: Kustomization, metadata: {name: apps}}
 # file ./shop/kustomization.yaml
 namespace: shop
-resources: [git/service.yaml]
+resources: [git/service.yaml, settings.yaml]
+# file shop/settings.yaml
+# expect Warning ConfigMap shop/settings: data.mode: 0644 is read as a string
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: settings, namespace: replaced, annotations: {version: 2, enabled: true, mode: 0644}}
+data: {vpn: on, mode: 0644}
+# file shop/unlisted.yaml
+# expect Problem ConfigMap own/unlisted: cannot unmarshal number
+{apiVersion: v1, kind: ConfigMap, metadata: {name: unlisted, namespace: own, annotations: {version: 2}}}
 # file ./shop/git/service.yaml
 # expect Problem Service shop/git: used by SSH
 {apiVersion: v1, kind: Service, metadata: {name: git}, spec: {type: LoadBalancer, ports: [{port: 22}]}}

@@ -14,6 +14,9 @@ use crate::text_fields::text_fields;
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"\$?\$\{[A-Za-z_][^{}\n]*\}|\B\$?\$[A-Z][A-Z0-9_]{2,}\b").expect("the expression is valid")
 });
+/// Matches the parts of a message that say which route or object is refused, and not why.
+static SUBJECT: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r#"Host\(`[^)]*\)|"[^"]*" is invalid: "#).expect("the expression is valid"));
 const PLACEHOLDER_PREFIX: &str = "zzvar";
 pub(crate) const VARIABLE_REMEDY: &str = "nothing has to change if Flux or envsubst replaces the variables. To check \
     their values too, pass the output of `flux build kustomization` or `envsubst`";
@@ -39,10 +42,11 @@ impl Variables {
         VARIABLE.replace_all(text, replace).into_owned()
     }
 
-    /// Puts the variables back. A problem that quotes a variable may disappear with its value, so it is unknown.
+    /// Puts the variables back. A problem whose reason quotes a variable may disappear with its value, so it is unknown.
     pub(crate) fn restore_in_findings(&self, findings: &mut FindingList) {
         for finding in findings.iter_mut() {
-            if finding.status == FindingStatus::Problem && finding.message.contains(PLACEHOLDER_PREFIX) {
+            let reason = SUBJECT.replace_all(&finding.message, "");
+            if finding.status == FindingStatus::Problem && reason.contains(PLACEHOLDER_PREFIX) {
                 finding.status = FindingStatus::Unknown;
                 finding.remedy = Some(VARIABLE_REMEDY.to_owned());
             }

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use agent_socket::{FindingStatus, ManifestText};
+use manifests::ManifestObject;
 use resources::encoding::yaml::read_document;
 use resources::str_at;
+use serde_json::Value;
 
 use crate::findings::{FindingList, INVALID_OBJECT_REMEDY};
 use crate::text_fields::{TextField, text_fields};
@@ -31,6 +33,8 @@ pub(crate) struct Kustomizations {
     /// The Kustomizations themselves, their patches, and the inputs of their generators.
     own_files: BTreeSet<PathBuf>,
     namespaces_by_directory: BTreeMap<PathBuf, String>,
+    /// The files that Kustomizations list as resources, with the namespace that each one sets.
+    namespaces_by_resource: BTreeMap<PathBuf, Option<String>>,
     /// The files and directories whose objects an overlay may change.
     bases: BTreeSet<PathBuf>,
 }
@@ -59,6 +63,13 @@ impl Kustomizations {
             if let Some(namespace) = value["namespace"].as_str() {
                 kustomizations.namespaces_by_directory.insert(directory.to_owned(), namespace.to_owned());
             }
+            let resources = fields.iter().filter(|field| field.path == "resources");
+            let resources: Vec<PathBuf> =
+                resources.map(|field| normalize_path(&directory.join(&field.text))).collect();
+            for resource in &resources {
+                let namespace = value["namespace"].as_str().map(str::to_owned);
+                kustomizations.namespaces_by_resource.insert(resource.clone(), namespace);
+            }
             // The overlays of a base can be in another repository.
             if directory.ends_with("base") {
                 kustomizations.bases.insert(directory.to_owned());
@@ -67,10 +78,7 @@ impl Kustomizations {
                 .iter()
                 .any(|field| field.path.starts_with("patches") || field.path.starts_with("replacements"))
             {
-                let resources = fields.iter().filter(|field| field.path == "resources");
-                kustomizations
-                    .bases
-                    .extend(resources.map(|field| normalize_path(&directory.join(&field.text))));
+                kustomizations.bases.extend(resources);
             }
             if fields.iter().any(changes_objects) {
                 let message = "has patches, generators or remote resources, which are not checked";
@@ -100,11 +108,42 @@ impl Kustomizations {
         self.own_files.contains(&normalize_path(Path::new(file)))
     }
 
-    /// The namespace that the nearest Kustomization above the file sets.
-    pub(super) fn namespace_of_file(&self, file: &str) -> Option<&str> {
+    /// Makes the changes that Kustomize makes to each object of a file, even without patches.
+    pub(super) fn transform_object(&self, file: &str, object: &mut ManifestObject) {
         let path = normalize_path(Path::new(file));
-        path.ancestors().find_map(|directory| self.namespaces_by_directory.get(directory)).map(String::as_str)
+        let listing = self.namespaces_by_resource.get(&path);
+        if listing.is_some() {
+            quote_strings(object);
+        }
+        let nearest_namespace =
+            || path.ancestors().find_map(|directory| self.namespaces_by_directory.get(directory));
+        // A file that is not listed may be applied without Kustomize, so it keeps its own namespace.
+        let namespace = match listing {
+            Some(Some(namespace)) => Some(namespace),
+            _ => nearest_namespace().filter(|_| object.id.namespace.is_empty()),
+        };
+        // The scope of a custom kind is not known yet. The API ignores the namespace if the kind has none.
+        let kind = resources::find_builtin_by_kind(&object.id.api_version, &object.id.kind);
+        if let Some(namespace) = namespace.filter(|_| kind.is_none_or(|kind| kind.namespaced)) {
+            object.id.namespace.clone_from(namespace);
+            object.content["metadata"]["namespace"] = namespace.as_str().into();
+        }
     }
+}
+
+/// Kustomize quotes all annotations, and words such as `on`. It leaves other numbers such as `0644` without quotes.
+fn quote_strings(object: &mut ManifestObject) {
+    let annotations = object.content.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut);
+    for value in annotations.into_iter().flat_map(|annotations| annotations.values_mut()) {
+        if value.is_number() || value.is_boolean() {
+            *value = value.to_string().into();
+        }
+    }
+    object.unquoted_strings.retain(|string| {
+        let warning = string.to_string();
+        let is_word = warning.trim_end_matches('"').ends_with(char::is_alphabetic);
+        !is_word && !warning.starts_with("metadata.annotations")
+    });
 }
 
 fn changes_objects(field: &TextField) -> bool {

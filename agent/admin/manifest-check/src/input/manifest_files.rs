@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use agent_socket::{FindingStatus, ManifestText};
-use manifests::ManifestObject;
 use resources::encoding::yaml::read_documents;
 
 use super::hidden_values::Variables;
@@ -47,9 +46,7 @@ pub(crate) fn read_objects(
         for result in results {
             match result {
                 Ok(mut object) => {
-                    if let Some(namespace) = kustomizations.namespace_of_file(file) {
-                        set_default_namespace(&mut object, namespace);
-                    }
+                    kustomizations.transform_object(file, &mut object);
                     let input = InputObject { file: file.clone(), object };
                     for warning in &input.object.unquoted_strings {
                         findings.add(FindingStatus::Warning, &input, warning.to_string(), "");
@@ -72,14 +69,4 @@ fn resembles_manifest(text: &str) -> bool {
         }
         Err(_) => text.contains("apiVersion"),
     })
-}
-
-fn set_default_namespace(object: &mut ManifestObject, namespace: &str) {
-    let id = &mut object.id;
-    // The scope of a custom kind is not known yet. The API ignores the namespace if the kind has none.
-    let is_namespaced =
-        resources::find_builtin_by_kind(&id.api_version, &id.kind).is_none_or(|kind| kind.namespaced);
-    if is_namespaced && id.namespace.is_empty() {
-        namespace.clone_into(&mut id.namespace);
-    }
 }

@@ -14,6 +14,8 @@ pub(crate) const K3S_HELM_GROUP: &str = "helm.cattle.io";
 /// A chart that an object installs.
 pub(crate) struct ChartRelease<'a> {
     pub(crate) chart: &'a str,
+    /// The namespace of the chart's objects.
+    pub(crate) namespace: &'a str,
     /// The part of the object that has the fields for [`read_values`].
     pub(crate) settings: &'a Value,
 }
@@ -30,9 +32,15 @@ pub(crate) fn find_chart_releases(input: &InputObject) -> Vec<ChartRelease<'_>> 
     } else {
         Vec::new()
     };
+    let namespace = spec["targetNamespace"].as_str().or(spec["destination"]["namespace"].as_str());
+    let namespace = namespace.unwrap_or(input.object.id.namespace_or_default());
     let sources = sources.into_iter().filter(|(chart, _)| !chart.is_empty());
     sources
-        .map(|(chart, settings)| ChartRelease { chart: chart.rsplit('/').next().unwrap_or(chart), settings })
+        .map(|(chart, settings)| ChartRelease {
+            chart: chart.rsplit('/').next().unwrap_or(chart),
+            namespace,
+            settings,
+        })
         .collect()
 }
 

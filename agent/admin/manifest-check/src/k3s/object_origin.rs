@@ -47,6 +47,7 @@ pub(crate) fn find_origin(object: &ManifestObject) -> ObjectOrigin<'_> {
     // The claims of a StatefulSet have data, so users move them.
     if (has_builtin_controller && id.kind != "PersistentVolumeClaim")
         || annotation("objectset.rio.cattle.io/owner-gvk").starts_with(HELM_CHART_API)
+        || metadata["labels"]["bramble.io/builtin"] == "true"
         || (is_api_service && matches!(id.kind.as_str(), "Service" | "Endpoints"))
         || matches!(
             (id.group(), id.kind.as_str()),

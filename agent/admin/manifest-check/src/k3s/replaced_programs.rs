@@ -137,20 +137,23 @@ pub(crate) fn qualify_findings_about_routes(objects: &[InputObject], findings: &
 
 /// The trial cluster lacks the IngressClasses and the kinds that the charts of other controllers install.
 pub(crate) fn remove_findings_about_other_classes(objects: &[InputObject], findings: &mut FindingList) {
-    let classes = objects.iter().flat_map(|input| find_chart_values(input, "ingressClassResource"));
-    for class in classes {
-        let name = str_at(&class, "/name");
-        let texts =
-            [format!("IngressClass {name:?} does not exist"), format!("does not serve the class {name}:")];
-        findings.retain(|finding| !texts.iter().any(|text| finding.message.contains(text)));
-    }
+    let named_classes = objects.iter().flat_map(|input| find_chart_values(input, "ingressClassResource"));
+    let mut classes: Vec<String> = named_classes.map(|class| str_at(&class, "/name").to_owned()).collect();
+    // The default class of a chart is usually the first word of its name, as with tailscale-operator.
+    let releases = objects.iter().flat_map(find_chart_releases).filter(|release| release.chart != "traefik");
+    classes.extend(releases.filter_map(|release| release.chart.split('-').next()).map(str::to_owned));
     let of_kind = |kind| objects.iter().filter(move |input| input.is_kind(GATEWAY_GROUP, kind));
+    let other_gateway_classes = of_kind("GatewayClass").filter(|class| {
+        let controller = str_at(&class.object.content, "/spec/controllerName");
+        !["bramble.io/", "traefik.io/"].iter().any(|prefix| controller.starts_with(prefix))
+    });
+    classes.extend(other_gateway_classes.map(|class| class.object.id.name.clone()));
+    for class in &classes {
+        let text = format!("does not serve the class {class}: install its controller");
+        findings.retain(|finding| !finding.message.contains(&text));
+    }
     let has_other_controller = |gateway: &InputObject| {
-        of_kind("GatewayClass").any(|class| {
-            let controller = str_at(&class.object.content, "/spec/controllerName");
-            class.object.id.name == str_at(&gateway.object.content, "/spec/gatewayClassName")
-                && !["bramble.io/", "traefik.io/"].iter().any(|prefix| controller.starts_with(prefix))
-        })
+        classes.iter().any(|class| class == str_at(&gateway.object.content, "/spec/gatewayClassName"))
     };
     if of_kind("Gateway").next().is_some() && of_kind("Gateway").all(has_other_controller) {
         // The add-on would replace the definitions of that controller.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use agent_socket::FindingStatus;
-use manifests::{ManifestObject, ObjectId};
 use resources::array_at;
 use resources::rules::ingress_classes::{
     CLASSLESS_INGRESSES_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, INGRESS_CONTROLLER_NAME,
@@ -15,7 +14,7 @@ use super::traefik_values::{TraefikSettings, annotate_command};
 use crate::findings::{FindingList, InputObject};
 use crate::input::releases::{K3S_HELM_GROUP, find_chart_releases, read_values};
 
-const CHART_NAME: &str = "traefik";
+pub(super) const CHART_NAME: &str = "traefik";
 const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// Returns the IngressClass with the recommended settings, so that the ingress checks the routes with them.
@@ -26,16 +25,16 @@ pub(crate) fn report_traefik_values(
     let mut sources = Vec::new();
     for input in objects {
         let releases = find_chart_releases(input).into_iter().filter(|release| release.chart == CHART_NAME);
-        sources.extend(releases.map(|release| (input, release.settings)));
+        sources.extend(releases.map(|release| (input, release.settings, release.namespace)));
     }
     let is_installed = !sources.is_empty();
     let configs = objects.iter().filter(|input| {
         input.is_kind(K3S_HELM_GROUP, "HelmChartConfig") && input.object.id.name == CHART_NAME
     });
-    sources.extend(configs.map(|config| (config, &config.object.content["spec"])));
+    sources.extend(configs.map(|config| (config, &config.object.content["spec"], "kube-system")));
     let mut ingress_class = None;
-    for (input, source) in sources {
-        let mut annotations = report_values(input, source, is_installed, findings);
+    for (input, source, namespace) in sources {
+        let mut annotations = report_values(input, source, namespace, is_installed, findings);
         if is_installed {
             // A Middleware that only Traefik can run would be a problem of all sites.
             annotations.remove(DEFAULT_MIDDLEWARES_ANNOTATION);
@@ -52,6 +51,7 @@ pub(crate) fn report_traefik_values(
 fn report_values(
     input: &InputObject,
     source: &Value,
+    namespace: &str,
     is_installed: bool,
     findings: &mut FindingList,
 ) -> BTreeMap<&'static str, String> {
@@ -63,7 +63,7 @@ fn report_values(
             return BTreeMap::new();
         }
     };
-    let settings = TraefikSettings::from_values(&values);
+    let settings = TraefikSettings::from_values(&values, namespace);
     for advice in settings.advice() {
         if is_installed {
             let message = format!("without Traefik: {}", advice.message);
@@ -84,18 +84,13 @@ fn report_values(
 }
 
 fn class_with_annotations(file: &str, annotations: &BTreeMap<&str, String>) -> InputObject {
-    let [api_version, kind, name] = ["networking.k8s.io/v1", "IngressClass", "bramble"].map(str::to_owned);
-    let content = json!({
-        "apiVersion": api_version,
-        "kind": kind,
-        "metadata": {"name": name, "annotations": annotations},
+    let class = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "IngressClass",
+        "metadata": {"name": "bramble", "annotations": annotations},
         "spec": {"controller": INGRESS_CONTROLLER_NAME},
     });
-    let id = ObjectId { api_version, kind, namespace: String::new(), name };
-    InputObject {
-        file: file.to_owned(),
-        object: ManifestObject { id, document: 1, content, unquoted_strings: Vec::new() },
-    }
+    InputObject::from_recommendation(file, class)
 }
 
 /// On k3s, an Ingress without a class belongs to Traefik, which redirects nothing on its own.

@@ -55,10 +55,14 @@ pub(super) struct Advice {
 }
 
 /// The settings that have an effect on routes, with their names as the user wrote them.
-pub(super) struct TraefikSettings(BTreeMap<Purpose, Vec<TextField>>);
+pub(super) struct TraefikSettings<'a> {
+    fields: BTreeMap<Purpose, Vec<TextField>>,
+    /// The namespace of Traefik, which has its Secrets.
+    namespace: &'a str,
+}
 
-impl TraefikSettings {
-    pub(super) fn from_values(values: &[Value]) -> Self {
+impl<'a> TraefikSettings<'a> {
+    pub(super) fn from_values(values: &[Value], namespace: &'a str) -> Self {
         let mut fields: Vec<TextField> = values.iter().flat_map(text_fields).collect();
         // Users copy the chart's whole file of values, with the settings of features that are off.
         let switches =
@@ -90,17 +94,22 @@ impl TraefikSettings {
                 settings.entry(purpose).or_default().push(field);
             }
         }
-        Self(settings)
+        Self { fields: settings, namespace }
     }
 
-    /// The recommended annotations of the IngressClass that decide whether routes can be served.
+    /// The recommended annotations of the IngressClass that decide how routes are served.
     pub(super) fn class_annotations(&self) -> BTreeMap<&'static str, String> {
         let annotations = [
             (Purpose::Middlewares, DEFAULT_MIDDLEWARES_ANNOTATION, self.default_middlewares()),
             (Purpose::CrossNamespace, CROSS_NAMESPACE_ANNOTATION, "true".to_owned()),
+            (Purpose::DefaultCertificate, DEFAULT_CERTIFICATE_ANNOTATION, self.default_certificate()),
         ];
-        let needed = annotations.into_iter().filter(|(purpose, ..)| self.0.contains_key(purpose));
+        let needed = annotations.into_iter().filter(|(purpose, ..)| self.fields.contains_key(purpose));
         needed.map(|(_, name, value)| (name, value)).collect()
+    }
+
+    fn default_certificate(&self) -> String {
+        format!("{}/{}", self.namespace, self.list_items(Purpose::DefaultCertificate).concat())
     }
 
     fn default_middlewares(&self) -> String {
@@ -109,13 +118,13 @@ impl TraefikSettings {
 
     /// The items of all settings with this purpose, in their order and each once.
     fn list_items(&self, purpose: Purpose) -> Vec<&str> {
-        let fields = self.0.get(&purpose).into_iter().flatten();
+        let fields = self.fields.get(&purpose).into_iter().flatten();
         distinct(fields.flat_map(|field| field.text.split(',')).map(str::trim))
     }
 
     /// The messages name the settings without their values, which can be passwords.
     pub(super) fn advice(&self) -> impl Iterator<Item = Advice> {
-        self.0.iter().map(|(purpose, fields)| {
+        self.fields.iter().map(|(purpose, fields)| {
             let (status, effect, remedy) = self.explain(*purpose);
             let names = distinct(fields.iter().map(|field| shorten_name(&field.path, *purpose)));
             Advice { status, message: format!("{effect} ({})", names.join(", ")), remedy }
@@ -150,11 +159,10 @@ impl TraefikSettings {
                 return annotate(effect, TRUSTED_PROXIES_ANNOTATION, "NETWORKS_OF_YOUR_PROXIES");
             }
             Purpose::DefaultCertificate => {
-                let secret = format!("kube-system/{}", self.list_items(purpose).concat());
                 return annotate(
                     "the default certificate is self-signed",
                     DEFAULT_CERTIFICATE_ANNOTATION,
-                    &secret,
+                    &self.default_certificate(),
                 );
             }
             Purpose::CertificateResolver => (
@@ -175,7 +183,9 @@ impl TraefikSettings {
             Purpose::Address => (
                 Warning,
                 "the sites are served at the addresses of all nodes",
-                "give the address to `kube-config cluster-address`",
+                "give the address to `kube-config cluster-address`. For an address of the pool, apply the routes and run \
+                 `kubectl -n kube-system patch service ingress -p \
+                 '{\"spec\": {\"type\": \"LoadBalancer\", \"loadBalancerIP\": \"ADDRESS\"}}'`",
             ),
             Purpose::Port => (
                 Warning,
@@ -354,7 +364,7 @@ mod tests {
     use super::*;
 
     fn describe(values: &str) -> Vec<String> {
-        let settings = TraefikSettings::from_values(&[read_document(values).unwrap().value]);
+        let settings = TraefikSettings::from_values(&[read_document(values).unwrap().value], "proxy");
         let advice = settings.advice();
         advice.map(|advice| format!("{:?} {}: {}", advice.status, advice.message, advice.remedy)).collect()
     }
@@ -402,7 +412,7 @@ mod tests {
                 ),
                 (
                     "tlsStore: {default: {defaultCertificate: {secretName: a}}}",
-                    "default-certificate=kube-system/a`",
+                    "default-certificate=proxy/a`",
                 ),
                 ("certResolvers: {le: {email: a, storage: b}}", "(certResolvers.le): install cert-manager"),
                 ("ports: {websecure: {tls: {certResolver: le}}}", "cert-manager"),
