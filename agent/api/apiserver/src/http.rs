@@ -29,7 +29,7 @@ pub use metrics::{ClientCertificateExpiry, ForwardedScrape};
 
 use crate::authorization::{AuthorizationDecision, RequestAttributes, User, authorize};
 use crate::config::ApiServerConfig;
-use crate::request::{QueryParams, RequestAccount, RequestChanges, WebhookTime};
+use crate::request::{NodeAuthorizationQueue, QueryParams, RequestAccount, RequestChanges, WebhookTime};
 use crate::service_account_tokens::ServiceAccountTokens;
 use crate::status::{Result, Status};
 use crate::storage::{BINDINGS_RESOURCE, ObjectStorage};
@@ -62,6 +62,7 @@ pub(crate) struct RequestHandler {
     tokens: Arc<ServiceAccountTokens>,
     authenticator: Authenticator,
     client_limits: ClientLimits,
+    node_authorizations: NodeAuthorizationQueue,
     is_leader: watch::Receiver<bool>,
     pub health: Arc<HealthChecks>,
     pub metrics: ApiServerMetrics,
@@ -90,6 +91,7 @@ impl RequestHandler {
                 config.issuer.clone(),
             ),
             client_limits: ClientLimits::new(&config),
+            node_authorizations: NodeAuthorizationQueue::new(config.refusals.clone()),
             api_services: ApiServiceProxy::new(Arc::clone(&storage)),
             backend_proxy: BackendProxy::new(Arc::clone(&storage), Arc::clone(&verbs), kubelets),
             computed_resources: ComputedResources::new(

@@ -1,11 +1,13 @@
 //! A client's request, as all layers see it.
 
+mod authorization_queue;
 mod changes;
 mod fair_pool;
 mod memory_budget;
 mod query;
 mod webhook_time;
 
+pub(crate) use authorization_queue::NodeAuthorizationQueue;
 pub(crate) use changes::{RequestChanges, record_change};
 pub(crate) use fair_pool::PoolPermit;
 pub(crate) use memory_budget::{DECODED_SIZE_FACTOR, MemoryBudget, RequestAccount};

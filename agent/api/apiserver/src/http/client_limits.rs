@@ -8,7 +8,7 @@ use tcp_connections::{ConnectionClient, ConnectionOwner, ConnectionShare};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::encoding::request_body::{may_have_aliases, media_type, read_body};
+use super::encoding::request_body::{SMALL_BODY_BYTES, may_have_aliases, media_type, read_body};
 use super::encoding::response_format::header_str;
 use super::route::Route;
 use crate::authorization::{MASTERS_GROUP, NODE_LEASE_NAMESPACE, User};
@@ -134,11 +134,13 @@ pub(super) async fn admit_with_body(
 ) -> Result<Request<Body>> {
     let (parts, body) = request.into_parts();
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
+    let account = RequestAccount::current();
+    let _upload_permit = if is_read { None } else { account.reserve_upload(SMALL_BODY_BYTES)? };
     let body = if is_read { Default::default() } else { read_body(body, max_body_bytes).await? };
     let body_bytes =
         if may_have_aliases(&media_type(&parts.headers), &body) { max_body_bytes } else { body.len() };
     let object_bytes = body_bytes.max(work.stored_bytes) * DECODED_SIZE_FACTOR;
-    RequestAccount::current().wait_for_admission(work.base_bytes + object_bytes).await?;
+    account.wait_for_admission(work.base_bytes + object_bytes).await?;
     Ok(Request::from_parts(parts, body.into()))
 }
 

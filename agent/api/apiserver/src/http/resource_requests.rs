@@ -93,7 +93,9 @@ impl RequestHandler {
             attributes.subresource = "log";
         }
         let trail = AuditTrail::from_request(&request);
+        let turn = self.node_authorizations.wait_for_turn(&user, &target).await?;
         self.authorize(&user, &attributes, &trail)?;
+        drop(turn);
         let request = if is_forwarded(&target) {
             RequestAccount::current().wait_for_admission(REQUEST_BYTES).await?;
             request

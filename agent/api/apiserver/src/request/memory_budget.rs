@@ -17,14 +17,14 @@ use crate::status::{Result, Status};
 const MEMORY_DIVISOR: u64 = 32;
 const POOL_BYTES_RANGE: (u64, u64) = (16 << 20, 256 << 20);
 /// Upstream lets a request wait as long: a quarter of its timeout for requests.
-const MAX_QUEUE_TIME: Duration = Duration::from_secs(15);
+pub(super) const MAX_QUEUE_TIME: Duration = Duration::from_secs(15);
 /// One client gets half of these places. A controller lists all its kinds at once when it starts.
-const MAX_WAITING_REQUESTS: usize = 2048;
+pub(super) const MAX_WAITING_REQUESTS: usize = 2048;
 /// The estimated memory of an idle watch.
 const WATCH_BYTES: usize = 8 << 10;
-/// Nodes have this many times the watches of users. Each node watches all kinds that its components need, and each ConfigMap
-/// and Secret of its pods and of all Ingresses.
-const NODE_WATCH_FACTOR: usize = 4;
+/// Nodes have this many times the watches and waiting requests of users. Each node watches all kinds that its components
+/// need, and each ConfigMap and Secret of its pods and of all Ingresses. After a power cut, all these watches list at once.
+pub(super) const NODE_WATCH_FACTOR: usize = 4;
 /// Estimates the memory for decoding and changing an object, as a multiple of its JSON.
 pub(crate) const DECODED_SIZE_FACTOR: usize = 8;
 
@@ -34,7 +34,7 @@ tokio::task_local! {
 
 /// The memory for the requests of one class of clients.
 pub(crate) struct MemoryBudget {
-    /// The first bytes of all bodies, until the body has arrived. In `bodies`, large bodies would displace the small ones.
+    /// The first bytes of all bodies, until their request runs. In `bodies`, large bodies would displace the small ones.
     uploads: Arc<FairPool>,
     /// Large bodies, until their request runs. They do not wait, because an unread body fills the window of its HTTP/2
     /// connection, and the bodies of running requests could then not arrive.
@@ -70,7 +70,7 @@ impl MemoryBudget {
             // Pools without a queue are larger, so that a burst is not refused.
             uploads: FairPool::new(2 * bytes, 0),
             bodies: FairPool::new(2 * bytes, 0),
-            requests: FairPool::new(bytes, MAX_WAITING_REQUESTS),
+            requests: FairPool::new(bytes, watch_factor * MAX_WAITING_REQUESTS),
             external_calls: FairPool::new(2 * bytes, 0),
             watches: FairPool::new(watch_factor * bytes, 0),
             events: FairPool::new(bytes, usize::MAX),
@@ -138,7 +138,7 @@ impl RequestAccount {
         Some(self.0.as_ref()?.abort_token.clone())
     }
 
-    /// Reserves memory for the first bytes of the request's body, while the body arrives.
+    /// Reserves memory for the first bytes of the request's body, while the body arrives or waits.
     pub fn reserve_upload(&self, bytes: usize) -> Result<Option<PoolPermit>> {
         let Some(state) = &self.0 else { return Ok(None) };
         state.try_acquire(&state.budget.uploads, bytes, "unfinished request bodies").map(Some)

@@ -154,7 +154,7 @@ async fn node_that_reads_no_lists_is_refused_but_sends_its_heartbeats() {
     assert_eq!(*node.refusals.borrow(), "system:node:n1 has too many requests in progress");
     assert_eq!(node.count_listed(&kubelet("n2")).await, 4);
     // All further requests of the node wait behind this one.
-    let mut waiting_list = node.count_listed(&noisy).boxed();
+    let mut waiting_list = node.start_get(&noisy, PODS_PATH).boxed();
     assert!(futures::poll!(&mut waiting_list).is_pending());
     let start = tokio::time::Instant::now();
     for (method, path, code) in [
@@ -168,6 +168,61 @@ async fn node_that_reads_no_lists_is_refused_but_sends_its_heartbeats() {
     }
     assert_eq!(start.elapsed().as_secs(), 0);
     assert_eq!(node.start_get(&noisy, "/api/v1/nodes/n2").await.status(), 429);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_watches_of_the_largest_cluster_can_wait_for_their_lists() {
+    let node = SmallNode::new().await;
+    let kubelets: Vec<User> = (0..90).map(|number| kubelet(&format!("n{number}"))).collect();
+    let mut unread_lists = Vec::new();
+    for kubelet in &kubelets[..16] {
+        unread_lists.push(node.start_get(kubelet, CONFIG_MAPS_PATH).await);
+    }
+    let lists = kubelets.iter().flat_map(|kubelet| std::iter::repeat_n(kubelet, 60));
+    let lists = lists.map(async |kubelet| node.start_get(kubelet, PODS_PATH).await.status());
+    let (codes, ()) = tokio::join!(futures::future::join_all(lists), async {
+        // The clock is paused, so this waits until all lists are queued.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        drop(unread_lists);
+    });
+    assert_eq!(codes.iter().filter(|code| **code != 200).count(), 0);
+}
+
+#[tokio::test]
+async fn burst_of_watches_from_a_node_does_not_delay_other_tasks() {
+    let (node, started_count) = (SmallNode::new().await, watch::Sender::new(0));
+    let path =
+        format!("{CONFIG_MAPS_PATH}?watch=true&resourceVersion=0&fieldSelector=metadata.name%3Dabsent");
+    let start_watch = |_| {
+        let (api, started_count) = (node.server.api.clone(), started_count.clone());
+        let request = request_of(&kubelet("n1"), Method::GET, &path, Body::empty());
+        tokio::spawn(async move {
+            let status = api.handle(request).await.status();
+            started_count.send_modify(|count| *count += 1);
+            status
+        })
+    };
+    let watches: Vec<_> = (0..600).map(start_watch).collect();
+    let earlier_count = tokio::spawn(async move { *started_count.borrow() }).await.unwrap();
+    assert!(earlier_count < 100, "{earlier_count} watches ran before a later task");
+    for watch in watches {
+        assert_eq!(watch.await.unwrap(), 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bodies_of_waiting_requests_are_limited() {
+    let (node, noisy) = (SmallNode::new().await, kubelet("n1"));
+    let _unread_lists = node.exhaust_share(&noisy, CONFIG_MAPS_PATH).await;
+    let mut waiting_list = node.start_get(&noisy, PODS_PATH).boxed();
+    assert!(futures::poll!(&mut waiting_list).is_pending());
+    let post = || node.server.send_request(request_of(&noisy, Method::POST, PODS_PATH, "{}".into())).boxed();
+    let mut waiting_posts: Vec<_> = (0..1024).map(|_| post()).collect();
+    for post in &mut waiting_posts {
+        assert!(futures::poll!(post).is_pending());
+    }
+    post().await.expect_failure(429);
+    assert_eq!(*node.refusals.borrow(), "system:node:n1 has too many unfinished request bodies");
 }
 
 #[tokio::test(start_paused = true)]

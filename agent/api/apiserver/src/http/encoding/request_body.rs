@@ -1,6 +1,7 @@
 //! Reads request bodies of limited size, and decodes JSON, YAML or protobuf to a JSON value.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ const MAX_MEMORY_FACTOR: usize = 8;
 
 const ACCEPTED_MEDIA_TYPES: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 
-/// Each body counts with this size while it arrives. A larger body also counts until its request runs.
-const SMALL_BODY_BYTES: usize = 16 << 10;
+/// Each body counts with this size until its request runs. A larger body also counts with its own size.
+pub(in crate::http) const SMALL_BODY_BYTES: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a body, and stops with an error if it is longer than `limit` bytes.
@@ -35,7 +36,6 @@ pub(in crate::http) async fn read_body(body: Body, limit: usize) -> Result<Bytes
     // Reserve the maximum at once: otherwise many bodies could fail when they are half read.
     let max_bytes =
         hint.upper().and_then(|bytes| usize::try_from(bytes).ok()).map_or(limit, |bytes| bytes.min(limit));
-    let _upload_permit = RequestAccount::current().reserve_upload(SMALL_BODY_BYTES)?;
     let mut body = Limited::new(body, limit);
     // Collect the data in one buffer, because many small chunks need much more memory.
     let mut bytes = BytesMut::new();
@@ -66,11 +66,17 @@ pub(in crate::http) fn media_type(headers: &HeaderMap) -> String {
 
 /// Whether a body may be YAML with aliases. However short it is, it can then become as large as the largest body.
 pub(in crate::http) fn may_have_aliases(media_type: &str, bytes: &[u8]) -> bool {
-    media_type.ends_with("yaml")
-        && bytes.contains(&b'&')
-        && bytes.contains(&b'*')
-        // Most clients apply JSON.
-        && serde_json::from_slice::<IgnoredAny>(bytes).is_err()
+    // Most clients apply JSON.
+    if !media_type.ends_with("yaml") || serde_json::from_slice::<IgnoredAny>(bytes).is_ok() {
+        return false;
+    }
+    let Ok(text) = text_file::decode_text(bytes) else { return false };
+    // An alias begins with the same byte as its anchor. Texts such as `a && b` and `*/5 * * * *` have no such pair.
+    let bytes_after = |indicator: char| -> BTreeSet<u8> {
+        let next_bytes = text.match_indices(indicator).filter_map(|(i, _)| text.as_bytes().get(i + 1));
+        next_bytes.copied().filter(|byte| !matches!(byte, b' ' | b'\n')).collect()
+    };
+    !bytes_after('&').is_disjoint(&bytes_after('*'))
 }
 
 /// Decodes a body. Also returns the messages of strict field validation about duplicate fields.
@@ -303,6 +309,22 @@ mod tests {
             assert_eq!(decode_patch("application/apply-patch+yaml", body, LIMIT).unwrap().0, expected);
         }
         assert!(decode_patch("application/merge-patch+json", flow.as_bytes(), LIMIT).is_err());
+    }
+
+    #[test]
+    fn aliases_are_found_in_all_encodings_but_not_in_commands_and_schedules() {
+        for text in ["{a: &x 1, b: *x}", "a: &† 1\nb: *†", "a: &* 1\nb: **"] {
+            let utf16 = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
+                format!("\u{feff}{text}").encode_utf16().flat_map(to_bytes).collect()
+            };
+            for body in [text.into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+                assert!(may_have_aliases("application/yaml", &body), "{text}");
+            }
+        }
+        let cron_job = b"schedule: '*/5 * * * *'\ncommand: cd /tmp && rm *.log 2>&1 & wait\n";
+        assert!(!may_have_aliases("application/apply-patch+yaml", cron_job));
+        // The function ignores an indicator without a name.
+        assert!(decode_body("application/yaml", b"a: & 1\nb: * \n", LIMIT).is_err());
     }
 
     #[test]
