@@ -16,9 +16,11 @@ use crate::objects::image_repository::{ImageRepository, ImageRepositorySpec};
 /// How often a change is repeated if other clients change the same repository at the same time.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
-/// Whether the API cannot answer at all, for example because the cluster has no leader now.
+/// Whether the API cannot answer now, because it is overloaded or the cluster has no leader.
 fn is_outage(error: &ApiError) -> bool {
-    error.status_code().is_none_or(|code| code >= StatusCode::INTERNAL_SERVER_ERROR.as_u16())
+    error.status_code().is_none_or(|code| {
+        code == StatusCode::TOO_MANY_REQUESTS.as_u16() || code >= StatusCode::INTERNAL_SERVER_ERROR.as_u16()
+    })
 }
 
 /// The repositories of the cluster.
