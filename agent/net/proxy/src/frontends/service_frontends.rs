@@ -59,7 +59,9 @@ impl<'a> ServiceFrontends<'a> {
             let ingress_ips = ingress.map(|ingress| (ingress.ip, service.source_ranges.to_vec()));
             let endpoints = self.select_endpoints_among(port, EndpointScope::Cluster, |_| true);
             // If a pod in the host's network namespace has this address, the pod itself listens on the port.
-            let is_served = |ip: IpAddr| !endpoints.contains(&SocketAddr::new(ip, number));
+            let is_served = |ip: IpAddr| {
+                !endpoints.contains(&SocketAddr::new(ip, number)) && !self.is_left_to_ingress(ip)
+            };
             for (ip, source_ranges) in external_ips.chain(ingress_ips).filter(|(ip, _)| is_served(*ip)) {
                 let backends =
                     Backends { source_ranges, is_external: true, ..self.external_policy_backends(port) };
@@ -90,7 +92,8 @@ impl<'a> ServiceFrontends<'a> {
         let service = self.service;
         let is_on_node =
             |ingress: &&IngressInfo| ingress.has_proxy_ip_mode && self.node.node_ips.contains(&ingress.ip);
-        let Some(ingress) = service.load_balancer_ingress.iter().find(is_on_node) else {
+        let ingress = service.load_balancer_ingress.iter().find(is_on_node);
+        let Some(ingress) = ingress.filter(|ingress| !self.is_left_to_ingress(ingress.ip)) else {
             return Vec::new();
         };
         let is_served =
@@ -106,6 +109,12 @@ impl<'a> ServiceFrontends<'a> {
                 })
             })
             .collect()
+    }
+
+    /// The ingress listens on the addresses of the node, which include the cluster address while the node holds it. A
+    /// frontend for the Service of the ingress would take its port there, and forward to itself.
+    fn is_left_to_ingress(&self, ip: IpAddr) -> bool {
+        self.service.is_ingress_service && self.node.node_ips.contains(&ip)
     }
 
     /// The addresses that stand for all addresses of the node, one for each IP version of the Service.

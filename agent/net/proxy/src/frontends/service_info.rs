@@ -43,6 +43,7 @@ pub(crate) struct ServiceInfo {
     pub(crate) source_ranges: Box<[IpNet]>,
     pub(crate) session_affinity_timeout: Option<Duration>,
     pub(crate) is_load_balancer: bool,
+    pub(crate) is_ingress_service: bool,
     pub(crate) is_internal_policy_local: bool,
     pub(crate) is_external_policy_local: bool,
     pub(crate) publishes_unready_endpoints: bool,
@@ -103,23 +104,17 @@ impl ServiceInfo {
         let ingress = balancer.and_then(|balancer| balancer.ingress.as_ref()).into_iter().flatten();
         let mut warnings = unserved_port_warnings(spec, node);
         let source_ranges = parse_source_ranges(service, spec, &mut warnings);
-        let mut external_ips: Vec<IpAddr> = parse_ip_addresses(spec.external_ips.iter().flatten()).collect();
-        let mut ingress: Vec<IngressInfo> = ingress.filter_map(IngressInfo::new).collect();
-        // The ingress listens on the addresses of the node. A frontend would take its port, and forward to itself.
-        if is_ingress_service(service) {
-            external_ips.retain(|ip| !node.node_ips.contains(ip));
-            ingress.retain(|ingress| !node.node_ips.contains(&ingress.ip));
-        }
         Some(Self {
             owner: Arc::new(owner),
             cluster_ips: cluster_ips.into_iter().collect(),
-            external_ips: external_ips.into(),
-            load_balancer_ingress: ingress.into(),
+            external_ips: parse_ip_addresses(spec.external_ips.iter().flatten()).collect(),
+            load_balancer_ingress: ingress.filter_map(IngressInfo::new).collect(),
             ports: spec.ports.iter().flatten().filter_map(ServicePortInfo::new).collect(),
             health_check_node_port: spec.health_check_node_port.and_then(parse_port_number),
             source_ranges,
             session_affinity_timeout: session_affinity_timeout(spec),
             is_load_balancer,
+            is_ingress_service: is_ingress_service(service),
             is_internal_policy_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             is_external_policy_local: spec.external_traffic_policy.as_deref() == Some("Local"),
             publishes_unready_endpoints: spec.publish_not_ready_addresses == Some(true),
