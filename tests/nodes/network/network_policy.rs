@@ -222,7 +222,7 @@ fn network_policies_are_enforced() {
     cluster.wait_until("the loaded rules are removed", |_| (!has_policy_table(2)).then_some(()));
     assert!(!cluster.run(2, "kube-config info").contains("network policies:"));
     check_source_ranges(&test, lan_client);
-    check_ingress_as_peer(cluster);
+    check_ingress_as_peer(cluster, &test.node_addresses[2..]);
     check_firewall_of_node(&test);
 }
 

@@ -104,6 +104,7 @@ async fn serve_ingresses(text: &str) -> Result<()> {
         node_name: settings.node_name,
         ports: settings.ingress.ports(),
         cluster_cidr: settings.cluster_cidr,
+        socket_mark: Some(network::INGRESS_MARK),
         reserved_ports: settings.reserved_ports,
         trusted_proxies: settings.ingress.trusted_proxies,
         control_socket: settings.control_socket,

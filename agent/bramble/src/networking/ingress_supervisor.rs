@@ -4,14 +4,19 @@
 //! settings are outdated.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use api_client::ApiClient;
+use api_client::watch::{ListWatch, ObjectStore};
+use api_client::{ApiClient, ResourceApi};
+use futures::StreamExt;
 use ingress::RunningIngressProxy;
 use ipnet::{IpNet, Ipv4Net};
+use k8s_openapi::api::core::v1::Service;
 use network_policy::SitePorts;
+use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME, is_ingress_service};
 use sys::Backoff;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -25,6 +30,8 @@ use crate::networking::ingress_process::{
 
 const SSH_PORT: u16 = 22;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a replaced process may still connect to pods, for the requests that it has accepted.
+const HANDOVER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Pauses after the process failed. They double after each failure.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -39,6 +46,10 @@ pub struct IngressSupervisor {
     demand: watch::Sender<IngressDemand>,
     /// Whether a process with this program and these settings runs. `None` while a process is started, replaced or stopped.
     is_serving: watch::Sender<Option<bool>>,
+    /// Whether a process with another program or other settings ran when the agent started. `None` until that is known.
+    had_older_process: watch::Sender<Option<bool>>,
+    /// The Service of the ingress, whose node ports also lead to sites.
+    own_service: ObjectStore<Service>,
     site_ports: watch::Sender<SitePorts>,
 }
 
@@ -59,18 +70,24 @@ impl IngressSupervisor {
             settings,
             demand: watch::Sender::new(None),
             is_serving: watch::Sender::new(None),
+            had_older_process: watch::Sender::new(None),
+            own_service: ObjectStore::default(),
             site_ports: watch::Sender::new(SitePorts { http, https, served: [http, https].into() }),
         }
     }
 
-    /// Returns the ports at which egress policies apply to connections of pods to their own node.
+    /// Returns the ports at which pods reach sites.
     pub fn subscribe_to_ports(&self) -> watch::Receiver<SitePorts> {
         self.site_ports.subscribe()
     }
 
     pub async fn run(self, client: ApiClient, unreachable_networks: watch::Receiver<BTreeSet<IpNet>>) {
         let (demand_sender, demand) = (self.demand.clone(), self.demand.subscribe());
+        let service_changes = ListWatch::new(ResourceApi::namespaced(client.clone(), INGRESS_NAMESPACE))
+            .with_field_selector(&format!("metadata.name={INGRESS_SERVICE_NAME}"))
+            .store_in(&self.own_service);
         tokio::select! {
+            () = service_changes.for_each(|()| async { self.publish_ports() }) => {}
             () = ingress::watch_ingress_demand(client, self.settings.ingress.ports(), demand_sender) => {}
             () = self.keep_ports_published(demand.clone()) => {}
             () = self.follow_demand(demand) => {}
@@ -108,8 +125,23 @@ impl IngressSupervisor {
         self.site_ports.send_if_modified(|ports| {
             let Some(mut served) = self.demand.borrow().clone() else { return false };
             served.retain(|port| !self.settings.reserved_ports.contains(port));
+            if !served.is_empty() {
+                served
+                    .extend(self.own_service.state().iter().flat_map(|service| node_ports_of_sites(service)));
+            }
             std::mem::replace(&mut ports.served, served) != ports.served
         });
+    }
+
+    /// Waits until the demand is known, and no process of an earlier agent's version connects to pods any longer.
+    pub async fn wait_until_older_process_is_replaced(&self) {
+        // These waits cannot fail, because `self` has the senders.
+        let _ = self.demand.subscribe().wait_for(Option::is_some).await;
+        let _ = self.had_older_process.subscribe().wait_for(Option::is_some).await;
+        if *self.had_older_process.borrow() == Some(true) {
+            let _ = self.is_serving.subscribe().wait_for(Option::is_some).await;
+            sleep(HANDOVER_GRACE_PERIOD).await;
+        }
     }
 
     /// Waits until the process serves all objects up to `revision`, and returns the revision that it has applied. If the
@@ -140,6 +172,7 @@ impl IngressSupervisor {
 
     /// A running process continues while the demand is unknown.
     async fn follow_demand(&self, mut demand: watch::Receiver<IngressDemand>) {
+        self.had_older_process.send_replace(Some(self.has_older_process().await));
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let is_needed = match demand.wait_for(Option::is_some).await {
@@ -184,6 +217,15 @@ impl IngressSupervisor {
         Ok(())
     }
 
+    /// A process that does not answer in time counts as older.
+    async fn has_older_process(&self) -> bool {
+        let settings = serde_json::to_string(&self.settings).unwrap_or_default();
+        match RunningIngressProxy::find(&self.settings.control_socket).await {
+            Ok(process) => describe_process(&settings).ok() != Some(process.description),
+            Err(error) => error.kind() == ErrorKind::TimedOut,
+        }
+    }
+
     async fn find_process(&self, description: &str) -> Option<RunningIngressProxy> {
         let process = RunningIngressProxy::find(&self.settings.control_socket).await.ok();
         process.filter(|process| process.description == description)
@@ -198,6 +240,11 @@ impl IngressSupervisor {
             tracing::info!("stopped ingress process, since no ingress is left");
         }
     }
+}
+
+fn node_ports_of_sites(service: &Service) -> impl Iterator<Item = u16> {
+    let spec = service.spec.iter().filter(|_| is_ingress_service(service));
+    spec.flat_map(|spec| spec.ports.iter().flatten()).filter_map(|port| port.node_port?.try_into().ok())
 }
 
 fn is_process_needed(demand: &IngressDemand) -> Option<bool> {

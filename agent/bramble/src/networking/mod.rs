@@ -4,6 +4,7 @@ pub(crate) mod client_addresses;
 pub(crate) mod floating_addresses;
 pub(crate) mod forwarder_process;
 pub(crate) mod ingress_process;
+pub(crate) mod ingress_rules;
 pub(crate) mod ingress_supervisor;
 pub(crate) mod node_address;
 pub(crate) mod node_ipv6;

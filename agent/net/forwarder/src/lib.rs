@@ -35,5 +35,5 @@ pub use protocol::client::{ForwarderConnection, ForwarderError};
 pub use protocol::forwarder_end::stop_forwarder;
 pub use protocol::launcher::ForwarderLauncher;
 pub use protocol::rules::{ForwardingRule, Frontend, Protocol};
-pub use protocol::settings::{ForwarderSettings, mark_of_pod_address};
+pub use protocol::settings::{ForwarderSettings, mark_of_hidden_clients, mark_of_pod_address};
 pub use protocol::{BindFailure, EndpointStatistics, ForwarderStatistics, FrontendStatistics, RuleChanges};

@@ -73,6 +73,8 @@ pub struct IngressProxyConfig {
     pub ports: IngressPorts,
     /// The network of all pods.
     pub cluster_cidr: Ipv4Net,
+    /// The mark (`SO_MARK`) of connections to pods. It needs `CAP_NET_ADMIN`.
+    pub socket_mark: Option<u32>,
     /// Ports that Gateways cannot use, although they may be free while the agent restarts.
     pub reserved_ports: Vec<u16>,
     /// Proxies whose headers about the client are believed.
@@ -301,7 +303,7 @@ impl TableUpdater {
         let Some(routes) = self.objects.current_routes().filter(|_| self.is_table_outdated) else { return };
         self.is_table_outdated = false;
         let gateway = self.objects.own_node.state().first().and_then(|node| ipv4_pod_gateway(node));
-        self.connections.connector.set_source(self.config.cluster_cidr, gateway);
+        self.connections.connector.set_source(self.config.cluster_cidr, gateway, self.config.socket_mark);
         let (services, slices) = (self.objects.services.state(), self.objects.slices.state());
         let index = ServiceIndex::new(&services, &slices);
         let mut builder =

@@ -234,7 +234,7 @@ impl PolicyEnforcer {
         let namespaces = peers.namespaces.state();
         let (change, known_pods) = self.update_state(PolicyObjects {
             policies: policies.clone(),
-            ingress: IngressPeer::new(&peers.nodes.state(), &namespaces, site_ports),
+            ingress: IngressPeer::new(self.state.node_name(), &peers.nodes.state(), &namespaces, site_ports),
             namespaces,
             pods: peers.pods.state(),
         });

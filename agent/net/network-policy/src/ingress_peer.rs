@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use api_client::selector::Labels;
 use k8s_openapi::api::core::v1::{Namespace, Node};
+use network::network_address_of_gateway;
 use resources::rules::floating_addresses::{FloatingAddressSettings, SETTINGS_NAMESPACE};
 use resources::rules::ingress_service::{INGRESS_LABEL, INGRESS_NAMESPACE};
 use resources::rules::pod_gateways::pod_gateway_addresses;
@@ -16,7 +17,7 @@ use resources::rules::pod_gateways::pod_gateway_addresses;
 pub struct SitePorts {
     pub http: u16,
     pub https: u16,
-    /// The ports that Ingresses and Gateways use now.
+    /// The ports that Ingresses and Gateways use now, and the node ports of the ingress's Service.
     pub served: BTreeSet<u16>,
 }
 
@@ -74,8 +75,9 @@ impl ControllerPod {
 /// What rules need to know about the ingress. Unlike pods, this changes so rarely that a change replaces the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IngressPeer {
-    /// The addresses of each node, by the addresses from which it connects to pods.
+    /// The addresses of each node, by the gateways of its pods.
     nodes: BTreeMap<IpAddr, Vec<IpAddr>>,
+    own_gateways: Vec<IpAddr>,
     cluster_address: Option<IpAddr>,
     /// The labels of the namespaces of [`CONTROLLER_PODS`] that exist.
     namespaces: BTreeMap<String, Labels>,
@@ -83,12 +85,20 @@ pub(crate) struct IngressPeer {
 }
 
 impl IngressPeer {
-    pub(crate) fn new(nodes: &[Arc<Node>], namespaces: &[Arc<Namespace>], ports: SitePorts) -> Self {
+    pub(crate) fn new(
+        node_name: &str,
+        nodes: &[Arc<Node>],
+        namespaces: &[Arc<Namespace>],
+        ports: SitePorts,
+    ) -> Self {
         let mut peer = Self { ports, ..Self::default() };
         for node in nodes {
             let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
             let addresses: Vec<IpAddr> = addresses.filter_map(|entry| entry.address.parse().ok()).collect();
             peer.nodes.extend(pod_gateway_addresses(node).map(|gateway| (gateway, addresses.clone())));
+            if node.metadata.name.as_deref() == Some(node_name) {
+                peer.own_gateways.extend(pod_gateway_addresses(node));
+            }
         }
         for namespace in namespaces {
             let name = namespace.metadata.name.as_deref().unwrap_or_default();
@@ -110,9 +120,15 @@ impl IngressPeer {
         labels.unwrap_or_else(|| usual_labels.map(|label| (label.to_owned(), name.to_owned())).into())
     }
 
-    /// The addresses from which the ingress connects to pods.
+    /// The addresses from which the ingress of other nodes connects to pods. The ingress of this node needs no rule, and its
+    /// address is also the source of the clients whose address the forwarder cannot keep.
+    pub(crate) fn remote_gateways(&self) -> impl Iterator<Item = IpAddr> {
+        self.nodes.keys().copied().filter(|gateway| !self.own_gateways.contains(gateway))
+    }
+
+    /// The addresses that nodes have in the pod network, for their ingress and for their other connections.
     pub(crate) fn sources(&self) -> impl Iterator<Item = IpAddr> {
-        self.nodes.keys().copied()
+        self.sources_of_nodes(|_| true)
     }
 
     /// Like [`Self::sources`], but only of the nodes that have a selected address of the same IP version.
@@ -120,14 +136,31 @@ impl IngressPeer {
         &self,
         is_selected: impl Fn(&IpAddr) -> bool,
     ) -> impl Iterator<Item = IpAddr> {
+        self.gateways_of_nodes(is_selected).flat_map(|gateway| [gateway, network_address_of_gateway(gateway)])
+    }
+
+    fn gateways_of_nodes(&self, is_selected: impl Fn(&IpAddr) -> bool) -> impl Iterator<Item = IpAddr> {
         self.nodes.iter().filter_map(move |(gateway, addresses)| {
-            let mut addresses = addresses.iter().filter(|address| address.is_ipv4() == gateway.is_ipv4());
-            addresses.any(&is_selected).then_some(*gateway)
+            let addresses = addresses.iter().filter(|address| address.is_ipv4() == gateway.is_ipv4());
+            addresses.chain([gateway]).any(&is_selected).then_some(*gateway)
         })
     }
 
     /// The addresses at which pods reach sites.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = IpAddr> {
-        self.sources().chain(self.nodes.values().flatten().copied()).chain(self.cluster_address)
+        self.nodes.keys().chain(self.nodes.values().flatten()).copied().chain(self.cluster_address)
+    }
+
+    /// The destinations that connections to sites at the selected addresses have when the rules see them. The crate `network`
+    /// has replaced the address of another node with its gateway by then, and the cluster address with this node's gateway.
+    pub(crate) fn translated_destinations(
+        &self,
+        is_selected: impl Fn(&IpAddr) -> bool + Copy,
+    ) -> impl Iterator<Item = IpAddr> {
+        let cluster_address = self.cluster_address.filter(is_selected);
+        let own_gateways = self.own_gateways.iter().copied().filter(move |gateway| {
+            cluster_address.is_some_and(|address| address.is_ipv4() == gateway.is_ipv4())
+        });
+        self.gateways_of_nodes(is_selected).chain(own_gateways)
     }
 }

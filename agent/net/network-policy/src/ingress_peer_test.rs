@@ -6,24 +6,25 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, from_value, json};
 
 use crate::ingress_peer::{IngressPeer, SitePorts};
-use crate::policy_table::PolicyTable;
+use crate::policy_table::{PROTOCOL_TCP, PeerMatch, PolicyTable, PortMatch};
 
-/// Two nodes, of which the second also has IPv6. A Gateway has port 9000.
+/// This node and another one, which also has IPv6. A Gateway has port 9000.
 pub(crate) fn test_ingress() -> IngressPeer {
     let nodes =
         [("192.168.1.1", json!(["10.1.0.0/24"])), ("192.168.1.2", json!(["10.1.1.0/24", "fd01:0:0:1::/64"]))];
     let nodes = nodes.map(|(address, cidrs)| {
         let addresses =
             json!([{"type": "InternalIP", "address": address}, {"type": "Hostname", "address": "n"}]);
-        Arc::new(
-            from_value(json!({"spec": {"podCIDRs": cidrs}, "status": {"addresses": addresses}})).unwrap(),
-        )
+        let node = json!({"metadata": {"name": address}, "spec": {"podCIDRs": cidrs},
+            "status": {"addresses": addresses}});
+        Arc::new(from_value(node).unwrap())
     });
     let labels = json!({"kubernetes.io/metadata.name": "kube-system", "role": "edge"});
     let namespace = from_value(json!({"metadata": {"name": "kube-system", "labels": labels,
         "annotations": {"bramble.io/cluster-address": "192.168.1.9"}}}))
     .unwrap();
     IngressPeer::new(
+        "192.168.1.1",
         &nodes,
         &[Arc::new(namespace)],
         SitePorts { http: 80, https: 443, served: [80, 443, 9000].into() },
@@ -45,7 +46,7 @@ fn peer(namespace: &str, name: &str) -> Value {
 
 #[test]
 fn selectors_and_addresses_of_nodes_allow_requests() {
-    let all = &["10.1.0.1", "10.1.1.1", "fd01:0:0:1::1"][..];
+    let all = &["10.1.1.1", "fd01:0:0:1::1"][..];
     let except = |key: &str, value: &str| json!({"matchExpressions": [{"key": key, "operator": "NotIn", "values": [value]}]});
     for (peer, expected) in [
         (peer("kube-system", "bramble-ingress"), all),
@@ -54,7 +55,8 @@ fn selectors_and_addresses_of_nodes_allow_requests() {
         (peer("ingress-nginx", "ingress-nginx"), all),
         (json!({"namespaceSelector": {"matchLabels": {"role": "edge"}}}), all),
         (json!({"namespaceSelector": except("kubernetes.io/metadata.name", "shop")}), all),
-        (json!({"ipBlock": {"cidr": "192.168.1.2/32"}}), &["10.1.1.1"]),
+        (json!({"ipBlock": {"cidr": "192.168.1.2/32"}}), &["10.1.1.0", "10.1.1.1"]),
+        (json!({"ipBlock": {"cidr": "fd01:0:0:1::1/128"}}), &["fd01:0:0:1::", "fd01:0:0:1::1"]),
         (json!({"ipBlock": {"cidr": "192.168.0.0/16", "except": ["192.168.1.0/24"]}}), &[]),
         (peer("shop", "traefik"), &[]),
         (peer("kube-system", "coredns"), &[]),
@@ -64,6 +66,38 @@ fn selectors_and_addresses_of_nodes_allow_requests() {
     ] {
         let elements = allowed_elements(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": [peer]}]}));
         assert_eq!(elements.iter().map(|(address, _)| address).collect::<Vec<_>>(), expected, "{peer}");
+    }
+}
+
+#[test]
+fn selectors_allow_only_tcp_from_the_ingress() {
+    for ports in [json!([]), json!([{"protocol": "UDP"}, {"protocol": "TCP"}])] {
+        let spec = json!({"policyTypes": ["Ingress"],
+            "ingress": [{"from": [peer("kube-system", "traefik")], "ports": ports}]});
+        let policy: NetworkPolicy = from_value(json!({"spec": spec})).unwrap();
+        let table = PolicyTable::new(&[policy], test_ingress());
+        let set = table.elements_of_ingress().last().unwrap().set;
+        let rules = table.chains[0].rules.iter().filter(|rule| rule.peer == PeerMatch::Set(set));
+        let all_tcp_ports = PortMatch::Range { protocol: PROTOCOL_TCP, first: 0, last: u16::MAX };
+        assert_eq!(rules.map(|rule| &rule.port).collect::<Vec<_>>(), [&all_tcp_ports], "{ports}");
+    }
+}
+
+#[test]
+fn egress_to_a_node_or_the_cluster_address_includes_its_sites_at_the_gateway() {
+    for (cidr, port, expected) in [
+        ("192.168.1.2/32", 443, Some("10.1.1.1")),
+        ("192.168.1.9/32", 443, Some("10.1.0.1")),
+        ("192.168.1.2/32", 22, None),
+        ("192.168.2.0/24", 443, None),
+    ] {
+        let rule = json!({"to": [{"ipBlock": {"cidr": cidr}}], "ports": [{"port": port}]});
+        let elements = allowed_elements(&json!({"policyTypes": ["Egress"], "egress": [rule]}));
+        assert_eq!(
+            elements,
+            Vec::from_iter(expected.map(|gateway| (gateway.to_owned(), Some(port)))),
+            "{cidr}"
+        );
     }
 }
 

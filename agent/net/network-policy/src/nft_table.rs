@@ -13,6 +13,8 @@
 //!         type filter hook output priority filter;
 //!         meta mark CLIENT_ADDRESS_MARK goto connection
 //!         meta mark @MARKS_OF_ISOLATED_PODS goto egress-from-node
+//!         meta mark @MARKS_OF_ALL_PODS goto connection
+//!         meta mark MARK_OF_HIDDEN_CLIENTS goto connection
 //!     }
 //!     chain input {                                  # sites of this node
 //!         type filter hook input priority filter;
@@ -46,6 +48,7 @@
 //!     chain refuse {
 //!         ip saddr CLUSTER_CIDR ip saddr != @ALL_PODS drop
 //!         ip daddr CLUSTER_CIDR ip daddr != @ALL_PODS drop
+//!         ip saddr CLUSTER_CIDR ct status dnat reject
 //!         meta l4proto tcp reject with tcp reset
 //!         reject
 //!     }
@@ -57,13 +60,14 @@
 //!
 //! If an endpoint of a Service is not a pod, such as the API server, it cannot reply to the address of a pod. So the
 //! forwarder connects from the address of the node, and the mark of its socket identifies the pod. The pod and the
-//! endpoint can have different IP versions, so each table has the marks of both.
+//! endpoint can have different IP versions, so each table has the marks of both. A pod of this node also sees the node's
+//! address if the client has a link-local address or another IP version. The marks keep such clients from counting as the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
-use forwarder::mark_of_pod_address;
+use forwarder::{mark_of_hidden_clients, mark_of_pod_address};
 use ipnet::IpNet;
 use network::filtering::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator, SetKeyField,
@@ -181,7 +185,7 @@ fn mark_set_name(set: SetIndex) -> String {
 fn sets_with_marks(policies: &PolicyTable) -> BTreeSet<SetIndex> {
     let egress_chains = policies.chains.iter().filter(|chain| chain.direction == Direction::Egress);
     let isolated_pods = policies.isolated_pods.get(&Direction::Egress).copied();
-    egress_chains.map(|chain| chain.selected_pods).chain(isolated_pods).collect()
+    egress_chains.map(|chain| chain.selected_pods).chain(isolated_pods).chain([policies.all_pods]).collect()
 }
 
 /// The keys of elements, by family and name of the set.
@@ -285,6 +289,12 @@ impl TableWriter<'_> {
                 self.add_rule(INPUT_CHAIN, rule.go_to(CONNECTION_CHAIN));
             }
         }
+        let hidden_client_mark = mark_of_hidden_clients(CLIENT_ADDRESS_MARK).to_ne_bytes();
+        let match_hidden_client =
+            NftRule::new().load_meta(MetaField::Mark).compare(Operator::Equal, &hidden_client_mark);
+        for rule in [match_pod_in_mark(policies.all_pods), match_hidden_client] {
+            self.add_rule(OUTPUT_CHAIN, rule.go_to(CONNECTION_CHAIN));
+        }
         self.add_rule(CONNECTION_CHAIN, NftRule::new().go_to(INGRESS_CHAIN));
         if let Some(set) = policies.isolated_pods.get(&Direction::Ingress) {
             self.add_rule(INGRESS_CHAIN, match_set(IpField::Destination, Operator::NotEqual, *set).accept());
@@ -299,6 +309,12 @@ impl TableWriter<'_> {
                     rule.match_network(field, Operator::Equal, network).drop_packet(),
                 );
             }
+            // With the kernel module br_netfilter, a reset bypasses NAT, and the pod ignores it because of its source.
+            let from_pod = NftRule::new().match_network(IpField::Source, Operator::Equal, network);
+            self.add_rule(
+                REFUSE_CHAIN,
+                from_pod.match_replaced_destination().reject_with_port_unreachable(family),
+            );
         }
         let match_tcp =
             NftRule::new().load_meta(MetaField::TransportProtocol).compare(Operator::Equal, &[PROTOCOL_TCP]);

@@ -58,6 +58,10 @@ impl PolicyState {
         Self { node_name: node_name.to_owned(), ..Self::default() }
     }
 
+    pub(crate) fn node_name(&self) -> &str {
+        &self.node_name
+    }
+
     pub(crate) fn table(&self) -> &PolicyTable {
         &self.table
     }

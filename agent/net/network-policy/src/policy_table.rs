@@ -249,7 +249,8 @@ impl PolicyTable {
         self.chains.push(chain);
     }
 
-    /// Returns the rules that allow requests of the ingress. A block with the address of a node includes its ingress.
+    /// Returns the rules that allow requests of the ingress. A block with an address of a node includes the addresses
+    /// that the node has in the pod network.
     fn rules_from_ingress(
         &mut self,
         selector: &PodSelector,
@@ -261,16 +262,23 @@ impl PolicyTable {
                 self.ingress.sources_of_nodes(|address| block.contains(address)).collect()
             }
             _ if self.selected_controller_pods(peers).is_empty() => Vec::new(),
-            _ => self.ingress.sources().collect(),
+            _ => self.ingress.remote_gateways().collect(),
         };
         if sources.is_empty() {
             return Vec::new();
         }
+        // The ingress uses only TCP. Any program of a node can send other protocols from the gateway.
+        let is_only_tcp = !matches!(peers, PodMatcher::InBlock(_));
         let peers = PodMatcher::Ingress(sources.into_iter().map(|address| (address, None)).collect());
         if ports.is_empty() {
-            return vec![PolicyRule { peer: self.peer_match(peers), port: PortMatch::Any }];
+            let all_tcp_ports = PortMatch::Range { protocol: PROTOCOL_TCP, first: 0, last: u16::MAX };
+            let port = if is_only_tcp { all_tcp_ports } else { PortMatch::Any };
+            return vec![PolicyRule { peer: self.peer_match(peers), port }];
         }
-        ports.iter().filter_map(|port| self.port_rule(Direction::Ingress, selector, &peers, port)).collect()
+        let ports = ports
+            .iter()
+            .filter(|port| !is_only_tcp || parse_protocol(port.protocol.as_deref()) == Some(PROTOCOL_TCP));
+        ports.filter_map(|port| self.port_rule(Direction::Ingress, selector, &peers, port)).collect()
     }
 
     /// Returns the rule that allows connections to sites. The other ports of the nodes stay closed.
@@ -285,10 +293,24 @@ impl PolicyTable {
             };
             ports.is_empty() || ports.iter().any(includes)
         };
-        let allowed_ports =
-            own_ports.served.iter().filter(|number| pods.iter().any(|pod| is_allowed(**number, pod)));
+        let served_ports = own_ports.served.iter().copied();
+        let (destinations, allowed_ports): (Vec<IpAddr>, Vec<u16>) = match peers {
+            PodMatcher::InBlock(block) => {
+                let is_listed =
+                    |number: &u16| ports.iter().any(|port| includes_tcp_port(port, None, *number));
+                (
+                    self.ingress.translated_destinations(|address| block.contains(address)).collect(),
+                    served_ports.filter(|number| ports.is_empty() || is_listed(number)).collect(),
+                )
+            }
+            _ => (
+                self.ingress.destinations().collect(),
+                served_ports.filter(|number| pods.iter().any(|pod| is_allowed(*number, pod))).collect(),
+            ),
+        };
         let elements: BTreeSet<_> = allowed_ports
-            .flat_map(|number| self.ingress.destinations().map(|address| (address, Some(*number))))
+            .iter()
+            .flat_map(|number| destinations.iter().map(|address| (*address, Some(*number))))
             .collect();
         if elements.is_empty() {
             return None;

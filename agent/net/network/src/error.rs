@@ -38,10 +38,14 @@ pub enum NetworkError {
     },
     #[error("cannot install the masquerade rule")]
     MasqueradeRule(#[source] io::Error),
-    #[error("cannot install the rules for client addresses (the kernel module nft_ct may be missing)")]
+    #[error(
+        "cannot install the rules for client addresses (the kernel module nft_ct or nft_nat may be missing)"
+    )]
     TransparentSocketRule(#[source] io::Error),
     #[error("cannot install the DNAT rules of services (the kernel module nft_nat may be missing)")]
     DnatRule(#[source] io::Error),
+    #[error("cannot install the packet rules of the ingress")]
+    IngressRule(#[source] io::Error),
     #[error("cannot install the rules that keep the packets of pods inside their tunnel")]
     GuardRule(#[source] io::Error),
     #[error("cannot read the connections of the DNAT rules")]

@@ -34,6 +34,7 @@ mod routing;
 mod services;
 
 pub use crate::error::NetworkError;
+pub use crate::filtering::ingress_rules::{INGRESS_MARK, IngressFrontends, network_address_of_gateway};
 pub use crate::filtering::rule_watch::watch_rule_removals;
 pub use crate::ipv6::{Ipv6Config, check_ipv6_networks, find_node_ipv6_addresses};
 pub use crate::kernel::address_monitor::{call_on_address_change, watch_addresses};
@@ -48,6 +49,7 @@ pub use crate::services::connect_program::{ConnectProgram, ConnectProgramError};
 pub use crate::services::dnat::{DnatCounters, DnatPorts};
 pub use crate::services::transparent_sockets::{CLIENT_ADDRESS_MARK, match_client_address_mark};
 
+use crate::filtering::ingress_rules::IngressRules;
 use crate::filtering::tunnel_guard::TunnelGuard;
 use crate::kernel::links::PodBridge;
 use crate::kernel::netlink_thread::{NetlinkThread, open_netlink};
@@ -89,6 +91,7 @@ pub async fn remove_node_network() -> Result<(), NetworkError> {
     routing::routes::remove_own_routes(handle).await?;
     filtering::masquerade::remove_masquerade_rules().await?;
     filtering::tunnel_guard::remove_guard_rules().await?;
+    filtering::ingress_rules::remove_ingress_rules().await?;
     services::transparent_sockets::remove_packet_rules().await?;
     services::dnat::remove_dnat_rules().await?;
     filtering::firewall::remove_accept_rules().await;
@@ -218,6 +221,7 @@ pub struct NodeNetwork {
     transparent_socket_rules: Option<TransparentSocketRules>,
     dnat: tokio::sync::Mutex<DnatState>,
     tunnel_guard: TunnelGuard,
+    ingress_rules: IngressRules,
     /// Whether the last update of the client tunnel failed.
     has_client_tunnel_failed: AtomicBool,
     /// Whether packets between pods of this node pass its packet rules.
@@ -296,6 +300,7 @@ impl NodeNetwork {
                 transparent_socket_rules,
                 dnat: tokio::sync::Mutex::default(),
                 tunnel_guard: TunnelGuard::default(),
+                ingress_rules: IngressRules::default(),
                 has_client_tunnel_failed: AtomicBool::new(false),
                 isolates_pods,
                 ipam: Mutex::new(ipam),
@@ -339,6 +344,12 @@ impl NodeNetwork {
         peers.nodes.truncate(MAX_PEERS);
         let mut current_peers = self.peers.lock().await;
         routing::peers::apply_peers(self, current_peers.insert(peers)).await
+    }
+
+    /// Reserves the gateway address for sockets with [`INGRESS_MARK`], and lets the ingress see the addresses of pods that
+    /// connect to these frontends or to other nodes. The rules take effect when the other nodes are known.
+    pub async fn set_ingress_frontends(&self, frontends: IngressFrontends) -> Result<(), NetworkError> {
+        self.ingress_rules.set_frontends(&self.config, frontends).await
     }
 
     pub fn encryption_state(&self) -> watch::Receiver<EncryptionState> {

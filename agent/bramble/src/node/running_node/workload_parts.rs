@@ -21,6 +21,7 @@ use super::NodeStarter;
 use crate::names::cluster_dns::ClusterDns;
 use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
+use crate::networking::ingress_rules;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::networking::unreachable_nodes;
@@ -99,6 +100,13 @@ impl NodeStarter<'_> {
             self.plane.roster.clone(),
             self.plane.store.clone(),
             pod_network_controller.subscribe_to_node_changes(),
+        ));
+        self.spawner.spawn_until_shutdown(ingress_rules::keep_ingress_rules_current(
+            pod_network.clone(),
+            self.progress.ingress.clone(),
+            self.floating_addresses.settings.subscribe(),
+            pod_network_controller.subscribe_to_node_changes(),
+            self.spawner.faults.clone(),
         ));
         self.spawner.spawn_until_shutdown(pod_network_controller.run(
             self.client.with_progress(&self.progress.peers),

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use nix::libc;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
@@ -25,6 +25,16 @@ pub(crate) fn enable_port_reuse() {
     }
 }
 
+/// Whether the client is a pod that uses its link-local address, by which its egress policies do not recognize it. `socket`
+/// is the one at which the client has arrived.
+pub(crate) fn is_link_local_pod(socket: impl AsFd, client: SocketAddr, settings: &ForwarderSettings) -> bool {
+    let SocketAddr::V6(ipv6_client) = client else { return false };
+    ipv6_client.ip().is_unicast_link_local()
+        && !settings.is_node_address(client.ip())
+        && rustix::net::netdevice::index_to_name(socket, ipv6_client.scope_id())
+            .map_or(true, |name| name.starts_with(sys::CLUSTER_INTERFACE_PREFIX))
+}
+
 /// Opens a socket for connections from a client to an endpoint. It is not connected yet.
 pub(crate) fn open_endpoint_socket(
     client: IpAddr,
@@ -36,7 +46,7 @@ pub(crate) fn open_endpoint_socket(
     let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     if let Some(source) = settings.preserved_client_address(client, endpoint.ip()) {
         bind_to_client_address(&socket, source, settings.client_address_mark)?;
-    } else if let Some(mark) = settings.pod_mark(client, endpoint.ip()) {
+    } else if let Some(mark) = settings.client_mark(client, endpoint.ip()) {
         set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
     }
     Ok(socket)

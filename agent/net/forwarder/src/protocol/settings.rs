@@ -19,7 +19,7 @@ pub struct ForwarderSettings {
     /// Networks whose pods can reply to a socket of this node that is bound to a client's address. Endpoints in
     /// these networks see the client's address.
     pub client_address_networks: BTreeSet<IpNet>,
-    /// The firewall mark of sockets that are bound to a client's address. 0: none. Sockets for other connections of pods
+    /// The firewall mark of sockets that are bound to a client's address. 0: none. Sockets for other connections of clients
     /// have a mark that is derived from it.
     pub client_address_mark: u32,
     /// Networks whose pods reply to each other directly, past this node. If client and endpoint are both in one of
@@ -57,7 +57,7 @@ impl ForwarderSettings {
         is_missing_on_node && self.has_service_namespace && !self.is_cluster_ip(ip)
     }
 
-    fn is_node_address(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_node_address(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || self.node_addresses.contains(&ip)
     }
 
@@ -85,25 +85,35 @@ impl ForwarderSettings {
         (replies_return && client != endpoint && !self.is_node_address(client)).then_some(client)
     }
 
-    /// Returns the firewall mark for a connection of a pod that has the node's address as its source. It identifies the
-    /// pod, whose network policies also apply to such connections.
-    pub(crate) fn pod_mark(&self, client: IpAddr, endpoint: IpAddr) -> Option<u32> {
-        let is_checked = self.client_address_mark != 0
-            && contains(&self.cluster_cidrs, client)
-            && client != endpoint
-            && !self.is_bridged(client, endpoint);
-        is_checked.then(|| mark_of_pod_address(client, self.client_address_mark))
+    /// Returns the firewall mark for a connection that has the node's address as its source instead of the client's. Without
+    /// a mark, network policies would take the client for the node. The mark of a pod identifies it for its egress rules.
+    pub(crate) fn client_mark(&self, client: IpAddr, endpoint: IpAddr) -> Option<u32> {
+        let is_exempt =
+            self.is_node_address(client) || client == endpoint || self.is_bridged(client, endpoint);
+        if self.client_address_mark == 0 || is_exempt {
+            None
+        } else if contains(&self.cluster_cidrs, client) {
+            Some(mark_of_pod_address(client, self.client_address_mark))
+        } else {
+            contains(&self.cluster_cidrs, endpoint).then(|| mark_of_hidden_clients(self.client_address_mark))
+        }
     }
 
     /// Whether a failed connection to the endpoint says nothing about other clients. A network policy may refuse only
     /// this one.
     pub(crate) fn may_refuse_only(&self, client: IpAddr, endpoint: IpAddr) -> bool {
-        self.preserved_client_address(client, endpoint).is_some() || self.pod_mark(client, endpoint).is_some()
+        self.preserved_client_address(client, endpoint).is_some()
+            || self.client_mark(client, endpoint).is_some()
     }
 
     fn is_bridged(&self, client: IpAddr, endpoint: IpAddr) -> bool {
         self.bridged_networks.iter().any(|bridge| bridge.contains(&client) && bridge.contains(&endpoint))
     }
+}
+
+/// Returns the firewall mark of the sockets that connect to a pod from the node's address, for a client outside the cluster.
+pub fn mark_of_hidden_clients(client_address_mark: u32) -> u32 {
+    client_address_mark.wrapping_add(1)
 }
 
 /// Returns the firewall mark of the sockets that connect for a pod from the node's address. No two addresses of the
@@ -175,15 +185,29 @@ mod tests {
     fn connections_from_the_node_have_the_mark_of_their_pod() {
         let settings = ForwarderSettings { client_address_mark: 0x6201, ..test_settings() };
         let address = |client: &str, endpoint: &str| {
-            let mark = settings.pod_mark(parse_ip(client), parse_ip(endpoint))? ^ 0x6201;
+            let mark = settings.client_mark(parse_ip(client), parse_ip(endpoint))? ^ 0x6201;
             Some(IpAddr::from(mark.to_ne_bytes()).to_string())
         };
         assert_eq!(address("10.1.1.9", "192.168.1.7").as_deref(), Some("10.1.1.9"));
         assert_eq!(address("10.1.1.9", "10.1.1.9"), None);
         assert_eq!(address("192.168.1.50", "192.168.1.7"), None);
-        assert_eq!(settings.pod_mark(parse_ip("fd01:0:0:103::9"), parse_ip("fd77::1")), Some(0xff01_0309));
-        assert_eq!(settings.pod_mark(parse_ip("fd77::2"), parse_ip("fd77::1")), None);
-        assert_eq!(test_settings().pod_mark(parse_ip("10.1.1.9"), parse_ip("192.168.1.7")), None);
+        assert_eq!(settings.client_mark(parse_ip("fd01:0:0:103::9"), parse_ip("fd77::1")), Some(0xff01_0309));
+        assert_eq!(settings.client_mark(parse_ip("fd77::2"), parse_ip("fd77::1")), None);
+        assert_eq!(test_settings().client_mark(parse_ip("10.1.1.9"), parse_ip("192.168.1.7")), None);
+    }
+
+    #[test]
+    fn only_the_node_itself_connects_to_pods_without_a_mark() {
+        let mut settings = ForwarderSettings { client_address_mark: 0x6201, ..test_settings() };
+        settings.node_addresses.insert(parse_ip("10.1.0.1"));
+        for (client, endpoint, expected) in [
+            ("fe80::50", "fd01::2", Some(0x6202)),
+            ("fd00::50", "10.1.0.2", Some(0x6202)),
+            ("192.168.1.7", "10.1.0.2", None),
+            ("10.1.0.1", "10.1.0.2", None),
+        ] {
+            assert_eq!(settings.client_mark(parse_ip(client), parse_ip(endpoint)), expected, "{client}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
 use rustix::net::{SendFlags, SocketFlags, acceptfrom_with, getsockname, send, sockopt};
 
+use crate::frontend::client_address::is_link_local_pod;
 use crate::frontend::counters::TrafficEvent;
 use crate::frontend::listening_socket;
 use crate::frontend::state::{Admission, FrontendState, OpenConnection};
@@ -86,8 +87,9 @@ impl TcpClients {
     pub(crate) fn accept_client(&mut self, listener: &TcpListener, now: Instant) {
         match acceptfrom_with(&listener.socket, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
             Ok((socket, address)) => {
-                if let Some(address) = address.and_then(|address| SocketAddr::try_from(address).ok()) {
-                    let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+                if let Some(mut address) = address.and_then(|address| SocketAddr::try_from(address).ok()) {
+                    // This keeps the interface of a link-local address.
+                    address.set_ip(address.ip().to_canonical());
                     self.add_client(socket, address, &listener.frontend, now);
                 }
             }
@@ -119,11 +121,12 @@ impl TcpClients {
     ) {
         let settings = self.shared.settings();
         let client_count = self.shared.tcp_clients.fetch_add(1, Ordering::Relaxed);
-        let admission = if client_count < settings.max_connections {
-            frontend.admit_client(address.ip(), &settings)
-        } else {
-            Admission::Rejected
-        };
+        let admission =
+            if client_count < settings.max_connections && !is_link_local_pod(&socket, address, &settings) {
+                frontend.admit_client(address.ip(), &settings)
+            } else {
+                Admission::Rejected
+            };
         let slot = self.clients.reserve();
         let client = match admission {
             Admission::Rejected => {

@@ -209,7 +209,9 @@ impl UdpFlows {
         now: Instant,
     ) -> io::Result<Option<u32>> {
         let (frontend, settings) = (listener.frontend.clone(), self.shared.settings());
-        if !frontend.allows_datagrams(client.ip(), &settings) {
+        if !frontend.allows_datagrams(client.ip(), &settings)
+            || client_address::is_link_local_pod(&listener.socket, client, &settings)
+        {
             return Ok(None);
         }
         let Some(endpoint) = frontend.choose_endpoint(client.ip(), &[], &settings, now) else {

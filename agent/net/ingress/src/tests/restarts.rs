@@ -91,6 +91,7 @@ async fn run_until_ready(client: ApiClient, control_socket: PathBuf) {
         node_name: "node1".to_owned(),
         ports: PORTS,
         cluster_cidr: "10.1.0.0/16".parse().unwrap(),
+        socket_mark: None,
         // The proxy does not open reserved ports.
         reserved_ports: vec![80, 443],
         trusted_proxies: Vec::new(),

@@ -1,6 +1,7 @@
 //! Packet-filter rules with nf_tables.
 
 pub(crate) mod firewall;
+pub(crate) mod ingress_rules;
 pub(crate) mod masquerade;
 pub mod nft;
 pub(crate) mod rule_watch;

@@ -103,5 +103,6 @@ async fn restore_missing_rules(network: &NodeNetwork) -> Result<(), NetworkError
     if let Some(rules) = &network.transparent_socket_rules {
         rules.restore(&network.handle).await?;
     }
-    network.restore_dnat_rules().await
+    network.restore_dnat_rules().await?;
+    network.ingress_rules.restore(&network.config).await
 }

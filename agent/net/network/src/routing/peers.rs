@@ -71,6 +71,12 @@ impl PeerNode {
         ipv4_pod_gateway(self.pod_cidr)
     }
 
+    /// The addresses of the node outside of the pod network.
+    pub(crate) fn node_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let ipv6_addresses = self.ipv6.iter().flat_map(|ipv6| &ipv6.node_addresses);
+        [self.address].into_iter().chain(ipv6_addresses.map(|address| IpAddr::V6(*address)))
+    }
+
     /// The networks of the node's pods.
     pub(crate) fn pod_networks(&self) -> impl Iterator<Item = IpNet> {
         let ipv6_network = self.ipv6.as_ref().map(|ipv6| IpNet::V6(ipv6.pod_cidr));
@@ -226,6 +232,7 @@ pub(crate) async fn apply_peers(network: &NodeNetwork, peer_set: &PeerSet) -> Re
     let mut peers = select_valid_peers(config, &peer_set.nodes);
     // The order of the nodes must not change the rules.
     peers.sort_by_key(|peer| peer.pod_cidr);
+    network.ingress_rules.set_peers(config, peers.clone()).await;
     let interfaces = NodeInterfaces::read(handle, config.node_ip).await?;
     // An error must not leave routes without encryption, or the key of a removed node, so it is returned last.
     let (mut peer_paths, mut result) = (Vec::new(), Ok(()));

@@ -30,12 +30,12 @@
 //!     }
 //!     chain postrouting {
 //!         type filter hook postrouting priority mangle;
-//!         oifname "bramble.client" meta mark set 0
-//!         oifname "bramble.vx" meta mark set 0
+//!         oifname "bramble.client" meta mark != INGRESS_MARK meta mark set 0
+//!         oifname "bramble.vx" meta mark != INGRESS_MARK meta mark set 0
 //!     }
 //!     chain srcnat {
 //!         type nat hook postrouting priority srcnat;
-//!         oifname "bramble.client" ip saddr ADDRESS_OF_OTHER_NODE masquerade
+//!         oifname "bramble.client" ip saddr ADDRESS_OF_OTHER_NODE snat to NETWORK_ADDRESS_OF_POD_CIDR
 //!     }
 //! }
 //! ```
@@ -45,19 +45,22 @@
 //! addresses and ports, the kernel then changes the source port of the later one.
 //!
 //! The encapsulated packets of a tunnel inherit the mark, with which they would be routed into the tunnel again, or
-//! refused by the network policies of a pod whose address is in the mark.
+//! refused by the network policies of a pod whose address is in the mark. The mark of the ingress stays, because
+//! [`ingress_rules`](crate::filtering::ingress_rules) reads it later.
 //!
 //! Other nodes cannot keep their addresses as clients of their own pods. A node drops IPv4 packets that come from
-//! outside with its own address, and does not return replies to its own IPv6 addresses.
+//! outside with its own address, and does not return replies to its own IPv6 addresses. The replacement is not the gateway,
+//! because network policies would take the client for the ingress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::{Handle, IpVersion};
 
+use crate::filtering::ingress_rules::{INGRESS_MARK, network_address_of_gateway};
 use crate::filtering::nft::{
     self, ConntrackField, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator,
     PayloadBase,
@@ -96,7 +99,7 @@ const ZONE_IN_SOURCE_MAC: (u32, u32) = (10, 2);
 pub(crate) struct TransparentSocketRules {
     gateway: Ipv4Addr,
     cluster_cidr: Ipv4Net,
-    has_ipv6: bool,
+    ipv6_pod_cidr: Option<Ipv6Net>,
     /// The other nodes that can use the client tunnel. `None` until they are known: then the routing rules and the
     /// tables from before a restart remain.
     peers: tokio::sync::Mutex<Option<Vec<PeerNode>>>,
@@ -112,7 +115,7 @@ impl TransparentSocketRules {
         let rules = TransparentSocketRules {
             gateway: config.pod_gateway(),
             cluster_cidr: config.cluster_cidr,
-            has_ipv6: config.ipv6.is_some(),
+            ipv6_pod_cidr: config.ipv6.map(|ipv6| ipv6.pod_cidr),
             peers: tokio::sync::Mutex::default(),
         };
         // Otherwise the kernel assigns packets to sockets before it routes them, and drops those that it should forward to
@@ -167,7 +170,7 @@ impl TransparentSocketRules {
         if !missing_tables.is_empty() {
             self.replace_packet_rules(missing_tables, peers.as_deref()).await?;
         }
-        if !self.has_ipv6 {
+        if self.ipv6_pod_cidr.is_none() {
             remove_ipv6_packet_rules().await?;
         }
         self.reconcile_routing_rules(handle, peers.as_deref()).await
@@ -175,7 +178,7 @@ impl TransparentSocketRules {
 
     /// The table of each IP version that pods use.
     fn nft_tables(&self) -> Vec<NftTable> {
-        [CLIENT_TABLE].into_iter().chain(self.has_ipv6.then_some(IPV6_CLIENT_TABLE)).collect()
+        [CLIENT_TABLE].into_iter().chain(self.ipv6_pod_cidr.map(|_| IPV6_CLIENT_TABLE)).collect()
     }
 
     async fn reconcile_routing_rules(
@@ -184,7 +187,7 @@ impl TransparentSocketRules {
         peers: Option<&[PeerNode]>,
     ) -> Result<(), NetworkError> {
         self.reconcile_mark_rules(handle, AddressFamily::Inet, IpVersion::V4, peers).await?;
-        if self.has_ipv6 {
+        if self.ipv6_pod_cidr.is_some() {
             self.reconcile_mark_rules(handle, AddressFamily::Inet6, IpVersion::V6, peers).await?;
         }
         Ok(())
@@ -234,18 +237,18 @@ impl TransparentSocketRules {
         tables: Vec<NftTable>,
         peers: Option<&[PeerNode]>,
     ) -> Result<(), NetworkError> {
-        let addresses: BTreeSet<IpAddr> = peers.into_iter().flatten().flat_map(node_addresses).collect();
+        let addresses: BTreeSet<IpAddr> =
+            peers.into_iter().flatten().flat_map(PeerNode::node_addresses).collect();
         let mut batch = NftBatch::new();
         for table in tables {
-            add_packet_rules(&mut batch, table, self.gateway, self.cluster_cidr, &addresses);
+            let network_address = match self.ipv6_pod_cidr {
+                Some(pod_cidr) if table.family == NftFamily::Ipv6 => pod_cidr.network().into(),
+                _ => network_address_of_gateway(self.gateway.into()),
+            };
+            add_packet_rules(&mut batch, table, self.gateway, self.cluster_cidr, &addresses, network_address);
         }
         batch.commit().await.map_err(NetworkError::TransparentSocketRule)
     }
-}
-
-fn node_addresses(peer: &PeerNode) -> impl Iterator<Item = IpAddr> {
-    let ipv6_addresses = peer.ipv6.iter().flat_map(|ipv6| &ipv6.node_addresses);
-    [peer.address].into_iter().chain(ipv6_addresses.map(|address| IpAddr::V6(*address)))
 }
 
 async fn remove_ipv6_packet_rules() -> Result<(), NetworkError> {
@@ -275,11 +278,16 @@ fn add_packet_rules(
     gateway: Ipv4Addr,
     cluster_cidr: Ipv4Net,
     node_addresses: &BTreeSet<IpAddr>,
+    network_address: IpAddr,
 ) {
     let from_tunnel =
         || NftRule::new().match_interface(MetaField::InputInterface, Operator::Equal, CLIENT_TUNNEL.name);
     let to_tunnel = |device: VxlanDevice| {
         NftRule::new().match_interface(MetaField::OutputInterface, Operator::Equal, device.name)
+    };
+    let clear_mark = |device| {
+        let rule = to_tunnel(device).load_meta(MetaField::Mark);
+        rule.compare(Operator::NotEqual, &INGRESS_MARK.to_ne_bytes()).load_constant(&[0; 4]).set_mark()
     };
     let route_replies = route_replies(cluster_cidr);
     let remember_sender = match_direction(from_tunnel(), DIRECTION_ORIGINAL)
@@ -313,12 +321,12 @@ fn add_packet_rules(
     add_chain(
         POSTROUTING_CHAIN,
         NftHook { chain_type: "filter", hook: NftHook::POSTROUTING, priority },
-        [CLIENT_TUNNEL, POD_TUNNEL].map(|device| to_tunnel(device).load_constant(&[0; 4]).set_mark()).into(),
+        [CLIENT_TUNNEL, POD_TUNNEL].map(clear_mark).into(),
     );
     let hide_node = |address: &IpAddr| {
         to_tunnel(CLIENT_TUNNEL)
             .match_network(IpField::Source, Operator::Equal, &IpNet::from(*address))
-            .masquerade()
+            .replace_source_address(network_address)
     };
     add_chain(
         SOURCE_NAT_CHAIN,

@@ -216,7 +216,7 @@ fn packet_rules_survive_a_restart_until_peers_are_set() {
     node.retire_network(network);
     let list_rules = || node.ns.run_command("nft", LIST_CLIENT_TABLE);
     let current_rules = list_rules();
-    assert!(current_rules.contains("masquerade"), "{current_rules}");
+    assert!(current_rules.contains("snat"), "{current_rules}");
     node.ns.run_command("nft", ADD_OUTDATED_CHAIN);
     let inherited_rules = list_rules();
 
@@ -320,7 +320,7 @@ pub fn check_client_addresses(a: &NodeWithPod, b: &NodeWithPod) {
         }
         // A node cannot receive packets with its own address.
         let seen_address = client_seen_by_pod(&a.node, &node_b, b.pod_ip.into(), protocol);
-        assert_eq!(seen_address, a.config.pod_gateway().to_string());
+        assert_eq!(seen_address, a.config.pod_cidr.network().to_string());
     }
 }
 

@@ -6,7 +6,7 @@ use crate::common::{
     PacketCounter, SimulatedNode, TestNamespace, client_ip_seen_by_server, peer_from_config, send_datagram,
     wait_until,
 };
-use crate::{client_addresses, ipv6};
+use crate::{client_addresses, ingress_rules, ipv6};
 use network::{EncryptionState, NodeNetwork, PeerConnection, PeerNode, WireGuardKey};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -98,6 +98,7 @@ fn only_encrypted_packets_pass_between_the_nodes() {
     assert_eq!(client_ip_seen_by_server(&a.pod, &b.pod, b.pod_ip.into()), IpAddr::V4(a.pod_ip));
     assert_eq!(client_ip_seen_by_server(&b.node.ns, &a.pod, a.pod_ip.into()), b.config.pod_gateway());
     client_addresses::check_client_addresses(&a, &b);
+    ingress_rules::check_ingress_rules(&a, &b);
     let new_pod = TestNamespace::new();
     a.node.attach_pod(&a.network, "late", &new_pod);
     assert!(new_pod.run_ip("-o link show eth0").contains("mtu 1440"));
@@ -144,5 +145,6 @@ fn ipv6_packets_on_one_link_are_encrypted() {
     let address = b.node.attach_pod(&b.network, "late", &b.pod);
     b.pod_ip = b.config.ipv6_pod_address(address).unwrap().into();
     ipv6::check_client_addresses(&a, &b);
+    ingress_rules::check_ipv6_ingress_rules(&a, &b);
     assert_eq!(plain_packets.map(|counter| counter.read()), [0, 0]);
 }

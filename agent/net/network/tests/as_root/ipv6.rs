@@ -6,7 +6,7 @@ use crate::common::{
     peer_from_config, transfer_both_ways, wait_until,
 };
 use ipnet::IpNet;
-use network::{Ipv6Config, NetworkConfig, NodeNetwork, PeerIpv6, PeerNode};
+use network::{IngressFrontends, Ipv6Config, NetworkConfig, NodeNetwork, PeerIpv6, PeerNode};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::process::Command;
@@ -164,11 +164,16 @@ fn tables_of_a_saved_ruleset_load_and_are_replaced() {
     let ports = [("192.168.77.2:80".parse().unwrap(), "10.1.0.2:80".parse().unwrap())].into();
     let network = a.network.clone();
     a.node.block_on(async move { network.set_dnat_ports(ports).await }).unwrap();
+    let set_frontends = |node: &SimulatedNode, network: Arc<NodeNetwork>| {
+        let frontends = IngressFrontends { tcp_ports: [80].into(), cluster_address: "fd77::50".parse().ok() };
+        node.block_on(async move { network.set_ingress_frontends(frontends).await }).unwrap();
+    };
+    set_frontends(&a.node, a.network.clone());
     let list_tables = |node: &SimulatedNode| -> BTreeSet<String> {
         node.ns.run_command("nft", "list ruleset").split_inclusive("\n}\n").map(str::to_owned).collect()
     };
     let tables = list_tables(&a.node);
-    assert_eq!(tables.len(), 5, "{tables:?}");
+    assert_eq!(tables.len(), 7, "{tables:?}");
     let saved_ruleset: String = tables.iter().map(String::as_str).collect();
     let outdated_ruleset = saved_ruleset.replace("10.1.0.", "10.9.0.").replace("bramble.client", "outdated");
     let load = |node: &SimulatedNode, ruleset: &str| {
@@ -188,8 +193,9 @@ fn tables_of_a_saved_ruleset_load_and_are_replaced() {
     assert_eq!(list_tables(&node), tables);
     let network = node.start_network(&new_config("192.168.77.2", "10.1.7.0/24"));
     node.set_peers(&network, Vec::new());
+    set_frontends(&node, network.clone());
     let list_names = || node.ns.run_command("nft", "list tables");
-    wait_until(|| list_names().lines().count() == 2, list_names);
+    wait_until(|| list_names().lines().count() == 3, list_names);
     assert!(list_tables(&node).is_disjoint(&tables), "{:?}", list_tables(&node));
 }
 
@@ -306,7 +312,7 @@ fn pods_of_another_node_see_ipv6_clients() {
     assert_eq!(rules_and_routes(), previous_state);
     // Node B would not return replies to its own address.
     let server = Server::start(&b.pod);
-    assert_eq!(client_seen_by_pod(&a.node, "fd77::3", b.pod_ip, "tcp"), "fd01::1");
+    assert_eq!(client_seen_by_pod(&a.node, "fd77::3", b.pod_ip, "tcp"), "fd01::");
     drop(server);
 
     // The tunnel of an older agent is only for IPv4: it sends replies to IPv6 clients by the usual routes.

@@ -5,6 +5,7 @@ mod client_addresses;
 mod cluster;
 mod common;
 mod encryption;
+mod ingress_rules;
 mod ipv6;
 mod node;
 mod probe_pods;

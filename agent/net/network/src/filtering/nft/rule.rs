@@ -1,7 +1,7 @@
 //! Builds the expressions of a rule. The first ones load a field of the packet into a register, and the next ones
 //! compare it. A rule ends at the first comparison that fails.
 
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 
 use ipnet::IpNet;
 
@@ -19,6 +19,8 @@ const NFT_JUMP: i32 = -3;
 const NFT_GOTO: i32 = -4;
 const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const IPS_DST_NAT: u32 = 1 << 5;
+const NFT_NAT_SNAT: u32 = 0;
 const NFT_NAT_DNAT: u32 = 1;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_REJECT_ICMP_UNREACH: u32 = 0;
@@ -73,6 +75,8 @@ pub enum ConntrackField {
     State,
     /// One byte: 0 if the packet goes in the direction of the connection's first packet, 1 for replies.
     Direction,
+    /// Flags in four bytes in the order of the machine.
+    Status,
     /// Like [`MetaField::Mark`], but all packets of the connection have it.
     Mark,
 }
@@ -85,6 +89,7 @@ impl ConntrackField {
         match self {
             Self::State => 0,
             Self::Direction => 1,
+            Self::Status => 2,
             Self::Mark => 3,
         }
     }
@@ -242,6 +247,13 @@ impl NftRule {
             .compare(Operator::NotEqual, &[0; 4])
     }
 
+    /// Matches packets of connections whose destination was replaced (DNAT).
+    pub fn match_replaced_destination(self) -> Self {
+        self.load_conntrack(ConntrackField::Status)
+            .mask(&IPS_DST_NAT.to_ne_bytes())
+            .compare(Operator::NotEqual, &[0; 4])
+    }
+
     /// Loads a constant, which [`NftRule::set_mark`] and [`NftRule::set_connection_mark`] can use.
     pub fn load_constant(self, value: &[u8]) -> Self {
         self.load_constant_into(NFT_REG_1, value)
@@ -286,14 +298,35 @@ impl NftRule {
 
     /// Replaces the destination of the connection (DNAT).
     pub fn replace_destination(self, destination: SocketAddrV4) -> Self {
-        self.load_constant_into(NFT_REG_1, &destination.ip().octets())
-            .load_constant_into(NFT_REG_2, &destination.port().to_be_bytes())
-            .expression("nat", |e| {
-                e.put_u32(1, NFT_NAT_DNAT);
-                e.put_u32(2, NftFamily::Ipv4.protocol_number().into());
-                e.put_u32(3, NFT_REG_1);
+        self.translate(NFT_NAT_DNAT, (*destination.ip()).into(), Some(destination.port()))
+    }
+
+    /// Like [`NftRule::replace_destination`], but keeps the port.
+    pub fn replace_destination_address(self, address: IpAddr) -> Self {
+        self.translate(NFT_NAT_DNAT, address, None)
+    }
+
+    /// Replaces the source of the connection (SNAT). No interface needs to have the address.
+    pub fn replace_source_address(self, address: IpAddr) -> Self {
+        self.translate(NFT_NAT_SNAT, address, None)
+    }
+
+    fn translate(self, nat_type: u32, address: IpAddr, port: Option<u16>) -> Self {
+        let mut rule = match address {
+            IpAddr::V4(address) => self.load_constant(&address.octets()),
+            IpAddr::V6(address) => self.load_constant(&address.octets()),
+        };
+        if let Some(port) = port {
+            rule = rule.load_constant_into(NFT_REG_2, &port.to_be_bytes());
+        }
+        rule.expression("nat", |e| {
+            e.put_u32(1, nat_type);
+            e.put_u32(2, NftFamily::of_address(&address).protocol_number().into());
+            e.put_u32(3, NFT_REG_1);
+            if port.is_some() {
                 e.put_u32(5, NFT_REG_2);
-            })
+            }
+        })
     }
 
     /// In a chain of the type `nat`, this counts connections, because only their first packets pass it.

@@ -1,0 +1,52 @@
+//! Tells the pod network where clients reach the ingress, for the packet rules that keep the ingress and pods apart.
+
+use bramble_control_plane::health::fault_registry::FaultRegistry;
+use machine_monitor::{FaultImpact, NodeFault};
+use network::IngressFrontends;
+use resources::rules::floating_addresses::FloatingAddressSettings;
+use tokio::sync::watch;
+
+use crate::networking::ingress_supervisor::IngressSupervisor;
+use crate::networking::pod_network::NodePodNetwork;
+
+const INGRESS_RULES_CHECK: &str = "ingress-rules";
+
+/// Updates the rules until the node stops. After an error, the next notification of `node_changes` causes another attempt.
+pub async fn keep_ingress_rules_current(
+    pod_network: NodePodNetwork,
+    ingress: IngressSupervisor,
+    mut floating_addresses: watch::Receiver<Option<FloatingAddressSettings>>,
+    mut node_changes: watch::Receiver<()>,
+    faults: FaultRegistry,
+) {
+    // The ingress of an older version does not mark its sockets, so the rules would take its address away.
+    ingress.wait_until_older_process_is_replaced().await;
+    if floating_addresses.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    ingress.publish_ports();
+    let mut site_ports = ingress.subscribe_to_ports();
+    while let Ok(network) = pod_network.wait_until_up().await {
+        let frontends = IngressFrontends {
+            tcp_ports: site_ports.borrow_and_update().served.clone(),
+            cluster_address: floating_addresses.borrow_and_update().as_ref().and_then(|s| s.cluster_address),
+        };
+        let fault = network.set_ingress_frontends(frontends).await.err().map(|error| {
+            let message = format!(
+                "pods can pass policies for the ingress and allow lists for the LAN: {}",
+                sys::format_error_chain(&error)
+            );
+            let remedy = "load the kernel module with `modprobe nft_nat`, and restart the agent";
+            NodeFault::new(INGRESS_RULES_CHECK, FaultImpact::Warning, message, remedy)
+        });
+        faults.set(INGRESS_RULES_CHECK, fault);
+        let change = tokio::select! {
+            change = site_ports.changed() => change,
+            change = floating_addresses.changed() => change,
+            change = node_changes.changed() => change,
+        };
+        if change.is_err() {
+            return;
+        }
+    }
+}
