@@ -90,6 +90,7 @@ pub fn check_ingress_as_peer(cluster: &TestCluster, ipv6_nodes: &[String]) {
 
     let cluster_address = lan_address(cluster, 50);
     cluster.run(1, &format!("kube-config cluster-address {cluster_address}"));
+    cluster.wait_until_caught_up();
     check_other_clients_of_the_site(cluster, ipv6_nodes, &cluster_address);
     check_ingress_sees_pods(cluster, &service, &ipv6_nodes[1], &cluster_address);
 
@@ -183,9 +184,8 @@ fn check_ingress_sees_pods(cluster: &TestCluster, service: &Service, ipv6_node: 
         ("tunnel", url(cluster_address), 0),
         ("beside-site", url(cluster_address), 0),
     ] {
-        // The signal for catching up does not include these packet rules.
         let request = format!("kubectl exec {pod} -- {CURL} {url}/forwarded-for");
-        cluster.wait_for_stdout(1, &request, &pod_addresses(cluster, pod)[ip_version]);
+        assert_eq!(cluster.run(1, &request).trim(), pod_addresses(cluster, pod)[ip_version], "{request}");
     }
 }
 

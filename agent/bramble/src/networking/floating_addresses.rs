@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::watch::ListWatch;
-use api_client::{ApiClient, ResourceApi};
+use api_client::{ApiClient, ResourceApi, WatchProgress};
 use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::peers::prioritized_runtime::start_prioritized_runtime;
 use bramble_control_plane::state::member_roster::MemberRoster;
@@ -124,6 +124,8 @@ pub struct FloatingAddressTask {
     /// Only nodes that may vote get a certificate for the cluster address.
     pub may_vote: bool,
     pub state_file: PathBuf,
+    /// The watch of the settings reports to this progress.
+    pub settings_progress: WatchProgress,
     pub client: ApiClient,
     pub roster: MemberRoster,
     pub raft_status: watch::Receiver<RaftStatus>,
@@ -144,7 +146,8 @@ impl FloatingAddressTask {
     }
 
     async fn follow_settings(&self) {
-        let namespaces = ListWatch::new(ResourceApi::<Namespace>::all(self.client.clone()))
+        let client = self.client.with_progress(&self.settings_progress);
+        let namespaces = ListWatch::new(ResourceApi::<Namespace>::all(client))
             .with_field_selector(&format!("metadata.name={SETTINGS_NAMESPACE}"));
         let mut namespaces = std::pin::pin!(namespaces.applied_objects());
         let mut load_balancers = self.addresses.load_balancers.subscribe();

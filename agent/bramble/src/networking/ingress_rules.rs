@@ -1,35 +1,48 @@
 //! Tells the pod network where clients reach the ingress, for the packet rules that keep the ingress and pods apart.
 
+use api_client::WatchProgress;
 use bramble_control_plane::health::fault_registry::FaultRegistry;
 use machine_monitor::{FaultImpact, NodeFault};
 use network::IngressFrontends;
-use resources::rules::floating_addresses::FloatingAddressSettings;
 use tokio::sync::watch;
 
+use crate::networking::floating_addresses::FloatingAddresses;
 use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::NodePodNetwork;
 
 const INGRESS_RULES_CHECK: &str = "ingress-rules";
 
 /// Updates the rules until the node stops. After an error, the next notification of `node_changes` causes another attempt.
+/// The watch of the settings of `floating_addresses` has to report to `progress`.
 pub async fn keep_ingress_rules_current(
     pod_network: NodePodNetwork,
     ingress: IngressSupervisor,
-    mut floating_addresses: watch::Receiver<Option<FloatingAddressSettings>>,
+    floating_addresses: FloatingAddresses,
     mut node_changes: watch::Receiver<()>,
+    progress: WatchProgress,
     faults: FaultRegistry,
 ) {
+    let (mut settings, mut statuses) =
+        (floating_addresses.settings.subscribe(), floating_addresses.statuses.subscribe());
     // The ingress of an older version does not mark its sockets, so the rules would take its address away.
     ingress.wait_until_older_process_is_replaced().await;
-    if floating_addresses.wait_for(Option::is_some).await.is_err() {
+    if settings.wait_for(Option::is_some).await.is_err() {
         return;
     }
     ingress.publish_ports();
     let mut site_ports = ingress.subscribe_to_ports();
     while let Ok(network) = pod_network.wait_until_up().await {
+        let checkpoint = progress.checkpoint();
+        let cluster_address =
+            settings.borrow_and_update().as_ref().and_then(|settings| settings.cluster_address);
+        let cluster_address_holder = {
+            let statuses = statuses.borrow_and_update();
+            cluster_address.and_then(|address| statuses.get(&address)?.holder)
+        };
         let frontends = IngressFrontends {
             tcp_ports: site_ports.borrow_and_update().served.clone(),
-            cluster_address: floating_addresses.borrow_and_update().as_ref().and_then(|s| s.cluster_address),
+            cluster_address,
+            cluster_address_holder,
         };
         let fault = network.set_ingress_frontends(frontends).await.err().map(|error| {
             let message = format!(
@@ -40,9 +53,12 @@ pub async fn keep_ingress_rules_current(
             NodeFault::new(INGRESS_RULES_CHECK, FaultImpact::Warning, message, remedy)
         });
         faults.set(INGRESS_RULES_CHECK, fault);
+        checkpoint.mark_applied();
         let change = tokio::select! {
             change = site_ports.changed() => change,
-            change = floating_addresses.changed() => change,
+            change = settings.changed() => change,
+            change = statuses.changed() => change,
+            () = progress.wait_until_checkpoint_is_due() => Ok(()),
             change = node_changes.changed() => change,
         };
         if change.is_err() {

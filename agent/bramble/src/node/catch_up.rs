@@ -22,13 +22,16 @@ pub struct NodeProgress {
     pub dns: WatchProgress,
     /// The watches that decide whether the node needs the ingress process. That process has watches of its own.
     pub ingress_demand: WatchProgress,
+    /// The packet rules that keep the ingress and pods apart.
+    pub ingress_rules: WatchProgress,
     pub ingress: IngressSupervisor,
 }
 
 impl NodeProgress {
     pub fn new(client: ApiClient, ingress: IngressSupervisor) -> Self {
-        let [peers, proxy, policies, dns, ingress_demand]: [WatchProgress; 5] = Default::default();
-        Self { client, peers, proxy, policies, dns, ingress_demand, ingress }
+        let [peers, proxy, policies, dns, ingress_demand, ingress_rules]: [WatchProgress; 6] =
+            Default::default();
+        Self { client, peers, proxy, policies, dns, ingress_demand, ingress_rules, ingress }
     }
 
     /// Waits until all parts have applied the cluster's current revision, or until `timeout`.
@@ -37,10 +40,10 @@ impl NodeProgress {
         let revision = read_current_revision(&self.client, deadline).await?;
         let wait = |progress| wait_for_part(progress, revision, deadline);
         let policies_and_ingress = async {
-            // The rules of policies contain the ports of the ingress.
+            // The packet rules of policies and of the ingress contain the ports of the ingress.
             let demand = wait(&self.ingress_demand).await;
             self.ingress.publish_ports();
-            tokio::join!(wait(&self.policies), self.wait_for_ingress_process(demand, revision, deadline))
+            tokio::join!(wait(&self.policies), self.wait_for_ingress(demand, revision, deadline))
         };
         let (peers, proxy, dns, (policies, ingress)) =
             tokio::join!(wait(&self.peers), wait(&self.proxy), wait(&self.dns), policies_and_ingress);
@@ -61,15 +64,17 @@ impl NodeProgress {
         Ok(new_report(revision, [("peers", peers), ("proxy", proxy), ("dns", dns)]))
     }
 
-    async fn wait_for_ingress_process(
-        &self,
-        demand: PartProgress,
-        revision: u64,
-        deadline: Instant,
-    ) -> PartProgress {
+    async fn wait_for_ingress(&self, demand: PartProgress, revision: u64, deadline: Instant) -> PartProgress {
         let PartProgress::Applied(demand_revision) = demand else { return demand };
         match timeout_at(deadline, self.ingress.wait_until_applied(revision)).await {
-            Ok(applied) => PartProgress::Applied(applied.unwrap_or(demand_revision)),
+            Ok(applied) => match wait_for_part(&self.ingress_rules, revision, deadline).await {
+                PartProgress::Applied(rules) => {
+                    PartProgress::Applied(rules.min(applied.unwrap_or(demand_revision)))
+                }
+                PartProgress::Behind(reason) => {
+                    PartProgress::Behind(format!("the packet rules are outdated: {reason}"))
+                }
+            },
             Err(_) => {
                 PartProgress::Behind(format!("the ingress process has not applied revision {revision}"))
             }

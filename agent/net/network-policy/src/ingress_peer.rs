@@ -152,15 +152,15 @@ impl IngressPeer {
     }
 
     /// The destinations that connections to sites at the selected addresses have when the rules see them. The crate `network`
-    /// has replaced the address of another node with its gateway by then, and the cluster address with this node's gateway.
+    /// has replaced the address of another node with its gateway by then, and the cluster address with its holder's gateway.
     pub(crate) fn translated_destinations(
         &self,
         is_selected: impl Fn(&IpAddr) -> bool + Copy,
     ) -> impl Iterator<Item = IpAddr> {
         let cluster_address = self.cluster_address.filter(is_selected);
-        let own_gateways = self.own_gateways.iter().copied().filter(move |gateway| {
+        let possible_holders = self.nodes.keys().copied().filter(move |gateway| {
             cluster_address.is_some_and(|address| address.is_ipv4() == gateway.is_ipv4())
         });
-        self.gateways_of_nodes(is_selected).chain(own_gateways)
+        self.gateways_of_nodes(is_selected).chain(possible_holders)
     }
 }

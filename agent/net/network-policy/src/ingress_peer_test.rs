@@ -86,16 +86,16 @@ fn selectors_allow_only_tcp_from_the_ingress() {
 #[test]
 fn egress_to_a_node_or_the_cluster_address_includes_its_sites_at_the_gateway() {
     for (cidr, port, expected) in [
-        ("192.168.1.2/32", 443, Some("10.1.1.1")),
-        ("192.168.1.9/32", 443, Some("10.1.0.1")),
-        ("192.168.1.2/32", 22, None),
-        ("192.168.2.0/24", 443, None),
+        ("192.168.1.2/32", 443, &["10.1.1.1"][..]),
+        ("192.168.1.9/32", 443, &["10.1.0.1", "10.1.1.1"]),
+        ("192.168.1.2/32", 22, &[]),
+        ("192.168.2.0/24", 443, &[]),
     ] {
         let rule = json!({"to": [{"ipBlock": {"cidr": cidr}}], "ports": [{"port": port}]});
         let elements = allowed_elements(&json!({"policyTypes": ["Egress"], "egress": [rule]}));
         assert_eq!(
             elements,
-            Vec::from_iter(expected.map(|gateway| (gateway.to_owned(), Some(port)))),
+            Vec::from_iter(expected.iter().map(|gateway| ((*gateway).to_owned(), Some(port)))),
             "{cidr}"
         );
     }

@@ -72,6 +72,7 @@ impl NodeStarter<'_> {
             node_name: self.state.member.name.clone(),
             may_vote: self.state.member.vote,
             state_file: self.config.run_dir.join("floating-addresses.json"),
+            settings_progress: self.progress.ingress_rules.clone(),
             client: self.client.clone(),
             roster: self.plane.roster.clone(),
             raft_status: raft_status.clone(),

@@ -104,8 +104,9 @@ impl NodeStarter<'_> {
         self.spawner.spawn_until_shutdown(ingress_rules::keep_ingress_rules_current(
             pod_network.clone(),
             self.progress.ingress.clone(),
-            self.floating_addresses.settings.subscribe(),
+            self.floating_addresses.clone(),
             pod_network_controller.subscribe_to_node_changes(),
+            self.progress.ingress_rules.clone(),
             self.spawner.faults.clone(),
         ));
         self.spawner.spawn_until_shutdown(pod_network_controller.run(

@@ -9,18 +9,21 @@
 //!     }
 //!     chain prerouting {
 //!         type nat hook prerouting priority dstnat + 1;
-//!         ip saddr POD_CIDR tcp dport 80 goto to-gateway    # for each port of the ingress
+//!         ip saddr POD_CIDR tcp dport 80 goto to-gateway    # both for each port of the ingress
+//!         ip saddr CLUSTER_CIDR ip saddr != POD_CIDR iifname != "bramble.client"
+//!             ip daddr GATEWAY tcp dport 80 dnat to THIS_NODE
 //!     }
 //!     chain to-gateway {
 //!         ip daddr OTHER_NODE dnat to GATEWAY_OF_OTHER_NODE
-//!         ip daddr CLUSTER_ADDRESS dnat to GATEWAY
+//!         ip daddr CLUSTER_ADDRESS dnat to GATEWAY_OF_HOLDER
 //!     }
 //! }
 //! ```
 //!
 //! The network policies of other nodes recognize the ingress by the gateway address, so no other TCP connection may have
 //! this source. Connections of pods to the ingress stay in the pod network, because masquerading would give them the
-//! address of a node, which allow lists for the LAN contain.
+//! address of a node, which allow lists for the LAN contain. The other node restores its address as the destination,
+//! because the port may belong to a program that listens only there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,6 +35,7 @@ use nix::libc::IPPROTO_TCP;
 use crate::filtering::nft::{
     self, IpField, MetaField, NftBatch, NftFamily, NftHook, NftRule, NftTable, Operator,
 };
+use crate::routing::vxlan::CLIENT_TUNNEL;
 use crate::{NetworkConfig, NetworkError, PeerNode, ipv6};
 
 /// The mark (`SO_MARK`) of the sockets with which the ingress connects to pods.
@@ -56,6 +60,8 @@ pub fn network_address_of_gateway(gateway: IpAddr) -> IpAddr {
 pub struct IngressFrontends {
     pub tcp_ports: BTreeSet<u16>,
     pub cluster_address: Option<IpAddr>,
+    /// The address of the node that holds the cluster address. If it is unknown, this node answers its pods.
+    pub cluster_address_holder: Option<IpAddr>,
 }
 
 /// The rules of the table for one IP version.
@@ -132,29 +138,36 @@ pub(crate) async fn remove_ingress_rules() -> Result<(), NetworkError> {
 fn plan_tables(config: &NetworkConfig, frontends: &IngressFrontends, peers: &[PeerNode]) -> IngressTables {
     let mut gateways_by_address: BTreeMap<IpAddr, IpAddr> = BTreeMap::new();
     for peer in peers {
-        let ipv6_gateway =
-            peer.ipv6.as_ref().map(|ipv6| ipv6::pod_address(ipv6.pod_cidr, peer.pod_cidr, peer.gateway()));
         for address in peer.node_addresses() {
-            let gateway =
-                if address.is_ipv4() { Some(peer.gateway().into()) } else { ipv6_gateway.map(IpAddr::V6) };
-            gateways_by_address.extend(gateway.map(|gateway| (address, gateway)));
+            gateways_by_address.extend(gateway_of_peer(peer, address).map(|gateway| (address, gateway)));
         }
     }
     let gateways = config.pod_addresses(config.pod_gateway());
     let networks = config.pod_cidrs().zip(config.cluster_cidrs()).zip(gateways);
     let plan_table = |((pod_cidr, cluster_cidr), gateway): ((IpNet, IpNet), IpAddr)| {
-        let from_pod_to_port = |port: &u16| {
-            match_tcp(NftRule::new().match_network(IpField::Source, Operator::Equal, &pod_cidr))
-                .load_destination_port()
-                .compare(Operator::Equal, &port.to_be_bytes())
-                .go_to(TO_GATEWAY_CHAIN)
-        };
-        // The cluster address moves without the API, so the ingress of this node answers for its holder.
-        let cluster_address = frontends.cluster_address.map(|address| (address, gateway));
+        let from_own_pod = NftRule::new().match_network(IpField::Source, Operator::Equal, &pod_cidr);
+        // The forwarders of other nodes connect through the client tunnel, and mean the gateway itself.
+        let from_other_pod = NftRule::new()
+            .match_network(IpField::Source, Operator::Equal, &cluster_cidr)
+            .match_network(IpField::Source, Operator::NotEqual, &pod_cidr)
+            .match_interface(MetaField::InputInterface, Operator::NotEqual, CLIENT_TUNNEL.name)
+            .match_network(IpField::Destination, Operator::Equal, &gateway.into());
+        let mut prerouting = Vec::new();
+        for port in &frontends.tcp_ports {
+            prerouting.push(match_tcp_port(from_own_pod.clone(), *port).go_to(TO_GATEWAY_CHAIN));
+            if config.node_ip.is_ipv4() == gateway.is_ipv4() {
+                let rule = match_tcp_port(from_other_pod.clone(), *port);
+                prerouting.push(rule.replace_destination_address(config.node_ip));
+            }
+        }
+        // Another program may have the port on this node, so pods get the same server as clients in the LAN.
+        let holder = peers.iter().find(|peer| Some(peer.address) == frontends.cluster_address_holder);
+        let holder_gateway = holder.and_then(|peer| gateway_of_peer(peer, gateway)).unwrap_or(gateway);
+        let cluster_address = frontends.cluster_address.map(|address| (address, holder_gateway));
         let destinations = gateways_by_address.clone().into_iter().chain(cluster_address);
         let chains = IngressChains {
             postrouting: reserve_gateway(gateway, &pod_cidr, &cluster_cidr),
-            prerouting: frontends.tcp_ports.iter().map(from_pod_to_port).collect(),
+            prerouting,
             to_gateway: destinations
                 .filter(|(address, _)| address.is_ipv4() == gateway.is_ipv4())
                 .map(|(address, gateway)| {
@@ -167,6 +180,14 @@ fn plan_tables(config: &NetworkConfig, frontends: &IngressFrontends, peers: &[Pe
         (NftFamily::of_address(&gateway), chains)
     };
     networks.map(plan_table).collect()
+}
+
+/// Returns the gateway that has the IP version of `address`.
+fn gateway_of_peer(peer: &PeerNode, address: IpAddr) -> Option<IpAddr> {
+    if address.is_ipv4() {
+        return Some(peer.gateway().into());
+    }
+    Some(ipv6::pod_address(peer.ipv6.as_ref()?.pod_cidr, peer.pod_cidr, peer.gateway()).into())
 }
 
 /// Only TCP is translated, because the ingress uses nothing else. With encryption, the UDP packets of the client tunnel
@@ -184,6 +205,10 @@ fn reserve_gateway(gateway: IpAddr, pod_cidr: &IpNet, cluster_cidr: &IpNet) -> N
 
 fn match_tcp(rule: NftRule) -> NftRule {
     rule.load_meta(MetaField::TransportProtocol).compare(Operator::Equal, &[IPPROTO_TCP as u8])
+}
+
+fn match_tcp_port(rule: NftRule, port: u16) -> NftRule {
+    match_tcp(rule).load_destination_port().compare(Operator::Equal, &port.to_be_bytes())
 }
 
 fn ingress_table(family: NftFamily) -> NftTable {

@@ -14,8 +14,18 @@ const SITE_PORT: u16 = 443;
 const OTHER_PORT: u16 = 22;
 
 fn set_frontends(node: &SimulatedNode, network: &Arc<NodeNetwork>, cluster_address: &str) {
+    set_frontends_with_holder(node, network, cluster_address, None);
+}
+
+fn set_frontends_with_holder(
+    node: &SimulatedNode,
+    network: &Arc<NodeNetwork>,
+    cluster_address: &str,
+    cluster_address_holder: Option<IpAddr>,
+) {
+    let cluster_address = cluster_address.parse().ok();
     let frontends =
-        IngressFrontends { tcp_ports: [SITE_PORT].into(), cluster_address: cluster_address.parse().ok() };
+        IngressFrontends { tcp_ports: [SITE_PORT].into(), cluster_address, cluster_address_holder };
     let network = network.clone();
     node.block_on(async move { network.set_ingress_frontends(frontends).await }).unwrap();
 }
@@ -54,6 +64,18 @@ pub fn check_ingress_rules(a: &NodeWithPod, b: &NodeWithPod) {
 
     assert_eq!(client_seen_by_node(&a.pod, b.config.node_ip, SITE_PORT, &b.node), a.pod_ip);
     assert_eq!(client_seen_by_node(&a.pod, [192, 168, 77, 50].into(), SITE_PORT, &a.node), a.pod_ip);
+
+    set_frontends_with_holder(&a.node, &a.network, "192.168.77.50", Some(b.config.node_ip));
+    set_frontends(&b.node, &b.network, "192.168.77.50");
+    assert_eq!(client_seen_by_node(&a.pod, [192, 168, 77, 50].into(), SITE_PORT, &b.node), a.pod_ip);
+
+    // Another program has the port, and listens only on the address of its node.
+    let address = SocketAddr::new(b.config.node_ip, SITE_PORT);
+    let listener = b.node.ns.bind_tcp_listener(&address.to_string());
+    for pod in [a, b] {
+        let _stream = pod.pod.connect_tcp(address).unwrap();
+        assert_eq!(listener.accept().unwrap().1.ip(), pod.pod_ip);
+    }
 }
 
 pub fn check_ipv6_ingress_rules(a: &DualStackNode, b: &DualStackNode) {

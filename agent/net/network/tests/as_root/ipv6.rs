@@ -165,7 +165,11 @@ fn tables_of_a_saved_ruleset_load_and_are_replaced() {
     let network = a.network.clone();
     a.node.block_on(async move { network.set_dnat_ports(ports).await }).unwrap();
     let set_frontends = |node: &SimulatedNode, network: Arc<NodeNetwork>| {
-        let frontends = IngressFrontends { tcp_ports: [80].into(), cluster_address: "fd77::50".parse().ok() };
+        let frontends = IngressFrontends {
+            tcp_ports: [80].into(),
+            cluster_address: "fd77::50".parse().ok(),
+            cluster_address_holder: None,
+        };
         node.block_on(async move { network.set_ingress_frontends(frontends).await }).unwrap();
     };
     set_frontends(&a.node, a.network.clone());
