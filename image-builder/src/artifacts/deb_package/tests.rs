@@ -103,7 +103,7 @@ fn maintainer_scripts_are_valid_shell() {
 fn run_postrm(root: &Path, action: &str) {
     let (_, script) = MAINTAINER_SCRIPTS.iter().find(|(name, _)| *name == "postrm").unwrap();
     let mut script = script.replace("deb-systemd-helper", "true");
-    for directory in ["/etc/", "/run/", "/usr/", "/var/"] {
+    for directory in ["/etc/", "/root/", "/run/", "/usr/", "/var/"] {
         script = script.replace(directory, &format!(".{directory}"));
     }
     let mut command = Command::new("sh");
@@ -147,6 +147,28 @@ fn removal_keeps_static_pods_but_no_empty_directory() {
     fs::remove_file(&file).unwrap();
     run_postrm(root.path(), "remove");
     assert!(!root.path().join("etc/bramble").exists());
+}
+
+#[test]
+fn removal_deletes_what_a_broken_agent_has_left_outside_of_its_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let (kubeconfig, pods) =
+        (root.path().join("root/.kube/config"), root.path().join("var/lib/kubelet/pods"));
+    for directory in ["own/volumes/a/b", "used/volumes/a/b", "foreign/volumes/a/b"] {
+        fs::create_dir_all(pods.join(directory)).unwrap();
+    }
+    for file in ["own/bramble-mounts", "used/bramble-mounts", "used/volumes/a/b/data"] {
+        fs::write(pods.join(file), "").unwrap();
+    }
+    fs::create_dir_all(kubeconfig.parent().unwrap()).unwrap();
+    let header = "# Bramble replaces and deletes this copy of the node's kubeconfig.\n";
+    for (text, belongs_to_user) in [(format!("kind: Config\n{header}"), true), (header.to_owned(), false)] {
+        fs::write(&kubeconfig, text).unwrap();
+        run_postrm(root.path(), "remove");
+        assert_eq!(kubeconfig.exists(), belongs_to_user);
+    }
+    assert!(!pods.join("own").exists());
+    assert!(pods.join("used/volumes/a/b/data").exists() && pods.join("foreign/volumes/a/b").exists());
 }
 
 #[test]
