@@ -100,7 +100,9 @@ impl ExposedPodDir {
             }
         }
         let _ = fs::remove_dir(volumes);
-        ignore_missing(fs::remove_file(self.0.join(MARKER_FILE)))?;
+        // A card that has become read-only must not keep pods from ending, because their volumes on a data disk could
+        // then not be moved. The next start of the agent finds the marker and tries again.
+        let _ = fs::remove_file(self.0.join(MARKER_FILE));
         let _ = fs::remove_dir(&self.0);
         Ok(())
     }
@@ -227,6 +229,7 @@ async fn expose_claim(
 
 #[cfg(test)]
 mod as_root {
+    use rustix::mount::MountFlags;
     use rustix::thread::UnshareFlags;
 
     use super::*;
@@ -283,5 +286,21 @@ mod as_root {
             assert!(path.join("file").exists(), "{}", path.display());
         }
         sys::unmount_below(root).unwrap();
+    }
+
+    #[tokio::test]
+    async fn volumes_are_unmounted_from_a_read_only_card() {
+        enter_mount_namespace();
+        let root = tempfile::tempdir().unwrap();
+        let [volume, card] = ["v", "card"].map(|name| create_directory_with_file(root.path().join(name), ""));
+        rustix::mount::mount_bind(&card, &card).unwrap();
+        let directory = ExposedPodDir(card.join("pods/u"));
+        directory.create().await.unwrap();
+        directory.mount(&volume, PLUGIN, "pv").await.unwrap();
+        rustix::mount::mount_remount(&card, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
+        directory.remove().await.unwrap();
+        assert!(!sys::is_mount_point(&directory.0.join("volumes").join(PLUGIN).join("pv")).unwrap());
+        assert_eq!(list_pod_uids(&card), ["u"]);
+        sys::unmount_below(root.path()).unwrap();
     }
 }
