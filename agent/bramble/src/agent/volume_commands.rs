@@ -22,7 +22,7 @@ use volume_rules::{
     choose_copy_node, initial_revision, is_ephemeral_claim,
 };
 
-use self::inventory::{ClaimedVolume, SurveyQuery, describe_volumes, list_nodes, list_volumes, survey_nodes};
+use self::inventory::{ClaimedVolume, SurveyQuery, ask_nodes, describe_volumes, list_nodes, list_volumes};
 use super::NodeAgent;
 
 const EXPORT_ADVICE: &str = "`kube-config volume export` reads the copies on this node without a cluster";
@@ -59,8 +59,9 @@ impl NodeAgent {
             }
             VolumeRequest::List => {
                 let client = command().await?.client;
-                let survey = survey_nodes(&client, SurveyQuery::Usage).await?;
-                return Ok(json!(describe_volumes(&survey, &list_volumes(&client).await?)));
+                let nodes = list_nodes(&client).await?;
+                let survey = ask_nodes(&client, &nodes, SurveyQuery::Usage).await;
+                return Ok(json!(describe_volumes(&survey, &list_volumes(&client).await?, &nodes)));
             }
             VolumeRequest::Move { claim, node } => command().await?.move_volume(&claim, &node).await?,
             VolumeRequest::MoveOwn => command().await?.move_own_volumes(own_name, &node.roster).await?,

@@ -117,7 +117,11 @@ pub(super) async fn ask_nodes(client: &ApiClient, nodes: &[Node], query: SurveyQ
     survey
 }
 
-pub(super) fn describe_volumes(survey: &VolumeSurvey, volumes: &[ClaimedVolume]) -> VolumeList {
+pub(super) fn describe_volumes(
+    survey: &VolumeSurvey,
+    volumes: &[ClaimedVolume],
+    nodes: &[Node],
+) -> VolumeList {
     let other_data = survey.data.iter().filter_map(|data| {
         let (stored, is_former) = (&data.stored, is_former_copy(data, volumes, None));
         let name = if is_former { stored.original_volume() } else { &stored.volume };
@@ -143,7 +147,7 @@ pub(super) fn describe_volumes(survey: &VolumeSurvey, volumes: &[ClaimedVolume])
         })
     });
     VolumeList {
-        volumes: volumes.iter().map(|volume| summarize(survey, volume)).collect(),
+        volumes: volumes.iter().map(|volume| summarize(survey, volume, nodes)).collect(),
         other_data: other_data.collect(),
         silent_nodes: survey.silent_nodes.clone(),
     }
@@ -178,7 +182,12 @@ fn warn_of_deletion(survey: &VolumeSurvey, volume: &LocalVolume, data: &NodeData
     }
 }
 
-fn describe_problem(survey: &VolumeSurvey, owner: &ClaimedVolume, copy: Option<&NodeData>) -> Option<String> {
+fn describe_problem(
+    survey: &VolumeSurvey,
+    owner: &ClaimedVolume,
+    copy: Option<&NodeData>,
+    nodes: &[Node],
+) -> Option<String> {
     let (claim, volume, node) = (&owner.claim, &owner.volume, &owner.volume.placement.node);
     let recover = format!("see `kube-config volume recover {claim}`");
     if let Some(transfer) = &volume.transfer {
@@ -193,6 +202,12 @@ fn describe_problem(survey: &VolumeSurvey, owner: &ClaimedVolume, copy: Option<&
     }
     if let Some(other) = survey.find_conflict(volume) {
         return Some(format!("{} has data that may be newer: {recover}", other.node));
+    }
+    // The node may still run with the newest data, which a recovery from a copy would leave behind.
+    if !nodes.iter().any(|object| object.metadata.name.as_ref() == Some(node)) {
+        return Some(format!(
+            "the Node {node} was deleted: if the node still runs, run `systemctl restart bramble` on it. Otherwise {recover}"
+        ));
     }
     let Some(directory) = survey.find_directory(volume) else {
         return Some(match survey.silent_nodes.contains(node) {
@@ -209,7 +224,7 @@ fn describe_problem(survey: &VolumeSurvey, owner: &ClaimedVolume, copy: Option<&
         .or(lacks_node.then(|| "no other node can keep a copy".to_owned()))
 }
 
-fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume) -> VolumeSummary {
+fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume, nodes: &[Node]) -> VolumeSummary {
     let ClaimedVolume { claim, volume, object } = owner;
     let copy = volume.copy_node.as_ref().and_then(|node| survey.find_copy(volume, node));
     VolumeSummary {
@@ -226,7 +241,7 @@ fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume) -> VolumeSummary {
             verified_seconds: copy.and_then(|copy| copy.stored.details.as_ref()?.verified_seconds),
             damaged_files: copy.map_or(0, NodeData::damaged_files),
         }),
-        problem: describe_problem(survey, owner, copy),
+        problem: describe_problem(survey, owner, copy, nodes),
     }
 }
 
@@ -257,11 +272,26 @@ mod tests {
             let list = describe_volumes(
                 &survey,
                 &[ClaimedVolume { claim, volume, object: PersistentVolume::default() }],
+                &[],
             );
             list.other_data.into_iter().flat_map(|data| data.commands).next()
         };
         assert_eq!(find_command("web", None).unwrap(), "kube-config volume recover home/db --copy-of pvc-1");
         assert_eq!(find_command("db", None).unwrap(), "kube-config volume recover NEW-CLAIM --copy-of pvc-1");
         assert_eq!(find_command("web", Some(VolumeTransfer::default())), None);
+    }
+
+    #[test]
+    fn directory_on_a_deleted_node_is_not_reported_as_missing() {
+        let claim = ClaimName { namespace: "home".to_owned(), name: "db".to_owned() };
+        let mut owner =
+            ClaimedVolume { claim, volume: LocalVolume::default(), object: PersistentVolume::default() };
+        owner.volume.placement.node = "a".to_owned();
+        for (name, problem) in [("a", "the directory is missing"), ("b", "the Node a was deleted")] {
+            let mut node = Node::default();
+            node.metadata.name = Some(name.to_owned());
+            let text = describe_problem(&VolumeSurvey::default(), &owner, None, &[node]).unwrap();
+            assert!(text.starts_with(problem), "{text}");
+        }
     }
 }
