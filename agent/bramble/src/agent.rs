@@ -187,8 +187,8 @@ impl NodeAgent {
         self.start_from_files().await
     }
 
-    /// Starts the node's services, or restarts them if the node's address, Raft id or incarnation changed, or its
-    /// replica is damaged. Does nothing if the node is in no cluster. The caller holds `change_lock`.
+    /// Starts the node's services, or restarts them if the node's address, pod range, Raft id or incarnation changed,
+    /// or its replica is damaged. Does nothing if the node is in no cluster. The caller holds `change_lock`.
     async fn start_from_files(&self) -> Result<()> {
         if self.running_node().is_none() {
             let files = self.files.clone();
@@ -203,7 +203,11 @@ impl NodeAgent {
         let new_address = node_address::changed_address(&self.config, &state).await;
         let running_node = self.running_node();
         let identity = |state: &NodeMembershipState| (state.member.id, state.incarnation);
-        let has_same_identity = |node: &Arc<RunningNode>| identity(&node.state) == identity(&state);
+        let has_same_identity = |node: &Arc<RunningNode>| {
+            // A new node starts without a pod range, and needs no restart for its first one.
+            let has_same_range = node.state.pod_cidr.is_none() || node.state.pod_cidr == state.pod_cidr;
+            has_same_range && identity(&node.state) == identity(&state)
+        };
         let has_lost_entries =
             running_node.as_ref().is_some_and(|node| node.store.status().borrow().has_lost_entries);
         if new_address.is_none() && running_node.as_ref().is_some_and(has_same_identity) && !has_lost_entries

@@ -48,13 +48,27 @@ fn check_deleted_node_stays_away(cluster: &TestCluster) {
         cluster.run(other_node, &format!("kubectl cordon {name} && kubectl delete node {name}"));
         cluster.wait_for_fault(node, "node-deleted", "the Node object of this node was deleted");
     };
+    let static_pod = "{apiVersion: v1, kind: Pod, metadata: {name: static}, \
+        spec: {terminationGracePeriodSeconds: 0, containers: [{name: c, image: luxas/nginx-test}]}}";
+    cluster.run(node, &format!("echo '{static_pod}' >/etc/bramble/static-pods/static.yaml"));
+    let request_static_pod =
+        format!("curl -fm 1 $(kubectl get pod static-{name} -o jsonpath={{.status.podIP}})");
+    cluster.wait_for_success(other_node, &request_static_pod);
+    let old_range =
+        cluster.run(other_node, &format!("kubectl get node {name} -o jsonpath={{.spec.podCIDR}}"));
     delete_node();
     assert!(cluster.run(node, "kube-config info").contains("kube-config disable-node"));
     wait_for_other_leader(cluster, other_node, node);
     cluster.wait_for_three_voters(other_node);
     let nodes = cluster.api::<Node>().through_node(other_node);
     assert_eq!(nodes.get_opt(&name), None);
+    // Another node has taken the pod range, in which the static pod has its address.
+    let spare =
+        format!("{{apiVersion: v1, kind: Node, metadata: {{name: spare}}, spec: {{podCIDR: {old_range}}}}}");
+    cluster.run(other_node, &format!("echo '{spare}' | kubectl create -f -"));
     cluster.run_node_actions(node, "--restart-agent");
+    cluster.wait_for_success(other_node, &request_static_pod);
+    cluster.run(other_node, "kubectl delete node spare");
     cluster.wait_for_ready_nodes(other_node, 3);
     cluster.wait_for_healthy_agent(node);
     delete_node();

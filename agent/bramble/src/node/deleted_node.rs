@@ -1,10 +1,15 @@
 //! Reacts when a user deletes the Node object of this node while it runs.
 
+use std::sync::Arc;
+
 use bramble_control_plane::health::fault_registry::FaultRegistry;
 use bramble_control_plane::leader::transfer::LeadershipTransfer;
+use ipnet::Ipv4Net;
 use kubelet::NodeRegistration;
 use machine_monitor::{FaultImpact, NodeFault};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+
+use crate::networking::pod_network::NodePodNetwork;
 
 pub const NODE_DELETED_FAULT: &str = "node-deleted";
 
@@ -19,6 +24,21 @@ pub async fn follow_node_deletion(
         // The other nodes have removed their routes to this node's pod range, so it may not reach webhooks as the leader.
         if is_deleted && let Err(error) = leadership_transfer.run().await {
             tracing::warn!(%error, "cannot transfer leadership of deleted node");
+        }
+    }
+}
+
+/// A Node that is registered again can get another pod range. Static pods have started with addresses from the saved
+/// range by then, and only a new kubelet attaches them again. `node_changes` notifies after the new range was saved.
+pub async fn request_restart_for_new_pod_range(
+    saved_range: Ipv4Net,
+    pod_network: NodePodNetwork,
+    mut node_changes: watch::Receiver<()>,
+    restart_request: Arc<Notify>,
+) {
+    while node_changes.changed().await.is_ok() {
+        if pod_network.current_network().is_some_and(|network| network.config().pod_cidr != saved_range) {
+            return restart_request.notify_one();
         }
     }
 }

@@ -119,7 +119,7 @@ impl RunningNode {
         let raft_status = starter.start_raft_status_monitor();
         starter.start_floating_addresses(&raft_status);
         starter.start_membership_check();
-        starter.start_incarnation_tasks(restart_request);
+        starter.start_incarnation_tasks(restart_request.clone());
         let state_fetcher = starter.start_state_copies();
         starter.start_member_record_updates();
         starter.start_recovery_event();
@@ -131,7 +131,7 @@ impl RunningNode {
         let metrics = starter.start_metrics();
         let site_ports = starter.start_ingress();
         let (pod_network, client_address_networks) =
-            starter.start_pod_network(site_ports, &raft_status).await?;
+            starter.start_pod_network(site_ports, &raft_status, restart_request).await?;
         starter.start_pod_gate(&pod_network);
         let (health_check, machine_report) =
             starter.create_health_check(&pod_network, &metrics, &raft_status);

@@ -15,7 +15,7 @@ use runtime::ContainerRuntime;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
 use crate::names::cluster_dns::ClusterDns;
@@ -24,7 +24,7 @@ use crate::networking::forwarder_process;
 use crate::networking::pod_network::{NodePodNetwork, PodNetworkController, ServiceNamespace};
 use crate::networking::service_connections::{NodeDnatRules, ServiceConnections};
 use crate::networking::unreachable_nodes;
-use crate::node::deleted_node::follow_node_deletion;
+use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
 use crate::node::update_check::run_update_checks;
@@ -56,6 +56,7 @@ impl NodeStarter<'_> {
         &self,
         site_ports: watch::Receiver<SitePorts>,
         raft_status: &watch::Receiver<RaftStatus>,
+        restart_request: Arc<Notify>,
     ) -> Result<(NodePodNetwork, ClientAddressNetworks)> {
         let settings = &self.state.settings;
         let (mut policy_enforcer, policy_enforcer_handle) = network_policy::PolicyEnforcer::new(
@@ -101,6 +102,14 @@ impl NodeStarter<'_> {
             self.plane.store.clone(),
             pod_network_controller.subscribe_to_node_changes(),
         ));
+        if let Some(saved_range) = self.state.pod_cidr {
+            self.spawner.spawn_until_shutdown(request_restart_for_new_pod_range(
+                saved_range,
+                pod_network.clone(),
+                pod_network_controller.subscribe_to_node_changes(),
+                restart_request,
+            ));
+        }
         self.spawner.spawn_until_shutdown(pod_network_controller.run(
             self.client.with_progress(&self.progress.peers),
             self.watch_health.clone(),
