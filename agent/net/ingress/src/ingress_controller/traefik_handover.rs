@@ -12,7 +12,8 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
 use resources::rules::ingress_classes::{
-    CROSS_NAMESPACE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, IngressOwner, is_class_of_nodes,
+    CROSS_NAMESPACE_ANNOTATION, DEFAULT_MIDDLEWARES_ANNOTATION, IngressOwner, REDIRECT_ANNOTATION,
+    is_class_of_nodes,
 };
 use serde_json::json;
 
@@ -25,7 +26,9 @@ use crate::watches::port_claims::find_port_claims;
 
 const TRAEFIK_CONTROLLER: &str = "traefik.io/ingress-controller";
 /// Traefik does not know these settings of the IngressClass. Without the second, it drops routes that may protect a path.
-const ACCESS_ANNOTATIONS: [&str; 2] = [DEFAULT_MIDDLEWARES_ANNOTATION, CROSS_NAMESPACE_ANNOTATION];
+/// Without the third, requests on port 80 avoid the access rules of routes that only have the entry point `websecure`.
+const ACCESS_ANNOTATIONS: [&str; 3] =
+    [DEFAULT_MIDDLEWARES_ANNOTATION, CROSS_NAMESPACE_ANNOTATION, REDIRECT_ANNOTATION];
 
 /// Returns true if Traefik has the default class and the port for HTTP. It also tells the Ingresses that the nodes still
 /// serve. A Traefik with an address of its own runs beside the nodes, which keep their Ingresses.
@@ -65,14 +68,10 @@ impl TraefikHandover {
         client: &ApiClient,
         routes: &RouteObjects,
     ) -> Result<(), ApiError> {
-        let has_access_settings = |class: &Arc<IngressClass>| {
-            is_class_of_nodes(class)
-                && ACCESS_ANNOTATIONS.iter().any(|key| class.annotations().contains_key(*key))
-        };
         let versions: BTreeSet<_> =
             routes.ingresses.iter().map(|ingress| ingress.resource_version()).collect();
         // Traefik 3 would serve the Ingresses without these access rules.
-        if routes.classes.iter().any(has_access_settings)
+        if routes.classes.iter().any(|class| has_access_settings(class))
             || routes.traefik.uses_former_group()
             || versions == self.checked_versions
         {
@@ -92,6 +91,11 @@ impl TraefikHandover {
         self.checked_versions = versions;
         Ok(())
     }
+}
+
+fn has_access_settings(class: &IngressClass) -> bool {
+    let mut values = ACCESS_ANNOTATIONS.iter().filter_map(|key| class.annotations().get(*key));
+    is_class_of_nodes(class) && values.any(|value| !["", "false"].contains(&value.trim()))
 }
 
 /// Returns the Ingresses that Traefik can take, first those with access rules. If an Ingress with access rules stays, all
@@ -155,6 +159,15 @@ fn have_common_host(a: &Ingress, b: &Ingress) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn redirect_for_all_sites_keeps_the_ingresses_unless_it_is_off() {
+        for (value, expected) in [("true", true), ("false", false)] {
+            let class = json!({"metadata": {"annotations": {REDIRECT_ANNOTATION: value}},
+                "spec": {"controller": "bramble.io/ingress"}});
+            assert_eq!(has_access_settings(&serde_json::from_value(class).unwrap()), expected);
+        }
+    }
 
     #[test]
     fn only_ingresses_whose_hosts_stay_protected_are_selected() {

@@ -59,6 +59,14 @@ pub(crate) fn is_below(host: &str, wildcard: &str) -> bool {
     host.len() > domain.len() && host.ends_with(domain)
 }
 
+/// Whether `pattern` is the host, or a wildcard that stands for the first label of the host.
+pub(crate) fn includes_host(pattern: &str, host: &str) -> bool {
+    match pattern.strip_prefix("*.") {
+        Some(domain) => host.split_once('.').is_some_and(|(_, rest)| rest == domain),
+        None => pattern == host,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -183,8 +183,8 @@ impl RequestHandler {
             headers: request.headers(),
             traefik: TraefikRuleFacts { host: &host, client: Some(client), encoded_path: uri.path() },
         };
-        let port = table.ports.get(&connection.port);
-        let Some(route) = port.and_then(|port| port.find_route_for_client(&host, &facts)) else {
+        let find_on_port = |port: u16| table.ports.get(&port)?.find_route_for_client(&host, &facts);
+        let Some(mut route) = find_on_port(connection.port) else {
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
         let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);
@@ -193,6 +193,18 @@ impl RequestHandler {
             .filter(|_| self.trusted_proxies.contains(connection.address))
             .unwrap_or(connection.uses_tls);
         let has_unverified_tls = has_forwarded_tls == Some(true) && !is_encrypted;
+        let skips_redirect = match route.policy.https_redirect {
+            HttpsRedirect::Never => false,
+            HttpsRedirect::WithCertificate => has_certificate && has_forwarded_tls == Some(true),
+            HttpsRedirect::Always => is_encrypted && !connection.uses_tls,
+        };
+        if skips_redirect {
+            // The redirect would have led to the routes for HTTPS, and only they may have the access rules of the path.
+            let can_replace = |secure: &Arc<Route>| {
+                secure.protection.is_some() || (is_encrypted && route.protection.is_none())
+            };
+            route = find_on_port(self.ports.https).filter(can_replace).unwrap_or(route);
+        }
         Ok(RoutedRequest {
             connection,
             client,

@@ -42,7 +42,7 @@ use crate::translate::routing_builder::{
     IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
 };
 use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
-use crate::translate::traefik::routes::add_traefik_objects;
+use crate::translate::traefik::routes::{add_traefik_objects, refuse_requests_protected_by_traefik};
 use crate::translate::traefik::tls::add_tls_settings;
 
 /// Objects as in a manifest.
@@ -100,6 +100,7 @@ pub(super) fn build_routes(objects: &TestObjects, ports: IngressPorts) -> BuiltR
     for ingress in objects.of_kind("Ingress") {
         add_ingress(&mut builder, &ingress);
     }
+    refuse_requests_protected_by_traefik(&mut builder, &classes);
     add_default_certificate(&mut builder, &classes);
     add_tls_settings(&mut builder, &classes);
     report_class_parameters(&mut builder, &classes);

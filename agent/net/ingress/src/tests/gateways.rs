@@ -84,6 +84,29 @@ async fn routes_match_requests_and_apply_filters() {
     assert_eq!(proxy.get("a.other", "/api").await.status, StatusCode::NOT_FOUND);
 }
 
+#[tokio::test]
+async fn default_middlewares_apply_to_the_routes_of_gateways() {
+    let web = service("web", &[start_application("web").await]);
+    for (name, network, status) in
+        [("lan", "127.0.0.1", 200), ("lan", "192.0.2.1", 403), ("typo", "127.0.0.1", 503)]
+    {
+        let class = json!({"kind": "IngressClass", "spec": {"controller": "bramble.io/ingress"}, "metadata": {
+            "name": "bramble", "annotations": {"bramble.io/default-middlewares": "shop-lan@kubernetescrd"}}});
+        let middleware = json!({"kind": "Middleware", "metadata": {"namespace": "shop", "name": name},
+            "spec": {"ipAllowList": {"sourceRange": [network]}}});
+        let rules = json!({"rules": [{"backendRefs": [{"name": "web", "port": 80}]}]});
+        let port = free_port();
+        let objects = [
+            gateway(json!([{"name": "http", "protocol": "HTTP", "port": port}])),
+            vec![class, middleware, route("web", "shop", rules)],
+            web.clone(),
+        ];
+        let proxy =
+            TestProxy::start_on_ports(objects.concat(), IngressPorts { http: port, https: free_port() });
+        assert_eq!(proxy.get("a.test", "/").await.status, status, "{name} {network}");
+    }
+}
+
 /// Returns the status and reason of a condition.
 fn condition<'a>(conditions: &'a Value, condition_type: &str) -> (&'a str, &'a str) {
     let condition =

@@ -19,7 +19,7 @@ use crate::translate::ingress_routes::{
 };
 use crate::translate::routing_builder::RoutingBuilder;
 use crate::translate::traefik::objects::{TraefikKind, TraefikObjects};
-use crate::translate::traefik::routes::add_traefik_objects;
+use crate::translate::traefik::routes::{add_traefik_objects, refuse_requests_protected_by_traefik};
 use crate::translate::traefik::tls::add_tls_settings;
 use crate::watches::traefik_watch::TraefikWatch;
 use crate::watches::watched_store::start_watch;
@@ -64,6 +64,7 @@ impl RouteObjects {
         for ingress in &self.ingresses {
             add_ingress(builder, ingress);
         }
+        refuse_requests_protected_by_traefik(builder, &self.classes);
         add_default_certificate(builder, &self.classes);
         add_tls_settings(builder, &self.classes);
         report_class_parameters(builder, &self.classes);

@@ -11,6 +11,7 @@ use percent_encoding::percent_decode_str;
 use regex::Regex;
 
 use super::{RequestFacts, TextMatcher, decode_query_text};
+use crate::routing::host_map::includes_host;
 
 /// Traefik compares paths in which these characters are still escaped.
 const RESERVED_CHARACTERS: &[u8] = b":/?#[]@!$&'()*+,;=%";
@@ -82,7 +83,7 @@ impl TraefikRule {
     fn is_match_with_path(&self, request: &RequestFacts<'_>, path: &str) -> bool {
         let is_exact_host = !self.host.is_empty() && !self.host.starts_with('*');
         let host = if is_exact_host { &self.host } else { request.traefik.host };
-        self.expression.evaluate(request, host, path) != Some(false)
+        self.expression.evaluate(&|condition| condition.compare_request(request, host, path)) != Some(false)
     }
 }
 
@@ -100,12 +101,17 @@ impl RuleExpression {
         }
     }
 
-    /// Returns `None` if the result depends on an unknown condition.
-    fn evaluate(&self, request: &RequestFacts<'_>, host: &str, path: &str) -> Option<bool> {
+    /// Whether any request for a host can match.
+    pub fn may_match_host(&self, host: &str) -> bool {
+        self.evaluate(&|condition| condition.compare_host(host)) != Some(false)
+    }
+
+    /// Applies the operators to the results of `compare`. Returns `None` if the result depends on an unknown condition.
+    fn evaluate(&self, compare: &impl Fn(&Self) -> Option<bool>) -> Option<bool> {
         let combine = |parts: &[Self], decisive: bool| {
             let mut result = Some(!decisive);
             for part in parts {
-                match part.evaluate(request, host, path) {
+                match part.evaluate(compare) {
                     Some(value) if value == decisive => return Some(decisive),
                     Some(_) => {}
                     None => result = None,
@@ -113,15 +119,27 @@ impl RuleExpression {
             }
             result
         };
+        match self {
+            Self::All(parts) => combine(parts, false),
+            Self::Any(parts) => combine(parts, true),
+            Self::Not(part) => part.evaluate(compare).map(|value| !value),
+            condition => compare(condition),
+        }
+    }
+
+    /// Returns `None` unless this is a condition for the host.
+    fn compare_host(&self, host: &str) -> Option<bool> {
+        match self {
+            Self::Host(expected) => Some(includes_host(expected, host)),
+            Self::HostRegex(regex) => Some(regex.is_match(host)),
+            _ => None,
+        }
+    }
+
+    /// Returns `None` for operators and unknown conditions.
+    fn compare_request(&self, request: &RequestFacts<'_>, host: &str, path: &str) -> Option<bool> {
         Some(match self {
-            Self::All(parts) => combine(parts, false)?,
-            Self::Any(parts) => combine(parts, true)?,
-            Self::Not(part) => !part.evaluate(request, host, path)?,
-            Self::Host(expected) => match expected.strip_prefix("*.") {
-                Some(domain) => host.split_once('.').is_some_and(|(_, rest)| rest == domain),
-                None => host == expected,
-            },
-            Self::HostRegex(regex) => regex.is_match(host),
+            Self::Host(_) | Self::HostRegex(_) => self.compare_host(host)?,
             Self::Path(matcher) => matcher.is_match(path),
             Self::PathPrefix(prefix) => path.starts_with(prefix),
             Self::Method(method) => request.method.as_str() == method,
@@ -131,7 +149,7 @@ impl RuleExpression {
             }
             Self::Query(name, matcher) => has_parameter(request.query.unwrap_or_default(), name, matcher),
             Self::ClientIp(network) => request.traefik.client.is_some_and(|client| network.contains(&client)),
-            Self::Unknown => return None,
+            Self::All(_) | Self::Any(_) | Self::Not(_) | Self::Unknown => return None,
         })
     }
 }

@@ -10,7 +10,7 @@ use http::StatusCode;
 
 use super::{PortRoutes, ProtectedPath, Route, RouteAction, RouteRank};
 use crate::routing::filters::RequestFilter;
-use crate::routing::host_map::is_below;
+use crate::routing::host_map::{includes_host, is_below};
 use crate::routing::request_matcher::{PathMatcher, RequestFacts};
 use crate::routing::route_policy::{ClientAddressRules, RoutePolicy};
 
@@ -42,6 +42,16 @@ impl Route {
             conditions.map(|(name, text)| format!("{name}(`{text}`)")).collect::<Vec<_>>().join(" && ");
         let value = rule.len().try_into().unwrap_or(i64::MAX);
         self.order_by_priority(TraefikPriority { value, is_explicit: false }, host);
+    }
+
+    /// Whether this route has access rules for some requests of `other`, which is a route of `host`. `own_host` is a
+    /// wildcard, or empty for all hosts.
+    pub fn protects_requests_of(&self, own_host: &str, other: &Route, host: &str) -> bool {
+        let is_wildcard = includes_host(own_host, host);
+        self.protection.is_some()
+            && (is_wildcard || own_host.is_empty())
+            && self.matcher.rule.as_ref().is_none_or(|rule| rule.expression.may_match_host(host))
+            && (self.outranks(other, host) || (is_wildcard && self.protects_longer_path(other)))
     }
 
     /// Sorts the route like one whose path is long enough to have this priority.

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::PORTS;
 use super::middlewares::middleware;
 use super::tls::certificate_secret;
+use super::traefik_routes::{guard, route, with_field};
 use crate::tests::fixture::{TestObjects, TestProxy, build_routes, ingress, service, start_application};
 
 const CHALLENGE: &str = "/.well-known/acme-challenge/x";
@@ -67,6 +68,30 @@ async fn proxy_that_has_ended_tls_is_never_redirected_in_a_loop() {
             "{settings:?}: {response:?}"
         );
         assert_eq!(proxy.get(&host, "/").await.status, 308, "{settings:?}");
+    }
+}
+
+#[tokio::test]
+async fn request_that_skips_the_redirect_gets_the_routes_for_https() {
+    let (redirect, trusted) = (("redirect-to-https", "true"), ("trusted-proxies", "127.0.0.1"));
+    let only_https = |route| with_field(route, "entryPoints", json!(["websecure"]));
+    let objects = vec![
+        middleware("shop", "nobody", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
+        only_https(guard("(Host(`plain`) || Host(`tls`)) && PathPrefix(`/admin`)")),
+        only_https(route("secure", "Host(`secure`)")),
+    ];
+    for (settings, host, path, status) in [
+        (&[redirect, trusted][..], "plain", "/admin", 403),
+        (&[redirect, trusted], "plain", "/", 200),
+        (&[redirect, trusted], "secure", "/", 200),
+        (&[trusted], "secure", "/", 200),
+        (&[trusted], "tls", "/admin", 403),
+        (&[], "tls", "/admin", 403),
+        (&[], "secure", "/", 308),
+    ] {
+        let proxy = TestProxy::start([sites(settings).await, objects.clone()].concat());
+        let response = proxy.get_with(host, path, &[FORWARDED_WITH_TLS]).await;
+        assert_eq!(response.status, status, "{settings:?} {host}{path}");
     }
 }
 

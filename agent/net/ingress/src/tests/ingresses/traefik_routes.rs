@@ -30,7 +30,7 @@ pub(super) fn route(name: &str, rule: &str) -> Value {
 }
 
 /// An IngressRoute that admits no client of the tests.
-fn guard(rule: &str) -> Value {
+pub(super) fn guard(rule: &str) -> Value {
     with_route_field(route("guard", rule), "middlewares", json!([{"name": "nobody"}]))
 }
 
@@ -251,6 +251,46 @@ fn installed_traefik_keeps_its_objects() {
     ]);
     assert_eq!(built.problems, []);
     assert_eq!(["a/", "c/"].map(|url| outcome(&built, 443, url)), ["open", "none"]);
+}
+
+#[test]
+fn ingresses_get_no_requests_that_a_route_left_to_traefik_protects() {
+    let admin = "Host(`a`) && PathPrefix(`/admin`)";
+    for (left, expected) in [
+        (guard(admin), "503"),
+        (with_field(route("clients", admin), "tls", json!({"options": {"name": "clients"}})), "503"),
+        (route("public", admin), "open"),
+        (guard("Host(`c`) && PathPrefix(`/admin`)"), "open"),
+        (guard("PathPrefix(`/dashboard`) || PathPrefix(`/admin`)"), "open"),
+    ] {
+        let built = build(&[class("traefik", "traefik.io/ingress-controller"), open_ingress(), left.clone()]);
+        let outcomes = ["a/admin", "a/", "c/admin"].map(|url| outcome(&built, 443, url));
+        assert_eq!(outcomes, [expected, "open", "none"], "{left}");
+        assert_eq!(built.problems.iter().any(|problem| problem.is_refusal), expected == "503", "{left}");
+    }
+}
+
+#[test]
+fn passthrough_avoids_no_access_rules() {
+    // The Ingress has the name of the IngressRoute.
+    let passthrough = ingress("guard", &[("ssl-passthrough", "true")], &[("a.test", "Prefix", "/", "web")]);
+    let allow_list = ("allowlist-source-range", "192.0.2.1");
+    for (other, is_passed_through) in [
+        (guard("Host(`a.test`) && PathPrefix(`/admin`)"), false),
+        (guard("Host(`*.test`) && PathPrefix(`/admin`)"), false),
+        (guard("HostRegexp(`test$`) && PathPrefix(`/admin`)"), false),
+        (ingress("wildcard", &[allow_list], &[("*.test", "Prefix", "/admin", "web")]), false),
+        (ingress("wildcard", &[allow_list], &[("*.test", "Prefix", "/", "web")]), true),
+        (guard("HostRegexp(`other$`) && PathPrefix(`/admin`)"), true),
+        (guard("HostRegexp(`test$`)"), true),
+    ] {
+        let built = build(&[passthrough.clone(), other.clone()]);
+        assert_eq!(
+            built.table.ports[&443].passthrough_routes.contains_key("a.test"),
+            is_passed_through,
+            "{other}"
+        );
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::{IngressRuleKey, RoutingBuilder};
 use crate::auth::client_certificates::{CertificateRequirement, ClientCertificatePolicy};
 use crate::routing::backend::WeightedBackend;
 use crate::routing::canary::Canary;
+use crate::routing::host_map::includes_host;
 use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
 use crate::routing::table::{Route, RouteAction, RouteRank};
 
@@ -73,6 +74,13 @@ impl IngressHosts {
         if strictness(policy) < strictness(known) {
             *known = policy.clone();
         }
+    }
+
+    /// Whether a path of an Ingress gets requests for a host or wildcard. Paths for all hosts do not count.
+    pub fn has_ingress_for(&self, host: &str) -> bool {
+        let mut rules = self.routes.iter().flat_map(|route| &route.rule);
+        !host.is_empty()
+            && rules.any(|rule| includes_host(host, &rule.host) || includes_host(&rule.host, host))
     }
 
     fn apply_client_certificates(&mut self) {
@@ -152,10 +160,16 @@ impl IngressHosts {
         let needs_requests = |route: &Route| {
             matches!(route.order.rank, RouteRank::RefusedHost | RouteRank::SnippetLocation)
                 || route.policy.client_certificate.is_some()
-                || (route.protection.is_some() && route.order.object != own.order.object)
+                || (route.protection.is_some() && route.owner != own.owner)
         };
-        let mut routes = self.routes.iter().filter(|route| route.host == candidate.host);
-        if candidate.restricts_requests || routes.any(|route| needs_requests(&route.route)) {
+        let is_bypassed = |HostRoute { host, route, is_http_only, .. }: &HostRoute| {
+            if *host == candidate.host {
+                needs_requests(route)
+            } else {
+                !is_http_only && route.protects_requests_of(host, own, &candidate.host)
+            }
+        };
+        if candidate.restricts_requests || self.routes.iter().any(is_bypassed) {
             return Err("it would bypass access rules of the host: remove them, or the annotation");
         }
         Ok(own)

@@ -99,6 +99,34 @@ pub(crate) fn add_traefik_objects(
     }
 }
 
+/// While IngressRoutes are left to Traefik, the Ingresses of the nodes must not get the requests that the IngressRoutes
+/// protect. Call this after the Ingresses were added.
+pub(crate) fn refuse_requests_protected_by_traefik(
+    builder: &mut RoutingBuilder<'_>,
+    classes: &[Arc<IngressClass>],
+) {
+    let owner = IngressOwner::of_class(AdoptedClass::Traefik.name(), classes);
+    let IngressOwner::Competitor { ingress_class, .. } = owner else { return };
+    let reason = format!(
+        "the IngressClass {ingress_class} leaves its access rules to Traefik, but the nodes serve an Ingress with the same \
+         host. Give that Ingress the class of Traefik, or delete the IngressClass if Traefik is not installed"
+    );
+    let objects = builder.traefik.objects.clone();
+    for object in objects.of_kind(TraefikKind::IngressRoute) {
+        let tls_option = object.spec()["tls"]["options"]["name"].as_str();
+        let translation = IngressRouteTranslation {
+            object,
+            entry_points: Err(reason.clone()),
+            tls_option: tls_option.map(|name| NamespacedName::new(&object.name.namespace, name)),
+            error: None,
+            is_left_to_traefik: true,
+        };
+        for (index, route) in object.spec()["routes"].as_array().into_iter().flatten().enumerate() {
+            translation.add_route(builder, index, route);
+        }
+    }
+}
+
 /// An export of another cluster can contain Traefik's IngressClass without Traefik.
 fn report_leftover_class(
     builder: &mut RoutingBuilder<'_>,
@@ -112,9 +140,8 @@ fn report_leftover_class(
     }
     for object in objects.all_routes() {
         let message = format!(
-            "the IngressClass {ingress_class} leaves this object to Traefik, but Traefik has no Service. Its access rules do \
-             not apply to the Ingresses that Bramble serves. If Traefik is not installed, run: kubectl delete ingressclass \
-             {ingress_class}"
+            "the IngressClass {ingress_class} leaves this object to Traefik, but Traefik has no Service. If Traefik is not \
+             installed, run: kubectl delete ingressclass {ingress_class}"
         );
         builder.report_problem(&object.reference, "ClassOfOtherController", message);
     }
@@ -169,7 +196,8 @@ fn add_ingress_route(
             error.as_ref().map_or_else(|| "this IngressRoute has no routes".to_owned(), ToString::to_string);
         builder.report_refusal(&object.reference, INVALID_ROUTE_REASON, message);
     }
-    let translation = IngressRouteTranslation { object, entry_points, tls_option, error };
+    let translation =
+        IngressRouteTranslation { object, entry_points, tls_option, error, is_left_to_traefik: false };
     let hosts =
         routes.iter().enumerate().flat_map(|(index, route)| translation.add_route(builder, index, route));
     let hosts: Vec<String> = hosts.collect();
@@ -213,6 +241,8 @@ struct IngressRouteTranslation<'a> {
     tls_option: Option<NamespacedName>,
     /// A mistake that affects all routes.
     error: Option<TraefikError>,
+    /// If true, only routes with access rules count, and only for the hosts of Ingresses.
+    is_left_to_traefik: bool,
 }
 
 impl IngressRouteTranslation<'_> {
@@ -228,12 +258,19 @@ impl IngressRouteTranslation<'_> {
         let rule = parse_rule(&text, syntax);
         let named_hosts = rule.expression.hosts();
         let has_hosts = named_hosts.is_some();
-        let hosts: Vec<String> =
+        let mut hosts: Vec<String> =
             named_hosts.unwrap_or_else(|| [""].into()).into_iter().map(str::to_owned).collect();
+        hosts.retain(|host| !self.is_left_to_traefik || builder.hosts.has_ingress_for(host));
+        if self.is_left_to_traefik && hosts.is_empty() {
+            return hosts;
+        }
         let mut policy = RoutePolicy::default();
         let spec = self.add_middlewares(builder, route, &mut policy);
         let has_access_filters = policy.filters.iter().any(RequestFilter::restricts_access);
         let may_restrict = spec.is_err() || has_access_filters || self.tls_option.is_some();
+        if self.is_left_to_traefik && !may_restrict {
+            return Vec::new();
+        }
         // Traefik may accept a rule with an unsupported matcher, and its service may be one that turns clients away.
         let keeps_requests = may_restrict
             || (self.entry_points.is_ok() && (rule.problem.is_none() || (has_hosts && !rule.is_malformed)));
