@@ -23,4 +23,11 @@ def find_intended_difference(scenario: Scenario, request: ClientRequest, traefik
     has_port = "port" in request.host_spelling
     if has_port and request.uses_tls and traefik.is_redirect and scenario.has_middleware("redirectScheme"):
         return IntendedDifference("redirectScheme ignores the port in Host", replace(request, host_spelling=""))
+    # Traefik removes the final dot of a host for Host, but not always for HostRegexp. There, the dot also avoids a guard.
+    has_final_dot = request.host_spelling in ("host with a final dot", "host with a dot and a port")
+    if has_final_dot and any("HostRegexp" in route.rule.text for route in scenario.routes):
+        return IntendedDifference("HostRegexp ignores a final dot", replace(request, host_spelling=""))
+    # Traefik compares the names of the TLSOptions. Bramble checks whether the connection meets the TLSOption of the host.
+    if request.uses_tls and request.server_name is not None and scenario.tls_options and traefik.status in (421, None):
+        return IntendedDifference("a connection for another host meets the TLSOption", replace(request, server_name=None))
     return None

@@ -56,6 +56,11 @@ pub(crate) struct HandshakeRules {
 }
 
 impl HandshakeRules {
+    pub fn includes(self, other: Self) -> bool {
+        (self.requires_tls13 || !other.requires_tls13)
+            && (self.requires_known_name || !other.requires_known_name)
+    }
+
     pub fn allows_name(self, host: &str, certificate: &CertifiedKey) -> bool {
         !self.requires_known_name || has_host_name(certificate, host)
     }

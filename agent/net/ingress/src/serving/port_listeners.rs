@@ -42,7 +42,7 @@ use crate::limits::message_limits::{
 };
 use crate::limits::paced_body::PacedBody;
 use crate::limits::transfer::Transfer;
-use crate::routing::table::PortRoutes;
+use crate::routing::table::{HandshakeRules, PortRoutes};
 use crate::routing::tls_certificates::tls_server_config;
 use crate::serving::forwarded_headers::{ClientConnection, client_address};
 use crate::serving::pod_network::is_link_local_pod;
@@ -233,7 +233,7 @@ impl PortServer {
         usage: Arc<ConnectionUsage>,
     ) -> Result<(), BoxError> {
         let Some(mut tls) = self.tls.clone() else {
-            return Box::pin(serve_http(stream, usage, None, self.handler, self.is_ending)).await;
+            return Box::pin(serve_http(stream, usage, None, None, self.handler, self.is_ending)).await;
         };
         let mut asks_for_certificate = false;
         if self.read_routes(|routes| routes.needs_server_name().then_some(())).is_some() {
@@ -248,15 +248,13 @@ impl PortServer {
         let mut stream =
             Box::pin(timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream))).await??;
         let session = stream.get_ref().1;
-        if session.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3) {
-            let name = session.server_name().unwrap_or_default();
-            if self
-                .read_routes(|routes| Some(routes.find_handshake_rules(name)))
-                .is_some_and(|rules| rules.requires_tls13)
-            {
-                return Err("the TLSOption of the host requires TLS 1.3".into());
-            }
+        let name = session.server_name().unwrap_or_default();
+        let rules = self.read_routes(|routes| Some(routes.find_handshake_rules(name))).unwrap_or_default();
+        let has_tls13 = session.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_3);
+        if rules.requires_tls13 && !has_tls13 {
+            return Err("the TLSOption of the host requires TLS 1.3".into());
         }
+        let met_rules = HandshakeRules { requires_tls13: has_tls13, ..rules };
         stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
         let certificates = asks_for_certificate.then(|| {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -264,7 +262,15 @@ impl PortServer {
             usage.lock().charge.add(chain.iter().map(|certificate| 2 * certificate.len()).sum());
             Arc::new(PresentedCertificates::new(chain))
         });
-        Box::pin(serve_http(Box::new(stream), usage, certificates, self.handler, self.is_ending)).await
+        Box::pin(serve_http(
+            Box::new(stream),
+            usage,
+            certificates,
+            Some(met_rules),
+            self.handler,
+            self.is_ending,
+        ))
+        .await
     }
 
     fn read_routes<T>(&self, read: impl FnOnce(&PortRoutes) -> Option<T>) -> Option<T> {
@@ -325,6 +331,7 @@ async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     usage: Arc<ConnectionUsage>,
     certificates: Option<Arc<PresentedCertificates>>,
+    met_rules: Option<HandshakeRules>,
     handler: Arc<RequestHandler>,
     is_ending: CancellationToken,
 ) -> Result<(), BoxError> {
@@ -335,6 +342,9 @@ async fn serve_http(
         let mut request = ClientBody::wrap_request(request);
         if let Some(certificates) = &certificates {
             request.extensions_mut().insert(certificates.clone());
+        }
+        if let Some(rules) = met_rules {
+            request.extensions_mut().insert(rules);
         }
         let client = client_address(&connection, request.headers(), &handler.trusted_proxies);
         let Some(transfer) = Transfer::begin(&usage, client, &request) else {

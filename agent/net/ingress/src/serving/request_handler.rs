@@ -34,7 +34,7 @@ use crate::routing::filters::request_template::RequestVariables;
 use crate::routing::filters::{RequestFilter, remove_reserved_headers};
 use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
 use crate::routing::route_policy::HttpsRedirect;
-use crate::routing::table::{RedirectTarget, Route, RouteAction, RoutingTable};
+use crate::routing::table::{HandshakeRules, RedirectTarget, Route, RouteAction, RoutingTable};
 use crate::routing::url_path::{clean_path, normalize_path};
 use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
@@ -187,6 +187,12 @@ impl RequestHandler {
         let Some(mut route) = find_on_port(connection.port) else {
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
+        if let Some(met_rules) = request.extensions().get::<HandshakeRules>()
+            && let Some(port) = table.ports.get(&connection.port)
+            && !met_rules.includes(port.find_handshake_rules(&host))
+        {
+            return Err(misdirected_request());
+        }
         let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);
         let has_forwarded_tls = is_forwarded_with_tls(request.headers());
         let is_encrypted = has_forwarded_tls
@@ -370,13 +376,7 @@ fn check_client_certificate(
     let Some(policy) = &routed.route.policy.client_certificate else { return Ok(Vec::new()) };
     let result = match request.extensions().get::<Arc<PresentedCertificates>>() {
         Some(certificates) => policy.check(certificates),
-        // The handshake was for another host. After this status, browsers open a new connection.
-        None if routed.connection.uses_tls => {
-            let mut page =
-                error_page(StatusCode::MISDIRECTED_REQUEST, "This site needs a connection of its own.");
-            page.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            return Err(Box::new(page));
-        }
+        None if routed.connection.uses_tls => return Err(misdirected_request()),
         None => policy.check(&PresentedCertificates::default()),
     };
     result.map_err(|refusal| {
@@ -418,6 +418,13 @@ fn redirect_response(target: &RedirectTarget, routed: &RoutedRequest, uri: &Uri)
 
 fn forbidden_network(status: StatusCode) -> Response<ResponseBody> {
     error_page(status, "This site is not available from your network.")
+}
+
+/// The response if the handshake was for another host. After this status, browsers open a new connection.
+fn misdirected_request() -> EarlyResponse {
+    let mut page = error_page(StatusCode::MISDIRECTED_REQUEST, "This site needs a connection of its own.");
+    page.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    Box::new(page)
 }
 
 fn invalid_address() -> EarlyResponse {

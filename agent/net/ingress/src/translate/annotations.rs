@@ -242,7 +242,7 @@ impl IngressAnnotations {
                     if !value.is_empty() && !waived.contains(&key.as_str()) =>
                 {
                     parsed.tls_option = Some(value.to_owned());
-                    partial.requires_tls = true;
+                    partial.has_router_tls = true;
                     Ok(())
                 }
                 (AnnotationDialect::Other, name) => {
@@ -466,6 +466,10 @@ impl IngressAnnotations {
             let message =
                 "router.tls needs the entry point websecure: add it to router.entrypoints".to_owned();
             self.problems.push(AnnotationProblem { reason: "InvalidAnnotation", message, is_refusal: true });
+            // No handshake would check the TLSOption for requests from a proxy that has ended TLS.
+            if self.tls_option.is_some() {
+                self.refusal.get_or_insert(RefusalScope::Paths);
+            }
         }
         if self.has_passthrough {
             self.backend_protocol.get_or_insert(BackendProtocol::Http1OverTls);

@@ -32,7 +32,7 @@ impl PathChange {
                     return Some(());
                 };
                 (
-                    strip_prefix(&normalized, prefix)?,
+                    strip_prefix(path, &normalized, prefix)?,
                     Some(("x-forwarded-prefix", encode_path(prefix.as_bytes()))),
                 )
             }
@@ -42,7 +42,7 @@ impl PathChange {
                     return Some(());
                 };
                 let header = ("x-forwarded-prefix", encode_path(prefix.as_str().as_bytes()));
-                (strip_prefix(&normalized, prefix.as_str())?, Some(header))
+                (strip_prefix(path, &normalized, prefix.as_str())?, Some(header))
             }
             Self::AddPrefix(prefix) if head.extensions.get::<EmptiedPath>().is_some() => {
                 (PathRewrite::ReplaceFullPath(prefix.clone()), None)
@@ -59,7 +59,9 @@ impl PathChange {
                 let mut rewrite = replace_with_decoded_path(&new_path)?;
                 // Escapes of the client such as `%2F` are kept if they give the same path.
                 let with_escapes = pattern.replace_all(path, replacement);
-                if percent_decode(&with_escapes).is_some_and(|decoded| decoded == new_path.as_bytes()) {
+                if percent_decode(&with_escapes)
+                    .is_some_and(|decoded| String::from_utf8_lossy(&decoded) == new_path)
+                {
                     rewrite = PathRewrite::ReplaceFullPath(with_escapes.into_owned());
                 }
                 (rewrite, Some(("x-replaced-path", path.to_owned())))
@@ -78,11 +80,13 @@ impl PathChange {
 }
 
 /// As in Traefik, the prefix `/app` also turns `/apple` into `/le`.
-fn strip_prefix(normalized: &str, prefix: &str) -> Option<PathRewrite> {
+fn strip_prefix(path: &str, normalized: &str, prefix: &str) -> Option<PathRewrite> {
     let rest = normalized.strip_prefix(prefix)?;
     if prefix.ends_with('/') || rest.is_empty() || rest.starts_with('/') {
         // This keeps the escapes of the client.
         Some(PathRewrite::ReplacePrefix { prefix: prefix.to_owned(), replacement: String::new() })
+    } else if let Some(with_escapes) = path.strip_prefix(&encode_path(prefix.as_bytes())) {
+        (!has_dot_segment(with_escapes)).then(|| PathRewrite::ReplaceFullPath(with_escapes.to_owned()))
     } else {
         replace_with_decoded_path(rest)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use http::HeaderName;
+use http::header::{CONNECTION, HeaderMap, HeaderName, UPGRADE};
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use regex::Regex;
@@ -143,6 +143,7 @@ impl RuleExpression {
             Self::Path(matcher) => matcher.is_match(path),
             Self::PathPrefix(prefix) => path.starts_with(prefix),
             Self::Method(method) => request.method.as_str() == method,
+            Self::Header(name, _) if is_removed_by_client(request.headers, name) => false,
             Self::Header(name, matcher) => {
                 let mut values = request.headers.get_all(name).iter();
                 values.any(|value| matcher.is_match(&String::from_utf8_lossy(value.as_bytes())))
@@ -152,6 +153,13 @@ impl RuleExpression {
             Self::All(_) | Self::Any(_) | Self::Not(_) | Self::Unknown => return None,
         })
     }
+}
+
+/// Whether `Connection` names a header. The application does not get such a header, so it must not select a route.
+fn is_removed_by_client(headers: &HeaderMap, name: &HeaderName) -> bool {
+    let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let mut listed = values.flat_map(|text| text.split(','));
+    name != UPGRADE && listed.any(|listed| listed.trim().eq_ignore_ascii_case(name.as_str()))
 }
 
 /// As in Go, each value of a repeated parameter counts, and parameters with a semicolon are skipped.

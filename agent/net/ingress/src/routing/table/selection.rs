@@ -12,7 +12,7 @@ use super::{PortRoutes, ProtectedPath, Route, RouteAction, RouteRank};
 use crate::routing::filters::RequestFilter;
 use crate::routing::host_map::{includes_host, is_below};
 use crate::routing::request_matcher::{PathMatcher, RequestFacts};
-use crate::routing::route_policy::{ClientAddressRules, RoutePolicy};
+use crate::routing::route_policy::{ClientAddressRules, HttpsRedirect, RoutePolicy};
 
 /// The priority of a route in Traefik, where the highest one wins.
 #[derive(Clone, Copy, Debug)]
@@ -193,7 +193,7 @@ impl PortRoutes {
             .filter(|route| route.order.rank >= RouteRank::Rule && route.is_match_as_written(request))
             .max_by_key(|route| (route.effective_priority(host), Arc::ptr_eq(route, chosen)));
         let Some(preferred) = preferred else { return chosen.priority.is_none().then(|| chosen.clone()) };
-        Some(if Arc::ptr_eq(preferred, chosen) || preferred.priority.is_none() {
+        let mut route = if Arc::ptr_eq(preferred, chosen) || preferred.priority.is_none() {
             chosen.clone()
         } else if preferred.protection.is_none() || chosen.priority.is_none() {
             chosen.with_filters_of(preferred, |filter| matches!(filter, RequestFilter::Redirect(_)))
@@ -202,7 +202,12 @@ impl PortRoutes {
         } else {
             let action = RouteAction::Fail(StatusCode::BAD_REQUEST, "The address is ambiguous.");
             Arc::new(Route { action, policy: Arc::new(RoutePolicy::default()), ..Route::clone(chosen) })
-        })
+        };
+        let requires_tls = |route: &Route| route.policy.https_redirect == HttpsRedirect::Always;
+        if chosen.priority.is_some() && requires_tls(preferred) && !requires_tls(&route) {
+            Arc::make_mut(&mut Arc::make_mut(&mut route).policy).https_redirect = HttpsRedirect::Always;
+        }
+        Some(route)
     }
 }
 

@@ -86,6 +86,8 @@ async fn paths_are_changed_in_the_order_of_the_middlewares() {
         ("strip", "/app/a%2Fb?x", "/a%2Fb?x"),
         ("strip", "/app", "/"),
         ("strip", "/apple", "/le"),
+        ("strip", "/app%FF/a%2Fb", "/%FF/a%2Fb"),
+        ("regex", "/files-%FF", "/dav/%FF"),
         ("strip", "/b/c", "/c"),
         ("strip", "/other/app", "/other/app"),
         ("both", "/app/", "/admin/"),

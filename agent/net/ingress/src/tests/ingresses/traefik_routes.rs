@@ -405,3 +405,29 @@ async fn requests_pass_through_the_middlewares_of_their_route() {
     }
     assert!(proxy.get("c", "/a%2Fb").await.header("set-cookie").starts_with("pod="));
 }
+
+#[tokio::test]
+async fn header_that_the_application_does_not_get_selects_no_route() {
+    let rule = "Host(`a`) && (Header(`X-Role`, `admin`) || Header(`Upgrade`, `websocket`))";
+    let objects = [guard("Host(`a`)"), route("open", rule)];
+    let proxy = TestProxy::start(with_defaults(&objects, &[start_application("web").await]));
+    for (headers, status) in [
+        ([("x-role", "admin"), ("connection", "keep-alive")], 200),
+        ([("x-role", "admin"), ("connection", "keep-alive, X-Role")], 403),
+        ([("upgrade", "websocket"), ("connection", "Upgrade")], 200),
+    ] {
+        assert_eq!(proxy.get_with("a", "/", &headers).await.status, status, "{headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn other_spelling_of_a_protected_path_does_not_avoid_the_redirect_of_a_route_with_tls() {
+    let mut protected = ingress("protected", &[], &[("a", "Prefix", "/admin", "web")]);
+    protected["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] = "shop-nobody@kubernetescrd".into();
+    let proxy = TestProxy::start(with_defaults(
+        &[protected, with_field(route("secure", "Host(`a`)"), "tls", json!({}))],
+        &[],
+    ));
+    assert_eq!(proxy.get("a", "/admin").await.status, 403);
+    assert_eq!(proxy.get("a", "/ADMIN").await.status, 308);
+}

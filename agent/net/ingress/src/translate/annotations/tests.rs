@@ -277,10 +277,21 @@ fn annotations_select_http_or_https() {
 
 #[test]
 fn tls_on_the_entry_point_for_http_does_not_publish_the_ingress_on_the_other_one() {
-    let parsed = parse(&[
-        ("traefik.ingress.kubernetes.io/router.entrypoints", "web"),
-        ("traefik.ingress.kubernetes.io/router.tls", "true"),
-    ]);
-    assert_eq!((parsed.is_http_only, parsed.policy.https_redirect), (true, HttpsRedirect::Always));
-    assert!(parsed.problems[0].message.contains("needs the entry point websecure"), "{:?}", parsed.problems);
+    for (name, value, refusal) in
+        [("tls", "true", None), ("tls.options", "clients", Some(RefusalScope::Paths))]
+    {
+        let parsed = parse(&[
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "web"),
+            (&format!("traefik.ingress.kubernetes.io/router.{name}"), value),
+        ]);
+        assert_eq!(
+            (parsed.is_http_only, parsed.policy.https_redirect, parsed.refusal),
+            (true, HttpsRedirect::Always, refusal)
+        );
+        assert!(
+            parsed.problems[0].message.contains("needs the entry point websecure"),
+            "{:?}",
+            parsed.problems
+        );
+    }
 }

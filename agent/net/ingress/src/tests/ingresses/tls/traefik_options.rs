@@ -131,6 +131,15 @@ async fn tls_option_refuses_old_versions_and_unknown_names() {
         let results = [old_request.await.is_ok(), TlsClient::connect(&proxy, host, None).await.is_ok()];
         assert_eq!(results, expected, "{host}");
     }
+    // A connection for one host does not avoid the TLSOption of another host.
+    assert_eq!(TlsClient::connect(&proxy, "modern", None).await.unwrap().get("a", "/").await.status, 421);
+    assert_eq!(TlsClient::connect(&proxy, "a", None).await.unwrap().get("modern", "/").await.status, 200);
+    let stream = TcpStream::connect(("127.0.0.1", proxy.ports.https)).await.unwrap();
+    let mut stream = old_client.connect(ServerName::try_from("a").unwrap(), stream).await.unwrap();
+    stream.write_all(b"GET / HTTP/1.0\r\nHost: modern\r\n\r\n").await.unwrap();
+    let mut status_line = [0; 12];
+    stream.read_exact(&mut status_line).await.unwrap();
+    assert_eq!(&status_line, b"HTTP/1.0 421");
 }
 
 #[tokio::test]
