@@ -28,6 +28,7 @@ def find_intended_difference(scenario: Scenario, request: ClientRequest, traefik
     if has_final_dot and any("HostRegexp" in route.rule.text for route in scenario.routes):
         return IntendedDifference("HostRegexp ignores a final dot", replace(request, host_spelling=""))
     # Traefik compares the names of the TLSOptions. Bramble checks whether the connection meets the TLSOption of the host.
-    if request.uses_tls and request.server_name is not None and scenario.tls_options and traefik.status in (421, None):
-        return IntendedDifference("a connection for another host meets the TLSOption", replace(request, server_name=None))
+    own_name = "" if request.host_spelling == "no host in HTTP/1.0" else None
+    if request.uses_tls and request.server_name != own_name and scenario.tls_options and traefik.status in (421, None):
+        return IntendedDifference("a connection for another host meets the TLSOption", replace(request, server_name=own_name))
     return None

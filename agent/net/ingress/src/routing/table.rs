@@ -16,6 +16,7 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
 use self::selection::TraefikPriority;
+use crate::auth::client_certificates::ClientCertificatePolicy;
 pub(crate) use crate::routing::backend::WeightedBackend;
 use crate::routing::host_map::HostMap;
 use crate::routing::namespaced_name::NamespacedName;
@@ -42,6 +43,8 @@ pub(crate) struct PortRoutes {
     pub default_certificate: Option<Arc<CertifiedKey>>,
     /// The CAs that are named to clients of the hosts that ask for a certificate.
     pub client_authorities: HostMap<Vec<DistinguishedName>>,
+    /// The policies of hosts and wildcards, which also apply to the requests that less specific routes take.
+    pub client_certificates: HostMap<Option<Arc<ClientCertificatePolicy>>>,
     /// The hosts whose TLS connections end at their application.
     pub passthrough_routes: BTreeMap<String, Arc<Route>>,
     pub handshake_rules: HostMap<HandshakeRules>,
@@ -59,10 +62,6 @@ impl HandshakeRules {
     pub fn includes(self, other: Self) -> bool {
         (self.requires_tls13 || !other.requires_tls13)
             && (self.requires_known_name || !other.requires_known_name)
-    }
-
-    pub fn allows_name(self, host: &str, certificate: &CertifiedKey) -> bool {
-        !self.requires_known_name || has_host_name(certificate, host)
     }
 }
 
@@ -227,6 +226,15 @@ impl PortRoutes {
             .find(|(wildcard_labels, _)| *wildcard_labels <= 1)
             .map(|(_, rules)| *rules)
             .unwrap_or_default()
+    }
+
+    /// As in Traefik, a name is not known if only the default certificate has it.
+    pub fn allows_name(&self, host: &str, certificate: &Arc<CertifiedKey>) -> bool {
+        let is_same = |other: &Arc<CertifiedKey>| Arc::ptr_eq(other, certificate);
+        let is_only_default =
+            || self.default_certificate.iter().any(is_same) && !self.shared_certificates.iter().any(is_same);
+        !self.find_handshake_rules(host).requires_known_name
+            || (has_host_name(certificate, host) && !is_only_default())
     }
 
     /// Returns the certificate for a host that has none of its own.

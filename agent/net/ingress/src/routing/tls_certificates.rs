@@ -78,7 +78,7 @@ impl ResolvesServerCert for PortCertificates {
         let Some(port) = table.ports.get(&self.port) else { return Some(self.default.clone()) };
         let certificate = port.find_certificate(&host).or_else(|| port.find_fallback_certificate(&host));
         let certificate = certificate.unwrap_or(&self.default);
-        port.find_handshake_rules(&host).allows_name(&host, certificate).then(|| certificate.clone())
+        port.allows_name(&host, certificate).then(|| certificate.clone())
     }
 }
 

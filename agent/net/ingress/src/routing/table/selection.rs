@@ -9,6 +9,7 @@ use std::sync::Arc;
 use http::StatusCode;
 
 use super::{PortRoutes, ProtectedPath, Route, RouteAction, RouteRank};
+use crate::auth::client_certificates::CertificateRequirement;
 use crate::routing::filters::RequestFilter;
 use crate::routing::host_map::{includes_host, is_below};
 use crate::routing::request_matcher::{PathMatcher, RequestFacts};
@@ -98,7 +99,6 @@ impl Route {
         chosen.order.rank >= RouteRank::Rule
             && (chosen.protection.is_none()
                 || (chosen.priority.is_some() && !self.hides_protected_route(chosen)))
-            && (chosen.policy.client_certificate.is_none() || self.policy.client_certificate.is_some())
     }
 
     /// Whether this route has no access rules and would take all requests of a later one that has some. An example is
@@ -180,9 +180,33 @@ impl PortRoutes {
         select_route(self.routes.get_exact(host)?, host, 0, request)
     }
 
+    /// Returns the route with all access rules that apply to the request, including the client certificate of its host.
+    pub fn find_route_for_client(&self, host: &str, request: &RequestFacts<'_>) -> Option<Arc<Route>> {
+        let mut route = self.find_combined_route(host, request)?;
+        // A host with routes of its own does not get the policy of a wildcard.
+        let max_labels = usize::from(self.routes.get_exact(host).is_none());
+        if let Some((_, Some(required))) =
+            self.client_certificates.matches(host).find(|(labels, _)| *labels <= max_labels)
+            && route.order.rank != RouteRank::AcmeChallenge
+            && route
+                .policy
+                .client_certificate
+                .as_ref()
+                .is_none_or(|own| required.options.requirement < own.options.requirement)
+        {
+            let policy = Arc::make_mut(&mut Arc::make_mut(&mut route).policy);
+            let own = policy.client_certificate.get_or_insert_with(|| required.clone());
+            Arc::make_mut(own).options.requirement = required.options.requirement;
+            if required.options.requirement == CertificateRequirement::Required {
+                policy.https_redirect = HttpsRedirect::Always;
+            }
+        }
+        Some(route)
+    }
+
     /// Like `find_route`. If a route with access rules has taken a request that Traefik would give to another route, the
     /// redirects and access rules of that route apply too. Otherwise the further protection could admit more clients.
-    pub fn find_route_for_client(&self, host: &str, request: &RequestFacts<'_>) -> Option<Arc<Route>> {
+    fn find_combined_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<Arc<Route>> {
         let chosen = self.find_route(host, request)?;
         if chosen.protection.is_none() || chosen.order.rank != RouteRank::Rule {
             return Some(chosen.clone());

@@ -242,6 +242,10 @@ impl RoutingBuilder<'_> {
                     continue;
                 };
                 port.add_route(host, route.clone());
+                if let Some(own) = route.policy.client_certificate.as_ref().filter(|_| !host.is_empty()) {
+                    let policy = hosts.client_certificates.get(host).unwrap_or(own);
+                    *port.client_certificates.get_or_default(host) = Some(policy.clone());
+                }
                 let policy = route.policy.client_certificate.iter().filter(|_| uses_tls);
                 for name in policy.flat_map(|policy| policy.authority.names()) {
                     let names = port.client_authorities.get_or_default(host);

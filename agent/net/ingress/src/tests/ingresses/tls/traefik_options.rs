@@ -4,7 +4,7 @@ use rustls::ClientConfig;
 use rustls::version::TLS12;
 
 use super::*;
-use crate::tests::ingresses::traefik_routes::{assert_problem, class, object, route, with_field};
+use crate::tests::ingresses::traefik_routes::{assert_problem, class, guard, object, route, with_field};
 
 const OPTIONS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.tls.options";
 
@@ -82,6 +82,29 @@ async fn tls_option_requires_client_certificates_for_its_whole_host() {
 }
 
 #[tokio::test]
+async fn client_certificate_of_a_host_also_covers_routes_for_all_hosts() {
+    let ca = create_authority();
+    let proxy = start(&[
+        secret("ca", &[("tls.ca", &ca.pem())]),
+        client_auth_option("required", "ca", ""),
+        object("Middleware", "nobody", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
+        route_with_option("a", "required"),
+        route("public", "PathPrefix(`/public`)"),
+        guard("PathPrefix(`/admin`)"),
+    ])
+    .await;
+    let alice = issue(&params("alice"), &ca);
+    for (host, path, identity, status) in [
+        ("a", "/public", None, 400),
+        ("a", "/public", Some(&alice), 200),
+        ("a", "/admin", Some(&alice), 403),
+        ("b", "/public", None, 200),
+    ] {
+        assert_eq!(get_with_tls(&proxy, host, path, identity).await.status, status, "{host}{path}");
+    }
+}
+
+#[tokio::test]
 async fn default_tls_option_applies_to_hosts_that_name_no_other() {
     let mut default = client_auth_option("default", "ca", "");
     let mut ca = secret("ca", &[("ca.crt", &create_authority().pem())]);
@@ -112,6 +135,8 @@ async fn tls_option_refuses_old_versions_and_unknown_names() {
         object("TLSOption", "default", &json!({"sniStrict": true})),
         object("TLSOption", "modern", &json!({"minVersion": "VersionTLS13"})),
         certificate_secret("a", "a").0,
+        certificate_secret("unknown", "unknown").0,
+        object("TLSStore", "default", &json!({"defaultCertificate": {"secretName": "unknown"}})),
         tls_route("a", json!({"secretName": "a"})),
         route_with_option("modern", "modern"),
     ])
