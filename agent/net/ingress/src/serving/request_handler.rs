@@ -34,7 +34,7 @@ use crate::routing::filters::request_template::RequestVariables;
 use crate::routing::filters::{RequestFilter, remove_reserved_headers};
 use crate::routing::request_matcher::{RequestFacts, TraefikRuleFacts};
 use crate::routing::route_policy::HttpsRedirect;
-use crate::routing::table::{RedirectTarget, Route, RouteAction, RoutingTable};
+use crate::routing::table::{HandshakeRules, RedirectTarget, Route, RouteAction, RoutingTable};
 use crate::routing::url_path::{clean_path, normalize_path};
 use crate::serving::endpoint_connections::EndpointConnections;
 use crate::serving::endpoint_selector::EndpointSelector;
@@ -183,16 +183,34 @@ impl RequestHandler {
             headers: request.headers(),
             traefik: TraefikRuleFacts { host: &host, client: Some(client), encoded_path: uri.path() },
         };
-        let port = table.ports.get(&connection.port);
-        let Some(route) = port.and_then(|port| port.find_route_for_client(&host, &facts)) else {
+        let find_on_port = |port: u16| table.ports.get(&port)?.find_route_for_client(&host, &facts);
+        let Some(mut route) = find_on_port(connection.port) else {
             return Err(Box::new(error_page(StatusCode::NOT_FOUND, "There is no such page here.")));
         };
+        if let Some(met_rules) = request.extensions().get::<HandshakeRules>()
+            && let Some(port) = table.ports.get(&connection.port)
+            && !met_rules.includes(port.find_handshake_rules(&host))
+        {
+            return Err(misdirected_request());
+        }
         let has_certificate = !connection.uses_tls && table.has_certificate(self.ports.https, &host);
         let has_forwarded_tls = is_forwarded_with_tls(request.headers());
         let is_encrypted = has_forwarded_tls
             .filter(|_| self.trusted_proxies.contains(connection.address))
             .unwrap_or(connection.uses_tls);
         let has_unverified_tls = has_forwarded_tls == Some(true) && !is_encrypted;
+        let skips_redirect = match route.policy.https_redirect {
+            HttpsRedirect::Never => false,
+            HttpsRedirect::WithCertificate => has_certificate && has_forwarded_tls == Some(true),
+            HttpsRedirect::Always => is_encrypted && !connection.uses_tls,
+        };
+        if skips_redirect {
+            // The redirect would have led to the routes for HTTPS, and only they may have the access rules of the path.
+            let can_replace = |secure: &Arc<Route>| {
+                secure.protection.is_some() || (is_encrypted && route.protection.is_none())
+            };
+            route = find_on_port(self.ports.https).filter(can_replace).unwrap_or(route);
+        }
         Ok(RoutedRequest {
             connection,
             client,
@@ -358,13 +376,7 @@ fn check_client_certificate(
     let Some(policy) = &routed.route.policy.client_certificate else { return Ok(Vec::new()) };
     let result = match request.extensions().get::<Arc<PresentedCertificates>>() {
         Some(certificates) => policy.check(certificates),
-        // The handshake was for another host. After this status, browsers open a new connection.
-        None if routed.connection.uses_tls => {
-            let mut page =
-                error_page(StatusCode::MISDIRECTED_REQUEST, "This site needs a connection of its own.");
-            page.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            return Err(Box::new(page));
-        }
+        None if routed.connection.uses_tls => return Err(misdirected_request()),
         None => policy.check(&PresentedCertificates::default()),
     };
     result.map_err(|refusal| {
@@ -406,6 +418,13 @@ fn redirect_response(target: &RedirectTarget, routed: &RoutedRequest, uri: &Uri)
 
 fn forbidden_network(status: StatusCode) -> Response<ResponseBody> {
     error_page(status, "This site is not available from your network.")
+}
+
+/// The response if the handshake was for another host. After this status, browsers open a new connection.
+fn misdirected_request() -> EarlyResponse {
+    let mut page = error_page(StatusCode::MISDIRECTED_REQUEST, "This site needs a connection of its own.");
+    page.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    Box::new(page)
 }
 
 fn invalid_address() -> EarlyResponse {

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use http::StatusCode;
 
 use super::{PortRoutes, ProtectedPath, Route, RouteAction, RouteRank};
+use crate::auth::client_certificates::CertificateRequirement;
 use crate::routing::filters::RequestFilter;
-use crate::routing::host_map::is_below;
+use crate::routing::host_map::{includes_host, is_below};
 use crate::routing::request_matcher::{PathMatcher, RequestFacts};
-use crate::routing::route_policy::{ClientAddressRules, RoutePolicy};
+use crate::routing::route_policy::{ClientAddressRules, HttpsRedirect, RoutePolicy};
 
 /// The priority of a route in Traefik, where the highest one wins.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +43,16 @@ impl Route {
             conditions.map(|(name, text)| format!("{name}(`{text}`)")).collect::<Vec<_>>().join(" && ");
         let value = rule.len().try_into().unwrap_or(i64::MAX);
         self.order_by_priority(TraefikPriority { value, is_explicit: false }, host);
+    }
+
+    /// Whether this route has access rules for some requests of `other`, which is a route of `host`. `own_host` is a
+    /// wildcard, or empty for all hosts.
+    pub fn protects_requests_of(&self, own_host: &str, other: &Route, host: &str) -> bool {
+        let is_wildcard = includes_host(own_host, host);
+        self.protection.is_some()
+            && (is_wildcard || own_host.is_empty())
+            && self.matcher.rule.as_ref().is_none_or(|rule| rule.expression.may_match_host(host))
+            && (self.outranks(other, host) || (is_wildcard && self.protects_longer_path(other)))
     }
 
     /// Sorts the route like one whose path is long enough to have this priority.
@@ -88,7 +99,6 @@ impl Route {
         chosen.order.rank >= RouteRank::Rule
             && (chosen.protection.is_none()
                 || (chosen.priority.is_some() && !self.hides_protected_route(chosen)))
-            && (chosen.policy.client_certificate.is_none() || self.policy.client_certificate.is_some())
     }
 
     /// Whether this route has no access rules and would take all requests of a later one that has some. An example is
@@ -170,9 +180,33 @@ impl PortRoutes {
         select_route(self.routes.get_exact(host)?, host, 0, request)
     }
 
+    /// Returns the route with all access rules that apply to the request, including the client certificate of its host.
+    pub fn find_route_for_client(&self, host: &str, request: &RequestFacts<'_>) -> Option<Arc<Route>> {
+        let mut route = self.find_combined_route(host, request)?;
+        // A host with routes of its own does not get the policy of a wildcard.
+        let max_labels = usize::from(self.routes.get_exact(host).is_none());
+        if let Some((_, Some(required))) =
+            self.client_certificates.matches(host).find(|(labels, _)| *labels <= max_labels)
+            && route.order.rank != RouteRank::AcmeChallenge
+            && route
+                .policy
+                .client_certificate
+                .as_ref()
+                .is_none_or(|own| required.options.requirement < own.options.requirement)
+        {
+            let policy = Arc::make_mut(&mut Arc::make_mut(&mut route).policy);
+            let own = policy.client_certificate.get_or_insert_with(|| required.clone());
+            Arc::make_mut(own).options.requirement = required.options.requirement;
+            if required.options.requirement == CertificateRequirement::Required {
+                policy.https_redirect = HttpsRedirect::Always;
+            }
+        }
+        Some(route)
+    }
+
     /// Like `find_route`. If a route with access rules has taken a request that Traefik would give to another route, the
     /// redirects and access rules of that route apply too. Otherwise the further protection could admit more clients.
-    pub fn find_route_for_client(&self, host: &str, request: &RequestFacts<'_>) -> Option<Arc<Route>> {
+    fn find_combined_route(&self, host: &str, request: &RequestFacts<'_>) -> Option<Arc<Route>> {
         let chosen = self.find_route(host, request)?;
         if chosen.protection.is_none() || chosen.order.rank != RouteRank::Rule {
             return Some(chosen.clone());
@@ -183,7 +217,7 @@ impl PortRoutes {
             .filter(|route| route.order.rank >= RouteRank::Rule && route.is_match_as_written(request))
             .max_by_key(|route| (route.effective_priority(host), Arc::ptr_eq(route, chosen)));
         let Some(preferred) = preferred else { return chosen.priority.is_none().then(|| chosen.clone()) };
-        Some(if Arc::ptr_eq(preferred, chosen) || preferred.priority.is_none() {
+        let mut route = if Arc::ptr_eq(preferred, chosen) || preferred.priority.is_none() {
             chosen.clone()
         } else if preferred.protection.is_none() || chosen.priority.is_none() {
             chosen.with_filters_of(preferred, |filter| matches!(filter, RequestFilter::Redirect(_)))
@@ -192,7 +226,12 @@ impl PortRoutes {
         } else {
             let action = RouteAction::Fail(StatusCode::BAD_REQUEST, "The address is ambiguous.");
             Arc::new(Route { action, policy: Arc::new(RoutePolicy::default()), ..Route::clone(chosen) })
-        })
+        };
+        let requires_tls = |route: &Route| route.policy.https_redirect == HttpsRedirect::Always;
+        if chosen.priority.is_some() && requires_tls(preferred) && !requires_tls(&route) {
+            Arc::make_mut(&mut Arc::make_mut(&mut route).policy).https_redirect = HttpsRedirect::Always;
+        }
+        Some(route)
     }
 }
 

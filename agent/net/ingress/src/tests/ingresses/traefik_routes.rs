@@ -30,7 +30,7 @@ pub(super) fn route(name: &str, rule: &str) -> Value {
 }
 
 /// An IngressRoute that admits no client of the tests.
-fn guard(rule: &str) -> Value {
+pub(super) fn guard(rule: &str) -> Value {
     with_route_field(route("guard", rule), "middlewares", json!([{"name": "nobody"}]))
 }
 
@@ -254,6 +254,46 @@ fn installed_traefik_keeps_its_objects() {
 }
 
 #[test]
+fn ingresses_get_no_requests_that_a_route_left_to_traefik_protects() {
+    let admin = "Host(`a`) && PathPrefix(`/admin`)";
+    for (left, expected) in [
+        (guard(admin), "503"),
+        (with_field(route("clients", admin), "tls", json!({"options": {"name": "clients"}})), "503"),
+        (route("public", admin), "open"),
+        (guard("Host(`c`) && PathPrefix(`/admin`)"), "open"),
+        (guard("PathPrefix(`/dashboard`) || PathPrefix(`/admin`)"), "open"),
+    ] {
+        let built = build(&[class("traefik", "traefik.io/ingress-controller"), open_ingress(), left.clone()]);
+        let outcomes = ["a/admin", "a/", "c/admin"].map(|url| outcome(&built, 443, url));
+        assert_eq!(outcomes, [expected, "open", "none"], "{left}");
+        assert_eq!(built.problems.iter().any(|problem| problem.is_refusal), expected == "503", "{left}");
+    }
+}
+
+#[test]
+fn passthrough_avoids_no_access_rules() {
+    // The Ingress has the name of the IngressRoute.
+    let passthrough = ingress("guard", &[("ssl-passthrough", "true")], &[("a.test", "Prefix", "/", "web")]);
+    let allow_list = ("allowlist-source-range", "192.0.2.1");
+    for (other, is_passed_through) in [
+        (guard("Host(`a.test`) && PathPrefix(`/admin`)"), false),
+        (guard("Host(`*.test`) && PathPrefix(`/admin`)"), false),
+        (guard("HostRegexp(`test$`) && PathPrefix(`/admin`)"), false),
+        (ingress("wildcard", &[allow_list], &[("*.test", "Prefix", "/admin", "web")]), false),
+        (ingress("wildcard", &[allow_list], &[("*.test", "Prefix", "/", "web")]), true),
+        (guard("HostRegexp(`other$`) && PathPrefix(`/admin`)"), true),
+        (guard("HostRegexp(`test$`)"), true),
+    ] {
+        let built = build(&[passthrough.clone(), other.clone()]);
+        assert_eq!(
+            built.table.ports[&443].passthrough_routes.contains_key("a.test"),
+            is_passed_through,
+            "{other}"
+        );
+    }
+}
+
+#[test]
 fn entry_points_and_tls_select_the_ports() {
     // The route with the status 404 redirects to HTTPS.
     for (entry_points, tls, expected) in [
@@ -364,4 +404,30 @@ async fn requests_pass_through_the_middlewares_of_their_route() {
         assert_eq!(proxy.get(host, path).await.status, status, "{host}{path}");
     }
     assert!(proxy.get("c", "/a%2Fb").await.header("set-cookie").starts_with("pod="));
+}
+
+#[tokio::test]
+async fn header_that_the_application_does_not_get_selects_no_route() {
+    let rule = "Host(`a`) && (Header(`X-Role`, `admin`) || Header(`Upgrade`, `websocket`))";
+    let objects = [guard("Host(`a`)"), route("open", rule)];
+    let proxy = TestProxy::start(with_defaults(&objects, &[start_application("web").await]));
+    for (headers, status) in [
+        ([("x-role", "admin"), ("connection", "keep-alive")], 200),
+        ([("x-role", "admin"), ("connection", "keep-alive, X-Role")], 403),
+        ([("upgrade", "websocket"), ("connection", "Upgrade")], 200),
+    ] {
+        assert_eq!(proxy.get_with("a", "/", &headers).await.status, status, "{headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn other_spelling_of_a_protected_path_does_not_avoid_the_redirect_of_a_route_with_tls() {
+    let mut protected = ingress("protected", &[], &[("a", "Prefix", "/admin", "web")]);
+    protected["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] = "shop-nobody@kubernetescrd".into();
+    let proxy = TestProxy::start(with_defaults(
+        &[protected, with_field(route("secure", "Host(`a`)"), "tls", json!({}))],
+        &[],
+    ));
+    assert_eq!(proxy.get("a", "/admin").await.status, 403);
+    assert_eq!(proxy.get("a", "/ADMIN").await.status, 308);
 }
