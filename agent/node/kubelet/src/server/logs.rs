@@ -53,10 +53,12 @@ pub(super) async fn serve_container_logs(
     Query(options): Query<LogQuery>,
     request: Request,
 ) -> Response {
-    let instances = match super::find_container_instances(&node, &namespace, &pod, &name).await {
+    let mut instances = match super::find_container_instances(&node, &namespace, &pod, &name).await {
         Ok(instances) => instances,
         Err(response) => return response,
     };
+    // A container that is still starting may have no log file yet, and the client would get the error as its log.
+    instances.retain(|container| container.started_at.is_some() || container.exit.is_some());
     let wants_previous = is_true(&options.previous);
     let selected_instance = if wants_previous {
         let is_current = |newest: &RuntimeContainer| match &newest.exit {

@@ -214,6 +214,22 @@ async fn container_that_does_not_restart_has_no_previous_log() {
 }
 
 #[tokio::test]
+async fn container_that_is_starting_has_no_log() {
+    let server = start_server().await;
+    let path = "/api/v1/namespaces/default/pods/job";
+    let pod = json!({
+        "metadata": {"name": "job", "namespace": "default", "uid": "u2"},
+        "spec": {"containers": [{"name": "work", "image": "img"}]},
+    });
+    server.api.put(path, pod);
+    server.api.wait_until(path, "running", |pod| pod["status"]["phase"] == "Running").await;
+    let id = server.runtime.running_container_id("work").unwrap();
+    server.runtime.lock_state().containers.get_mut(&id).unwrap().started_at = None;
+    let (status, message) = get_path(&server, "/containerLogs/default/job/work").await;
+    assert!(status == 400 && message.contains("is waiting to start"), "{status} {message}");
+}
+
+#[tokio::test]
 async fn logs_are_followed_to_their_end() {
     let server = start_server().await;
     let log = server.state.path().join("log/pods/default_p_u1/c/0.log");
