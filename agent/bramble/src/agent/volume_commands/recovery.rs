@@ -41,24 +41,49 @@ fn describe_choice(claim: &ClaimName, data: &NodeData, needs_kind: bool) -> Stri
     format!("  kube-config volume recover {claim} --from {from}    # {kind}, {age}, {size}{damage}")
 }
 
+/// Lists the data in `survey`, on which the decision to ask is based, each with the command that chooses it. `measured`
+/// only adds sizes and times: a node that misses that later survey must not vanish from the choices.
+fn describe_choices(
+    claim: &ClaimName,
+    volume: &LocalVolume,
+    survey: &VolumeSurvey,
+    measured: &VolumeSurvey,
+) -> Option<String> {
+    let describe = |data: &NodeData| {
+        let is_same = |other: &&NodeData| other.node == data.node && other.stored.path == data.stored.path;
+        let measured_data = measured.data_of(volume).find(is_same).unwrap_or(data);
+        describe_choice(claim, measured_data, select_data(survey, volume, &data.node).len() > 1)
+    };
+    let mut lines: Vec<String> =
+        survey.data_of(volume).filter(|data| data.is_usable()).map(describe).collect();
+    if lines.is_empty() {
+        return None;
+    }
+    if !survey.silent_nodes.is_empty() {
+        lines.push(format!(
+            "The list lacks the nodes that do not respond: {}",
+            survey.silent_nodes.join(", ")
+        ));
+    }
+    Some(lines.join("\n"))
+}
+
 impl VolumeCommand<'_> {
     /// Returns an error that lists the data of the volume, each with the command that chooses it.
-    async fn ask_user(&self, claim: &ClaimName, volume: &LocalVolume, reason: String) -> anyhow::Error {
-        let survey = match survey_nodes(&self.client, SurveyQuery::UsageAndHistory).await {
-            Ok(survey) => survey,
-            Err(error) => return error.context(reason),
-        };
-        let choices = survey.data_of(volume).filter(|data| data.is_usable());
-        let lines: Vec<String> = choices
-            .map(|data| describe_choice(claim, data, select_data(&survey, volume, &data.node).len() > 1))
-            .collect();
-        if lines.is_empty() {
-            return anyhow::anyhow!(reason);
+    async fn ask_user(
+        &self,
+        claim: &ClaimName,
+        volume: &LocalVolume,
+        survey: &VolumeSurvey,
+        reason: String,
+    ) -> anyhow::Error {
+        let measured = survey_nodes(&self.client, SurveyQuery::UsageAndHistory).await.unwrap_or_default();
+        match describe_choices(claim, volume, survey, &measured) {
+            Some(choices) => anyhow::anyhow!(
+                "{reason}. You can continue with one of these, and the other data stays on its node:\n{choices}"
+            ),
+            None => anyhow::anyhow!(reason),
         }
-        anyhow::anyhow!(
-            "{reason}. You can continue with one of these, and the other data stays on its node:\n{}",
-            lines.join("\n")
-        )
     }
 
     /// Waits until the volume's node answers or is not ready. Returns the volume as it is then.
@@ -97,7 +122,7 @@ impl VolumeCommand<'_> {
         let data = match choose_data(claim, volume, &survey, from) {
             Ok(data) => data,
             Err(reason) => {
-                let error = self.ask_user(claim, volume, reason).await;
+                let error = self.ask_user(claim, volume, &survey, reason).await;
                 return Err(self.suggest_former_copies(claim, error).await);
             }
         };
@@ -177,5 +202,37 @@ fn choose_data<'a>(
             RecoveryError::NoData => format!("no node has a copy of {claim}"),
             error => format!("cannot choose the data of {claim}: {error}"),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use volume_rules::{StoredVolume, StoredVolumeKind};
+
+    use super::*;
+
+    #[test]
+    fn choices_keep_a_node_that_stops_responding_and_name_the_silent_nodes() {
+        let directory = |used_bytes| {
+            let (volume, path, problem, details) = Default::default();
+            let kind = StoredVolumeKind::Directory { epoch: None };
+            Some(vec![StoredVolume { volume, path, kind, used_bytes, problem, details }])
+        };
+        let (mut survey, mut measured) = (VolumeSurvey::default(), VolumeSurvey::default());
+        survey.add_answer("a", directory(None));
+        survey.add_answer("b", directory(None));
+        survey.add_answer("c", None);
+        measured.add_answer("a", None);
+        measured.add_answer("b", directory(Some(1 << 20)));
+        let claim = ClaimName { namespace: "home".to_owned(), name: "db".to_owned() };
+        let text = describe_choices(&claim, &LocalVolume::default(), &survey, &measured).unwrap();
+        assert_eq!(
+            text.lines().collect::<Vec<_>>(),
+            [
+                "  kube-config volume recover home/db --from a    # directory, age unknown, size unknown",
+                "  kube-config volume recover home/db --from b    # directory, age unknown, 1 MiB",
+                "The list lacks the nodes that do not respond: c",
+            ]
+        );
     }
 }
