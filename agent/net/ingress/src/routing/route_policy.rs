@@ -181,8 +181,8 @@ mod tests {
             assert_eq!(rules.allows(client.parse().unwrap()), expected, "{client}");
         }
         assert!(ClientAddressRules::default().allows("10.0.0.1".parse().unwrap()));
-        let nobody = ClientAddressRules { allowed: Some(Vec::new()), denied: Vec::new() };
-        assert!(!nobody.allows("10.0.0.1".parse().unwrap()));
+        let deny_all = ClientAddressRules { allowed: Some(Vec::new()), denied: Vec::new() };
+        assert!(!deny_all.allows("10.0.0.1".parse().unwrap()));
     }
 
     #[test]

@@ -16,12 +16,12 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
 use self::selection::TraefikPriority;
-use crate::auth::client_certificates::ClientCertificatePolicy;
+use crate::auth::client_certificates::{CertificateRequirement, ClientCertificatePolicy};
 pub(crate) use crate::routing::backend::WeightedBackend;
 use crate::routing::host_map::HostMap;
 use crate::routing::namespaced_name::NamespacedName;
 use crate::routing::request_matcher::{MatchPrecedence, PathMatcher, RequestMatcher, literal_prefix};
-use crate::routing::route_policy::RoutePolicy;
+use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
 use crate::routing::url_path::{PathRewrite, UrlRedirect, normalize_rule_path};
 
 /// The routes by port.
@@ -161,6 +161,36 @@ pub(crate) enum RedirectTarget {
 }
 
 impl Route {
+    /// Copies the route and its policy first if other routes share them.
+    pub fn policy_mut(self: &mut Arc<Self>) -> &mut RoutePolicy {
+        Arc::make_mut(&mut Arc::make_mut(self).policy)
+    }
+
+    /// Combines the route's rule for client certificates with the rule of its host. A route keeps its own CA, but cannot
+    /// make the certificate optional for a part of the host.
+    pub fn apply_client_certificate(self: &mut Arc<Self>, host_rule: Option<&Arc<ClientCertificatePolicy>>) {
+        let own_rule = self.policy.client_certificate.as_ref();
+        let Some(mut rule) =
+            own_rule.or(host_rule).filter(|_| self.order.rank != RouteRank::AcmeChallenge).cloned()
+        else {
+            return;
+        };
+        if let Some(host_rule) = host_rule.filter(|host| host.options.requirement < rule.options.requirement)
+        {
+            Arc::make_mut(&mut rule).options.requirement = host_rule.options.requirement;
+        }
+        // This function also runs for requests, so an unchanged route must not be copied.
+        let is_unchanged = own_rule.is_some_and(|own| Arc::ptr_eq(own, &rule));
+        if rule.options.requirement == CertificateRequirement::Required
+            && self.policy.https_redirect != HttpsRedirect::Always
+        {
+            self.policy_mut().https_redirect = HttpsRedirect::Always;
+        }
+        if !is_unchanged {
+            self.policy_mut().client_certificate = Some(rule);
+        }
+    }
+
     /// Whether the route matches a path that no rule would name.
     pub fn is_catch_all(&self) -> bool {
         self.matcher.path.is_match("/-")

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use http::StatusCode;
 
 use super::{PortRoutes, ProtectedPath, Route, RouteAction, RouteRank};
-use crate::auth::client_certificates::CertificateRequirement;
 use crate::routing::filters::RequestFilter;
 use crate::routing::host_map::{includes_host, is_below};
 use crate::routing::request_matcher::{PathMatcher, RequestFacts};
@@ -143,7 +142,7 @@ impl Route {
         let filters: Vec<_> =
             other.policy.filters.iter().filter(|filter| is_selected(filter)).cloned().collect();
         if !filters.is_empty() {
-            Arc::make_mut(&mut Arc::make_mut(&mut route).policy).filters.splice(..0, filters);
+            route.policy_mut().filters.splice(..0, filters);
         }
         route
     }
@@ -187,19 +186,8 @@ impl PortRoutes {
         let max_labels = usize::from(self.routes.get_exact(host).is_none());
         if let Some((_, Some(required))) =
             self.client_certificates.matches(host).find(|(labels, _)| *labels <= max_labels)
-            && route.order.rank != RouteRank::AcmeChallenge
-            && route
-                .policy
-                .client_certificate
-                .as_ref()
-                .is_none_or(|own| required.options.requirement < own.options.requirement)
         {
-            let policy = Arc::make_mut(&mut Arc::make_mut(&mut route).policy);
-            let own = policy.client_certificate.get_or_insert_with(|| required.clone());
-            Arc::make_mut(own).options.requirement = required.options.requirement;
-            if required.options.requirement == CertificateRequirement::Required {
-                policy.https_redirect = HttpsRedirect::Always;
-            }
+            route.apply_client_certificate(Some(required));
         }
         Some(route)
     }
@@ -229,7 +217,7 @@ impl PortRoutes {
         };
         let requires_tls = |route: &Route| route.policy.https_redirect == HttpsRedirect::Always;
         if chosen.priority.is_some() && requires_tls(preferred) && !requires_tls(&route) {
-            Arc::make_mut(&mut Arc::make_mut(&mut route).policy).https_redirect = HttpsRedirect::Always;
+            route.policy_mut().https_redirect = HttpsRedirect::Always;
         }
         Some(route)
     }

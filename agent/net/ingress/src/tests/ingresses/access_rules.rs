@@ -394,13 +394,13 @@ async fn further_protection_of_a_path_admits_no_client_that_traefik_refuses() {
         middleware("shop", name, &json!({"ipAllowList": {"sourceRange": [network]}}))
     };
     let objects = vec![
-        allow("nobody", "192.0.2.1"),
+        allow("deny-all", "192.0.2.1"),
         allow("local", "127.0.0.1"),
         middleware("shop", "https", &json!({"redirectScheme": {"scheme": "https"}})),
         rule("alone", "/db", "local"),
         rule("weaker", "/db", "local"),
-        rule("weaker", "/", "nobody"),
-        rule("stronger", "/db", "nobody"),
+        rule("weaker", "/", "deny-all"),
+        rule("stronger", "/db", "deny-all"),
         rule("stronger", "/", "local"),
         rule("redirected", "/db", "local"),
         rule("redirected", "/", "https"),

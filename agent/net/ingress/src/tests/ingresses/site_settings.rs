@@ -76,7 +76,7 @@ async fn request_that_skips_the_redirect_gets_the_routes_for_https() {
     let (redirect, trusted) = (("redirect-to-https", "true"), ("trusted-proxies", "127.0.0.1"));
     let only_https = |route| with_field(route, "entryPoints", json!(["websecure"]));
     let objects = vec![
-        middleware("shop", "nobody", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
+        middleware("shop", "deny-all", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
         only_https(guard("(Host(`plain`) || Host(`tls`)) && PathPrefix(`/admin`)")),
         only_https(route("secure", "Host(`secure`)")),
     ];

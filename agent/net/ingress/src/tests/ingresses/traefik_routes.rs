@@ -31,7 +31,7 @@ pub(super) fn route(name: &str, rule: &str) -> Value {
 
 /// An IngressRoute that admits no client of the tests.
 pub(super) fn guard(rule: &str) -> Value {
-    with_route_field(route("guard", rule), "middlewares", json!([{"name": "nobody"}]))
+    with_route_field(route("guard", rule), "middlewares", json!([{"name": "deny-all"}]))
 }
 
 pub(super) fn with_field(mut object: Value, field: &str, value: Value) -> Value {
@@ -45,8 +45,8 @@ fn with_route_field(mut object: Value, field: &str, value: Value) -> Value {
 }
 
 fn with_defaults(objects: &[Value], ports: &[u16]) -> Vec<Value> {
-    let nobody = object("Middleware", "nobody", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}}));
-    [objects, &[class("bramble", INGRESS_CONTROLLER_NAME), nobody], &service("web", ports)].concat()
+    let deny_all = object("Middleware", "deny-all", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}}));
+    [objects, &[class("bramble", INGRESS_CONTROLLER_NAME), deny_all], &service("web", ports)].concat()
 }
 
 fn build(objects: &[Value]) -> BuiltRoutes {
@@ -132,7 +132,8 @@ fn rules_match_as_in_traefik() {
 fn highest_priority_wins_across_kinds_and_hosts() {
     let with_priority = |object, priority: i64| with_route_field(object, "priority", priority.into());
     let mut protected_ingress = ingress("protected", &[], &[("a", "Prefix", "/admin", "web")]);
-    protected_ingress["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] = "shop-nobody@kubernetescrd".into();
+    protected_ingress["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] =
+        "shop-deny-all@kubernetescrd".into();
     let mut aliased_ingress = open_ingress();
     aliased_ingress["metadata"]["annotations"]["nginx.ingress.kubernetes.io/server-alias"] = "alias".into();
     let admin = "Host(`a`) && PathPrefix(`/admin`)";
@@ -336,8 +337,11 @@ fn weights_of_nested_services_are_multiplied() {
 
 #[test]
 fn class_allows_references_to_other_namespaces() {
-    let mut web =
-        with_route_field(guard("Host(`a`)"), "middlewares", json!([{"name": "nobody", "namespace": "shop"}]));
+    let mut web = with_route_field(
+        guard("Host(`a`)"),
+        "middlewares",
+        json!([{"name": "deny-all", "namespace": "shop"}]),
+    );
     web["metadata"]["namespace"] = "other".into();
     web["spec"]["routes"][0]["services"][0]["namespace"] = "shop".into();
     let mut allowing = class("second", INGRESS_CONTROLLER_NAME);
@@ -423,7 +427,7 @@ async fn header_that_the_application_does_not_get_selects_no_route() {
 #[tokio::test]
 async fn other_spelling_of_a_protected_path_does_not_avoid_the_redirect_of_a_route_with_tls() {
     let mut protected = ingress("protected", &[], &[("a", "Prefix", "/admin", "web")]);
-    protected["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] = "shop-nobody@kubernetescrd".into();
+    protected["metadata"]["annotations"][MIDDLEWARES_ANNOTATION] = "shop-deny-all@kubernetescrd".into();
     let proxy = TestProxy::start(with_defaults(
         &[protected, with_field(route("secure", "Host(`a`)"), "tls", json!({}))],
         &[],

@@ -9,11 +9,10 @@ use resources::rules::ingress_classes::DEFAULT_CERTIFICATE_ANNOTATION;
 use rustls::sign::CertifiedKey;
 
 use super::{IngressRuleKey, RoutingBuilder};
-use crate::auth::client_certificates::{CertificateRequirement, ClientCertificatePolicy};
+use crate::auth::client_certificates::ClientCertificatePolicy;
 use crate::routing::backend::WeightedBackend;
 use crate::routing::canary::Canary;
 use crate::routing::host_map::includes_host;
-use crate::routing::route_policy::{HttpsRedirect, RoutePolicy};
 use crate::routing::table::{Route, RouteAction, RouteRank};
 
 #[derive(Default)]
@@ -86,25 +85,9 @@ impl IngressHosts {
     fn apply_client_certificates(&mut self) {
         for HostRoute { host, route, .. } in &mut self.routes {
             if self.hosts_with_certificate_headers.contains(host) {
-                change_policy(route, |policy| policy.reserves_certificate_headers = true);
+                route.policy_mut().reserves_certificate_headers = true;
             }
-            let host_policy = self.client_certificates.get(host);
-            let policy = route.policy.client_certificate.as_ref().or(host_policy);
-            let Some(mut policy) = policy.filter(|_| route.order.rank != RouteRank::AcmeChallenge).cloned()
-            else {
-                continue;
-            };
-            // An Ingress keeps its own CA, but cannot make the certificate optional for a part of the host.
-            let requirement = host_policy.map(|policy| policy.options.requirement);
-            if let Some(stricter) = requirement.filter(|stricter| *stricter < policy.options.requirement) {
-                Arc::make_mut(&mut policy).options.requirement = stricter;
-            }
-            change_policy(route, |route_policy| {
-                if policy.options.requirement == CertificateRequirement::Required {
-                    route_policy.https_redirect = HttpsRedirect::Always;
-                }
-                route_policy.client_certificate = Some(policy);
-            });
+            route.apply_client_certificate(self.client_certificates.get(host));
         }
     }
 
@@ -141,9 +124,8 @@ impl IngressHosts {
             };
             let backend =
                 WeightedBackend { protocol: protocol.unwrap_or_default(), ..canary.backend.clone() };
-            change_policy(route, |policy| {
-                policy.canary = Some(Arc::new(Canary { rule: canary.rule.clone(), backend }))
-            });
+            let policy = route.policy_mut();
+            policy.canary = Some(Arc::new(Canary { rule: canary.rule.clone(), backend }));
             result = Ok(());
         }
         result
@@ -314,8 +296,4 @@ impl RoutingBuilder<'_> {
             self.report_problem(&ingress, "NoCertificate", message);
         }
     }
-}
-
-pub(super) fn change_policy(route: &mut Arc<Route>, change: impl FnOnce(&mut RoutePolicy)) {
-    change(Arc::make_mut(&mut Arc::make_mut(route).policy));
 }

@@ -8,7 +8,6 @@ use ipnet::IpNet;
 use resources::rules::ingress_classes::AdoptedClass;
 
 use super::IngressPorts;
-use super::ingress_hosts::change_policy;
 use crate::routing::filters::RequestFilter;
 use crate::routing::filters::request_limit::RequestLimit;
 use crate::routing::namespaced_name::NamespacedName;
@@ -42,7 +41,7 @@ impl SiteSettings {
             let port = table.ports.entry(ports.http).or_default();
             port.add_route("", Arc::new(route_for_other_requests()));
             for route in port.routes_mut().filter(|route| route.order.rank != RouteRank::AcmeChallenge) {
-                change_policy(route, |policy| policy.https_redirect = HttpsRedirect::Always);
+                route.policy_mut().https_redirect = HttpsRedirect::Always;
             }
         }
     }
@@ -54,10 +53,9 @@ impl SiteSettings {
         } else if !filters.is_empty() || max_body_bytes.is_some() {
             let filters: Vec<_> =
                 filters.iter().filter_map(|filter| filter_for_route(filter, route)).collect();
-            change_policy(route, |policy| {
-                policy.filters.splice(..0, filters);
-                policy.max_body_bytes = policy.max_body_bytes.into_iter().chain(*max_body_bytes).min();
-            });
+            let policy = route.policy_mut();
+            policy.filters.splice(..0, filters);
+            policy.max_body_bytes = policy.max_body_bytes.into_iter().chain(*max_body_bytes).min();
         }
     }
 }

@@ -87,7 +87,7 @@ async fn client_certificate_of_a_host_also_covers_routes_for_all_hosts() {
     let proxy = start(&[
         secret("ca", &[("tls.ca", &ca.pem())]),
         client_auth_option("required", "ca", ""),
-        object("Middleware", "nobody", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
+        object("Middleware", "deny-all", &json!({"ipAllowList": {"sourceRange": ["192.0.2.1"]}})),
         route_with_option("a", "required"),
         route("public", "PathPrefix(`/public`)"),
         guard("PathPrefix(`/admin`)"),
