@@ -75,6 +75,7 @@ impl ImageBuild<'_> {
             modules.as_ref().map(|m| ModuleSelection::new(m, self.board, &recipes)).transpose()?;
         self.warn_about_skipped_modules(selection.as_ref());
         let overlays = overlays::compile_overlays(&kernel_recipes)?;
+        let overlays = overlays::merge_into_device_trees(self.board, &mut packages.kernel, overlays)?;
         self.check_device_trees(&packages, selection.as_ref(), &overlays)?;
         let boot = self.build_boot_files(&recipes, &packages, selection.as_ref(), &overlays)?;
         spinner.finish_and_clear();

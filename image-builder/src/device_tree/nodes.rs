@@ -26,8 +26,6 @@ const PLAIN_REFERENCES: [&str; 3] = ["firmware", "interrupt-parent", "mmc-pwrseq
 pub struct DeviceNode {
     /// The path of the root is empty.
     pub path: String,
-    /// False if the status of the node or of an ancestor is not `okay`.
-    pub is_enabled: bool,
     properties: BTreeMap<String, Vec<u8>>,
 }
 
@@ -41,6 +39,10 @@ impl DeviceNode {
     pub fn compatibles(&self) -> impl Iterator<Item = &str> {
         let value = self.properties.get("compatible").and_then(|value| std::str::from_utf8(value).ok());
         value.unwrap_or_default().split_terminator('\0')
+    }
+
+    fn has_enabled_status(&self) -> bool {
+        self.properties.get("status").is_none_or(|status| status.starts_with(b"ok"))
     }
 
     fn cells(&self, property: &str) -> impl Iterator<Item = u32> + use<'_> {
@@ -57,23 +59,45 @@ impl DeviceNodes {
     pub fn parse(dtb: &[u8]) -> Result<Self> {
         let tree = fdt::Fdt::new(dtb).map_err(|error| anyhow!("is not a device tree: {error}"))?;
         let mut nodes = Self(BTreeMap::new());
-        nodes.add(tree.find_node("/").context("has no root node")?, String::new(), true);
+        nodes.add(tree.find_node("/").context("has no root node")?, String::new());
         Ok(nodes)
     }
 
-    fn add(&mut self, node: fdt::node::FdtNode<'_, '_>, path: String, is_parent_enabled: bool) {
+    fn add(&mut self, node: fdt::node::FdtNode<'_, '_>, path: String) {
         let properties: BTreeMap<String, Vec<u8>> =
             node.properties().map(|property| (property.name.to_owned(), property.value.to_vec())).collect();
-        let is_enabled =
-            is_parent_enabled && properties.get("status").is_none_or(|status| status.starts_with(b"ok"));
         for child in node.children() {
-            self.add(child, format!("{path}/{}", child.name), is_enabled);
+            self.add(child, format!("{path}/{}", child.name));
         }
-        self.0.insert(path.clone(), DeviceNode { path, is_enabled, properties });
+        self.0.insert(path.clone(), DeviceNode { path, properties });
     }
 
+    /// Returns the nodes that are enabled together with all their ancestors.
     pub fn enabled(&self) -> impl Iterator<Item = &DeviceNode> {
-        self.0.values().filter(|node| node.is_enabled)
+        self.0.values().filter(|node| {
+            std::iter::successors(Some(*node), |node| self.parent(node)).all(DeviceNode::has_enabled_status)
+        })
+    }
+
+    pub fn enable(&mut self, path: &str) {
+        if let Some(node) = self.0.get_mut(path) {
+            node.properties.remove("status");
+        }
+    }
+
+    pub fn path_of_alias(&self, alias: &str) -> Option<&str> {
+        self.look_up_path("/aliases", alias)
+    }
+
+    pub fn path_of_label(&self, label: &str) -> Option<&str> {
+        self.look_up_path("/__symbols__", label)
+    }
+
+    /// Each property of the node `table` contains a path. Returns `None` if no node has that path.
+    fn look_up_path(&self, table: &str, name: &str) -> Option<&str> {
+        let value = self.0.get(table)?.properties.get(name)?;
+        let path = std::str::from_utf8(value).ok()?.strip_suffix('\0')?;
+        self.0.contains_key(path).then_some(path)
     }
 
     pub fn parent(&self, node: &DeviceNode) -> Option<&DeviceNode> {

@@ -1,11 +1,12 @@
 //! Compiles the overlays of recipes with dtc, and checks each device tree of a board with and without them.
 
 use crate::device_tree::drivers::ImageDrivers;
+use crate::device_tree::firmware::apply_firmware_changes;
 use crate::device_tree::nodes::DeviceNodes;
 use crate::host::programs::run_program;
 use crate::project::{LoadedBoard, LoadedRecipe};
 use crate::root_fs::builder::find_unique_file;
-use crate::root_fs::file_tree::FileTree;
+use crate::root_fs::file_tree::{FileNode, FileTree};
 use crate::schema::{DeviceTree, RecipeOverlay, SchemaError};
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
@@ -62,24 +63,62 @@ pub fn read_device_tree<'a>(
     result.map_err(|error| board.kernel_document().error(dtb.file.span(), error))
 }
 
-/// Fails if an overlay cannot be applied, or, with `drivers`, if a node lacks its driver. The error lists all
-/// problems.
+fn read_device_trees<'a>(board: &'a LoadedBoard, kernel_files: &'a FileTree) -> Result<TreesByName<'a>> {
+    let dtbs = board.board.dtbs.iter();
+    dtbs.map(|dtb| Ok((dtb.file.get_ref().as_str(), read_device_tree(board, dtb, kernel_files)?))).collect()
+}
+
+/// Applies the overlays with `merged` to the board's device trees in `kernel_files`. Returns the other
+/// overlays, which are left to the firmware.
+pub fn merge_into_device_trees<'a>(
+    board: &LoadedBoard,
+    kernel_files: &mut FileTree,
+    overlays: Vec<CompiledOverlay<'a>>,
+) -> Result<Vec<CompiledOverlay<'a>>> {
+    let (merged_overlays, other_overlays): (Vec<_>, Vec<_>) =
+        overlays.into_iter().partition(|overlay| overlay.config.merged);
+    for overlay in merged_overlays {
+        let config = overlay.config;
+        let error = |message: String| overlay.recipe.document.error(config.name.span(), message);
+        if config.enabled || config.produces.is_some() || !config.without_driver.is_empty() {
+            let message =
+                "a merged overlay is part of the tree: remove `enabled`, `produces` and `without_driver`";
+            return Err(error(message.to_owned()).into());
+        }
+        let mut merged_trees = Vec::new();
+        for (name, tree) in overlay.select_trees(&read_device_trees(board, kernel_files)?)? {
+            let bytes = overlay.apply(tree).map_err(|cause| error(format!("with {name}: {cause:#}")))?;
+            let suffix = format!("/{name}");
+            let paths = kernel_files.iter().map(|(path, _)| path).filter(|path| path.ends_with(&suffix));
+            merged_trees.extend(paths.map(|path| (path.to_owned(), FileNode::file(&bytes[..], 0o644))));
+        }
+        for (path, node) in merged_trees {
+            kernel_files.insert(&path, node)?;
+        }
+    }
+    Ok(other_overlays)
+}
+
+/// Fails if a tree lacks a node that the firmware needs, if an overlay cannot be applied, or, with `drivers`,
+/// if a node lacks its driver.
 pub fn check_device_trees(
     board: &LoadedBoard,
     kernel_files: &FileTree,
     overlays: &[CompiledOverlay<'_>],
     drivers: Option<&ImageDrivers<'_>>,
 ) -> Result<()> {
-    let mut trees = BTreeMap::new();
-    for dtb in &board.board.dtbs {
-        trees.insert(dtb.file.get_ref().as_str(), read_device_tree(board, dtb, kernel_files)?);
-    }
+    let trees = read_device_trees(board, kernel_files)?;
     let without_driver: Vec<&String> =
         board.board.driver_check.iter().flat_map(|c| &c.without_driver).collect();
     let mut problems = Vec::new();
-    if let Some(drivers) = drivers {
-        for (name, tree) in &trees {
-            let nodes = DeviceNodes::parse(tree).with_context(|| name.to_string())?;
+    for dtb in &board.board.dtbs {
+        if drivers.is_none() && dtb.required_node_aliases.is_empty() && dtb.enabled_by_firmware.is_empty() {
+            continue;
+        }
+        let name = dtb.file.get_ref();
+        let mut nodes = DeviceNodes::parse(trees[name.as_str()]).with_context(|| name.clone())?;
+        apply_firmware_changes(board.kernel_document(), dtb, &mut nodes)?;
+        if let Some(drivers) = drivers {
             problems.extend(
                 drivers.find_problems(&nodes, &without_driver).iter().map(|p| format!("{name}: {p}")),
             );
@@ -131,7 +170,7 @@ impl CompiledOverlay<'_> {
         drivers: Option<&ImageDrivers<'_>>,
         without_driver: &[&String],
     ) -> Result<()> {
-        let nodes = DeviceNodes::parse(&self.apply(tree).context("the overlay cannot be applied")?)?;
+        let nodes = DeviceNodes::parse(&self.apply(tree)?)?;
         if let Some(name) = self.config.produces.as_ref().map(Spanned::get_ref) {
             let expected_tree =
                 trees.get(name.as_str()).with_context(|| format!("the board has no {name}"))?;
@@ -152,7 +191,7 @@ impl CompiledOverlay<'_> {
         fs::write(scratch.path().join("overlay.dtbo"), &self.bytes)?;
         let mut fdtoverlay = Command::new("fdtoverlay");
         fdtoverlay.current_dir(scratch.path()).args(["-i", "base.dtb", "-o", "result.dtb", "overlay.dtbo"]);
-        run_program(&mut fdtoverlay, DTC_PACKAGE)?;
+        run_program(&mut fdtoverlay, DTC_PACKAGE).context("the overlay cannot be applied")?;
         Ok(fs::read(scratch.path().join("result.dtb"))?)
     }
 }

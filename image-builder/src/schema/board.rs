@@ -98,6 +98,14 @@ pub struct DeviceTree {
     /// copy for each.
     #[serde(default)]
     pub aliases: Vec<String>,
+    /// Names in the tree's `/aliases` by which the firmware finds the nodes that it completes, such as
+    /// `ethernet0` for the MAC address. The firmware silently skips a missing alias, so a build fails instead.
+    #[serde(default)]
+    pub required_node_aliases: Vec<Spanned<String>>,
+    /// Labels of disabled nodes that the firmware can enable, such as `xhci`. A build fails if the tree lacks a
+    /// label, and `driver_check` treats these nodes as enabled.
+    #[serde(default)]
+    pub enabled_by_firmware: Vec<Spanned<String>>,
 }
 
 /// Requires a driver for each enabled node of the device trees. Drivers of SD, USB and PCIe controllers, and

@@ -205,6 +205,10 @@ pub struct RecipeOverlay {
     /// Adds `dtoverlay=NAME` to config.txt.
     #[serde(default)]
     pub enabled: bool,
+    /// The build applies the overlay to the board's device trees, and the card has no file for it. Use this for
+    /// what the firmware itself has to find in a tree.
+    #[serde(default)]
+    pub merged: bool,
     /// The device trees that the overlay is for. The default is all of the board.
     #[serde(default)]
     pub dtbs: Vec<Spanned<String>>,

@@ -1,6 +1,7 @@
 //! Overlays, the check of drivers, and the size of a slot, with a kernel package that the test creates.
 
 use super::*;
+use crate::device_tree::nodes::DeviceNodes;
 use crate::host::programs::run_program;
 use std::process::Command;
 
@@ -12,6 +13,7 @@ const BASE_TREE: &str = r#"/dts-v1/;
     power: regulator { compatible = "acme,builtin"; enable-gpios = <&gpio 9 0>; };
     mmc { compatible = "acme,mmc2", "acme,mmc"; vmmc-supply = <&power>; };
     led: led { compatible = "acme,led", "acme,builtin"; phandle = <9>; };
+    usb: usb { compatible = "acme,led"; status = "disabled"; };
     spi: spi { compatible = "acme,spi"; status = "disabled"; chip { compatible = "acme,chip"; }; };
 };"#;
 const ALL_MODULES: &str = "kernel = { modules = [\"led\"] }\ninitramfs = { modules = [\"gpio\", \"mmc\"] }\n";
@@ -55,6 +57,12 @@ impl TestProject {
             &[("linux-image-test", "", &files[..]), ("raspi-firmware", "", &firmware[..])],
         );
         project
+    }
+
+    /// `fields` are further fields of `test.dtb` in the board config.
+    fn describe_device_tree(&self, fields: &str) {
+        let board = TEST_BOARD.replace("\"other.dtb\"] }", &format!("\"other.dtb\"], {fields} }}"));
+        self.write_file("repo/board-configs/test.toml", format!("{board}driver_check = {{}}\n").as_bytes());
     }
 
     fn build_recipe(&self, recipe: &str) -> Result<CardContent, String> {
@@ -148,6 +156,41 @@ fn overlays_are_checked_against_each_device_tree() {
         project.build_recipe("overlays = [{ name = \"a,b\", source = \"hat.dts\" }]\n"),
         "\"a,b\" is not a valid name of an overlay",
     );
+}
+
+#[test]
+fn merged_overlay_supplies_the_alias_that_the_firmware_needs() {
+    let project = TestProject::with_device_trees();
+    project.describe_device_tree("required_node_aliases = [\"led0\"]");
+    let add_alias = "&{/} { aliases { led0 = \"/led\"; }; };";
+    let missing_alias = "dtbs[0].required_node_aliases[0]: test.dtb has no node with the alias led0";
+    for (source, more, message) in [
+        (add_alias, ", enabled = true", missing_alias),
+        ("&{/} { aliases { led0 = \"/moved\"; }; };", ", merged = true", missing_alias),
+        (add_alias, ", merged = true, enabled = true", "remove `enabled`"),
+        ("&gone { dimmed; };", ", merged = true", "with test.dtb: the overlay cannot be applied"),
+    ] {
+        assert_fails_with(project.build_overlay(source, more), message);
+    }
+    let boot = project.build_overlay(add_alias, ", merged = true").unwrap().boot;
+    for path in ["slot-a/test.dtb", "slot-a/other.dtb"] {
+        let nodes = DeviceNodes::parse(boot.read_file(path).unwrap()).unwrap();
+        assert_eq!(nodes.path_of_alias("led0"), Some("/led"));
+    }
+    assert!(boot.get("slot-a/overlays/hat.dtbo").is_none());
+}
+
+#[test]
+fn nodes_that_the_firmware_enables_need_drivers() {
+    let project = TestProject::with_device_trees();
+    for (label, message) in [
+        ("usb", "/usb (acme,led): add led to `initramfs.modules`"),
+        ("spi", "/spi/chip (acme,chip): the kernel has no driver"),
+        ("xhci", "test.dtb has no node with the label xhci"),
+    ] {
+        project.describe_device_tree(&format!("enabled_by_firmware = [{label:?}]"));
+        assert_fails_with(project.build_recipe(ALL_MODULES), message);
+    }
 }
 
 #[test]
