@@ -82,6 +82,7 @@ fn check_hardware_report(guest: &mut Guest) -> Result<()> {
     println!("{report}");
     for start in [
         "USB device    0403:6001",
+        "unknown  bootloader ",
         "unknown  power ",
         "unknown  sensors ",
         "ok       link ",

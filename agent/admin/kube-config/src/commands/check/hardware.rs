@@ -2,6 +2,7 @@
 //!
 //! The tests need no internet access and leave nothing behind.
 
+mod bootloader;
 mod inventory;
 mod link;
 mod load;
@@ -43,6 +44,7 @@ pub(super) async fn run(mut checks: Vec<CheckResult>, socket: &Path, json: bool)
     let settings = AgentSettings::load(root).unwrap_or_default();
     let state_directory = machine::existing_directory(&settings.data_dir);
     eprintln!("Testing the hardware. This takes about a minute.");
+    checks.push(bootloader::check_bootloader(root));
     checks.push(link::test_link(root).await);
     checks.push(watchdog::test_watchdog(root).await);
     checks.push(random::test_random_numbers(root).await);
