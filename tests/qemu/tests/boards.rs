@@ -18,6 +18,8 @@ struct BoardRequirements {
     device_trees: &'static [&'static str],
     /// Drivers that `/init` needs to read the card.
     modules: &'static [&'static str],
+    /// Lines of `config.txt` that only this board has.
+    config_lines: &'static [&'static str],
     /// Name of the chip in the list `compatible` of a device tree.
     compatible_chip: &'static str,
     console: &'static str,
@@ -37,8 +39,9 @@ const BOARDS_WITH_REQUIREMENTS: [BoardRequirements; 2] = [
             "bcm2711-rpi-cm4-io.dtb",
             "bcm2711-rpi-cm4.dtb",
         ],
-        // The last two drivers control the card's power supply.
-        modules: &["sdhci-iproc", "fixed", "gpio-regulator"],
+        // The two regulators control the card's power supply. A Compute Module boots from USB with xhci-plat-hcd.
+        modules: &["sdhci-iproc", "fixed", "gpio-regulator", "xhci-plat-hcd"],
+        config_lines: &["arm_boost=1"],
         compatible_chip: "brcm,bcm2711",
         console: "ttyS1,115200",
         needs_cma: false,
@@ -48,6 +51,7 @@ const BOARDS_WITH_REQUIREMENTS: [BoardRequirements; 2] = [
         firmware_files: &["bootcode.bin", "fixup.dat", "start.elf"],
         device_trees: &["bcm2837-rpi-zero-2-w.dtb", "bcm2710-rpi-zero-2-w.dtb", "bcm2710-rpi-zero-2.dtb"],
         modules: &["bcm2835"],
+        config_lines: &[],
         compatible_chip: "brcm,bcm2837",
         console: "ttyS1,115200",
         needs_cma: true,
@@ -76,14 +80,17 @@ fn check_boot_partition(card: &SdCard, requirements: &BoardRequirements) -> Resu
         ensure!(card.read_boot_file(name)?.len() > 4096, "{name} is empty");
     }
     let config = String::from_utf8(card.read_boot_file("config.txt")?)?;
-    for line in [
+    let common_lines = [
         "os_prefix=slot-a/",
-        "kernel=kernel",
+        "kernel=kernel8.img",
         "initramfs initramfs",
         "arm_64bit=1",
         "enable_uart=1",
         "upstream_kernel=1",
-    ] {
+        // A lower value needs the firmware files with `cd` in their names.
+        "gpu_mem=32",
+    ];
+    for &line in common_lines.iter().chain(requirements.config_lines) {
         ensure!(
             config.lines().any(|config_line| config_line == line),
             "{line} is not in config.txt:\n{config}"

@@ -23,7 +23,7 @@ fn pi5_system_runs_a_pod_from_nvme_and_boots_from_usb() -> Result<()> {
     guest.add_qemu_arguments(&["-drive", &drive, "-device", "nvme,serial=1,drive=nvme"]);
     boot_from(&mut guest, "/dev/nvme0n1p2")?;
     // Only udev loads these drivers on a Pi 5. The others are in the initramfs.
-    let drivers = "macb broadcom bcm2711_thermal gpio_keys brcmfmac bramble-rpi-power";
+    let drivers = "macb broadcom bcm2711_thermal gpio_keys gpio-fan leds-gpio brcmfmac bramble-rpi-power";
     guest.run_successfully(&format!("modprobe -a {drivers}"), 2 * MINUTE)?;
     // The driver uses the chip's file if the board has none of its own.
     for ending in ["bin", "clm_blob", "raspberrypi,5-model-b.txt"] {
@@ -35,6 +35,7 @@ fn pi5_system_runs_a_pod_from_nvme_and_boots_from_usb() -> Result<()> {
     for module in ["sdhci_brcmstb", "pinctrl_brcmstb_bcm2712", "irq_bcm2712_mip", "rp1_pci", "dwc3"] {
         guest.run_successfully(&format!("grep -q '^{module} ' /proc/modules"), MINUTE)?;
     }
+    check_placeholder_address_is_replaced(&mut guest)?;
     wait_for_network(&mut guest)?;
     check_system_is_healthy(&mut guest)?;
     enable_master(&mut guest)?;
@@ -44,6 +45,16 @@ fn pi5_system_runs_a_pod_from_nvme_and_boots_from_usb() -> Result<()> {
     let mut guest = guest_without_card("pi5-usb")?;
     guest.connect_usb_disk(&disk.card_path());
     boot_from(&mut guest, "/dev/sda2")
+}
+
+/// Creates an interface with the MAC address in the settings file of the Wi-Fi chip, as the driver does if the
+/// bootloader supplies no address.
+fn check_placeholder_address_is_replaced(guest: &mut Guest) -> Result<()> {
+    let settings = "/usr/lib/firmware/brcm/brcmfmac43455-sdio.raspberrypi,5-model-b.txt";
+    let command = format!("ip link add wlan9 address $(sed -n s/^macaddr=//p {settings}) type dummy");
+    guest.run_successfully(&command, MINUTE)?;
+    guest.wait_for_output("ip link show wlan9", "link/ether 02:", 3 * MINUTE)?;
+    guest.run_successfully("ip link delete wlan9", MINUTE).map(drop)
 }
 
 /// Creates a guest whose card has no partition table, so that it only supplies the kernel and the initramfs.
@@ -64,22 +75,29 @@ fn boot_from(guest: &mut Guest, root_device: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs an image: hack/test --full"]
-fn pi5_overlays_produce_the_d0_tree_and_a_temperature_sensor() -> Result<()> {
+fn pi5_boot_files_suit_both_steppings_and_old_bootloaders() -> Result<()> {
     let card = SdCard::for_board(BOARD)?;
     let config = String::from_utf8(card.read_boot_file("config.txt")?)?;
     for line in ["os_prefix=slot-a/", "os_check=0", "dtoverlay=bcm2712-thermal"] {
         ensure!(config.lines().any(|config_line| config_line == line), "config.txt lacks {line}:\n{config}");
     }
+    let kernel_name = config.lines().find_map(|line| line.strip_prefix("kernel=")).context("no kernel=")?;
+    let kernel = card.read_boot_file(&format!("slot-a/{kernel_name}"))?;
+    ensure!(kernel.len() < 32 << 20, "bootloaders before 2025-06-09 cannot read this kernel from NVMe");
+    let cmdline = String::from_utf8(card.read_boot_file("slot-a/cmdline.txt")?)?;
+    ensure!(cmdline.contains(" cma=64M@0-1G "), "bootloaders before 2025-02-11 need cma=: {cmdline}");
     ensure!(!card.read_boot_file("slot-a/overlays/README")?.is_empty());
     let d0_source = decompile(&card, D0_TREE, &[])?;
     ensure!(decompile(&card, C1_TREE, &[])? != d0_source, "both steppings have the same tree");
     assert_eq!(decompile(&card, C1_TREE, &["bcm2712d0"])?, d0_source);
+    for text in ["wifi0 = ", "local-mac-address = ", "led-act {"] {
+        ensure!(d0_source.iter().any(|line| line.contains(text)), "the trees lack {text:?}");
+    }
     for overlays in [&["bcm2712-thermal"][..], &["bcm2712d0", "bcm2712-thermal"]] {
         let source = decompile(&card, C1_TREE, overlays)?.concat();
-        ensure!(
-            source.contains("brcm,bcm2711-thermal") && source.contains("thermal-sensors"),
-            "{overlays:?}"
-        );
+        for text in ["brcm,bcm2711-thermal", "thermal-sensors", "gpio-fan", "cooling-device"] {
+            ensure!(source.contains(text), "the tree with {overlays:?} lacks {text}");
+        }
     }
     Ok(())
 }
