@@ -42,7 +42,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::config::AgentConfig;
-use crate::networking::node_address;
+use crate::networking::node_address::{self, CableReturnTimer, CableStatus};
 use crate::node::running_node::{NodeStartConfig, RunningNode};
 use crate::ports::listeners::NodeListeners;
 
@@ -129,7 +129,7 @@ impl NodeAgent {
     }
 
     /// Starts the node's services if it is in a cluster. Repeats this after a failure and when an address of
-    /// the machine changes.
+    /// the machine changes, or a node on Wi-Fi has a stable cable.
     pub async fn keep_node_running(&self) {
         let mut addresses = match node_address::watch_address_changes().await {
             Ok(changes) => changes,
@@ -143,8 +143,9 @@ impl NodeAgent {
             }
         };
         let mut has_reported_ready = false;
+        let (mut cable_timer, mut has_stable_cable) = (CableReturnTimer::default(), false);
         loop {
-            let start_result = self.start_or_restart_node().await;
+            let start_result = self.start_or_restart_node(std::mem::take(&mut has_stable_cable)).await;
             // This does nothing if systemd did not start the agent.
             if !std::mem::replace(&mut has_reported_ready, true) {
                 let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
@@ -156,6 +157,7 @@ impl NodeAgent {
                 Ok(()) => tokio::select! {
                     () = addresses.next() => {}
                     () = self.restart_request.notified() => {}
+                    () = cable_timer.wait_for_stable_cable(|| self.read_cable_status()) => has_stable_cable = true,
                 },
                 Err(error) => {
                     let error = format!("{error:#}");
@@ -182,14 +184,19 @@ impl NodeAgent {
         );
     }
 
-    async fn start_or_restart_node(&self) -> Result<()> {
+    async fn read_cable_status(&self) -> CableStatus {
+        let Some(node) = self.running_node() else { return CableStatus::NotNeeded };
+        node_address::read_cable_status(&self.config, &node.state, &node.roster.get()).await
+    }
+
+    async fn start_or_restart_node(&self, has_stable_cable: bool) -> Result<()> {
         let _change = self.change_lock.lock().await;
-        self.start_from_files().await
+        self.start_from_files(has_stable_cable).await
     }
 
     /// Starts the node's services, or restarts them if the node's address, pod range, Raft id or incarnation changed,
     /// or its replica is damaged. Does nothing if the node is in no cluster. The caller holds `change_lock`.
-    async fn start_from_files(&self) -> Result<()> {
+    async fn start_from_files(&self, has_stable_cable: bool) -> Result<()> {
         if self.running_node().is_none() {
             let files = self.files.clone();
             sys::run_blocking(move || files.repair_for_start()).await?;
@@ -200,8 +207,15 @@ impl NodeAgent {
             let updated_state = self.files.update_state(|state| state.fixed_address = Some(address))?;
             state = updated_state.context("node.json no longer exists")?;
         }
-        let new_address = node_address::changed_address(&self.config, &state).await;
+        let mut new_address = node_address::changed_address(&self.config, &state).await;
         let running_node = self.running_node();
+        // A node that is not running yet takes its cable at once, because the change interrupts nothing.
+        if (has_stable_cable || running_node.is_none())
+            && let CableStatus::Connected(cable) =
+                node_address::read_cable_status(&self.config, &state, &state.members).await
+        {
+            new_address = Some(cable.address);
+        }
         let identity = |state: &NodeMembershipState| (state.member.id, state.incarnation);
         let has_same_identity = |node: &Arc<RunningNode>| {
             // A new node starts without a pod range, and needs no restart for its first one.
@@ -331,6 +345,9 @@ impl NodeAgent {
                 "the cluster was created, but its address does not work: see kube-config cluster-address",
             )?;
             progress.report(format!("Cluster address: {cluster_address}"));
+            if let Some(warning) = address_commands::check_router(address).await {
+                progress.report(format!("warning: {warning}"));
+            }
         }
         let mut line = format!("On the other nodes: kube-config enable-worker {address}");
         if self.config.baked_join_token()?.is_none() {

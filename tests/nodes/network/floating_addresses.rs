@@ -13,6 +13,7 @@ use super::client_addresses::{DNS_SERVER_SCRIPT, lan_address, script_pod_manifes
 use super::dual_stack::wait_for_load_balancer;
 use super::stop_file::StopFile;
 use super::vpn::wait_for_fault;
+use super::wifi::check_cable_and_wifi;
 use crate::ingress::wait_for_ingress_addresses;
 
 const MANIFESTS: &str = r"
@@ -409,6 +410,12 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
     cluster.wait_until("the node has the address", |cluster| has_address(cluster, 1, &address).then_some(()));
     assert_site_answers(cluster, &format!("{address}:8080"));
 
+    assert_eq!(cluster.run(1, "kube-config cluster-address 2>&1"), format!("{address} is held by node1\n"));
+    cluster.run("lan", "ip link set br0 arp off");
+    let output = cluster.run(1, &format!("kube-config cluster-address {address} 2>&1"));
+    assert!(output.contains(&format!("warning: the router {router} does not answer")), "{output}");
+    cluster.run("lan", "ip link set br0 arp on");
+
     cluster.run(1, "kube-config cluster-address --remove");
     cluster
         .wait_until("the address is removed", |cluster| (!has_address(cluster, 1, &address)).then_some(()));
@@ -417,6 +424,8 @@ fn cluster_address_is_checked_and_can_be_ipv6() {
         cluster.run("lan", &format!("{kubectl} config view --minify")).contains("https://bramble.local:6443")
     );
     cluster.run("lan", &format!("{kubectl} --context bramble-node get nodes"));
+
+    check_cable_and_wifi(cluster);
 
     cluster.run(1, &format!("kube-config cluster-address {address} && kube-config disable-node"));
     assert!(!has_address(cluster, 1, &address));

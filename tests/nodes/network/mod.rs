@@ -13,3 +13,4 @@ mod network_policy;
 pub mod stop_file;
 mod unreachable_nodes;
 mod vpn;
+mod wifi;

@@ -21,6 +21,9 @@ pub struct FloatingAddressList {
     pub pool: Option<String>,
     /// The addresses of the pool that are in use.
     pub load_balancers: Vec<FloatingAddressInfo>,
+    /// Why the addresses may not move to another node after a failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,7 @@ use bramble_control_plane::keys::administrator_kubeconfig::{
     create_administrator_kubeconfig, write_administrator_kubeconfig,
 };
 use cluster::pki::CLUSTER_LOCAL_NAME;
+use floating_address::AddressError;
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
@@ -105,6 +106,25 @@ pub(super) async fn set_cluster_address(node: &RunningNode, address: Option<IpAd
     })
 }
 
+/// Returns a warning unless the router answers. Without its answers, the addresses work until the first node fails, so the
+/// user would learn of the problem only when an address has to move.
+pub(super) async fn check_router(node_address: IpAddr) -> Option<String> {
+    match floating_address::find_silent_router(node_address).await {
+        // A node on a VPN holds no addresses.
+        Ok(None) | Err(AddressError::NotEthernet(_)) => None,
+        Ok(Some(router)) => {
+            let requests = if router.is_ipv4() { "ARP requests" } else { "neighbour solicitations" };
+            Some(format!(
+                "the router {router} does not answer {requests}, so no node holds the cluster address or those of the \
+                 pool while any node is off: switch the router on, or correct the default route of the nodes"
+            ))
+        }
+        Err(error) => {
+            Some(format!("cannot check whether the router answers: {}", sys::format_error_chain(&error)))
+        }
+    }
+}
+
 /// Stores changed settings, unless a machine uses one of the added addresses.
 async fn change_settings(
     node: &RunningNode,
@@ -155,6 +175,8 @@ async fn list_floating_addresses(node: &RunningNode) -> Result<FloatingAddressLi
             }
         }
     }
+    let has_addresses = settings.cluster_address.is_some() || settings.pool.is_some();
+    let warning = if has_addresses { check_router(node.state.address()?).await } else { None };
     let (members, statuses) = (node.roster.get(), node.floating_addresses.statuses.borrow());
     let describe = |(address, services)| {
         let holder = statuses.get(&address).and_then(|status| status.holder);
@@ -166,6 +188,7 @@ async fn list_floating_addresses(node: &RunningNode) -> Result<FloatingAddressLi
         cluster_address: settings.cluster_address.map(|address| describe((address, Vec::new()))),
         pool: settings.pool.as_ref().map(AddressPool::to_string),
         load_balancers: services_by_address.into_iter().map(describe).collect(),
+        warning,
     })
 }
 

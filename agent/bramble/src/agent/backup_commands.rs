@@ -265,7 +265,7 @@ impl NodeAgent {
             damaged_replica::keep_unreadable_replica(&self.files, message);
         }
         // If the installation failed, the node continues as before.
-        let start_result = self.start_from_files().await;
+        let start_result = self.start_from_files(false).await;
         install_result.context("cannot continue the cluster on this node, which stays as it was")?;
         start_result?;
         self.finish_restore(started_at, progress).await

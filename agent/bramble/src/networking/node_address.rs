@@ -1,17 +1,21 @@
 //! Determines this node's own address and detects when it changes.
 
+mod cable_return;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use agent_socket::ProgressReporter;
 use anyhow::{Context, Result};
 use bramble_control_plane::state::node_files::{FixedAddress, NodeMembershipState};
+use cluster::members::ClusterMember;
 use machine_monitor::{FaultImpact, NodeFault};
 use network::MachineAddress;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::config::AgentConfig;
+pub use cable_return::{CableReturnTimer, CableStatus};
 
 /// How long addresses must stay unchanged. Renewing a DHCP lease can remove an address and add it again.
 const ADDRESS_SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -141,17 +145,33 @@ pub fn source_address_for(host: IpAddr) -> std::io::Result<IpAddr> {
 /// Returns the node's new address if a different one is configured, or if the previous one no longer belongs to this
 /// machine and the user has not chosen it.
 pub async fn changed_address(config: &AgentConfig, state: &NodeMembershipState) -> Option<IpAddr> {
-    let list_result = network::list_machine_addresses().await.inspect_err(|error| {
+    let addresses = list_addresses_or_warn().await?;
+    let hosts = peer_addresses(state, &state.members).into_iter().chain([ROUTE_PROBE_ADDRESS]);
+    let sources = hosts.filter_map(|host| source_address_for(host).ok());
+    AddressChoice::new(config, state)?.find_replacement(&addresses, sources)
+}
+
+/// Looks for a cable that the node should use instead of Wi-Fi.
+pub async fn read_cable_status(
+    config: &AgentConfig,
+    state: &NodeMembershipState,
+    members: &[ClusterMember],
+) -> CableStatus {
+    let Some(choice) = AddressChoice::new(config, state) else { return CableStatus::NotNeeded };
+    let Some(addresses) = list_addresses_or_warn().await else { return CableStatus::Missing };
+    choice.find_cable(&addresses, &peer_addresses(state, members), |host| source_address_for(host).ok())
+}
+
+async fn list_addresses_or_warn() -> Option<Vec<MachineAddress>> {
+    let result = network::list_machine_addresses().await.inspect_err(|error| {
         tracing::warn!(error = error as &dyn std::error::Error, "cannot list this node's addresses");
     });
-    let choice = AddressChoice {
-        current: state.address().ok()?,
-        configured: config.address,
-        fixed: state.fixed_address,
-    };
-    let other_members = state.members.iter().filter(|m| m.name != state.member.name);
-    let hosts = other_members.flat_map(|m| m.addresses.iter().copied()).chain([ROUTE_PROBE_ADDRESS]);
-    choice.find_replacement(&list_result.ok()?, hosts.filter_map(|host| source_address_for(host).ok()))
+    result.ok()
+}
+
+fn peer_addresses(state: &NodeMembershipState, members: &[ClusterMember]) -> Vec<IpAddr> {
+    let other_members = members.iter().filter(|member| member.name != state.member.name);
+    other_members.flat_map(|member| member.addresses.iter().copied()).collect()
 }
 
 /// The address of a node, and what the user has said about it.
@@ -164,6 +184,26 @@ struct AddressChoice {
 }
 
 impl AddressChoice {
+    fn new(config: &AgentConfig, state: &NodeMembershipState) -> Option<Self> {
+        Some(Self { current: state.address().ok()?, configured: config.address, fixed: state.fixed_address })
+    }
+
+    fn find_cable(
+        self,
+        addresses: &[MachineAddress],
+        peers: &[IpAddr],
+        source_for: impl Fn(IpAddr) -> Option<IpAddr>,
+    ) -> CableStatus {
+        let is_chosen =
+            self.configured.is_some() || self.fixed.is_some_and(|fixed| fixed.address == self.current);
+        match addresses.iter().find(|own| own.address == self.current) {
+            Some(current) if !is_chosen => {
+                CableStatus::find(current, peers, |host| find_stable_address(addresses, source_for(host)?))
+            }
+            _ => CableStatus::NotNeeded,
+        }
+    }
+
     /// `sources` are the source addresses of routes, the best one first.
     fn find_replacement(
         self,
@@ -227,6 +267,7 @@ pub async fn watch_address_changes() -> Result<AddressChanges> {
 
 #[cfg(test)]
 mod tests {
+    use super::cable_return::tests::wired_address;
     use super::*;
 
     #[tokio::test]
@@ -244,10 +285,10 @@ mod tests {
     /// The first one of `addresses` is the source of all routes.
     fn replacement(choice: AddressChoice, addresses: &[IpAddr]) -> Option<IpAddr> {
         let describe = |address: &IpAddr| MachineAddress {
-            address: *address,
             interface_index: if *address == VPN { 3 } else { 2 },
             is_floating: *address == FLOATING,
             is_on_tunnel: *address == VPN,
+            ..wired_address(*address)
         };
         let machine_addresses: Vec<MachineAddress> = addresses.iter().map(describe).collect();
         choice.find_replacement(&machine_addresses, addresses.iter().copied().take(1))
@@ -267,6 +308,19 @@ mod tests {
         assert_eq!(replacement(fixed(None, None), &[LAN]), None);
         assert_eq!(replacement(fixed(Some(LAN), Some(LAN)), &[LAN, VPN]), None, "the flag wins");
         assert_eq!(replacement(fixed(Some(LAN), None), &[LAN, VPN]), Some(LAN), "the file has changed since");
+    }
+
+    #[test]
+    fn chosen_address_stays_on_wifi() {
+        let wifi = IpAddr::from([192, 168, 1, 8]);
+        let addresses = [wired_address(LAN), MachineAddress { is_on_wifi: true, ..wired_address(wifi) }];
+        let find_cable = |configured, fixed| {
+            AddressChoice { current: wifi, configured, fixed }.find_cable(&addresses, &[], |_| Some(LAN))
+        };
+        assert_eq!(find_cable(None, None), CableStatus::Connected(addresses[0]));
+        assert_eq!(find_cable(Some(wifi), None), CableStatus::NotNeeded);
+        let fixed = FixedAddress { address: wifi, overridden_address: None };
+        assert_eq!(find_cable(None, Some(fixed)), CableStatus::NotNeeded);
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! Checks addresses before they become floating addresses.
+//! Checks addresses before they become floating addresses, and the router that their election asks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::error::AddressError;
-use crate::frames::{ReceivedFrame, probe_frame};
+use crate::frames::{LinkHost, ReceivedFrame, probe_frame, solicitation_frame};
 use crate::link::Netlink;
 use crate::link_sockets::LinkSockets;
 
@@ -22,6 +22,22 @@ pub async fn find_reserved_addresses(node_address: IpAddr) -> Result<Vec<IpAddr>
     let link = Netlink::open()?.read_link(node_address).await?;
     let addresses = link.networks().flat_map(|network| [network.network(), network.broadcast()]);
     Ok(addresses.filter(|address| !link.is_on_link(*address)).collect())
+}
+
+/// Returns the router of this node's interface if it does not answer the requests that the election sends. Addresses are
+/// then held only while all nodes are on.
+pub async fn find_silent_router(node_address: IpAddr) -> Result<Option<IpAddr>, AddressError> {
+    let link = Netlink::open()?.read_link(node_address).await?;
+    let Some(router) = link.router else { return Ok(None) };
+    let sockets = LinkSockets::open(link.index, router.is_ipv6())?;
+    for _ in 0..PROBE_COUNT {
+        sockets.send(&solicitation_frame(link.host, router, None));
+        let answer = receive_advertisement(&sockets, |address| address == router);
+        if timeout(ANSWER_TIMEOUT, answer).await.is_ok() {
+            return Ok(None);
+        }
+    }
+    Ok(Some(router))
 }
 
 /// Returns an error unless the addresses are in a network of this node's interface, and no machine answers for them.
@@ -55,17 +71,19 @@ pub async fn ensure_addresses_are_free(
             sleep(ANSWER_TIMEOUT).await;
         }
     };
-    let find_user = async {
-        loop {
-            if let Some(ReceivedFrame::Advertisement(host)) = sockets.receive().await
-                && addresses.contains(&host.address)
-            {
-                return host;
-            }
-        }
-    };
+    let find_user = receive_advertisement(&sockets, |address| addresses.contains(&address));
     tokio::select! {
         () = send_probes => Ok(()),
         host = find_user => Err(AddressError::UsedByOtherMachine { address: host.address, mac: host.mac }),
+    }
+}
+
+async fn receive_advertisement(sockets: &LinkSockets, is_wanted: impl Fn(IpAddr) -> bool) -> LinkHost {
+    loop {
+        if let Some(ReceivedFrame::Advertisement(host)) = sockets.receive().await
+            && is_wanted(host.address)
+        {
+            return host;
+        }
     }
 }

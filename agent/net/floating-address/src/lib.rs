@@ -20,9 +20,10 @@ mod neighbours;
 mod plan;
 mod runner;
 
-pub use address_check::{ensure_addresses_are_free, find_reserved_addresses};
+pub use address_check::{ensure_addresses_are_free, find_reserved_addresses, find_silent_router};
 pub use error::AddressError;
 pub use frames::MacAddress;
+pub use link::is_wifi_interface;
 pub use link_sockets::send_gratuitous_arp;
 pub use plan::{AddressKind, AddressPlan, AddressStatus, AddressStatuses, PlannedAddress, Suitability};
 pub use runner::{ElectionConfig, run_address_election};

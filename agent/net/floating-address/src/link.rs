@@ -1,6 +1,7 @@
 //! Reads the interface that has this node's address, and puts the cluster address on it.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -19,6 +20,7 @@ use crate::frames::{LinkHost, MacAddress};
 pub(crate) struct NodeLink {
     pub(crate) index: u32,
     pub(crate) host: LinkHost,
+    pub(crate) is_wifi: bool,
     /// The addresses of the interface with their prefix lengths.
     pub(crate) addresses: Vec<IpNet>,
     /// The gateway of the default route, if that is on this link.
@@ -46,6 +48,17 @@ impl NodeLink {
     }
 }
 
+/// Whether an interface is a Wi-Fi device. The kernel and udev begin the names of these devices with `wl`, and sysfs
+/// identifies a device that the user has renamed.
+pub fn is_wifi_interface(name: &str) -> bool {
+    name.starts_with("wl") || Path::new("/sys/class/net").join(name).join("phy80211").exists()
+}
+
+struct EthernetInterface {
+    name: String,
+    mac: MacAddress,
+}
+
 /// A netlink connection, which ends when it is dropped.
 pub(crate) struct Netlink {
     handle: Handle,
@@ -68,16 +81,18 @@ impl Netlink {
             .collect();
         let own = all_addresses.iter().find(|(_, address)| address.addr() == node_address);
         let (index, network) = *own.ok_or(AddressError::InterfaceMissing(node_address))?;
-        let mac = self.read_mac(index).await?.ok_or(AddressError::NotEthernet(node_address))?;
+        let EthernetInterface { name, mac } =
+            self.read_interface(index).await?.ok_or(AddressError::NotEthernet(node_address))?;
         let mut own_macs = vec![mac];
         for (other_index, address) in &all_addresses {
             if *other_index != index && network.contains(&address.addr()) {
-                own_macs.extend(self.read_mac(*other_index).await?);
+                own_macs.extend(self.read_interface(*other_index).await?.map(|other| other.mac));
             }
         }
         Ok(NodeLink {
             index,
             host: LinkHost { address: node_address, mac },
+            is_wifi: is_wifi_interface(&name),
             addresses: all_addresses
                 .iter()
                 .filter(|(i, _)| *i == index)
@@ -89,14 +104,19 @@ impl Netlink {
     }
 
     /// Returns `None` for an interface without Ethernet frames, such as that of a VPN.
-    async fn read_mac(&self, index: u32) -> Result<Option<MacAddress>, AddressError> {
+    async fn read_interface(&self, index: u32) -> Result<Option<EthernetInterface>, AddressError> {
         let link = self.handle.link().get().match_index(index).execute().try_next().await;
         let link = link.map_err(AddressError::netlink("read an interface"))?;
         let link = link.filter(|link| link.header.link_layer_type == LinkLayerType::Ether);
-        Ok(link.iter().flat_map(|link| &link.attributes).find_map(|attribute| match attribute {
-            LinkAttribute::Address(mac) => mac.as_slice().try_into().ok().map(MacAddress),
-            _ => None,
-        }))
+        let (mut name, mut mac) = (String::new(), None);
+        for attribute in link.into_iter().flat_map(|link| link.attributes) {
+            match attribute {
+                LinkAttribute::IfName(text) => name = text,
+                LinkAttribute::Address(bytes) => mac = bytes.try_into().ok().map(MacAddress),
+                _ => {}
+            }
+        }
+        Ok(mac.map(|mac| EthernetInterface { name, mac }))
     }
 
     async fn read_router(&self, index: u32, node_address: IpAddr) -> Result<Option<IpAddr>, AddressError> {

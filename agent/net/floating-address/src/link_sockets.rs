@@ -4,7 +4,7 @@
 use std::future::poll_fn;
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::task::Poll;
 
 use etherparse::{EtherType, Ethernet2Header};
@@ -35,6 +35,7 @@ const NEIGHBOUR_ADVERTISEMENT_FILTER: [SockFilter; 6] = [
 pub(crate) struct LinkSockets {
     index: u32,
     has_ipv6: bool,
+    is_promiscuous: bool,
     /// Messages come first, so that a flood of ARP packets does not hide them.
     sockets: Vec<AsyncFd<OwnedFd>>,
 }
@@ -44,11 +45,43 @@ impl LinkSockets {
         let types =
             [MESSAGE_ETHER_TYPE, EtherType::ARP].into_iter().chain(has_ipv6.then_some(EtherType::IPV6));
         let sockets = types.map(|ether_type| open_socket(index, ether_type)).collect::<io::Result<_>>();
-        Ok(Self { index, has_ipv6, sockets: sockets.map_err(AddressError::socket("open a packet socket"))? })
+        let sockets = sockets.map_err(AddressError::socket("open a packet socket"))?;
+        Ok(Self { index, has_ipv6, is_promiscuous: false, sockets })
     }
 
     pub(crate) fn is_open_for(&self, index: u32, has_ipv6: bool) -> bool {
         (self.index, self.has_ipv6) == (index, has_ipv6)
+    }
+
+    /// Requests the promiscuous mode of the interface, or withdraws the request. The kernel counts the requests of all
+    /// programs, and withdraws this one when the socket is closed, also after a crash (packet(7)).
+    #[allow(unsafe_code)]
+    pub(crate) fn set_promiscuous(&mut self, is_promiscuous: bool) -> Result<(), AddressError> {
+        if is_promiscuous == self.is_promiscuous {
+            return Ok(());
+        }
+        let option = if is_promiscuous { libc::PACKET_ADD_MEMBERSHIP } else { libc::PACKET_DROP_MEMBERSHIP };
+        let request = libc::packet_mreq {
+            mr_ifindex: self.index.cast_signed(),
+            mr_type: libc::PACKET_MR_PROMISC as u16,
+            mr_alen: 0,
+            mr_address: [0; 8],
+        };
+        // SAFETY: the pointer is valid during the call, and the length is that of the request.
+        let result = unsafe {
+            libc::setsockopt(
+                self.sockets[0].as_raw_fd(),
+                libc::SOL_PACKET,
+                option,
+                (&raw const request).cast(),
+                size_of_val(&request) as libc::socklen_t,
+            )
+        };
+        nix::errno::Errno::result(result)
+            .map_err(io::Error::from)
+            .map_err(AddressError::socket("set the promiscuous mode of the Wi-Fi interface"))?;
+        self.is_promiscuous = is_promiscuous;
+        Ok(())
     }
 
     /// A frame that cannot be sent, for example without a cable, counts as lost.

@@ -187,7 +187,7 @@ impl ElectionRunner {
         Ok(())
     }
 
-    async fn execute(&self, actions: ElectionActions) -> Result<(), AddressError> {
+    async fn execute(&mut self, actions: ElectionActions) -> Result<(), AddressError> {
         let NodeLink { index, host, .. } = self.link;
         for address in actions.release {
             if self.is_cluster_address(address)
@@ -204,6 +204,9 @@ impl ElectionRunner {
             }
             tracing::info!(%address, "acquired floating address");
         }
+        // The Wi-Fi chip of a Pi answers ARP requests and neighbour solicitations for the addresses of its interface, and
+        // drops all others. Its driver turns that off in promiscuous mode (`_brcmf_set_multicast_list` in brcmfmac).
+        self.sockets.set_promiscuous(self.link.is_wifi && self.election.held_addresses().next().is_some())?;
         let mut frames = Vec::new();
         if actions.must_broadcast_reports {
             let messages = self.encode_reports(MessagePurpose::Broadcast);

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use floating_address::is_wifi_interface;
+use ipnet::IpNet;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use rtnetlink::packet_route::link::{LinkFlags, LinkLayerType, LinkMessage};
+use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
 
 use crate::NetworkError;
 use crate::kernel::links;
@@ -61,23 +63,39 @@ pub(crate) async fn find_interface_with_address(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MachineAddress {
     pub address: IpAddr,
+    pub network: IpNet,
     pub interface_index: u32,
     /// Whether the address moves between nodes: it has a host prefix, and expires unless it is renewed within a minute.
     pub is_floating: bool,
     /// Whether its interface is a tunnel, such as that of WireGuard or Tailscale.
     pub is_on_tunnel: bool,
+    pub is_on_wifi: bool,
+    /// False while its interface has no cable or access point.
+    pub has_carrier: bool,
+    /// How often its interface has got or lost the carrier.
+    pub carrier_changes: u32,
 }
 
 pub async fn list_machine_addresses() -> Result<Vec<MachineAddress>, NetworkError> {
     let (handle, _connection) = &crate::open_netlink().await?;
-    let interfaces = list_interfaces(handle).await?;
+    let all_links = links::list_links(handle).await?;
     let describe = |message: &AddressMessage| {
-        let interface_index = message.header.index;
+        let address = links::parse_local_ip(message)?;
+        let link = all_links.iter().find(|link| link.header.index == message.header.index)?;
+        let interface = HostInterface::parse(link);
+        let carrier_changes = link.attributes.iter().find_map(|attribute| match attribute {
+            LinkAttribute::CarrierChanges(count) => Some(*count),
+            _ => None,
+        });
         Some(MachineAddress {
-            address: links::parse_local_ip(message)?,
-            interface_index,
+            address,
+            network: IpNet::new(address, message.header.prefix_len).ok()?.trunc(),
+            interface_index: interface.index,
             is_floating: is_floating(message),
-            is_on_tunnel: interfaces.iter().any(|link| link.index == interface_index && link.is_tunnel),
+            is_on_tunnel: interface.is_tunnel,
+            is_on_wifi: is_wifi_interface(&interface.name),
+            has_carrier: link.header.flags.contains(LinkFlags::LowerUp),
+            carrier_changes: carrier_changes.unwrap_or_default(),
         })
     };
     Ok(links::list_addresses(handle).await?.iter().filter_map(describe).collect())
