@@ -22,6 +22,8 @@ PI3_UPGRADE_TESTS='binary_id(qemu::upgrade)'
 PI4_PI5_TESTS='binary_id(qemu::pi4) + binary_id(qemu::pi5)'
 PI2_TESTS='package(qemu) & (test(/^pi2_/) + binary(hardware))'
 RELEASE_TESTS='binary_id(qemu::release)'
+# Only the workflow raspberry-pi-kernel.yml runs these tests, because their image needs Raspberry Pi's archive.
+RASPBERRY_PI_KERNEL_TESTS='binary_id(qemu::raspberry_pi_kernel)'
 # These tests need input from a person: an earlier release, or a selection.
 MANUAL_TESTS='package(qemu) & test(/^(old_card|selected)_/)'
 
@@ -136,7 +138,7 @@ run_part_pi2() { test_pi_boards pi2 "$PI2_TESTS" rpi-2 rpi-3; }
 
 run_part_pi3_boot() {
   local others="$PI_IMAGE_TESTS + $PI3_CLUSTER_TESTS + $PI3_SLOT_TESTS + $PI3_UPGRADE_TESTS + $PI4_PI5_TESTS + $RELEASE_TESTS"
-  test_pi_boards pi3-boot "package(qemu) - ($others) - ($PI2_TESTS)" rpi-3
+  test_pi_boards pi3-boot "package(qemu) - ($others) - ($PI2_TESTS) - ($RASPBERRY_PI_KERNEL_TESTS)" rpi-3
 }
 
 run_part_release() {

@@ -157,6 +157,7 @@ impl Project {
                 if kernel.boards.iter().any(|board_name| *board_name.get_ref() == name) {
                     board.kernel = kernel.package.clone();
                     board.dtbs = kernel.dtbs.clone();
+                    board.consoles = kernel.consoles.clone().unwrap_or(board.consoles);
                     board.driver_check = kernel.driver_check.clone();
                     kernel_layer = Some((index, layer.document.clone()));
                 }

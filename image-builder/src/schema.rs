@@ -14,7 +14,7 @@ pub use recipe::{
     CratePatch, DirectoryEntry, FileEntry, PreloadedImage, Recipe, RecipeCondition, RecipeInitramfs,
     RecipeKernel, RecipeOverlay, RecipeUnits, SymlinkEntry,
 };
-pub use suite::{DebianSuite, PackageSource};
+pub use suite::{DebianSuite, PackageSource, PublishedKey};
 
 use serde::de::DeserializeOwned;
 use std::ops::Range;

@@ -2,6 +2,7 @@
 
 mod device_trees;
 mod layer_kernel;
+mod raspberry_pi_kernel;
 
 use super::*;
 use crate::debian::archive_client::ArchiveClient;
@@ -210,6 +211,17 @@ impl TestProject {
     /// Downloads the packages to `cache` and writes the image to `out`.
     fn build_image(&self, lock: &PackageLock, cache: &str, out: &str) -> Result<BuiltImage> {
         let (project, board) = self.open_project()?;
+        self.build_image_of_board(&project, &board, lock, cache, out)
+    }
+
+    fn build_image_of_board(
+        &self,
+        project: &Project,
+        board: &LoadedBoard,
+        lock: &PackageLock,
+        cache: &str,
+        out: &str,
+    ) -> Result<BuiltImage> {
         let cache = PackageCache::open(&self.path(cache))?;
         let progress = MultiProgress::with_draw_target(ProgressDrawTarget::hidden());
         let fallback = DownloadFallback {
@@ -229,8 +241,8 @@ impl TestProject {
             update_keys: vec![self.path("my.pub.pem")],
         };
         let build = ImageBuild {
-            project: &project,
-            board: &board,
+            project,
+            board,
             lock,
             cache: &cache,
             build_inputs: &build_inputs,

@@ -99,7 +99,7 @@ impl PackageCache {
             return Err(error.context(package_name()));
         }
         let deletion_message =
-            || format!("{}: Debian has deleted this version; {}", package_name(), fallback.advice);
+            || format!("{}: its archive has deleted this version; {}", package_name(), fallback.advice);
         let Some(url) = (fallback.alternative_url)(deb) else {
             return Err(error.context(deletion_message()));
         };
@@ -263,7 +263,9 @@ mod tests {
         let (result, dir) = download(&locked_test_package(pool.clone()), Some(&pool));
         let error = format!("{:#}", result.unwrap_err());
         assert!(
-            error.starts_with("bash 5.2-1: Debian has deleted this version; run `image-builder lock rpi-3"),
+            error.starts_with(
+                "bash 5.2-1: its archive has deleted this version; run `image-builder lock rpi-3"
+            ),
             "{error}"
         );
         assert!(error.contains("/archive/debian/T/pool/bash.deb"), "{error}");

@@ -20,6 +20,8 @@ const CLEARTEXT_MARKERS: [&str; 3] =
 pub struct Keyring {
     /// The certificates in binary form, because gpgv cannot read armored ones.
     packets: Vec<u8>,
+    /// If set, only signatures of the key with this fingerprint count.
+    only_key: Option<String>,
 }
 
 /// The part of a file that a valid signature covers.
@@ -46,7 +48,12 @@ impl Keyring {
             bytes
         };
         ensure!(packets.first().is_some_and(|tag| PUBLIC_KEY_TAGS.contains(tag)), "has no certificate");
-        Ok(Self { packets })
+        Ok(Self { packets, only_key: None })
+    }
+
+    /// Restricts a downloaded keyring to one key. Its subkeys do not count either, because gpgv trusts the whole file.
+    pub(crate) fn with_only_key(self, fingerprint: &str) -> Self {
+        Self { only_key: Some(fingerprint.to_owned()), ..self }
     }
 
     /// Verifies a file with a cleartext signature. One valid signature is enough, because Debian also signs
@@ -66,7 +73,7 @@ impl Keyring {
         // The exit code is 0 for an expired or revoked key, and 2 if one of several keys is unknown.
         let result = run_program_with_any_status(&mut gpgv, "gpgv")?;
         ensure!(result.status.code().is_some(), "gpgv: {}", result.status);
-        let signers = parse_signers(&String::from_utf8_lossy(&result.stdout))?;
+        let signers = parse_signers(&String::from_utf8_lossy(&result.stdout), self.only_key.as_deref())?;
         let text = fs::read_to_string(&output).context("reading the text that gpgv has verified")?;
         Ok(VerifiedText { text, signers })
     }
@@ -88,7 +95,7 @@ fn remove_armor(text: &str) -> Result<Vec<u8>> {
 /// Returns the fingerprints of the certificates with a valid signature, from gpgv's status lines. GnuPG's
 /// `doc/DETAILS` describes them: each signature has one verdict, such as `GOODSIG`. `VALIDSIG` follows with the
 /// details, but also for expired and revoked keys.
-fn parse_signers(status: &str) -> Result<Vec<String>> {
+fn parse_signers(status: &str, only_key: Option<&str>) -> Result<Vec<String>> {
     let (mut signers, mut problems) = (Vec::new(), Vec::new());
     let (mut is_good, mut text_count) = (false, 0);
     for line in status.lines().filter_map(|line| line.strip_prefix("[GNUPG:] ")) {
@@ -96,10 +103,13 @@ fn parse_signers(status: &str) -> Result<Vec<String>> {
             ["PLAINTEXT", ..] => text_count += 1,
             ["NEWSIG", ..] => is_good = false,
             ["GOODSIG", ..] => is_good = true,
-            ["VALIDSIG", _, _, _, _, _, _, _, hash, _, certificate, ..] if is_good => {
+            ["VALIDSIG", key, _, _, _, _, _, _, hash, _, certificate, ..] if is_good => {
                 is_good = false;
                 if WEAK_HASH_ALGORITHMS.contains(&hash) {
                     problems.push(format!("the signature of {certificate} has a weak hash"));
+                } else if let Some(only_key) = only_key.filter(|only_key| *only_key != key) {
+                    problems
+                        .push(format!("key {key} has signed, but the source's `fingerprint` is {only_key}"));
                 } else if !signers.iter().any(|signer| signer == certificate) {
                     signers.push(certificate.to_owned());
                 }
@@ -168,8 +178,8 @@ mod tests {
                  [GNUPG:] VALIDSIG 001A 2026-12-28 1798420380 0 4 0 1 {hash} 01 002B\n"
             )
         };
-        assert_eq!(parse_signers(&status(8)).unwrap(), ["002B"]);
-        assert!(parse_signers(&status(2)).unwrap_err().to_string().contains("weak hash"));
+        assert_eq!(parse_signers(&status(8), None).unwrap(), ["002B"]);
+        assert!(parse_signers(&status(2), None).unwrap_err().to_string().contains("weak hash"));
     }
 
     #[test]
@@ -189,6 +199,18 @@ mod tests {
         // gpg signs with the newest subkey.
         key.run_gpg(&["--quick-add-key", &key.fingerprint(), "ed25519", "sign"], b"");
         assert_eq!(key.keyring().verify_cleartext(&key.sign(TEXT)).unwrap().signers, [key.fingerprint()]);
+    }
+
+    #[test]
+    fn restricted_keyring_refuses_its_other_keys_and_subkeys() {
+        let (key, other_key) = (TestArchiveKey::new("archive"), TestArchiveKey::new("other"));
+        let file = key.sign(TEXT);
+        key.run_gpg(&["--quick-add-key", &key.fingerprint(), "ed25519", "sign"], b"");
+        let keyring = Keyring::parse([key.certificate(), other_key.certificate()].concat()).unwrap();
+        let keyring = keyring.with_only_key(&key.fingerprint());
+        assert_eq!(keyring.verify_cleartext(&file).unwrap().signers, [key.fingerprint()]);
+        assert_refused(&keyring, &other_key.sign(TEXT), "but the source's `fingerprint` is");
+        assert_refused(&keyring, &key.sign(TEXT), "but the source's `fingerprint` is");
     }
 
     #[test]

@@ -214,7 +214,7 @@ impl PackageLock {
     pub fn fallback_url(&self, suite: &DebianSuite, deb: &LockedDeb) -> Option<String> {
         let pattern = suite.fallback.as_ref()?.get_ref();
         // That archive has only Debian's packages, not those of a source with its own key.
-        if suite.sources.iter().any(|source| *source.uri.get_ref() == deb.uri && source.keyring.is_some()) {
+        if suite.sources.iter().any(|source| *source.uri.get_ref() == deb.uri && source.has_own_key()) {
             return None;
         }
         // All releases of an archive were current when the newest of them was locked.

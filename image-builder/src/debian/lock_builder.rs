@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
 
+const MAX_KEY_SIZE: u64 = 1024 * 1024;
 const MAX_INRELEASE_SIZE: u64 = 8 * 1024 * 1024;
 const MAX_INDEX_SIZE: u64 = 64 * 1024 * 1024;
 const MAX_UNCOMPRESSED_INDEX_SIZE: u64 = 512 * 1024 * 1024;
@@ -157,7 +158,7 @@ fn read_release_and_packages(
     let url = format!("{dists}/InRelease");
     let bytes = client.read_limited(&url, MAX_INRELEASE_SIZE)?;
     let text = std::str::from_utf8(&bytes).with_context(|| url.clone())?;
-    let own_keyring = source.keyring.as_deref().map(Keyring::read).transpose()?;
+    let own_keyring = read_own_keyring(client, source)?;
     let keyring = own_keyring.as_ref().unwrap_or(inputs.keyring);
     let release = SignedRelease::verify(keyring, text, inputs.now).with_context(|| url.clone())?;
     if release.codename != source.codename {
@@ -177,6 +178,14 @@ fn read_release_and_packages(
         signers: release.signers,
     };
     Ok((locked_release, packages))
+}
+
+/// Returns `None` if the suite's keyring verifies the source.
+fn read_own_keyring(client: &ArchiveClient, source: &PackageSource) -> Result<Option<Keyring>> {
+    let Some(key) = &source.key else { return source.keyring.as_deref().map(Keyring::read).transpose() };
+    let bytes = client.read_limited(&key.url, MAX_KEY_SIZE).context("downloading the archive's key")?;
+    let keyring = Keyring::parse(bytes).with_context(|| format!("key {}", key.url))?;
+    Ok(Some(keyring.with_only_key(&key.fingerprint)))
 }
 
 /// Refuses an old release, with which a mirror could bring back fixed vulnerabilities. All suite names of a

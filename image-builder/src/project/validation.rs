@@ -97,6 +97,10 @@ pub(super) fn validate_layer(document: &TomlDocument, layer: &LayerConfig) -> Re
         let message = "a layer's source needs `packages`, the list of the packages that may come from it";
         return Err(document.error(source.uri.span(), message));
     }
+    if let Some(source) = layer.sources.iter().find(|source| source.keyring.is_some() && source.key.is_some())
+    {
+        return Err(document.error(source.uri.span(), "set only one of `keyring` and `key`"));
+    }
     let mut dtbs = layer.kernels.iter().flat_map(|kernel| &kernel.dtbs);
     dtbs.try_for_each(|dtb| validate_file_name(document, &dtb.file))
 }

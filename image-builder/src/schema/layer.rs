@@ -34,6 +34,8 @@ pub struct LayerKernel {
     pub package: Spanned<String>,
     /// Replaces `dtbs` of the board config.
     pub dtbs: Vec<DeviceTree>,
+    /// Replaces `consoles` of the board config, for a kernel that numbers the serial ports differently.
+    pub consoles: Option<Vec<String>>,
     /// Replaces `driver_check` of the board config. Without it, drivers are not checked.
     pub driver_check: Option<DriverCheck>,
 }

@@ -41,8 +41,28 @@ pub struct PackageSource {
     /// File with the OpenPGP certificates that can sign this source, and no other one. Absolute, or relative
     /// to the directory of this file. The default is the suite's `keyring`.
     pub keyring: Option<PathBuf>,
+    /// A key that `image-builder lock` downloads, instead of `keyring`.
+    pub key: Option<PublishedKey>,
     /// If true, a first lock can be created without this source while none of its `suites` has a valid index.
     /// The lock then lists no release of it, and builds print a warning.
     #[serde(default)]
     pub optional: bool,
+}
+
+impl PackageSource {
+    /// Returns false if the suite's keyring verifies this source.
+    pub fn has_own_key(&self) -> bool {
+        self.keyring.is_some() || self.key.is_some()
+    }
+}
+
+/// The OpenPGP key that the owner of an archive publishes.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PublishedKey {
+    /// Address of the certificate, binary or ASCII-armored.
+    pub url: String,
+    /// Fingerprint of the key that signs the releases, in upper case and without spaces. If a subkey signs them, this
+    /// is the subkey's fingerprint. Other keys in the downloaded file are not trusted.
+    pub fingerprint: String,
 }

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
 /// Serves a directory until the test ends. Returns its address.
-fn serve_directory(directory: PathBuf) -> String {
+pub(super) fn serve_directory(directory: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -130,6 +130,11 @@ fn invalid_sources_and_kernels_of_a_layer_are_refused() {
         (", packages = [\"linux-*\"]", "", "layer.toml:2: sources[0].uri: a layer's source needs `packages`"),
         ("\"linux-*\"", "\"linux-*\", \"bse\"", "has no package that matches \"bse\""),
         ("keyring = \"vendor.gpg\", ", "", "no signature is valid"),
+        (
+            "keyring = ",
+            "key = { url = \"u\", fingerprint = \"F\" }, keyring = ",
+            "only one of `keyring` and `key`",
+        ),
         ("vendor.gpg", "missing.gpg", "mine/missing.gpg"),
         ("boards = [\"test\"]", "boards = [\"tset\"]", "kernels[0].boards[0]: \"tset\" is not a known board"),
     ] {
