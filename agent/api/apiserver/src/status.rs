@@ -316,11 +316,13 @@ impl From<store::CommitError> for Status {
             Conflict { key, .. } => {
                 Self::new(StatusCode::CONFLICT, "Conflict", format!("{key} was changed by another request"))
             }
-            NotLeader | Closed => Self::service_unavailable(error.to_string()),
+            NotLeader | Stalled | Closed => Self::service_unavailable(error.to_string()),
             // It is unknown whether the write happened, which is what a timeout means to clients. Without
             // `Retry-After`, kubectl does not repeat the request; otherwise a create or patch could happen
             // twice.
-            OutcomeUnknown => Self::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", error.to_string()),
+            OutcomeUnknown | StalledDuringWrite => {
+                Self::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", error.to_string())
+            }
             TooLarge { limit, .. } => Self::request_too_large(limit),
             Disk(_) | NoSpace(_) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "InternalError", error.to_string())
@@ -339,6 +341,10 @@ mod tests {
     fn only_failed_writes_have_retry_after() {
         assert_eq!(Status::from(CommitError::NotLeader).retry_after, Some(1));
         assert_eq!(Status::from(CommitError::OutcomeUnknown).retry_after, None);
+        let (refused, pending) =
+            (Status::from(CommitError::Stalled), Status::from(CommitError::StalledDuringWrite));
+        assert_eq!((refused.code, refused.retry_after), (StatusCode::SERVICE_UNAVAILABLE, Some(1)));
+        assert_eq!((pending.code, pending.retry_after), (StatusCode::GATEWAY_TIMEOUT, None));
     }
 
     #[test]

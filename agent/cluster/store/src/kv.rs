@@ -122,6 +122,12 @@ pub enum CommitError {
     /// The disk is full, read-only or broken. The write was not acknowledged.
     #[error("cannot write to disk: {0}")]
     Disk(String),
+    /// The disks of a majority have not finished an earlier write. Nothing was written.
+    #[error("the disks of the voters are slow or do not respond, so nothing was written: try again")]
+    Stalled,
+    /// The disks of a majority have not finished this write. It is applied if they continue under this leader.
+    #[error("the disks of the voters are slow or do not respond, and the write may still be applied")]
+    StalledDuringWrite,
     /// A layer above the store has refused the write because of [`Kv::space`]. Nothing was written.
     #[error("no space for this write: {0}")]
     NoSpace(String),

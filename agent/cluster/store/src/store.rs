@@ -494,6 +494,7 @@ impl Kv for Store {
             let is_too_large = inner.disk_gauge.get().max_txn_bytes.is_some_and(|limit| size as u64 > limit);
             match status.majority_disk_space {
                 Some(DiskSpace::Unwritable) => return Err(CommitError::Disk(UNWRITABLE_MAJORITY.to_owned())),
+                Some(DiskSpace::Stalled) => return Err(CommitError::Stalled),
                 Some(DiskSpace::Available) => {}
                 _ if is_too_large => return Err(CommitError::Disk(TXN_TOO_LARGE_FOR_RESERVE.to_owned())),
                 _ => {}

@@ -366,6 +366,29 @@ async fn a_leader_whose_disk_hangs_for_long_transfers_leadership() {
     wait_for_status(&stores[0], |s| s.revision == 2).await;
 }
 
+#[tokio::test]
+async fn hanging_disks_of_a_majority_are_not_called_full() {
+    let (dir, net) = (TempDir::new().unwrap(), InMemoryNetwork::new());
+    let mut configs = store_configs(&dir, 3);
+    configs.iter_mut().for_each(|config| config.tick_interval = Duration::from_millis(20));
+    let gates: Vec<_> = configs.iter_mut().map(make_disk_blockable).collect();
+    let stores = start_cluster(&net, configs).await;
+    gates.iter().for_each(|gate| set_disk_blocked(gate, true));
+    let pending_result = with_timeout(stores[0].commit(put_txn("/pending", "1"))).await;
+    wait_for_status(&stores[0], |s| s.majority_disk_space > Some(store::DiskSpace::Available)).await;
+    let later_result = with_timeout(stores[0].commit(put_txn("/refused", "1"))).await;
+    gates.iter().for_each(|gate| set_disk_blocked(gate, false));
+    assert_eq!(pending_result, Err(CommitError::StalledDuringWrite));
+    assert_eq!(later_result, Err(CommitError::Stalled));
+    // The disks continue one after the other, so the leader may change.
+    let is_recovered =
+        |s: &store::StoreStatus| s.revision == 1 && s.disk_space == store::DiskSpace::Available;
+    for store in &stores {
+        wait_for_status(store, is_recovered).await;
+        assert!(store.get("/pending").is_some() && store.get("/refused").is_none());
+    }
+}
+
 /// While a process is frozen, other members elect a leader. When it continues, its status still says that it
 /// leads. A read must not return old data then.
 #[tokio::test]

@@ -110,8 +110,8 @@ impl WriteLimits {
             }
             WritePriority::Ordinary => (DiskSpace::Full, headroom_end.is_some()),
         };
-        // The store explains why a disk is not writable at all.
-        if (refusing_disk..DiskSpace::Unwritable).contains(&space.disk) {
+        // The store explains why a disk is stalled or not writable at all.
+        if (refusing_disk..DiskSpace::Stalled).contains(&space.disk) {
             return Err(
                 "the disks of the voters are full. Reads and deletions still work: delete pods, volumes or \
                         files on the nodes that `kube-config info` lists as voters"

@@ -21,6 +21,7 @@ const MEMORY_DIVISOR: u64 = 8;
 const QUOTA_RANGE: (u64, u64) = (16 * MIB, store::MAX_MESSAGE_BYTES as u64 / 2);
 pub const QUOTA_FAULT: &str = "store-quota";
 const DISK_FAULT: &str = "disk-full";
+const STALL_FAULT: &str = "disk-stalled";
 
 /// Sets the quota for the memory of this node, before the store is used. The returned task keeps it up to date.
 pub async fn start_space_monitor(
@@ -44,6 +45,7 @@ pub async fn start_space_monitor(
             // Without a leader, this replica may be outdated.
             faults.set(QUOTA_FAULT, status.leader.and_then(|_| quota_fault(space)));
             faults.set(DISK_FAULT, disk_fault(&status));
+            faults.set(STALL_FAULT, stall_fault(&status));
             if statuses.changed().await.is_err() {
                 return;
             }
@@ -138,14 +140,27 @@ fn disk_fault(status: &StoreStatus) -> Option<NodeFault> {
         (Some(DiskSpace::Full | DiskSpace::ReserveLow), _) => {
             (FaultImpact::Writes, "the disks of the voters are full, so new objects and changes are refused")
         }
-        (_, DiskSpace::Available) => return None,
-        (_, DiskSpace::Unwritable) => {
-            (FaultImpact::Warning, "the disk of this node is full or does not respond")
-        }
+        (_, DiskSpace::Available | DiskSpace::Stalled) => return None,
+        (_, DiskSpace::Unwritable) => (FaultImpact::Warning, "the disk of this node is full or fails"),
         _ => (FaultImpact::Warning, "the disk of this node is full"),
     };
     let remedy = "delete pods, volumes or files (see `df -h /var/lib/bramble` on each voter)";
     Some(NodeFault::new(DISK_FAULT, impact, message, remedy))
+}
+
+fn stall_fault(status: &StoreStatus) -> Option<NodeFault> {
+    let (impact, message) = match (status.majority_disk_space, status.disk_space) {
+        (Some(DiskSpace::Stalled), _) => {
+            (FaultImpact::Writes, "the disks of the voters are slow or do not respond, so writes are refused")
+        }
+        (_, DiskSpace::Stalled) => {
+            (FaultImpact::Warning, "the disk of this node is slow or does not respond")
+        }
+        _ => return None,
+    };
+    let remedy = "wait until the writes continue. If this happens often, use faster cards, or USB disks with \
+                  `kube-config data-disk`";
+    Some(NodeFault::new(STALL_FAULT, impact, message, remedy))
 }
 
 #[cfg(test)]
@@ -198,6 +213,24 @@ mod tests {
             .is_ok()
         };
         assert_eq!([3 * MIB / 4, MIB].map(fits), [false, true]);
+    }
+
+    #[test]
+    fn stalled_disks_are_not_called_full() {
+        for (majority, own, impact) in [
+            (DiskSpace::Stalled, DiskSpace::Stalled, FaultImpact::Writes),
+            (DiskSpace::Stalled, DiskSpace::Available, FaultImpact::Writes),
+            (DiskSpace::Available, DiskSpace::Stalled, FaultImpact::Warning),
+        ] {
+            let status = StoreStatus {
+                majority_disk_space: Some(majority),
+                disk_space: own,
+                ..StoreStatus::default()
+            };
+            assert_eq!(disk_fault(&status), None);
+            assert_eq!(stall_fault(&status).map(|fault| fault.impact), Some(impact));
+        }
+        assert_eq!(stall_fault(&StoreStatus::default()), None);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! How much a store contains and may contain, and whether its disks have room for further writes.
 
-/// The free space of a member's disk, from best to worst. The log has reserved space, so it continues on a full
-/// disk.
+/// Whether a member's disk can take further writes, from best to worst. The log has reserved space, so it continues
+/// on a full disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
     #[default]
@@ -10,12 +10,14 @@ pub enum DiskSpace {
     Full,
     /// Half of the log's reserve is used, too. The rest is for deletions.
     ReserveLow,
+    /// A write has not finished for about ten seconds. The store refuses all commits until the disk responds.
+    Stalled,
     /// A write has failed, or the rest of the reserve is needed for elections. The store refuses all commits.
     Unwritable,
 }
 
 /// What a caller needs to decide which writes are worth the remaining space. The store itself enforces only
-/// [`DiskSpace::Unwritable`], because it does not know what a write is for.
+/// [`DiskSpace::Stalled`] and [`DiskSpace::Unwritable`], because it does not know what a write is for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
     /// The sum of [`record_size`] of all records.

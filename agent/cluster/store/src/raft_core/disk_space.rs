@@ -7,9 +7,9 @@ use raft::eraftpb::{Message, MessageType};
 use super::RaftCore;
 use crate::disk::space::DiskSpace;
 
-/// The states by their numbers in messages.
-const REPORTED_STATES: [DiskSpace; 4] =
-    [DiskSpace::Available, DiskSpace::Full, DiskSpace::ReserveLow, DiskSpace::Unwritable];
+/// The states by their numbers in messages. A leader reads a number that it does not know as `Unwritable`.
+const REPORTED_STATES: [DiskSpace; 5] =
+    [DiskSpace::Available, DiskSpace::Full, DiskSpace::ReserveLow, DiskSpace::Unwritable, DiskSpace::Stalled];
 /// Ticks between two attempts to transfer leadership because of the disk. Requests wait during each attempt, and
 /// a member with an earlier version does not report that its disk is full, too.
 const TRANSFER_RETRY_TICKS: u64 = 100;
@@ -48,11 +48,12 @@ impl RaftCore {
         if raft.state != StateRole::Leader {
             return None;
         }
-        REPORTED_STATES.into_iter().find(|state| {
+        let is_reached_by_majority = |state: &DiskSpace| {
             let members = raft.prs().iter().map(|(id, _)| *id);
             let is_as_good = |id: &u64| self.disk_space_of(*id).is_some_and(|space| space <= *state);
             raft.prs().has_quorum(&members.filter(is_as_good).collect())
-        })
+        };
+        REPORTED_STATES.into_iter().filter(is_reached_by_majority).min()
     }
 
     /// Transfers leadership if this node's disk is about to fail, and the disk of another voter is better. Returns
@@ -61,7 +62,7 @@ impl RaftCore {
         let worst_accepted_state = match self.disk_space {
             DiskSpace::Available | DiskSpace::Full => return false,
             DiskSpace::ReserveLow => DiskSpace::Available,
-            DiskSpace::Unwritable => DiskSpace::Full,
+            DiskSpace::Stalled | DiskSpace::Unwritable => DiskSpace::Full,
         };
         // An election needs a majority that can store its votes. After a failed one, not even reads would work.
         if self.majority_disk_space().is_none_or(|space| space > DiskSpace::Full)

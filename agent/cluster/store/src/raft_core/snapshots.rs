@@ -152,7 +152,7 @@ impl RaftCore {
     fn has_outdated_large_snapshot(&self) -> bool {
         let size = self.keyspace.used_bytes();
         let min_freed_bytes = match self.disk_space {
-            DiskSpace::Available => size.max(self.config.snapshot_bytes as u64),
+            DiskSpace::Available | DiskSpace::Stalled => size.max(self.config.snapshot_bytes as u64),
             _ => MIN_FREED_BYTES,
         };
         self.snapshot_sizes.iter().any(|snapshot_size| snapshot_size.saturating_sub(size) >= min_freed_bytes)

@@ -114,8 +114,15 @@ impl DiskHealth {
         self.last_finished >= self.last_submitted && !self.is_snapshot_waiting
     }
 
-    fn is_failing(&self, write_timeout: Duration) -> bool {
-        self.error.is_some() || self.stalled_since.is_some_and(|since| since.elapsed() > write_timeout)
+    /// The state of the disk according to the last writes, regardless of its free space.
+    fn state(&self, write_timeout: Duration) -> DiskSpace {
+        if self.error.is_some() {
+            DiskSpace::Unwritable
+        } else if self.stalled_since.is_some_and(|since| since.elapsed() > write_timeout) {
+            DiskSpace::Stalled
+        } else {
+            DiskSpace::Available
+        }
     }
 }
 
@@ -172,12 +179,8 @@ impl RaftThread {
 
     /// Tells Raft the state of the disk and the limit of snapshots.
     fn update_limits(&mut self) {
-        let is_failing = self.disk_health.is_failing(self.tick_interval * DISK_WRITE_TIMEOUT_TICKS);
-        self.core.set_disk_space(if is_failing {
-            DiskSpace::Unwritable
-        } else {
-            self.disk_gauge.get().space
-        });
+        let write_state = self.disk_health.state(self.tick_interval * DISK_WRITE_TIMEOUT_TICKS);
+        self.core.set_disk_space(write_state.max(self.disk_gauge.get().space));
         self.core.set_max_follower_snapshot_bytes(self.max_snapshot_bytes);
     }
 
@@ -302,9 +305,14 @@ impl RaftThread {
         if self.core.transfer_leader_to_better_disk() {
             tracing::warn!("transferring leadership, because the disk is full or does not respond");
         }
-        if !self.core.commits_alone() && self.core.majority_disk_space() == Some(DiskSpace::Unwritable) {
+        if !self.core.commits_alone() {
+            let error = match self.core.majority_disk_space() {
+                Some(DiskSpace::Stalled) => CommitError::StalledDuringWrite,
+                Some(DiskSpace::Unwritable) => CommitError::Disk(UNWRITABLE_MAJORITY.to_owned()),
+                _ => return,
+            };
             // These entries are committed if the disks recover.
-            self.core.fail_pending_proposals(&CommitError::Disk(UNWRITABLE_MAJORITY.to_owned()));
+            self.core.fail_pending_proposals(&error);
         }
     }
 

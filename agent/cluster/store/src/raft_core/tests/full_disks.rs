@@ -1,6 +1,6 @@
 //! Full disks, and states that are too large for a snapshot message.
 
-use DiskSpace::{Available, Full, ReserveLow, Unwritable};
+use DiskSpace::{Available, Full, ReserveLow, Stalled, Unwritable};
 
 use super::*;
 
@@ -33,6 +33,10 @@ fn leadership_moves_only_to_a_better_disk_and_only_once() {
         ([Unwritable, Full, Available], 1, Full),
         ([Unwritable, Unwritable, Available], 0, Unwritable),
         ([Unwritable; 3], 0, Unwritable),
+        ([Stalled, Available, Available], 1, Available),
+        ([Available, Stalled, Stalled], 0, Stalled),
+        ([Available, Unwritable, Stalled], 0, Stalled),
+        ([Stalled, Unwritable, Unwritable], 0, Unwritable),
     ] {
         assert_eq!(transfers_with_disks(disks), (transfers, Some(majority)), "{disks:?}");
     }
