@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agent_socket::{EnableMasterRequest, EnableWorkerRequest, ProgressReporter, command_as_root};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bramble_control_plane::ClusterBootstrap;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
@@ -103,7 +103,7 @@ impl NodeAgent {
 
     fn set_running(&self, node: RunningNode) -> Arc<RunningNode> {
         let node = Arc::new(node);
-        self.record_container_support(&node);
+        self.record_machine_faults(&node);
         let (mut store_status, restart_request) = (node.store.status(), self.restart_request.clone());
         sys::spawn_boxed(async move {
             // This fails when the node stops.
@@ -285,6 +285,15 @@ impl NodeAgent {
         Ok(runtime::run_preflight_checks(&self.config.cgroup_root)?)
     }
 
+    /// Returns an error if this machine cannot become a node. A node that is in a cluster already starts anyway, and
+    /// reports faults.
+    async fn ensure_machine_is_suitable(&self) -> Result<()> {
+        self.check_container_support()?;
+        let data_dir = self.config.data_dir.clone();
+        let result = sys::run_blocking(move || data_disk::probe_file_system(&data_dir)).await;
+        result.map_err(|error| anyhow!(error.with_remedy()))
+    }
+
     /// Executes `kube-config enable-master`.
     pub async fn enable_master(
         &self,
@@ -296,7 +305,7 @@ impl NodeAgent {
         }
         let _change = self.change_lock.lock().await;
         self.ensure_not_in_cluster()?;
-        self.check_container_support()?;
+        self.ensure_machine_is_suitable().await?;
         let started_at = Instant::now();
         let ports = NodeListeners::bind_all(&self.config)?;
         let configured_address = options.address.or(self.config.address);
@@ -413,7 +422,7 @@ impl NodeAgent {
             self.ensure_not_in_cluster()?;
         }
         let had_no_vote = self.files.load_state().ok().flatten().is_some_and(|state| !state.member.vote);
-        self.check_container_support()?;
+        self.ensure_machine_is_suitable().await?;
         ensure!(
             std::net::UdpSocket::bind((options.master, 0)).is_err(),
             "{} is this node itself: give the address of the node on which kube-config enable-master has run",

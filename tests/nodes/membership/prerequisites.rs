@@ -4,6 +4,10 @@
 use k8s_openapi::api::core::v1::Node;
 use tests::{TestCluster, WAIT_DEADLINE};
 
+/// What the option "Overlay File System" of raspi-config does to the data directory.
+const MOUNT_OVERLAY: &str = "mkdir -p /tmp/upper /tmp/work && \
+    mount -t overlay overlayroot -o lowerdir=/var/lib,upperdir=/tmp/upper,workdir=/tmp/work /var/lib";
+
 #[test]
 fn missing_prerequisites_are_reported_without_changes() {
     let cluster = &TestCluster::start("lacks", "--nodes 2 --no-enable");
@@ -13,8 +17,10 @@ fn missing_prerequisites_are_reported_without_changes() {
     check_missing_memory_cgroup(cluster);
     check_foreign_address(cluster);
     check_full_disk(cluster);
+    check_volatile_data_directory(cluster);
     remove_cluster_secrets(cluster);
     join_with_printed_token(cluster);
+    check_member_on_overlay(cluster);
 }
 
 /// Runs a command that must fail, print a single line with these texts, and change nothing.
@@ -64,12 +70,39 @@ fn check_foreign_address(cluster: &TestCluster) {
 }
 
 fn check_full_disk(cluster: &TestCluster) {
-    cluster.run(1, "mount -t tmpfs -o size=256k card /var/lib/bramble");
+    cluster.run(1, "mkfs.ext4 -q -m 0 /tmp/card 1M && mount -o loop /tmp/card /var/lib/bramble");
     restart_agent_without_role(cluster, 1);
     cluster.expect_failure(1, "head -c 1m /dev/zero > /var/lib/bramble/filler");
     assert_refused(cluster, 1, "kube-config enable-master", &["No space left on device", "/var/lib/bramble"]);
     cluster.run(1, "umount -l /var/lib/bramble");
     restart_agent_without_role(cluster, 1);
+}
+
+fn check_volatile_data_directory(cluster: &TestCluster) {
+    let join = format!("kube-config enable-worker {}", cluster.node_address(2));
+    for (mount, expected_texts) in [
+        (MOUNT_OVERLAY, ["/var/lib/bramble is on an overlay", "raspi-config"]),
+        ("mount -t tmpfs memory /var/lib", ["/var/lib/bramble is in memory", "data_dir"]),
+        ("mount -t ramfs memory /var/lib", ["/var/lib/bramble is in memory", "data_dir"]),
+    ] {
+        cluster.run(1, mount);
+        restart_agent_without_role(cluster, 1);
+        assert_refused(cluster, 1, "kube-config enable-master", &expected_texts);
+        assert_refused(cluster, 1, &join, &expected_texts);
+        let report = cluster.run(1, "kube-config check | grep '^problem  disk '");
+        assert!(expected_texts.iter().all(|text| report.contains(text)), "{report}");
+        cluster.run(1, "umount -l /var/lib");
+    }
+    restart_agent_without_role(cluster, 1);
+}
+
+/// A node whose root becomes an overlay after it has joined still starts, and reports the fault.
+fn check_member_on_overlay(cluster: &TestCluster) {
+    cluster.run(2, MOUNT_OVERLAY);
+    cluster.run_node_actions(2, "--kill-agent");
+    cluster.wait_for_success(2, "kube-config info | grep '^leader: node1'");
+    cluster.wait_for_fault(2, "data-directory", "is on an overlay");
+    cluster.expect_failure(2, "kube-config healthy");
 }
 
 /// Joins the second node with the command that `enable-master` prints.

@@ -6,6 +6,7 @@ use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::node_files::NodeMembershipState;
+use data_disk::UnsuitableFileSystem;
 use machine_monitor::{FaultImpact, NodeFault};
 use serde_json::Value;
 
@@ -14,6 +15,8 @@ use crate::node::running_node::RunningNode;
 
 /// The name of the fault on a machine that cannot run containers.
 const CONTAINER_SUPPORT_CHECK: &str = "containers";
+/// The name of the fault on a machine whose data directory is on an overlay or in memory.
+const DATA_DIRECTORY_CHECK: &str = "data-directory";
 
 impl NodeAgent {
     /// Executes `kube-config info`.
@@ -48,7 +51,7 @@ impl NodeAgent {
         };
         let role = |state: &NodeMembershipState| if state.first { "master" } else { "worker" }.to_owned();
         let faults = if let Some(node) = self.running_node() {
-            self.record_container_support(&node);
+            self.record_machine_faults(&node);
             let (raft, faults) = node.health_check.run().await;
             info.role = role(&node.state);
             info.leader.clone_from(&raft.leader);
@@ -70,7 +73,11 @@ impl NodeAgent {
             };
             let start_fault =
                 start_error.map(|error| NodeFault::with_log_remedy("start", FaultImpact::Api, error));
-            start_fault.into_iter().chain(self.container_support_fault()).collect()
+            start_fault
+                .into_iter()
+                .chain(self.container_support_fault())
+                .chain(self.data_directory_fault())
+                .collect()
         };
         info.problem = faults.iter().find(|fault| !fault.is_warning()).map(ToString::to_string);
         info.faults = Some(faults);
@@ -83,8 +90,21 @@ impl NodeAgent {
         Ok(serde_json::to_value(node.pod_path_prober.probe_all_paths().await)?)
     }
 
-    pub(super) fn record_container_support(&self, node: &RunningNode) {
+    pub(super) fn record_machine_faults(&self, node: &RunningNode) {
         node.control_plane.faults.set(CONTAINER_SUPPORT_CHECK, self.container_support_fault());
+        node.control_plane.faults.set(DATA_DIRECTORY_CHECK, self.data_directory_fault());
+    }
+
+    fn data_directory_fault(&self) -> Option<NodeFault> {
+        let error = data_disk::check_file_system_type(&self.config.data_dir).err()?;
+        let impact = match error {
+            // The node works until its next boot.
+            UnsuitableFileSystem::InMemory(_) => FaultImpact::Warning,
+            UnsuitableFileSystem::Overlay(_) | UnsuitableFileSystem::RejectedByOverlayfs(_) => {
+                FaultImpact::Pods
+            }
+        };
+        Some(NodeFault::new(DATA_DIRECTORY_CHECK, impact, error.to_string(), error.remedy()))
     }
 
     fn container_support_fault(&self) -> Option<NodeFault> {

@@ -58,11 +58,18 @@ pub(crate) async fn run(args: &DataDiskArgs, socket: &Path, json: bool) -> Resul
         (false, true) => ErasePermission::OtherData,
         (false, false) => ErasePermission::Nothing,
     };
+    let data_dir = environment.directory.path().to_owned();
     let data_move = match &args.device {
         Some(device) => DataMove::to_disk(environment, device, permission)?,
         None if args.undo => DataMove::undo(environment)?,
         None => DataMove::forget(environment)?,
     };
+    if data_move.kind == MoveKind::Format
+        && let Some(parent) = data_dir.parent()
+        && let Err(error) = data_disk::check_file_system_type(parent)
+    {
+        bail!("the node would not find its data disk after a reboot, because {}", error.with_remedy());
+    }
     println!("{}", describe_move(&data_move));
     if !args.yes {
         ensure!(can_ask, "nothing was changed: add --yes to continue without a terminal");

@@ -75,6 +75,9 @@ pub(super) fn existing_directory(path: &Path) -> &Path {
 }
 
 pub(super) fn check_disk(directory: &Path) -> CheckResult {
+    if let Err(error) = data_disk::probe_file_system(directory) {
+        return CheckResult::problem("disk", error.to_string(), error.remedy());
+    }
     match rustix::fs::statvfs(directory) {
         Ok(disk) => {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
