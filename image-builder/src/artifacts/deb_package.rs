@@ -32,6 +32,10 @@ const MAINTAINER_SCRIPTS: [(&str, &str); 4] = [
 const NETWORKD_CONFIG: &str =
     include_str!("../../layers/bramble/recipes/network/files/root/etc/systemd/networkd.conf.d/bramble.conf");
 
+/// Turns Wi-Fi power saving off, and keeps NetworkManager away from the agent's interfaces.
+const NETWORK_MANAGER_CONFIG: &str = include_str!("../../deb/network-manager.conf");
+const WIFI_UDEV_RULE: &str = include_str!("../../deb/wifi-power-save.rules");
+
 /// The content of a file that card images have as well.
 macro_rules! card_file {
     ($path:literal) => {
@@ -171,6 +175,9 @@ fn list_package_files(args: &DebArgs, agent: Vec<u8>) -> Result<Vec<PackageFile>
         link("usr/bin/bramble", "../lib/bramble/bramble"),
         link("usr/bin/kube-config", "../lib/bramble/bramble"),
         directory("usr/lib"),
+        directory("usr/lib/NetworkManager"),
+        directory("usr/lib/NetworkManager/conf.d"),
+        file("usr/lib/NetworkManager/conf.d/bramble.conf", 0o644, NETWORK_MANAGER_CONFIG.into()),
         directory("usr/lib/bramble"),
         file("usr/lib/bramble/bramble", 0o755, agent),
         // The agent's `kubectl` command runs the stock kubectl, which it expects here.
@@ -180,6 +187,9 @@ fn list_package_files(args: &DebArgs, agent: Vec<u8>) -> Result<Vec<PackageFile>
         file("usr/lib/systemd/networkd.conf.d/bramble.conf", 0o644, NETWORKD_CONFIG.into()),
         directory("usr/lib/systemd/system"),
         file("usr/lib/systemd/system/bramble.service", 0o644, read("systemd/bramble.service")?),
+        directory("usr/lib/udev"),
+        directory("usr/lib/udev/rules.d"),
+        file("usr/lib/udev/rules.d/81-bramble-wifi-power-save.rules", 0o644, WIFI_UDEV_RULE.into()),
         directory("usr/share"),
         directory("usr/share/bash-completion"),
         directory("usr/share/bash-completion/completions"),
@@ -227,7 +237,7 @@ fn build_control_file(args: &DebArgs, libc: &str, kib: u64) -> String {
          Maintainer: {MAINTAINER}\n\
          Installed-Size: {kib}\n\
          Depends: {libc}, libgcc-s1, systemd, ca-certificates\n\
-         Recommends: kubectl | kubernetes-client, e2fsprogs\n\
+         Recommends: kubectl | kubernetes-client, e2fsprogs, iw\n\
          Section: admin\n\
          Priority: optional\n\
          Description: Raspberry Pis as one Kubernetes cluster\n \

@@ -45,6 +45,9 @@ enum KubeConfigCommand {
         /// Undo the changes of install. The Debian package does this when it is removed.
         #[arg(long, hide = true)]
         undo: bool,
+        /// Only change the settings of Wi-Fi and the kernel. The Debian package does this when it is installed.
+        #[arg(long, hide = true, conflicts_with = "undo")]
+        configure: bool,
     },
     /// Take this node out of its cluster, and remove from this system what install and the agent wrote.
     Uninstall {
@@ -271,8 +274,9 @@ fn run(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {
 async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<ExitCode> {
     let (socket, json) = (&cli.socket, cli.json);
     match &cli.command {
-        KubeConfigCommand::Install { undo: true } => install::undo_install()?,
-        KubeConfigCommand::Install { undo: false } => install::run()?,
+        KubeConfigCommand::Install { undo: true, .. } => install::undo_install()?,
+        KubeConfigCommand::Install { configure: true, .. } => install::configure_system().await,
+        KubeConfigCommand::Install { .. } => install::run().await?,
         KubeConfigCommand::Uninstall { purge } => uninstall::run(*purge)?,
         KubeConfigCommand::EnableMaster {
             address,

@@ -83,6 +83,9 @@ fn removed_package_leaves_no_files() {
         assert!(root.join("usr/lib/systemd/system/bramble.service").exists());
         let networkd = fs::read_to_string(root.join("usr/lib/systemd/networkd.conf.d/bramble.conf")).unwrap();
         assert!(networkd.contains("ManageForeignRoutingPolicyRules=no"), "{networkd}");
+        let drop_in = fs::read_to_string(root.join("usr/lib/NetworkManager/conf.d/bramble.conf")).unwrap();
+        assert!(drop_in.contains("\nwifi.powersave=2\n"), "{drop_in}");
+        assert!(root.join("usr/lib/udev/rules.d/81-bramble-wifi-power-save.rules").exists());
         assert_eq!(fs::read_link(root.join("usr/bin/bramble")).unwrap(), Path::new("../lib/bramble/bramble"));
     }
     // The package is only unpacked, because its scripts would change the system that runs this test.

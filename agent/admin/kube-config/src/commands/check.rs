@@ -16,6 +16,7 @@ mod pod_connection;
 mod pod_paths;
 mod ports;
 mod power;
+mod wifi;
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -193,6 +194,7 @@ pub(crate) async fn check_node(other_node: Option<IpAddr>, socket: &Path) -> Che
     }
     checks.push(network::check_name(&settings.node_name_or_hostname(), is_member));
     checks.push(network::check_networks(&settings));
+    checks.extend(wifi::check_power_saving(root).await);
     checks.extend(ports::check_ports(&settings));
     checks.extend(ports::check_firewall(root, settings.api_port));
     checks.extend(pod_connection::check_pod_connection(settings.api_port));

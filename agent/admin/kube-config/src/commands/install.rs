@@ -5,22 +5,28 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use agent_socket::command_as_root;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 
+use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{remove_file, replace_file};
+use crate::host::programs::run_program;
 use crate::host::systemd_service;
+use crate::host::wifi::WifiInterface;
 
 /// The kernel's command line on Raspberry Pi OS, in current and in older versions.
 const CMDLINE_FILES: [&str; 2] = ["boot/firmware/cmdline.txt", "boot/cmdline.txt"];
 /// Kernel options that enable the memory controller on Raspberry Pi OS.
 const MEMORY_CONTROLLER_OPTIONS: [&str; 2] = ["cgroup_enable=memory", "cgroup_memory=1"];
+/// The kernel of Raspberry Pi OS reports memory stalls only with this option. Without the reports, the kubelet can
+/// notice too late that the memory runs out.
+const PRESSURE_OPTION: &str = "psi=1";
 /// The boot partition is FAT, which has no permissions: Linux ignores this mode there.
 const CMDLINE_FILE_MODE: u32 = 0o644;
-/// Lists the options that [`enable_memory_controller`] added, so that the removal of the package can undo it.
+/// Lists the options that [`add_options`] added, so that the removal of the package can undo it.
 const ADDED_OPTIONS_FILE: &str = "var/lib/bramble/cmdline-added";
 
 /// Prepares this system and starts the agent as a service.
-pub(crate) fn run() -> Result<()> {
+pub(crate) async fn run() -> Result<()> {
     let root = Path::new("/");
     if !systemd_service::has_systemd() {
         bail!(
@@ -40,6 +46,7 @@ pub(crate) fn run() -> Result<()> {
     }
     systemd_service::run_systemctl(&["enable", "--now", "bramble.service"])
         .context("the agent does not start; see journalctl -u bramble")?;
+    configure_system().await;
     println!("The agent runs, and starts at every boot.");
     if let Some(cmdline) = changed_cmdline {
         println!("Enabled the memory controller in {}: reboot before you continue.", cmdline.display());
@@ -48,15 +55,67 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
+/// Applies the settings that make a node more reliable. A node also works without them, so failures are warnings.
+pub(crate) async fn configure_system() {
+    let root = Path::new("/");
+    // NetworkManager reads Bramble's drop-in. Reloading only the configuration keeps all connections up.
+    if run_program("systemctl --quiet is-active NetworkManager.service").await.is_ok()
+        && let Err(error) = run_program("nmcli general reload conf").await
+    {
+        eprintln!("warning: NetworkManager uses Bramble's settings only after a reboot: {error}");
+    }
+    // The drop-in and the udev rule do not affect a connection that is already up.
+    for interface in WifiInterface::list(root) {
+        if let Err(error) = interface.disable_power_saving().await
+            && interface.is_connected
+        {
+            eprintln!("warning: cannot turn off the power saving of {}: {error}", interface.name);
+        }
+    }
+    try_to_enable_pressure_information(root);
+}
+
+fn try_to_enable_pressure_information(root: &Path) {
+    match enable_pressure_information(root) {
+        Ok(Some(path)) => {
+            println!("Enabled pressure information in {}, from the next boot on.", path.display())
+        }
+        Ok(None) => {}
+        Err(error) => {
+            eprintln!("warning: cannot add {PRESSURE_OPTION} to the kernel's command line: {error:#}")
+        }
+    }
+}
+
+/// Adds [`PRESSURE_OPTION`] if the kernel needs it, unless the user has set `psi`. Returns the changed file.
+fn enable_pressure_information(root: &Path) -> Result<Option<PathBuf>> {
+    let has_option = |cmdline: &str| cmdline.split_ascii_whitespace().any(|word| word.starts_with("psi="));
+    // Some kernels have the file without the option, but fail to read it.
+    let is_enabled_by_default = fs::read(root.join("proc/pressure/memory")).is_ok()
+        && !has_option(&fs::read_to_string(root.join("proc/cmdline")).unwrap_or_default());
+    let Some(path) = find_cmdline_file(root).filter(|_| !is_enabled_by_default) else { return Ok(None) };
+    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    if has_option(&text) {
+        return Ok(None);
+    }
+    add_options(root, &path, &text, &[PRESSURE_OPTION])?;
+    Ok(Some(path))
+}
+
 /// Enables the memory controller if Raspberry Pi OS started without it, and then fails: containers cannot run
 /// before the reboot.
 pub(crate) fn require_memory_controller() -> Result<()> {
     let root = Path::new("/");
-    if find_cmdline_file(root).is_none() {
-        // This is not Raspberry Pi OS. The agent reports it if the controller is missing.
+    if find_cmdline_file(root).is_none() || has_memory_controller(root) {
+        // On other systems than Raspberry Pi OS, the agent reports it if the controller is missing.
         return Ok(());
     }
+    // With an overlay as the root, the requested reboot would undo the installation.
+    let data_dir = AgentSettings::load(root).unwrap_or_default().data_dir;
+    data_disk::check_file_system_type(&data_dir).map_err(|error| anyhow!(error.with_remedy()))?;
     if let Some(path) = enable_memory_controller(root)? {
+        // A package that was installed into an image has not done this yet.
+        try_to_enable_pressure_information(root);
         bail!(
             "this system booted without the memory controller, which containers need. It is now enabled in {}: \
              reboot, then run this command again",
@@ -82,10 +141,10 @@ pub(crate) fn memory_controller_remedy(root: &Path) -> String {
     }
 }
 
-/// Reverts [`enable_memory_controller`].
+/// Reverts the changes of the kernel's command line.
 pub(crate) fn undo_install() -> Result<()> {
     if let Some(path) = remove_added_options(Path::new("/"))? {
-        println!("Removed the options for the memory controller from {}.", path.display());
+        println!("Removed Bramble's kernel options from {}.", path.display());
     }
     Ok(())
 }
@@ -105,18 +164,22 @@ fn enable_memory_controller(root: &Path) -> Result<Option<PathBuf>> {
             MEMORY_CONTROLLER_OPTIONS.join(" ")
         );
     };
-    let display_path = || path.display().to_string();
-    let text = fs::read_to_string(&path).with_context(display_path)?;
+    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let options_to_add = missing_options(&text);
     if !options_to_add.is_empty() {
-        // The list is written first. If a power cut prevents the second write, it has options that are not in
-        // cmdline.txt, which is harmless.
-        record_added_options(&root.join(ADDED_OPTIONS_FILE), &options_to_add)?;
-        // The firmware ignores a second line.
-        let new_text = format!("{} {}\n", text.trim_end(), options_to_add.join(" "));
-        replace_file(&path, new_text.as_bytes(), CMDLINE_FILE_MODE)?;
+        add_options(root, &path, &text, &options_to_add)?;
     }
     Ok(Some(path))
+}
+
+/// Appends options to the file `cmdline_path`, whose content is `text`.
+fn add_options(root: &Path, cmdline_path: &Path, text: &str, options: &[&str]) -> Result<()> {
+    // The list is written first. If a power cut prevents the second write, it has options that are not in
+    // cmdline.txt, which is harmless.
+    record_added_options(&root.join(ADDED_OPTIONS_FILE), options)?;
+    // The firmware ignores a second line.
+    let new_text = format!("{} {}\n", text.trim_end(), options.join(" "));
+    replace_file(cmdline_path, new_text.as_bytes(), CMDLINE_FILE_MODE)
 }
 
 /// Adds options to the list of those that `install` has added. The options of an earlier run stay in it,
@@ -146,7 +209,7 @@ fn remove_added_options(root: &Path) -> Result<Option<PathBuf>> {
         let display_path = || path.display().to_string();
         let text = fs::read_to_string(&path).with_context(display_path)?;
         let is_added = |word: &&str| {
-            MEMORY_CONTROLLER_OPTIONS.contains(word)
+            (MEMORY_CONTROLLER_OPTIONS.contains(word) || *word == PRESSURE_OPTION)
                 && added_options.split_ascii_whitespace().any(|a| a == *word)
         };
         if text.split_ascii_whitespace().any(|word| is_added(&word)) {
@@ -246,6 +309,35 @@ mod tests {
         assert!(fs::read_to_string(&path).unwrap().contains("cgroup_memory=1"));
         remove_added_options(root.path()).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "console=tty1\n");
+    }
+
+    #[test]
+    fn pressure_information_is_added_to_an_earlier_installation_and_removed() {
+        let root = create_system("cpu pids\n", "", Some("console=tty1\n"));
+        let path = enable_memory_controller(root.path()).unwrap().unwrap();
+        assert_eq!(enable_pressure_information(root.path()).unwrap().as_ref(), Some(&path));
+        assert_eq!(enable_pressure_information(root.path()).unwrap(), None);
+        let text = fs::read_to_string(&path).unwrap();
+        assert_eq!(text, "console=tty1 cgroup_enable=memory cgroup_memory=1 psi=1\n");
+        remove_added_options(root.path()).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "console=tty1\n");
+    }
+
+    #[test]
+    fn pressure_option_is_only_added_if_the_next_boot_needs_it() {
+        let is_added = |file: Option<&str>, booted: &str, has_pressure: bool| {
+            let root = create_system("memory\n", "", file);
+            fs::write(root.path().join("proc/cmdline"), booted).unwrap();
+            if has_pressure {
+                replace_file(&root.path().join("proc/pressure/memory"), b"some", 0o644).unwrap();
+            }
+            enable_pressure_information(root.path()).unwrap().is_some()
+        };
+        assert!(is_added(Some("quiet"), "quiet", false));
+        assert!(is_added(Some("quiet"), "quiet psi=1", true), "removed and installed again since the boot");
+        assert!(!is_added(Some("quiet"), "quiet", true), "the kernel's default");
+        assert!(!is_added(Some("quiet psi=0"), "quiet psi=0", false), "the user's choice");
+        assert!(!is_added(None, "quiet", false));
     }
 
     #[test]

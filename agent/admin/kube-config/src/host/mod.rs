@@ -7,3 +7,4 @@ pub(crate) mod loaded_images;
 pub(crate) mod programs;
 pub(crate) mod redaction;
 pub(crate) mod systemd_service;
+pub(crate) mod wifi;

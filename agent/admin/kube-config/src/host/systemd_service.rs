@@ -34,6 +34,18 @@ const NETWORKD_CONFIG_TEXT: &str = include_str!(
     "../../../../../image-builder/layers/bramble/recipes/network/files/root/etc/systemd/networkd.conf.d/bramble.conf"
 );
 
+/// The paths and contents of settings for programs that a system may lack. Their directories belong to those programs.
+const OPTIONAL_CONFIG_FILES: [(&str, &str); 2] = [
+    (
+        "etc/NetworkManager/conf.d/bramble.conf",
+        include_str!("../../../../../image-builder/deb/network-manager.conf"),
+    ),
+    (
+        "etc/udev/rules.d/81-bramble-wifi-power-save.rules",
+        include_str!("../../../../../image-builder/deb/wifi-power-save.rules"),
+    ),
+];
+
 pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
@@ -129,6 +141,11 @@ fn write_service_files(root: &Path, program: &Path) -> Result<()> {
                 .with_context(|| format!("cannot create {}", link.display()))?;
         }
     }
+    for (path, text) in OPTIONAL_CONFIG_FILES.map(|(path, text)| (root.join(path), text)) {
+        if path.parent().is_some_and(Path::exists) {
+            replace_file(&path, text.as_bytes(), 0o644)?;
+        }
+    }
     replace_file(&root.join(UNIT_FILE), unit_text().as_bytes(), 0o644)?;
     replace_file(&root.join(NETWORKD_CONFIG_FILE), NETWORKD_CONFIG_TEXT.as_bytes(), 0o644)
 }
@@ -144,8 +161,9 @@ fn remove_service_files(root: &Path) -> Result<()> {
     let is_ours =
         |link: &PathBuf| fs::read_link(link).is_ok_and(|target| target == Path::new(PROGRAM_LINK_TARGET));
     let links = PROGRAM_LINKS.map(|link| root.join(link)).into_iter().filter(is_ours);
-    for path in links.chain([UNIT_FILE, NETWORKD_CONFIG_FILE, INSTALLED_PROGRAM].map(|file| root.join(file)))
-    {
+    let optional_files = OPTIONAL_CONFIG_FILES.iter().map(|(path, _)| *path);
+    let files = optional_files.chain([UNIT_FILE, NETWORKD_CONFIG_FILE, INSTALLED_PROGRAM]);
+    for path in links.chain(files.map(|file| root.join(file))) {
         remove_file(&path)?;
     }
     // Directories with other files stay.
@@ -198,6 +216,8 @@ mod tests {
         let stock = root.join("usr/local/bin/kubectl");
         fs::create_dir_all(stock.parent().unwrap()).unwrap();
         fs::write(&stock, "stock").unwrap();
+        let drop_ins = root.join("etc/NetworkManager/conf.d");
+        fs::create_dir_all(&drop_ins).unwrap();
         for version in ["old", "new"] {
             fs::write(&program, version).unwrap();
             write_service_files(root, &program).unwrap();
@@ -206,7 +226,14 @@ mod tests {
         let unit = fs::read_to_string(root.join(UNIT_FILE)).unwrap();
         assert!(unit.contains("\nExecStart=/usr/local/lib/bramble/bramble agent\n"), "{unit}");
         assert!(!unit.contains("/usr/lib/bramble") && !unit.contains("/usr/share"), "{unit}");
+        let drop_in = fs::read_to_string(drop_ins.join("bramble.conf")).unwrap();
+        assert!(
+            drop_in.contains(&format!("interface-name:{}*\n", sys::CLUSTER_INTERFACE_PREFIX)),
+            "{drop_in}"
+        );
+        assert!(!root.join("etc/udev").exists());
         remove_service_files(root).unwrap();
+        assert!(drop_ins.exists());
         assert_eq!(list_files(root), [program, stock.clone()]);
         assert_eq!(fs::read_to_string(stock).unwrap(), "stock");
         assert!(!root.join("usr/local/lib/bramble").exists());
