@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result};
-use boot_slots::{Slot, SpareSlot};
+use boot_slots::{BootState, Slot, SpareSlot};
 use qemu::guest_checks::{
     MINUTE, check_system_is_healthy, load_hello_image, wait_for_network, with_output_on_error,
 };
@@ -255,17 +255,54 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     master.wait_for_count(count_older_nodes, 2, 3 * MINUTE)?;
     master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
     master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 3 * MINUTE)?;
+    // A closed SSH connection sends this signal.
+    master.run_successfully("kill -HUP $(pgrep -fx 'kube-config upgrade --cluster')", MINUTE)?;
+    master.wait_for_output("kube-config upgrade --status", "cluster upgrade: running; node2", MINUTE)?;
     with_output_on_error(worker.wait_for_reboot(10 * MINUTE), &mut master, "cat /root/upgrade.log")?;
     master.wait_for_reboot(20 * MINUTE)?;
     for guest in [&mut worker, &mut master] {
         guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 10 * MINUTE)?;
     }
-    println!("{}", master.run_successfully("cat /root/upgrade.log", MINUTE)?);
+    let log = master.run_successfully("cat /root/upgrade.log", MINUTE)?;
+    assert!(log.contains("1 of 2 nodes are done") && log.contains("node1: the update is installed"), "{log}");
+    master.wait_for_output("bash -lic true", "cluster upgrade: All 2 nodes are done", 5 * MINUTE)?;
     let output =
         master.wait_for_output("kube-config upgrade --cluster", "All 2 nodes are done", 5 * MINUTE)?;
     assert!(output.contains("is up to date") && !output.contains("draining"), "{output}");
     master.wait_for_count(COUNT_READY_NODES, 2, 3 * MINUTE)?;
     master.wait_for_output(&format!("echo \"<$({READ_NOTICES})>\""), "<end>", 3 * MINUTE).map(drop)
+}
+
+/// The health check of the trial fails at once, because a drop-in leads it to a socket without an agent.
+const FAIL_HEALTH_CHECK: &str = "mkdir -p /etc/systemd/system/bramble-commit.service.d && \
+    printf '[Service]\\nExecStartPre=kube-config --socket /run/none healthy\\n' \
+    >/etc/systemd/system/bramble-commit.service.d/fail.conf";
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_rollback_keeps_the_reason_and_the_log() -> Result<()> {
+    let mut guest = Guest::new("upgrade-rollback-log", X86_BOARD, MachineType::Virt, GuestNetwork::UserMode)?;
+    guest.card.copy_slot_a_to_b()?;
+    guest.card.set_boot_state(&BootState::new(Slot::B).commit(Slot::A).context("slot A is already good")?)?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    guest.run_successfully(FAIL_HEALTH_CHECK, MINUTE)?;
+    guest.run_successfully("kube-config upgrade --fall-back --no-reboot && sync", MINUTE)?;
+    guest.power_off();
+    // One failed boot is enough for this test.
+    let state = guest.card.boot_state()?.context("the card has no boot state")?;
+    let spare = SpareSlot::Trial { tries_left: 1 };
+    guest.card.set_boot_state(&BootState { generation: state.generation + 1, spare, ..state })?;
+    // The first boot is the trial, and the second selects slot A again.
+    for _ in 0..2 {
+        guest.power_on()?;
+        guest.wait_until_off()?;
+    }
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    let login = guest.run_successfully("bash -lic true", MINUTE)?;
+    assert!(login.contains("rollback: version ") && login.contains("the agent is not healthy"), "{login}");
+    guest.run_successfully("grep -q bramble.slot=b /var/log/bramble/failed-update.log", MINUTE).map(drop)
 }
 
 /// Creates a pod that appends a line to a file in its volume whenever it starts.

@@ -34,6 +34,8 @@ fn check_nodes_are_ready(cluster: &TestCluster) {
     ] {
         assert!(info.contains(line), "{line:?} is missing in:\n{info}");
     }
+    let address = cluster.run(1, "kubectl get node node1 -o jsonpath='{.status.addresses[0].address}'");
+    assert!(info.contains(&format!("\naddress: {}", address.trim())), "{address} is missing in:\n{info}");
     let nodes = cluster.run(1, "kubectl get nodes");
     assert!(nodes.starts_with("NAME"), "{nodes}");
     // Another test may have cordoned a node, which changes its status to `Ready,SchedulingDisabled`.

@@ -28,3 +28,29 @@ fn upgrade_skips_node_without_boot_slots() {
     // The cleanup script uncordons the node, so it has to run before the lock is released.
     drop(cluster);
 }
+
+/// The index is a pipe, so the command waits while its terminal closes. `/dev/full` fails each write, as a closed terminal does.
+const UPGRADE_WITH_CLOSED_TERMINAL: &str = r#"set -e
+mkdir keys && mv key.pem keys && mkfifo index
+kube-config upgrade --cluster --keys keys --index index >/dev/full &
+exec 3>index
+kill -HUP $!
+kube-config upgrade --status
+kube-config upgrade --cluster --keys keys --index missing 2>&1 || true
+echo '{"format": "bramble-update-index/1", "bundles": []}' >&3
+exec 3>&-
+wait $!
+kube-config upgrade --status"#;
+
+#[test]
+fn cluster_upgrade_outlives_its_terminal_and_keeps_its_result() {
+    let cluster = TestCluster::shared("upgrade-result", "");
+    cluster.write_file(
+        "key.pem",
+        include_str!("../../compatibility/fixtures/update/format-1/update-key.pub.pem"),
+    );
+    let output = cluster.run(1, UPGRADE_WITH_CLOSED_TERMINAL);
+    for text in ["cluster upgrade: running", "already running", "cluster upgrade: 0 of ", "no Bramble card"] {
+        assert!(output.contains(text), "{text:?} is missing in:\n{output}");
+    }
+}

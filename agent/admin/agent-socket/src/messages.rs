@@ -93,6 +93,9 @@ pub struct AgentInfo {
     pub role: String,
     /// The node's name.
     pub node: String,
+    /// The addresses at which other nodes reach this node. Without a cluster, the address that the node would use.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
     /// The name of the Raft leader, if it is known.
     pub leader: Option<String>,
     /// The names of the Raft voters.

@@ -10,6 +10,7 @@ use machine_monitor::{FaultImpact, NodeFault};
 use serde_json::Value;
 
 use super::NodeAgent;
+use crate::networking::node_address::own_address;
 use crate::node::running_node::RunningNode;
 
 /// The name of the fault on a machine that cannot run containers.
@@ -35,6 +36,7 @@ impl NodeAgent {
             kubernetes: KUBERNETES_VERSION.into(),
             role: "none".into(),
             node: self.config.node_name_or_hostname(),
+            addresses: Vec::new(),
             leader: None,
             voters: Vec::new(),
             problem: None,
@@ -55,11 +57,13 @@ impl NodeAgent {
             info.voters.clone_from(&raft.voters);
             info.raft = Some(serde_json::to_value(&raft)?);
             info.node.clone_from(&node.state.member.name);
+            info.addresses.clone_from(&node.state.member.addresses);
             info.keys.clone_from(&node.control_plane.key_status.borrow());
             info.network_policy_problem = node.pod_network.policy_problem();
             info.services = Some(node.service_connections.describe());
             faults
         } else {
+            info.addresses.extend(own_address(self.config.address).await.ok());
             let start_error = match state {
                 Ok(Some(state)) => {
                     info.role = role(&state);

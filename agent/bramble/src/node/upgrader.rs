@@ -4,6 +4,7 @@
 //! [`upgrade::decide_upgrade_action`] decides what to do. The upgrade itself runs the command `kube-config
 //! upgrade`.
 
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use kube_core::params::Patch;
 use serde_json::json;
 use tokio::process::Command;
 use upgrade::{
-    UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress, UpgradeRequest,
-    UpgradeStatus, parse_annotation,
+    RollbackReport, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress,
+    UpgradeRequest, UpgradeStatus, parse_annotation,
 };
 
 /// Pause between two checks of an upgrade that has not finished.
@@ -114,6 +115,11 @@ impl NodeUpgrader {
             }
             UpgradeAction::CheckAgain => Ok(true),
             UpgradeAction::Report(progress) => {
+                self.report_status(&request, status_with(progress)).await.map(|()| false)
+            }
+            UpgradeAction::ReportRollback => {
+                let report = sys::run_blocking(|| RollbackReport::read(Path::new("/"))).await;
+                let progress = UpgradeProgress::Failed(format!("the update was rolled back: {report}"));
                 self.report_status(&request, status_with(progress)).await.map(|()| false)
             }
             UpgradeAction::Install => {

@@ -90,6 +90,8 @@ pub enum UpgradeAction {
     CheckAgain,
     /// Write this progress to the status.
     Report(UpgradeProgress),
+    /// Write a failure to the status, with the [`crate::RollbackReport`].
+    ReportRollback,
 }
 
 /// Decides what the agent does next, from the request, its last status and the running system.
@@ -116,11 +118,10 @@ pub fn decide_upgrade_action(
         ));
     }
     if is_same_slot {
-        let message = if boot.state.spare == SpareSlot::Empty {
-            "the node was switched off while it wrote the update"
-        } else {
-            "the new system did not become healthy; the old one runs again (journalctl --list-boots)"
-        };
+        if boot.state.spare != SpareSlot::Empty {
+            return UpgradeAction::ReportRollback;
+        }
+        let message = "the node was switched off while it wrote the update";
         return UpgradeAction::Report(UpgradeProgress::Failed(message.to_owned()));
     }
     if boot.state.good == boot.running_slot {
@@ -175,7 +176,7 @@ mod tests {
             UpgradeAction::Report(UpgradeProgress::Failed(message)) => message,
             other => panic!("{other:?}"),
         };
-        assert!(failure_message(action_after_reboot(Slot::A, trial_state)).contains("healthy"));
+        assert_eq!(action_after_reboot(Slot::A, trial_state), UpgradeAction::ReportRollback);
         assert!(failure_message(action_after_reboot(Slot::A, state)).contains("switched off"));
         let done_status = UpgradeStatus {
             progress: UpgradeProgress::Done,

@@ -7,16 +7,21 @@
 //! All state is in the annotations of the nodes. If the command is interrupted, it can be repeated and
 //! continues where it was. After a failure, the repeated command begins a new attempt, with a higher number
 //! at the end of the attempt's ID: upgraded nodes are skipped, and failed ones try again.
+//!
+//! The local node is last, and the upgrade returns its [`outcome`] before that node reboots. [`record`] keeps the outcome
+//! for the user.
 
 mod bundle_server;
+mod outcome;
 mod plan;
+mod record;
 mod targets;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api_client::node::{is_node_ready, ready_node_addresses};
@@ -29,7 +34,10 @@ use tokio::time::{Instant, sleep};
 use update_bundle::TrustedKeys;
 
 use self::bundle_server::BundleServer;
+pub use self::outcome::{ClusterUpgradeOutcome, PendingUpgrade};
 use self::plan::UpgradeStep;
+pub use self::plan::UpgradeStopReason;
+pub use self::record::{ClusterUpgradeRecord, ClusterUpgradeRecorder};
 pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id};
 use self::targets::{NodeTarget, select_targets};
 use crate::annotations::{
@@ -63,6 +71,16 @@ pub struct ClusterUpgrade {
 /// Why the upgrade of a cluster stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterUpgradeError {
+    #[error(
+        "a cluster upgrade is already running on this node; `kube-config upgrade --status` shows its progress"
+    )]
+    AlreadyRunning,
+    #[error("cannot lock {}", path.display())]
+    Lock {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
     #[error("no node was changed")]
     SelectBundles(#[from] BundleSelectionError),
     #[error("cannot offer {location} to {node}")]
@@ -92,13 +110,14 @@ pub enum ClusterUpgradeError {
     EncodeRequest(#[from] serde_json::Error),
     /// A node failed, or no other node may be upgraded now.
     #[error("{0}. The nodes after it were not touched")]
-    Stopped(String),
+    Stopped(UpgradeStopReason),
     #[error("{node}: not back after {} minutes", NODE_UPGRADE_TIMEOUT.as_secs() / 60)]
     TimedOut { node: String },
 }
 
 impl ClusterUpgrade {
-    /// Upgrades every node. Calls `report` with messages about the progress.
+    /// Upgrades every node. Calls `report` with messages about the progress. If the local node needs the update, this
+    /// returns as soon as its upgrade is requested, see [`ClusterUpgradeOutcome::pending`].
     ///
     /// # Errors
     /// If a node cannot be upgraded. The nodes after it keep their systems.
@@ -106,7 +125,7 @@ impl ClusterUpgrade {
         self,
         client: ApiClient,
         report: &(dyn Fn(String) + Sync),
-    ) -> Result<(), ClusterUpgradeError> {
+    ) -> Result<ClusterUpgradeOutcome, ClusterUpgradeError> {
         let nodes = list_nodes(&client).await?;
         let targets = select_targets(&nodes, &self.source, &self.keys, self.allow_older, report).await?;
         let statuses: Vec<UpgradeStatus> =
@@ -134,7 +153,7 @@ struct UpgradeAttempt<'a> {
 }
 
 impl UpgradeAttempt<'_> {
-    async fn run(&self) -> Result<(), ClusterUpgradeError> {
+    async fn run(&self) -> Result<ClusterUpgradeOutcome, ClusterUpgradeError> {
         let mut in_progress: Option<(String, Instant)> = None;
         // Serves the bundle of the node in progress.
         let mut server = None;
@@ -155,17 +174,16 @@ impl UpgradeAttempt<'_> {
             let plan: Vec<plan::NodeUpgradeState> =
                 nodes.iter().map(|node| self.upgrade_state_of(node)).collect();
             match plan::next_step(&plan) {
-                UpgradeStep::Done => {
-                    (self.report)(describe_result(&nodes, &self.targets));
-                    return Ok(());
-                }
-                UpgradeStep::Stop(message) => return Err(ClusterUpgradeError::Stopped(message)),
+                UpgradeStep::Done => return Ok(ClusterUpgradeOutcome::new(&nodes, &self.targets, None)),
+                UpgradeStep::Stop(reason) => return Err(ClusterUpgradeError::Stopped(reason)),
                 UpgradeStep::Upgrade(name) => {
                     drop(server.take());
                     let (Some(NodeTarget::Install { location, .. }), Some(id)) =
                         (self.targets.get(&name), self.request_ids.get(&name))
                     else {
-                        return Err(ClusterUpgradeError::Stopped(format!("{name}: its request was removed")));
+                        return Err(ClusterUpgradeError::Stopped(UpgradeStopReason::RequestRemoved {
+                            node: name,
+                        }));
                     };
                     let from =
                         self.offer_bundle(location, &name, &nodes, &mut server).await.map_err(|source| {
@@ -177,7 +195,8 @@ impl UpgradeAttempt<'_> {
                         })?;
                     self.upgrade_node(&name, id, from).await?;
                     if name == self.upgrade.local_node {
-                        (self.report)(format!("{name}: this node is the last; it reboots automatically."));
+                        let pending = PendingUpgrade { node: name, request_id: id.clone() };
+                        return Ok(ClusterUpgradeOutcome::new(&nodes, &self.targets, Some(pending)));
                     }
                     in_progress = Some((name, Instant::now()));
                 }
@@ -291,31 +310,6 @@ fn unfinished_request_id(node: &Node) -> Option<String> {
     let is_finished = parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
         .is_some_and(|status| status.id == request.id && status.progress != UpgradeProgress::Running);
     (!is_finished).then_some(request.id)
-}
-
-/// Describes the result. On nodes that reported no slot, the agent is from a Debian package, which the user
-/// has to upgrade.
-fn describe_result(nodes: &[Node], targets: &BTreeMap<String, NodeTarget>) -> String {
-    let is_packaged = |node: &&Node| {
-        targets.get(&node.name_any()) == Some(&NodeTarget::NoCard)
-            || parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
-                .is_some_and(|status| status.progress == UpgradeProgress::Done && status.slot.is_empty())
-    };
-    let packaged: Vec<String> = nodes.iter().filter(is_packaged).map(Node::name_any).collect();
-    let joined: Vec<String> =
-        nodes.iter().map(Node::name_any).filter(|name| !targets.contains_key(name)).collect();
-    if !joined.is_empty() {
-        format!("For the nodes that joined during the upgrade, run the command again: {}", joined.join(", "))
-    } else if packaged.is_empty() {
-        format!("All {} nodes are done.", nodes.len())
-    } else {
-        format!(
-            "{} of {} nodes are done. The others have no Bramble card; install the next version's package on them: {}",
-            nodes.len() - packaged.len(),
-            nodes.len(),
-            packaged.join(", ")
-        )
-    }
 }
 
 /// Whether the node is cordoned, and not by an interrupted upgrade.

@@ -19,12 +19,14 @@
 mod admin_client;
 mod annotations;
 mod card;
+mod card_system;
 mod cluster_upgrade;
 pub mod drain;
 mod host;
 mod install;
 mod node_card;
 mod releases;
+mod rollback_report;
 mod source;
 #[cfg(test)]
 mod test_releases;
@@ -37,8 +39,10 @@ pub use annotations::{
     UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, parse_annotation,
 };
 pub use card::CardError;
+pub use card_system::CardSystem;
 pub use cluster_upgrade::{
-    BundleSelectionError, ClusterUpdateSource, ClusterUpgrade, ClusterUpgradeError, bundle_id,
+    BundleSelectionError, ClusterUpdateSource, ClusterUpgrade, ClusterUpgradeError, ClusterUpgradeOutcome,
+    ClusterUpgradeRecord, ClusterUpgradeRecorder, PendingUpgrade, UpgradeStopReason, bundle_id,
 };
 pub use host::{RebootError, reboot_machine};
 pub use install::{UpdateMismatch, UpgradeError};
@@ -46,4 +50,5 @@ pub use node_card::{
     NodeCard, UPDATE_KEYS_DIRECTORY, UpdateOptions, read_boot_status, runs_from_card, wait_until_trial_ends,
 };
 pub use releases::{AvailableUpdate, ReleaseLookupError};
+pub use rollback_report::RollbackReport;
 pub use source::BundleSourceError;

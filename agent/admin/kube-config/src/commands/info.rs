@@ -1,6 +1,7 @@
 //! `kube-config info`: prints facts about the machine and the node. Without an agent it only prints the
 //! machine's.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use anyhow::Result;
 use machine_monitor::NodeFault;
 use procfs::Current;
 use serde::Serialize;
+use upgrade::CardSystem;
 
 use crate::agent_request::request_agent_info;
 use crate::output::json::print_json;
@@ -20,6 +22,7 @@ pub(crate) struct InfoDocument {
     #[serde(flatten)]
     machine: MachineInfo,
     version: &'static str,
+    card: Option<CardSystem>,
     #[serde(flatten)]
     node: Option<NodeInfo>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,6 +49,7 @@ struct NodeInfo {
     agent_version: String,
     kubernetes_version: String,
     node: String,
+    addresses: Vec<IpAddr>,
     role: String,
     leader: Option<String>,
     voters: Vec<String>,
@@ -66,6 +70,7 @@ impl From<AgentInfo> for NodeInfo {
             agent_version: info.version,
             kubernetes_version: info.kubernetes,
             node: info.node,
+            addresses: info.addresses,
             role: info.role,
             leader: info.leader,
             voters: info.voters,
@@ -86,7 +91,13 @@ impl InfoDocument {
             Ok(info) => (Some(info.into()), None),
             Err(error) => (None, Some(error.to_string())),
         };
-        Ok(Self { machine: MachineInfo::read()?, version: env!("CARGO_PKG_VERSION"), node, agent_error })
+        Ok(Self {
+            machine: MachineInfo::read()?,
+            version: env!("CARGO_PKG_VERSION"),
+            card: CardSystem::read(),
+            node,
+            agent_error,
+        })
     }
 }
 
@@ -99,6 +110,9 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
     println!();
     println!("Bramble: ");
     println!("Version: {}", env!("CARGO_PKG_VERSION"));
+    if let Some(CardSystem { version, board }) = CardSystem::read() {
+        println!("Card: {version} ({board})");
+    }
     println!();
     match request_agent_info(socket).await {
         Ok(info) => print_node_info(&info),
@@ -159,6 +173,8 @@ fn format_gigabytes(kib: u64) -> String {
 fn print_node_info(info: &AgentInfo) {
     println!("kubernetes server version: {}", info.kubernetes);
     println!("node: {}", info.node);
+    let addresses: Vec<String> = info.addresses.iter().map(ToString::to_string).collect();
+    println!("address: {}", if addresses.is_empty() { "unknown".into() } else { addresses.join(" ") });
     println!("role: {}", info.role);
     if info.role != "none" {
         println!(
@@ -205,17 +221,20 @@ mod tests {
     fn document_describes_machine_and_node() {
         let info: AgentInfo = serde_json::from_value(serde_json::json!({
             "version": "0.1.0", "kubernetes": "v1.36.0", "role": "master", "node": "node1", "leader": "node1",
-            "voters": ["node1"], "problem": null, "state_copy_age": 60,
+            "voters": ["node1"], "problem": null, "state_copy_age": 60, "addresses": ["192.168.1.102"],
         }))
         .unwrap();
         let document = InfoDocument {
             machine: MachineInfo::read().unwrap(),
             version: "0.1.0",
+            card: Some(CardSystem { version: "0.1.0-storage".into(), board: "rpi-4".into() }),
             node: Some(info.into()),
             agent_error: None,
         };
         let document = serde_json::to_value(document).unwrap();
         assert_eq!(document["kubernetesVersion"], "v1.36.0");
+        assert_eq!(document["addresses"][0], "192.168.1.102");
+        assert_eq!(document["card"]["version"], "0.1.0-storage");
         assert_eq!(document["stateCopyAgeSeconds"], 60);
         assert!(document["memoryBytes"].as_u64().is_some_and(|bytes| bytes > 0), "{document}");
         assert!(document.get("agentError").is_none(), "{document}");

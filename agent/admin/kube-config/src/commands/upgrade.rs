@@ -1,6 +1,9 @@
 //! `kube-config upgrade`: changes the slots of this node's card, or upgrades all nodes of the cluster. The
 //! crate [`upgrade`] does the work.
 
+mod cluster;
+mod cluster_status;
+
 use std::path::{Path, PathBuf};
 
 use agent_socket::AGENT_CONFIG_FILE;
@@ -9,11 +12,13 @@ use boot_slots::{BootState, Slot, SpareSlot};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use update_bundle::TrustedKeys;
-use upgrade::{ClusterUpdateSource, ClusterUpgrade, NodeCard, UPDATE_KEYS_DIRECTORY, UpdateOptions};
+use upgrade::{
+    ClusterUpdateSource, ClusterUpgrade, NodeCard, RollbackReport, UPDATE_KEYS_DIRECTORY, UpdateOptions,
+};
 
+use self::cluster_status::ClusterUpgradeStatus;
 use crate::agent_request::request_agent_info;
 use crate::host::agent_settings::AgentSettings;
-use crate::kubectl::NODE_KUBECONFIG;
 use crate::output::json::print_json;
 use crate::output::progress_printer::ProgressPrinter;
 
@@ -41,7 +46,7 @@ pub(crate) struct UpgradeArgs {
     /// End when the parent process ends. The agent uses this, so that no upgrade continues without it.
     #[arg(long, hide = true)]
     die_with_parent: bool,
-    /// Show the two slots.
+    /// Show the two slots, the reason for a rollback, and the result of the last `--cluster` on this node.
     #[arg(long, conflicts_with_all = ["bundle", "cluster", "no_reboot", "allow_older", "commit", "fall_back"])]
     status: bool,
     /// Keep the running system. This happens automatically once the agent is healthy.
@@ -81,16 +86,11 @@ pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result
     if args.cluster {
         return upgrade_cluster(args, socket).await;
     }
+    if args.status {
+        return print_status(json).await;
+    }
     let card = NodeCard::find()?;
     let running = card.running_slot();
-    if args.status {
-        let slots = describe_slots(&card.read_boot_state()?, running);
-        if json {
-            return Ok(print_json(&SlotsDocument { slots })?);
-        }
-        slots.iter().for_each(|slot| println!("{slot}"));
-        return Ok(());
-    }
     if args.commit {
         if card.commit_running_slot()? {
             println!("Slot {running} is healthy and stays.");
@@ -112,6 +112,9 @@ pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result
         let manifest = card.install_update(&update, move |done, total| progress.print(done, total)).await?;
         println!("Version {} is in slot {}, checked, and boots next.", manifest.version, running.other());
         println!("It stays once its agent is healthy; otherwise this system boots again.");
+    }
+    if let Err(error) = RollbackReport::reset(Path::new("/")) {
+        eprintln!("warning: cannot empty the log of the previous update: {error}");
     }
     if args.no_reboot {
         println!("Reboot to use it.");
@@ -156,14 +159,42 @@ async fn upgrade_cluster(args: &UpgradeArgs, socket: &Path) -> Result<()> {
         keys,
         allow_older: args.allow_older,
     };
-    let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
-    Ok(cluster_upgrade.run(client, &|line| println!("{line}")).await?)
+    cluster::run_and_record(cluster_upgrade).await
+}
+
+async fn print_status(json: bool) -> Result<()> {
+    let cluster_upgrade = ClusterUpgradeStatus::read().await;
+    // A master without a card has no slots, but can upgrade the cards of its cluster.
+    let slots = if cluster_upgrade.is_some() && !upgrade::runs_from_card() {
+        Vec::new()
+    } else {
+        let card = NodeCard::find()?;
+        describe_slots(&card.read_boot_state()?, card.running_slot())
+    };
+    let is_rolled_back = slots.iter().any(|slot| slot.state == SlotState::Failed);
+    let rollback = is_rolled_back.then(|| RollbackReport::read(Path::new("/")));
+    if json {
+        return Ok(print_json(&StatusDocument { slots, rollback, cluster_upgrade })?);
+    }
+    slots.iter().for_each(|slot| println!("{slot}"));
+    if let Some(report) = rollback {
+        println!("rollback: {report}");
+    }
+    if let Some(status) = cluster_upgrade {
+        println!("cluster upgrade: {}", status.description);
+    }
+    Ok(())
 }
 
 /// The output of `upgrade --status --json`.
 #[derive(Debug, Serialize)]
-struct SlotsDocument {
+#[serde(rename_all = "camelCase")]
+struct StatusDocument {
     slots: Vec<SlotDescription>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rollback: Option<RollbackReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_upgrade: Option<ClusterUpgradeStatus>,
 }
 
 #[derive(Debug, Serialize)]
@@ -275,7 +306,7 @@ mod tests {
     fn slots_are_described_for_scripts() {
         let slots = describe_slots(&BootState::new(Slot::B), Slot::B);
         assert_eq!(
-            serde_json::to_value(SlotsDocument { slots }).unwrap(),
+            serde_json::to_value(StatusDocument { slots, rollback: None, cluster_upgrade: None }).unwrap(),
             serde_json::json!({"slots": [
                 {"slot": "a", "running": false, "state": "empty", "description": "holds no complete system"},
                 {"slot": "b", "running": true, "state": "good", "description": "good"},

@@ -23,17 +23,32 @@ pub(crate) enum UpgradeStep {
     /// Wait for this node, which is being upgraded.
     Wait(String),
     /// Stop the whole upgrade, for this reason.
-    Stop(String),
+    Stop(UpgradeStopReason),
     Done,
+}
+
+/// Why no further node is upgraded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UpgradeStopReason {
+    #[error("{node}: {reason}")]
+    NodeFailed { node: String, reason: String },
+    #[error("{node} is not Ready: no node is upgraded while another one is not Ready")]
+    NodeNotReady { node: String },
+    #[error("without {node} the cluster's state would have no majority")]
+    NoMajority { node: String },
+    #[error("{node}: its request was removed")]
+    RequestRemoved { node: String },
 }
 
 pub(crate) fn next_step(nodes: &[NodeUpgradeState]) -> UpgradeStep {
     let failure = nodes.iter().find_map(|node| match &node.progress {
-        Some(UpgradeProgress::Failed(message)) => Some(format!("{}: {message}", node.name)),
+        Some(UpgradeProgress::Failed(reason)) => {
+            Some(UpgradeStopReason::NodeFailed { node: node.name.clone(), reason: reason.clone() })
+        }
         _ => None,
     });
-    if let Some(message) = failure {
-        return UpgradeStep::Stop(message);
+    if let Some(reason) = failure {
+        return UpgradeStep::Stop(reason);
     }
     let is_done = |node: &NodeUpgradeState| node.progress == Some(UpgradeProgress::Done);
     let is_in_progress = |node: &&NodeUpgradeState| node.is_requested && !(is_done(node) && node.is_ready);
@@ -45,18 +60,12 @@ pub(crate) fn next_step(nodes: &[NodeUpgradeState]) -> UpgradeStep {
     remaining.sort_by_key(|node| (node.is_local, node.is_voter, &node.name));
     let Some(node) = remaining.first() else { return UpgradeStep::Done };
     if let Some(unready) = nodes.iter().find(|node| !node.is_ready) {
-        return UpgradeStep::Stop(format!(
-            "{} is not Ready: no node is upgraded while another one is not Ready",
-            unready.name
-        ));
+        return UpgradeStep::Stop(UpgradeStopReason::NodeNotReady { node: unready.name.clone() });
     }
     let voters = nodes.iter().filter(|node| node.is_voter).count();
     // A cluster with one or two nodes has only one voter. Its API is unavailable while that node reboots.
     if node.is_voter && voters > 1 && (voters - 1) * 2 <= voters {
-        return UpgradeStep::Stop(format!(
-            "without {} the cluster's state would have no majority",
-            node.name
-        ));
+        return UpgradeStep::Stop(UpgradeStopReason::NoMajority { node: node.name.clone() });
     }
     UpgradeStep::Upgrade(node.name.clone())
 }
@@ -118,14 +127,18 @@ mod tests {
         let mut nodes = cluster_of_four();
         nodes[3].is_requested = true;
         nodes[3].progress = Some(UpgradeProgress::Failed("no space".to_owned()));
-        assert_eq!(next_step(&nodes), UpgradeStep::Stop("n4: no space".to_owned()));
+        let reason = UpgradeStopReason::NodeFailed { node: "n4".into(), reason: "no space".into() };
+        assert_eq!(next_step(&nodes), UpgradeStep::Stop(reason));
     }
 
     #[test]
     fn no_node_is_upgraded_while_another_is_not_ready() {
         let mut nodes = cluster_of_four();
         nodes[1].is_ready = false;
-        assert!(matches!(next_step(&nodes), UpgradeStep::Stop(message) if message.contains("n2")));
+        assert_eq!(
+            next_step(&nodes),
+            UpgradeStep::Stop(UpgradeStopReason::NodeNotReady { node: "n2".into() })
+        );
     }
 
     #[test]
@@ -134,7 +147,7 @@ mod tests {
         let nodes = [node_state("n1", true, true), node_state("n2", false, false)];
         assert_eq!(next_step(&nodes), UpgradeStep::Upgrade("n2".to_owned()));
         let mut voters = [node_state("n1", true, true), node_state("n2", true, false)];
-        assert!(matches!(next_step(&voters), UpgradeStep::Stop(message) if message.contains("majority")));
+        assert!(matches!(next_step(&voters), UpgradeStep::Stop(UpgradeStopReason::NoMajority { .. })));
         voters[1].is_voter = false;
         assert_eq!(next_step(&voters), UpgradeStep::Upgrade("n2".to_owned()));
     }

@@ -38,8 +38,7 @@ impl SimulatedCluster {
         }
     }
 
-    /// Returns the last line of the output, or the error.
-    async fn upgrade(&self, source: ClusterUpdateSource) -> Result<String, String> {
+    fn client(&self) -> ApiClient {
         let list_nodes = |State(cluster): State<Self>| async move {
             let items: Vec<Value> = cluster.nodes.lock().values().cloned().collect();
             Json(json!({"metadata": {}, "items": items}))
@@ -52,6 +51,10 @@ impl SimulatedCluster {
             .route("/api/v1/nodes/{name}", get(get_node).patch(patch_node))
             .route("/api/v1/pods", get(|| async { Json(json!({"metadata": {}, "items": []})) }))
             .with_state(self.clone());
+        ApiClient::new(router)
+    }
+
+    async fn run(&self, source: ClusterUpdateSource) -> Result<ClusterUpgradeOutcome, ClusterUpgradeError> {
         let upgrade = ClusterUpgrade {
             local_node: "n1".to_owned(),
             voters: vec!["n1".to_owned()],
@@ -59,9 +62,14 @@ impl SimulatedCluster {
             keys: self.keys.clone(),
             allow_older: false,
         };
-        let last_line = Mutex::new(String::new());
-        let result = upgrade.run(ApiClient::new(router), &|line| *last_line.lock() = line).await;
-        result.map(|()| last_line.into_inner()).map_err(|error| sys::format_error_chain(&error))
+        upgrade.run(self.client(), &|_| {}).await
+    }
+
+    /// Returns the description of the outcome after the local node is done, or the error.
+    async fn upgrade(&self, source: ClusterUpdateSource) -> Result<String, String> {
+        let mut outcome = self.run(source).await.map_err(|error| sys::format_error_chain(&error))?;
+        outcome.complete_pending();
+        Ok(outcome.to_string())
     }
 
     fn node(&self, name: &str) -> Value {
@@ -214,6 +222,31 @@ async fn repeated_command_waits_for_a_node_on_trial_and_stops_if_it_fails() {
     assert!(cluster.take_requests().is_empty());
 }
 
+#[tokio::test]
+async fn outcome_leads_to_the_result_of_the_local_node() {
+    let releases = releases_for_mixed_boards().await;
+    let cluster = SimulatedCluster::new(&releases, &MIXED_BOARDS);
+    let (task_cluster, source) =
+        (cluster.clone(), ClusterUpdateSource::Index(releases.path("update-index.json")));
+    // An agent runs the upgrade as a task, which has to be `Send`.
+    let outcome = tokio::spawn(async move { task_cluster.run(source).await }).await.unwrap().unwrap();
+    assert_eq!(outcome.to_string(), "1 of 2 nodes are done. The last one is n1.");
+    let (pending, client) = (outcome.pending.unwrap(), cluster.client());
+    assert_eq!(pending.read_progress(&client).await.unwrap(), Some(UpgradeProgress::Done));
+
+    let mut request = UpgradeRequest {
+        id: pending.request_id.clone(),
+        from: "x".into(),
+        uncordon: true,
+        allow_older: false,
+    };
+    cluster.set_request("n1", &request, UpgradeProgress::Failed("no space".into()));
+    assert!(pending.wait_for_failure(&client).await.to_string().starts_with("n1: no space"));
+    request.id = "0.3.0-cd#1".into();
+    cluster.set_request("n1", &request, UpgradeProgress::Done);
+    assert_eq!(pending.read_progress(&client).await.unwrap(), None);
+}
+
 #[test]
 fn failed_upgrade_gets_a_new_attempt() {
     let status = |id: &str, progress| UpgradeStatus {
@@ -253,6 +286,9 @@ fn result_names_nodes_without_a_card() {
     };
     let targets =
         |names: [&str; 2]| BTreeMap::from(names.map(|name| (name.to_owned(), NodeTarget::UpToDate)));
+    let describe_result = |nodes: &[Node], targets: &BTreeMap<String, NodeTarget>| {
+        ClusterUpgradeOutcome::new(nodes, targets, None).to_string()
+    };
     let result = describe_result(&[node("n1", "a"), node("new", "a")], &targets(["n1", "n2"]));
     assert!(result.ends_with("run the command again: new"), "{result}");
     assert_eq!(
