@@ -25,6 +25,7 @@ fn x86_master_uses_usb_devices_and_network_storage() -> Result<()> {
     guest.wait_for_count("blockdev --getsize64 /dev/sda", 64 << 20, MINUTE)?;
     let stream = TcpStream::connect(serial_line)?;
     stream.set_read_timeout(Some(MINUTE))?;
+    guest.run_successfully("lsusb | grep 'ID 0403:6001 QEMU'", MINUTE)?;
     guest.run_successfully("test -c /dev/ttyUSB0 && echo ping >/dev/ttyUSB0", MINUTE)?;
     assert_eq!(BufReader::new(stream).lines().next().transpose()?.as_deref(), Some("ping"));
     check_smb(&mut guest)?;

@@ -101,7 +101,7 @@ impl StorageKeyRecovery {
             FaultImpact::Api,
             format!("this node cannot serve the API, because {path} is damaged or incomplete ({error})"),
             format!(
-                "start the other voters, which send the keys. Without them, copy this file from another node, or from a backup: `tar -xzOf BACKUP files/{STORAGE_KEYS_FILE} > {path}`"
+                "start the other voters, which send the keys. Without them, copy this file from another node, or from a backup on your computer: `tar -xzOf BACKUP files/{STORAGE_KEYS_FILE} | ssh root@NODE 'cat > {path}'`"
             ),
         )
     }
