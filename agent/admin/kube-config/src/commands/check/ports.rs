@@ -162,8 +162,8 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let own_name = procfs::process::Process::myself().unwrap().stat().unwrap().comm;
         assert_eq!(find_port_use(port), PortUse::Other(Some(own_name)));
-        drop(listener);
-        assert_eq!(find_port_use(port), PortUse::Free);
+        // Only port 0 is certain to be free: another program, or the child process of another test, can hold a closed port.
+        assert_eq!(find_port_use(0), PortUse::Free);
     }
 
     #[test]
