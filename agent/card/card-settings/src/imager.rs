@@ -4,6 +4,9 @@
 //! values of the commands that Imager is known to write are read. `custom.toml` has the same settings in a
 //! file that Raspberry Pi OS reads directly. Users create `wpa_supplicant.conf` themselves. `user-data` and
 //! `network-config` are for cloud-init; Imager 2 writes them.
+//!
+//! Imager always asks for a user, a password and a keyboard layout. A node has no use for them, and does not
+//! report them.
 
 #[cfg(test)]
 mod cloud_init_tests;
@@ -53,7 +56,6 @@ impl ImagerValues {
         let value = |section: &str, key: &str| document.get(section).and_then(|section| section.get(key));
         let string = |section, key| value(section, key).and_then(Value::as_str).map(str::to_owned);
         self.hostname = string("system", "hostname");
-        self.user = string("user", "name");
         self.ssh_password_login =
             value("ssh", "password_authentication").and_then(Value::as_bool) == Some(true);
         self.ssh_keys = match value("ssh", "authorized_keys") {
@@ -65,7 +67,6 @@ impl ImagerValues {
         self.ssid = string("wlan", "ssid");
         self.password = string("wlan", "password");
         self.timezone = string("locale", "timezone");
-        self.keymap = string("locale", "keymap");
     }
 
     /// The script has each setting twice: for systems with Raspberry Pi's program `imager_custom`, and for
@@ -73,24 +74,17 @@ impl ImagerValues {
     fn read_firstrun_script(&mut self, text: &str) {
         for (number, line) in text.lines().enumerate() {
             let line = line.trim();
-            let command = line.split_once("/imager_custom ").or_else(|| line.split_once("/userconf "));
-            if let Some((program, _)) = command.filter(|(program, _)| program.starts_with('/')) {
+            if line.starts_with('/') && line.contains("/imager_custom ") {
                 let Some(words) = split_shell_words(line) else {
                     self.errors.push(format!("firstrun.sh, line {}: unbalanced quotes", number + 1));
                     continue;
                 };
                 let words: Vec<&str> = words.iter().skip(1).map(String::as_str).collect();
-                if program.ends_with("userconf-pi") {
-                    set_if_unset(&mut self.user, words.first());
-                } else {
-                    self.read_imager_custom_command(&words);
-                }
+                self.read_imager_custom_command(&words);
             } else if let Some(name) = parse_echo_to_file(line, "/etc/hostname") {
                 set_if_unset(&mut self.hostname, Some(&name.as_str()));
             } else if let Some(zone) = parse_echo_to_file(line, "/etc/timezone") {
                 set_if_unset(&mut self.timezone, Some(&zone.as_str()));
-            } else if let Some(layout) = line.strip_prefix("XKBLAYOUT=") {
-                set_if_unset(&mut self.keymap, Some(&layout.trim_matches('"')));
             } else if let Some((_, rest)) = line.split_once("<(printf \"")
                 && let Some((keys, _)) = rest.split_once("\")")
             {
@@ -108,7 +102,6 @@ impl ImagerValues {
         match *command {
             "set_hostname" => set_if_unset(&mut self.hostname, values.first()),
             "set_timezone" => set_if_unset(&mut self.timezone, values.first()),
-            "set_keymap" => set_if_unset(&mut self.keymap, values.first()),
             "enable_ssh" => {
                 self.ssh_password_login |= arguments.iter().any(|word| ["-p", "--pass-auth"].contains(word));
                 self.add_ssh_keys(values.into_iter().flat_map(str::lines));
@@ -213,8 +206,7 @@ mod tests {
             );
             let (settings, skipped) = import_file("firstrun.sh", &text);
             assert_imported_settings(&settings);
-            assert_eq!(skipped.len(), 2, "{skipped:?}");
-            assert!(skipped[0].contains("\"pi\"") && skipped[1].contains("\"fi\""), "{skipped:?}");
+            assert_eq!(skipped, [""; 0]);
         }
     }
 
@@ -230,7 +222,7 @@ mod tests {
         );
         let (settings, skipped) = import_file("firstrun.sh", &text);
         assert_imported_settings(&settings);
-        assert_eq!(skipped.len(), 1, "{skipped:?}");
+        assert_eq!(skipped, [""; 0]);
     }
 
     #[test]
@@ -247,7 +239,7 @@ mod tests {
             + &format!("password = \"{psk}\"\ncountry = \"FI\"\n[locale]\ntimezone = \"Europe/Helsinki\"\n");
         let (settings, skipped) = import_file("custom.toml", &text);
         assert_imported_settings(&settings);
-        assert_eq!(skipped.len(), 1, "{skipped:?}");
+        assert_eq!(skipped, [""; 0]);
     }
 
     #[test]

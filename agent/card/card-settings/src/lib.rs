@@ -32,6 +32,7 @@ use sections::node::{
 pub use sections::registries::ImageRegistrySettings;
 use sections::registries::read_registries;
 use sections::ssh::read_ssh_keys;
+pub use sections::ssh::{SshKeyError, validate_ssh_key};
 pub use text_decoding::decode_settings_file;
 use toml_reader::{Diagnostics, TableReader, reject_value};
 pub use toml_reader::{SettingsProblem, blank_secrets};

@@ -2,11 +2,13 @@
 //!
 //! `bramble.toml` on the FAT partition is parsed ([`card_settings`]), translated to configuration files
 //! ([`plan`]) and applied ([`apply`]). This happens once: the applied text is stored in a marker file without
-//! its secrets, and then the secrets are removed from the card's file as well. Until the node is in a
-//! cluster, a changed file is applied again.
+//! its secrets, and then the secrets are removed from the card's file as well.
+//!
+//! Every later boot looks for [`edits`]. Those of the [`access`] settings always apply. Other edits repeat the
+//! first boot until the node is in a cluster, and are reported afterwards.
 //!
 //! The order of the writes makes a power cut harmless: configuration files, pending setup, marker, card.
-//! Without the marker, the next boot repeats everything. With it, the next boot only removes secrets that are
+//! Without the marker, the next boot repeats everything. With it, the next boot removes secrets that are
 //! still on the card.
 //!
 //! The role needs the agent, so a second systemd unit runs `first-boot --finish` later. It loads the
@@ -16,7 +18,9 @@
 //!
 //! Settings of Raspberry Pi Imager and cloud-init on the card ([`imager`]) apply where `bramble.toml` has none.
 
+mod access;
 mod apply;
+mod edits;
 mod imager;
 mod node_data;
 mod plan;
@@ -29,7 +33,7 @@ use std::path::{Path, PathBuf};
 use agent_socket::{AgentRequestError, EnableMasterRequest, EnableWorkerRequest, LoadImagesRequest};
 use anyhow::{Context, Result, bail};
 use card_settings::{
-    HardwareSettings, NodeRole, NodeSettings, ParsedSettings, SettingsProblem, blank_secrets,
+    HardwareSettings, ImagerSettings, NodeRole, NodeSettings, ParsedSettings, SettingsProblem, blank_secrets,
 };
 use clap::Args;
 
@@ -44,6 +48,8 @@ const APPLIED_SETTINGS_FILE: &str = "applied.toml";
 const PENDING_SETUP_FILE: &str = "setup.json";
 /// The secrets that were removed from the card's file, for `--again`.
 const SECRETS_FILE: &str = "secrets.json";
+/// The fields of stored secrets that have changed, and that wait for `--again`.
+const UNAPPLIED_SECRETS_FILE: &str = "unapplied-secrets.json";
 const DEFAULT_SETTINGS_FILE: &str = "usr/share/bramble/defaults.toml";
 const IMAGES_DIRECTORY: &str = "usr/share/bramble/images";
 /// The checksums of the image archives, in the format of `sha256sum`. `image-builder` writes the file.
@@ -74,12 +80,12 @@ pub(crate) struct FirstBootArgs {
 
 pub(crate) async fn run(args: &FirstBootArgs, socket: &Path) -> Result<()> {
     if let Some(file) = &args.check {
-        return check_settings_file(file, &args.root);
+        return check_settings_file(file, &args.boot, &args.root);
     }
     if args.finish {
         return finish_setup(args, socket).await;
     }
-    let hostname = match apply_settings_once(&args.boot, &args.root, args.again)? {
+    let hostname = match apply_card_settings(&args.boot, &args.root, args.again)? {
         Some(hostname) => hostname,
         None => return Ok(()),
     };
@@ -90,11 +96,14 @@ pub(crate) async fn run(args: &FirstBootArgs, socket: &Path) -> Result<()> {
     Ok(())
 }
 
-fn check_settings_file(file: &Path, root: &Path) -> Result<()> {
+fn check_settings_file(file: &Path, boot: &Path, root: &Path) -> Result<()> {
     let name = || file.display().to_string();
     let bytes = std::fs::read(file).with_context(name)?;
     let text = card_settings::decode_settings_file(bytes).with_context(name)?;
-    let mut parsed_settings = parse_settings(&text, root);
+    // The node's own file has lost its secrets. A file for another card needs its own.
+    let is_own_file = file.canonicalize().is_ok_and(|file| file == boot.join(SETTINGS_FILE));
+    let secrets = read_state_file(&root.join(STATE_DIRECTORY).join(SECRETS_FILE)).filter(|_| is_own_file);
+    let mut parsed_settings = parse_settings_with_secrets(&text, root, &secrets.unwrap_or_default());
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
     if parsed_settings.problems.is_empty() {
         println!("{}: no mistakes found", file.display());
@@ -143,77 +152,59 @@ fn format_problems(name: &str, parsed_settings: &ParsedSettings) -> String {
     format!("{name} has mistakes; nothing was changed:\n{}", lines.join("\n"))
 }
 
-/// Applies the settings of the card, unless that was done before. Returns the hostname if settings were
-/// applied.
-fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option<String>> {
-    let marker = root.join(STATE_DIRECTORY).join(APPLIED_SETTINGS_FILE);
+/// Applies the settings of the card, or their changes. Returns the hostname if all settings were applied.
+fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option<String>> {
+    let state_directory = root.join(STATE_DIRECTORY);
+    let marker = state_directory.join(APPLIED_SETTINGS_FILE);
     let applied_text = read_if_exists(&marker)?;
-    let is_due = applied_text.is_none() || reapply;
-    let text = match read_settings_file(boot) {
-        // A missing file changes nothing. Perhaps the boot partition could not be mounted.
-        Ok(None) if !is_due => return Ok(None),
-        Ok(text) => text.unwrap_or_default(),
-        Err(error) if is_due || !node_data::is_cluster_member(root) => {
-            return Err(report_problem(boot, &format!("{:#}", anyhow::Error::from(error))));
-        }
-        // The node is in a cluster and does not apply changes, so problems of the file do not matter.
-        Err(_) => return Ok(None),
-    };
-    let secrets_path = root.join(STATE_DIRECTORY).join(SECRETS_FILE);
+    let secrets_path = state_directory.join(SECRETS_FILE);
     // If the stored secrets are lost, the file has to have its secrets again. Missing ones are reported.
-    let stored_secrets =
-        std::fs::read(&secrets_path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    let mut known_secrets: BTreeMap<String, String> = stored_secrets.unwrap_or_default();
+    let known_secrets: BTreeMap<String, String> = read_state_file(&secrets_path).unwrap_or_default();
+    if let Some(applied_text) = applied_text.as_ref().filter(|_| !access::has_record(root)) {
+        let file_settings = parse_settings_with_secrets(applied_text, root, &known_secrets).settings;
+        access::migrate_older_card(root, &CombinedSettings::load(file_settings, None, root)?.card)?;
+    }
+    let text = read_settings_file(boot)
+        .map_err(|error| report_problem(boot, &format!("{:#}", anyhow::Error::from(error))))?
+        .unwrap_or_default();
     let mut parsed_settings = parse_settings_with_secrets(&text, root, &known_secrets);
     reject_wifi_without_hardware(&text, root, &mut parsed_settings);
-    let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
-    let state_directory = root.join(STATE_DIRECTORY);
-    if let Some(applied_text) = applied_text.as_ref().filter(|_| !reapply) {
-        // A new password may have the same length as the old one. The text without secrets does not show that
-        // change.
-        let has_new_secrets = parsed_settings
-            .secret_values
-            .iter()
-            .any(|(field, secret)| known_secrets.get(field) != Some(secret));
-        let is_changed = has_new_secrets || differs_outside_of_hardware(&blank_text, applied_text);
-        let changed_file = if is_changed { Some(SETTINGS_FILE) } else { imager::find_imager_file(boot) };
-        // A node without a cluster may have wrong settings, such as the Wi-Fi password. Then this file is the
-        // only way to correct them.
-        if changed_file.is_none() || node_data::is_cluster_member(root) {
-            if has_new_secrets {
-                // The card loses its secrets now, and `--again` needs them later.
-                known_secrets.extend(parsed_settings.secret_values);
-                replace_file(&secrets_path, &serde_json::to_vec(&known_secrets)?, 0o600)?;
-            }
-            return report_ignored_changes(boot, &text, &blank_text, changed_file).map(|()| None);
+    if let Some(applied_text) = applied_text.as_deref().filter(|_| !reapply) {
+        let file = edits::EditedFile {
+            boot,
+            root,
+            text: &text,
+            applied_text,
+            parsed: &parsed_settings,
+            known_secrets: &known_secrets,
+        };
+        if file.apply()? == edits::EditOutcome::Handled {
+            return Ok(None);
         }
     }
     if !parsed_settings.problems.is_empty() {
         return Err(report_problem(boot, &format_problems(SETTINGS_FILE, &parsed_settings)));
     }
-    let defaults =
-        read_default_settings(root).map_err(|error| report_problem(boot, &format!("{error:#}")))?;
-    let mut imported_settings = imager::load_imported_settings(&state_directory)?.unwrap_or_default();
-    if let Some(mut new_settings) = imager::import_from_card(boot, &|zone| is_time_zone(root, zone)) {
-        new_settings.complete_from(&imported_settings);
-        imported_settings = new_settings;
-    }
-    let has_other_wifi = parsed_settings.settings.wifi.is_some() || defaults.wifi.is_some();
-    let usable_settings = imager::usable_settings(&mut imported_settings, has_wifi(root), has_other_wifi);
+    let blank_text = blank_secrets(&text, &parsed_settings.secret_spans);
+    let new_import = imager::import_from_card(boot, &|zone| is_time_zone(root, zone));
+    let CombinedSettings { card, imported: imported_settings, defaults } =
+        CombinedSettings::load(parsed_settings.settings, new_import, root)
+            .map_err(|error| report_problem(boot, &format!("{error:#}")))?;
     imager::save_imported_settings(&state_directory, &imported_settings)?;
-    let mut settings = parsed_settings.settings.with_defaults(usable_settings).with_defaults(defaults);
-    // The defaults of an image do not know the board.
-    settings.wifi = settings.wifi.filter(|_| has_wifi(root));
+    access::apply_changes(root, &card, &defaults)?;
+    let settings = card.with_defaults(defaults);
     // A file that cannot be read is replaced: without a keyboard, this is the only way to repair it.
     let agent_config = text_file::read_text(&root.join(agent_socket::AGENT_CONFIG_FILE)).unwrap_or_default();
     let kept_settings = plan::find_added_agent_settings(&agent_config, &applied_text.unwrap_or_default());
     let plan = plan::plan_first_boot(&settings, &unique_suffix(root), kept_settings)
         .context("the agent's settings")?;
     apply::apply_plan(root, &plan)?;
+    access::add_missing_keys(root, &settings.ssh_keys)?;
     let setup = serde_json::to_vec(&plan.setup)?;
     replace_file(&state_directory.join(PENDING_SETUP_FILE), &setup, 0o600)?;
     replace_file(&secrets_path, &serde_json::to_vec(&parsed_settings.secret_values)?, 0o600)?;
     replace_file(&marker, blank_text.as_bytes(), 0o600)?;
+    remove_file(&state_directory.join(UNAPPLIED_SECRETS_FILE))?;
     imager::remove_imager_files(boot)?;
     blank_secrets_and_report(
         boot,
@@ -224,14 +215,41 @@ fn apply_settings_once(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     Ok(Some(plan.hostname))
 }
 
-/// `kube-config hardware` applies `[hardware]` at every boot, so a change of that table does not count.
-fn differs_outside_of_hardware(text: &str, other_text: &str) -> bool {
-    let other_settings = |text: &str| {
-        let mut table: toml::Table = text.parse().ok()?;
-        table.remove("hardware");
-        Some(table)
-    };
-    text != other_text && other_settings(text).is_none_or(|table| Some(table) != other_settings(other_text))
+/// Reads a JSON file of the state directory. Returns `None` if the file is missing or damaged.
+fn read_state_file<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
+/// The settings of a node from all their sources.
+struct CombinedSettings {
+    /// `bramble.toml`, completed from the imported settings.
+    card: NodeSettings,
+    /// The imported settings to store, with the reasons for skipped ones.
+    imported: ImagerSettings,
+    /// The defaults of the image.
+    defaults: NodeSettings,
+}
+
+impl CombinedSettings {
+    /// `new_import` is from Imager's files that are on the card now.
+    fn load(file_settings: NodeSettings, new_import: Option<ImagerSettings>, root: &Path) -> Result<Self> {
+        let mut defaults = read_default_settings(root)?;
+        // The defaults of an image do not know the board.
+        defaults.wifi = defaults.wifi.filter(|_| has_wifi(root));
+        let mut imported = imager::load_imported_settings(&root.join(STATE_DIRECTORY))?.unwrap_or_default();
+        if let Some(mut new_import) = new_import {
+            imager::report_overridden_access(&mut new_import, &file_settings);
+            new_import.complete_from(&imported);
+            imported = new_import;
+        }
+        if !file_settings.ssh_keys.is_empty() {
+            // A lost key that was replaced must not return when the user removes `[ssh]`.
+            imported.remove_ssh_keys();
+        }
+        let has_other_wifi = file_settings.wifi.is_some() || defaults.wifi.is_some();
+        let usable_settings = imager::usable_settings(&mut imported, has_wifi(root), has_other_wifi);
+        Ok(Self { card: file_settings.with_defaults(usable_settings), imported, defaults })
+    }
 }
 
 /// Returns `[hardware]` of the text of a `bramble.toml`, completed from the imported settings and the defaults
@@ -254,25 +272,6 @@ pub(crate) fn read_hardware_settings(text: &str, root: &Path) -> Result<Hardware
         Some(conflict) => bail!("{conflict}; nothing was changed"),
         None => Ok(settings),
     }
-}
-
-/// Removes secrets from the card's file, and reports changes that are not applied.
-fn report_ignored_changes(
-    boot: &Path,
-    text: &str,
-    blank_text: &str,
-    changed_file: Option<&str>,
-) -> Result<()> {
-    let message = changed_file.map(|name| {
-        format!(
-            "{name} was changed after this node had joined its cluster, and was not applied again.\nTo apply \
-             it: type kube-config first-boot --again, and reboot\n"
-        )
-    });
-    if text == blank_text && message.is_none() {
-        return Ok(());
-    }
-    blank_secrets_and_report(boot, text, blank_text, message.as_deref())
 }
 
 /// Removes the secrets from the card's file, and writes `message` to the card or deletes the earlier message.

@@ -96,9 +96,15 @@ fn files_of_imager_are_imported() {
     let wifi = settings.wifi.unwrap();
     assert_eq!((wifi.country.as_str(), wifi.ssid.as_str()), ("NO", "Blåbær \"5\""));
     assert_eq!(wifi.password, "ab".repeat(32));
-    let expected = ["user \"kari\"", "keyboard layout \"no\""];
-    assert_eq!(report.lines().count(), expected.len(), "{report}");
-    assert!(report.lines().zip(expected).all(|(line, start)| line.starts_with(start)), "{report}");
+    assert_eq!(report, "");
+}
+
+#[test]
+fn user_and_keyboard_are_not_reported_but_a_missing_key_is() {
+    let lines = "keyboard: {model: pc105, layout: fi}\nlocale: fi_FI.UTF-8\n\
+                 user: {name: owner, shell: /bin/bash, lock_passwd: false, passwd: SECRET, sudo: null}";
+    assert_eq!(import_user_data(lines).1, "");
+    assert!(import_user_data(&format!("{lines}\nssh_pwauth: true")).1.starts_with("SSH with a password"));
 }
 
 #[test]
@@ -122,7 +128,7 @@ runcmd:
     );
     assert_eq!(settings.hostname.as_deref(), Some("pi"));
     assert_eq!(settings.ssh_keys, [SSH_KEY]);
-    assert!(report.starts_with("user \"pam\"") && report.lines().count() == 1, "{report}");
+    assert_eq!(report, "");
 }
 
 #[test]

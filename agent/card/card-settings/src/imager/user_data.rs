@@ -7,6 +7,8 @@ use super::values::ImagerValues;
 use super::yaml::{YamlMapping, YamlNode, parse_mapping};
 
 const FILE: &str = "user-data";
+/// A node has one keyboard layout, one language and no package manager. None of these keys restricts access.
+const NEEDLESS_KEYS: [&str; 4] = ["keyboard", "locale", "package_update", "package_upgrade"];
 /// Keys of a user that do not limit what the user may do.
 const HARMLESS_USER_KEYS: [&str; 13] = [
     "gecos",
@@ -65,8 +67,7 @@ pub fn read_user_data(text: &str, values: &mut ImagerValues) {
     let mut unused_keys = Vec::new();
     read_hostname(&mut config, values);
     values.timezone = values.timezone.take().or(config.take_text("timezone"));
-    let layout = config.take_if("keyboard", |keyboard| keyboard.clone().into_mapping()?.take_text("layout"));
-    values.keymap = values.keymap.take().or(layout);
+    config.0.retain(|(key, _)| !NEEDLESS_KEYS.contains(&key.as_str()));
     read_interfaces(config.take_mapping("rpi"), values, &mut unused_keys);
     remove_defaults(&mut config);
     read_logins(&mut config, values, &mut unused_keys);
@@ -176,11 +177,6 @@ fn read_logins(config: &mut YamlMapping, values: &mut ImagerValues, unused_keys:
                 user.name.as_ref().map_or_else(|| "the default user".to_owned(), |name| format!("{name:?}")),
             )),
             None => values.add_ssh_keys(user.keys.iter().map(String::as_str)),
-        }
-        match (&values.user, user.name) {
-            (None, name) => values.user = name,
-            (Some(_), Some(name)) => unused_keys.push(format!("user {name:?}")),
-            (Some(_), None) => {}
         }
     }
 }

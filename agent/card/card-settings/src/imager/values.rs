@@ -19,14 +19,12 @@ pub struct ImagerSettings {
 #[derive(Debug, Default)]
 pub struct ImagerValues {
     pub hostname: Option<String>,
-    pub user: Option<String>,
     pub ssh_keys: Vec<String>,
     pub ssh_password_login: bool,
     pub country: Option<String>,
     pub ssid: Option<String>,
     pub password: Option<String>,
     pub timezone: Option<String>,
-    pub keymap: Option<String>,
     pub disables_console: bool,
     pub spi: bool,
     pub one_wire: bool,
@@ -88,20 +86,11 @@ impl ImagerValues {
         if !devices.is_empty() {
             result.settings += &format!("[hardware]\n{devices}");
         }
-        if let Some(user) = &self.user {
-            result.skipped.push(format!(
-                "user {user:?} and the password: the only login is root, over SSH with a key, and on the node's \
-                 screen without a password unless bramble.toml has console = false"
-            ));
-        }
         if self.ssh_password_login && !has_keys {
             result.skipped.push(
                 "SSH with a password: add your SSH key to bramble.toml, or use the node's own keyboard"
                     .to_owned(),
             );
-        }
-        if let Some(keymap) = &self.keymap {
-            result.skipped.push(format!("keyboard layout {keymap:?}: the console has the US layout"));
         }
         result
     }
@@ -149,16 +138,24 @@ impl ImagerValues {
 }
 
 impl ImagerSettings {
-    /// Keeps the network of an earlier import if this one has none, and likewise the other settings. They come
-    /// from different files, of which a user may write only one again, or a power cut may leave only one.
+    /// Keeps the settings of an earlier import that this one lacks. A user may write only a new key, or a power
+    /// cut may leave only one of the files. A static address belongs to its network, so both are replaced together.
     pub fn complete_from(&mut self, earlier: &Self) {
         let parse = |text: &str| text.parse::<Table>().unwrap_or_default();
         let is_network = |key: &str| ["wifi", "network"].contains(&key);
         let mut table = parse(&self.settings);
         let mut kept = parse(&earlier.settings);
-        kept.retain(|key, _| !table.keys().any(|new_key| is_network(new_key) == is_network(key)));
+        let has_network = table.keys().any(|key| is_network(key));
+        kept.retain(|key, _| if is_network(key) { !has_network } else { !table.contains_key(key) });
         if !kept.is_empty() {
             table.extend(kept);
+            self.settings = table.to_string();
+        }
+    }
+
+    pub fn remove_ssh_keys(&mut self) {
+        let mut table = self.settings.parse::<Table>().unwrap_or_default();
+        if table.remove("ssh").is_some() {
             self.settings = table.to_string();
         }
     }

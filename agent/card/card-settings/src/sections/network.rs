@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
 use crate::toml_reader::{Diagnostics, SettingValue, TableReader, reject_value};
 
 /// The code of Linux for the Wi-Fi rules that are valid in every country.
 pub const WORLD_REGULATORY_DOMAIN: &str = "00";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WifiSettings {
     /// The country whose channel rules apply, as two capital letters, or `00` for any country.
     pub country: String,
@@ -19,7 +20,7 @@ pub struct WifiSettings {
 }
 
 /// The static addresses of a node, which replace DHCP.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSettings {
     pub addresses: Vec<IpNet>,
     pub gateways: Vec<IpAddr>,

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use card_settings::{MAX_SETTINGS_FILE_SIZE, decode_settings_file};
 
-use super::plan::FirstBootPlan;
+use super::plan::{FirstBootPlan, PlannedFile};
 use crate::host::boot_partition::{with_writable_boot, write_report};
 use crate::host::files::{remove_file, replace_file};
 
@@ -42,19 +42,28 @@ pub enum SettingsFileError {
 
 /// Writes and removes the planned files. The next boot can repeat all of it after a power cut.
 pub fn apply_plan(root: &Path, plan: &FirstBootPlan) -> Result<()> {
-    for file in &plan.files {
-        let path = root.join(file.path);
-        match &file.content {
-            Some(content) => replace_file(&path, content.as_bytes(), file.mode)?,
-            None => remove_file(&path)?,
-        }
-    }
+    plan.files.iter().try_for_each(|file| apply_file(root, file))?;
     let localtime = root.join("etc/localtime");
     let new_link = root.join("etc/.localtime.new");
     remove_file(&new_link)?;
     symlink(&plan.localtime, &new_link)
         .and_then(|()| fs::rename(&new_link, &localtime))
         .context("/etc/localtime")
+}
+
+/// Writes or removes a file. A removal is synced too, because a record of it follows.
+pub fn apply_file(root: &Path, file: &PlannedFile) -> Result<()> {
+    let path = root.join(file.path);
+    match &file.content {
+        Some(content) => replace_file(&path, content.as_bytes(), file.mode),
+        None if path.symlink_metadata().is_err() => Ok(()),
+        None => {
+            remove_file(&path)?;
+            File::open(path.parent().unwrap_or(root))
+                .and_then(|directory| directory.sync_all())
+                .with_context(|| format!("removing {}", path.display()))
+        }
+    }
 }
 
 /// Reads the text of the settings file. Returns `None` if it does not exist.

@@ -13,6 +13,7 @@ use crate::host::boot_partition::with_writable_boot;
 use crate::host::files::replace_file;
 
 const IMPORTED_SETTINGS_FILE: &str = "imager.json";
+const REPORT_HEADER: &str = "The settings of Raspberry Pi Imager or cloud-init were used, except:";
 
 /// Returns the name of a file on the card that waits to be imported.
 pub fn find_imager_file(boot: &Path) -> Option<&'static str> {
@@ -99,6 +100,27 @@ pub fn usable_settings(
 /// Returns the report about settings that could not be used, or `None` if all were used.
 pub fn format_skipped_settings(imager_settings: &ImagerSettings) -> Option<String> {
     let lines: String = imager_settings.skipped.iter().map(|line| format!("  {line}\n")).collect();
-    (!lines.is_empty())
-        .then(|| format!("The settings of Raspberry Pi Imager or cloud-init were used, except:\n{lines}"))
+    (!lines.is_empty()).then(|| format!("{REPORT_HEADER}\n{lines}"))
+}
+
+/// Returns the report of an earlier import from the errors file. It stays there until the user deletes the file.
+pub fn read_earlier_report(boot: &Path) -> Option<String> {
+    let text = fs::read_to_string(boot.join(apply::ERRORS_FILE)).ok()?;
+    Some(text[text.find(REPORT_HEADER)?..].replace("\r\n", "\n"))
+}
+
+/// Reports new keys and networks that have no effect, because `bramble.toml` has other ones.
+pub fn report_overridden_access(new_import: &mut ImagerSettings, file_settings: &NodeSettings) {
+    let new = card_settings::parse_settings(&new_import.settings, &|_| true).settings;
+    let (file_keys, file_wifi, file_network) =
+        (&file_settings.ssh_keys, &file_settings.wifi, &file_settings.network);
+    for (name, is_overridden) in [
+        ("SSH keys", !file_keys.is_empty() && new.ssh_keys.iter().any(|key| !file_keys.contains(key))),
+        ("Wi-Fi", file_wifi.is_some() && new.wifi.is_some() && *file_wifi != new.wifi),
+        ("static address", file_network.is_some() && new.network.is_some() && *file_network != new.network),
+    ] {
+        if is_overridden {
+            new_import.skipped.push(format!("{name}: bramble.toml takes precedence; make the change there"));
+        }
+    }
 }

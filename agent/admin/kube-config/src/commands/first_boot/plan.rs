@@ -8,8 +8,7 @@ use card_settings::{
 };
 use serde::{Deserialize, Serialize};
 
-const AUTHORIZED_KEYS_FILE: &str = "etc/ssh/authorized_keys/root";
-const WIFI_CONFIG_FILE: &str = "etc/bramble/wifi.conf";
+pub const WIFI_CONFIG_FILE: &str = "etc/bramble/wifi.conf";
 const NETWORK_CONFIG_FILE: &str = "etc/systemd/network/10-bramble.network";
 const NO_CONSOLE_FILE: &str = "etc/bramble/no-console";
 
@@ -56,18 +55,13 @@ pub fn plan_first_boot(
     let hostname = settings.hostname.clone().unwrap_or_else(|| format!("bramble-{unique_suffix}"));
     let hosts =
         format!("127.0.0.1 localhost\n127.0.1.1 {hostname}\n::1 localhost ip6-localhost ip6-loopback\n");
-    let keys = (!settings.ssh_keys.is_empty()).then(|| settings.ssh_keys.join("\n") + "\n");
-    let network = settings.network.as_ref().map(|network| networkd_config(network, settings.wifi.is_some()));
     let file = |path, content, mode| PlannedFile { path, content, mode };
-    let files = vec![
+    let mut files = vec![
         file("etc/hostname", Some(format!("{hostname}\n")), 0o644),
         file("etc/hosts", Some(hosts), 0o644),
         file(AGENT_CONFIG_FILE, Some(agent_config(settings, kept_agent_settings)?), 0o600),
-        file(AUTHORIZED_KEYS_FILE, keys, 0o644),
-        file(WIFI_CONFIG_FILE, settings.wifi.as_ref().map(wpa_supplicant_config), 0o600),
-        file(NETWORK_CONFIG_FILE, network, 0o644),
-        file(NO_CONSOLE_FILE, (settings.console == Some(false)).then(String::new), 0o644),
     ];
+    files.extend(plan_access_files(settings));
     let zone = settings.timezone.as_deref().unwrap_or("Etc/UTC");
     Ok(FirstBootPlan {
         hostname,
@@ -80,6 +74,30 @@ pub fn plan_first_boot(
             cluster_address: settings.cluster_address,
         },
     })
+}
+
+/// Returns the files for Wi-Fi, the static address and the console, always in the same order.
+pub fn plan_access_files(settings: &NodeSettings) -> [PlannedFile; 3] {
+    let network = settings.network.as_ref().map(|network| networkd_config(network, settings.wifi.is_some()));
+    let file = |path, content, mode| PlannedFile { path, content, mode };
+    [
+        plan_wifi_file(settings),
+        file(NETWORK_CONFIG_FILE, network, 0o644),
+        file(NO_CONSOLE_FILE, (settings.console == Some(false)).then(String::new), 0o644),
+    ]
+}
+
+pub fn plan_wifi_file(settings: &NodeSettings) -> PlannedFile {
+    PlannedFile {
+        path: WIFI_CONFIG_FILE,
+        content: settings.wifi.as_ref().map(wpa_supplicant_config),
+        mode: 0o600,
+    }
+}
+
+/// Returns the value of `address` in the agent's `config.toml`.
+pub fn agent_address(settings: &NodeSettings) -> Option<std::net::IpAddr> {
+    settings.network.as_ref()?.addresses.first().map(|net| net.addr())
 }
 
 /// The settings in the agent's `config.toml`.
@@ -110,9 +128,8 @@ pub fn find_added_agent_settings(agent_config: &str, applied_text: &str) -> toml
 }
 
 fn agent_config(settings: &NodeSettings, mut table: toml::Table) -> Result<String, toml::ser::Error> {
-    let network = settings.network.as_ref();
     let agent = AgentSettings {
-        address: network.and_then(|network| network.addresses.first()).map(|net| net.addr()),
+        address: agent_address(settings),
         cluster_secret: settings.cluster_secret.as_deref(),
         update_index: settings.update_index.as_deref(),
         labels: &settings.labels,
@@ -126,12 +143,13 @@ fn agent_config(settings: &NodeSettings, mut table: toml::Table) -> Result<Strin
 /// bytes.
 fn wpa_supplicant_config(wifi: &WifiSettings) -> String {
     let ssid = hex::encode(&wifi.ssid);
-    // A key of 64 digits works only with WPA2. A passphrase also works with WPA3, if the chip supports that.
+    // The card's options for brcmfmac disable WPA3. With SAE in `key_mgmt`, wpa_supplicant may still choose WPA3
+    // on a router that offers WPA2 too, and never connect (raspberrypi/linux#7634).
     // wpa_supplicant has no escapes between the quotes.
     let secret = if wifi.password.len() == 64 {
         format!("psk={}\n  key_mgmt=WPA-PSK", wifi.password)
     } else {
-        format!("psk=\"{}\"\n  key_mgmt=WPA-PSK SAE\n  ieee80211w=1", wifi.password)
+        format!("psk=\"{}\"\n  key_mgmt=WPA-PSK\n  ieee80211w=1", wifi.password)
     };
     let country = &wifi.country;
     format!("country={country}\nnetwork={{\n  ssid={ssid}\n  scan_ssid=1\n  {secret}\n}}\n")

@@ -1,3 +1,5 @@
+mod edited_card;
+
 use std::fs;
 use std::path::Path;
 
@@ -51,7 +53,7 @@ fn plan_without_settings_removes_optional_files() {
     let plan = plan_from_text("");
     assert_eq!(plan.hostname, "bramble-0a1b2c");
     assert_eq!(plan.setup, PendingSetup::default());
-    for path in ["etc/ssh/authorized_keys/root", "etc/bramble/wifi.conf", "etc/bramble/no-console"] {
+    for path in ["etc/bramble/wifi.conf", "etc/bramble/no-console"] {
         assert_eq!(planned_content(&plan, path), None, "{path}");
     }
 }
@@ -82,7 +84,7 @@ impl FirstBootTestCard {
     }
 
     fn run_first_boot(&self) -> Result<Option<String>> {
-        apply_settings_once(&self.boot_path(), &self.root_path(), false)
+        apply_card_settings(&self.boot_path(), &self.root_path(), false)
     }
 
     fn read_text(&self, path: &str) -> String {
@@ -114,7 +116,7 @@ fn added_agent_settings_survive_a_second_application() {
     let card = FirstBootTestCard::new(Some("[labels]\nroom = \"cellar\"\n"));
     let apply_again = |text: &str| -> toml::Table {
         fs::write(card.boot_path().join("bramble.toml"), text).unwrap();
-        apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap();
+        apply_card_settings(&card.boot_path(), &card.root_path(), true).unwrap();
         card.read_text("root/etc/bramble/config.toml").parse().unwrap()
     };
     card.run_first_boot().unwrap();
@@ -262,7 +264,7 @@ fn change_after_joining_is_reported_and_not_applied() {
     assert_eq!(card.run_first_boot().unwrap(), None);
     assert!(card.read_text("boot/bramble-errors.txt").contains("--again"));
     assert_eq!(
-        apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap().as_deref(),
+        apply_card_settings(&card.boot_path(), &card.root_path(), true).unwrap().as_deref(),
         Some("node9")
     );
     assert!(!card.exists("boot/bramble-errors.txt"));
@@ -289,9 +291,8 @@ fn changed_password_of_the_same_length_is_applied() {
     card.run_first_boot().unwrap();
     fs::write(card.boot_path().join("bramble.toml"), FILE_WITH_ALL_SETTINGS.replace("word1", "word2"))
         .unwrap();
-    assert_eq!(card.run_first_boot().unwrap().as_deref(), Some("node2"));
+    card.run_first_boot().unwrap();
     assert!(card.read_text("root/etc/bramble/wifi.conf").contains("word2"));
-    assert_eq!(card.run_first_boot().unwrap(), None, "it is applied once");
 }
 
 #[test]
@@ -299,13 +300,20 @@ fn changed_secrets_of_a_cluster_member_are_stored_until_the_option_again_is_used
     let card = FirstBootTestCard::new(Some(FILE_WITH_ALL_SETTINGS));
     card.run_first_boot().unwrap();
     replace_file(&card.root_path().join(NODE_STATE_FILE), b"{}", 0o600).unwrap();
-    fs::write(card.boot_path().join("bramble.toml"), FILE_WITH_ALL_SETTINGS.replace("word1", "word2"))
-        .unwrap();
-    assert_eq!(card.run_first_boot().unwrap(), None);
-    assert!(card.read_text("boot/bramble-errors.txt").contains("--again"));
-    assert!(!card.read_text("boot/bramble.toml").contains("word2"));
-    apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap();
-    assert!(card.read_text("root/etc/bramble/wifi.conf").contains("word2"));
+    fs::write(
+        card.boot_path().join("bramble.toml"),
+        FILE_WITH_ALL_SETTINGS.replace("\"secret\"", "\"word2\""),
+    )
+    .unwrap();
+    for _ in 0..2 {
+        assert_eq!(card.run_first_boot().unwrap(), None);
+        assert!(card.read_text("boot/bramble-errors.txt").contains("cluster: registries.docker.io.password"));
+        assert!(!card.read_text("boot/bramble.toml").contains("word2"));
+    }
+    apply_card_settings(&card.boot_path(), &card.root_path(), true).unwrap();
+    assert!(card.read_text("root/etc/bramble/config.toml").contains("word2"));
+    card.run_first_boot().unwrap();
+    assert!(!card.exists("boot/bramble-errors.txt"));
 }
 
 #[test]
@@ -361,10 +369,13 @@ fn settings_file_can_be_checked_without_a_card() {
     let file = directory.path().join("x.toml");
     fs::write(&file, "role = \"boss\"\n").unwrap();
     assert!(
-        check_settings_file(&file, Path::new("/nowhere")).unwrap_err().to_string().contains("line 1: role")
+        check_settings_file(&file, Path::new("/boot"), Path::new("/nowhere"))
+            .unwrap_err()
+            .to_string()
+            .contains("line 1: role")
     );
     fs::write(&file, "role = \"master\"\n").unwrap();
-    check_settings_file(&file, Path::new("/nowhere")).unwrap();
+    check_settings_file(&file, Path::new("/boot"), Path::new("/nowhere")).unwrap();
 }
 
 #[test]
@@ -377,7 +388,7 @@ fn reading_the_file_again_restores_its_blanked_secrets() {
     assert!(!edited_text.contains("word1") && !edited_text.contains("abcdefghijklmnop"));
     fs::write(card.boot_path().join("bramble.toml"), edited_text).unwrap();
     assert_eq!(
-        apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap().as_deref(),
+        apply_card_settings(&card.boot_path(), &card.root_path(), true).unwrap().as_deref(),
         Some("node3")
     );
     assert_eq!(card.read_text("root/etc/bramble/config.toml"), agent);
@@ -489,14 +500,16 @@ fn cloud_init_files_are_imported_and_removed() {
 }
 
 #[test]
-fn member_reports_new_cloud_init_files_and_imports_them_on_request() {
+fn member_reports_an_imported_hostname_and_applies_it_on_request() {
     let card = FirstBootTestCard::new(Some(""));
     card.run_first_boot().unwrap();
     replace_file(&card.root_path().join(NODE_STATE_FILE), b"{}", 0o600).unwrap();
     fs::write(card.boot_path().join("user-data"), "#cloud-config\nhostname: pi\n").unwrap();
-    assert_eq!(card.run_first_boot().unwrap(), None);
-    assert!(card.read_text("boot/bramble-errors.txt").starts_with("user-data was changed"));
-    let hostname = apply_settings_once(&card.boot_path(), &card.root_path(), true).unwrap();
+    for _ in 0..2 {
+        assert_eq!(card.run_first_boot().unwrap(), None);
+        assert!(card.read_text("boot/bramble-errors.txt").contains("hostname: this node is in a cluster"));
+    }
+    let hostname = apply_card_settings(&card.boot_path(), &card.root_path(), true).unwrap();
     assert_eq!(hostname.as_deref(), Some("pi"));
     assert!(!card.exists("boot/user-data") && !card.exists("boot/bramble-errors.txt"));
 }
