@@ -2,9 +2,9 @@
 //!
 //! [`disks`] lists the disks and protects those of the running system. [`bmap`] parses the list of blocks to
 //! write, [`image_reader`] reads the image, [`card_writer`] writes the card and reads it back, and
-//! [`card_settings`] sets the card's hostname and role. The whole image is verified before the card is
-//! changed. The first block of the card is written last: a card that was removed too early has no partition
-//! table and does not boot.
+//! [`card_settings`] sets the card's hostname, role and [`ssh_keys`]. The whole image is verified before the
+//! card is changed. The first block of the card is written last: a card that was removed too early has no
+//! partition table and does not boot.
 
 mod bmap;
 mod card_settings;
@@ -12,6 +12,7 @@ mod card_writer;
 mod disks;
 mod image_reader;
 mod progress;
+mod ssh_keys;
 #[cfg(test)]
 mod tests;
 
@@ -53,6 +54,9 @@ pub struct FlashArgs {
     /// it does not exist.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// File with public SSH keys that may log in as root. Without it, the command offers the keys in your ~/.ssh.
+    #[arg(long = "ssh-key", value_name = "FILE")]
+    ssh_key_files: Vec<PathBuf>,
     /// Allow disks that are not removable, or larger than 256 GB.
     #[arg(long)]
     force: bool,
@@ -72,6 +76,7 @@ pub fn flash_card(args: &FlashArgs) -> Result<()> {
         return print_disks(&devices, args.force);
     }
     let image = args.image.as_deref().context("no image was given")?;
+    let ssh_keys = ssh_keys::read_key_files(&args.ssh_key_files)?;
     let secret = args.secret_file.as_deref().map(card_settings::read_or_create_secret).transpose()?;
     let image_path = image;
     let mut image = ImageReader::open(image_path).with_context(|| image_path.display().to_string())?;
@@ -104,11 +109,41 @@ pub fn flash_card(args: &FlashArgs) -> Result<()> {
     card_writer::write_and_verify(&mut image, &map, &mut card, &mut |phase, position, total| {
         bar.update(phase, position, total)
     })?;
-    let settings = CardSettings { hostname: args.hostname.clone(), role: args.role.clone(), secret };
+    let settings =
+        CardSettings { hostname: args.hostname.clone(), role: args.role.clone(), secret, ssh_keys };
     settings.write_to_card(&card).context("setting the card's own name and role")?;
+    let is_interactive = target.content.is_some() && args.confirm.is_none();
+    check_access(&card, is_interactive)?;
     drop(card);
     println!("{} is written and verified; you can take it out.", target.name);
     Ok(())
+}
+
+/// If the written card has no SSH key, offers the user's own keys, or else prints a warning.
+fn check_access(card: &File, is_interactive: bool) -> Result<()> {
+    // An image of another system has no settings.
+    let Ok(settings) = card_settings::read_effective_settings(card) else { return Ok(()) };
+    let Some(warning) = ssh_keys::describe_missing_access(&settings) else { return Ok(()) };
+    let (files, ssh_keys) = match ssh_keys::invoking_user_home().filter(|_| is_interactive) {
+        Some(home) => ssh_keys::find_own_keys(&home),
+        None => Default::default(),
+    };
+    if !files.is_empty() && ask_yes_or_no(&format!("Allow SSH logins as root with {}?", files.join(" and ")))?
+    {
+        let settings = CardSettings { ssh_keys, ..CardSettings::default() };
+        return settings.write_to_card(card).context("adding the SSH keys to the card");
+    }
+    eprintln!("warning: {warning}");
+    Ok(())
+}
+
+/// Enter means yes, and the end of the input means no.
+fn ask_yes_or_no(question: &str) -> Result<bool> {
+    print!("{question} [Y/n] ");
+    io::stdout().flush()?;
+    let mut line = String::new();
+    let length = io::stdin().read_line(&mut line)?;
+    Ok(length > 0 && ["", "y", "yes"].contains(&line.trim().to_lowercase().as_str()))
 }
 
 /// The card or file to write.

@@ -1,19 +1,22 @@
 //! Writes the settings of a single card to `bramble.toml` on its boot partition.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use card_settings::{HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRoleError};
+use backhand::{FilesystemReader, InnerNode};
+use card_settings::{HostnameError, MIN_CLUSTER_SECRET_LENGTH, NodeRole, NodeRoleError, NodeSettings};
 use ring::rand::SecureRandom;
 use toml_edit::DocumentMut;
 
-use crate::disk::boot_partition::BootPartition;
+use crate::disk::boot_partition::{BootPartition, read_partition_table};
 
 /// The settings file on the boot partition. Users can edit it, too.
 const SETTINGS_FILE: &str = "bramble.toml";
+/// The settings of the layers, in the root file system.
+const DEFAULT_SETTINGS_FILE: &str = "/usr/share/bramble/defaults.toml";
 const MAX_SETTINGS_SIZE: u64 = 256 * 1024;
 
 /// The settings that can be different on each card.
@@ -22,6 +25,7 @@ pub(crate) struct CardSettings {
     pub(crate) hostname: Option<String>,
     pub(crate) role: Option<String>,
     pub(crate) secret: Option<String>,
+    pub(crate) ssh_keys: Vec<String>,
 }
 
 impl CardSettings {
@@ -33,11 +37,7 @@ impl CardSettings {
         {
             let boot = BootPartition::open(card)?;
             let root = boot.root_directory();
-            let mut text = String::new();
-            root.open_file(SETTINGS_FILE)
-                .with_context(|| format!("the image has no {SETTINGS_FILE}"))?
-                .take(MAX_SETTINGS_SIZE)
-                .read_to_string(&mut text)?;
+            let text = read_settings_text(&boot)?;
             let new_text =
                 self.apply_to_text(&text).with_context(|| format!("the image's {SETTINGS_FILE}"))?;
             let mut file = root.create_file(SETTINGS_FILE)?;
@@ -52,6 +52,13 @@ impl CardSettings {
     /// Returns the text of `bramble.toml` with these settings. Comments are kept.
     fn apply_to_text(&self, text: &str) -> Result<String> {
         let mut document: DocumentMut = text.parse()?;
+        if !self.ssh_keys.is_empty() {
+            if !document.contains_key("ssh") {
+                document = add_ssh_table(text)?;
+            }
+            let table = document["ssh"].as_table_like_mut().context("ssh must be a table")?;
+            table.insert("keys", toml_edit::value(self.ssh_keys.iter().collect::<toml_edit::Array>()));
+        }
         let values = [("hostname", &self.hostname), ("role", &self.role), ("cluster_secret", &self.secret)];
         for (name, value) in values {
             if let Some(value) = value {
@@ -62,6 +69,40 @@ impl CardSettings {
         ensure!(new_text.len() as u64 <= MAX_SETTINGS_SIZE, "it is too long");
         Ok(new_text)
     }
+}
+
+/// Adds an empty `[ssh]`, in place of the template's example if possible. The library would add the table before
+/// all comments, and a setting that the user enables there later would belong to this table.
+fn add_ssh_table(text: &str) -> Result<DocumentMut> {
+    let in_place = text.split_once("\n#[ssh]\n#keys = ").and_then(|(start, rest)| {
+        let document: DocumentMut = format!("{start}\n[ssh]\n{}", rest.split_once('\n')?.1).parse().ok()?;
+        document.get("ssh")?.as_table()?.is_empty().then_some(document)
+    });
+    Ok(in_place.map_or_else(|| format!("{text}\n[ssh]\n").parse(), Ok)?)
+}
+
+fn read_settings_text(boot: &BootPartition<'_>) -> Result<String> {
+    let mut text = String::new();
+    let file = boot.root_directory().open_file(SETTINGS_FILE);
+    file.with_context(|| format!("the image has no {SETTINGS_FILE}"))?
+        .take(MAX_SETTINGS_SIZE)
+        .read_to_string(&mut text)?;
+    Ok(text)
+}
+
+/// Returns the valid settings of a card's `bramble.toml`, completed from the defaults of its image.
+pub(crate) fn read_effective_settings(card: &File) -> Result<NodeSettings> {
+    let parse = |text: &str| card_settings::parse_settings(text, &|_| true).settings;
+    let text = read_settings_text(&BootPartition::open(card)?)?;
+    Ok(parse(&text).with_defaults(parse(&read_default_settings_text(card).unwrap_or_default())))
+}
+
+fn read_default_settings_text(card: &File) -> Option<String> {
+    let offset = read_partition_table(card).ok()?.root_a.start;
+    let root = FilesystemReader::from_reader_with_offset(BufReader::new(card), offset).ok()?;
+    let node = root.files().find(|node| node.fullpath == Path::new(DEFAULT_SETTINGS_FILE))?;
+    let InnerNode::File(file) = &node.inner else { return None };
+    std::io::read_to_string(root.file(file).reader()).ok()
 }
 
 /// Reads the cluster secret of a batch of cards. If the file does not exist, creates it with a new secret.
@@ -106,6 +147,7 @@ pub(crate) fn parse_role(text: &str) -> Result<String, NodeRoleError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flash::tests::SSH_KEY;
 
     #[test]
     fn settings_are_changed_without_losing_comments() {
@@ -131,6 +173,40 @@ mod tests {
             .unwrap();
         assert_eq!(second_text.matches("node3").count(), 1);
         assert!(!second_text.contains("node2"));
+    }
+
+    #[test]
+    fn ssh_table_captures_no_other_setting() {
+        let template = include_str!("../../layers/bramble/recipes/agent/files/bramble.toml");
+        let settings = CardSettings { ssh_keys: vec![SSH_KEY.to_owned()], ..CardSettings::default() };
+        for text in
+            [template, "#[ssh]\n#keys = []\n#console = true", "\n#[ssh]\n#keys = []\nconsole = true\n"]
+        {
+            let new_text = settings.apply_to_text(&settings.apply_to_text(text).unwrap()).unwrap();
+            let parsed = card_settings::parse_settings(&new_text.replace("#console", "console"), &|_| true);
+            assert_eq!(parsed.problems, [], "{new_text}");
+            assert_eq!(
+                (parsed.settings.ssh_keys, parsed.settings.console),
+                (vec![SSH_KEY.to_owned()], Some(true))
+            );
+        }
+        assert!(!settings.apply_to_text(template).unwrap().contains("#[ssh]"));
+    }
+
+    #[test]
+    fn defaults_of_the_image_count_as_settings() {
+        let directory = tempfile::tempdir().unwrap();
+        let image = crate::disk::test_card::write_test_image(directory.path());
+        let mut card = File::options().read(true).write(true).open(image).unwrap();
+        assert_eq!(read_effective_settings(&card).unwrap().console, None);
+        let (mut root, header) = (backhand::FilesystemWriter::default(), backhand::NodeHeader::default());
+        let compressor = backhand::FilesystemCompressor::new(backhand::compression::Compressor::Zstd, None);
+        root.set_compressor(compressor.unwrap());
+        root.push_dir_all("usr/share/bramble", header).unwrap();
+        root.push_file(&b"console = false\n"[..], DEFAULT_SETTINGS_FILE, header).unwrap();
+        let offset = read_partition_table(&card).unwrap().root_a.start;
+        root.write_with_offset(&mut card, offset).unwrap();
+        assert_eq!(read_effective_settings(&card).unwrap().console, Some(false));
     }
 
     #[test]

@@ -11,6 +11,9 @@ use crate::disk::test_card::{self, TEST_SETTINGS};
 use crate::host::hash::sha256_hex;
 use proptest::prelude::*;
 
+pub(super) const SSH_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me@laptop";
+
 fn flash_args(image: &Path, target: &Path) -> FlashArgs {
     FlashArgs {
         image: Some(image.to_owned()),
@@ -19,6 +22,7 @@ fn flash_args(image: &Path, target: &Path) -> FlashArgs {
         hostname: None,
         role: None,
         secret_file: None,
+        ssh_key_files: Vec::new(),
         force: false,
         confirm: None,
     }
@@ -64,6 +68,8 @@ fn compressed_image_is_written_with_block_map_and_card_settings() {
     let mut args = flash_args(&compressed_path, &target);
     args.hostname = Some("node2".to_owned());
     args.role = Some("worker 192.168.1.102".to_owned());
+    args.ssh_key_files = vec![directory.path().join("key.pub")];
+    fs::write(&args.ssh_key_files[0], SSH_KEY).unwrap();
     flash_card(&args).unwrap();
 
     let card = File::open(&target).unwrap();
@@ -73,6 +79,7 @@ fn compressed_image_is_written_with_block_map_and_card_settings() {
     let settings: toml::Table = text.parse().unwrap();
     assert_eq!(settings["hostname"].as_str(), Some("node2"));
     assert_eq!(settings["role"].as_str(), Some("worker 192.168.1.102"));
+    assert_eq!(settings["ssh"]["keys"][0].as_str(), Some(SSH_KEY));
     assert!(text.contains("# Settings of this card."), "{text}");
     assert_ne!(text, TEST_SETTINGS);
     let mut kernel = Vec::new();
