@@ -8,7 +8,9 @@ use std::process::{Command, Output};
 use std::sync::mpsc::{Receiver, channel};
 
 use anyhow::{Context, Result, ensure};
-use qemu::guest_checks::{MINUTE, check_system_is_healthy, wait_for_network, with_output_on_error};
+use qemu::guest_checks::{
+    MINUTE, check_system_is_healthy, enable_master, wait_for_network, with_output_on_error,
+};
 use qemu::{FileServer, GREETING, Guest, GuestNetwork, MachineType, SdCard, X86_BOARD};
 
 /// Configuration of a Wi-Fi access point. The node can only connect with the right SSID, password and
@@ -107,13 +109,14 @@ fn x86_cloud_init_files_and_kernel_arguments_survive_an_update() -> Result<()> {
     let server = FileServer::start(guest.card.update_bundle()?)?;
     let (key, public_key) = create_ssh_key(guest.card.directory())?;
     let user_data = format!(
-        "#cloud-config\nhostname: node7\ntimezone: Europe/Helsinki\n\
+        "#cloud-config\nhostname: node7\ntimezone: Europe/Helsinki\nkeyboard: {{layout: fi}}\n\
          user: {{name: pi, sudo: null, ssh_authorized_keys: ['{public_key}']}}\nrpi: {{interfaces: {{spi: true}}}}\n"
     );
     let network_config = "version: 2\nethernets: {eth0: {addresses: [10.0.2.15/24], gateway4: 10.0.2.2}}\n";
     guest.card.write_boot_file("user-data", user_data.as_bytes())?;
     guest.card.write_boot_file("network-config", network_config.as_bytes())?;
     guest.card.write_boot_file("bramble.toml", b"[hardware]\nkernel_arguments = ['consoleblank=77']\n")?;
+    guest.set_initial_time("2000-01-01T00:00:00");
     guest.power_on()?;
     guest.wait_for_console_text("Rebooting to apply the hardware settings", 5 * MINUTE)?;
     guest.wait_for_reboot(3 * MINUTE)?;
@@ -121,6 +124,9 @@ fn x86_cloud_init_files_and_kernel_arguments_survive_an_update() -> Result<()> {
     wait_for_network(&mut guest)?;
     check_ssh_logins(&guest, &key)?;
     assert!(!guest.card.has_boot_file("user-data") && !guest.card.has_boot_file("network-config"));
+    assert!(!guest.card.has_boot_file("bramble-errors.txt"));
+    // The first boot writes the hostname before it can reach a time server.
+    guest.run_successfully("date; test /etc/hostname -nt /usr/lib/os-release", MINUTE)?;
     guest.run_successfully("networkctl status eth0 | grep 10-bramble.network", MINUTE)?;
     check_kernel_argument(&mut guest, 77)?;
 
@@ -134,6 +140,33 @@ fn x86_cloud_init_files_and_kernel_arguments_survive_an_update() -> Result<()> {
     check_kernel_argument(&mut guest, 88)?;
     assert!(!guest.card.has_boot_file("bramble-hardware.txt"), "there is no problem or trial to report");
     assert_eq!(guest.run_successfully("uname -n; date -d 2026-01-01 +%Z", MINUTE)?.trim(), "node7\nEET");
+    check_edited_card_of_a_member(&mut guest, &key)
+}
+
+/// The owner replaces the key and the address in `bramble.toml`. The node keeps its name and its cluster.
+fn check_edited_card_of_a_member(guest: &mut Guest, old_key: &Path) -> Result<()> {
+    enable_master(guest)?;
+    guest.run_successfully("kubectl create configmap before-the-edit", MINUTE)?;
+    guest.shut_down()?;
+    let directory = tempfile::tempdir()?;
+    let (key, public_key) = create_ssh_key(directory.path())?;
+    let text = format!(
+        "hostname = 'node8'\n{}\n[ssh]\nkeys = ['{public_key}']\n\
+         [network]\naddress = ['10.0.2.16/24', '10.0.2.15/24']\ngateway = '10.0.2.2'\n",
+        String::from_utf8(guest.card.read_boot_file("bramble.toml")?)?
+    );
+    guest.card.write_boot_file("bramble.toml", text.as_bytes())?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    check_system_is_healthy(guest)?;
+    check_ssh_logins(guest, &key)?;
+    let old_login =
+        run_ssh(guest, &["-i", &old_key.display().to_string(), "-o", "IdentitiesOnly=yes"], "true")?;
+    assert!(String::from_utf8_lossy(&old_login.stderr).contains("Permission denied"), "{old_login:?}");
+    guest.wait_for_output("kubectl get node node7 -o wide", "10.0.2.16", 4 * MINUTE)?;
+    guest.wait_for_success("kubectl get configmap before-the-edit", MINUTE)?;
+    let errors = String::from_utf8(guest.card.read_boot_file("bramble-errors.txt")?)?;
+    assert!(errors.contains("this node is in a cluster: hostname\r\n"), "{errors}");
     Ok(())
 }
 
