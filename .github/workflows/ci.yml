@@ -14,8 +14,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      # hack/setup installs Debian's packages.
-      image: rust:1.95-bookworm
+      # hack/setup installs Debian's packages. All workflows name the same image, so a release has the compilers that were
+      # tested: this one for amd64, and that of image-builder/toolchain/rust.toml for ARM.
+      image: rust:1.95.0-bookworm
       # The tests create namespaces, mounts and cgroups.
       options: --privileged --cgroupns=host --init
       # Their overlays cannot keep changes on the container's own overlay.

@@ -10,20 +10,46 @@ permissions:
 
 env:
   BASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+  # The repository variable lets an urgent release go ahead while the refresh of the locks fails.
+  LOCK_OPTION: ${{ vars.ALLOW_OLD_LOCKS == 'true' && '--allow-old-locks' || '' }}
 
 defaults:
   run:
     shell: bash
 
 jobs:
+  # Only `check` and `sign` get the private key. They compile nothing.
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: release
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # hack/release compares the key with those of the previous tag.
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Check the version, the locks and the signing key
+        env:
+          RELEASE_KEY: ${{ secrets.RELEASE_KEY }}
+        run: |
+          [ -n "$RELEASE_KEY" ] || { echo "The environment release has no secret RELEASE_KEY." >&2 && exit 1; }
+          trap 'rm -f "$RUNNER_TEMP/key.pem"' EXIT
+          (umask 077 && printenv RELEASE_KEY >"$RUNNER_TEMP/key.pem")
+          unset RELEASE_KEY
+          hack/release "${GITHUB_REF_NAME#v}" --step check --key "$RUNNER_TEMP/key.pem" ${LOCK_OPTION:+"$LOCK_OPTION"}
+
   test:
+    needs: check
     uses: ./.github/workflows/ci.yml
 
   build:
+    needs: check
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     # The programs need at most the C library that they are built with, so this is the oldest supported Debian.
-    container: rust:1.95-bookworm
+    # It has no standard library for ARM, so the compiler for ARM is that of image-builder/toolchain/rust.toml, as in ci.yml.
+    container: rust:1.95.0-bookworm
     strategy:
       matrix:
         arch: [armhf, arm64, amd64]
@@ -32,19 +58,16 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Check that the tag is the version in Cargo.toml
-        run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the tools
         run: |
           hack/setup --packages
           hack/setup --image
-          rustup target add aarch64-unknown-linux-gnu armv7-unknown-linux-gnueabihf
       - name: Compile and pack
         env:
           ARCH: ${{ matrix.arch }}
         run: >-
           hack/release "${GITHUB_REF_NAME#v}" --base-url "$BASE_URL" --out out/files
-          --arch "$ARCH" --step compile --step pack
+          --arch "$ARCH" --step compile --step pack ${LOCK_OPTION:+"$LOCK_OPTION"}
       - uses: actions/upload-artifact@v4
         with:
           name: files-${{ matrix.arch }}
@@ -57,14 +80,11 @@ jobs:
           path: target/debug/image-builder
           if-no-files-found: error
 
-  # The only job that gets the private key. It compiles nothing.
-  publish:
+  sign:
     needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     environment: release
-    permissions:
-      contents: write
     steps:
       - uses: actions/checkout@v4
         with:
@@ -92,9 +112,46 @@ jobs:
           chmod +x out/image-builder
           hack/release "${GITHUB_REF_NAME#v}" --base-url "$BASE_URL" --out out/files \
             --step sign --key "$RUNNER_TEMP/key.pem" --image-builder out/image-builder
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: out/files
+          compression-level: 0
+          if-no-files-found: error
+
+  boot:
+    needs: sign
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install the tools
+        run: |
+          hack/setup --packages
+          hack/setup --image
+          hack/setup --qemu
+      - uses: actions/download-artifact@v4
+        with: { name: release, path: out/files }
+      - name: Boot each image, and install its update
+        run: hack/release "${GITHUB_REF_NAME#v}" --step boot --out out/files
+
+  publish:
+    needs: boot
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with: { name: release, path: out/files }
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
         run: |
           cat >out/notes.md <<NOTES
           * **Cards**: open [bramble.rpi-imager-manifest]($BASE_URL/bramble.rpi-imager-manifest) with Raspberry Pi Imager 2.

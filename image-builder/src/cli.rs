@@ -10,13 +10,14 @@ use crate::debian::lock::PackageLock;
 use crate::debian::lock_builder::{self, LockInputs};
 use crate::flash;
 use crate::host::atomic_file::create_temporary_file;
+use crate::host::tool_lock;
 use crate::project::{LoadedBoard, Project};
 use crate::root_fs::builder::BuildInputs;
 use crate::schema::{Arch, DebianSuite};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand};
 use indicatif::{HumanBytes, MultiProgress};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Builds SD-card images for Raspberry Pis.
@@ -45,6 +46,8 @@ enum BuilderCommand {
     /// Downloads a pinned list of packages and unpacks them into a directory: tools that need no
     /// installation.
     Unpack(UnpackArgs),
+    /// Writes today's versions and hashes to a list of `unpack`.
+    LockTools(LockToolsArgs),
     /// Prints the crate patches of the recipes, one per line: crate, version, patch file.
     Patches(BoardArgs),
     /// Writes an image to a card, verifies it, and sets the card's hostname and role.
@@ -115,6 +118,9 @@ struct BakeArgs {
     /// Public key whose updates the card accepts (`image-builder update-key` creates it). Can be repeated.
     #[arg(long = "update-key", value_name = "FILE")]
     update_keys: Vec<PathBuf>,
+    /// Address of the update index that the card checks once a day. It has to stay valid for later releases.
+    #[arg(long, value_name = "URL", value_parser = parse_update_index)]
+    update_index: Option<String>,
     /// Directory of the results.
     #[arg(long, value_name = "DIRECTORY", default_value = "out")]
     out: PathBuf,
@@ -142,6 +148,15 @@ struct UnpackArgs {
     /// Directory of downloaded packages.
     #[arg(long, value_name = "DIRECTORY")]
     cache: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+struct LockToolsArgs {
+    /// List of packages, such as image-builder/toolchain/rust.toml.
+    list: PathBuf,
+    /// The suite that has the packages: a name in image-builder/suites/.
+    #[arg(long, default_value = "bookworm")]
+    suite: String,
 }
 
 impl BoardArgs {
@@ -211,6 +226,7 @@ impl Cli {
             BuilderCommand::Licenses(args) => write_licenses(&args),
             BuilderCommand::Diff { first, second } => diff_images(&first, &second),
             BuilderCommand::Unpack(args) => unpack_tools(&args),
+            BuilderCommand::LockTools(args) => lock_tools(&args),
             BuilderCommand::Patches(inputs) => print_crate_patches(&inputs),
             BuilderCommand::Flash(args) => flash::flash_card(&args),
             BuilderCommand::Bundle(args) => bundle::create_bundle_file(&args),
@@ -277,7 +293,7 @@ fn create_or_update_lock(args: &LockArgs) -> Result<()> {
         eprintln!("note: {note}")
     })
     .map_err(|error| project.add_recipe_location(error))?;
-    write_lock(&path, &lock)?;
+    write_lock(&path, &lock.to_text()?)?;
     print_lock_changes(&path, &lock, previous, arch);
     warn_about_missing_sources(&lock, &suite, &board.name);
     Ok(())
@@ -298,11 +314,11 @@ fn warn_about_missing_sources(lock: &PackageLock, suite: &DebianSuite, board: &s
 }
 
 /// Replaces the lock file atomically.
-fn write_lock(path: &Path, lock: &PackageLock) -> Result<()> {
+fn write_lock(path: &Path, text: &str) -> Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let mut file = create_temporary_file(path, 0o644)?;
-    std::io::Write::write_all(&mut file, lock.to_text()?.as_bytes())?;
+    std::io::Write::write_all(&mut file, text.as_bytes())?;
     file.persist(path).with_context(|| path.display().to_string())?;
     Ok(())
 }
@@ -376,6 +392,10 @@ fn parse_image_version(text: &str) -> Result<String, &'static str> {
     Err("use only letters, digits and . + ~ _ -, and begin with a letter or digit")
 }
 
+fn parse_update_index(text: &str) -> Result<String, update_bundle::UpdateIndexError> {
+    update_bundle::validate_index_location(text).map(|()| text.to_owned())
+}
+
 fn bake_image(args: &BakeArgs) -> Result<()> {
     let (project, board) = args.inputs.open_project()?;
     let lock = args.inputs.read_matching_lock(&project, &board)?;
@@ -389,6 +409,7 @@ fn bake_image(args: &BakeArgs) -> Result<()> {
         epoch,
         agent: Some(args.agent.clone()),
         update_keys: args.update_keys.clone(),
+        update_index: args.update_index.clone(),
     };
     let crates = match args.inputs.root.join("Cargo.lock").exists() {
         true => sbom::list_crates(&args.inputs.root, sbom::CARD_PROGRAMS, &board.board.target)?,
@@ -456,6 +477,31 @@ fn unpack_tools(args: &UnpackArgs) -> Result<()> {
     if crate::host::toolchain::unpack_toolchain(&args.list, &args.into, &cache, &MultiProgress::new())? {
         println!("{}: unpacked", args.into.display());
     }
+    Ok(())
+}
+
+fn lock_tools(args: &LockToolsArgs) -> Result<()> {
+    let (suite, keyring) = Project::open(Path::new("."), &[])?.load_suite(&args.suite)?;
+    let (keyring, now) = (Keyring::read(&keyring)?, jiff::Timestamp::now());
+    let read_packages = |arch: Arch| -> Result<Vec<_>> {
+        let (suite_name, requests) = (args.suite.as_str(), &BTreeMap::new());
+        let inputs =
+            LockInputs { suite_name, suite: &suite, keyring: &keyring, arch, requests, previous: None, now };
+        let mut packages = Vec::new();
+        for source in &suite.sources {
+            let mut note = |note: String| eprintln!("note: {note}");
+            let (release, listed) =
+                lock_builder::read_package_source(&ArchiveClient::default(), &inputs, source, &mut note)?;
+            packages.extend(listed.into_iter().map(|package| (package, release.uri.clone())));
+        }
+        Ok(packages)
+    };
+    let name = || args.list.display().to_string();
+    let text = std::fs::read_to_string(&args.list).with_context(name)?;
+    let list = tool_lock::refresh_tool_list(&text, &read_packages, now).with_context(name)?;
+    write_lock(&args.list, &list.text)?;
+    list.changes.iter().for_each(|line| println!("{line}"));
+    println!("{}: {} changed", name(), list.changes.len());
     Ok(())
 }
 

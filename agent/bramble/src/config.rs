@@ -95,8 +95,10 @@ pub struct AgentConfig {
     pub shutdown_grace_seconds: u32,
     /// The directory of static pods. If empty, there are none.
     pub static_pod_path: PathBuf,
-    /// The address or path of the update index. `None` turns the check for new releases off.
+    /// The address or path of the update index. `None` selects the index of the image's publisher.
     pub update_index: Option<String>,
+    /// Whether the node asks its update index once a day.
+    pub update_check: bool,
     /// The kinds of devices that are resources of the node without a plugin.
     pub builtin_devices: Vec<kubelet::BuiltinDeviceKind>,
     /// USB devices that are resources of the node, by name.
@@ -163,6 +165,7 @@ impl Default for AgentConfig {
             shutdown_grace_seconds: 120,
             static_pod_path: "/etc/bramble/static-pods".into(),
             update_index: None,
+            update_check: true,
             builtin_devices: kubelet::BuiltinDeviceKind::ALL.into(),
             devices: BTreeMap::new(),
             registries: BTreeMap::new(),

@@ -227,6 +227,7 @@ impl TestProject {
             epoch: 1_700_000_000,
             agent: Some(self.path("agent")),
             update_keys: vec![self.path("my.pub.pem")],
+            update_index: Some("https://a.example/i.json".into()),
         };
         let build = ImageBuild {
             project: &project,
@@ -269,6 +270,7 @@ fn image_has_the_content_of_packages_and_recipes() {
     let wants = root("etc/systemd/system/multi-user.target.wants/web.service").unwrap();
     assert_eq!(wants.kind, FileKind::Symlink("/usr/lib/systemd/system/web.service".into()));
     assert!(root("etc/bramble/update-keys/my.pub.pem").is_some());
+    assert_eq!(as_text(card.root.read_file("usr/share/bramble/update-index")), "https://a.example/i.json\n");
     assert!(root("boot/vmlinuz-1").is_none(), "the kernel is on the boot partition");
     assert_eq!(
         as_text(card.boot.read_file("slot-a/cmdline.txt")),

@@ -124,7 +124,7 @@ fn select_listed_packages(
 }
 
 /// Reads the release and packages of a source. Tries its suite names in order until one is valid.
-fn read_package_source(
+pub fn read_package_source(
     client: &ArchiveClient,
     inputs: &LockInputs<'_>,
     source: &PackageSource,

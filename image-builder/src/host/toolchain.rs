@@ -43,7 +43,7 @@ pub fn unpack_toolchain(
     validate_locked_packages(debs).with_context(|| list.display().to_string())?;
     let fallback = DownloadFallback {
         alternative_url: &|deb| deb.fallback_url(packages.fallback.as_deref()?),
-        advice: &format!("update the package in {}: version, size, sha256 and path", list.display()),
+        advice: &format!("run `image-builder lock-tools {}` for today's versions", list.display()),
     };
     cache.download_missing(
         &ArchiveClient::default(),

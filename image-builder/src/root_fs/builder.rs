@@ -22,6 +22,8 @@ pub struct BuildInputs {
     pub agent: Option<PathBuf>,
     /// Paths of the public keys (PEM) whose updates the card accepts.
     pub update_keys: Vec<PathBuf>,
+    /// Address of the update index that the card checks by default.
+    pub update_index: Option<String>,
 }
 
 /// Applies the recipes to the root file system with the unpacked packages.
@@ -40,6 +42,12 @@ pub fn apply_recipes(
     write_default_settings(tree, &recipes)?;
     write_container_image_checksums(tree)?;
     install_update_keys(tree, &build_inputs.update_keys)?;
+    if let Some(address) = &build_inputs.update_index {
+        tree.insert(
+            update_bundle::PUBLISHER_INDEX_FILE,
+            FileNode::file(format!("{address}\n").into_bytes(), 0o644),
+        )?;
+    }
     write_ca_certificates(tree)?;
     let mut accounts = Accounts::from_tree(tree)?;
     accounts.apply_sysusers(tree)?;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use qemu::guest_checks::{MINUTE, load_hello_image, with_output_on_error};
-use qemu::{Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch};
+use qemu::guest_checks::{MINUTE, check_system_is_healthy, load_hello_image, with_output_on_error};
+use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, VirtualSwitch};
 use serde_json::{Value, json};
 
 const COUNT_READY_NODES: &str = "kubectl get nodes --no-headers | grep -cw Ready";
@@ -44,6 +44,12 @@ impl Drop for ReleaseServer {
     }
 }
 
+fn decompress_image(source: &Path, target: &Path) -> Result<()> {
+    let status = Command::new("zstd").args(["-q", "-d"]).arg(source).arg("-o").arg(target).status()?;
+    ensure!(status.success(), "{} cannot be decompressed", source.display());
+    Ok(())
+}
+
 /// Writes a card as Raspberry Pi Imager does: finds the image for a device in the list, and checks its hash.
 fn write_card(device: &str, scratch: &Path) -> Result<SdCard> {
     let release = releases_directory().join("1.0.0");
@@ -55,9 +61,7 @@ fn write_card(device: &str, scratch: &Path) -> Result<SdCard> {
     let name =
         entry["url"].as_str().and_then(|url| url.rsplit('/').next()).context("the entry has no url")?;
     let image = scratch.join(device);
-    let status =
-        Command::new("zstd").args(["-q", "-d"]).arg(release.join(name)).arg("-o").arg(&image).status()?;
-    ensure!(status.success(), "{name} cannot be decompressed");
+    decompress_image(&release.join(name), &image)?;
     let checksum = String::from_utf8(Command::new("sha256sum").arg(&image).output()?.stdout)?;
     assert_eq!(checksum.split(' ').next(), entry["extract_sha256"].as_str());
     SdCard::from_image(image)
@@ -187,4 +191,49 @@ fn released_cards_form_a_cluster_move_their_data_and_upgrade() -> Result<()> {
         run_step("checking the worker", &mut worker, |guest| check_upgraded_node(guest, worker_starts));
     with_output_on_error(result, &mut master, "kubectl describe pods; kubectl get events")?;
     run_step("checking the master", &mut master, |guest| check_upgraded_node(guest, master_starts))
+}
+
+/// Checks that a card of a release becomes a node, knows its index, and boots the release's own update.
+fn check_released_card(guest: &mut Guest, bundle: &Path) -> Result<()> {
+    guest.wait_for_count(COUNT_READY_NODES, 1, 10 * MINUTE)?;
+    check_system_is_healthy(guest)?;
+    guest.run_successfully("grep '^http.*json$' /usr/share/bramble/update-index", MINUTE)?;
+    let server = FileServer::start(bundle.to_owned())?;
+    guest.run_successfully(
+        &format!("kube-config upgrade {} --no-reboot", server.url("10.0.2.2")),
+        15 * MINUTE,
+    )?;
+    guest.reboot()?;
+    guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 15 * MINUTE)?;
+    guest.wait_for_count(COUNT_READY_NODES, 1, 10 * MINUTE)
+}
+
+/// `BRAMBLE_RELEASE` is the directory of a signed release. `hack/release --step boot` runs this test.
+#[test]
+#[ignore = "needs a release: docs/how-to/release.md"]
+fn selected_release_boots_and_installs_its_updates() -> Result<()> {
+    let release = PathBuf::from(std::env::var_os("BRAMBLE_RELEASE").context("BRAMBLE_RELEASE is not set")?);
+    let index: Value = serde_json::from_reader(File::open(release.join("update-index.json"))?)?;
+    let entries = index["bundles"].as_array().filter(|entries| !entries.is_empty());
+    for entry in entries.context("the index lists no bundle")? {
+        let board = entry["board"].as_str().context("an entry has no board")?;
+        let bundle = release.join(entry["url"].as_str().context("an entry has no url")?);
+        let scratch = tempfile::tempdir_in(qemu::output_directory())?;
+        let image = scratch.path().join("card.img");
+        decompress_image(&bundle.with_extension("img.zst"), &image)?;
+        let card = SdCard::from_image(image)?;
+        // The test must not depend on the publisher's server.
+        card.write_boot_file("bramble.toml", b"role = \"master\"\nupdate_check = false\n")?;
+        let mut guest = Guest::with_card(
+            &format!("release-{board}"),
+            board,
+            MachineType::Virt,
+            GuestNetwork::UserMode,
+            card,
+        )?;
+        guest.power_on()?;
+        guest.wait_for_shell()?;
+        run_step(board, &mut guest, |guest| check_released_card(guest, &bundle))?;
+    }
+    Ok(())
 }

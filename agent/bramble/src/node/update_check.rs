@@ -14,10 +14,23 @@ use sys::Backoff;
 use update_bundle::{UPDATE_AVAILABLE_ANNOTATION, UPDATE_CHECK_FAILED};
 use upgrade::{NodeCard, UPDATE_KEYS_DIRECTORY};
 
+use crate::config::AgentConfig;
+
 const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The first check after a boot can fail because the network or the clock is not ready.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4 * 60 * 60);
+
+/// Returns the index that the system below `root` checks once a day, if any.
+pub fn index_to_check(config: &AgentConfig, root: &Path) -> Option<String> {
+    if !config.update_check {
+        return None;
+    }
+    upgrade::select_update_index(config.update_index.clone(), root).unwrap_or_else(|error| {
+        tracing::warn!(error = format_args!("{:#}", anyhow::Error::from(error)), "cannot check for updates");
+        None
+    })
+}
 
 /// Checks the index at the start and once a day. Without an index, it only removes an earlier result.
 pub async fn run_update_checks(client: ApiClient, node_name: String, index: Option<String>) {
@@ -67,4 +80,23 @@ async fn set_annotation(
         nodes.patch(node_name, &Patch::Merge(patch)).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_of_the_publisher_is_checked_unless_it_is_replaced_or_the_check_is_off() {
+        let root = tempfile::tempdir().unwrap();
+        let index = |text: &str| index_to_check(&toml::from_str(text).unwrap(), root.path());
+        assert_eq!(index(""), None);
+        let file = root.path().join(update_bundle::PUBLISHER_INDEX_FILE);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, "https://a.example/i.json\n").unwrap();
+        assert_eq!(index("").as_deref(), Some("https://a.example/i.json"));
+        assert_eq!(index("update_index = '/own.json'").as_deref(), Some("/own.json"));
+        assert_eq!(index("update_check = false"), None);
+        assert_eq!(index("update_check = false\nupdate_index = '/own.json'"), None);
+    }
 }

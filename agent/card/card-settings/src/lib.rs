@@ -56,6 +56,8 @@ pub struct NodeSettings {
     pub cluster_address: Option<std::net::IpAddr>,
     /// The address or path of the update index that the node checks.
     pub update_index: Option<String>,
+    /// Whether the node asks its update index once a day.
+    pub update_check: Option<bool>,
     /// Public keys, as lines of `authorized_keys`.
     pub ssh_keys: Vec<String>,
     pub wifi: Option<WifiSettings>,
@@ -140,6 +142,7 @@ fn read_settings(
         update_index: root
             .read_string(diagnostics, "update_index")
             .and_then(|location| read_update_index(diagnostics, location)),
+        update_check: root.read_bool(diagnostics, "update_check").map(|setting| setting.value),
         ..NodeSettings::default()
     };
     let role = root.read_string(diagnostics, "role").filter(|role| !role.value.trim().is_empty());
@@ -208,6 +211,7 @@ impl NodeSettings {
             timezone: self.timezone.or(defaults.timezone),
             console: self.console.or(defaults.console),
             update_index: self.update_index.or(defaults.update_index),
+            update_check: self.update_check.or(defaults.update_check),
             ssh_keys: keys,
             wifi: self.wifi.or(defaults.wifi),
             network: self.network.or(defaults.network),

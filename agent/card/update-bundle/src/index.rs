@@ -13,6 +13,9 @@ use crate::version::SystemVersion;
 pub const INDEX_FORMAT: &str = "bramble-update-index/1";
 /// Name of the update index in the directory of a release.
 pub const INDEX_FILE_NAME: &str = "update-index.json";
+/// The file, relative to the root, with the address of the update index of the image's publisher. It is part of the
+/// slot, so an update adds or replaces it.
+pub const PUBLISHER_INDEX_FILE: &str = "usr/share/bramble/update-index";
 /// Maximum size of an update index in bytes.
 pub const MAX_INDEX_SIZE: usize = 256 * 1024;
 

@@ -22,8 +22,8 @@ mod version;
 mod writer;
 
 pub use index::{
-    INDEX_FILE_NAME, INDEX_FORMAT, MAX_INDEX_SIZE, UPDATE_AVAILABLE_ANNOTATION, UPDATE_CHECK_FAILED,
-    UpdateIndex, UpdateIndexEntry, UpdateIndexError, validate_index_location,
+    INDEX_FILE_NAME, INDEX_FORMAT, MAX_INDEX_SIZE, PUBLISHER_INDEX_FILE, UPDATE_AVAILABLE_ANNOTATION,
+    UPDATE_CHECK_FAILED, UpdateIndex, UpdateIndexEntry, UpdateIndexError, validate_index_location,
 };
 pub use keys::{SigningKey, TrustedKeys, UpdateKeyError};
 pub use manifest::{BundleFile, BundleManifest, MANIFEST_FORMAT, ManifestError, ROOT_FILE_NAME};

@@ -8,15 +8,18 @@ const PRE_RELEASE_LABELS: [&str; 5] = ["dev", "alpha", "beta", "pre", "rc"];
 /// Git abbreviates a commit to at least this many digits.
 const MIN_COMMIT_LENGTH: usize = 7;
 
-/// A version as `NUMBERS[-PRERELEASE][-gCOMMIT][-OTHER]`, such as `0.2.0-rc1-gdf7a876912-dirty`.
+/// A version as `NUMBERS[-PRERELEASE][-gCOMMIT][-debDATE.HASH][-OTHER]`, such as
+/// `0.2.0-rc1-gdf7a876912-deb20261224.1f3a9c-dirty`.
 ///
-/// A pre-release and a development build (`-gCOMMIT`) are older than the release that they name. Other
-/// suffixes have no effect.
+/// A pre-release and a development build (`-gCOMMIT`) are older than the release that they name. The date of
+/// the Debian packages orders versions that are otherwise equal. Other suffixes have no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SystemVersion {
     numbers: Vec<u64>,
     stage: ReleaseStage,
     is_development_build: bool,
+    /// The day of the Debian locks as YYYYMMDD. A release has none, and is older than its rebuilds.
+    package_date: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,15 +42,22 @@ impl SystemVersion {
         }
         let mut parts = suffix.split(['-', '~']).filter(|part| !part.is_empty());
         let stage = parts.clone().next().and_then(parse_pre_release).unwrap_or(ReleaseStage::Final);
-        Self { numbers, stage, is_development_build: parts.any(is_commit) }
+        let package_date = parts.clone().find_map(parse_package_date);
+        Self { numbers, stage, is_development_build: parts.any(is_commit), package_date }
     }
 
-    /// Whether this version is known to be older. Neither is older of two development builds of one version,
-    /// or of a development build of a release and a pre-release of it.
+    /// Whether this version is known to be older. A development build of a release has no order with the
+    /// pre-releases of that release. Two development builds of one version are ordered only if both have a
+    /// package date.
     #[must_use]
     pub fn is_older_than(&self, other: &Self) -> bool {
-        let is_unordered =
-            self.numbers == other.numbers && other.is_development_build && other.stage == ReleaseStage::Final;
+        let is_unordered = self.numbers == other.numbers
+            && other.is_development_build
+            && if self.stage == other.stage {
+                self.package_date.is_none()
+            } else {
+                other.stage == ReleaseStage::Final
+            };
         !is_unordered && self.sort_key() < other.sort_key()
     }
 
@@ -64,7 +74,7 @@ impl SystemVersion {
     /// Returns a key whose total order agrees with [`Self::is_older_than`].
     #[must_use]
     pub fn sort_key(&self) -> impl Ord + use<> {
-        (self.numbers.clone(), self.stage, !self.is_development_build)
+        (self.numbers.clone(), self.stage, !self.is_development_build, self.package_date)
     }
 }
 
@@ -75,6 +85,12 @@ fn parse_pre_release(part: &str) -> Option<ReleaseStage> {
         let number = if digits.is_empty() { 0 } else { digits.parse().ok()? };
         Some(ReleaseStage::PreRelease { label_index, number })
     })
+}
+
+/// Parses `deb20261224.1f3a9c`. The hash tells locks of the same day apart, and has no order.
+fn parse_package_date(part: &str) -> Option<u32> {
+    let (date, _hash) = part.strip_prefix("deb")?.split_once('.')?;
+    date.parse().ok().filter(|_| date.len() == "YYYYMMDD".len())
 }
 
 fn is_commit(part: &str) -> bool {
@@ -97,6 +113,11 @@ mod tests {
             "nightly",
             "0.1.0-gdf7a876912-dirty",
             "0.1.0",
+            "0.1.0-deb20261224.ffffff-storage",
+            "0.1.0-deb20270103.000000-dirty",
+            "0.1.1-gffffffffff-deb20261224.ffffff",
+            "0.1.1-g0000000000-deb20270103.000000-quick",
+            "0.1.1",
             "0.9.1",
             "0.10-alpha",
             "0.10.0-beta.2",
@@ -122,6 +143,10 @@ mod tests {
             ("0.1.0-g0000000000", "0.1.0-gffffffffff"),
             ("0.1.0-g0000000000", "0.1.0-g0000000000-dirty-quick"),
             ("0.1.0-g0000000000", "0.1.0-rc1"),
+            ("0.1.0-g0000000000", "0.1.0-g0000000000-deb20261224.000000"),
+            ("0.1.0-g0000000000-deb20261224.000000", "0.1.0-rc1"),
+            ("1.2.0-deb20261224.000000", "1.2.0-deb20261224.ffffff"),
+            ("1.2.0", "1.2.0-deb13.1"),
             ("1.2", "1.2.0"),
             ("1.2.0", "1.2.0-garden"),
             ("1.2.0", "1.2.0-presence"),

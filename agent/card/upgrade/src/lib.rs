@@ -45,5 +45,5 @@ pub use install::{UpdateMismatch, UpgradeError};
 pub use node_card::{
     NodeCard, UPDATE_KEYS_DIRECTORY, UpdateOptions, read_boot_status, runs_from_card, wait_until_trial_ends,
 };
-pub use releases::{AvailableUpdate, ReleaseLookupError};
+pub use releases::{AvailableUpdate, ReleaseLookupError, select_update_index};
 pub use source::BundleSourceError;

@@ -1,11 +1,12 @@
 //! Finds the newest release for a system in an update index. The signed manifest of the bundle has to confirm
 //! what the index says.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use update_bundle::{
-    BundleManifest, BundleReadError, MAX_BUNDLE_HEAD_SIZE, MAX_INDEX_SIZE, ManifestError, TrustedKeys,
-    UpdateIndex, UpdateIndexError,
+    BundleManifest, BundleReadError, MAX_BUNDLE_HEAD_SIZE, MAX_INDEX_SIZE, ManifestError,
+    PUBLISHER_INDEX_FILE, TrustedKeys, UpdateIndex, UpdateIndexError,
 };
 
 use crate::source::{BundleSourceError, is_web_address, read_head};
@@ -37,6 +38,8 @@ impl AvailableUpdate {
 pub enum ReleaseLookupError {
     #[error("cannot read the update index")]
     ReadIndex(#[source] BundleSourceError),
+    #[error("cannot read the address of the update index in /{PUBLISHER_INDEX_FILE}")]
+    ReadPublisherIndex(#[source] std::io::Error),
     #[error("the update index {location} is refused")]
     InvalidIndex {
         location: String,
@@ -59,6 +62,25 @@ pub enum ReleaseLookupError {
     IncompleteBundle(String),
     #[error("the update index lists {location} as {listed}, but it is {actual}")]
     WrongBundle { location: String, listed: String, actual: String },
+}
+
+/// Returns the update index of the system below `root`: the setting `update_index`, or else the index of the
+/// image's publisher. Only the images of a release have a publisher's index.
+///
+/// # Errors
+/// If the image's file exists, but cannot be read.
+pub fn select_update_index(
+    setting: Option<String>,
+    root: &Path,
+) -> Result<Option<String>, ReleaseLookupError> {
+    if setting.is_some() {
+        return Ok(setting);
+    }
+    match std::fs::read_to_string(root.join(PUBLISHER_INDEX_FILE)) {
+        Ok(text) => Ok(Some(text.trim_end().to_owned())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(ReleaseLookupError::ReadPublisherIndex(error)),
+    }
 }
 
 /// An update index, and the location to which its addresses are relative.

@@ -23,7 +23,8 @@ pub(crate) struct UpgradeArgs {
     /// it, the newest release in the update index.
     #[arg(value_hint = ValueHint::FilePath)]
     bundle: Option<String>,
-    /// The update index: a file, or an http(s) address. The default is `update_index` in config.toml.
+    /// The update index: a file, or an http(s) address. The default is `update_index` in config.toml, or else
+    /// the index of the card's release.
     #[arg(long, value_hint = ValueHint::FilePath, conflicts_with_all = ["bundle", "allow_older", "status", "commit", "fall_back"])]
     index: Option<String>,
     /// Only show whether the update index has a newer release for this node.
@@ -60,12 +61,12 @@ impl UpgradeArgs {
         UpdateOptions { location, keys_directory: self.keys.clone(), allow_older: self.allow_older }
     }
 
-    /// Returns `--index`, or else the setting in the agent's configuration below `root`.
+    /// Returns `--index`, or else the update index of the system below `root`.
     fn index_location(&self, root: &Path) -> Result<String> {
         if let Some(location) = &self.index {
             return Ok(location.clone());
         }
-        AgentSettings::load(root)?.update_index.with_context(|| {
+        upgrade::select_update_index(AgentSettings::load(root)?.update_index, root)?.with_context(|| {
             format!(
                 "no update index is configured: name a bundle, add --index ADDRESS, or set update_index in \
                  /{AGENT_CONFIG_FILE}"
@@ -246,10 +247,14 @@ mod tests {
     }
 
     #[test]
-    fn index_comes_from_the_flag_or_the_configuration() {
+    fn index_comes_from_the_flag_the_configuration_or_the_image() {
         let root = tempfile::tempdir().unwrap();
         let location = |line| parse_args(line).unwrap().index_location(root.path());
         assert!(location("upgrade --cluster").unwrap_err().to_string().contains("set update_index"));
+        std::fs::create_dir_all(root.path().join("usr/share/bramble")).unwrap();
+        std::fs::write(root.path().join(update_bundle::PUBLISHER_INDEX_FILE), "https://a.example/i.json\n")
+            .unwrap();
+        assert_eq!(location("upgrade").unwrap(), "https://a.example/i.json");
         std::fs::create_dir_all(root.path().join("etc/bramble")).unwrap();
         std::fs::write(root.path().join(AGENT_CONFIG_FILE), "update_index = \"/srv/a.json\"").unwrap();
         assert_eq!(location("upgrade").unwrap(), "/srv/a.json");

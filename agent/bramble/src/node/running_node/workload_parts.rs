@@ -28,7 +28,7 @@ use crate::networking::unreachable_nodes;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
-use crate::node::update_check::run_update_checks;
+use crate::node::update_check::{index_to_check, run_update_checks};
 use crate::node::upgrader::NodeUpgrader;
 use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
@@ -217,7 +217,7 @@ impl NodeStarter<'_> {
         let transfer = Some(self.plane.leadership_transfer.clone());
         self.spawner
             .spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
-        let index = self.config.update_index.clone();
+        let index = index_to_check(&self.config, std::path::Path::new("/"));
         self.spawner.spawn_until_shutdown(run_update_checks(self.client.clone(), name.clone(), index));
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
     }

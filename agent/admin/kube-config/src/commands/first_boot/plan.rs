@@ -92,6 +92,8 @@ struct AgentSettings<'a> {
     cluster_secret: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     update_index: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update_check: Option<bool>,
     labels: &'a std::collections::BTreeMap<String, String>,
     registries: &'a std::collections::BTreeMap<String, ImageRegistrySettings>,
 }
@@ -103,8 +105,10 @@ pub fn find_added_agent_settings(agent_config: &str, applied_text: &str) -> toml
     for key in ["address", "cluster_secret", "labels", "registries"] {
         settings.remove(key);
     }
-    if applied_text.parse::<toml::Table>().is_ok_and(|applied| applied.contains_key("update_index")) {
-        settings.remove("update_index");
+    for key in ["update_index", "update_check"] {
+        if applied_text.parse::<toml::Table>().is_ok_and(|applied| applied.contains_key(key)) {
+            settings.remove(key);
+        }
     }
     settings
 }
@@ -115,6 +119,7 @@ fn agent_config(settings: &NodeSettings, mut table: toml::Table) -> Result<Strin
         address: network.and_then(|network| network.addresses.first()).map(|net| net.addr()),
         cluster_secret: settings.cluster_secret.as_deref(),
         update_index: settings.update_index.as_deref(),
+        update_check: settings.update_check,
         labels: &settings.labels,
         registries: &settings.registries,
     };

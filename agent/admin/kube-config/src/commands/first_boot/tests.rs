@@ -42,6 +42,7 @@ fn plan_has_all_settings_of_the_file() {
     assert_eq!(agent["address"].as_str(), Some("192.168.1.103"));
     assert_eq!(agent["registries"]["docker.io"]["password"].as_str(), Some("secret"));
     assert_eq!(agent["update_index"].as_str(), Some("https://updates.example/update-index.json"));
+    assert_eq!(agent["update_check"].as_bool(), Some(false));
     assert_eq!(plan.setup.data_disk.as_ref().unwrap().device, "/dev/sda");
     assert!(plan.files.iter().all(|file| !file.path.starts_with('/')));
 }
