@@ -217,7 +217,7 @@ impl NodeStarter<'_> {
         let transfer = Some(self.plane.leadership_transfer.clone());
         self.spawner
             .spawn_until_shutdown(NodeUpgrader::new(self.client.clone(), name.clone(), transfer).run());
-        let index = index_to_check(&self.config, std::path::Path::new("/"));
+        let index = index_to_check(self.config, std::path::Path::new("/"));
         self.spawner.spawn_until_shutdown(run_update_checks(self.client.clone(), name.clone(), index));
         self.spawner.spawn_until_shutdown(drain::remove_abandoned_cordon(self.client.clone(), name.clone()));
     }
