@@ -1,6 +1,6 @@
 //! The parameters of the kernel's command line that `/init` reads.
 
-use boot_slots::Slot;
+use boot_slots::{Slot, TRYBOOT_PROBE_MARKER};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KernelCmdline {
@@ -10,6 +10,8 @@ pub struct KernelCmdline {
     pub card: Option<String>,
     /// `init=`: the program to start instead of systemd.
     pub init: Option<String>,
+    /// `bramble.probe`: the firmware has booted the good slot from `tryboot.txt`.
+    pub is_tryboot_probe: bool,
 }
 
 impl KernelCmdline {
@@ -22,6 +24,7 @@ impl KernelCmdline {
                 Some(("init", program)) if program.starts_with('/') => {
                     cmdline.init = Some(program.to_owned())
                 }
+                None if word == TRYBOOT_PROBE_MARKER => cmdline.is_tryboot_probe = true,
                 _ => {}
             }
         }
@@ -41,9 +44,13 @@ mod tests {
 
     #[test]
     fn known_parameters_are_parsed() {
-        let line = "console=tty0 bramble.slot=b bramble.card=/dev/sda init=/bin/sh rw\n";
-        let expected =
-            KernelCmdline { slot: Some(Slot::B), card: Some("sda".into()), init: Some("/bin/sh".into()) };
+        let line = "bramble.probe console=tty0 bramble.slot=b bramble.card=/dev/sda init=/bin/sh rw\n";
+        let expected = KernelCmdline {
+            slot: Some(Slot::B),
+            card: Some("sda".into()),
+            init: Some("/bin/sh".into()),
+            is_tryboot_probe: true,
+        };
         assert_eq!(KernelCmdline::parse(line), expected);
         assert_eq!(KernelCmdline::parse("quiet"), KernelCmdline::default());
     }

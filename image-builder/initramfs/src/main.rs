@@ -7,8 +7,8 @@
 //!
 //! After an error, `/init` writes a message to all consoles and to the boot partition, waits, and reboots.
 //! During a trial, the error counts as a failed attempt, and after three of them the previous system boots.
-//! Otherwise `/init` only writes the boot state, one letter of `config.txt`, the size of the last partition,
-//! and file system repairs. A power cut during any of these writes does no harm.
+//! Otherwise `/init` only writes the boot state, `tryboot.txt`, Bramble's block of `config.txt`, the size of the
+//! last partition, and file system repairs. A power cut during any of these writes does no harm.
 
 mod boot_disk;
 mod boot_source;
@@ -19,6 +19,8 @@ mod kernel_log;
 mod kernel_modules;
 mod mounts;
 mod problem_report;
+mod slot_selection;
+mod tryboot;
 mod watchdog;
 
 use std::convert::Infallible;
@@ -29,9 +31,6 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use boot_slots::{BootAction, Slot};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use rustix::system::{RebootCommand, reboot};
 
 use boot_disk::BootDisk;
 use cmdline::KernelCmdline;
@@ -39,8 +38,6 @@ use problem_report::ExistingReport;
 use watchdog::Watchdog;
 
 const SYSTEMD_PATH: &str = "/usr/lib/systemd/systemd";
-/// This file exists while the system is on trial. Without it, `bramble-commit.service` does not run.
-const TRIAL_MARKER: &str = "/run/bramble-trial";
 /// Leaves time to read the error on the screen.
 const REBOOT_DELAY: Duration = Duration::from_secs(30);
 
@@ -78,7 +75,7 @@ fn boot_system() -> Result<Infallible> {
     kernel_modules::load_modules();
     let cmdline = KernelCmdline::parse(&fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?);
     let mut disk = BootDisk::find(cmdline.card.as_deref())?;
-    let (slot, watchdog) = apply_boot_decision(&disk, cmdline.slot)?;
+    let (slot, watchdog) = slot_selection::apply_boot_decision(&disk, &cmdline)?;
     kernel_log::log_notice(&format!("booting slot {slot} of {}", disk.name()));
     mounts::mount_root(&disk.partition_device(slot.root_partition_number()))?;
     watchdog.feed();
@@ -92,62 +89,6 @@ fn boot_system() -> Result<Infallible> {
     drop(watchdog);
     let init = cmdline.init.as_deref().unwrap_or(SYSTEMD_PATH);
     Err(Command::new(init).exec()).with_context(|| format!("running {init}"))
-}
-
-/// Reads the boot state and does what [`boot_slots::decide_boot`] decides. Returns the slot to boot, and a running
-/// watchdog if it is on trial.
-fn apply_boot_decision(disk: &BootDisk, booted_slot: Option<Slot>) -> Result<(Slot, Watchdog)> {
-    let state = boot_slots::card::read_boot_state(&disk.file).context("reading the boot state")?;
-    // The user may have removed `bramble.slot=` from the command line.
-    let running_slot = booted_slot.or(state.map(|state| state.good)).unwrap_or(Slot::A);
-    let decision = boot_slots::decide_boot(state, running_slot);
-    if let Some(state) = decision.new_state {
-        boot_slots::card::write_boot_state(&disk.file, &state).context("writing the boot state")?;
-    }
-    match decision.action {
-        BootAction::Boot { watchdog: false } => Ok((running_slot, Watchdog::default())),
-        BootAction::Boot { watchdog: true } => {
-            kernel_log::log_notice(&format!("slot {running_slot} is on trial"));
-            // bramble-commit.service makes this slot the good one after the agent is healthy.
-            fs::write(TRIAL_MARKER, "").context(TRIAL_MARKER)?;
-            Ok((running_slot, Watchdog::start()))
-        }
-        BootAction::RebootInto(good) => {
-            kernel_log::log_error(&format!("slot {running_slot} must not boot: returning to slot {good}"));
-            match select_slot_in_config(disk, good) {
-                Ok(()) => {
-                    // A report from the trial has the more exact reason.
-                    let reason =
-                        format!("the update in slot {running_slot} failed; returning to slot {good}");
-                    problem_report::write_report(&reason, ExistingReport::Keep);
-                    reboot_now()
-                }
-                Err(error) => {
-                    kernel_log::log_error(&format!(
-                        "cannot change config.txt: {error:#}; booting slot {running_slot}"
-                    ));
-                    Ok((running_slot, Watchdog::default()))
-                }
-            }
-        }
-    }
-}
-
-/// Selects `good` in `config.txt`, so that the firmware boots this slot next time.
-fn select_slot_in_config(disk: &BootDisk, good: Slot) -> Result<()> {
-    let directory = Path::new("/run/bramble-boot");
-    mounts::create_directory(directory, 0o700)?;
-    mount(
-        disk.partition_device(disk_layout::BOOT_PARTITION),
-        directory,
-        "vfat",
-        MountFlags::NOEXEC | MountFlags::NODEV,
-        None,
-    )
-    .context("mounting the boot partition")?;
-    let result = boot_slots::card::set_configured_slot(directory, good).context("config.txt");
-    unmount(directory, UnmountFlags::empty()).context("unmounting the boot partition")?;
-    result
 }
 
 fn prepare_data_partition(disk: &mut BootDisk, watchdog: &Watchdog) -> Result<()> {
@@ -169,13 +110,5 @@ fn reboot_after_error(message: &str) -> ! {
     problem_report::write_report(message, ExistingReport::ReplaceIfDifferent);
     kernel_log::log_error(&format!("rebooting in {} seconds", REBOOT_DELAY.as_secs()));
     std::thread::sleep(REBOOT_DELAY);
-    reboot_now()
-}
-
-fn reboot_now() -> ! {
-    rustix::fs::sync();
-    // `reboot` only returns if it failed. Then this process exits, which makes the kernel panic and reboot.
-    let result = reboot(RebootCommand::Restart);
-    kernel_log::log_error(&format!("cannot reboot: {result:?}"));
-    std::process::exit(1)
+    slot_selection::reboot_now()
 }

@@ -276,12 +276,15 @@ fn image_has_the_content_of_packages_and_recipes() {
     );
     let config = card.boot.read_file("config.txt").unwrap();
     assert_eq!(boot_slots::plan_slot_change(config, Slot::A), boot_slots::ConfigTxtChange::Unchanged);
-    assert!(as_text(Some(config)).ends_with("\narm_64bit=1\n"));
+    let settings = as_text(card.boot.read_file("slot-a/config-block.txt"));
+    assert_eq!(settings, "kernel=kernel8.img\ninitramfs initramfs\narm_64bit=1\n");
+    assert!(as_text(Some(config)).contains(settings));
     assert_eq!(card.boot.read_file("slot-a/other.dtb"), Some(&b"dtb"[..]));
     let compressed_kernel = card.boot.read_file("slot-a/kernel8.img").unwrap();
     let mut kernel = Vec::new();
     std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(compressed_kernel), &mut kernel).unwrap();
-    assert_eq!(Some(&kernel[..]), card.boot.read_file("slot-a/kernel"));
+    assert_eq!(&kernel[56..60], b"ARMd");
+    assert_eq!(Some(compressed_kernel), card.boot.read_file("slot-a/kernel"), "older cards name this file");
     assert!(card.boot.get("slot-b").is_some() && card.boot.get("start.elf").is_some());
     assert!(card.boot.get("bramble.toml").is_some());
     let copies = boot_slots::BOOT_STATE_OFFSETS

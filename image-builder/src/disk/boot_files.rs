@@ -8,13 +8,14 @@ use crate::root_fs::file_tree::{FileKind, FileNode, FileTree};
 use crate::root_fs::packages::UnpackedPackages;
 use crate::schema::validate_relative_path;
 use anyhow::{Context, Result, bail};
-use boot_slots::Slot;
+use boot_slots::{SLOT_SETTINGS_FILE, Slot, SlotSettings};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::io::Write;
 use std::sync::Arc;
 
-/// Name of the kernel in the slot's directory.
+/// Name of the kernel in the slot's directory. A board with `kernel_aliases` needs it too, because `config.txt` of
+/// older cards names it during the trial of their first update.
 pub const KERNEL_FILE: &str = "kernel";
 /// Name of the initramfs in the slot's directory.
 pub const INITRAMFS_FILE: &str = "initramfs";
@@ -32,12 +33,11 @@ pub fn build_slot_files(
 ) -> Result<FileTree> {
     let mut tree = FileTree::default();
     let kernel = find_kernel(&packages.kernel)?;
-    tree.insert(KERNEL_FILE, FileNode::file(kernel, 0o644))?;
-    if !board.board.kernel_aliases.is_empty() {
-        let compressed: Arc<[u8]> = compress_kernel(kernel)?.into();
-        for name in &board.board.kernel_aliases {
-            tree.insert(name, FileNode::file(Arc::clone(&compressed), 0o644))?;
-        }
+    let aliases = &board.board.kernel_aliases;
+    // Bootloaders of the Pi 5 before June 2025 cannot read a file of 32 MiB from an NVMe disk.
+    let kernel: Arc<[u8]> = if aliases.is_empty() { kernel.into() } else { compress_kernel(kernel)?.into() };
+    for name in aliases.iter().map(String::as_str).chain([KERNEL_FILE]) {
+        tree.insert(name, FileNode::file(Arc::clone(&kernel), 0o644))?;
     }
     tree.insert(INITRAMFS_FILE, FileNode::file(initramfs, 0o644))?;
     let cmdline = build_kernel_cmdline(board, recipes, slot);
@@ -119,10 +119,11 @@ pub fn build_boot_partition(
         let bytes = result.map_err(|e| board.document.error(name.span(), e.to_string()))?;
         tree.insert(name.get_ref(), FileNode::file(bytes, 0o644))?;
     }
-    tree.insert(
-        "config.txt",
-        FileNode::file(build_config_txt(board, recipes, overlays).into_bytes(), 0o644),
-    )?;
+    let lines = config_txt_lines(board, recipes, overlays);
+    let (settings, other_lines) =
+        SlotSettings::take_fitting(&lines).context("the name of the kernel is too long for config.txt")?;
+    let config = other_lines.iter().fold(settings.to_block(Slot::A), |text, line| text + line + "\n");
+    tree.insert("config.txt", FileNode::file(config.into_bytes(), 0o644))?;
     for recipe in recipes {
         for file in &recipe.recipe.boot_files {
             let path = validate_relative_path(file.path.get_ref())
@@ -148,6 +149,8 @@ pub fn build_boot_partition(
     for (path, node) in slot_a.iter() {
         tree.insert(&format!("{}/{path}", Slot::A.boot_directory()), node.clone())?;
     }
+    let settings_path = format!("{}/{SLOT_SETTINGS_FILE}", Slot::A.boot_directory());
+    tree.insert(&settings_path, FileNode::file(settings.to_text().into_bytes(), 0o644))?;
     Ok(tree)
 }
 
@@ -189,26 +192,18 @@ fn build_kernel_cmdline(board: &LoadedBoard, recipes: &[&LoadedRecipe], slot: Sl
     consoles.chain(words).collect::<Vec<_>>().join(" ") + "\n"
 }
 
-fn build_config_txt(
+/// Returns the lines of `config.txt`, except for `os_prefix=`.
+fn config_txt_lines(
     board: &LoadedBoard,
     recipes: &[&LoadedRecipe],
     overlays: &[CompiledOverlay<'_>],
-) -> String {
-    let lines = board.board.config_txt.iter().chain(recipes.iter().flat_map(|r| &r.recipe.config_txt));
-    let mut text = String::from(
-        "# Read by the Pi's firmware. The next line selects the slot to boot; updates change it.\n",
-    );
-    text += &format!(
-        "os_prefix={}/\nkernel={KERNEL_FILE}\ninitramfs {INITRAMFS_FILE}\n",
-        Slot::A.boot_directory()
-    );
+) -> Vec<String> {
+    let kernel = board.board.kernel_aliases.first().map_or(KERNEL_FILE, String::as_str);
+    let mut lines = vec![format!("kernel={kernel}"), format!("initramfs {INITRAMFS_FILE}")];
     // These come first, because a later line can be a filter such as `[pi4]`.
-    for overlay in overlays.iter().filter(|overlay| overlay.config.enabled) {
-        text += &format!("dtoverlay={}\n", overlay.config.name.get_ref());
-    }
-    for line in lines {
-        text += line.get_ref();
-        text.push('\n');
-    }
-    text
+    let enabled_overlays = overlays.iter().filter(|overlay| overlay.config.enabled);
+    lines.extend(enabled_overlays.map(|overlay| format!("dtoverlay={}", overlay.config.name.get_ref())));
+    let settings = board.board.config_txt.iter().chain(recipes.iter().flat_map(|r| &r.recipe.config_txt));
+    lines.extend(settings.map(|line| line.get_ref().clone()));
+    lines
 }

@@ -56,7 +56,7 @@ pub struct BoardConfig {
     /// File names under which the firmware looks for a kernel if `config.txt` has no `kernel=`, such as
     /// `kernel8.img`. The firmware ignores `os_prefix=` unless it finds a kernel and a device tree with the
     /// names that it expects, and these are not documented. The image has a compressed copy of the kernel
-    /// under each of these names.
+    /// under each of these names, and `config.txt` names the first.
     #[serde(default)]
     pub kernel_aliases: Vec<String>,
     /// Features that recipes can require with `when.features`, such as `wifi`, `bluetooth` and `usb-net`.

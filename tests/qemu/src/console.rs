@@ -59,6 +59,12 @@ impl Console {
         self.buffer.0.lock().text.len()
     }
 
+    /// Whether the guest is off, and its console has shown `text`.
+    pub fn is_closed_after(&self, text: &str) -> bool {
+        let state = self.buffer.0.lock();
+        state.closed && state.text.contains(text)
+    }
+
     /// Waits until `find` returns a value for the text after the byte offset `start`.
     pub fn wait_for<T>(
         &self,

@@ -1,4 +1,7 @@
 //! Does the work of the Raspberry Pi firmware: reads `config.txt`, and loads the files that it names.
+//!
+//! QEMU does not store the flag `tryboot`. The model takes it from the kernel's last message, which has the
+//! argument of the reboot.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,6 +10,9 @@ use anyhow::{Context, Result};
 
 use crate::SdCard;
 
+/// The kernel prints this when `/init` reboots with `tryboot`.
+pub(crate) const TRYBOOT_MESSAGE: &str = "Restarting system with command '0 tryboot'";
+
 /// The settings in `config.txt` that select the files to boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigTxt {
@@ -14,17 +20,26 @@ pub struct ConfigTxt {
     pub os_prefix: String,
     pub kernel: String,
     pub initramfs: Option<String>,
+    /// The file with the kernel's command line.
+    pub cmdline: String,
 }
 
 impl ConfigTxt {
-    /// Ignores section headers, because the images have no section except `[all]`.
+    /// Ignores filters such as `[pi4]`, because the images select no files below them.
     pub fn parse(text: &str) -> Self {
-        let mut config = Self { os_prefix: String::new(), kernel: "kernel8.img".to_owned(), initramfs: None };
+        let mut config = Self {
+            os_prefix: String::new(),
+            kernel: "kernel8.img".to_owned(),
+            initramfs: None,
+            cmdline: "cmdline.txt".to_owned(),
+        };
         for line in text.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
             if let Some(value) = line.strip_prefix("os_prefix=") {
                 config.os_prefix = value.to_owned();
             } else if let Some(value) = line.strip_prefix("kernel=") {
                 config.kernel = value.to_owned();
+            } else if let Some(value) = line.strip_prefix("cmdline=") {
+                config.cmdline = value.to_owned();
             } else if let Some(value) = line.strip_prefix("initramfs ") {
                 config.initramfs = value.split_whitespace().next().map(str::to_owned);
             }
@@ -42,9 +57,11 @@ pub struct BootFiles {
     pub cmdline: String,
 }
 
-/// Copies the files that the card's `config.txt` names. `dtb` is the name of the board's device tree.
-pub fn load_boot_files(card: &SdCard, dtb: Option<&str>) -> Result<BootFiles> {
-    let config = ConfigTxt::parse(&String::from_utf8_lossy(&card.read_boot_file("config.txt")?));
+/// Copies the files that the card's `config.txt` names, or its `tryboot.txt` if the flag is set. `dtb` is the name
+/// of the board's device tree.
+pub fn load_boot_files(card: &SdCard, dtb: Option<&str>, has_tryboot_flag: bool) -> Result<BootFiles> {
+    let name = if has_tryboot_flag { "tryboot.txt" } else { "config.txt" };
+    let config = ConfigTxt::parse(&String::from_utf8_lossy(&card.read_boot_file(name)?));
     let directory = card.directory().join("firmware");
     fs::create_dir_all(&directory)?;
     let extract_file = |name: &str| -> Result<PathBuf> {
@@ -53,7 +70,7 @@ pub fn load_boot_files(card: &SdCard, dtb: Option<&str>) -> Result<BootFiles> {
         Ok(target)
     };
     let cmdline = card
-        .read_boot_file(&format!("{}cmdline.txt", config.os_prefix))
+        .read_boot_file(&format!("{}{}", config.os_prefix, config.cmdline))
         .context("cannot read the kernel's command line")?;
     Ok(BootFiles {
         kernel: extract_file(&config.kernel)?,
@@ -82,6 +99,7 @@ mod tests {
             os_prefix: "slot-a/".into(),
             kernel: "vmlinuz".into(),
             initramfs: Some("initrd.img".into()),
+            cmdline: "cmdline.txt".into(),
         };
         assert_eq!(ConfigTxt::parse(text), expected);
     }

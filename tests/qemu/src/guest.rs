@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::console::{Console, GuestOutput, parse_marked_output};
+use crate::firmware::TRYBOOT_MESSAGE;
 use crate::machine::{GuestNetwork, Machine, MachineType, UsbDevice, find_free_port};
 use crate::sd_card::SdCard;
 
@@ -113,6 +114,11 @@ impl Guest {
         self.machine.boot_mode = Some(mode);
     }
 
+    /// Makes the firmware read `config.txt` even after a reboot with the flag `tryboot`.
+    pub fn ignore_tryboot(&mut self) {
+        self.machine.ignores_tryboot = true;
+    }
+
     /// Adds arguments of QEMU from the next power-on.
     pub fn add_qemu_arguments(&mut self, arguments: &[&str]) {
         self.machine.extra_arguments.extend(arguments.iter().map(|argument| (*argument).to_owned()));
@@ -120,6 +126,7 @@ impl Guest {
 
     pub fn power_on(&mut self) -> Result<()> {
         let mut command = self.machine.qemu_command(&self.card)?;
+        self.machine.has_tryboot_flag = false;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let log = crate::output_directory().join("qemu").join(format!("{}.log", self.name));
         let log = File::options()
@@ -143,9 +150,8 @@ impl Guest {
 
     /// Waits for the shell on the console, and prepares it for commands. Returns the time since power-on.
     pub fn wait_for_shell(&mut self) -> Result<Duration> {
-        let process = self.running_process()?;
-        process.console.wait_for(0, BOOT_TIMEOUT, "a shell on the console", |text| text.find(":~# "))?;
-        let boot_duration = process.started.elapsed();
+        self.wait_across_tryboot(":~# ", "a shell on the console", BOOT_TIMEOUT)?;
+        let boot_duration = self.running_process()?.started.elapsed();
         self.run_command(
             "export TERM=dumb PS1= SYSTEMD_PAGER= SYSTEMD_COLORS=0; stty -echo cols 250",
             Duration::from_secs(60),
@@ -155,9 +161,20 @@ impl Guest {
 
     /// Waits until the console has shown `text` since power-on.
     pub fn wait_for_console_text(&mut self, text: &str, timeout: Duration) -> Result<()> {
-        self.running_process()?
-            .console
-            .wait_for(0, timeout, text, |console_text| console_text.find(text).map(drop))
+        self.wait_across_tryboot(text, text, timeout)
+    }
+
+    /// Waits for `text` on the console. If `/init` reboots with `tryboot` first, switches the guest on again.
+    fn wait_across_tryboot(&mut self, text: &str, description: &str, timeout: Duration) -> Result<()> {
+        loop {
+            let console = &self.running_process()?.console;
+            let result = console.wait_for(0, timeout, description, |output| output.find(text).map(drop));
+            if result.is_ok() || !console.is_closed_after(TRYBOOT_MESSAGE) {
+                return result;
+            }
+            self.wait_until_off()?;
+            self.power_on()?;
+        }
     }
 
     /// Waits until `/init` has failed and has written its report.
@@ -266,6 +283,8 @@ impl Guest {
             let _ = process.child.kill();
         }
         process.child.wait()?;
+        self.machine.has_tryboot_flag =
+            !self.machine.ignores_tryboot && process.console.is_closed_after(TRYBOOT_MESSAGE);
         result
     }
 

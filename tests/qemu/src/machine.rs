@@ -56,6 +56,9 @@ pub(crate) struct Machine {
     pub(crate) write_log: Option<PathBuf>,
     pub(crate) initial_time: Option<&'static str>,
     pub(crate) boot_mode: Option<u32>,
+    pub(crate) ignores_tryboot: bool,
+    /// The firmware's flag for the next power-on.
+    pub(crate) has_tryboot_flag: bool,
     pub(crate) usb_devices: Vec<UsbDevice>,
     pub(crate) extra_arguments: Vec<String>,
 }
@@ -72,18 +75,20 @@ impl Machine {
             write_log: None,
             initial_time: None,
             boot_mode: None,
+            ignores_tryboot: false,
+            has_tryboot_flag: false,
             usb_devices: Vec::new(),
             extra_arguments: Vec::new(),
         })
     }
 
-    /// Returns the command that boots the slot that the card's `config.txt` selects. The console is on
+    /// Returns the command that boots the slot that the firmware would select. The console is on
     /// standard input and output.
     pub(crate) fn qemu_command(&self, card: &SdCard) -> Result<Command> {
         let is_raspberry_pi = self.machine_type == MachineType::RaspberryPi;
         ensure!(is_raspberry_pi || self.boot_mode.is_none(), "only a Raspberry Pi has a boot mode");
         let device_tree_name = is_raspberry_pi.then(|| self.qemu_setting("dtb")).transpose()?;
-        let boot_files = firmware::load_boot_files(card, device_tree_name)?;
+        let boot_files = firmware::load_boot_files(card, device_tree_name, self.has_tryboot_flag)?;
         let mut command = Command::new("nice");
         // `qemu-system-aarch64` can also emulate 32-bit machines.
         command.args([

@@ -78,7 +78,7 @@ fn check_boot_partition(card: &SdCard, requirements: &BoardRequirements) -> Resu
     let config = String::from_utf8(card.read_boot_file("config.txt")?)?;
     for line in [
         "os_prefix=slot-a/",
-        "kernel=kernel",
+        "kernel=kernel8.img",
         "initramfs initramfs",
         "arm_64bit=1",
         "enable_uart=1",
@@ -95,7 +95,8 @@ fn check_boot_partition(card: &SdCard, requirements: &BoardRequirements) -> Resu
 }
 
 fn check_slot_a(card: &SdCard, requirements: &BoardRequirements) -> Result<()> {
-    let mut expected_files = vec!["cmdline.txt", "initramfs", "kernel", "kernel8.img", "overlays/"];
+    let mut expected_files =
+        vec!["cmdline.txt", "config-block.txt", "initramfs", "kernel", "kernel8.img", "overlays/"];
     expected_files.extend(requirements.device_trees);
     expected_files.sort_unstable();
     assert_eq!(card.list_boot_directory("slot-a")?, expected_files);
@@ -115,12 +116,9 @@ fn check_slot_a(card: &SdCard, requirements: &BoardRequirements) -> Result<()> {
         ensure!(parameters.contains(&word), "{word} is not in {cmdline}");
     }
     assert_eq!(parameters.iter().any(|word| word.starts_with("cma=")), requirements.needs_cma, "{cmdline}");
-    let kernel = card.read_boot_file("slot-a/kernel")?;
-    assert_eq!(
-        &kernel[56..60],
-        b"ARM\x64",
-        "the kernel has to be an arm64 Image, the only format that the firmware supports"
-    );
+    let kernel = card.read_boot_file("slot-a/kernel8.img")?;
+    ensure!(kernel.starts_with(&[0x1f, 0x8b]), "the kernel is not compressed with gzip");
+    ensure!(kernel.len() < 32 << 20, "older bootloaders cannot read a kernel of {} bytes", kernel.len());
     let initramfs = card.read_boot_file("slot-a/initramfs")?;
     let mut uncompressed_initramfs = Vec::new();
     StreamingDecoder::new(&initramfs[..])?.read_to_end(&mut uncompressed_initramfs)?;

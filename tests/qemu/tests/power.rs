@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use anyhow::{Context, Result, ensure};
-use boot_slots::{BootAction, Slot, SpareSlot};
+use anyhow::{Context, Result, bail, ensure};
+use boot_slots::{BootAction, Slot, SpareSlot, TrybootTarget};
 use qemu::guest_checks::{MINUTE, wait_for_network};
 use qemu::{FileServer, Guest, GuestNetwork, MachineType, SdCard, WriteLog};
 use rand::rngs::StdRng;
@@ -47,6 +47,10 @@ fn record_upgrade(guest: &mut Guest) -> Result<RecordedRun> {
 
 /// Boots the new system, and waits until it is committed.
 fn record_trial(guest: &mut Guest) -> Result<RecordedRun> {
+    // The good slot starts the trial with `tryboot`.
+    guest.record_writes(None)?;
+    guest.power_on()?;
+    guest.wait_until_off()?;
     let initial_card = guest.card.copy_card()?;
     let log = initial_card.directory().join("writes");
     guest.record_writes(Some(log.clone()))?;
@@ -98,9 +102,14 @@ fn check_card_after_power_cut(card: &SdCard, old: &SdCard, new: &SdCard) -> Resu
     if state.spare != SpareSlot::Empty {
         ensure_complete(state.good.other())?;
     }
-    match boot_slots::decide_boot(Some(state), configured_slot).action {
-        BootAction::Boot { .. } => Ok(vec![configured_slot]),
+    match boot_slots::decide_boot(Some(state), configured_slot, false).action {
+        BootAction::Boot { .. } | BootAction::ReportRollback(_) => Ok(vec![configured_slot]),
         BootAction::RebootInto(good) => Ok(vec![configured_slot, good]),
+        // The guest follows these reboots automatically.
+        BootAction::Tryboot(TrybootTarget::Trial(slot) | TrybootTarget::Probe(slot)) => Ok(vec![slot]),
+        BootAction::StartTrialWithoutTryboot => {
+            bail!("the firmware supports tryboot, but the state is {state:?}")
+        }
     }
 }
 
@@ -137,7 +146,7 @@ fn power_cut_during_upgrade_leaves_a_bootable_system() -> Result<()> {
         [(record_upgrade(&mut guest)?, CUTS_DURING_UPGRADE), (record_trial(&mut guest)?, CUTS_DURING_TRIAL)];
     guest.record_writes(None)?;
     let (old, new) = (&runs[0].0.initial_card, &runs[1].0.initial_card);
-    ensure!(check_card_after_power_cut(new, old, new)? == [Slot::B], "the upgrade has not selected slot B");
+    ensure!(new.boot_state()?.is_some_and(|state| state.spare != SpareSlot::Empty), "no update is staged");
     let mut number = 0;
     let mut booted_slots = Vec::new();
     let mut has_upgraded = false;

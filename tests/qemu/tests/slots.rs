@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use boot_slots::{BootState, Slot, SpareSlot};
 use qemu::guest_checks::{MINUTE, check_system_is_healthy};
-use qemu::{Guest, GuestNetwork, MachineType};
+use qemu::{Guest, GuestNetwork, MachineType, X86_BOARD};
 
 /// Creates a guest whose slot B contains an update that has not been booted yet.
 fn guest_with_staged_update(name: &str) -> Result<Guest> {
@@ -74,4 +74,63 @@ fn hanging_system_falls_back_after_three_tries() -> Result<()> {
         format!("{} init=/usr/bin/cat\n", cmdline.trim()).as_bytes(),
     )?;
     check_fallback_to_slot_a(guest)
+}
+
+/// Creates a guest whose good slot starts the trial of slot B with `tryboot`.
+fn guest_with_tryboot_update(name: &str, board: &str, machine: MachineType) -> Result<Guest> {
+    let guest = Guest::new(name, board, machine, GuestNetwork::UserMode)?;
+    guest.card.copy_slot_a_to_b()?;
+    guest.card.set_boot_state(&BootState::new(Slot::A).stage_update().with_tryboot())?;
+    Ok(guest)
+}
+
+fn read_boot_text(guest: &Guest, name: &str) -> Result<String> {
+    Ok(String::from_utf8(guest.card.read_boot_file(name)?)?)
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_update_that_finds_no_disk_is_rolled_back() -> Result<()> {
+    let mut guest = guest_with_tryboot_update("tryboot-no-disk", X86_BOARD, MachineType::Virt)?;
+    let config = read_boot_text(&guest, "config.txt")?;
+    // Without this driver, the kernel does not see the card.
+    let cmdline = read_boot_text(&guest, "slot-b/cmdline.txt")?;
+    guest
+        .card
+        .write_boot_file("slot-b/cmdline.txt", format!("module_blacklist=virtio_blk {cmdline}").as_bytes())?;
+    guest.power_on()?;
+    guest.wait_until_off()?;
+    guest.power_on()?;
+    guest.wait_for_failed_boot()?;
+    guest.wait_until_off()?;
+    guest.power_on()?;
+    guest.wait_for_console_text("booting slot a", 5 * MINUTE)?;
+    assert_eq!(read_boot_text(&guest, "config.txt")?, config);
+    assert!(!guest.card.has_boot_file("tryboot.txt"));
+    let state = guest.card.boot_state()?.map(|state| (state.good, state.spare));
+    assert_eq!(state, Some((Slot::A, SpareSlot::Trial { tries_left: 0 })));
+    guest.wait_for_shell()?;
+    let print_reason = "head -n 1 /var/log/bramble/last-boot-problem.txt";
+    guest.wait_for_output(print_reason, "did not find the disk", 3 * MINUTE).map(drop)
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_update_gets_its_trial_if_the_firmware_ignores_tryboot() -> Result<()> {
+    let mut guest = guest_with_tryboot_update("tryboot-ignored", X86_BOARD, MachineType::Virt)?;
+    guest.ignore_tryboot();
+    guest.power_on()?;
+    guest.wait_for_console_text("rebooting into slot b without tryboot", 5 * MINUTE)?;
+    guest.wait_until_off()?;
+    guest.power_on()?;
+    guest.wait_for_console_text("slot b is on trial", 5 * MINUTE)
+}
+
+/// The module has to be in the initramfs, and has to reach QEMU's model of the firmware's mailbox.
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn pi_3_passes_the_tryboot_flag_to_its_firmware() -> Result<()> {
+    let mut guest = guest_with_tryboot_update("tryboot-pi-3", "rpi-3", MachineType::RaspberryPi)?;
+    guest.power_on()?;
+    guest.wait_for_console_text("set the firmware's flag tryboot", 10 * MINUTE)
 }

@@ -290,7 +290,7 @@ fn wait_for_pod_starts(guest: &mut Guest, count: usize) -> Result<()> {
 }
 
 /// `BRAMBLE_OLD_IMAGE` is an image of `rpi-3` from an earlier release. Its agent installs the update, and its
-/// `config.txt` and partitions stay. `BRAMBLE_UPDATE_KEY` can name a public key that the image lacks.
+/// partitions stay. `BRAMBLE_UPDATE_KEY` can name a public key that the image lacks.
 #[test]
 #[ignore = "needs an earlier release: docs/internals/cards.md"]
 fn old_card_takes_the_update_and_can_fall_back() -> Result<()> {
@@ -329,7 +329,7 @@ fn old_card_takes_the_update_and_can_fall_back() -> Result<()> {
     check_system_is_healthy(&mut guest)?;
     guest.run_successfully("touch /mnt/file /media/file /opt/file", MINUTE)?;
     let new_config_txt = String::from_utf8(guest.card.read_boot_file("config.txt")?)?;
-    assert_eq!(new_config_txt, config_txt.replace("os_prefix=slot-a/", "os_prefix=slot-b/"));
+    assert!(new_config_txt.contains("os_prefix=slot-b/\nkernel=kernel8.img\n"), "{new_config_txt}");
     guest.run_successfully("kube-config data-disk /dev/sda --yes", 8 * MINUTE)?;
     wait_for_pod_starts(&mut guest, 3)?;
 
@@ -337,5 +337,12 @@ fn old_card_takes_the_update_and_can_fall_back() -> Result<()> {
     guest.run_successfully("kube-config upgrade --fall-back --no-reboot", MINUTE)?;
     guest.reboot()?;
     guest.wait_for_output("kube-config upgrade --status", "slot a (running): good", 15 * MINUTE)?;
+    let settings = |text: &str| -> Vec<String> {
+        text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
+    };
+    assert_eq!(
+        settings(&String::from_utf8(guest.card.read_boot_file("config.txt")?)?),
+        settings(&config_txt)
+    );
     wait_for_pod_starts(&mut guest, 4)
 }

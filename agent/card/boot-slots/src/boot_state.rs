@@ -8,6 +8,10 @@ pub const BOOT_STATE_OFFSETS: [u64; 2] = [64 * 512, 72 * 512];
 /// How often a new system can fail to become healthy before the previous one boots again.
 pub const MAX_BOOT_TRIES: u8 = 3;
 
+/// How often the good slot tests `tryboot` before it concludes that the firmware ignores the flag. A power cut
+/// also makes a test fail, and must not let a kernel that cannot boot into `config.txt`.
+pub(crate) const MAX_TRYBOOT_PROBES: u8 = 3;
+
 const MAGIC: &[u8; 8] = b"BRAMBLE\x1a";
 const FORMAT_VERSION: u8 = 1;
 /// The last four bytes are the CRC-32 of everything before them.
@@ -110,6 +114,40 @@ pub enum SpareSlot {
     },
 }
 
+/// The progress of a trial with the firmware's `tryboot`, during which `config.txt` selects the good slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrybootPhase {
+    /// There is no trial, or `config.txt` selects the slot that is on trial.
+    Off,
+    /// The next boot of the good slot starts an attempt of the spare slot.
+    Requested,
+    /// The good slot has started an attempt, and the spare slot has not read the card since then.
+    Started,
+    /// The good slot has started itself with `tryboot`, to find out whether the firmware supports the flag.
+    Probing { probes_left: u8 },
+}
+
+impl TrybootPhase {
+    /// Versions without `tryboot` ignore these bytes, and write zeros.
+    fn encode(self) -> [u8; 2] {
+        match self {
+            Self::Off => [0, 0],
+            Self::Requested => [1, 0],
+            Self::Started => [2, 0],
+            Self::Probing { probes_left } => [3, probes_left],
+        }
+    }
+
+    fn decode(bytes: [u8; 2]) -> Self {
+        match bytes {
+            [1, _] => Self::Requested,
+            [2, _] => Self::Started,
+            [3, probes_left] => Self::Probing { probes_left },
+            _ => Self::Off,
+        }
+    }
+}
+
 /// Which slot is good, and what the other one holds. The state survives updates, since it is stored outside
 /// of all partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,18 +157,19 @@ pub struct BootState {
     /// The slot that became healthy last.
     pub good: Slot,
     pub spare: SpareSlot,
+    pub tryboot: TrybootPhase,
 }
 
 impl BootState {
     /// The state of a new card, which has a system in one slot.
     #[must_use]
     pub fn new(good: Slot) -> Self {
-        Self { generation: 1, good, spare: SpareSlot::Empty }
+        Self { generation: 1, good, spare: SpareSlot::Empty, tryboot: TrybootPhase::Off }
     }
 
-    /// Returns the state with these values and the next generation.
+    /// Returns the state with these values and the next generation, and without `tryboot`.
     pub(crate) fn next(self, good: Slot, spare: SpareSlot) -> Self {
-        Self { generation: self.generation.saturating_add(1), good, spare }
+        Self { generation: self.generation.saturating_add(1), good, spare, tryboot: TrybootPhase::Off }
     }
 
     /// Returns the offset of the copy that this generation overwrites, and its bytes.
@@ -145,6 +184,7 @@ impl BootState {
         block[..8].copy_from_slice(MAGIC);
         block[8..16].copy_from_slice(&self.generation.to_le_bytes());
         block[16..21].copy_from_slice(&[FORMAT_VERSION, self.good.letter_byte(), trial, tries, complete]);
+        block[21..23].copy_from_slice(&self.tryboot.encode());
         let crc = crc32fast::hash(&block[..CRC_OFFSET]);
         block[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         (BOOT_STATE_OFFSETS[usize::from(self.generation % 2 == 1)], block)
@@ -169,7 +209,7 @@ impl BootState {
             (None, 0) => SpareSlot::Empty,
             _ => return None,
         };
-        Some(Self { generation, good, spare })
+        Some(Self { generation, good, spare, tryboot: TrybootPhase::decode([body[21], body[22]]) })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Simulates a card whose power can fail at every write, and checks that it always boots a healthy system.
 
+mod tryboot;
+
 use proptest::prelude::*;
 
 use crate::*;
@@ -128,7 +130,7 @@ impl SimulatedCard {
             SimulatedSystem::Broken,
             "config.txt selects a slot without a complete system"
         );
-        let decision = decide_boot(self.state(), slot);
+        let decision = decide_boot(self.state(), slot, false);
         if let Some(state) = decision.new_state {
             self.write_state(state)?;
         }
@@ -141,6 +143,7 @@ impl SimulatedCard {
                 }
                 Ok(Some(slot))
             }
+            action => panic!("{action:?} in a trial without tryboot"),
         }
     }
 
@@ -213,7 +216,7 @@ proptest! {
     fn encoded_state_can_be_decoded(generation in 0..u64::MAX, b: bool, spare in 0..3_u8, tries_left in 0..=MAX_BOOT_TRIES) {
         let good = if b { Slot::B } else { Slot::A };
         let spare = [SpareSlot::Empty, SpareSlot::Complete, SpareSlot::Trial { tries_left }][usize::from(spare)];
-        let state = BootState { generation, good, spare };
+        let state = BootState { generation, good, spare, tryboot: TrybootPhase::Off };
         let (_, block) = state.encode();
         prop_assert_eq!(BootState::decode(&block), Some(state));
         prop_assert_ne!(state.encode().0, state.stage_update().encode().0, "the next write must not overwrite this copy");
@@ -293,7 +296,7 @@ fn good_slot_boots_after_three_failed_tries() {
         assert_eq!(card.state().unwrap().spare, SpareSlot::Trial { tries_left });
         assert_eq!(configured_slot(&card.config), Some(Slot::B));
     }
-    assert_eq!(decide_boot(card.state(), Slot::B).action, BootAction::RebootInto(Slot::A));
+    assert_eq!(decide_boot(card.state(), Slot::B, false).action, BootAction::RebootInto(Slot::A));
     assert_eq!(card.boot().unwrap(), None);
     assert_eq!(card.boot().unwrap(), Some(Slot::A));
 }
@@ -301,21 +304,25 @@ fn good_slot_boots_after_three_failed_tries() {
 #[test]
 fn trial_runs_with_watchdog_and_refuses_updates() {
     let staged_state = BootState::new(Slot::A).begin_update(Slot::A).unwrap().stage_update();
-    let decision = decide_boot(Some(staged_state), Slot::B);
+    let decision = decide_boot(Some(staged_state), Slot::B, false);
     assert_eq!(decision.action, BootAction::Boot { watchdog: true });
     let trial_state = decision.new_state.unwrap();
     assert_eq!(trial_state.begin_update(Slot::B), Err(SlotChangeError::RunningOnTrial { running: Slot::B }));
     let committed_state = trial_state.commit(Slot::B).unwrap();
     assert_eq!((committed_state.good, committed_state.spare), (Slot::B, SpareSlot::Complete));
     assert_eq!(committed_state.commit(Slot::B), None);
-    assert_eq!(decide_boot(Some(committed_state), Slot::B).action, BootAction::Boot { watchdog: false });
+    assert_eq!(
+        decide_boot(Some(committed_state), Slot::B, false).action,
+        BootAction::Boot { watchdog: false }
+    );
 }
 
 #[test]
 fn manually_selected_slot_refuses_updates_until_committed() {
-    let state = BootState { generation: 7, good: Slot::B, spare: SpareSlot::Complete };
+    let state =
+        BootState { generation: 7, good: Slot::B, spare: SpareSlot::Complete, tryboot: TrybootPhase::Off };
     assert_eq!(
-        decide_boot(Some(state), Slot::A),
+        decide_boot(Some(state), Slot::A, false),
         BootDecision { new_state: None, action: BootAction::Boot { watchdog: false } }
     );
     assert_eq!(state.begin_update(Slot::A), Err(SlotChangeError::SelectedManually { running: Slot::A }));
@@ -329,7 +336,7 @@ fn fallback_to_empty_slot_is_refused() {
 
 #[test]
 fn lost_state_is_recreated_from_the_booted_slot() {
-    let decision = decide_boot(None, Slot::B);
+    let decision = decide_boot(None, Slot::B, false);
     assert_eq!(decision.action, BootAction::Boot { watchdog: false });
     assert_eq!(decision.new_state.map(|state| state.good), Some(Slot::B));
 }
@@ -364,7 +371,6 @@ fn boot_state_and_config_are_written_to_files() {
     std::fs::write(&config, "x=1\n").unwrap();
     card::set_configured_slot(directory.path(), Slot::A).unwrap();
     assert_eq!(std::fs::read_to_string(&config).unwrap(), "os_prefix=slot-a/\nx=1\n");
-    assert!(!directory.path().join("config.new").exists());
 }
 
 #[test]

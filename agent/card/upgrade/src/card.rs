@@ -48,8 +48,10 @@ pub(crate) trait CardStorage {
     fn read_state(&mut self) -> io::Result<Option<BootState>>;
     /// Writes and syncs the boot state.
     fn write_state(&mut self, state: &BootState) -> io::Result<()>;
-    /// Makes `config.txt` select a slot for the next boot, and syncs it.
+    /// Makes `config.txt` select a slot and its settings for the next boot, and syncs it.
     fn select_slot(&mut self, slot: Slot) -> io::Result<()>;
+    /// Whether the system in a slot can run a trial with the firmware's `tryboot`.
+    fn supports_tryboot(&mut self, slot: Slot) -> bool;
     /// Returns how much fits into a slot after its current content is deleted.
     fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity>;
     /// Reads the kernel command line of a slot. It is empty if the slot has no `cmdline.txt`.
@@ -127,6 +129,10 @@ impl CardStorage for MountedCard {
 
     fn select_slot(&mut self, slot: Slot) -> io::Result<()> {
         boot_slots::card::set_configured_slot(&self.boot_mount, slot)
+    }
+
+    fn supports_tryboot(&mut self, slot: Slot) -> bool {
+        boot_slots::card::supports_tryboot(&self.boot_mount, slot)
     }
 
     fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity> {

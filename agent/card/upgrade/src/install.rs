@@ -179,10 +179,26 @@ impl<C: CardStorage> SlotInstaller<'_, C> {
                 return Err(UpgradeError::DefectiveCard { file: file.name.clone() });
             }
         }
-        self.card.write_state(&self.state.stage_update()).map_err(card_io_error("write the boot state"))?;
-        self.card.select_slot(spare).map_err(card_io_error("select the new system in config.txt"))?;
-        Ok(())
+        Ok(start_trial(self.card, self.state.stage_update())?)
     }
+}
+
+/// Writes the state of a staged trial, and makes the next boot start the trial.
+fn start_trial(card: &mut impl CardStorage, staged: BootState) -> Result<(), CardError> {
+    let spare = staged.good.other();
+    if card.supports_tryboot(staged.good) && card.supports_tryboot(spare) {
+        return card.write_state(&staged.with_tryboot()).map_err(card_io_error("write the boot state"));
+    }
+    // The boot state is changed first, so that the firmware never boots a slot whose trial is not recorded.
+    card.write_state(&staged).map_err(card_io_error("write the boot state"))?;
+    card.select_slot(spare).map_err(card_io_error("select the new system in config.txt"))
+}
+
+/// Makes `config.txt` select the good slot of `next`, and writes that state. After a power cut between the two
+/// writes, the trial is still pending.
+fn end_trial(card: &mut impl CardStorage, next: BootState) -> Result<(), CardError> {
+    card.select_slot(next.good).map_err(card_io_error("write config.txt"))?;
+    card.write_state(&next).map_err(card_io_error("write the boot state"))
 }
 
 fn is_cmdline_file(file: &BundleFile) -> bool {
@@ -275,22 +291,18 @@ fn set_cmdline_slot(cmdline: &[u8], slot: Slot) -> Option<String> {
 pub(crate) fn select_other_slot(card: &mut impl CardStorage, running: Slot) -> Result<Slot, UpgradeError> {
     let state = read_boot_state(card)?;
     let (slot, next) = state.fall_back(running)?;
-    // When a trial ends, `config.txt` is changed first: after a power cut between the two writes, the trial
-    // is still pending. When a trial begins, the boot state is changed first, so that the firmware never
-    // boots a slot whose trial is not recorded.
-    if running != state.good {
-        card.select_slot(slot).and_then(|()| card.write_state(&next))
+    if running == state.good {
+        start_trial(card, next)?;
     } else {
-        card.write_state(&next).and_then(|()| card.select_slot(slot))
+        end_trial(card, next)?;
     }
-    .map_err(card_io_error("write the boot state"))?;
     Ok(slot)
 }
 
 /// Makes the running system the one to keep. Returns false if it already is.
 pub(crate) fn commit_running_slot(card: &mut impl CardStorage, running: Slot) -> Result<bool, UpgradeError> {
     let Some(next) = read_boot_state(card)?.commit(running) else { return Ok(false) };
-    card.write_state(&next).map_err(card_io_error("write the boot state"))?;
+    end_trial(card, next)?;
     Ok(true)
 }
 

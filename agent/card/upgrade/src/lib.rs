@@ -2,8 +2,8 @@
 //! after the other ([`ClusterUpgrade`]).
 //!
 //! A card has two slots, each with a complete system. A bundle ([`update_bundle`]) is streamed from a file or a
-//! server into the slot that is not running. Then the boot state (see the crate [`boot_slots`]) and `config.txt`
-//! select that slot for the next boot. Once the agent of the new system is healthy, a systemd unit runs
+//! server into the slot that is not running. Then the boot state (see the crate [`boot_slots`])
+//! selects that slot for the next boot. Once the agent of the new system is healthy, a systemd unit runs
 //! `kube-config upgrade --commit`. If that does not happen, the initramfs returns to the old system. A power
 //! cut at any moment leaves a card that boots.
 //!

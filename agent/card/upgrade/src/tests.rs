@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use boot_slots::{BootAction, BootState, Slot, SpareSlot};
+use boot_slots::{BootAction, BootState, SLOT_SETTINGS_FILE, Slot, SpareSlot, TrybootTarget};
 use proptest::prelude::*;
 use update_bundle::{BundleFile, BundleManifest, MANIFEST_FORMAT, SigningKey, TrustedKeys};
 
@@ -31,6 +31,11 @@ fn system_files(version: u8) -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("boot/vmlinuz", vec![version; 3000]),
         ("boot/overlays/a.dtbo", vec![version ^ 0x55; 40]),
+        // Version 4 is a system without `tryboot`.
+        (
+            if version == 4 { "boot/other.txt" } else { "boot/config-block.txt" },
+            format!("kernel=vmlinuz\ngpu_mem={version}\n").into_bytes(),
+        ),
         ("boot/cmdline.txt", b"quiet bramble.slot=a".to_vec()),
         ("root.squashfs", (0..300_000_usize).map(|i| (i % 241) as u8 ^ version).collect()),
     ]
@@ -153,21 +158,28 @@ impl UpgradeTestCard {
         })
     }
 
-    /// Boots like the firmware and the initramfs. Returns the running slot and its version.
+    fn read_config(&self) -> String {
+        fs::read_to_string(self.boot_path().join("config.txt")).unwrap()
+    }
+
+    /// Boots like the initramfs and a firmware with `tryboot`. Returns the running slot and its version.
     fn boot_card(&self) -> (Slot, u8) {
         let mut card = self.open_card();
+        let mut tryboot_slot = None;
         for _ in 0..3 {
             let slot =
-                boot_slots::configured_slot(&fs::read(self.boot_path().join("config.txt")).unwrap()).unwrap();
+                tryboot_slot.take().or(boot_slots::configured_slot(self.read_config().as_bytes())).unwrap();
             let version =
                 self.installed_version(slot).unwrap_or_else(|| panic!("slot {slot} boots but is incomplete"));
-            let decision = boot_slots::decide_boot(card.read_state().unwrap(), slot);
+            let decision = boot_slots::decide_boot(card.read_state().unwrap(), slot, false);
             if let Some(state) = decision.new_state {
                 card.write_state(&state).unwrap();
             }
             match decision.action {
-                BootAction::Boot { .. } => return (slot, version),
+                BootAction::Boot { .. } | BootAction::ReportRollback(_) => return (slot, version),
                 BootAction::RebootInto(good) => card.select_slot(good).unwrap(),
+                BootAction::Tryboot(TrybootTarget::Trial(spare)) => tryboot_slot = Some(spare),
+                action => panic!("{action:?}, although every system reads the card"),
             }
         }
         panic!("the repair does not end");
@@ -238,6 +250,10 @@ impl CardStorage for CardWithPowerCut<'_> {
 
     fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity> {
         self.card.slot_capacity(slot)
+    }
+
+    fn supports_tryboot(&mut self, slot: Slot) -> bool {
+        self.card.supports_tryboot(slot)
     }
 
     fn read_cmdline(&mut self, slot: Slot) -> io::Result<String> {
@@ -339,6 +355,25 @@ fn unhealthy_update_is_rolled_back() {
     );
     install_version(&test_card, &mut test_card.open_card(), 3, Slot::A).unwrap();
     assert_eq!(test_card.boot_card(), (Slot::B, 3));
+}
+
+#[test]
+fn config_txt_gets_the_settings_of_an_update_when_it_is_committed() {
+    let test_card = UpgradeTestCard::new();
+    install_version(&test_card, &mut test_card.open_card(), 2, Slot::A).unwrap();
+    assert_eq!(test_card.boot_card(), (Slot::B, 2));
+    assert!(test_card.read_config().contains("os_prefix=slot-a/\nkernel=vmlinuz\ngpu_mem=1\n"));
+    commit_running_slot(&mut test_card.open_card(), Slot::B).unwrap();
+    assert!(test_card.read_config().contains("os_prefix=slot-b/\nkernel=vmlinuz\ngpu_mem=2\n"));
+}
+
+#[test]
+fn system_without_tryboot_is_selected_in_config_txt() {
+    let test_card = UpgradeTestCard::new();
+    install_version(&test_card, &mut test_card.open_card(), 4, Slot::A).unwrap();
+    assert!(!test_card.boot_path().join("slot-b").join(SLOT_SETTINGS_FILE).exists());
+    assert!(test_card.read_config().contains("os_prefix=slot-b/"));
+    assert_eq!(test_card.boot_card(), (Slot::B, 4));
 }
 
 #[test]
@@ -499,6 +534,9 @@ impl CardStorage for CounterfeitCard {
     }
     fn slot_capacity(&mut self, slot: Slot) -> io::Result<SlotCapacity> {
         self.0.slot_capacity(slot)
+    }
+    fn supports_tryboot(&mut self, slot: Slot) -> bool {
+        self.0.supports_tryboot(slot)
     }
     fn read_cmdline(&mut self, slot: Slot) -> io::Result<String> {
         self.0.read_cmdline(slot)

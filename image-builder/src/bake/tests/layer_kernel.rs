@@ -96,7 +96,8 @@ fn layer_takes_the_kernel_from_its_own_source() {
     assert_eq!(locked_version(&lock, "linux-binary-9"), "2.0");
     assert_eq!(locked_version(&lock, "base"), "1.0", "the source's list does not have it");
     let card = CardContent::read_image(&project.build_image(&lock, "cache", "out").unwrap().image).unwrap();
-    assert_eq!(card.boot.read_file("slot-a/kernel").unwrap()[0], 7);
+    let kernel = flate2::read::GzDecoder::new(card.boot.read_file("slot-a/kernel").unwrap());
+    assert!(std::io::read_to_string(kernel).unwrap().starts_with('\x07'));
     assert_eq!(as_text(card.boot.read_file("slot-a/vendor.dtb")), "vendor's tree");
     assert_eq!(as_text(card.boot.read_file("slot-a/overlays/fan.dtbo")), "vendor's overlay");
     assert!(card.boot.get("slot-a/overlays/README").is_some() && card.boot.get("slot-a/test.dtb").is_none());

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use boot_slots::card::overwrite_in_place;
 use boot_slots::{Slot, added_kernel_arguments, with_kernel_arguments};
 
 use super::trial::BootOptions;
@@ -69,7 +70,9 @@ impl SlotBootFiles {
         if current_options.overlays != options.overlays {
             let lines: String = options.overlays.iter().map(|name| format!("dtoverlay={name}\n")).collect();
             let list = [OVERLAY_LIST_HEADER, &lines].concat();
-            self.change_file(&self.boot.join(OVERLAY_LIST_FILE), |file| overwrite_first_sector(file, &list))?;
+            self.change_file(&self.boot.join(OVERLAY_LIST_FILE), |file| {
+                overwrite_in_place(file, list.as_bytes())
+            })?;
             if !self.includes_overlay_list()? {
                 // `[all]` ends a section of the user, such as `[pi4]`.
                 let lines = format!("\n[all]\ninclude {OVERLAY_LIST_FILE}\n");
@@ -80,7 +83,9 @@ impl SlotBootFiles {
         }
         if current_options.kernel_arguments != options.kernel_arguments {
             let cmdline = with_kernel_arguments(&self.read_cmdline()?, &options.kernel_arguments);
-            self.change_file(&self.slot_path("cmdline.txt"), |file| overwrite_first_sector(file, &cmdline))?;
+            self.change_file(&self.slot_path("cmdline.txt"), |file| {
+                overwrite_in_place(file, cmdline.as_bytes())
+            })?;
         }
         // Otherwise the node would reboot again and again.
         ensure!(self.read_options()? == *options, "the boot partition does not keep the hardware settings");
@@ -140,18 +145,4 @@ fn read_text(path: &Path) -> Result<String> {
 
 fn read_text_or_empty(path: &Path) -> Result<String> {
     if path.exists() { read_text(path) } else { Ok(String::new()) }
-}
-
-/// Replaces the text of a file. The size is stored in another sector than the text, so the file first grows
-/// by empty lines, and shrinks only after the new text is on the card.
-fn overwrite_first_sector(file: &File, text: &str) -> io::Result<()> {
-    let old_length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
-    let length = old_length.max(text.len());
-    file.write_all_at(&vec![b'\n'; length - old_length], old_length as u64)?;
-    file.sync_all()?;
-    let mut bytes = text.as_bytes().to_vec();
-    bytes.resize(length, b'\n');
-    file.write_all_at(&bytes, 0)?;
-    file.sync_all()?;
-    file.set_len(text.len() as u64)
 }

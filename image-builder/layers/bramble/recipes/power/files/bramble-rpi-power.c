@@ -6,6 +6,9 @@
  *   get_throttled    all alarms in hexadecimal, with the bits of `vcgencmd get_throttled`
  *
  * Each read asks the firmware. The firmware remembers the alarms since the boot, so nothing has to poll.
+ *
+ * A number that is written to "reboot_flags" of the platform device becomes the firmware's flags for the next
+ * reboot. Bit 0 is "tryboot".
  */
 
 #include <linux/hwmon.h>
@@ -15,6 +18,8 @@
 
 #define UNDER_VOLTAGE_NOW BIT(0)
 #define RESPONSE_LENGTH_MASK GENMASK(30, 0)
+/* Mainline Linux has no name for this request. */
+#define TAG_SET_REBOOT_FLAGS 0x00038064
 
 static int read_alarms(struct device *monitor, u32 *alarms)
 {
@@ -67,6 +72,24 @@ static const struct hwmon_chip_info chip = {
 	.info = (const struct hwmon_channel_info *[]){ HWMON_CHANNEL_INFO(in, HWMON_I_LCRIT_ALARM), NULL },
 };
 
+static ssize_t reboot_flags_store(struct device *device, struct device_attribute *attribute, const char *text,
+				  size_t length)
+{
+	u32 flags;
+	int error = kstrtou32(text, 0, &flags);
+
+	if (error)
+		return error;
+	error = rpi_firmware_property(dev_get_drvdata(device->parent), TAG_SET_REBOOT_FLAGS, &flags, sizeof(flags));
+	if (error)
+		return error;
+	return length;
+}
+static DEVICE_ATTR_WO(reboot_flags);
+
+static struct attribute *reboot_attrs[] = { &dev_attr_reboot_flags.attr, NULL };
+ATTRIBUTE_GROUPS(reboot);
+
 /* The driver of the firmware creates this device as its child, and removes it before it goes away. */
 static int create_monitor(struct platform_device *device)
 {
@@ -79,10 +102,11 @@ static int create_monitor(struct platform_device *device)
 static struct platform_driver power_driver = {
 	/* The name of the device. */
 	.driver.name = "raspberrypi-hwmon",
+	.driver.dev_groups = reboot_groups,
 	.probe = create_monitor,
 };
 module_platform_driver(power_driver);
 
 MODULE_ALIAS("platform:raspberrypi-hwmon");
-MODULE_DESCRIPTION("Under-voltage and throttling alarms of a Raspberry Pi");
+MODULE_DESCRIPTION("Under-voltage and throttling alarms, and reboot flags of a Raspberry Pi");
 MODULE_LICENSE("Dual MIT/GPL");
