@@ -1,14 +1,13 @@
 //! Does what [`boot_slots::decide_boot`] decides: continues the boot of the running slot, or reboots into
 //! another one.
 
-use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use boot_slots::card::{read_boot_state, set_configured_slot, write_boot_state, write_tryboot_txt};
-use boot_slots::{BootAction, BootState, Slot, TrybootTarget};
+use boot_slots::{BootAction, BootState, Slot, SpareSlot, TrybootTarget};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::system::{RebootCommand, reboot};
 
@@ -49,24 +48,12 @@ pub fn apply_boot_decision(disk: &BootDisk, cmdline: &KernelCmdline) -> Result<(
                 reboot_now();
             }
         }
-        BootAction::Tryboot(target) => {
-            let Err(error) = reboot_into_tryboot_txt(disk, target);
-            log_error(&format!("cannot use tryboot: {error:#}"));
-            start_trial_without_tryboot(disk, state)?;
-        }
+        BootAction::Tryboot(target) => start_tryboot(disk, state, target)?,
         BootAction::StartTrialWithoutTryboot => {
             log_notice("the firmware ignores tryboot");
             start_trial_without_tryboot(disk, state)?;
         }
-        BootAction::ReportRollback(reason) => {
-            let spare = running_slot.other();
-            let message =
-                format!("the update in slot {spare} failed: {reason}; returning to slot {running_slot}");
-            log_error(&message);
-            report_rollback(&message);
-            // This removes `tryboot.txt`.
-            try_select_slot(disk, running_slot);
-        }
+        BootAction::ReportRollback(reason) => end_failed_trial(disk, running_slot, &reason.to_string()),
     }
     Ok((running_slot, Watchdog::default()))
 }
@@ -76,13 +63,32 @@ fn report_rollback(message: &str) {
     problem_report::write_report(message, ExistingReport::Keep);
 }
 
-fn reboot_into_tryboot_txt(disk: &BootDisk, target: TrybootTarget) -> Result<Infallible> {
-    change_boot_partition(disk, |boot| write_tryboot_txt(boot, target)).context("writing tryboot.txt")?;
+/// Reports in the good slot why the update in the other slot has failed.
+fn end_failed_trial(disk: &BootDisk, good: Slot, reason: &str) {
+    let message = format!("the update in slot {} failed: {reason}; returning to slot {good}", good.other());
+    log_error(&message);
+    report_rollback(&message);
+    // This removes `tryboot.txt`.
+    try_select_slot(disk, good);
+}
+
+/// Writes `tryboot.txt` and reboots. Returns if the boot partition cannot be written.
+fn start_tryboot(disk: &BootDisk, state: BootState, target: TrybootTarget) -> Result<()> {
+    if let Err(error) = change_boot_partition(disk, |boot| write_tryboot_txt(boot, target)) {
+        // A power cut may have damaged the partition, which this boot repairs. That is no reason for a trial
+        // without the protection of `tryboot`.
+        let failed = BootState { spare: SpareSlot::Trial { tries_left: 0 }, ..state.without_tryboot() };
+        write_boot_state(&disk.file, &failed).context("writing the boot state")?;
+        end_failed_trial(disk, state.good, &format!("cannot write tryboot.txt: {error:#}"));
+        return Ok(());
+    }
     match target {
         TrybootTarget::Trial(slot) => log_notice(&format!("rebooting into slot {slot} with tryboot")),
         TrybootTarget::Probe(_) => log_notice("rebooting to test whether the firmware supports tryboot"),
     }
-    tryboot::reboot_with_tryboot()
+    let Err(error) = tryboot::reboot_with_tryboot();
+    log_error(&format!("cannot use tryboot: {error:#}"));
+    start_trial_without_tryboot(disk, state)
 }
 
 /// Selects the spare slot in `config.txt` and reboots. Returns if the file cannot be written.

@@ -1,5 +1,6 @@
 //! Reboots with the firmware's flag `tryboot`, which makes it read `tryboot.txt` instead of `config.txt` once.
 
+use std::convert::Infallible;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 
@@ -13,7 +14,7 @@ const TRYBOOT_FLAG: &[u8] = b"1";
 
 /// Sets the flag and reboots. Only returns an error. A firmware may ignore the flag without an error.
 #[allow(unsafe_code)]
-pub fn reboot_with_tryboot() -> Result<std::convert::Infallible> {
+pub fn reboot_with_tryboot() -> Result<Infallible> {
     rustix::fs::sync();
     match OpenOptions::new().write(true).open(REBOOT_FLAGS_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -134,3 +134,20 @@ fn pi_3_passes_the_tryboot_flag_to_its_firmware() -> Result<()> {
     guest.power_on()?;
     guest.wait_for_console_text("set the firmware's flag tryboot", 10 * MINUTE)
 }
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_healthy_update_brings_its_settings_to_config_txt() -> Result<()> {
+    let mut guest = guest_with_tryboot_update("tryboot-healthy", X86_BOARD, MachineType::Virt)?;
+    let settings = read_boot_text(&guest, "slot-b/config-block.txt")? + "gpu_mem=48\n";
+    guest.card.write_boot_file("slot-b/config-block.txt", settings.as_bytes())?;
+    let config = read_boot_text(&guest, "config.txt")? + "gpu_mem=128\n";
+    guest.card.write_boot_file("config.txt", config.as_bytes())?;
+    guest.power_on()?;
+    guest.wait_for_shell()?;
+    guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", 10 * MINUTE)?;
+    let config = read_boot_text(&guest, "config.txt")?;
+    assert!(config.contains(&format!("os_prefix=slot-b/\n{settings}")), "{config}");
+    assert!(config.ends_with("\ngpu_mem=128\n"), "{config}");
+    Ok(())
+}
