@@ -41,9 +41,7 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install the tools
-        run: |
-          for part in --packages --image --qemu; do hack/setup "$part"; done
-          rustup target add aarch64-unknown-linux-gnu
+        run: for part in --packages --image --qemu; do hack/setup "$part"; done
       # The Pi 3 and the Pi 4 share a lock.
       - name: Lock the packages
         run: |
