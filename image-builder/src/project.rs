@@ -17,8 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 use validation::{
-    parse_visible_image_path, require_known_names, validate_board, validate_boot_partition_path,
-    validate_config_txt_line, validate_layer, validate_layout, validate_overlay_name, validate_single_line,
+    parse_visible_image_path, require_known_names, require_supported_board, validate_board,
+    validate_boot_partition_path, validate_config_txt_line, validate_layer, validate_layout,
+    validate_overlay_name, validate_single_line,
 };
 
 /// The repository's inputs and the layers of the user.
@@ -96,7 +97,7 @@ impl Project {
     }
 
     /// Loads the layers and a board. Fails if a recipe's condition has a board or feature that does not
-    /// exist.
+    /// exist, or if a layer does not support the board.
     pub fn open_with_board(board: &str, root: &Path, more_layers: &[PathBuf]) -> Result<(Self, LoadedBoard)> {
         let project = Self::open(root, more_layers)?;
         let board = project.load_board(board)?;
@@ -116,6 +117,10 @@ impl Project {
         for layer in &self.layers {
             let kernel_boards = layer.config.kernels.iter().flat_map(|kernel| &kernel.boards);
             require_known_names(&layer.document, kernel_boards, &boards, "board")?;
+            if let Some(supported_boards) = &layer.config.boards {
+                require_known_names(&layer.document, supported_boards.get_ref(), &boards, "board")?;
+                require_supported_board(&layer.document, supported_boards, &requested_board.name)?;
+            }
             for LoadedRecipe { document, recipe: Recipe { when, .. }, .. } in &layer.recipes {
                 require_known_names(document, &when.boards, &boards, "board")?;
                 require_known_names(

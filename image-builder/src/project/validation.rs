@@ -74,6 +74,21 @@ pub(super) fn require_known_names<'a>(
     Err(document.error(name.span(), message))
 }
 
+/// `supported_boards` is `boards` of a `layer.toml`.
+pub(super) fn require_supported_board(
+    document: &TomlDocument,
+    supported_boards: &Spanned<Vec<Spanned<String>>>,
+    board: &str,
+) -> Result<(), SchemaError> {
+    let names: Vec<&str> = supported_boards.get_ref().iter().map(|name| name.get_ref().as_str()).collect();
+    if names.contains(&board) {
+        return Ok(());
+    }
+    let names = names.join(", ");
+    let message = format!("the layer supports only {names}: build {board} without this layer");
+    Err(document.error(supported_boards.span(), message))
+}
+
 fn validate_file_name(document: &TomlDocument, name: &Spanned<String>) -> Result<(), SchemaError> {
     validate_relative_path(name.get_ref())
         .and_then(|path| {

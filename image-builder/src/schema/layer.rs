@@ -12,6 +12,8 @@ pub struct LayerConfig {
     /// What the layer is for.
     #[serde(default)]
     pub description: String,
+    /// If set, the layer refuses all other boards, whose images would silently lack what the layer is for.
+    pub boards: Option<Spanned<Vec<Spanned<String>>>>,
     /// Archives in addition to those of the board's suite. Each needs `packages`.
     #[serde(default)]
     pub sources: Vec<PackageSource>,

@@ -193,6 +193,21 @@ fn lock_takes_only_the_kernel_from_raspberry_pi() {
 }
 
 #[test]
+fn every_board_gets_the_kernel_or_is_refused() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let layers = [root.join("image-builder/layers/raspberry-pi-kernel")];
+    for name in Project::open(&root, &[]).unwrap().board_names().unwrap() {
+        let result = Project::open_with_board(&name, &root, &layers).map(|(_, board)| board);
+        if BOARDS.contains(&name.as_str()) {
+            assert!(result.unwrap().has_kernel_of_layer(), "{name}");
+        } else {
+            let error = format!("{:#}", result.map(drop).unwrap_err());
+            assert!(error.contains(&format!("build {name} without this layer")), "{error}");
+        }
+    }
+}
+
+#[test]
 fn archive_with_another_key_is_refused() {
     let mut project = RaspberryPiProject::new();
     project.archive_key = TestArchiveKey::new("other");
@@ -235,6 +250,9 @@ fn cards_have_nothing_that_is_written_for_the_kernel_of_debian() {
             Some("upstream_kernel=0")
         );
         assert!(!config.contains("\ndtoverlay="), "{config}");
+        // A line below the block would stay after an update, and override the block of the new version.
+        assert_eq!(config.len(), 512, "{config}");
+        assert!(slot_file(boot_slots::SLOT_SETTINGS_FILE).ends_with("upstream_kernel=0\n"));
         let has_module = |name: &str| card.root.iter().any(|(path, _)| path.contains(&format!("/{name}.ko")));
         assert!(["ipv6", "nf_tables", "aes_generic", "raspberrypi-hwmon"].into_iter().all(has_module));
         assert!(!["rose", "bramble-rpi-power"].into_iter().any(has_module));
