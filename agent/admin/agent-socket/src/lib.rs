@@ -14,6 +14,7 @@ mod image_messages;
 mod manifest_report;
 mod messages;
 mod pod_path_messages;
+mod problem_messages;
 mod service_messages;
 mod sudo_command;
 mod volume_messages;
@@ -35,6 +36,7 @@ pub use messages::{
     KubeconfigRequest, LoadImagesRequest, ProgressReporter,
 };
 pub use pod_path_messages::{PodPath, PodPathProbe, PodPathResult, PodTransport};
+pub use problem_messages::{ListedProblem, ProblemList};
 pub use service_messages::{ServiceEndpoint, ServiceListener};
 pub use sudo_command::{command_as_root, is_in_sudo_path};
 pub use volume_messages::{

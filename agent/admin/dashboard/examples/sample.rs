@@ -101,7 +101,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let api = FakeApi::default();
     add_sample_objects(&api);
     let (status, receiver) = tokio::sync::watch::channel(test_raft_status());
-    let router = dashboard::dashboard_router(test_config(), api.sources(receiver));
+    let router = dashboard::StatusPages::new(test_config(), api.sources(receiver)).router;
     let becomes_unavailable = arguments.next().as_deref() == Some("away");
     tokio::spawn(async move {
         if becomes_unavailable {

@@ -34,6 +34,7 @@ mod status;
 mod web;
 
 pub use data::machines::MachineReportSource;
+pub use data::problem_finder::ProblemFinder;
 pub use data::usage::{MountedClaimUsage, NodeUsageReport, UsageSource};
 
 use api_client::ApiClient;
@@ -77,17 +78,34 @@ pub struct EncryptedConnection;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisitorAddress(pub IpAddr);
 
-/// Creates the router of the status pages: `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/raft`, `/login`,
-/// `/events`, `/api/status`, `/metrics` and `/healthz`. It must run inside a Tokio runtime. Open event streams end when the
-/// sender of `raft` is dropped, so that a server can shut down gracefully.
-pub fn dashboard_router(config: DashboardConfig, sources: DashboardSources) -> axum::Router {
-    let DashboardSources { client, anonymous_client, raft, machine_reports, usage, append_component_metrics } =
-        sources;
-    web::build_router(
-        config,
-        data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports, usage.clone()),
-        data::monitoring::MonitoringClient::new(usage),
-        web::sign_in::TokenClient::new(anonymous_client),
-        append_component_metrics,
-    )
+/// The status pages, and their list of problems for the other parts of the agent.
+pub struct StatusPages {
+    /// Serves `/`, `/nodes/NAME`, `/pods/NAMESPACE/NAME`, `/raft`, `/login`, `/events`, `/api/status`, `/metrics` and
+    /// `/healthz`. Open event streams end when the sender of `raft` is dropped, so that a server can shut down gracefully.
+    pub router: axum::Router,
+    pub problems: ProblemFinder,
+}
+
+impl StatusPages {
+    /// It must run inside a Tokio runtime.
+    pub fn new(config: DashboardConfig, sources: DashboardSources) -> Self {
+        let DashboardSources {
+            client,
+            anonymous_client,
+            raft,
+            machine_reports,
+            usage,
+            append_component_metrics,
+        } = sources;
+        let watcher =
+            data::cluster_watcher::ClusterWatcher::new(client, raft, machine_reports, usage.clone());
+        let router = web::build_router(
+            config,
+            watcher.clone(),
+            data::monitoring::MonitoringClient::new(usage),
+            web::sign_in::TokenClient::new(anonymous_client),
+            append_component_metrics,
+        );
+        Self { router, problems: ProblemFinder(watcher) }
+    }
 }

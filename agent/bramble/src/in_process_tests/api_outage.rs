@@ -349,7 +349,7 @@ async fn recover_from_outage(sends_http_410: bool) {
         usage: Arc::new(NoMachines),
         append_component_metrics: Arc::new(|_: &mut prometheus_text::MetricsText| {}),
     };
-    let pages = dashboard::dashboard_router(config, sources);
+    let pages = dashboard::StatusPages::new(config, sources).router;
 
     let components = ObservedComponents { api_server: remote.clone(), dns_server: dns, status_page: pages };
     components.create_objects("early", &*store, port).await;

@@ -55,6 +55,7 @@ pub struct RunningNode {
     pub raft_status: watch::Receiver<RaftStatus>,
     pub roster: MemberRoster,
     pub health_check: NodeHealthCheck,
+    pub problems: dashboard::ProblemFinder,
     pub progress: NodeProgress,
     pub state_fetcher: StateFetcher,
     pub kubelet: Arc<kubelet::Kubelet>,
@@ -148,7 +149,7 @@ impl RunningNode {
         )?;
         starter.start_upgrader();
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
-        starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
+        let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
 
         stop_on_error.disarm();
         Ok(Self {
@@ -157,6 +158,7 @@ impl RunningNode {
             raft_status,
             roster: plane.roster.clone(),
             health_check,
+            problems,
             progress,
             state_fetcher,
             kubelet,

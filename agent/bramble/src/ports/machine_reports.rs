@@ -7,7 +7,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use bramble_control_plane::peers::member_client::MemberClient;
 use dashboard::MachineReportSource;
-use machine_monitor::{MachineMonitor, MachineReport, NodeFault};
+use machine_monitor::{MachineMonitor, MachineReport, NodeFault, ObjectFaultRegistry};
 
 /// The path on the kubelet's port.
 pub const MACHINE_REPORT_PATH: &str = "/machine";
@@ -17,12 +17,13 @@ pub const MACHINE_REPORT_PATH: &str = "/machine";
 pub struct OwnMachineReport {
     pub monitor: MachineMonitor,
     pub list_faults: Arc<dyn Fn() -> Vec<NodeFault> + Send + Sync>,
+    pub object_faults: ObjectFaultRegistry,
 }
 
 impl OwnMachineReport {
     async fn read(&self) -> MachineReport {
         let report = self.monitor.report().await;
-        MachineReport { faults: (self.list_faults)(), ..report }
+        MachineReport { faults: (self.list_faults)(), object_faults: self.object_faults.list(), ..report }
     }
 
     /// Serves the report.
@@ -119,6 +120,7 @@ mod tests {
         let own_report = OwnMachineReport {
             monitor: MachineMonitor::new(state_dir.path()),
             list_faults: Arc::new(move || vec![fault()]),
+            object_faults: ObjectFaultRegistry::default(),
         };
         // Reports need no permission from the API, so they are available without a leader.
         let client = ApiClient::new(tower::service_fn(|_: Request<Full<Bytes>>| async {

@@ -10,7 +10,7 @@ use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::keys::node_tls::NodeTls;
 use bramble_control_plane::peers::node_client::NodeClient;
 use cluster::raft_status::RaftStatus;
-use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, UsageSource};
+use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, StatusPages, UsageSource};
 use dns::DnsMetrics;
 use machine_monitor::MachineMonitor;
 use prometheus_text::MetricsText;
@@ -49,7 +49,7 @@ pub struct StatusPageParts<'a> {
 }
 
 impl StatusPageParts<'_> {
-    pub fn into_router(self) -> axum::Router {
+    pub fn into_pages(self) -> StatusPages {
         let anonymous_client = self.client.without_identity(self.tls.anonymous_api_client.subscribe());
         let (store, metrics) = (self.store.clone(), self.metrics.clone());
         let proxy_metrics = metrics.proxy.clone();
@@ -70,8 +70,9 @@ impl StatusPageParts<'_> {
             version: KUBERNETES_VERSION.to_owned(),
             allows_anonymous: self.config.status_page.anonymous,
         };
-        dashboard::dashboard_router(config, sources)
-            .layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics))
+        let pages = StatusPages::new(config, sources);
+        let router = pages.router.layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics));
+        StatusPages { router, ..pages }
     }
 }
 

@@ -13,6 +13,7 @@ mod disk_writes;
 mod fault;
 mod history;
 mod metrics;
+mod object_fault;
 mod pods;
 mod sensors;
 mod usage;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use disk_writes::DiskWrites;
 pub use fault::{FaultImpact, NodeFault};
 pub use history::{DAY_SAMPLES, HOUR_SAMPLES, UsageSample};
+pub use object_fault::{ObjectFault, ObjectFaultRegistry};
 pub use pods::{
     CurrentPodUsage, MAX_MEASURED_PODS, PodCounters, PodMonitor, PodUsageHistory, PodUsageSample,
 };
@@ -71,6 +73,8 @@ pub struct MachineReport {
     pub last_day: Vec<UsageSample>,
     /// The faults that the node's agent has found.
     pub faults: Vec<NodeFault>,
+    /// The faults of objects that the node's agent has found.
+    pub object_faults: Vec<ObjectFault>,
 }
 
 impl MachineReport {
@@ -93,6 +97,7 @@ impl MachineReport {
             last_hour: Vec::new(),
             last_day: Vec::new(),
             faults: Vec::new(),
+            object_faults: Vec::new(),
         }
     }
 

@@ -52,7 +52,7 @@ fn test_dashboard_with(config: DashboardConfig) -> TestDashboard {
         pod_object("web-1", "pi-102", "Running", json!({ "running": {} }), true, CREATION_TIMESTAMP),
     );
     let (sender, receiver) = watch::channel(test_raft_status());
-    let router = dashboard::dashboard_router(config, api.sources(receiver));
+    let router = dashboard::StatusPages::new(config, api.sources(receiver)).router;
     TestDashboard { api, raft: sender, router }
 }
 

@@ -142,6 +142,7 @@ impl NodeStarter<'_> {
         let own_report = OwnMachineReport {
             monitor: metrics.machine.clone(),
             list_faults: Arc::new(move || reported_faults.list()),
+            object_faults: self.spawner.faults.objects.clone(),
         };
         let machine_reports = Arc::new(MachineReportCollector {
             own_report: own_report.clone(),
@@ -306,7 +307,7 @@ impl NodeStarter<'_> {
         health_check: &NodeHealthCheck,
         usage: UsageReportCollector,
         metrics: &NodeMetrics,
-    ) {
+    ) -> dashboard::ProblemFinder {
         let parts = StatusPageParts {
             config: self.config,
             node_name: self.state.member.name.clone(),
@@ -318,7 +319,7 @@ impl NodeStarter<'_> {
             raft_status: health_check.raft_status.clone(),
             metrics,
         };
-        let router = parts.into_router();
+        let dashboard::StatusPages { router, problems } = parts.into_pages();
         let tls = self.plane.tls.kubelet_server.subscribe();
         self.spawner.tasks.spawn(status_port::serve_status_port(
             listener,
@@ -326,6 +327,7 @@ impl NodeStarter<'_> {
             router,
             self.spawner.shutdown.clone(),
         ));
+        problems
     }
 
     fn watch_certificate_expiry(&self) -> watch::Receiver<CertificateExpiry> {

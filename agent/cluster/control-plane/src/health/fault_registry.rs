@@ -2,18 +2,21 @@
 
 use std::sync::Arc;
 
-use machine_monitor::{FaultImpact, NodeFault};
+use machine_monitor::{FaultImpact, NodeFault, ObjectFaultRegistry};
 use tokio::sync::watch;
 
 /// It is cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct FaultRegistry(Arc<watch::Sender<Vec<NodeFault>>>);
+pub struct FaultRegistry {
+    node_faults: Arc<watch::Sender<Vec<NodeFault>>>,
+    pub objects: ObjectFaultRegistry,
+}
 
 impl FaultRegistry {
     /// Records a fault in the place of an earlier one with the same name. Logs it if it or its impact is new, unless it is
     /// part of each start.
     pub fn record(&self, fault: NodeFault) {
-        self.0.send_if_modified(|faults| {
+        self.node_faults.send_if_modified(|faults| {
             let known = faults.iter_mut().find(|known| known.name == fault.name);
             let is_new = known.as_ref().is_none_or(|known| known.impact != fault.impact);
             if is_new && fault.impact != FaultImpact::Starting {
@@ -30,7 +33,7 @@ impl FaultRegistry {
 
     /// Removes the fault with this name, if there is one.
     pub fn clear(&self, name: &str) {
-        self.0.send_if_modified(|faults| {
+        self.node_faults.send_if_modified(|faults| {
             let position = faults.iter().position(|fault| fault.name == name);
             let Some(fault) = position.map(|position| faults.remove(position)) else { return false };
             if fault.impact != FaultImpact::Starting {
@@ -49,7 +52,7 @@ impl FaultRegistry {
     }
 
     pub fn subscribe(&self) -> watch::Receiver<Vec<NodeFault>> {
-        self.0.subscribe()
+        self.node_faults.subscribe()
     }
 }
 

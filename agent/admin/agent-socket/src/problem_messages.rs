@@ -1,0 +1,31 @@
+//! The one list of the cluster's problems, as commands, notifications and automatic updates get it from the status pages.
+
+use serde::{Deserialize, Serialize};
+
+/// The problems of the cluster as one node sees them. Those that can cause others come first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ProblemList {
+    pub problems: Vec<ListedProblem>,
+    /// False while the node lacks current data from the API. A problem that is missing then may still exist.
+    pub is_complete: bool,
+    /// The nodes that have sent no report. The problems that only these nodes can see are missing.
+    pub silent_nodes: Vec<String>,
+}
+
+/// One cause, with the objects that it affects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ListedProblem {
+    /// Is the same on every node for as long as the cause lasts, also when pods are replaced or the text changes.
+    pub id: String,
+    /// The names of the first affected objects.
+    pub objects: Vec<String>,
+    pub explanation: String,
+    /// What the user can do, with commands in backticks.
+    pub next_step: String,
+    /// The nodes whose reports contain the problem. It is empty if the problem follows from the objects of the API.
+    pub reporting_nodes: Vec<String>,
+    /// Whether a restart of nodes could make the problem worse, or make the cluster lose data or its majority.
+    pub blocks_updates: bool,
+}
