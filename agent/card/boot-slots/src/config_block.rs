@@ -152,9 +152,19 @@ fn is_filter(line: &[u8]) -> bool {
 /// Returns the lines of a block that are not in the settings from which the block was written.
 fn changed_lines<'a>(block: &[&'a [u8]], settings: &SlotSettings) -> Vec<&'a [u8]> {
     let original_lines = || settings.0.iter().map(String::as_str).chain(["", "#", ALL_FILTER]);
-    let is_changed = |line: &&[u8]| !original_lines().any(|original| is_line(line, original));
-    let mut lines: Vec<&[u8]> = block.iter().copied().filter(is_changed).collect();
-    if lines.iter().any(|line| is_filter(line)) {
+    let mut lines = Vec::new();
+    let mut is_below_user_filter = false;
+    for &line in block {
+        let is_changed = !original_lines().any(|original| is_line(line, original));
+        // A filter of the user ends at the next filter, even if the settings have the same line.
+        if is_changed || (is_below_user_filter && is_filter(line)) {
+            lines.push(line);
+            if is_filter(line) {
+                is_below_user_filter = !is_line(line, ALL_FILTER);
+            }
+        }
+    }
+    if is_below_user_filter {
         lines.push(b"[all]\n");
     }
     lines

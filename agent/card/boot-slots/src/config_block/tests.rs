@@ -74,6 +74,22 @@ fn changes_in_the_block_move_below_it() {
 }
 
 #[test]
+fn filters_that_the_user_adds_to_the_block_keep_their_extent() {
+    let added_lines = "gpu_mem=32\n[pi5]\nx=1\n[all]\ny=1\n[pi3]\nz=1\n";
+    let config = settings(VERSION_1).to_block(Slot::A).replace("gpu_mem=32\n", added_lines) + "below=1\n";
+    let lines = BootDirectory::new(&config, [Some(VERSION_1), Some(VERSION_1)]).select(Slot::B);
+    assert!(lines.ends_with("|gpu_mem=32|[pi5]|x=1|[all]|y=1|[pi3]|z=1|[all]|below=1"), "{lines}");
+}
+
+#[test]
+fn lines_above_the_block_move_below_it() {
+    let config = format!("\u{feff}above=1\n{}below=1", settings(VERSION_1).to_block(Slot::A));
+    let boot = BootDirectory::new(&config.replace('\n', "\r\n"), [Some(VERSION_1), Some(VERSION_2)]);
+    boot.select(Slot::B);
+    assert_eq!(boot.read("config.txt"), settings(VERSION_2).to_block(Slot::B) + "above=1\r\nbelow=1");
+}
+
+#[test]
 fn block_of_an_overwritten_system_is_replaced() {
     let boot = BootDirectory::new(&settings(VERSION_2).to_block(Slot::A), [None, Some(VERSION_1)]);
     assert_eq!(boot.select(Slot::B), effective_lines(&format!("os_prefix=slot-b/\n{VERSION_1}")));
