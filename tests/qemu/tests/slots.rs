@@ -110,8 +110,8 @@ fn x86_update_that_finds_no_disk_is_rolled_back() -> Result<()> {
     let state = guest.card.boot_state()?.map(|state| (state.good, state.spare));
     assert_eq!(state, Some((Slot::A, SpareSlot::Trial { tries_left: 0 })));
     guest.wait_for_shell()?;
-    let print_reason = "head -n 1 /var/log/bramble/last-boot-problem.txt";
-    guest.wait_for_output(print_reason, "did not find the disk", 3 * MINUTE).map(drop)
+    let report = "rollback: the update in slot b failed: its kernel did not start or did not find the disk";
+    guest.wait_for_output("kube-config upgrade --status", report, 3 * MINUTE).map(drop)
 }
 
 #[test]

@@ -293,7 +293,7 @@ fn x86_rollback_keeps_the_reason_and_the_log() -> Result<()> {
     let state = guest.card.boot_state()?.context("the card has no boot state")?;
     let spare = SpareSlot::Trial { tries_left: 1 };
     guest.card.set_boot_state(&BootState { generation: state.generation + 1, spare, ..state })?;
-    // The first boot is the trial, and the second selects slot A again.
+    // In the first boot, slot A starts the trial with `tryboot`. The second boot is the trial.
     for _ in 0..2 {
         guest.power_on()?;
         guest.wait_until_off()?;

@@ -11,6 +11,8 @@ use serde::Serialize;
 const FAILED_UPDATE_LOG: &str = "var/log/bramble/failed-update.log";
 /// The recipe `boot-report` copies the last report of `/init` to this file.
 const BOOT_PROBLEM_REPORT: &str = "var/log/bramble/last-boot-problem.txt";
+/// The reports of `/init` begin with these words. Other reports, such as a missing address, can be from any later boot.
+const FAILED_BOOT_PREFIX: &str = "Bramble could not boot: ";
 /// The reason becomes a part of an annotation.
 const MAX_REASON_BYTES: u64 = 400;
 
@@ -38,11 +40,12 @@ impl RollbackReport {
     #[must_use]
     pub fn read(root: &Path) -> Self {
         let modified = |name| fs::metadata(root.join(name)).and_then(|file| file.modified()).ok();
-        let report = [FAILED_UPDATE_LOG, BOOT_PROBLEM_REPORT]
+        let report = [(FAILED_UPDATE_LOG, ""), (BOOT_PROBLEM_REPORT, FAILED_BOOT_PREFIX)]
             .into_iter()
-            .filter(|name| modified(*name) >= modified(FAILED_UPDATE_LOG))
-            .find_map(|name| {
-                Some(Self { reason: read_first_line(&root.join(name))?, log: Some(format!("/{name}")) })
+            .filter(|(name, _)| modified(*name) >= modified(FAILED_UPDATE_LOG))
+            .find_map(|(name, prefix)| {
+                let reason = read_first_line(&root.join(name))?.strip_prefix(prefix)?.to_owned();
+                Some(Self { reason, log: Some(format!("/{name}")) })
             });
         report.unwrap_or_else(|| Self {
             reason: "the new system left no log: its kernel did not start or found no disk, it hung, or the power failed"
@@ -83,13 +86,15 @@ mod tests {
         let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
         assert_eq!(RollbackReport::read(root).log, None);
         RollbackReport::reset(root).unwrap();
-        write(BOOT_PROBLEM_REPORT, "Bramble has no address\r\n", now - hour);
+        write(BOOT_PROBLEM_REPORT, "Bramble could not boot: no data\r\n", now - hour);
         assert_eq!(RollbackReport::read(root).log, None, "the report is older than the update");
+        write(BOOT_PROBLEM_REPORT, "Bramble has no address\r\n", now + hour);
+        assert_eq!(RollbackReport::read(root).log, None, "a later problem is not the reason");
 
         write(BOOT_PROBLEM_REPORT, "Bramble could not boot: no root\r\n\r\nmore", now + hour);
         assert_eq!(
             RollbackReport::read(root).to_string(),
-            "Bramble could not boot: no root (see /var/log/bramble/last-boot-problem.txt on the node)"
+            "no root (see /var/log/bramble/last-boot-problem.txt on the node)"
         );
         write(FAILED_UPDATE_LOG, "version 2: no leader\n\njournal", now);
         assert_eq!(
