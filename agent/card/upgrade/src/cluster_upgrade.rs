@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use api_client::node::{is_node_ready, ready_node_addresses};
 use api_client::{ApiClient, ApiError, ResourceApi};
+use boot_slots::MAX_BOOT_TRIES;
 use k8s_openapi::api::core::v1::Node;
 use kube_core::ResourceExt;
 use kube_core::params::{ListParams, Patch};
@@ -50,8 +51,14 @@ use crate::source::is_web_address;
 
 /// The pause between two checks of the nodes. Their reboots take minutes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum duration of the upgrade of one node, including the trial of the new system.
-const NODE_UPGRADE_TIMEOUT: Duration = Duration::from_secs(45 * 60);
+/// Time for a node to download and write its update, and to boot the previous system after a failed trial.
+const INSTALLATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Time for one attempt of a trial: ten minutes in which `bramble-commit.service` waits for a healthy agent, a shutdown,
+/// and two boots, because the good slot starts each attempt.
+const TRIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Maximum duration of the upgrade of one node. It includes all attempts, so that the reason for a rollback is reported.
+const NODE_UPGRADE_TIMEOUT: Duration =
+    INSTALLATION_TIMEOUT.saturating_add(TRIAL_ATTEMPT_TIMEOUT.saturating_mul(MAX_BOOT_TRIES as u32));
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// An upgrade of all nodes of a cluster.
@@ -111,7 +118,11 @@ pub enum ClusterUpgradeError {
     /// A node failed, or no other node may be upgraded now.
     #[error("{0}. The nodes after it were not touched")]
     Stopped(UpgradeStopReason),
-    #[error("{node}: not back after {} minutes", NODE_UPGRADE_TIMEOUT.as_secs() / 60)]
+    #[error(
+        "{node}: not back after {} minutes; if the node does not respond, switch it off and on, and then run \
+         `kube-config upgrade --status` on it",
+        NODE_UPGRADE_TIMEOUT.as_secs() / 60
+    )]
     TimedOut { node: String },
 }
 

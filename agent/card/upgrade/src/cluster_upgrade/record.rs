@@ -131,9 +131,8 @@ mod tests {
         };
         let outcome = ClusterUpgradeOutcome { done: vec!["n1".into()], ..ClusterUpgradeOutcome::default() };
         assert_eq!(record(Ok(outcome.clone())), ClusterUpgradeRecord::Ended(outcome));
-        assert_eq!(
-            record(Err(ClusterUpgradeError::TimedOut { node: "n2".into() })),
-            ClusterUpgradeRecord::Failed { error: "n2: not back after 45 minutes".into() }
-        );
+        let failure = record(Err(ClusterUpgradeError::TimedOut { node: "n2".into() }));
+        let ClusterUpgradeRecord::Failed { error } = failure else { panic!("{failure:?}") };
+        assert!(error.starts_with("n2: not back after 60 minutes;"), "{error}");
     }
 }
