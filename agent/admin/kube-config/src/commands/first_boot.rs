@@ -4,8 +4,8 @@
 //! ([`plan`]) and applied ([`apply`]). This happens once: the applied text is stored in a marker file without
 //! its secrets, and then the secrets are removed from the card's file as well.
 //!
-//! Every later boot looks for [`edits`]. Those of the [`access`] settings always apply. Other edits repeat the
-//! first boot until the node is in a cluster, and are reported afterwards.
+//! Every later boot looks for [`edits`]. Those of the [`access`] settings also apply in a cluster. Other edits
+//! repeat the first boot until the node is in a cluster, and are reported afterwards.
 //!
 //! The order of the writes makes a power cut harmless: configuration files, pending setup, marker, card.
 //! Without the marker, the next boot repeats everything. With it, the next boot removes secrets that are
@@ -160,11 +160,17 @@ fn apply_card_settings(boot: &Path, root: &Path, reapply: bool) -> Result<Option
     let secrets_path = state_directory.join(SECRETS_FILE);
     // If the stored secrets are lost, the file has to have its secrets again. Missing ones are reported.
     let known_secrets: BTreeMap<String, String> = read_state_file(&secrets_path).unwrap_or_default();
+    let read_result = read_settings_file(boot);
     if let Some(applied_text) = applied_text.as_ref().filter(|_| !access::has_record(root)) {
-        let file_settings = parse_settings_with_secrets(applied_text, root, &known_secrets).settings;
-        access::migrate_older_card(root, &CombinedSettings::load(file_settings, None, root)?.card)?;
+        let load = |text: &str, new_import| {
+            let file_settings = parse_settings_with_secrets(text, root, &known_secrets).settings;
+            CombinedSettings::load(file_settings, new_import, root).map(|settings| settings.card)
+        };
+        let text = read_result.as_ref().ok().and_then(Option::as_deref).unwrap_or(applied_text);
+        let new_import = imager::import_from_card(boot, &|zone| is_time_zone(root, zone));
+        access::migrate_older_card(root, &load(applied_text, None)?, &load(text, new_import)?)?;
     }
-    let text = read_settings_file(boot)
+    let text = read_result
         .map_err(|error| report_problem(boot, &format!("{:#}", anyhow::Error::from(error))))?
         .unwrap_or_default();
     let mut parsed_settings = parse_settings_with_secrets(&text, root, &known_secrets);

@@ -51,6 +51,14 @@ struct AccessRecord {
     applied: AccessSettings,
     /// Settings whose files may be partly written.
     pending: Option<AccessSettings>,
+    /// The settings of the card at its update from a version that ignored edits, if they differ from `applied`.
+    ignored: Option<AccessSettings>,
+}
+
+impl AccessRecord {
+    fn save(&self, root: &Path) -> Result<()> {
+        replace_file(&record_path(root), &serde_json::to_vec(self)?, 0o600)
+    }
 }
 
 fn record_path(root: &Path) -> PathBuf {
@@ -58,8 +66,7 @@ fn record_path(root: &Path) -> PathBuf {
 }
 
 fn save_record(root: &Path, applied: &AccessSettings, pending: Option<&AccessSettings>) -> Result<()> {
-    let record = AccessRecord { applied: applied.clone(), pending: pending.cloned() };
-    replace_file(&record_path(root), &serde_json::to_vec(&record)?, 0o600)
+    AccessRecord { applied: applied.clone(), pending: pending.cloned(), ignored: None }.save(root)
 }
 
 pub fn has_record(root: &Path) -> bool {
@@ -68,20 +75,44 @@ pub fn has_record(root: &Path) -> bool {
 
 /// Creates the record for a card whose first boot had a version without records. Removes WPA3 from the Wi-Fi
 /// configuration that such a version wrote.
-pub fn migrate_older_card(root: &Path, applied_settings: &NodeSettings) -> Result<()> {
+pub fn migrate_older_card(
+    root: &Path,
+    applied_settings: &NodeSettings,
+    card_settings: &NodeSettings,
+) -> Result<()> {
     let path = root.join(WIFI_CONFIG_FILE);
     let config = std::fs::read_to_string(&path).unwrap_or_default();
     if let Some(start) = config.strip_suffix("key_mgmt=WPA-PSK SAE\n  ieee80211w=1\n}\n") {
         replace_file(&path, format!("{start}key_mgmt=WPA-PSK\n  ieee80211w=1\n}}\n").as_bytes(), 0o600)?;
     }
-    save_record(root, &AccessSettings::select_from(applied_settings), None)
+    let applied = AccessSettings::select_from(applied_settings);
+    let ignored = Some(AccessSettings::select_from(card_settings)).filter(|settings| *settings != applied);
+    AccessRecord { applied, pending: None, ignored }.save(root)
+}
+
+/// Returns the keys whose edits an older version has ignored, unless the owner has edited the access settings since.
+/// An update must not apply these edits: they can make the node unreachable, and a rollback does not restore `/etc`.
+pub fn find_ignored_edits(root: &Path, card_settings: &NodeSettings) -> Vec<&'static str> {
+    let AccessRecord { applied, ignored, .. } = read_state_file(&record_path(root)).unwrap_or_default();
+    let Some(ignored) = ignored.filter(|ignored| *ignored == AccessSettings::select_from(card_settings))
+    else {
+        return Vec::new();
+    };
+    let differences = [
+        ("ssh", ignored.ssh_keys != applied.ssh_keys),
+        ("wifi", ignored.wifi != applied.wifi),
+        ("network", ignored.network != applied.network),
+        ("console", ignored.console != applied.console),
+    ];
+    differences.into_iter().filter_map(|(key, is_different)| is_different.then_some(key)).collect()
 }
 
 /// Applies what has changed in the settings of the card. Returns whether there was a change.
 pub fn apply_changes(root: &Path, card_settings: &NodeSettings, defaults: &NodeSettings) -> Result<bool> {
     let record: Option<AccessRecord> = read_state_file(&record_path(root));
-    let is_complete = record.as_ref().is_some_and(|record| record.pending.is_none());
-    let AccessRecord { mut applied, pending } = record.unwrap_or_default();
+    let is_complete =
+        record.as_ref().is_some_and(|record| record.pending.is_none() && record.ignored.is_none());
+    let AccessRecord { mut applied, pending, .. } = record.unwrap_or_default();
     let wanted = AccessSettings::select_from(card_settings);
     if is_complete && applied == wanted {
         return Ok(false);

@@ -66,7 +66,7 @@ impl EditedFile<'_> {
             return Ok(EditOutcome::RepeatFirstBoot);
         }
 
-        let imager_report = self.apply_access_settings()?;
+        let access_report = self.apply_access_settings()?;
         if unapplied_secrets != earlier_unapplied {
             replace_file(&unapplied_path, &serde_json::to_vec(&unapplied_secrets)?, 0o600)?;
         }
@@ -79,7 +79,7 @@ impl EditedFile<'_> {
             // After a rollback, an older version must not take the applied edit for a new one.
             replace_file(&state_directory.join(APPLIED_SETTINGS_FILE), blank_text.as_bytes(), 0o600)?;
         }
-        let report: String = format_unapplied(&unapplied).into_iter().chain(imager_report).collect();
+        let report: String = format_unapplied(&unapplied).into_iter().chain([access_report]).collect();
         // While the setup is pending, `--finish` writes and removes its own problems.
         if !report.is_empty() || !state_directory.join(PENDING_SETUP_FILE).exists() {
             apply::write_errors_file(boot, Some(report.as_str()).filter(|report| !report.is_empty()))?;
@@ -99,8 +99,8 @@ impl EditedFile<'_> {
             .collect()
     }
 
-    /// Imports Imager's files and applies the access settings. Returns the report about the imported settings.
-    fn apply_access_settings(&self) -> Result<Option<String>> {
+    /// Imports Imager's files and applies the access settings. Returns the report about what was not applied.
+    fn apply_access_settings(&self) -> Result<String> {
         let (boot, root, state_directory) = (self.boot, self.root, self.root.join(STATE_DIRECTORY));
         let new_import = imager::import_from_card(boot, &|zone| is_time_zone(root, zone));
         let to_settings = |imported: &ImagerSettings| parse_settings(&imported.settings, root).settings;
@@ -108,27 +108,35 @@ impl EditedFile<'_> {
         let CombinedSettings { card, mut imported, defaults } =
             CombinedSettings::load(self.parsed.settings.clone(), new_import, root)
                 .map_err(|error| report_problem(boot, &format!("{error:#}")))?;
-        if access::apply_changes(root, &card, &defaults)? {
-            println!("Applied the changed settings for SSH, the network and the console.");
-        }
-        // A password that was just typed also replaces a configuration that was changed on the node.
         let has_typed_password =
             parse_settings(self.text, root).secret_values.contains_key(WIFI_PASSWORD_FIELD);
         let has_imported_wifi =
             new_settings.as_ref().is_some_and(|new| new.wifi.is_some() && new.wifi == card.wifi);
-        if has_typed_password || has_imported_wifi {
-            apply_file(root, &plan_wifi_file(&card))?;
+        // Every version removes the password from the card at boot, so a file that has one was just edited.
+        let ignored_keys =
+            if has_typed_password { Vec::new() } else { access::find_ignored_edits(root, &card) };
+        if ignored_keys.is_empty() {
+            if access::apply_changes(root, &card, &defaults)? {
+                println!("Applied the changed settings for SSH, the network and the console.");
+            }
+            // A password that was just typed also replaces a configuration that was changed on the node.
+            if has_typed_password || has_imported_wifi {
+                apply_file(root, &plan_wifi_file(&card))?;
+            }
         }
         let earlier = imager::load_imported_settings(&state_directory)?.unwrap_or_default();
         if imported != earlier {
             imager::save_imported_settings(&state_directory, &imported)?;
         }
-        match new_settings {
-            Some(new) => imported.skipped.extend(describe_unapplied_import(&new, &to_settings(&earlier))),
-            None if imported.skipped == earlier.skipped => return Ok(imager::read_earlier_report(boot)),
-            None => {}
-        }
-        Ok(imager::format_skipped_settings(&imported))
+        let imager_report = match new_settings {
+            Some(new) => {
+                imported.skipped.extend(describe_unapplied_import(&new, &to_settings(&earlier)));
+                imager::format_skipped_settings(&imported)
+            }
+            None if imported.skipped == earlier.skipped => imager::read_earlier_report(boot),
+            None => imager::format_skipped_settings(&imported),
+        };
+        Ok(format_ignored_edits(&ignored_keys).into_iter().chain(imager_report).collect())
     }
 }
 
@@ -153,6 +161,17 @@ fn format_unapplied(keys: &BTreeSet<String>) -> Option<String> {
         format!(
             "These changes of {SETTINGS_FILE} were not applied, because this node is in a cluster: {names}\nTo \
              apply them: {AGAIN_COMMAND}\n"
+        )
+    })
+}
+
+fn format_ignored_edits(keys: &[&str]) -> Option<String> {
+    (!keys.is_empty()).then(|| {
+        format!(
+            "These changes were made before the update to this version, and were not applied, because they could make \
+             the node unreachable: {}\nTo apply all of them: change a key, an address or the Wi-Fi password in \
+             {SETTINGS_FILE}, and reboot. Or {AGAIN_COMMAND}\n",
+            keys.join(", ")
         )
     })
 }

@@ -205,10 +205,55 @@ fn card_of_an_older_version_loses_only_sae() {
         card.remove(RECORD_FILE);
         card.write(WIFI_FILE, &wifi.replace("WPA-PSK", "WPA-PSK SAE"));
         card.write(KEYS_FILE, &format!("{}\n{}\n", key('a'), key('x')));
+        card.boot_with(&settings("a", ""));
         card.boot_with(&settings(edited_letters, ""));
         assert_eq!((card.read_text(WIFI_FILE), card.key_letters().as_str()), (wifi, expected_letters));
         card.assert_boot_writes_nothing();
     }
+}
+
+#[test]
+fn update_does_not_apply_edits_that_the_older_version_ignored() {
+    let old_edit = "hostname = 'node1'\nrole = 'master'\n[network]\naddress = '10.0.0.2/24'\n";
+    let updated_card = || {
+        let card = member_card(&settings("a", "old password"));
+        card.remove(RECORD_FILE);
+        card.boot_with(old_edit);
+        card.assert_boot_writes_nothing();
+        assert!(card.key_letters() == "a" && card.exists(WIFI_FILE) && !card.exists(NETWORK_FILE));
+        assert!(card.read_text(ERRORS_FILE).contains("unreachable: ssh, wifi, network, console\r\n"));
+        card
+    };
+    let card = updated_card();
+    card.boot_with(&format!("{old_edit}[ssh]\nkeys = ['{}']\n", key('b')));
+    assert!(card.key_letters() == "b" && card.exists(NETWORK_FILE) && !card.exists(ERRORS_FILE));
+
+    let card = updated_card();
+    apply_card_settings(&card.boot_path(), &card.root_path(), true).unwrap();
+    card.assert_boot_writes_nothing();
+    assert!(!card.exists(KEYS_FILE) && card.exists(NETWORK_FILE) && !card.exists(ERRORS_FILE));
+
+    // The owner undoes the edit, and later makes it again.
+    let card = updated_card();
+    card.boot_with(&settings("a", ""));
+    assert!(!card.exists(ERRORS_FILE));
+    card.boot_with(old_edit);
+    assert!(card.exists(NETWORK_FILE));
+}
+
+#[test]
+fn update_keeps_the_wifi_despite_an_ignored_file_of_imager() {
+    let wifi = |password: &str| format!("country=FI\nssid=\"home\"\npsk=\"{password}\"\n");
+    let card = FirstBootTestCard::new(Some("# Nothing is set.\n"));
+    card.write("boot/wpa_supplicant.conf", &wifi("old password"));
+    card.join_cluster();
+    card.remove(RECORD_FILE);
+    card.write("boot/wpa_supplicant.conf", &wifi("ignored password"));
+    card.run_first_boot().unwrap();
+    card.assert_boot_writes_nothing();
+    assert!(card.read_text(WIFI_FILE).contains("old password") && card.exists(ERRORS_FILE));
+    card.boot_with("[wifi]\ncountry = 'FI'\nssid = 'home'\npassword = 'ignored password'\n");
+    assert!(card.read_text(WIFI_FILE).contains("ignored password") && !card.exists(ERRORS_FILE));
 }
 
 #[test]
