@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use agent_socket::{EnableMasterRequest, EnableWorkerRequest, ProgressReporter, command_as_root};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bramble_control_plane::ClusterBootstrap;
 use bramble_control_plane::keys::administrator_kubeconfig::write_administrator_kubeconfig;
 use bramble_control_plane::keys::ca_rotation::ClusterCas;
@@ -301,11 +301,15 @@ impl NodeAgent {
 
     /// Returns an error if this machine cannot become a node. A node that is in a cluster already starts anyway, and
     /// reports faults.
-    async fn ensure_machine_is_suitable(&self) -> Result<()> {
+    async fn ensure_machine_is_suitable(&self, progress: &ProgressReporter) -> Result<()> {
         self.check_container_support()?;
         let data_dir = self.config.data_dir.clone();
-        let result = sys::run_blocking(move || data_disk::probe_file_system(&data_dir)).await;
-        result.map_err(|error| anyhow!(error.with_remedy()))
+        if let Err(error) = sys::run_blocking(move || data_disk::probe_file_system(&data_dir)).await {
+            // Live systems and nodes without a disk keep their data in memory on purpose.
+            ensure!(!error.prevents_containers(), error.with_remedy());
+            progress.report(format!("warning: {}", error.with_remedy()));
+        }
+        Ok(())
     }
 
     /// Executes `kube-config enable-master`.
@@ -319,7 +323,7 @@ impl NodeAgent {
         }
         let _change = self.change_lock.lock().await;
         self.ensure_not_in_cluster()?;
-        self.ensure_machine_is_suitable().await?;
+        self.ensure_machine_is_suitable(progress).await?;
         let started_at = Instant::now();
         let ports = NodeListeners::bind_all(&self.config)?;
         let configured_address = options.address.or(self.config.address);
@@ -439,7 +443,7 @@ impl NodeAgent {
             self.ensure_not_in_cluster()?;
         }
         let had_no_vote = self.files.load_state().ok().flatten().is_some_and(|state| !state.member.vote);
-        self.ensure_machine_is_suitable().await?;
+        self.ensure_machine_is_suitable(progress).await?;
         ensure!(
             std::net::UdpSocket::bind((options.master, 0)).is_err(),
             "{} is this node itself: give the address of the node on which kube-config enable-master has run",

@@ -80,19 +80,19 @@ fn check_full_disk(cluster: &TestCluster) {
 
 fn check_volatile_data_directory(cluster: &TestCluster) {
     let join = format!("kube-config enable-worker {}", cluster.node_address(2));
-    for (mount, expected_texts) in [
-        (MOUNT_OVERLAY, ["/var/lib/bramble is on an overlay", "raspi-config"]),
-        ("mount -t tmpfs memory /var/lib", ["/var/lib/bramble is in memory", "data_dir"]),
-        ("mount -t ramfs memory /var/lib", ["/var/lib/bramble is in memory", "data_dir"]),
-    ] {
-        cluster.run(1, mount);
-        restart_agent_without_role(cluster, 1);
-        assert_refused(cluster, 1, "kube-config enable-master", &expected_texts);
-        assert_refused(cluster, 1, &join, &expected_texts);
-        let report = cluster.run(1, "kube-config check | grep '^problem  disk '");
-        assert!(expected_texts.iter().all(|text| report.contains(text)), "{report}");
-        cluster.run(1, "umount -l /var/lib");
-    }
+    let expected_texts = ["/var/lib/bramble is on an overlay", "raspi-config"];
+    cluster.run(1, MOUNT_OVERLAY);
+    restart_agent_without_role(cluster, 1);
+    assert_refused(cluster, 1, "kube-config enable-master", &expected_texts);
+    assert_refused(cluster, 1, &join, &expected_texts);
+    cluster.run(1, "kube-config check | grep '^problem  disk .*is on an overlay'");
+
+    cluster.run(1, "umount -l /var/lib && mount -t tmpfs memory /var/lib");
+    restart_agent_without_role(cluster, 1);
+    cluster.run(1, "kube-config check | grep '^warning  disk .*is in memory'");
+    let output = cluster.run(1, "kube-config enable-master 2>&1");
+    assert!(output.contains("warning: /var/lib/bramble is in memory"), "{output}");
+    cluster.run(1, "kube-config disable-node --force && umount -l /var/lib");
     restart_agent_without_role(cluster, 1);
 }
 

@@ -181,7 +181,7 @@ impl NodeAgent {
     ) -> Result<Value> {
         let _change = self.change_lock.lock().await;
         self.ensure_not_in_cluster()?;
-        self.ensure_machine_is_suitable().await?;
+        self.ensure_machine_is_suitable(progress).await?;
         let started_at = Instant::now();
         let archive = BASE64.decode(request.archive).context("the request is invalid")?;
         let (backup, VerifiedState { members, .. }) = state_backup::decode_backup(archive.into()).await?;

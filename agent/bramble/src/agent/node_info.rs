@@ -6,7 +6,6 @@ use bramble_control_plane::KUBERNETES_VERSION;
 use bramble_control_plane::recovery::damaged_replica;
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::node_files::NodeMembershipState;
-use data_disk::UnsuitableFileSystem;
 use machine_monitor::{FaultImpact, NodeFault};
 use serde_json::Value;
 
@@ -101,13 +100,7 @@ impl NodeAgent {
 
     fn data_directory_fault(&self) -> Option<NodeFault> {
         let error = data_disk::check_file_system_type(&self.config.data_dir).err()?;
-        let impact = match error {
-            // The node works until its next boot.
-            UnsuitableFileSystem::InMemory(_) => FaultImpact::Warning,
-            UnsuitableFileSystem::Overlay(_) | UnsuitableFileSystem::RejectedByOverlayfs(_) => {
-                FaultImpact::Pods
-            }
-        };
+        let impact = if error.prevents_containers() { FaultImpact::Pods } else { FaultImpact::Warning };
         Some(NodeFault::new(DATA_DIRECTORY_CHECK, impact, error.to_string(), error.remedy()))
     }
 

@@ -29,6 +29,11 @@ pub enum UnsuitableFileSystem {
 }
 
 impl UnsuitableFileSystem {
+    /// False for a file system in memory, on which a node works until its next boot.
+    pub fn prevents_containers(&self) -> bool {
+        !matches!(self, Self::InMemory(_))
+    }
+
     pub fn remedy(&self) -> &'static str {
         match self {
             // An overlay would also lose the placeholder of a data disk.

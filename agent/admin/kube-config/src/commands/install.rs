@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use agent_socket::command_as_root;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 
 use crate::host::agent_settings::AgentSettings;
 use crate::host::files::{remove_file, replace_file};
@@ -112,7 +112,11 @@ pub(crate) fn require_memory_controller() -> Result<()> {
     }
     // With an overlay as the root, the requested reboot would undo the installation.
     let data_dir = AgentSettings::load(root).unwrap_or_default().data_dir;
-    data_disk::check_file_system_type(&data_dir).map_err(|error| anyhow!(error.with_remedy()))?;
+    if let Err(error) = data_disk::check_file_system_type(&data_dir)
+        && error.prevents_containers()
+    {
+        bail!(error.with_remedy());
+    }
     if let Some(path) = enable_memory_controller(root)? {
         // A package that was installed into an image has not done this yet.
         try_to_enable_pressure_information(root);

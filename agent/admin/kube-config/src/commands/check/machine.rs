@@ -75,9 +75,19 @@ pub(super) fn existing_directory(path: &Path) -> &Path {
 }
 
 pub(super) fn check_disk(directory: &Path) -> CheckResult {
-    if let Err(error) = data_disk::probe_file_system(directory) {
-        return CheckResult::problem("disk", error.to_string(), error.remedy());
+    let space_result = check_disk_space(directory);
+    match data_disk::probe_file_system(directory) {
+        Err(error) if error.prevents_containers() => {
+            CheckResult::problem("disk", error.to_string(), error.remedy())
+        }
+        Err(error) if space_result.status != super::CheckStatus::Problem => {
+            CheckResult::warning("disk", error.to_string(), error.remedy())
+        }
+        _ => space_result,
     }
+}
+
+fn check_disk_space(directory: &Path) -> CheckResult {
     match rustix::fs::statvfs(directory) {
         Ok(disk) => {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
