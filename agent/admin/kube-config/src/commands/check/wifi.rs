@@ -22,8 +22,8 @@ fn describe_power_saving(interface: &str, is_on: &Result<bool, PowerSavingError>
             NAME,
             format!("power saving is on for {interface}, and its pauses can make this node appear dead"),
             format!(
-                "type `iw dev {interface} set power_save off`. If NetworkManager turns it on again, type \
-                 `nmcli connection modify PROFILE wifi.powersave 2`"
+                "type `iw dev {interface} set power_save off`. If NetworkManager turns it on again \
+                 on Raspberry Pi OS, type `nmcli connection modify PROFILE wifi.powersave 2`"
             ),
         ),
         Err(error) => {
