@@ -29,7 +29,7 @@ const KNOWN_FAULTS: [BootloaderFault; 3] = [
     BootloaderFault {
         chip: PI_4_CHIP,
         fixed_on: date(2020, 10, 28),
-        effect: "cannot boot an update on trial (tryboot)",
+        effect: "cannot roll back an update whose kernel does not start",
     },
     BootloaderFault {
         chip: PI_5_CHIP,
