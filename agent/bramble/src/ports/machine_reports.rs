@@ -23,7 +23,9 @@ pub struct OwnMachineReport {
 impl OwnMachineReport {
     async fn read(&self) -> MachineReport {
         let report = self.monitor.report().await;
-        MachineReport { faults: (self.list_faults)(), object_faults: self.object_faults.list(), ..report }
+        let registry = self.object_faults.clone();
+        let object_faults = sys::run_blocking(move || registry.list()).await;
+        MachineReport { faults: (self.list_faults)(), object_faults, ..report }
     }
 
     /// Serves the report.

@@ -252,7 +252,7 @@ impl<'a> ControlPlaneStarter<'a> {
             status: watch::Sender::default(),
         };
         let key_status = key_sync.status.subscribe();
-        self.spawn(key_sync.run());
+        self.spawn(key_sync.run(self.faults.objects.clone()));
         let key_recovery = StorageKeyRecovery {
             keys: self.cluster_keys.clone(),
             store: self.store.clone(),
@@ -309,6 +309,7 @@ impl<'a> ControlPlaneStarter<'a> {
             options: self.options.clone(),
             cluster_keys: self.cluster_keys.clone(),
             ca_certificates: self.trusted_cas.subscribe(),
+            faults: self.faults.objects.clone(),
         };
         self.tasks.spawn(leader_tasks.run_while_leading(self.is_leading.subscribe(), self.shutdown.clone()));
         self.raft_runtime.spawn(transfer_leadership_when_blocked(self.store.clone(), Handle::current()));

@@ -50,6 +50,7 @@ use api_client::{ApiClient, pod, selector};
 use framework::controller::Controller;
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Pod;
+use machine_monitor::ObjectFaultRegistry;
 use tokio_util::sync::CancellationToken;
 
 pub use cache::cluster_state::CachedVersions;
@@ -163,6 +164,8 @@ pub struct ControllerManagerConfig {
     pub joined_without_vote: NodePredicate,
     /// Receives the measurements of the work queue.
     pub metrics: Arc<WorkQueueMetrics>,
+    /// Receives the faults that reconciles find.
+    pub faults: ObjectFaultRegistry,
     /// Receives the content of the cache after each change, for tests that compare it with the API. This is slow.
     pub cache_observer: Option<tokio::sync::watch::Sender<CachedVersions>>,
 }
@@ -188,6 +191,7 @@ impl ControllerManagerConfig {
             terminated_pod_limit: 500,
             joined_without_vote: NodePredicate(Arc::new(|_| false)),
             metrics: Arc::default(),
+            faults: ObjectFaultRegistry::default(),
             cache_observer: None,
         }
     }

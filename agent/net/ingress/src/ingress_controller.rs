@@ -1,5 +1,6 @@
 //! Runs on the leader: writes the status of Ingresses and Gateways, and reports what is wrong with them.
 
+pub(crate) mod site_faults;
 mod traefik_handover;
 
 use std::collections::HashMap;
@@ -16,12 +17,14 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EventSource, Namespace, Node, Service};
 use kube_core::params::Patch;
 use kube_core::{Object, ResourceExt};
+use machine_monitor::ObjectFaultRegistry;
 use resources::rules::floating_addresses::{FloatingAddressSettings, SETTINGS_NAMESPACE};
 use resources::rules::ingress_classes::IngressOwner;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::site_faults::{SiteFaults, fault_of_problem, find_gateway_faults};
 use self::traefik_handover::{TraefikHandover, check_ports_of_traefik};
 use crate::default_classes::{create_gateway_class, create_ingress_class};
 use crate::ingress_service::IngressServiceWriter;
@@ -43,12 +46,12 @@ use crate::{EVENT_COMPONENT, GATEWAY_CONTROLLER_NAME};
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 /// Problems that end within this time are not reported: charts create an Ingress before its Service or Secret.
 const PROBLEM_DELAY: Duration = Duration::from_secs(10);
-/// Events expire after an hour. That of a refused Ingress is renewed, because it has the only advice for the user.
-const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(50 * 60);
+/// Events expire after an hour. The event about a failure is renewed, because the fault's advice refers to it.
+const FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(50 * 60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Manages Ingresses and Gateways, forever.
-pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts) {
+pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts, faults: ObjectFaultRegistry) {
     while let Err(error) = create_ingress_class(&client).await {
         tracing::debug!(%error, "cannot create IngressClass yet");
         sleep(RETRY_DELAY).await;
@@ -63,7 +66,7 @@ pub async fn run_ingress_controller(client: ApiClient, ports: IngressPorts) {
             continue;
         }
         // Clusters without Ingresses do not need the other watches.
-        let mut writer = StatusWriter::start(client.clone(), ports);
+        let mut writer = StatusWriter::start(client.clone(), ports, SiteFaults::new(&faults));
         writer.follow_changes(&objects, &mut changes, &mut reporter).await;
     }
 }
@@ -90,10 +93,11 @@ struct StatusWriter {
     adopted_statuses: AdoptedStatuses,
     published: PublishedAddresses,
     has_gateway_class: bool,
+    faults: SiteFaults,
 }
 
 impl StatusWriter {
-    fn start(client: ApiClient, ports: IngressPorts) -> Self {
+    fn start(client: ApiClient, ports: IngressPorts, faults: SiteFaults) -> Self {
         let (nodes, node_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
         let (services, service_changes) = start_watch(ListWatch::new(ResourceApi::all(client.clone())));
         let namespace = ListWatch::new(ResourceApi::all(client.clone()))
@@ -117,6 +121,7 @@ impl StatusWriter {
             adopted_statuses: AdoptedStatuses::default(),
             published: PublishedAddresses::default(),
             has_gateway_class: false,
+            faults,
         }
     }
 
@@ -175,7 +180,11 @@ impl StatusWriter {
             has_traefik_on_ports = check_ports_of_traefik(&mut builder, routes, &own_addresses);
             self.adopted_statuses.report_conflicts(&mut builder, &routes.ingresses);
             let (gateways, gateway_routes) = add_gateways(&mut builder, &routes.gateways);
+            let certificates = std::mem::take(&mut builder.served_certificates);
             let (_, wanted_secrets, problems) = builder.finish();
+            let mut faults = find_gateway_faults(&routes.gateways, &gateways, &gateway_routes);
+            faults.extend(problems.iter().filter_map(fault_of_problem));
+            self.faults.set(faults, certificates);
             (gateways, gateway_routes, wanted_secrets, problems)
         };
         self.secrets.set_watched_secrets(&wanted_secrets);
@@ -308,7 +317,7 @@ impl ProblemSchedule {
             let time = previous.get(&key).copied().unwrap_or(Some(now + PROBLEM_DELAY));
             let is_due = time.is_some_and(|time| time <= now);
             let next_time =
-                if is_due { problem.is_refusal.then(|| now + REFUSAL_REPORT_INTERVAL) } else { time };
+                if is_due { problem.is_failure().then(|| now + FAILURE_REPORT_INTERVAL) } else { time };
             self.0.insert(key, next_time).is_none() && is_due
         });
         problems

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use api_client::{ApiClient, ApiError, ResourceApi, object_reference};
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
-use kube_core::ObjectMeta;
 use kube_core::Resource;
 use kube_core::params::ListParams;
 use resources::rules::ingress_classes::{IngressOwner, ingress_class_name};
@@ -21,7 +20,7 @@ use crate::routing::tls_certificates::CertificateCache;
 use crate::translate::gateway::listeners::ConditionReason;
 use crate::translate::gateway::objects::GatewayObjects;
 use crate::translate::gateway::routes::{GatewayState, RouteState, add_gateways};
-use crate::translate::gateway::types::gateway_api;
+use crate::translate::gateway::types::{gateway_api, gateway_reference};
 use crate::translate::ingress_routes::{ADOPTED_CLASS_REASON, ingress_owner};
 use crate::translate::routing_builder::{
     IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
@@ -32,9 +31,6 @@ use crate::watches::traefik_watch::traefik_api;
 
 /// The messages about a missing Service, Secret or Middleware contain this.
 const MISSING_OBJECT_TEXT: &str = " does not exist";
-/// With these reasons of events, a backend or a certificate is not used, although no access rule is the cause.
-const FAILURE_REASONS: [&str; 5] =
-    ["InvalidBackend", "InvalidCanary", "InvalidPath", "InvalidSecret", "UnsupportedBackend"];
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct RouteFinding {
@@ -60,8 +56,8 @@ impl RouteFinding {
     }
 
     fn from_problem(problem: RoutingProblem) -> Self {
-        let fails = problem.is_refusal || FAILURE_REASONS.contains(&problem.reason);
-        let kind = if fails { RouteFindingKind::NotServed } else { RouteFindingKind::Difference };
+        let kind =
+            if problem.is_failure() { RouteFindingKind::NotServed } else { RouteFindingKind::Difference };
         Self::new(problem.object, kind, problem.message)
     }
 
@@ -114,7 +110,11 @@ pub async fn find_route_problems(
     Ok(findings)
 }
 
-fn add_gateway_findings(objects: &GatewayObjects, states: &[GatewayState], findings: &mut Vec<RouteFinding>) {
+pub(crate) fn add_gateway_findings(
+    objects: &GatewayObjects,
+    states: &[GatewayState],
+    findings: &mut Vec<RouteFinding>,
+) {
     for gateway in &objects.gateways {
         let object = gateway_reference("Gateway", &gateway.metadata);
         match states.iter().find(|state| Arc::ptr_eq(&state.gateway, gateway)) {
@@ -141,7 +141,7 @@ fn add_gateway_findings(objects: &GatewayObjects, states: &[GatewayState], findi
     }
 }
 
-fn add_route_findings(state: &RouteState, findings: &mut Vec<RouteFinding>) {
+pub(crate) fn add_route_findings(state: &RouteState, findings: &mut Vec<RouteFinding>) {
     let object = gateway_reference(state.kind.name(), &state.route.metadata);
     let conditions =
         state.parents.iter().flat_map(|parent| parent.rejection.iter().chain(&parent.unresolved_reference));
@@ -150,11 +150,6 @@ fn add_route_findings(state: &RouteState, findings: &mut Vec<RouteFinding>) {
         let message = "needs a Gateway that Bramble serves, and its parentRefs lead to none".to_owned();
         findings.push(RouteFinding::new(object, RouteFindingKind::MissingObject, message));
     }
-}
-
-fn gateway_reference(kind: &str, metadata: &ObjectMeta) -> ObjectReference {
-    let (name, namespace) = (metadata.name.clone(), metadata.namespace.clone());
-    ObjectReference { kind: Some(kind.to_owned()), name, namespace, ..ObjectReference::default() }
 }
 
 async fn list_gateway_objects(client: &ApiClient) -> Result<GatewayObjects, ApiError> {

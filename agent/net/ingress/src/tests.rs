@@ -1,5 +1,6 @@
 //! Tests of the proxy with real clients and applications.
 
+mod faults;
 mod fixture;
 mod gateways;
 mod ingresses;

@@ -48,6 +48,7 @@ use api_client::ApiClient;
 use api_client::watch::WatchHealth;
 use forwarder::ForwarderLauncher;
 use ipnet::IpNet;
+use machine_monitor::ObjectFaultRegistry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
@@ -123,6 +124,8 @@ pub struct ProxyConfig {
     pub load_balancer_addresses: watch::Sender<Option<LoadBalancerAddresses>>,
     pub watch_health: WatchHealth,
     pub metrics: Arc<ProxyMetrics>,
+    /// Gets the Services whose pods refuse the target port.
+    pub faults: ObjectFaultRegistry,
 }
 
 impl ProxyConfig {
@@ -149,6 +152,7 @@ impl ProxyConfig {
             load_balancer_addresses: watch::Sender::default(),
             watch_health: WatchHealth::default(),
             metrics: Arc::default(),
+            faults: ObjectFaultRegistry::default(),
         }
     }
 }

@@ -10,7 +10,7 @@ use forwarder::{BindFailure, ForwarderError, ForwarderSettings, ForwarderStatist
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use ipnet::IpNet;
-use tokio::sync::watch::Receiver;
+use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::{JoinSet, yield_now};
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +20,7 @@ use crate::forwarder_session::ForwarderSession;
 use crate::frontends::service_table::ServiceTable;
 use crate::reports::failure_reporter::{BindFailureReporter, MIN_RETRY_DELAY};
 use crate::reports::service_report::{ServiceReport, build_report};
+use crate::reports::target_ports::report_target_ports;
 use crate::watched_objects::{ObjectChange, WatchedObjects, watch_objects};
 use crate::{BindNamespace, Frontend, ProxyConfig, ProxyError};
 
@@ -40,6 +41,8 @@ pub(crate) async fn run_sync_loop(
     let (events, event_writer) = EventRecorder::new(client);
     let mut tasks = JoinSet::new();
     tasks.spawn(event_writer);
+    let local_targets = Sender::new(Vec::new());
+    tasks.spawn(report_target_ports(local_targets.subscribe(), config.faults.clone()));
     let mut reporter = BindFailureReporter::new(events, &config.node_name);
     let mut sync = ServiceSync::new(&config);
     loop {
@@ -79,6 +82,10 @@ pub(crate) async fn run_sync_loop(
             reporter.report_warning(&owner, warning);
         }
         let result = sync.update_forwarder().await;
+        let targets = sync.table.local_targets();
+        if *local_targets.borrow() != targets {
+            local_targets.send_replace(targets);
+        }
         let failures = result.is_ok().then_some(&sync.failures[..]);
         sync.dnat_sync.update(sync.table.table(), failures, &sync.settings.node_addresses).await;
         match result {

@@ -1,6 +1,7 @@
 //! Follows the PersistentVolumes: copies those of this node at their intervals, and changes their size limits.
 
 mod connections;
+mod copy_faults;
 mod reports;
 mod restored_cluster;
 mod running_tasks;
@@ -18,14 +19,16 @@ use axum::Router;
 use axum::routing::{get, post};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use machine_monitor::ObjectFaultRegistry;
 use parking_lot::Mutex;
 use sys::{Backoff, format_error_chain};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
 
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
+use self::copy_faults::CopyFault;
 use self::running_tasks::{RunningTask, TaskSlot};
 use crate::error::LocalVolumeError;
 use crate::inventory::list_volume_entries;
@@ -54,6 +57,9 @@ pub struct VolumeCopyService {
     /// Why the last copy of a volume of this node has failed, or why its directory is not confirmed.
     copy_problems: Mutex<HashMap<String, String>>,
     running_tasks: Mutex<HashMap<TaskSlot, RunningTask>>,
+    faults: ObjectFaultRegistry,
+    /// Changes when a verification has found damage in a copy on this node.
+    found_damage: watch::Sender<()>,
 }
 
 /// Ends the work that is not part of the future of [`VolumeCopyService::run`].
@@ -83,6 +89,7 @@ impl VolumeCopyService {
         client: ApiClient,
         peers: Box<dyn VolumePeers>,
         pod_cgroup_parents: Vec<String>,
+        faults: ObjectFaultRegistry,
     ) -> Arc<Self> {
         Arc::new(Self {
             volumes,
@@ -93,6 +100,8 @@ impl VolumeCopyService {
             confirmed_copies: Mutex::default(),
             copy_problems: Mutex::default(),
             running_tasks: Mutex::default(),
+            faults,
+            found_damage: watch::Sender::default(),
         })
     }
 
@@ -162,6 +171,10 @@ impl VolumeCopyService {
                             );
                             tasks.insert(name, (volume, spawn_task(task)));
                         }
+                        _ if volume.copy_node.as_deref() == Some(self.volumes.node_name()) => {
+                            let task = self.clone().report_damage_of_copy(volume.clone());
+                            tasks.insert(name, (volume, spawn_task(task)));
+                        }
                         _ => {}
                     }
                 }
@@ -222,6 +235,12 @@ impl VolumeCopyService {
                 report("VolumeResizeFailed", format_error_chain(&error));
             }
         }
+        let mut failure_reporter = None;
+        if volume.lacks_copy_node() && volume.allows_regular_copies() {
+            self.report_fault(&mut failure_reporter, &volume, &CopyFault::NoNode);
+            // A change of the volume ends this task.
+            return std::future::pending().await;
+        }
         let (Some(interval), Some(node), true) =
             (volume.copy_interval, &volume.copy_node, volume.allows_regular_copies())
         else {
@@ -232,13 +251,19 @@ impl VolumeCopyService {
         let mut purpose = CopyPurpose::FirstUpdate;
         loop {
             tokio::time::sleep(delay).await;
+            let mut overdue_reporter = None;
+            if failures == 0 {
+                self.report_fault(&mut overdue_reporter, &volume, &CopyFault::Overdue);
+            }
             let _permit = self.copy_permits.acquire().await;
             let Err(error) = self.copy_if_unchanged(&volume, node, purpose).await else {
                 self.copy_problems.lock().remove(&volume.name);
+                failure_reporter = None;
                 backoff.reset();
                 (delay, failures, purpose) = (interval, 0, CopyPurpose::Update);
                 continue;
             };
+            self.report_fault(&mut failure_reporter, &volume, &CopyFault::Failed(&error));
             let message = format!("cannot copy the volume to {node}: {}", format_error_chain(&error));
             tracing::debug!(volume = volume.name, error = message, "cannot copy volume");
             let old_message = self.copy_problems.lock().insert(volume.name.clone(), message.clone());

@@ -2,10 +2,17 @@
 //! expire, so the part reports such a fault here for as long as it lasts. The node itself stays healthy.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+/// The message of another program can have any length, and each report of the node contains it.
+const MAX_DETAIL_BYTES: usize = 700;
+/// Other nodes refuse a report of more than 256 KiB.
+const MAX_LISTED_FAULTS: usize = 100;
 
 /// Nodes with other versions of the agent read it, so fields are only added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -25,18 +32,110 @@ pub struct ObjectFault {
     pub detail: String,
 }
 
-/// The object faults that the parts of this node currently see. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub struct ObjectFaultRegistry(Arc<Mutex<BTreeMap<&'static str, Vec<ObjectFault>>>>);
-
-impl ObjectFaultRegistry {
-    /// Replaces all faults that this part has reported.
-    pub fn replace(&self, part: &'static str, faults: Vec<ObjectFault>) {
-        self.0.lock().insert(part, faults);
+impl ObjectFault {
+    /// Creates a fault without texts.
+    pub fn new(kind: &str, namespace: &str, name: &str, reason: &str) -> Self {
+        let [kind, namespace, name, reason] = [kind, namespace, name, reason].map(str::to_owned);
+        Self { kind, namespace, name, reason, ..Self::default() }
     }
 
+    /// Returns a command for the object, such as `kubectl -n shop describe ingress web`.
+    pub fn kubectl_command(&self, verb: &str, resource: &str) -> String {
+        match self.namespace.as_str() {
+            "" => format!("kubectl {verb} {resource} {}", self.name),
+            namespace => format!("kubectl -n {namespace} {verb} {resource} {}", self.name),
+        }
+    }
+
+    fn identity(&self) -> [String; 4] {
+        [&self.kind, &self.namespace, &self.name, &self.reason].map(String::clone)
+    }
+}
+
+type FindFaults = dyn Fn() -> Vec<ObjectFault> + Send + Sync;
+
+/// The object faults that the parts of this node currently see. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct ObjectFaultRegistry(Arc<Mutex<Vec<Weak<FindFaults>>>>);
+
+/// The registry calls a function for as long as this guard exists.
+#[must_use]
+pub struct ObjectFaultFinder {
+    _find: Arc<FindFaults>,
+}
+
+/// The faults by their identity, each with the time since which it has lasted.
+type LastingFaults = BTreeMap<[String; 4], (Instant, ObjectFault)>;
+
+/// Holds the current faults of one part. They are withdrawn when it is dropped.
+pub struct ObjectFaultReporter {
+    faults: Arc<Mutex<LastingFaults>>,
+    _finder: ObjectFaultFinder,
+}
+
+impl ObjectFaultRegistry {
+    /// Calls `find` for each list. This suits faults that begin without an event, such as the expiry of a certificate.
+    pub fn add_finder(
+        &self,
+        find: impl Fn() -> Vec<ObjectFault> + Send + Sync + 'static,
+    ) -> ObjectFaultFinder {
+        let find: Arc<FindFaults> = Arc::new(find);
+        let mut finders = self.0.lock();
+        finders.retain(|finder| finder.strong_count() > 0);
+        finders.push(Arc::downgrade(&find));
+        ObjectFaultFinder { _find: find }
+    }
+
+    /// The reporter's faults are listed after they have lasted for `delay`, so that a normal start or change raises none.
+    pub fn add_reporter(&self, delay: Duration) -> ObjectFaultReporter {
+        let faults = Arc::new(Mutex::new(LastingFaults::new()));
+        let listed_faults = faults.clone();
+        let finder = self.add_finder(move || {
+            let faults = listed_faults.lock();
+            let lasting = faults.values().filter(|(since, _)| since.elapsed() >= delay);
+            lasting.map(|(_, fault)| fault.clone()).collect()
+        });
+        ObjectFaultReporter { faults, _finder: finder }
+    }
+
+    /// Returns one fault for each object and reason. A finder can compute for some milliseconds.
     pub fn list(&self) -> Vec<ObjectFault> {
-        self.0.lock().values().flatten().cloned().collect()
+        let finders: Vec<Arc<FindFaults>> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut faults: Vec<ObjectFault> = finders.iter().flat_map(|find| find()).collect();
+        faults.sort();
+        faults.dedup_by_key(|fault| fault.identity());
+        if faults.len() > MAX_LISTED_FAULTS {
+            // The kinds take turns, so that many faults of one kind do not hide those of another kind.
+            let kinds = faults.chunk_by(|a, b| a.kind == b.kind);
+            let mut ranked: Vec<(usize, &ObjectFault)> =
+                kinds.flat_map(|kind| kind.iter().enumerate()).collect();
+            ranked.sort();
+            faults = ranked.into_iter().take(MAX_LISTED_FAULTS).map(|(_, fault)| fault.clone()).collect();
+        }
+        for ObjectFault { detail, .. } in &mut faults {
+            let end = (0..=MAX_DETAIL_BYTES).rfind(|index| detail.is_char_boundary(*index));
+            detail.truncate(end.unwrap_or(0));
+        }
+        faults
+    }
+}
+
+impl ObjectFaultReporter {
+    /// Replaces the faults. Those with the same object and reason become one fault with all their details.
+    pub fn set(&self, faults: impl IntoIterator<Item = ObjectFault>) {
+        let mut current = self.faults.lock();
+        let previous = std::mem::take(&mut *current);
+        for fault in faults {
+            let identity = fault.identity();
+            if let Some((_, first)) = current.get_mut(&identity) {
+                if !first.detail.contains(&fault.detail) {
+                    first.detail = format!("{}; {}", first.detail, fault.detail);
+                }
+                continue;
+            }
+            let since = previous.get(&identity).map_or_else(Instant::now, |(since, _)| *since);
+            current.insert(identity, (since, fault));
+        }
     }
 }
 
@@ -44,13 +143,43 @@ impl ObjectFaultRegistry {
 mod tests {
     use super::*;
 
+    fn fault(name: &str, detail: &str) -> ObjectFault {
+        ObjectFault { detail: detail.to_owned(), ..ObjectFault::new("Ingress", "default", name, "Refused") }
+    }
+
     #[test]
-    fn each_part_replaces_only_its_own_faults() {
+    fn faults_end_with_the_part_that_has_reported_them() {
         let registry = ObjectFaultRegistry::default();
-        let fault = |name: &str| ObjectFault { name: name.to_owned(), ..ObjectFault::default() };
-        registry.replace("ingress", vec![fault("shop")]);
-        registry.replace("volumes", vec![fault("data")]);
-        registry.replace("ingress", Vec::new());
-        assert_eq!(registry.list(), [fault("data")]);
+        let reporter = registry.add_reporter(Duration::ZERO);
+        let finder = registry.add_finder(|| vec![fault("blog", &"€".repeat(500))]);
+        reporter.set([fault("shop", "a"), fault("shop", "b"), fault("shop", "a")]);
+        assert_eq!(registry.list(), [fault("blog", &"€".repeat(233)), fault("shop", "a; b")]);
+        drop(finder);
+        assert_eq!(registry.list(), [fault("shop", "a; b")]);
+        drop(reporter);
+        assert_eq!(registry.list(), []);
+    }
+
+    #[test]
+    fn many_faults_of_one_kind_do_not_hide_another_kind() {
+        let registry = ObjectFaultRegistry::default();
+        let reporter = registry.add_reporter(Duration::ZERO);
+        let service = ObjectFault::new("Service", "default", "web", "NoAddress");
+        reporter.set((0..500).map(|number| fault(&number.to_string(), "")).chain([service.clone()]));
+        let faults = registry.list();
+        assert!(faults.len() == MAX_LISTED_FAULTS && faults.contains(&service));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_faults_that_last_without_interruption_are_listed() {
+        let registry = ObjectFaultRegistry::default();
+        let reporter = registry.add_reporter(Duration::from_secs(30));
+        reporter.set([fault("blog", ""), fault("shop", "old")]);
+        tokio::time::advance(Duration::from_secs(20)).await;
+        reporter.set([fault("shop", "new")]);
+        reporter.set([fault("blog", ""), fault("shop", "new")]);
+        assert_eq!(registry.list(), []);
+        tokio::time::advance(Duration::from_secs(10)).await;
+        assert_eq!(registry.list(), [fault("shop", "new")]);
     }
 }

@@ -134,6 +134,11 @@ impl LocalVolume {
         self.transfer.as_ref().is_none_or(|transfer| transfer.step == TransferStep::Release)
     }
 
+    /// Whether the volume should be copied, but the leader has found no node for the copy.
+    pub fn lacks_copy_node(&self) -> bool {
+        self.copy_interval.is_some() && self.copy_node.is_none()
+    }
+
     /// Returns the node that may receive a copy now.
     pub fn expected_receiver(&self) -> Option<&str> {
         match &self.transfer {

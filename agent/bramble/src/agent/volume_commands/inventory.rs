@@ -216,12 +216,11 @@ fn describe_problem(
         });
     };
     let damage = copy.filter(|copy| copy.damaged_files() > 0);
-    let lacks_node = volume.copy_interval.is_some() && volume.copy_node.is_none();
     let problem = directory.stored.problem.clone();
     problem
         .or(damage
             .map(|_| format!("the copy has damaged files: `kube-config volume verify {claim}` repairs them")))
-        .or(lacks_node.then(|| "no other node can keep a copy".to_owned()))
+        .or(volume.lacks_copy_node().then(|| "no other node can keep a copy".to_owned()))
 }
 
 fn summarize(survey: &VolumeSurvey, owner: &ClaimedVolume, nodes: &[Node]) -> VolumeSummary {

@@ -206,6 +206,7 @@ impl NodeStarter<'_> {
             self.client.clone(),
             Box::new(MemberConnector(self.plane.members.clone())),
             kubelet.pod_cgroup_parents(),
+            self.spawner.faults.objects.clone(),
         );
         self.spawner
             .spawn_until_shutdown(service.clone().run(accept_volume_streams(&self.plane.stream_handlers)));
@@ -261,6 +262,7 @@ impl NodeStarter<'_> {
             watch_health: self.watch_health.clone(),
             load_balancer_addresses: self.floating_addresses.load_balancers.clone(),
             metrics: metrics.proxy.clone(),
+            faults: self.spawner.faults.objects.clone(),
             ..proxy::ProxyConfig::new(
                 name,
                 pod_network.service_cidrs.clone(),

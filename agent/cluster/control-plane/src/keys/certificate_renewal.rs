@@ -8,12 +8,15 @@ use anyhow::{Result, ensure};
 use cluster::key_sync::NodeCertificates;
 use cluster::members::ClusterMember;
 use cluster::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority};
+use machine_monitor::ObjectFault;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 /// A new certificate that meets the same requirements replaces the old one only if it is valid for this much
 /// longer, in seconds. Each write wears out the SD card.
 const MIN_EXTENSION: i64 = CERTIFICATE_LIFETIME / 10;
+/// With this remaining lifetime in seconds, the renewal has failed for at least a month.
+const OVERDUE_REMAINING_LIFETIME: i64 = CERTIFICATE_LIFETIME / 4;
 
 /// Issues certificates for the key of a member. This runs on the leader. An address that another member has
 /// as well is omitted, because nodes report their addresses themselves.
@@ -49,6 +52,31 @@ fn expiry(certificate: &str) -> i64 {
         .ok()
         .and_then(|certificate| pki::certificate_expiry(&certificate).ok())
         .unwrap_or(0)
+}
+
+/// Returns a fault if a node's certificates should have been renewed long ago. `now` is in seconds since the epoch.
+pub fn find_expiry_fault(
+    node: &str,
+    certificates: &NodeCertificates,
+    now: i64,
+    renewal_error: Option<&anyhow::Error>,
+) -> Option<ObjectFault> {
+    let end = expiry(&certificates.node).min(expiry(&certificates.kubelet));
+    if end - now > OVERDUE_REMAINING_LIFETIME {
+        return None;
+    }
+    let date = jiff::Timestamp::from_second(end).unwrap_or_default().strftime("%Y-%m-%d").to_string();
+    Some(ObjectFault {
+        explanation: format!(
+            "The certificates of {node} are valid only until {date}, and their automatic renewal fails."
+        ),
+        next_step: format!(
+            "Compare the clocks of {node} and the leader with `timedatectl`. Run `kube-config check` on {node}, which needs \
+             the leader and a writable disk for the renewal."
+        ),
+        detail: renewal_error.map(|error| format!("{error:#}")).unwrap_or_default(),
+        ..ObjectFault::new("Node", "", node, "CertificateNotRenewed")
+    })
 }
 
 /// The id of the CA that signed a certificate (PEM), if it is one of the trusted ones.
@@ -198,6 +226,10 @@ mod tests {
         for (day, is_current) in [(0, true), (200, true), (244, false), (400, false)] {
             let requirements = requirements(&node, &ca, NOW + day * DAY);
             assert_eq!(requirements.are_met_by(&certificates), is_current, "day {day}");
+        }
+        for (day, has_fault) in [(0, false), (250, false), (280, true), (400, true)] {
+            let fault = find_expiry_fault("node1", &certificates, NOW + day * DAY, None);
+            assert_eq!(fault.is_some(), has_fault, "day {day}");
         }
         let renewed = issue(&authority.with_limited_lifetime(NOW + 250 * DAY));
         assert!(requirements(&node, &ca, NOW + 250 * DAY).prefer(&renewed, &certificates));

@@ -12,6 +12,7 @@ use cluster::members::ClusterMember;
 use cluster::pki;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use machine_monitor::ObjectFaultRegistry;
 use serde::de::DeserializeOwned;
 use store::Store;
 use sys::Backoff;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::keys::administrator_kubeconfig::NodeKubeconfig;
-use crate::keys::certificate_renewal::{CertificateRequirements, find_issuer};
+use crate::keys::certificate_renewal::{CertificateRequirements, find_expiry_fault, find_issuer};
 use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::node_tls::{NodeCredentials, NodeTls};
 use crate::peers::node_client::{MEMBERSHIP_API_PREFIX, NodeClient};
@@ -38,6 +39,8 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause between requests for certificates that do not improve, for example because another member
 /// has the same address.
 const MAX_RENEWAL_PAUSE: Duration = Duration::from_secs(24 * 3600);
+/// A node that was off for months renews its certificates within this time after its start.
+const EXPIRY_FAULT_DELAY: Duration = Duration::from_secs(300);
 /// What `kube-config info` shows if no CA that this node trusts has signed the leader's certificate.
 const UNKNOWN_CA: &str = "the leader has an unknown CA. If it got a new card and created another cluster, run kube-config disable-node there, and kube-config enable-master --from-copy here. If the cluster's CA was replaced while this node was off, run kube-config disable-node --force here, and then kube-config enable-worker with a token";
 
@@ -94,16 +97,24 @@ impl SyncState {
 }
 
 impl KeySync {
-    pub async fn run(self) {
+    pub async fn run(self, faults: ObjectFaultRegistry) {
         // A trial system may be rolled back, and the earlier agent might neither decrypt the state nor renew
         // certificates.
         upgrade::wait_until_trial_ends().await;
         let mut state = SyncState::new(self.member.addresses.clone());
         let mut backoff = Backoff::new(FIRST_RETRY_PAUSE, SYNC_INTERVAL);
         let mut members = self.cluster_keys.roster.subscribe();
+        let expiry_reporter = faults.add_reporter(EXPIRY_FAULT_DELAY);
         loop {
             let known_members = members.borrow_and_update().clone();
-            let pause = match self.synchronize(&mut state).await {
+            let result = self.synchronize(&mut state).await;
+            expiry_reporter.set(find_expiry_fault(
+                &self.member.name,
+                &self.tls.credentials.borrow().certificates,
+                current_unix_time(),
+                result.as_ref().err(),
+            ));
+            let pause = match result {
                 Ok(pause) => {
                     backoff.reset();
                     pause

@@ -6,3 +6,4 @@ pub mod leadership_watch;
 pub mod runtime_watchdog;
 pub mod tasks;
 pub mod transfer;
+pub mod unready_resources;

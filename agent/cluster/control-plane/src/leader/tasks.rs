@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cluster::members::{MembershipChange, RaftMembership, VoterCandidate, plan_membership_change};
 use futures::FutureExt;
+use machine_monitor::ObjectFaultRegistry;
 use store::{Kv, KvWrite, Precondition, RaftMembershipChange, Store, StoreStatus, Txn};
 use sys::task_span;
 use tokio::sync::watch;
@@ -19,6 +20,7 @@ use crate::keys::cluster_keys::ClusterKeys;
 use crate::keys::maintenance::maintain_cluster_keys;
 use crate::leader::added_ipv6_ranges::store_ipv6_ranges;
 use crate::leader::addon_updates::keep_addons_updated;
+use crate::leader::unready_resources::find_unready_resources;
 use crate::options::ControlPlaneOptions;
 use crate::peers::node_client;
 use crate::settings::ControlPlaneSettings;
@@ -56,6 +58,7 @@ pub struct LeaderTasks {
     pub cluster_keys: ClusterKeys,
     /// The certificates of the cluster's CAs in PEM.
     pub ca_certificates: watch::Receiver<String>,
+    pub faults: ObjectFaultRegistry,
 }
 
 impl LeaderTasks {
@@ -70,6 +73,9 @@ impl LeaderTasks {
             tracing::debug!("became leader");
             let term_end = shutdown.child_token();
             let mut tasks = self.spawn_tasks(&term_end);
+            let store = self.store.clone();
+            let _finder =
+                self.faults.add_finder(move || find_unready_resources(&store, jiff::Timestamp::now()));
             let task_failed = tokio::select! {
                 // The tasks also end at a shutdown, which is not a failure.
                 biased;
@@ -175,6 +181,7 @@ impl LeaderTasks {
             node_monitor_grace: self.settings.node_monitor_grace,
             pod_eviction_timeout: self.settings.pod_eviction_timeout,
             api_addresses: self.options.api_addresses.clone(),
+            faults: self.faults.clone(),
             ca_pem: self.ca_certificates.borrow().clone(),
             cluster_cidrs: self.cluster_settings.cluster_cidrs(),
             ..controllers::ControllerManagerConfig::new(
@@ -195,7 +202,8 @@ impl LeaderTasks {
         // Without nodes, no pods can run.
         let has_nodes = self.options.api_addresses.is_empty();
         let addons = run_unless(!has_nodes, addons);
-        let ingress_controller = ingress::run_ingress_controller(client.clone(), self.settings.ingress_ports);
+        let ingress_controller =
+            ingress::run_ingress_controller(client.clone(), self.settings.ingress_ports, self.faults.clone());
         let ingress_controller = run_unless(!has_nodes, ingress_controller);
         let [controller_pods, scheduler_pods] = controllers::watch_pods(client.clone());
         let controllers = controllers::run(config, client.clone(), controller_pods, cancel.clone());

@@ -8,6 +8,7 @@ use kube_core::{
     DynamicObject, PartialObjectMeta,
     discovery::{Scope, verbs},
 };
+use machine_monitor::ObjectFaultReporter;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,8 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCOVERY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The main loop runs at least this often, so that a longer pause shows that the process was stalled.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Faults that end within this time are part of a normal change, such as the start of a node.
+const FAULT_DELAY: Duration = Duration::from_secs(30);
 
 /// The result of executing the writes for one key.
 struct FinishedReconcile {
@@ -53,6 +56,8 @@ pub(crate) struct ControllerManager {
     cluster: ClusterState,
     queue: WorkQueue<ReconcileKey>,
     last_failures: HashMap<ReconcileKey, ReconcileFailure>,
+    /// Has only the keys with a fault.
+    faults: HashMap<ReconcileKey, ObjectFaultReporter>,
     rewrite_backoff: RewriteBackoff,
     in_progress: JoinSet<FinishedReconcile>,
     rng: StdRng,
@@ -74,6 +79,7 @@ impl ControllerManager {
             cluster: ClusterState::default(),
             queue,
             last_failures: HashMap::new(),
+            faults: HashMap::new(),
             rewrite_backoff: RewriteBackoff::default(),
             in_progress: JoinSet::new(),
             rng: StdRng::from_os_rng(),
@@ -188,6 +194,13 @@ impl ControllerManager {
                 last_failure: self.last_failures.get(&key),
             };
             let mut outcome = span.in_scope(|| key.reconcile(&mut context));
+            match outcome.fault.take() {
+                Some(fault) => {
+                    let add_reporter = || self.config.faults.add_reporter(FAULT_DELAY);
+                    self.faults.entry(key.clone()).or_insert_with(add_reporter).set([*fault]);
+                }
+                None => drop(self.faults.remove(&key)),
+            }
             let fingerprint = self.rewrite_backoff.delay_rewrite(&key, &mut outcome, now);
             if let Some(delay) = outcome.requeue_after {
                 self.queue.add_at(key.clone(), now + delay);

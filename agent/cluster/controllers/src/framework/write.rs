@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use machine_monitor::ObjectFault;
 use resources::Disruption;
 use serde_json::{Value, json};
 
@@ -329,6 +330,8 @@ pub(crate) struct ReconcileOutcome {
     pub(crate) cidr_allocations: Vec<(String, Vec<IpNet>)>,
     /// Set if the writes are delayed while another client keeps undoing them. The event reports that.
     pub(crate) rewrite_warning: Option<ApiEvent>,
+    /// Users see this fault until a reconcile of the same key returns none.
+    pub(crate) fault: Option<Box<ObjectFault>>,
 }
 
 impl ReconcileOutcome {

@@ -8,6 +8,7 @@
 
 mod address_pool;
 mod conditions;
+mod missing_address;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,7 +96,12 @@ fn reconcile_load_balancer(namespace: &str, name: &str, cx: &mut ReconcileContex
     } else {
         clear_load_balancer_status(service, cx).into_iter().collect()
     };
-    ReconcileOutcome::new(writes).with_rewrite_backoff(COMPONENT, service, CONFLICT_MESSAGE)
+    let fault = missing_address::find_address_fault(service, cx).map(Box::new);
+    ReconcileOutcome { fault, ..ReconcileOutcome::new(writes) }.with_rewrite_backoff(
+        COMPONENT,
+        service,
+        CONFLICT_MESSAGE,
+    )
 }
 
 fn update_load_balancer_status(service: &Service, cx: &ReconcileContext<'_>) -> Vec<ApiWrite> {

@@ -39,7 +39,7 @@ use crate::translate::ingress_routes::{
     add_default_certificate, add_ingress, add_site_settings, report_class_parameters, report_other_classes,
 };
 use crate::translate::routing_builder::{
-    IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState,
+    IngressPorts, RoutingBuilder, RoutingProblem, SecretSource, SecretState, ServedCertificate,
 };
 use crate::translate::traefik::objects::{TraefikKind, TraefikObject, TraefikObjects};
 use crate::translate::traefik::routes::{add_traefik_objects, refuse_requests_protected_by_traefik};
@@ -76,6 +76,7 @@ impl TestObjects {
 pub(super) struct BuiltRoutes {
     pub table: RoutingTable,
     pub problems: Vec<RoutingProblem>,
+    pub certificates: Vec<ServedCertificate>,
     pub gateways: Vec<GatewayState>,
     pub routes: Vec<RouteState>,
 }
@@ -116,8 +117,9 @@ pub(super) fn build_routes(objects: &TestObjects, ports: IngressPorts) -> BuiltR
         namespaces: objects.of_kind("Namespace"),
     };
     let (gateways, routes) = add_gateways(&mut builder, &gateway_objects);
+    let certificates = std::mem::take(&mut builder.served_certificates);
     let (table, _, problems) = builder.finish();
-    BuiltRoutes { table, problems, gateways, routes }
+    BuiltRoutes { table, problems, certificates, gateways, routes }
 }
 
 /// A running proxy.

@@ -108,14 +108,16 @@ impl IngressTranslation<'_, '_> {
                     .extend(hosts.into_iter().map(|host| (host, self.object.clone())));
                 continue;
             };
-            let certificate =
-                match self.builder.certificate(&NamespacedName::new(&self.name.namespace, secret)) {
-                    Ok(certificate) => certificate,
-                    Err(problem) => {
-                        self.builder.report_secret_problem(&self.object, &problem);
-                        continue;
-                    }
-                };
+            let certificate = match self
+                .builder
+                .certificate(&self.object, &NamespacedName::new(&self.name.namespace, secret))
+            {
+                Ok(certificate) => certificate,
+                Err(problem) => {
+                    self.builder.report_secret_problem(&self.object, &problem);
+                    continue;
+                }
+            };
             let https_port = self.builder.ports.https;
             if let Some(port) = self.builder.port(https_port, true) {
                 hosts.iter().for_each(|host| port.add_certificate(host, &certificate));

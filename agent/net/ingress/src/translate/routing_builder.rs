@@ -19,6 +19,10 @@ use crate::routing::table::{PortRoutes, RoutingTable};
 use crate::routing::tls_certificates::CertificateCache;
 use crate::translate::traefik::objects::TraefikContext;
 
+/// With these reasons of events, a backend or a certificate is not used, although no access rule is the cause.
+const FAILURE_REASONS: [&str; 5] =
+    ["InvalidBackend", "InvalidCanary", "InvalidPath", "InvalidSecret", "UnsupportedBackend"];
+
 /// The ports on which Ingresses are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IngressPorts {
@@ -50,6 +54,21 @@ pub(crate) struct RoutingProblem {
     pub is_refusal: bool,
 }
 
+impl RoutingProblem {
+    /// Whether visitors notice the problem. The other problems are warnings.
+    pub fn is_failure(&self) -> bool {
+        self.is_refusal || FAILURE_REASONS.contains(&self.reason)
+    }
+}
+
+/// A certificate, and an object that serves it.
+#[derive(Debug)]
+pub(crate) struct ServedCertificate {
+    pub owner: ObjectReference,
+    pub secret: NamespacedName,
+    pub certificate: Arc<CertifiedKey>,
+}
+
 /// What makes two rules of Ingresses duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct IngressRuleKey {
@@ -74,6 +93,7 @@ pub(crate) struct RoutingBuilder<'a> {
     /// Whether a route needs a Secret that was not read yet.
     pub has_unread_objects: bool,
     pub problems: Vec<RoutingProblem>,
+    pub served_certificates: Vec<ServedCertificate>,
 }
 
 impl<'a> RoutingBuilder<'a> {
@@ -96,6 +116,7 @@ impl<'a> RoutingBuilder<'a> {
             wanted_secrets: BTreeSet::new(),
             has_unread_objects: false,
             problems: Vec::new(),
+            served_certificates: Vec::new(),
         }
     }
 
@@ -144,11 +165,19 @@ impl<'a> RoutingBuilder<'a> {
         }
     }
 
-    /// Returns the certificate in a Secret.
-    pub fn certificate(&mut self, name: &NamespacedName) -> Result<Arc<CertifiedKey>, SecretProblem> {
+    /// Returns the certificate in a Secret, and remembers that `owner` serves it.
+    pub fn certificate(
+        &mut self,
+        owner: &ObjectReference,
+        name: &NamespacedName,
+    ) -> Result<Arc<CertifiedKey>, SecretProblem> {
         let secret = self.secret(name)?;
         let certificate = self.certificates.parse(name, &secret);
-        certificate.map_err(|reason| SecretProblem::InvalidCertificate(name.clone(), reason))
+        let certificate =
+            certificate.map_err(|reason| SecretProblem::InvalidCertificate(name.clone(), reason))?;
+        let (owner, secret) = (owner.clone(), name.clone());
+        self.served_certificates.push(ServedCertificate { owner, secret, certificate: certificate.clone() });
+        Ok(certificate)
     }
 
     pub fn report_problem(&mut self, object: &ObjectReference, reason: &'static str, message: String) {

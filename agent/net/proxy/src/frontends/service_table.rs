@@ -17,6 +17,7 @@ use crate::frontends::forwarding_table::{
     Backends, ForwardingTable, Frontend, FrontendConflict, FrontendOwner, Protocol,
 };
 use crate::frontends::host_ports::{host_network_frontends, host_port_frontends};
+use crate::frontends::local_targets::{LocalTarget, declared_tcp_ports};
 use crate::frontends::node_context::NodeContext;
 use crate::frontends::service_frontends::ServiceFrontends;
 use crate::frontends::service_info::{EndpointSliceInfo, ServiceInfo, ServiceWarning};
@@ -81,6 +82,8 @@ pub(crate) struct ServiceTable {
     slices_by_service: HashMap<ObjectName, Vec<Arc<str>>>,
     /// The ports of this node that each pod uses. Most pods use none.
     pod_ports: HashMap<ObjectName, Vec<(ClaimKind, Frontend, Backends)>>,
+    /// The TCP ports in the containers of each pod of this node.
+    declared_ports: HashMap<ObjectName, Vec<u16>>,
     /// Objects whose frontends have to be computed again.
     outdated_claimants: BTreeSet<Claimant>,
     /// The claims to each frontend, ordered by precedence.
@@ -186,6 +189,7 @@ impl ServiceTable {
 
     /// Sets a Pod of this node, or removes it.
     pub(crate) fn set_pod(&mut self, name: ObjectName, pod: Option<Pod>) {
+        set_object(&mut self.declared_ports, name.clone(), pod.as_ref().map(declared_tcp_ports));
         let ports = pod.map(|pod| ports_of_pod(&self.node.node_name, &pod)).filter(|ports| !ports.is_empty());
         if self.pod_ports.get(&name) != ports.as_ref() {
             set_object(&mut self.pod_ports, name.clone(), ports);
@@ -202,7 +206,28 @@ impl ServiceTable {
     }
 
     pub(crate) fn pod_names(&self) -> Vec<ObjectName> {
-        self.pod_ports.keys().cloned().collect()
+        self.declared_ports.keys().cloned().collect()
+    }
+
+    /// Returns the ready pods of this node for each Service, sorted.
+    pub(crate) fn local_targets(&self) -> Vec<LocalTarget> {
+        let mut targets = Vec::new();
+        for (name, service) in &self.services {
+            let find_declared_ports = |pod: &str| {
+                let pod = ObjectName { namespace: name.namespace.clone(), name: pod.into() };
+                self.declared_ports.get(&pod).cloned().unwrap_or_default()
+            };
+            for slice in self.slices_of_service(name) {
+                let endpoints = slice.endpoints.iter();
+                targets.extend(
+                    endpoints.filter_map(|endpoint| {
+                        LocalTarget::new(service, slice, endpoint, find_declared_ports)
+                    }),
+                );
+            }
+        }
+        targets.sort();
+        targets
     }
 
     /// Recomputes the frontends of one object that has changed. Returns whether there was one.

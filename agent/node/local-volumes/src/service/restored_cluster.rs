@@ -13,6 +13,7 @@ use sys::{Backoff, format_error_chain};
 use volume_rules::{DataHistory, LocalVolume, NodeData, StoredVolumeKind};
 
 use super::VolumeCopyService;
+use super::copy_faults::CopyFault;
 use crate::error::LocalVolumeError;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
@@ -21,8 +22,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 impl VolumeCopyService {
     /// Also repairs the volume's record. Returns at once unless the cluster was restored since that record was written.
     pub(super) async fn wait_until_confirmed(self: &Arc<Self>, volume: &LocalVolume) {
-        let mut backoff = RETRY_BACKOFF;
+        let (mut backoff, mut reporter) = (RETRY_BACKOFF, None);
         while let Err(error) = self.confirm_directory(volume).await {
+            self.report_fault(&mut reporter, volume, &CopyFault::Unconfirmed(&error));
             let message = format_error_chain(&error);
             if self.copy_problems.lock().insert(volume.name.clone(), message.clone()).as_ref()
                 != Some(&message)

@@ -72,6 +72,7 @@ impl VolumeCopyService {
         let files = run_in_background(verify).await?;
         if files > 0 {
             tracing::warn!(volume = name, files, "found damaged files in copy");
+            self.found_damage.send_replace(());
         }
         Ok(files)
     }

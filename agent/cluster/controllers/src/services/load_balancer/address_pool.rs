@@ -24,6 +24,7 @@ use crate::services::endpoints;
 /// True while the service has an address of the pool. It tells this address from that of another load balancer after
 /// the pool has changed.
 const POOL_ADDRESS_CONDITION: &str = "bramble.io/PoolAddress";
+const ADDRESS_UNAVAILABLE: &str = "AddressUnavailable";
 /// Services with the same value and different ports can have the same address.
 const SHARING_ANNOTATIONS: [&str; 2] = ["metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip"];
 const POOL_NAME_ANNOTATIONS: [&str; 2] = ["metallb.io/address-pool", "metallb.universe.tf/address-pool"];
@@ -39,6 +40,12 @@ enum PoolAssignment {
 
 fn has_pool_address(service: &Service) -> bool {
     find_condition(service, POOL_ADDRESS_CONDITION).is_some_and(|condition| condition.status == "True")
+}
+
+/// Returns why the service does not get the address that it asks for.
+pub(super) fn find_pool_refusal(service: &Service) -> Option<&str> {
+    let condition = find_condition(service, POOL_ADDRESS_CONDITION)?;
+    (condition.reason == ADDRESS_UNAVAILABLE).then_some(condition.message.as_str())
 }
 
 /// Returns `None` if the service has no address of the pool, and its status says so.
@@ -100,7 +107,7 @@ fn describe_assignment(service: &Service, assignment: &PoolAssignment) -> Servic
              can add more"
                 .to_owned(),
         ),
-        PoolAssignment::Refused(message) => ("AddressUnavailable", message.clone()),
+        PoolAssignment::Refused(message) => (ADDRESS_UNAVAILABLE, message.clone()),
     };
     if let Some(name) = POOL_NAME_ANNOTATIONS.iter().find(|name| service.annotations().contains_key(**name)) {
         message = format!("{message}; {name} has no effect, because the cluster has only one pool");

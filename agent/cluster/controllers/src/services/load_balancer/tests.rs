@@ -385,3 +385,41 @@ fn addresses_of_another_load_balancer_are_adopted_only_inside_the_pool() {
     assert!(settle_and_collect_events(&mut sim, "inside").concat().contains("is not in the pool"));
     assert!(settle_and_get_addresses(&mut sim, "inside").is_empty());
 }
+
+#[test]
+fn load_balancer_without_address_has_a_fault_with_the_reason() {
+    for (field, value, pool, expected) in [
+        ("sessionAffinity", json!("None"), None, None),
+        ("loadBalancerClass", json!("example.com/other"), None, None),
+        ("externalTrafficPolicy", json!("Local"), None, None),
+        ("ports", json!([{"port": 22}]), None, Some("port 22 (TCP) is not served: used by SSH")),
+        ("loadBalancerIP", json!("192.0.2.1"), None, Some("an address that no node has")),
+        (
+            "loadBalancerIP",
+            json!("192.0.2.1"),
+            Some("192.168.1.240-192.168.1.250"),
+            Some("not in the address pool"),
+        ),
+        ("ipFamilies", json!(["IPv6"]), None, Some("no node that could serve it")),
+    ] {
+        let mut sim = SimulatedApi::new();
+        add_ready_node(&mut sim, "n1", "192.168.1.1");
+        if let Some(pool) = pool {
+            let annotations = json!({"bramble.io/address-pool": pool});
+            sim.add::<Namespace>(
+                json!({"metadata": {"name": SETTINGS_NAMESPACE, "annotations": annotations}}),
+            );
+        }
+        let mut service = load_balancer_service("web", json!([{"port": 80}]));
+        service["spec"][field] = value;
+        sim.add::<Service>(service);
+        settle_and_collect_events(&mut sim, "web");
+        let (now, key) =
+            (Instant::now(), ReconcileKey::new(&SERVICE_LOAD_BALANCER_CONTROLLER, "default", "web"));
+        let fault = run_reconcile(&sim.cluster_state(now), &key, &test_config(), now, 1).fault;
+        match (fault, expected) {
+            (Some(fault), Some(text)) => assert!(fault.explanation.contains(text), "{fault:?}"),
+            (fault, expected) => assert!(fault.is_none() && expected.is_none(), "{field}: {fault:?}"),
+        }
+    }
+}

@@ -4,6 +4,7 @@ use api_client::ApiEvent;
 use api_client::node::is_node_ready;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube_core::ResourceExt;
+use machine_monitor::ObjectFault;
 use resources::rules::storage::{bound_volume_name, storage_class_name};
 use serde_json::json;
 use volume_rules::{
@@ -102,10 +103,30 @@ fn reconcile_volume(name: &str, cx: &ReconcileContext<'_>) -> ReconcileOutcome {
             None => explain_unused_settings(&cached.volume, &settings),
         },
         // The copies continue as before.
-        Err(error) => Some(error.to_string()),
+        Err(error) => {
+            outcome.fault = Some(Box::new(describe_invalid_settings(claim, error.to_string())));
+            Some(error.to_string())
+        }
     };
     outcome.writes.extend(warning.map(|message| warn(claim, message)));
     outcome
+}
+
+/// The volume's node reports the faults of copies, but does not see the settings of the claim.
+fn describe_invalid_settings(claim: &PersistentVolumeClaim, detail: String) -> ObjectFault {
+    let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+    let fault = ObjectFault::new("PersistentVolumeClaim", &namespace, &name, "InvalidCopySettings");
+    ObjectFault {
+        explanation: format!(
+            "The settings for copies of the volume {namespace}/{name} have a mistake, and are not applied."
+        ),
+        next_step: format!(
+            "Correct the annotations that begin with bramble.io/ with `{}`, or the parameters of the claim's StorageClass.",
+            fault.kubectl_command("edit", "pvc")
+        ),
+        detail,
+        ..fault
+    }
 }
 
 fn warn(claim: &PersistentVolumeClaim, message: String) -> ApiWrite {
@@ -130,7 +151,7 @@ fn explain_unused_settings(volume: &LocalVolume, settings: &VolumeSettings) -> O
     if let Some(name) = settings.unused_setting {
         return Some(format!("{name} has no effect without {COPY_INTERVAL_ANNOTATION}"));
     }
-    (volume.copy_interval.is_some() && volume.copy_node.is_none())
+    volume.lacks_copy_node()
         .then(|| "no other node that accepts pods can keep a copy; one that joined with --no-vote does so only if bramble.io/copy-node names it".to_owned())
 }
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use super::objects::GatewayObjects;
 use super::types::{
     GATEWAY_GROUP, Gateway, GatewayClass, GatewayListener, GrantTo, ObjectRef, RouteGroupKind, RouteKind,
+    gateway_reference,
 };
 use crate::routing::host_map::is_below;
 use crate::routing::namespaced_name::NamespacedName;
@@ -194,7 +195,7 @@ fn add_certificates(
             let message = format!("no ReferenceGrant allows the reference to the Secret {secret}");
             return Err(ConditionReason::new("RefNotPermitted", message));
         }
-        match builder.certificate(&secret) {
+        match builder.certificate(&gateway_reference("Gateway", &gateway.metadata), &secret) {
             Ok(certificate) => {
                 if let Some(port) = builder.port(state.port, true) {
                     port.add_certificate(state.hostname.as_deref().unwrap_or_default(), &certificate);

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 use api_client::ApiClient;
 use api_client::ResourceApi;
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use kube_core::{ApiResource, GroupVersionKind, Object};
+use kube_core::{ApiResource, GroupVersionKind, Object, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -318,4 +319,9 @@ pub(crate) struct BackendRef {
     pub port: Option<i32>,
     pub weight: Option<u32>,
     pub filters: Vec<GatewayRouteFilter>,
+}
+
+pub(crate) fn gateway_reference(kind: &str, metadata: &ObjectMeta) -> ObjectReference {
+    let (name, namespace) = (metadata.name.clone(), metadata.namespace.clone());
+    ObjectReference { kind: Some(kind.to_owned()), name, namespace, ..ObjectReference::default() }
 }

@@ -105,7 +105,7 @@ pub(crate) fn add_default_certificate(builder: &mut RoutingBuilder<'_>, classes:
                 "has no effect, because another IngressClass has it too: remove one of them".to_owned()
             }
             Some((namespace, name)) => {
-                match builder.certificate(&NamespacedName::new(namespace, name)) {
+                match builder.certificate(&object, &NamespacedName::new(namespace, name)) {
                     Ok(certificate) => builder.hosts.default_certificate = Some(certificate),
                     Err(problem) => builder.report_secret_problem(&object, &problem),
                 }

@@ -119,7 +119,7 @@ pub(super) fn add_certificate(
     secret: &str,
     hosts: &[String],
 ) {
-    match builder.certificate(&NamespacedName::new(&owner.name.namespace, secret)) {
+    match builder.certificate(&owner.reference, &NamespacedName::new(&owner.name.namespace, secret)) {
         Ok(certificate) => {
             let Some(port) = builder.port(builder.ports.https, true) else { return };
             hosts.iter().for_each(|host| port.add_certificate(host, &certificate));
@@ -157,7 +157,7 @@ fn add_store(builder: &mut RoutingBuilder<'_>, store: &TraefikObject) {
             "defaultCertificate has no effect, because the IngressClass or another TLSStore names one too";
         return report(builder, message.to_owned());
     }
-    match builder.certificate(&NamespacedName::new(&store.name.namespace, secret_name)) {
+    match builder.certificate(&store.reference, &NamespacedName::new(&store.name.namespace, secret_name)) {
         Ok(certificate) => builder.hosts.default_certificate = Some(certificate),
         Err(problem) => builder.report_secret_problem(&store.reference, &problem),
     }

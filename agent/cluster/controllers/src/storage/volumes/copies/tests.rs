@@ -222,3 +222,13 @@ fn former_copy_replaces_the_directory_after_the_earlier_pods_on_its_node_are_del
         assert_eq!(sim.all::<Pod>().len(), remaining_pods);
     }
 }
+
+#[test]
+fn invalid_settings_are_a_fault() {
+    for (interval, has_fault) in [("10m", false), ("ten minutes", true)] {
+        let sim = cluster_with_volume(&["a", "b"], &json!({COPY_INTERVAL_ANNOTATION: interval}), None);
+        let (now, key) = (Instant::now(), ReconcileKey::new(&VOLUME_COPY_CONTROLLER, "", "pvc-1"));
+        let fault = run_reconcile(&sim.cluster_state(now), &key, &test_config(), now, 1).fault;
+        assert_eq!(fault.is_some_and(|fault| fault.detail.contains(interval)), has_fault);
+    }
+}

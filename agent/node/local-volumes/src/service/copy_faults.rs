@@ -1,0 +1,162 @@
+//! Reports the claims whose copy is missing, outdated or damaged. The volume's node knows whether copies succeed, and the
+//! node of the copy knows whether its files are intact.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine_monitor::{ObjectFault, ObjectFaultReporter};
+use sys::format_error_chain;
+use volume_rules::LocalVolume;
+
+use super::VolumeCopyService;
+use crate::error::LocalVolumeError;
+
+/// The leader needs a moment to choose another node, and the first pod to create the directory.
+const MIN_FAULT_DELAY: Duration = Duration::from_secs(30);
+/// A node that restarts or is upgraded is back within this time.
+const MAX_FAULT_DELAY: Duration = Duration::from_secs(600);
+/// A copy of a large volume takes long on a Pi.
+const MIN_OVERDUE_DELAY: Duration = Duration::from_secs(3600);
+/// How often a damaged copy is checked for its repair.
+const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+pub(super) enum CopyFault<'a> {
+    NoNode,
+    Failed(&'a LocalVolumeError),
+    Overdue,
+    Damaged,
+    /// The node cannot tell whether its directory has the newest data.
+    Unconfirmed(&'a LocalVolumeError),
+}
+
+impl CopyFault<'_> {
+    /// How long the fault has to last before users see it.
+    fn delay(&self, volume: &LocalVolume) -> Duration {
+        let interval = volume.copy_interval.unwrap_or_default();
+        match self {
+            Self::NoNode | Self::Unconfirmed(_) => MIN_FAULT_DELAY,
+            Self::Failed(_) => interval.clamp(MIN_FAULT_DELAY, MAX_FAULT_DELAY),
+            Self::Overdue => interval.max(MIN_OVERDUE_DELAY),
+            Self::Damaged => Duration::ZERO,
+        }
+    }
+
+    /// Returns `None` if the volume has no claim.
+    fn describe(&self, volume: &LocalVolume) -> Option<ObjectFault> {
+        let (claim, node) = (&volume.claim, volume.copy_node.as_deref().unwrap_or_default());
+        let ((namespace, name), own_node) = (claim.split_once('/')?, &volume.placement.node);
+        let annotate = format!("kubectl -n {namespace} annotate --overwrite pvc {name}");
+        let risk = format!("If {own_node} fails, the changes since the last copy are lost.");
+        let (reason, explanation, next_step) = match self {
+            Self::NoNode => (
+                "CopyHasNoNode",
+                format!("The volume {claim} gets no copies, because no other node can keep them."),
+                format!(
+                    "Add a node, or name one with `{annotate} bramble.io/copy-node=NODE`. To go without copies, run \
+                     `{annotate} bramble.io/copy-interval=off`."
+                ),
+            ),
+            Self::Failed(LocalVolumeError::Connect { .. }) => (
+                "CopyFailed",
+                format!(
+                    "The volume {claim} cannot be copied, because {node} is off or is no node of the cluster. {risk}"
+                ),
+                format!(
+                    "Start {node}, or choose a node of `kubectl get nodes` with `{annotate} bramble.io/copy-node=NODE`."
+                ),
+            ),
+            Self::Failed(_) => (
+                "CopyFailed",
+                format!("The copies of the volume {claim} to {node} fail. {risk}"),
+                format!(
+                    "`kube-config volume list` shows the cause. Check that {node} has enough free space."
+                ),
+            ),
+            Self::Overdue => (
+                "CopyOverdue",
+                format!(
+                    "The copy of the volume {claim} to {node} is overdue, because it takes very long. {risk}"
+                ),
+                format!(
+                    "`kube-config volume list` shows the age of the copy. Run `kube-config check` on {own_node} and {node}, \
+                     or copy less often with `{annotate} bramble.io/copy-interval=24h`."
+                ),
+            ),
+            Self::Damaged => (
+                "CopyDamaged",
+                format!("The copy of the volume {claim} on {node} has damaged files."),
+                format!(
+                    "`kube-config volume verify {claim}` repairs them. If this happens again, replace the card or disk \
+                     of {node}."
+                ),
+            ),
+            Self::Unconfirmed(_) => (
+                "DataNotConfirmed",
+                format!("{own_node} cannot confirm that it has the newest data of the volume {claim}."),
+                "`kube-config volume list` shows the cause and the remedy.".to_owned(),
+            ),
+        };
+        let detail = match self {
+            Self::Failed(error) | Self::Unconfirmed(error) => format_error_chain(*error),
+            _ => String::new(),
+        };
+        let fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, reason);
+        Some(ObjectFault { explanation, next_step, detail, ..fault })
+    }
+}
+
+impl VolumeCopyService {
+    /// Reports a fault until `reporter` is dropped or emptied. A reporter from an earlier call keeps the fault's age.
+    pub(super) fn report_fault(
+        &self,
+        reporter: &mut Option<ObjectFaultReporter>,
+        volume: &LocalVolume,
+        fault: &CopyFault<'_>,
+    ) {
+        reporter
+            .get_or_insert_with(|| self.faults.add_reporter(fault.delay(volume)))
+            .set(fault.describe(volume));
+    }
+
+    /// Runs on the node that has the copy.
+    pub(super) async fn report_damage_of_copy(self: Arc<Self>, volume: LocalVolume) {
+        let (mut reporter, mut found_damage) = (None, self.found_damage.subscribe());
+        let count_damaged_files = |service: &Self, volume: &LocalVolume, path: &Path| {
+            Ok(service.volumes.files(volume, path).copy_store().read_health()?.damaged_files)
+        };
+        loop {
+            if self.run_on_files(&volume, count_damaged_files).await.is_ok_and(|count| count > 0) {
+                self.report_fault(&mut reporter, &volume, &CopyFault::Damaged);
+                tokio::time::sleep(REPAIR_CHECK_INTERVAL).await;
+            } else {
+                reporter = None;
+                // The service owns the sender.
+                let _ = found_damage.changed().await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_are_only_in_the_detail_and_a_restart_of_a_node_is_no_fault() {
+        let volume = LocalVolume {
+            claim: "home/db".to_owned(),
+            copy_node: Some("b".to_owned()),
+            copy_interval: Some(Duration::from_secs(24 * 3600)),
+            ..LocalVolume::default()
+        };
+        let error = LocalVolumeError::File { path: "/hunter2".into(), source: std::io::Error::other("full") };
+        let fault = CopyFault::Failed(&error).describe(&volume).unwrap();
+        assert_eq!([&fault.namespace, &fault.name, &fault.reason], ["home", "db", "CopyFailed"]);
+        assert!(
+            fault.detail.contains("hunter2") && !(fault.explanation + &fault.next_step).contains("hunter2")
+        );
+        assert_eq!(CopyFault::Failed(&error).delay(&volume), MAX_FAULT_DELAY);
+        assert_eq!(CopyFault::NoNode.describe(&LocalVolume::from_name("pvc-1")), None);
+    }
+}
