@@ -73,7 +73,7 @@ pub(crate) fn fault_of_problem(problem: &RoutingProblem) -> Option<ObjectFault> 
         _ if problem.is_refusal => (
             "Refused",
             "has an annotation or setting that Bramble refuses, so visitors get an error",
-            "Correct or remove that setting.",
+            "Correct that setting. Remove it only if the site does not need it for its protection.",
         ),
         _ => ("InvalidRule", "has a rule that is not served", "Correct or remove that rule."),
     };
