@@ -1,4 +1,4 @@
-//! The one list of the cluster's problems, as commands, notifications and automatic updates get it from the status pages.
+//! The one list of the cluster's problems, as commands and notifications get it from the status pages.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,13 +19,11 @@ pub struct ProblemList {
 pub struct ListedProblem {
     /// Is the same on every node for as long as the cause lasts, also when pods are replaced or the text changes.
     pub id: String,
-    /// The names of the first affected objects.
+    /// The first affected objects, as `NAMESPACE/NAME` or `NAME`. It is empty for some problems of the whole cluster.
     pub objects: Vec<String>,
     pub explanation: String,
     /// What the user can do, with commands in backticks.
     pub next_step: String,
     /// The nodes whose reports contain the problem. It is empty if the problem follows from the objects of the API.
     pub reporting_nodes: Vec<String>,
-    /// Whether a restart of nodes could make the problem worse, or make the cluster lose data or its majority.
-    pub blocks_updates: bool,
 }

@@ -1,25 +1,26 @@
 //! Plain explanations of problems, each with a next step. The functions are pure, so each case has a test.
 
+pub(crate) mod cluster;
 mod machine;
-mod node;
+pub(crate) mod node;
 pub(crate) mod objects;
 mod pod;
 
-pub(crate) use machine::{MachineCondition, machine_conditions};
-pub(crate) use node::diagnose_node;
+pub(crate) use machine::{MachineCondition, diagnose_fault, machine_conditions};
 pub(crate) use objects::diagnose_deployment;
 pub(crate) use pod::{diagnose_event, diagnose_pod, failing_container};
 
 use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_text};
 use serde::Serialize;
 
-/// Why something does not work, and what to do about it.
+/// Why something does not work, and what to do about it. Users see the explanation and the next step without signing in, and
+/// notifications contain them. So both have only names, numbers and the agent's own words.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Diagnosis {
     pub(crate) explanation: String,
     pub(crate) next_step: String,
-    /// The message of the component that found the problem. Empty if it says no more than the explanation.
+    /// The message of the component that found the problem. It can contain secrets, so users have to sign in to see it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) detail: String,
 }
@@ -40,7 +41,14 @@ impl Diagnosis {
         self.next_step.split('`').enumerate().map(|(index, part)| (index % 2 == 1, part)).collect()
     }
 
-    fn with_detail(self, message: &str) -> Self {
+    pub(crate) fn with_detail(self, message: &str) -> Self {
         Self { detail: sanitize_text(message.trim(), MAX_MESSAGE_CHARS), ..self }
     }
+}
+
+/// Adds a capital letter and a full stop to a message of the agent.
+fn as_sentence(text: &str) -> String {
+    let mut characters = text.trim_end_matches('.').chars();
+    let first = characters.next().map(|character| character.to_ascii_uppercase());
+    first.into_iter().chain(characters).chain(['.']).collect()
 }

@@ -64,7 +64,11 @@ fn append_object_metrics(text: &mut MetricsText, view: &DashboardStatus) {
         ("bramble_nodes", "Nodes of the cluster.", headline.nodes),
         ("bramble_nodes_ready", "Nodes that are ready.", headline.nodes_ready),
         ("bramble_services", "Services.", view.services.total),
-        ("bramble_problems", "Problems of the cluster and this machine.", view.problems.total),
+        (
+            "bramble_problems",
+            "Problems that need attention. Only the leader counts the faults of other nodes.",
+            view.problems.total,
+        ),
         (
             "bramble_cluster_stale",
             "1 while these numbers are the last known ones.",

@@ -1,43 +1,39 @@
 //! Lists what does not work, with an explanation and a next step.
+//!
+//! Causes are found before their symptoms: nodes, then workloads and claims, pods, Services and sites. An object that fails
+//! because of an earlier one joins that problem, and is not listed again.
 
+mod collector;
 mod jobs;
+mod nodes;
 mod objects;
+mod reported;
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use cluster::raft_status::RaftStatus;
+use jiff::Timestamp;
 
 use crate::data::cluster_cache::{ClusterCache, RowCache};
-use crate::data::machines::MachineSummary;
+use crate::data::machines::MachineCache;
 use crate::diagnosis::{Diagnosis, diagnose_event};
-use crate::filter::{RowFilter, encode_url_component, filtered_page_path};
-use crate::rows::{EventRow, PodRow};
+use crate::filter::RowFilter;
+use crate::rows::{EventRow, PodRow, ReplicatedWorkload};
+pub(crate) use collector::ClusterProblem;
+use collector::{ObjectKey, ProblemCause, ProblemCollector};
 use jobs::FinishedJobs;
-use objects::{ObjectProblem, claim_problems, ingress_problems, service_problems, workload_problems};
+pub(crate) use nodes::needs_stored_volumes;
 
 pub(crate) const MAX_PROBLEMS: usize = 20;
-/// So many objects with the same problem are named. Pods of a Deployment usually have the same one.
-const MAX_NAMED_OBJECTS: usize = 3;
+/// All failures of a workload's pods have this reason in their id, because a pod alternates between them.
+const FAILING_PODS_REASON: &str = "PodsFail";
 
-/// A problem of one or more objects.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ClusterProblem {
-    pub(crate) objects: Vec<AffectedObject>,
-    /// The number of objects that are not in `objects`.
-    pub(crate) other_objects: usize,
-    #[serde(flatten)]
-    pub(crate) diagnosis: Diagnosis,
-    /// True if the objects have no page that shows the detail of the diagnosis.
-    #[serde(skip)]
-    pub(crate) shows_detail: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct AffectedObject {
-    pub(crate) name: String,
-    /// The path of its page, or of the status page with a filter for it.
-    pub(crate) page: String,
+#[derive(Clone, Copy)]
+struct ProblemSources<'a> {
+    cache: &'a ClusterCache,
+    raft: &'a RaftStatus,
+    machines: &'a MachineCache,
+    now: Timestamp,
 }
 
 /// The newest warning about each object, by namespace and object.
@@ -68,172 +64,81 @@ pub(crate) fn explain_pod(pod: &PodRow, warnings: &NewestWarnings<'_>) -> Option
     diagnose_event(&event.reason, &event.message).filter(|_| is_current && is_about_probe == is_running)
 }
 
-/// Returns the problems of the objects that match the filter. Those that can cause others come first.
-pub(crate) fn collect_problems<'a>(
+/// Returns the problems that affect an object that matches the filter. Those that can cause others come first.
+pub(crate) fn collect_problems(
     cache: &ClusterCache,
-    machines: impl Iterator<Item = &'a MachineSummary>,
+    raft: &RaftStatus,
+    machines: &MachineCache,
     warnings: &NewestWarnings<'_>,
     filter: &RowFilter,
 ) -> Vec<ClusterProblem> {
-    let mut problems = Vec::new();
-    let mut add_node_problem = |name: &String, diagnosis| {
-        if filter.matches("", [name]) {
-            let page = format!("/nodes/{}", encode_url_component(name));
-            add_problem(&mut problems, AffectedObject { name: name.clone(), page }, diagnosis, false);
-        }
-    };
-    for node in cache.nodes.rows() {
-        if let Some(diagnosis) = &node.problem {
-            add_node_problem(&node.name, diagnosis.clone());
-        }
-    }
-    for machine in machines {
-        for diagnosis in machine.conditions().into_iter().filter_map(|condition| condition.problem) {
-            add_node_problem(&machine.name, diagnosis);
-        }
-    }
+    let sources = ProblemSources { cache, raft, machines, now: Timestamp::now() };
     let finished_jobs = FinishedJobs::new(cache);
-    add_object_problems(&mut problems, workload_problems(cache, &finished_jobs), filter);
-    add_object_problems(&mut problems, claim_problems(cache), filter);
-    for pod in cache.pods.rows().filter(|pod| pod.matches(filter) && !finished_jobs.contains_pod(pod)) {
-        if let Some(diagnosis) = explain_pod(pod, warnings) {
-            let object = AffectedObject { name: pod.name.clone(), page: pod.page_path() };
-            add_problem(&mut problems, object, diagnosis, false);
-        }
-    }
-    add_object_problems(&mut problems, service_problems(cache), filter);
-    add_object_problems(&mut problems, ingress_problems(cache), filter);
-    problems
+    let mut problems = ProblemCollector::new(filter);
+    nodes::add_leader_problem(&mut problems, &sources);
+    nodes::add_node_problems(&mut problems, &sources);
+    nodes::add_majority_problem(&mut problems, &sources);
+    nodes::add_machine_problems(&mut problems, &sources);
+    objects::add_workload_problems(&mut problems, cache, &finished_jobs);
+    objects::add_claim_problems(&mut problems, cache);
+    add_pod_problems(&mut problems, cache, warnings, &finished_jobs);
+    objects::add_service_problems(&mut problems, cache);
+    reported::add_reported_problems(&mut problems, &sources);
+    objects::add_site_problems(&mut problems, cache);
+    problems.into_problems()
 }
 
-fn add_object_problems(
-    problems: &mut Vec<ClusterProblem>,
-    additions: Vec<ObjectProblem<'_>>,
-    filter: &RowFilter,
+fn add_pod_problems(
+    problems: &mut ProblemCollector<'_>,
+    cache: &ClusterCache,
+    warnings: &NewestWarnings<'_>,
+    finished_jobs: &FinishedJobs<'_>,
 ) {
-    for ObjectProblem { namespace, name, diagnosis } in additions {
-        let object = AffectedObject { name: name.to_owned(), page: filtered_page_path(namespace, name) };
-        if filter.matches(namespace, [&object.name]) {
-            add_problem(problems, object, diagnosis, true);
+    // A workload gets the diagnosis of its first pod, and an active pod knows more than one that has ended.
+    let (active_pods, ended_pods): (Vec<_>, Vec<_>) = cache.pods.rows().partition(|pod| pod.is_active());
+    let ended_pods = ended_pods.into_iter().filter(|pod| !has_recovered_workload(cache, pod));
+    for pod in active_pods.into_iter().chain(ended_pods) {
+        if finished_jobs.contains_pod(pod) || problems.cause_of(&ObjectKey::pod(pod)).is_some() {
+            continue;
         }
+        let Some(diagnosis) = explain_pod(pod, warnings) else { continue };
+        let mut claims = pod.claim_names.iter().filter(|_| pod.node_name.is_empty());
+        if let Some(cause) =
+            claims.find_map(|name| problems.cause_of(&ObjectKey::claim(&pod.namespace, name)))
+        {
+            add_pod_with_workload(problems, cause, cache, pod);
+            continue;
+        }
+        let workload = ObjectKey::workload_of(pod);
+        let cause =
+            problems.add_problem(workload.problem_id(FAILING_PODS_REASON), ObjectKey::pod(pod), diagnosis);
+        problems.add_pod(cause, pod);
+        problems.add_unnamed_object(cause, workload);
     }
 }
 
-/// Adds an object to the problem that reads the same, or adds a new problem.
-fn add_problem(
-    problems: &mut Vec<ClusterProblem>,
-    object: AffectedObject,
-    diagnosis: Diagnosis,
-    shows_detail: bool,
+/// Attributes a pod to the problem of another object. That problem names the pod's workload while it lacks replicas.
+fn add_pod_with_workload(
+    problems: &mut ProblemCollector<'_>,
+    cause: ProblemCause,
+    cache: &ClusterCache,
+    pod: &PodRow,
 ) {
-    let is_same = |problem: &&mut ClusterProblem| {
-        problem.diagnosis.explanation == diagnosis.explanation
-            && problem.diagnosis.next_step == diagnosis.next_step
-            && (!shows_detail || problem.diagnosis.detail == diagnosis.detail)
+    problems.add_pod(cause, pod);
+    if !has_recovered_workload(cache, pod) {
+        problems.add_named_object(cause, ObjectKey::workload_of(pod));
+    }
+}
+
+/// Whether a pod has ended or is being deleted, and its workload has all replicas without it. Such a pod can stay for months.
+fn has_recovered_workload(cache: &ClusterCache, pod: &PodRow) -> bool {
+    let is_complete = |row: &ReplicatedWorkload| {
+        row.ready_replicas >= row.desired_replicas
+            && ObjectKey::new(row.kind, &row.namespace, &row.name) == ObjectKey::workload_of(pod)
     };
-    match problems.iter_mut().find(is_same) {
-        Some(problem) if problem.objects.len() < MAX_NAMED_OBJECTS => problem.objects.push(object),
-        Some(problem) => problem.other_objects += 1,
-        None => {
-            problems.push(ClusterProblem { objects: vec![object], other_objects: 0, diagnosis, shows_detail })
-        }
-    }
+    (!pod.is_active() || pod.is_terminating())
+        && cache.replicated_workloads().filter(|row| row.namespace == pod.namespace).any(is_complete)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use api_client::watch::ObjectEvent;
-    use machine_monitor::{FaultImpact, MachineReport, NodeFault};
-    use serde_json::{Value, json};
-
-    fn add_pod(cache: &mut ClusterCache, name: &str, phase: &str, state: Value) {
-        let container = json!({ "name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0, "state": state });
-        let pod = json!({ "metadata": { "namespace": "default", "name": name, "creationTimestamp": "2026-01-01T00:00:00Z" },
-            "spec": { "nodeName": "pi", "containers": [{ "name": "c" }] },
-            "status": { "phase": phase, "containerStatuses": [container] } });
-        cache.pods.apply_event(ObjectEvent::Apply(serde_json::from_value(pod).unwrap()));
-    }
-
-    fn add_warning(cache: &mut ClusterCache, pod: &str, reason: &str, time: &str) {
-        let event = json!({ "metadata": { "namespace": "default", "name": format!("{pod}.{reason}") }, "type": "Warning",
-            "reason": reason, "message": "m", "lastTimestamp": time, "involvedObject": { "kind": "Pod", "name": pod } });
-        cache.events.apply_event(ObjectEvent::Apply(serde_json::from_value(event).unwrap()));
-    }
-
-    fn explanations(cache: &ClusterCache) -> Vec<(Vec<String>, usize, String)> {
-        let problems = collect_problems(
-            cache,
-            std::iter::empty(),
-            &newest_warnings(&cache.events),
-            &RowFilter::default(),
-        );
-        let summary = problems.into_iter().map(|problem| {
-            let names = problem.objects.into_iter().map(|object| object.name).collect();
-            (names, problem.other_objects, problem.diagnosis.explanation)
-        });
-        summary.collect()
-    }
-
-    #[test]
-    fn pods_with_the_same_problem_are_listed_together() {
-        let mut cache = ClusterCache::default();
-        for index in 1..=5 {
-            add_pod(
-                &mut cache,
-                &format!("web-{index}"),
-                "Running",
-                json!({ "terminated": { "exitCode": 1 } }),
-            );
-        }
-        let names = ["web-1", "web-2", "web-3"].map(str::to_owned).to_vec();
-        assert_eq!(explanations(&cache), [(names, 2, "The program ended with exit code 1.".to_owned())]);
-    }
-
-    #[test]
-    fn pods_that_start_are_explained_by_current_events() {
-        let creating = json!({ "waiting": { "reason": "ContainerCreating" } });
-        for (phase, state, reason, time, is_problem) in [
-            ("Pending", creating.clone(), "FailedMount", "2026-01-01T00:01:00Z", true),
-            ("Pending", creating.clone(), "FailedMount", "2025-12-31T00:00:00Z", false),
-            ("Pending", creating, "Unhealthy", "2026-01-01T00:01:00Z", false),
-            ("Running", json!({ "running": {} }), "Unhealthy", "2026-01-01T00:01:00Z", true),
-            ("Running", json!({ "running": {} }), "FailedMount", "2026-01-01T00:01:00Z", false),
-        ] {
-            let mut cache = ClusterCache::default();
-            add_pod(&mut cache, "web", phase, state);
-            add_warning(&mut cache, "web", reason, time);
-            assert_eq!(explanations(&cache).len(), usize::from(is_problem), "{phase} {reason} {time}");
-        }
-    }
-
-    #[test]
-    fn faults_of_agents_need_attention() {
-        let fault = NodeFault::new("disk-full", FaultImpact::Writes, "the disk is full", "delete files");
-        let report = MachineReport { faults: vec![fault], ..MachineReport::default() };
-        let machine = MachineSummary { name: "pi".into(), report };
-        let cache = ClusterCache::default();
-        let problems = collect_problems(
-            &cache,
-            std::iter::once(&machine),
-            &newest_warnings(&cache.events),
-            &RowFilter::default(),
-        );
-        assert_eq!(problems[0].diagnosis, Diagnosis::new("The disk is full.", "Delete files."));
-    }
-
-    #[test]
-    fn problems_of_machines_link_to_the_node() {
-        let report = MachineReport { is_clock_synchronized: Some(false), ..MachineReport::default() };
-        let machine = MachineSummary { name: "pi".into(), report };
-        let cache = ClusterCache::default();
-        let problems = collect_problems(
-            &cache,
-            std::iter::once(&machine),
-            &newest_warnings(&cache.events),
-            &RowFilter::default(),
-        );
-        assert_eq!(problems.len(), 1);
-        assert_eq!(problems[0].objects, [AffectedObject { name: "pi".into(), page: "/nodes/pi".into() }]);
-    }
-}
+mod tests;

@@ -177,7 +177,7 @@ impl DashboardStatus {
             pod.problem = explain_pod(pod, &warnings);
             pod.usage = machines.pod_usage(pod);
         }
-        let problems = collect_problems(cache, machines.machines(), &warnings, filter);
+        let problems = collect_problems(cache, raft, machines, &warnings, filter);
         let raft = sanitize_raft_status(raft);
         Self {
             headline: ClusterSummary {

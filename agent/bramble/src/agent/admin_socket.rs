@@ -59,6 +59,7 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .route("/services", post(list_services))
         .route("/catch-up", post(catch_up))
         .route("/pod-paths", post(probe_pod_paths))
+        .route("/problems", post(list_problems))
         .route("/volumes", post(volume_command))
         .route("/release-data", post(release_data))
         .route("/info", get(node_info))
@@ -157,6 +158,10 @@ async fn catch_up(
 
 async fn probe_pod_paths(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {
     run_command(move |_| async move { agent.probe_pod_paths().await })
+}
+
+async fn list_problems(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {
+    run_command(move |_| async move { agent.list_problems().await })
 }
 
 async fn volume_command(

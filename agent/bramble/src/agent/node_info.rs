@@ -88,6 +88,13 @@ impl NodeAgent {
         Ok(serde_json::to_value(info)?)
     }
 
+    /// Lists the cluster's problems for `kube-config info`. They are not in [`AgentInfo`], because `healthy` must neither wait
+    /// for them nor depend on applications.
+    pub async fn list_problems(&self) -> Result<Value> {
+        let node = self.running_node().context("this node is not running in a cluster")?;
+        Ok(serde_json::to_value(node.problems.list_quickly().await)?)
+    }
+
     /// Executes the part of `kube-config check` that tests the paths between pods.
     pub async fn probe_pod_paths(&self) -> Result<Value> {
         let node = self.running_node().context("this node is not running in a cluster")?;

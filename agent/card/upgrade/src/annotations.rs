@@ -32,6 +32,19 @@ pub fn cordon_patch(is_cordoned: bool) -> Value {
     json!({"metadata": {"annotations": {UPGRADE_CORDON_ANNOTATION: mark}}, "spec": {"unschedulable": spec}})
 }
 
+/// Whether a node is drained for an upgrade, or has not reported the result of a requested one.
+#[must_use]
+pub fn is_node_upgrading(node: &Node) -> bool {
+    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+    let has_mark =
+        node.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(UPGRADE_CORDON_ANNOTATION));
+    let status = parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION);
+    let is_unfinished = |request: UpgradeRequest| {
+        status.is_none_or(|status| status.id != request.id || status.progress == UpgradeProgress::Running)
+    };
+    (is_cordoned && has_mark) || parse_annotation(node, UPGRADE_REQUEST_ANNOTATION).is_some_and(is_unfinished)
+}
+
 /// A request to upgrade one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeRequest {

@@ -36,7 +36,7 @@ mod tests;
 pub use admin_client::{KubeconfigError, client_from_kubeconfig};
 pub use annotations::{
     BootStatus, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress,
-    UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, parse_annotation,
+    UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, is_node_upgrading, parse_annotation,
 };
 pub use card::CardError;
 pub use card_system::CardSystem;

@@ -39,6 +39,10 @@ impl Audience {
         (ViewerGuard(self.clone()), must_start)
     }
 
+    pub(crate) fn is_collecting(&self) -> bool {
+        self.0.borrow().is_collecting
+    }
+
     /// Returns after `IDLE_TIMEOUT` without viewers. The next viewer has to start collecting again, and cannot do so
     /// before `stop` has returned.
     pub(crate) async fn wait_until_idle(&self, stop: impl Fn()) {

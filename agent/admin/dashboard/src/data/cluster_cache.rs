@@ -212,6 +212,31 @@ impl ClusterCache {
             .chain(self.daemon_sets.rows().map(|row| &row.0))
     }
 
+    /// Whether the list of nodes lacks a node. An empty name stands for no node.
+    pub(crate) fn is_node_removed(&self, name: &str) -> bool {
+        !name.is_empty() && self.nodes.was_listed() && self.nodes.get("", name).is_none()
+    }
+
+    /// Whether a node is not ready or was removed.
+    pub(crate) fn is_node_down(&self, name: &str) -> bool {
+        self.nodes.get("", name).is_some_and(|node| !node.ready) || self.is_node_removed(name)
+    }
+
+    /// See [`PodRow::is_down`]. Before the first list of nodes, no node counts as gone.
+    pub(crate) fn is_pod_down(&self, pod: &PodRow) -> bool {
+        let node = self.nodes.get("", &pod.node_name);
+        (node.is_some() || self.nodes.was_listed()) && pod.is_down(node)
+    }
+
+    pub(crate) fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<&VolumeRow> {
+        let is_claim = |claim: &ClaimRow| claim.namespace == namespace && claim.name == name;
+        self.volumes.rows().find(|volume| volume.claim.as_ref().is_some_and(is_claim))
+    }
+
+    pub(crate) fn leaderless_since(&self) -> Option<Timestamp> {
+        self.leaderless_since
+    }
+
     /// Records whether there is a Raft leader. Returns whether this changed.
     pub(crate) fn set_has_leader(&mut self, has_leader: bool, now: Timestamp) -> bool {
         let has_changed = has_leader == self.leaderless_since.is_some();

@@ -1,4 +1,4 @@
-//! Watches the cluster, but only while a user views the status pages.
+//! Watches the cluster, but only while a user views the status pages or another part lists the problems.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -17,13 +17,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::data::audience::{Audience, ViewerGuard};
 use crate::data::cluster_cache::{CachedRow, ClusterCache};
-use crate::data::machines::{MachineCache, MachineReportSource, REPORT_TIMEOUT, collect_reports};
+use crate::data::machines::{
+    MachineCache, MachineReportSource, QUICK_REPORT_TIMEOUT, REPORT_TIMEOUT, collect_reports,
+};
 use crate::data::monitoring::find_store_address;
 use crate::data::usage::UsageSource;
 use crate::filter::RowFilter;
 use crate::pages::rendered_sections::RenderedSections;
 use crate::pages::text::sanitize_text;
-use crate::problems::{explain_pod, newest_warnings};
+use crate::problems::{ClusterProblem, collect_problems, explain_pod, needs_stored_volumes, newest_warnings};
 use crate::rows::{
     ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
     JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
@@ -113,13 +115,49 @@ impl ClusterWatcher {
         self.build_status(&self.0.machine_cache.borrow(), filter)
     }
 
-    /// Returns the status with only one machine. Each node has the metrics of its own machine, so a scrape must not
-    /// ask the others.
+    /// Returns the status for a scrape, with only this node's machine. Only the leader asks the other nodes for their
+    /// faults, because a scrape of all nodes would otherwise cause a request between each pair of nodes.
     pub(crate) async fn status_with_machine(&self, node_name: &str) -> DashboardStatus {
         let _viewer = self.register_cluster_viewer();
-        let machine = MachineCache::fetch_machine(&*self.0.machine_reports, node_name);
-        let (machine, ()) = tokio::join!(machine, self.wait_for_lists());
-        self.build_status(&machine, &RowFilter::default())
+        let source = &*self.0.machine_reports;
+        let fetch_machines = async {
+            if self.raft_status().leader.as_deref() == Some(node_name) {
+                MachineCache::fetch_all_machines(source, QUICK_REPORT_TIMEOUT).await
+            } else {
+                MachineCache::fetch_machine(source, node_name).await
+            }
+        };
+        let (machines, ()) = tokio::join!(fetch_machines, self.wait_for_lists());
+        let mut status = self.build_status(&machines, &RowFilter::default());
+        status.machines.retain(|machine| machine.name == node_name);
+        status
+    }
+
+    /// Starts the watches, waits for their lists, and returns new reports of all nodes for [`Self::find_problems`].
+    pub(crate) async fn fetch_problem_sources(&self, report_timeout: Duration) -> MachineCache {
+        let _viewer = self.register_cluster_viewer();
+        let wait_for_lists = async {
+            if self.raft_status().leader.is_some() {
+                self.wait_for_lists().await;
+            }
+        };
+        let fetch_machines = MachineCache::fetch_all_machines(&*self.0.machine_reports, report_timeout);
+        let (mut machines, ()) = tokio::join!(fetch_machines, wait_for_lists);
+        let needs_usage = needs_stored_volumes(&self.0.cluster_cache.borrow(), &machines);
+        if needs_usage {
+            machines.fetch_usage_reports(&*self.0.usage, report_timeout).await;
+        }
+        machines
+    }
+
+    pub(crate) fn find_problems(&self, machines: &MachineCache) -> Vec<ClusterProblem> {
+        let (raft, cache) = (self.raft_status(), self.0.cluster_cache.borrow());
+        collect_problems(&cache, &raft, machines, &newest_warnings(&cache.events), &RowFilter::default())
+    }
+
+    /// Whether there is a leader, and all lists are current.
+    pub(crate) fn has_current_objects(&self) -> bool {
+        self.raft_status().leader.is_some() && self.0.cluster_cache.borrow().current_outage().is_none()
     }
 
     /// Returns a pod with the reason why it does not run, and its events.
@@ -130,11 +168,18 @@ impl ClusterWatcher {
     ) -> Result<(PodRow, LimitedRows<EventRow>), PodLookupError> {
         let _viewer = self.register_cluster_viewer();
         self.wait_for_lists().await;
+        let problems = self.find_problems(&self.0.machine_cache.borrow());
+        let node_problem = problems.into_iter().find(|problem| {
+            problem.affects("Pod", namespace, name)
+                && problem.objects.first().is_some_and(|object| object.kind == "Node")
+        });
         let cache = self.0.cluster_cache.borrow();
         let error = if cache.pods.is_synced() { PodLookupError::NotFound } else { PodLookupError::NotSynced };
         let mut pods = cache.pods.rows();
         let mut pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?.clone();
-        pod.problem = explain_pod(&pod, &newest_warnings(&cache.events));
+        pod.problem = node_problem
+            .map(|problem| problem.diagnosis)
+            .or_else(|| explain_pod(&pod, &newest_warnings(&cache.events)));
         let events = pod_events(&cache.events, &pod);
         Ok((pod, events))
     }
@@ -286,6 +331,10 @@ impl ClusterWatcher {
             self.update_leader(&mut raft);
             cache.mark_unchanged();
             machines.mark_unchanged();
+            // A caller that only lists problems needs no HTML. The reports for the next viewer wake this loop.
+            if !self.0.machine_audience.is_collecting() {
+                continue;
+            }
             let view = self.build_status(&self.0.machine_cache.borrow(), &RowFilter::default());
             self.0
                 .rendered_sections

@@ -1,17 +1,17 @@
 //! Collects the reports of all nodes about their machines, pods and volumes, while a user views the pages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES, MachineReport, PodUsageSample};
+use machine_monitor::{DAY_SAMPLES, FaultImpact, HOUR_SAMPLES, MachineReport, ObjectFault, PodUsageSample};
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::data::usage::{NodeUsageReport, UsageSource};
-use crate::diagnosis::{MachineCondition, machine_conditions};
+use crate::diagnosis::{Diagnosis, MachineCondition, diagnose_fault, machine_conditions};
 use crate::pages::chart::{UsageChart, draw_machine_charts};
 use crate::pages::text::{
     MAX_MESSAGE_CHARS, format_bytes, sanitize_name, sanitize_optional_name, sanitize_text,
@@ -21,11 +21,15 @@ use crate::rows::PodRow;
 /// The load changes only once a minute, but a fault has to show sooner.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for a command or a scrape, which a node that is off must not delay much.
+pub(crate) const QUICK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The page shows at most this many machines.
 const MAX_MACHINES: usize = 128;
 /// A node has fewer checks than this.
 const MAX_FAULTS: usize = 32;
+/// This limits the memory that the report of one node can take.
+const MAX_OBJECT_FAULTS: usize = 200;
 
 /// Provides the reports of the nodes' machines.
 #[async_trait::async_trait]
@@ -49,6 +53,10 @@ pub(crate) struct MachineSummary {
 pub(crate) struct MachineCache {
     machines: BTreeMap<String, MachineSummary>,
     usage_reports: BTreeMap<String, NodeUsageReport>,
+    /// They are kept apart from the machines, because `/api/status` shows those without a sign-in.
+    object_faults: BTreeMap<String, Vec<ObjectFault>>,
+    /// The nodes that were asked, and have sent no report.
+    silent_nodes: BTreeSet<String>,
     /// Whether all nodes have been asked since the first viewer came.
     pub(crate) is_complete: bool,
 }
@@ -78,6 +86,17 @@ impl MachineSummary {
 
     pub(crate) fn conditions(&self) -> Vec<MachineCondition> {
         machine_conditions(&self.report)
+    }
+
+    /// Returns the name and the diagnosis of the first fault that keeps the node from running pods.
+    pub(crate) fn fault_that_stops_pods(&self) -> Option<(&str, Diagnosis)> {
+        let fault = self.report.faults.iter().find(|fault| fault.impact == FaultImpact::Pods)?;
+        Some((&fault.name, diagnose_fault(fault)))
+    }
+
+    /// Whether the fault with this name is part of each start of a node.
+    pub(crate) fn is_start_fault(&self, name: &str) -> bool {
+        self.report.faults.iter().any(|fault| fault.name == name && fault.impact == FaultImpact::Starting)
     }
 
     pub(crate) fn charts_of_hour(&self) -> Vec<UsageChart> {
@@ -139,10 +158,44 @@ impl MachineSummary {
 impl MachineCache {
     /// Requests the report of only one node.
     pub(crate) async fn fetch_machine(source: &dyn MachineReportSource, name: &str) -> Self {
-        let report = fetch_report(source, name).await;
+        let report = fetch_report(source, name, REPORT_TIMEOUT).await;
         let mut cache = Self::default();
         cache.set_report(name, report);
         cache
+    }
+
+    /// Requests the reports of all machines once.
+    pub(crate) async fn fetch_all_machines(source: &dyn MachineReportSource, limit: Duration) -> Self {
+        let names = list_node_names(source);
+        let reports = join_all(names.iter().map(|name| fetch_report(source, name, limit))).await;
+        let mut cache = Self::default();
+        for (name, report) in names.iter().zip(reports) {
+            cache.set_report(name, report);
+        }
+        cache
+    }
+
+    /// Requests the usage reports of the nodes that have answered before.
+    pub(crate) async fn fetch_usage_reports(&mut self, source: &dyn UsageSource, limit: Duration) {
+        let names: Vec<String> = self.machines.keys().cloned().collect();
+        let reports = join_all(names.iter().map(|name| timeout(limit, source.fetch_usage(name)))).await;
+        for (name, report) in names.iter().zip(reports) {
+            self.set_usage_report(name, report.ok().flatten());
+        }
+    }
+
+    pub(crate) fn machine(&self, name: &str) -> Option<&MachineSummary> {
+        self.machines.get(name)
+    }
+
+    /// With the name of the node that has reported each fault.
+    pub(crate) fn object_faults(&self) -> impl Iterator<Item = (&str, &ObjectFault)> {
+        let nodes = self.object_faults.iter();
+        nodes.flat_map(|(name, faults)| faults.iter().map(move |fault| (name.as_str(), fault)))
+    }
+
+    pub(crate) fn silent_nodes(&self) -> &BTreeSet<String> {
+        &self.silent_nodes
     }
 
     /// Sorted by name.
@@ -162,7 +215,7 @@ impl MachineCache {
     }
 
     /// Returns whether the cache changed.
-    fn set_usage_report(&mut self, name: &str, report: Option<NodeUsageReport>) -> bool {
+    pub(crate) fn set_usage_report(&mut self, name: &str, report: Option<NodeUsageReport>) -> bool {
         match report.map(NodeUsageReport::normalized) {
             Some(report) => self.usage_reports.insert(name.to_owned(), report.clone()) != Some(report),
             None => self.usage_reports.remove(name).is_some(),
@@ -170,12 +223,38 @@ impl MachineCache {
     }
 
     /// Returns whether the cache changed.
-    fn set_report(&mut self, name: &str, report: Option<MachineReport>) -> bool {
-        match report.map(|report| MachineSummary::new(name, report)) {
-            Some(machine) => self.machines.insert(name.to_owned(), machine.clone()) != Some(machine),
-            None => self.machines.remove(name).is_some(),
-        }
+    pub(crate) fn set_report(&mut self, name: &str, report: Option<MachineReport>) -> bool {
+        let Some(mut report) = report else {
+            self.machines.remove(name);
+            self.object_faults.remove(name);
+            return self.silent_nodes.insert(name.to_owned());
+        };
+        self.silent_nodes.remove(name);
+        let faults = std::mem::take(&mut report.object_faults);
+        let faults: Vec<_> = faults.iter().take(MAX_OBJECT_FAULTS).map(sanitize_object_fault).collect();
+        let have_faults_changed = self.object_faults.insert(name.to_owned(), faults.clone()) != Some(faults);
+        let machine = MachineSummary::new(name, report);
+        self.machines.insert(name.to_owned(), machine.clone()) != Some(machine) || have_faults_changed
     }
+}
+
+fn sanitize_object_fault(fault: &ObjectFault) -> ObjectFault {
+    ObjectFault {
+        kind: sanitize_name(&fault.kind),
+        namespace: sanitize_name(&fault.namespace),
+        name: sanitize_name(&fault.name),
+        reason: sanitize_name(&fault.reason),
+        explanation: sanitize_text(&fault.explanation, MAX_MESSAGE_CHARS),
+        next_step: sanitize_text(&fault.next_step, MAX_MESSAGE_CHARS),
+        detail: sanitize_text(fault.detail.trim(), MAX_MESSAGE_CHARS),
+    }
+}
+
+fn list_node_names(source: &dyn MachineReportSource) -> Vec<String> {
+    let mut names = source.node_names();
+    names.sort();
+    names.truncate(MAX_MACHINES);
+    names
 }
 
 /// Requests the reports of all nodes periodically. Each report is shown as soon as it arrives.
@@ -185,13 +264,13 @@ pub(crate) async fn collect_reports(
     cache: &watch::Sender<MachineCache>,
 ) {
     loop {
-        let mut names = source.node_names();
-        names.sort();
-        names.truncate(MAX_MACHINES);
+        let names = list_node_names(source);
         cache.send_if_modified(|cache| {
             let old_count = cache.machines.len();
             cache.machines.retain(|name, _| names.contains(name));
             cache.usage_reports.retain(|name, _| names.contains(name));
+            cache.object_faults.retain(|name, _| names.contains(name));
+            cache.silent_nodes.retain(|name| names.contains(name));
             cache.machines.len() != old_count
         });
         tokio::join!(
@@ -204,7 +283,7 @@ pub(crate) async fn collect_reports(
 }
 
 async fn update_report(source: &dyn MachineReportSource, cache: &watch::Sender<MachineCache>, name: &str) {
-    let report = fetch_report(source, name).await;
+    let report = fetch_report(source, name, REPORT_TIMEOUT).await;
     cache.send_if_modified(|cache| cache.set_report(name, report));
 }
 
@@ -213,8 +292,12 @@ async fn update_usage_report(source: &dyn UsageSource, cache: &watch::Sender<Mac
     cache.send_if_modified(|cache| cache.set_usage_report(name, report));
 }
 
-async fn fetch_report(source: &dyn MachineReportSource, name: &str) -> Option<MachineReport> {
-    timeout(REPORT_TIMEOUT, source.fetch_report(name)).await.ok().flatten()
+async fn fetch_report(
+    source: &dyn MachineReportSource,
+    name: &str,
+    limit: Duration,
+) -> Option<MachineReport> {
+    timeout(limit, source.fetch_report(name)).await.ok().flatten()
 }
 
 #[cfg(test)]

@@ -1,33 +1,50 @@
 //! Gives other parts of the agent the list of problems that the status page shows.
 
+use std::time::Duration;
+
 use agent_socket::{ListedProblem, ProblemList};
 
 use crate::data::cluster_watcher::ClusterWatcher;
-use crate::filter::RowFilter;
+use crate::data::machines::{QUICK_REPORT_TIMEOUT, REPORT_TIMEOUT};
+use crate::problems::ClusterProblem;
 
 /// Clones share the watches of the status pages.
 #[derive(Clone)]
 pub struct ProblemFinder(pub(crate) ClusterWatcher);
 
 impl ProblemFinder {
-    /// Returns the current problems. The watches continue for 75 s, so a caller that asks more often causes no new lists.
+    /// Returns the current problems. Each call requests one report from each node, and waits some seconds for a node that
+    /// is off. The watches continue for 75 s, so a caller that asks more often causes no new lists.
     pub async fn list(&self) -> ProblemList {
-        let status = self.0.current_status(&RowFilter::default()).await;
-        let problems = status.problems.rows.into_iter().map(|problem| {
-            let objects: Vec<String> = problem.objects.into_iter().map(|object| object.name).collect();
-            ListedProblem {
-                id: format!("{}: {}", objects.join(", "), problem.diagnosis.explanation),
-                objects,
-                explanation: problem.diagnosis.explanation,
-                next_step: problem.diagnosis.next_step,
-                reporting_nodes: Vec::new(),
-                blocks_updates: true,
-            }
-        });
+        self.list_with_timeout(REPORT_TIMEOUT).await
+    }
+
+    /// The same for a user who waits. A node counts as silent sooner.
+    pub async fn list_quickly(&self) -> ProblemList {
+        self.list_with_timeout(QUICK_REPORT_TIMEOUT).await
+    }
+
+    async fn list_with_timeout(&self, report_timeout: Duration) -> ProblemList {
+        let machines = self.0.fetch_problem_sources(report_timeout).await;
         ProblemList {
-            problems: problems.collect(),
-            is_complete: status.headline.away.is_none(),
-            silent_nodes: Vec::new(),
+            problems: self.0.find_problems(&machines).into_iter().map(to_listed_problem).collect(),
+            is_complete: self.0.has_current_objects(),
+            silent_nodes: machines.silent_nodes().iter().cloned().collect(),
         }
+    }
+}
+
+/// The detail of the diagnosis is left out, because the list leaves the cluster in notifications.
+fn to_listed_problem(problem: ClusterProblem) -> ListedProblem {
+    let objects = problem.objects.into_iter().map(|object| match object.namespace.as_str() {
+        "" => object.name,
+        namespace => format!("{namespace}/{}", object.name),
+    });
+    ListedProblem {
+        id: problem.id,
+        objects: objects.collect(),
+        explanation: problem.diagnosis.explanation,
+        next_step: problem.diagnosis.next_step,
+        reporting_nodes: problem.reporting_nodes.into_iter().collect(),
     }
 }

@@ -2,7 +2,7 @@
 
 use machine_monitor::{MachineReport, NodeFault, PowerAlarm, StorageHealth};
 
-use super::Diagnosis;
+use super::{Diagnosis, as_sentence};
 use crate::rows::StatusStyle;
 
 /// In degrees Celsius.
@@ -16,20 +16,27 @@ pub(crate) struct MachineCondition {
     pub(crate) style: StatusStyle,
     /// Set if an administrator has to do something.
     pub(crate) problem: Option<Diagnosis>,
+    /// Identifies the problem while its text changes. It is empty without a problem.
+    pub(crate) check: String,
 }
 
 impl MachineCondition {
     fn good(text: impl Into<String>) -> Self {
-        Self { text: text.into(), style: StatusStyle::Healthy, problem: None }
+        Self { text: text.into(), style: StatusStyle::Healthy, problem: None, check: String::new() }
     }
 
     fn unknown(sensor: &str) -> Self {
-        Self { text: format!("{sensor} unknown"), style: StatusStyle::Inactive, problem: None }
+        Self {
+            text: format!("{sensor} unknown"),
+            style: StatusStyle::Inactive,
+            problem: None,
+            check: String::new(),
+        }
     }
 
-    fn problem(text: impl Into<String>, explanation: &str, next_step: &str) -> Self {
+    fn problem(check: &str, text: impl Into<String>, explanation: &str, next_step: &str) -> Self {
         let problem = Some(Diagnosis::new(explanation, next_step));
-        Self { text: text.into(), style: StatusStyle::Problem, problem }
+        Self { text: text.into(), style: StatusStyle::Problem, problem, check: check.to_owned() }
     }
 }
 
@@ -43,6 +50,7 @@ pub(crate) fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition
         style: StatusStyle::InProgress,
         // The voltage and the temperature are the causes, and have explanations.
         problem: None,
+        check: String::new(),
     });
     let clock = report.is_clock_synchronized.map(clock_condition);
     let conditions = [
@@ -55,40 +63,45 @@ pub(crate) fn machine_conditions(report: &MachineReport) -> Vec<MachineCondition
     report.faults.iter().map(fault_condition).chain(conditions).collect()
 }
 
+pub(crate) fn diagnose_fault(fault: &NodeFault) -> Diagnosis {
+    Diagnosis::new(as_sentence(&fault.message), as_sentence(&fault.remedy))
+}
+
 fn fault_condition(fault: &NodeFault) -> MachineCondition {
-    let as_sentence = |text: &str| {
-        let mut characters = text.trim_end_matches('.').chars();
-        let first = characters.next().map(|character| character.to_ascii_uppercase());
-        first.into_iter().chain(characters).chain(['.']).collect::<String>()
-    };
-    let condition =
-        MachineCondition::problem(&fault.name, &as_sentence(&fault.message), &as_sentence(&fault.remedy));
     let style = if fault.is_warning() { StatusStyle::InProgress } else { StatusStyle::Problem };
-    MachineCondition { style, ..condition }
+    MachineCondition {
+        text: fault.name.clone(),
+        style,
+        problem: Some(diagnose_fault(fault)),
+        check: fault.name.clone(),
+    }
 }
 
 fn temperature_condition(temperature: f64, is_too_hot: bool) -> MachineCondition {
     let text = format!("{temperature:.0} °C");
     if is_too_hot {
         return MachineCondition::problem(
+            "temperature",
             text,
             "The machine is so hot that its firmware slows down the CPU.",
             "Add a heat sink or a fan, or leave more space around the board.",
         );
     }
     let style = if temperature >= WARM_TEMPERATURE { StatusStyle::InProgress } else { StatusStyle::Healthy };
-    MachineCondition { text, style, problem: None }
+    MachineCondition { style, ..MachineCondition::good(text) }
 }
 
 fn voltage_condition(alarm: PowerAlarm) -> MachineCondition {
     const NEXT_STEP: &str = "Use the power supply that is made for this board and a short, thick cable. Give USB disks their own power.";
     match alarm {
         PowerAlarm { is_active: true, .. } => MachineCondition::problem(
+            "voltage",
             "voltage too low",
             "The power supply is too weak. The node can crash, and its card can lose data.",
             NEXT_STEP,
         ),
         PowerAlarm { has_occurred: true, .. } => MachineCondition::problem(
+            "voltage",
             "voltage was too low",
             "The power supply was too weak at times since the node started.",
             NEXT_STEP,
@@ -102,6 +115,7 @@ fn clock_condition(is_synchronized: bool) -> MachineCondition {
         return MachineCondition::good("clock ok");
     }
     MachineCondition::problem(
+        "time-server",
         "clock not set",
         "No time server sets the clock of this node, so its time can be wrong.",
         "Allow UDP port 123 to the internet, or name a server of your network: `NTP=` in /etc/systemd/timesyncd.conf.",
@@ -114,13 +128,14 @@ fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
     let mut conditions = Vec::new();
     if storage.is_read_only == Some(true) {
         conditions.push(MachineCondition::problem(
-            "disk is read-only",
+            "read-only-disk", "disk is read-only",
             "The kernel has made the disk read-only after an error. The node can neither store data nor start pods.",
             REPLACE_STORAGE,
         ));
     }
     if let Some(count @ 1..) = storage.file_system_errors {
         conditions.push(MachineCondition::problem(
+            "file-system-errors",
             format!("{count} disk error{}", if count == 1 { "" } else { "s" }),
             "The file system on the disk has errors. They are often the first sign that a card fails.",
             REPLACE_STORAGE,
@@ -128,6 +143,7 @@ fn storage_conditions(storage: &StorageHealth) -> Vec<MachineCondition> {
     }
     if storage.is_worn_out() {
         conditions.push(MachineCondition::problem(
+            "emmc-wear",
             "eMMC worn out",
             "The eMMC chip has nearly reached the end of its life time.",
             REPLACE_STORAGE,

@@ -164,8 +164,12 @@ fn diagnose_unscheduled_pod(pod: &Pod) -> Option<Diagnosis> {
 fn diagnose_failed_pod(status: &PodStatus) -> Diagnosis {
     let message = status.message.as_deref().unwrap_or_default();
     let (explanation, next_step) = match status.reason.as_deref().unwrap_or_default() {
+        "Evicted" if ["ephemeral", "DiskPressure", "EmptyDir"].iter().any(|text| message.contains(text)) => (
+            "The node stopped the pod, because the node's disk was full or the pod exceeded its limit of disk space.",
+            "`kubectl describe pod` tells which. `kube-config volume ls` shows the size of each volume.",
+        ),
         "Evicted" => (
-            "The node ran out of memory, disk space or processes, and stopped the pod.",
+            "The node ran out of memory or processes, and stopped the pod.",
             "Set `resources.requests` to what the pod needs, so that it gets a node with enough room.",
         ),
         "DeadlineExceeded" => (

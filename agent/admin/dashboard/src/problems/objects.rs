@@ -1,48 +1,52 @@
-//! Finds the problems of workloads, claims, Services and Ingresses.
+//! Finds the problems of workloads, claims, Services and sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_client::selector::contains_labels;
 
+use super::FAILING_PODS_REASON;
+use super::collector::{ObjectKey, ProblemCause, ProblemCollector};
 use super::jobs::FinishedJobs;
 use crate::data::cluster_cache::ClusterCache;
-use crate::diagnosis::Diagnosis;
 use crate::diagnosis::objects::{
     diagnose_claim_event, diagnose_failed_creation, diagnose_failed_job, diagnose_lost_claim,
     diagnose_missing_backend_port, diagnose_missing_backend_service,
     diagnose_service_without_ready_endpoints,
 };
-use crate::rows::{EventRow, JobState, ReplicatedWorkload, ServiceRow};
+use crate::rows::{EventRow, JobState, PodRow, ReplicatedWorkload, ServiceRow};
 
 /// The status of these workloads does not say why pods are missing. They retry the creation of a pod, so its event
 /// stays while it fails.
 const WORKLOADS_WITHOUT_FAILURE_CONDITION: [&str; 3] = ["StatefulSet", "DaemonSet", "Job"];
 
-/// A problem of an object that has no page of its own.
-pub(super) struct ObjectProblem<'a> {
-    pub(super) namespace: &'a str,
-    pub(super) name: &'a str,
-    pub(super) diagnosis: Diagnosis,
-}
+const FAILED_CREATE_REASON: &str = "FailedCreate";
+/// A claim without a volume has this reason in its id, whether it has lost the volume or never had one.
+const UNBOUND_CLAIM_REASON: &str = "Unbound";
 
-pub(super) fn workload_problems<'a>(
-    cache: &'a ClusterCache,
+pub(super) fn add_workload_problems(
+    problems: &mut ProblemCollector<'_>,
+    cache: &ClusterCache,
     jobs: &FinishedJobs<'_>,
-) -> Vec<ObjectProblem<'a>> {
-    let deployments = cache.replicated_workloads().filter_map(|row| {
-        Some(ObjectProblem { namespace: &row.namespace, name: &row.name, diagnosis: row.problem.clone()? })
-    });
-    let mut problems: Vec<_> = deployments.collect();
+) {
+    for row in cache.replicated_workloads() {
+        if let Some(diagnosis) = row.problem.clone() {
+            let key = ObjectKey::new(row.kind, &row.namespace, &row.name);
+            problems.add_problem(key.problem_id(FAILED_CREATE_REASON), key, diagnosis);
+        }
+    }
     for kind in WORKLOADS_WITHOUT_FAILURE_CONDITION {
         let failures = newest_events(cache, kind)
-            .filter(|event| event.reason == "FailedCreate" && may_lack_pods(cache, kind, event));
-        problems.extend(
-            failures.map(|event| event_problem(event, diagnose_failed_creation(kind, &event.message))),
-        );
+            .filter(|event| event.reason == FAILED_CREATE_REASON && may_lack_pods(cache, kind, event));
+        for event in failures {
+            let key = ObjectKey::new(kind, &event.namespace, event.object_name());
+            let diagnosis = diagnose_failed_creation(kind, &event.message);
+            problems.add_problem(key.problem_id(FAILED_CREATE_REASON), key, diagnosis);
+        }
     }
-    let job_failures = cache.events.rows().filter(|event| jobs.is_failure(event));
-    problems.extend(job_failures.map(|event| event_problem(event, diagnose_failed_job(&event.message))));
-    problems
+    for event in cache.events.rows().filter(|event| jobs.is_failure(event)) {
+        let key = ObjectKey::new("Job", &event.namespace, event.object_name());
+        problems.add_problem(key.problem_id(FAILING_PODS_REASON), key, diagnose_failed_job(&event.message));
+    }
 }
 
 /// False if the workload of an event is known to be deleted, finished or complete.
@@ -57,32 +61,30 @@ fn may_lack_pods(cache: &ClusterCache, kind: &str, event: &EventRow) -> bool {
 }
 
 /// Only events tell why a claim has no volume. Without the list of claims, the volumes tell which ones are bound.
-pub(super) fn claim_problems(cache: &ClusterCache) -> Vec<ObjectProblem<'_>> {
+pub(super) fn add_claim_problems(problems: &mut ProblemCollector<'_>, cache: &ClusterCache) {
     if !cache.volumes.was_listed() {
-        return Vec::new();
+        return;
     }
-    let bound_claims = cache.volumes.rows().filter_map(|row| row.claim.as_ref());
-    let bound_claims: BTreeSet<(&str, &str)> =
-        bound_claims.map(|claim| (claim.namespace.as_str(), claim.name.as_str())).collect();
-    let lost_claims = cache.claims.rows().filter(|row| row.phase == "Lost").map(|row| ObjectProblem {
-        namespace: &row.namespace,
-        name: &row.name,
-        diagnosis: diagnose_lost_claim(),
-    });
-    newest_events(cache, "PersistentVolumeClaim")
-        .filter(|event| !bound_claims.contains(&(event.namespace.as_str(), event.object_name())))
-        .filter(|event| {
-            cache.claims.may_contain(&event.namespace, event.object_name(), |row| row.phase == "Pending")
-        })
-        .filter_map(|event| Some(event_problem(event, diagnose_claim_event(&event.reason, &event.message)?)))
-        .chain(lost_claims)
-        .collect()
+    for event in newest_events(cache, "PersistentVolumeClaim") {
+        let (namespace, name) = (event.namespace.as_str(), event.object_name());
+        if cache.volume_of_claim(namespace, name).is_none()
+            && cache.claims.may_contain(namespace, name, |row| row.phase == "Pending")
+            && let Some(diagnosis) = diagnose_claim_event(&event.reason, &event.message)
+        {
+            let key = ObjectKey::claim(namespace, name);
+            problems.add_problem(key.problem_id(UNBOUND_CLAIM_REASON), key, diagnosis);
+        }
+    }
+    for row in cache.claims.rows().filter(|row| row.phase == "Lost") {
+        let key = ObjectKey::claim(&row.namespace, &row.name);
+        problems.add_problem(key.problem_id(UNBOUND_CLAIM_REASON), key, diagnose_lost_claim());
+    }
 }
 
 /// A Service without a selector is left out, because other programs decide whether it needs endpoints.
-pub(super) fn service_problems(cache: &ClusterCache) -> Vec<ObjectProblem<'_>> {
+pub(super) fn add_service_problems(problems: &mut ProblemCollector<'_>, cache: &ClusterCache) {
     if !cache.endpoint_slices.was_listed() {
-        return Vec::new();
+        return;
     }
     let (mut with_endpoints, mut with_ready_endpoints) = (BTreeSet::new(), BTreeSet::new());
     for slice in cache.endpoint_slices.rows().filter(|slice| slice.has_endpoints) {
@@ -91,36 +93,86 @@ pub(super) fn service_problems(cache: &ClusterCache) -> Vec<ObjectProblem<'_>> {
             with_ready_endpoints.insert((&slice.namespace, &slice.service_name));
         }
     }
-    let is_scaled_to_zero = |service: &ServiceRow| {
-        let mut workloads = cache.replicated_workloads().filter(|row| row.namespace == service.namespace);
-        workloads.any(|row| contains_labels(service.selector.as_ref(), row.stopped_pod_labels.as_ref()))
-    };
-    let problems = cache.services.rows().filter_map(|service| {
-        let key = (&service.namespace, &service.name);
-        if service.selector.is_none() || with_ready_endpoints.contains(&key) || is_scaled_to_zero(service) {
-            return None;
+    for service in cache.services.rows().filter(|service| service.selector.is_some()) {
+        let name = (&service.namespace, &service.name);
+        if with_ready_endpoints.contains(&name) {
+            continue;
         }
-        let diagnosis = diagnose_service_without_ready_endpoints(with_endpoints.contains(&key));
-        Some(ObjectProblem { namespace: &service.namespace, name: &service.name, diagnosis })
-    });
-    problems.collect()
+        let key = ObjectKey::new("Service", &service.namespace, &service.name);
+        if let Some(cause) = find_service_cause(problems, cache, service) {
+            problems.add_named_object(cause, key);
+        } else if selected_workloads(cache, service).all(|row| row.desired_replicas > 0) {
+            let diagnosis = diagnose_service_without_ready_endpoints(with_endpoints.contains(&name));
+            problems.add_problem(key.problem_id("NoEndpoints"), key, diagnosis);
+        }
+    }
 }
 
-pub(super) fn ingress_problems(cache: &ClusterCache) -> Vec<ObjectProblem<'_>> {
+fn selected_workloads<'a>(
+    cache: &'a ClusterCache,
+    service: &'a ServiceRow,
+) -> impl Iterator<Item = &'a ReplicatedWorkload> {
+    cache.replicated_workloads().filter(|row| {
+        row.namespace == service.namespace
+            && contains_labels(service.selector.as_ref(), row.pod_labels.as_ref())
+    })
+}
+
+/// Returns the cause that keeps the pods of a Service from becoming ready.
+fn find_service_cause(
+    problems: &ProblemCollector<'_>,
+    cache: &ClusterCache,
+    service: &ServiceRow,
+) -> Option<ProblemCause> {
+    let is_selected = |pod: &&PodRow| {
+        pod.namespace == service.namespace && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
+    };
+    let mut pods: Vec<&PodRow> = cache.pods.rows().filter(is_selected).collect();
+    // A replacement can fail for another reason than the pod that it replaces.
+    pods.sort_by_key(|pod| (!pod.is_active(), pod.is_terminating()));
+    let workloads =
+        selected_workloads(cache, service).map(|row| ObjectKey::new(row.kind, &row.namespace, &row.name));
+    pods.into_iter().map(ObjectKey::pod).chain(workloads).find_map(|key| problems.cause_of(&key))
+}
+
+/// Lists Ingresses without their backend, and adds sites to the problems of their Services.
+pub(super) fn add_site_problems(problems: &mut ProblemCollector<'_>, cache: &ClusterCache) {
     if !cache.services.was_listed() {
-        return Vec::new();
+        return;
     }
-    let problems = cache.ingresses.rows().filter_map(|ingress| {
+    for ingress in cache.ingresses.rows() {
+        let key = ObjectKey::new("Ingress", &ingress.namespace, &ingress.name);
         let diagnosis = ingress.backends.iter().find_map(|backend| {
             match cache.services.get(&ingress.namespace, &backend.service_name) {
                 None => Some(diagnose_missing_backend_service(&backend.service_name)),
                 Some(service) if service.accepts_port(&backend.port) => None,
                 Some(service) => Some(diagnose_missing_backend_port(&service.name, &backend.port)),
             }
-        })?;
-        Some(ObjectProblem { namespace: &ingress.namespace, name: &ingress.name, diagnosis })
-    });
-    problems.collect()
+        });
+        if let Some(diagnosis) = diagnosis {
+            problems.add_problem(key.problem_id("BackendNotFound"), key.clone(), diagnosis);
+        }
+        for backend in &ingress.backends {
+            add_site_of_service(problems, &key, &ingress.namespace, &backend.service_name);
+        }
+    }
+    for route in cache.http_routes.rows() {
+        let key = ObjectKey::new("HTTPRoute", &route.namespace, &route.name);
+        for (namespace, name) in &route.backend_services {
+            add_site_of_service(problems, &key, namespace, name);
+        }
+    }
+}
+
+fn add_site_of_service(
+    problems: &mut ProblemCollector<'_>,
+    site: &ObjectKey,
+    namespace: &str,
+    service: &str,
+) {
+    if let Some(cause) = problems.cause_of(&ObjectKey::new("Service", namespace, service)) {
+        problems.add_named_object(cause, site.clone());
+    }
 }
 
 /// The newest event about each object of a kind. An object that was created again counts as the same one.
@@ -135,8 +187,4 @@ fn newest_events<'a>(cache: &'a ClusterCache, kind: &str) -> impl Iterator<Item 
         }
     }
     events.into_values()
-}
-
-fn event_problem(event: &EventRow, diagnosis: Diagnosis) -> ObjectProblem<'_> {
-    ObjectProblem { namespace: &event.namespace, name: event.object_name(), diagnosis }
 }

@@ -65,6 +65,8 @@ pub(crate) struct HttpRouteRow {
     /// Can have wildcards.
     pub(crate) hostnames: Vec<String>,
     pub(crate) parents: Vec<AcceptingGateway>,
+    /// Namespaces and names.
+    pub(crate) backend_services: Vec<(String, String)>,
 }
 
 /// A Gateway that has accepted a route. The optional fields select its listeners.
@@ -116,7 +118,15 @@ impl TableRow for HttpRouteRow {
                 port: reference["port"].as_u64().and_then(valid_port),
             })
         });
+        let backends = array_items(&route.spec["rules"]).flat_map(|rule| array_items(&rule["backendRefs"]));
+        let services =
+            backends.filter(|backend| backend["kind"].as_str().is_none_or(|kind| kind == "Service"));
+        let services = services.map(|service| {
+            let namespace = service["namespace"].as_str().or(namespace);
+            (sanitize_optional_name(namespace), sanitize_optional_name(service["name"].as_str()))
+        });
         Self {
+            backend_services: services.take(MAX_LIST_ITEMS).collect(),
             namespace: sanitize_optional_name(namespace),
             name: sanitize_optional_name(route.metadata.name.as_deref()),
             hostnames: sanitize_names(array_items(&route.spec["hostnames"]).filter_map(Value::as_str)),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api_client::node::{is_node_ready, node_condition};
+use api_client::selector::Labels;
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use resources::values::quantity::ResourceQuantity;
@@ -11,7 +12,8 @@ use update_bundle::UPDATE_AVAILABLE_ANNOTATION;
 
 use super::pod_resources::is_device;
 use super::{StatusStyle, TableRow};
-use crate::diagnosis::{Diagnosis, diagnose_node};
+use crate::diagnosis::Diagnosis;
+use crate::diagnosis::node::{NodeTrouble, diagnose_node, find_node_trouble};
 use crate::pages::text::{
     MAX_LIST_ITEMS, ObjectTime, format_bytes, sanitize_name, sanitize_names, sanitize_optional_name,
 };
@@ -50,6 +52,18 @@ pub(crate) struct NodeRow {
     /// The version of a newer release, or `unknown` if the node cannot check its update index.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) update_available: Option<String>,
+    #[serde(skip)]
+    pub(crate) trouble: Option<NodeTrouble>,
+    /// When the condition `Ready` last changed.
+    #[serde(skip)]
+    pub(crate) ready_transition_time: ObjectTime,
+    #[serde(skip)]
+    pub(crate) is_cordoned: bool,
+    /// True from the drain for an upgrade until the node has reported the result.
+    #[serde(skip)]
+    pub(crate) is_upgrading: bool,
+    #[serde(skip)]
+    pub(crate) labels: Labels,
 }
 
 /// The CPU count and memory size of a node, as text for the page.
@@ -93,6 +107,8 @@ impl TableRow for NodeRow {
         };
         let devices = status.capacity.iter().flatten().map(|(name, _)| name).filter(|name| is_device(name));
         let devices = devices.map(|name| (sanitize_name(name), allocatable(name).unwrap_or(0)));
+        let is_upgrading = upgrade::is_node_upgrading(node);
+        let ready_condition = node_condition(node, "Ready");
         Self {
             name: sanitize_optional_name(node.metadata.name.as_deref()),
             status: node_status_text(node, unschedulable),
@@ -109,7 +125,14 @@ impl TableRow for NodeRow {
             allocatable_memory_bytes: allocatable("memory"),
             devices: devices.take(MAX_LIST_ITEMS).collect(),
             capacity: displayed_capacity(status.capacity.as_ref()),
-            problem: diagnose_node(node),
+            problem: diagnose_node(node, is_upgrading),
+            trouble: find_node_trouble(node),
+            ready_transition_time: ready_condition
+                .and_then(|ready| ready.last_transition_time.as_ref())
+                .into(),
+            is_cordoned: unschedulable,
+            is_upgrading,
+            labels: node.metadata.labels.clone().unwrap_or_default(),
             update_available: update.map(|version| sanitize_name(version)),
         }
     }

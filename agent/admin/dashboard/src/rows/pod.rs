@@ -2,16 +2,18 @@
 //! as `kubectl get pods` does.
 
 use api_client::pod::{controller_of, is_pod_ready};
-use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodStatus};
+use api_client::selector::{Labels, pod_spec_allows_node};
+use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, Pod, PodSpec, PodStatus};
 use machine_monitor::PodUsageSample;
 use serde::Serialize;
 
 use super::pod_resources::{ContainerRow, RequestedResources, format_resource_list};
-use super::{StatusStyle, TableRow};
+use super::{NodeRow, StatusStyle, TableRow};
 use crate::diagnosis::{Diagnosis, diagnose_pod, failing_container};
 use crate::filter::{RowFilter, encode_url_component};
 use crate::pages::text::{
-    MAX_LIST_ITEMS, ObjectTime, format_bytes, format_millicores, sanitize_name, sanitize_optional_name,
+    MAX_LIST_ITEMS, ObjectTime, format_bytes, format_millicores, sanitize_name, sanitize_names,
+    sanitize_optional_name,
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -51,6 +53,13 @@ pub(crate) struct PodRow {
     pub(crate) is_ready: bool,
     #[serde(skip)]
     all_ready: bool,
+    #[serde(skip)]
+    pub(crate) labels: Option<Labels>,
+    #[serde(skip)]
+    pub(crate) claim_names: Vec<String>,
+    /// Has only `nodeSelector` and `affinity`. It is `None` once the pod has a node.
+    #[serde(skip)]
+    node_constraints: Option<Box<PodSpec>>,
 }
 
 /// The controller of a pod.
@@ -112,9 +121,26 @@ impl PodRow {
             && matches!(self.status_style(), StatusStyle::Healthy | StatusStyle::InProgress)
     }
 
+    /// Whether the pod is active on a node that is not ready or is gone. Its status then has what the node reported last.
+    /// `node` is the row of the pod's node.
+    pub(crate) fn is_down(&self, node: Option<&NodeRow>) -> bool {
+        self.is_active() && !self.node_name.is_empty() && node.is_none_or(|node| !node.ready)
+    }
+
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.status == "Terminating"
+    }
+
+    /// Whether the pod waits for a node, and its `nodeSelector` and node affinity allow this one.
+    pub(crate) fn may_be_scheduled_on(&self, node: &NodeRow) -> bool {
+        self.node_constraints
+            .as_ref()
+            .is_some_and(|spec| pod_spec_allows_node(spec, &node.name, &node.labels))
+    }
+
     /// Whether the pod waits for its containers to start or to become ready.
     pub(crate) fn is_starting(&self) -> bool {
-        let is_on_node = !self.node_name.is_empty() && self.status != "Terminating";
+        let is_on_node = !self.node_name.is_empty() && !self.is_terminating();
         is_on_node && self.status_style() == StatusStyle::InProgress
     }
 
@@ -173,8 +199,23 @@ impl TableRow for PodRow {
             owner: PodOwner::new(pod),
             is_ready: is_pod_ready(pod),
             all_ready: ready == total,
+            labels: pod.metadata.labels.clone(),
+            claim_names: pod.spec.as_ref().map(claim_names).unwrap_or_default(),
+            node_constraints: pod.spec.as_ref().and_then(node_constraints),
         }
     }
+}
+
+fn claim_names(spec: &PodSpec) -> Vec<String> {
+    let claims = spec.volumes.iter().flatten().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    sanitize_names(claims.map(|claim| claim.claim_name.as_str()))
+}
+
+fn node_constraints(spec: &PodSpec) -> Option<Box<PodSpec>> {
+    spec.node_name.as_deref().is_none_or(str::is_empty).then(|| {
+        let (node_selector, affinity) = (spec.node_selector.clone(), spec.affinity.clone());
+        Box::new(PodSpec { node_selector, affinity, ..PodSpec::default() })
+    })
 }
 
 fn container_rows(pod: &Pod) -> Vec<ContainerRow> {

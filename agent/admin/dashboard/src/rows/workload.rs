@@ -20,8 +20,8 @@ pub(crate) struct ReplicatedWorkload {
     pub(crate) ready_replicas: usize,
     pub(crate) desired_replicas: usize,
     pub(crate) problem: Option<Diagnosis>,
-    /// The labels of its pods if it is scaled to zero. A Service that selects them is meant to have no endpoints.
-    pub(crate) stopped_pod_labels: Option<Labels>,
+    /// They tell which Services belong to the workload while it has no pods.
+    pub(crate) pod_labels: Option<Labels>,
 }
 
 impl ReplicatedWorkload {
@@ -33,14 +33,13 @@ impl ReplicatedWorkload {
             ready_replicas: to_count(ready.unwrap_or(0)),
             desired_replicas: to_count(desired.unwrap_or(1)),
             problem: None,
-            stopped_pod_labels: None,
+            pod_labels: None,
         }
     }
 
     fn with_template(self, template: Option<&PodTemplateSpec>) -> Self {
-        let stopped_template = template.filter(|_| self.desired_replicas == 0);
-        let labels = stopped_template.and_then(|template| template.metadata.as_ref()?.labels.clone());
-        Self { stopped_pod_labels: labels, ..self }
+        let labels = template.and_then(|template| template.metadata.as_ref()?.labels.clone());
+        Self { pod_labels: labels, ..self }
     }
 }
 

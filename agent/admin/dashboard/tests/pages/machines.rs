@@ -30,6 +30,7 @@ async fn machines_are_shown_with_their_load_and_problems() {
 #[tokio::test(start_paused = true)]
 async fn metrics_need_only_the_own_machine() {
     let dashboard = test_dashboard();
+    dashboard.raft.send_modify(|raft| raft.leader = Some("pi-100".into()));
     let requested_machines = || dashboard.api.machines.borrow().requested_machines.len();
     dashboard.get_text("/metrics").await;
     sleep(Duration::from_secs(1)).await;

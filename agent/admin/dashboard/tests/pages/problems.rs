@@ -1,9 +1,10 @@
-//! Tests of the problems of workloads, claims, Services and Ingresses.
+//! Tests of the problems of workloads, claims, Services and Ingresses, and of the list for other parts of the agent.
 
 use serde_json::{Value, json};
 
+use crate::fake::{node_object, test_config};
 use crate::objects::deployment_object;
-use crate::{TestDashboard, test_dashboard};
+use crate::{CREATION_TIMESTAMP, TestDashboard, test_dashboard};
 
 /// Returns `name: explanation` for each affected object, without the machine that the fake API always has.
 async fn list_problems(dashboard: &TestDashboard) -> Vec<String> {
@@ -34,9 +35,7 @@ async fn workloads_that_cannot_create_pods_need_attention() {
         ["app: The Deployment cannot create pods.", "db: The StatefulSet cannot create pods."]
     );
     let page = dashboard.get_text("/").await;
-    for text in
-        ["serviceaccount &#60;missing&#62; not found", "<code>serviceAccountName</code>", "q=app\">app</a>"]
-    {
+    for text in ["<code>serviceAccountName</code>", "q=app\">app</a>"] {
         assert!(page.contains(text), "{text} is not on\n{page}");
     }
     dashboard.put("deployments", "app", deployment_object("app", 1, json!({})));
@@ -111,14 +110,9 @@ async fn ingress_needs_attention_if_its_service_or_port_is_missing() {
     assert_eq!(
         list_problems(&dashboard).await,
         [
-            "no-port: A backend of the Ingress does not exist.",
-            "no-service: A backend of the Ingress does not exist."
+            "no-port: The Ingress uses the port 81, which the Service web does not have.",
+            "no-service: The Ingress uses the Service other, which does not exist."
         ]
-    );
-    let page = dashboard.get_text("/").await;
-    assert!(
-        page.contains("service web has no port 81") && page.contains("service other not found"),
-        "{page}"
     );
 }
 
@@ -180,4 +174,55 @@ async fn pod_in_a_crash_loop_does_not_count_as_running() {
     dashboard.put_owned_pod("a", "CrashLoopBackOff", "StatefulSet", "db");
     let status = dashboard.get_text("/api/status").await;
     assert!(status.contains(r#""podsRunning":1,"pods":2"#), "{status}");
+}
+
+fn problem_finder(dashboard: &TestDashboard) -> dashboard::ProblemFinder {
+    dashboard::StatusPages::new(test_config(), dashboard.api.sources(dashboard.raft.subscribe())).problems
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_page_and_metric_of_the_leader_have_the_same_problems() {
+    let dashboard = test_dashboard();
+    for index in 0..30 {
+        dashboard.put_owned_pod(
+            &format!("app{index}-0"),
+            "CrashLoopBackOff",
+            "StatefulSet",
+            &format!("app{index}"),
+        );
+    }
+    let list = problem_finder(&dashboard).list().await;
+    assert_eq!((list.problems.len(), list.is_complete), (31, true));
+    assert_eq!(list.silent_nodes, ["pi-101"]);
+    assert_eq!(list.problems[0].id, "Node/pi-100/voltage");
+    assert_eq!(list.problems[0].reporting_nodes, ["pi-100"]);
+    assert_eq!(list.problems[1].objects, ["default/app0-0"]);
+    let shown_problems = dashboard.status_items("problems").await;
+    assert_eq!(shown_problems.len(), 20);
+    assert!(shown_problems.iter().zip(&list.problems).all(|(shown, listed)| shown["id"] == *listed.id));
+    assert!(dashboard.get_text("/metrics").await.contains("\nbramble_problems 31\n"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_leader_is_listed_quickly_and_without_the_api() {
+    let dashboard = test_dashboard();
+    dashboard.api.set_down(true);
+    let finder = problem_finder(&dashboard);
+    assert!(!finder.list().await.is_complete);
+    dashboard.raft.send_modify(|raft| raft.leader = None);
+    dashboard.api.machines.send_modify(|state| state.are_machines_silent = true);
+    let start = tokio::time::Instant::now();
+    let list = finder.list_quickly().await;
+    assert!(start.elapsed().as_millis() < 1100, "{:?}", start.elapsed());
+    assert_eq!((list.problems[0].id.as_str(), list.is_complete), ("Cluster/NoLeader", false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_of_a_pod_names_its_dead_node() {
+    let dashboard = test_dashboard();
+    dashboard
+        .api
+        .put_object("nodes", node_object("pi-102", "192.168.1.102", "Unknown", &[], CREATION_TIMESTAMP));
+    let page = dashboard.get_text("/pods/default/web-1").await;
+    assert!(page.contains("The node pi-102 no longer reports its state"), "{page}");
 }

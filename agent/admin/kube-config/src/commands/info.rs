@@ -5,15 +5,19 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_socket::{AgentInfo, describe_age};
+use agent_socket::{AgentInfo, ProblemList, call_agent, describe_age};
 use anyhow::Result;
 use machine_monitor::NodeFault;
 use procfs::Current;
 use serde::Serialize;
+use tokio::time::timeout;
 use upgrade::CardSystem;
 
 use crate::agent_request::request_agent_info;
 use crate::output::json::print_json;
+
+/// The agent needs at most three seconds for the list, unless the machine is overloaded.
+const PROBLEM_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The output of `info --json`. Without an agent it has only the fields of the machine, and the reason.
 #[derive(Debug, Serialize)]
@@ -25,6 +29,7 @@ pub(crate) struct InfoDocument {
     card: Option<CardSystem>,
     #[serde(flatten)]
     node: Option<NodeInfo>,
+    cluster_problems: Option<ProblemList>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) agent_error: Option<String>,
 }
@@ -87,7 +92,8 @@ impl From<AgentInfo> for NodeInfo {
 
 impl InfoDocument {
     pub(crate) async fn read(socket: &Path) -> Result<Self> {
-        let (node, agent_error) = match request_agent_info(socket).await {
+        let (info, cluster_problems) = tokio::join!(request_agent_info(socket), request_problems(socket));
+        let (node, agent_error) = match info {
             Ok(info) => (Some(info.into()), None),
             Err(error) => (None, Some(error.to_string())),
         };
@@ -96,6 +102,7 @@ impl InfoDocument {
             version: env!("CARGO_PKG_VERSION"),
             card: CardSystem::read(),
             node,
+            cluster_problems,
             agent_error,
         })
     }
@@ -114,11 +121,48 @@ pub(crate) async fn print_info(socket: &Path, json: bool) -> Result<()> {
         println!("Card: {version} ({board})");
     }
     println!();
-    match request_agent_info(socket).await {
-        Ok(info) => print_node_info(&info),
-        Err(error) => println!("agent: {error}"),
+    match tokio::join!(request_agent_info(socket), request_problems(socket)) {
+        (Ok(info), problems) => {
+            print_node_info(&info);
+            if info.role != "none" {
+                println!("\n{}", format_problems(problems.as_ref()));
+            }
+        }
+        (Err(error), _) => println!("agent: {error}"),
     }
     Ok(())
+}
+
+/// Returns `None` if the node does not run in a cluster, or if its agent is too old or too slow.
+async fn request_problems(socket: &Path) -> Option<ProblemList> {
+    let response = timeout(PROBLEM_LIST_TIMEOUT, call_agent(socket, "/problems", &(), |_| {})).await;
+    serde_json::from_value(response.ok()?.ok()?).ok()
+}
+
+fn format_problems(list: Option<&ProblemList>) -> String {
+    let Some(list) = list else {
+        return "Needs attention: unknown, because the agent sent no list".to_owned();
+    };
+    let count = match list.problems.len() {
+        0 if list.is_complete && list.silent_nodes.is_empty() => "nothing".to_owned(),
+        0 => "unknown".to_owned(),
+        count => count.to_string(),
+    };
+    let mut lines = vec![format!("Needs attention: {count}")];
+    for problem in &list.problems {
+        lines.push(format!("* {}", problem.explanation));
+        if !problem.objects.is_empty() {
+            lines.push(format!("  Affects {}.", problem.objects.join(", ")));
+        }
+        lines.push(format!("  {}", problem.next_step));
+    }
+    if !list.is_complete {
+        lines.push("The list may be incomplete, because the API has not answered.".to_owned());
+    }
+    if !list.silent_nodes.is_empty() {
+        lines.push(format!("These nodes have not reported their faults: {}.", list.silent_nodes.join(", ")));
+    }
+    lines.join("\n")
 }
 
 impl MachineInfo {
@@ -218,6 +262,24 @@ mod tests {
     }
 
     #[test]
+    fn list_of_problems_says_what_is_unknown() {
+        let mut list = ProblemList { is_complete: true, ..ProblemList::default() };
+        assert_eq!(format_problems(Some(&list)), "Needs attention: nothing");
+        list.silent_nodes.push("node2".into());
+        assert!(format_problems(Some(&list)).starts_with("Needs attention: unknown\n"));
+        list.problems.push(agent_socket::ListedProblem {
+            objects: vec!["default/web".into()],
+            explanation: "It fails.".into(),
+            next_step: "Repair it.".into(),
+            ..agent_socket::ListedProblem::default()
+        });
+        assert_eq!(
+            format_problems(Some(&list)),
+            "Needs attention: 1\n* It fails.\n  Affects default/web.\n  Repair it.\nThese nodes have not reported their faults: node2."
+        );
+    }
+
+    #[test]
     fn document_describes_machine_and_node() {
         let info: AgentInfo = serde_json::from_value(serde_json::json!({
             "version": "0.1.0", "kubernetes": "v1.36.0", "role": "master", "node": "node1", "leader": "node1",
@@ -229,6 +291,7 @@ mod tests {
             version: "0.1.0",
             card: Some(CardSystem { version: "0.1.0-storage".into(), board: "rpi-4".into() }),
             node: Some(info.into()),
+            cluster_problems: None,
             agent_error: None,
         };
         let document = serde_json::to_value(document).unwrap();

@@ -151,6 +151,10 @@ fn failed_pods_are_explained() {
         let pod = parse_pod(json!({ "phase": "Failed", "reason": reason, "message": "m" }), Some("pi"));
         assert_explained(&pod, expected);
     }
+    let message = "The node was low on resource: ephemeral-storage.";
+    let evicted =
+        parse_pod(json!({ "phase": "Failed", "reason": "Evicted", "message": message }), Some("pi"));
+    assert_explained(&evicted, "disk was full");
     let ended = json!({ "terminated": { "exitCode": 3 } });
     assert_explained(&pod_with_container("Failed", ended, json!({})), "exit code 3");
 }
