@@ -13,6 +13,10 @@ fn results_and_errors_are_json_documents() {
     let cluster = TestCluster::shared("json-output", "");
     let info = run_json(&cluster, 1, "kube-config info --json");
     assert!(info["role"] == "master" && info["node"] == "node1", "{info}");
+    cluster.run(1, "kubectl create service clusterip lonely --tcp=80");
+    cluster.wait_for_success(2, "kube-config info --json | grep Service/json-output/lonely/NoEndpoints");
+    cluster.wait_for_success(2, "kube-config info | grep 'Affects json-output/lonely'");
+    cluster.run(2, "kube-config healthy");
     // Only the leader creates tokens.
     let token = run_json(&cluster, cluster.wait_for_leader(1), "kube-config --json token");
     assert!(token["token"].as_str().is_some_and(|token| token.contains('.')), "{token}");

@@ -83,8 +83,9 @@ pub(crate) fn collect_problems(
     objects::add_claim_problems(&mut problems, cache);
     add_pod_problems(&mut problems, cache, warnings, &finished_jobs);
     objects::add_service_problems(&mut problems, cache);
-    reported::add_reported_problems(&mut problems, &sources);
+    reported::add_reported_problems(&mut problems, &sources, reported::is_backend_fault);
     objects::add_site_problems(&mut problems, cache);
+    reported::add_reported_problems(&mut problems, &sources, |fault| !reported::is_backend_fault(fault));
     problems.into_problems()
 }
 

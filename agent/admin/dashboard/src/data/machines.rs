@@ -53,8 +53,6 @@ pub(crate) struct MachineSummary {
 pub(crate) struct MachineCache {
     machines: BTreeMap<String, MachineSummary>,
     usage_reports: BTreeMap<String, NodeUsageReport>,
-    /// They are kept apart from the machines, because `/api/status` shows those without a sign-in.
-    object_faults: BTreeMap<String, Vec<ObjectFault>>,
     /// The nodes that were asked, and have sent no report.
     silent_nodes: BTreeSet<String>,
     /// Whether all nodes have been asked since the first viewer came.
@@ -77,6 +75,8 @@ impl MachineSummary {
             fault.message = sanitize_text(&fault.message, MAX_MESSAGE_CHARS);
             fault.remedy = sanitize_text(&fault.remedy, MAX_MESSAGE_CHARS);
         }
+        report.object_faults =
+            report.object_faults.iter().take(MAX_OBJECT_FAULTS).map(sanitize_object_fault).collect();
         Self { name: sanitize_name(name), report }
     }
 
@@ -190,8 +190,9 @@ impl MachineCache {
 
     /// With the name of the node that has reported each fault.
     pub(crate) fn object_faults(&self) -> impl Iterator<Item = (&str, &ObjectFault)> {
-        let nodes = self.object_faults.iter();
-        nodes.flat_map(|(name, faults)| faults.iter().map(move |fault| (name.as_str(), fault)))
+        self.machines().flat_map(|machine| {
+            machine.report.object_faults.iter().map(|fault| (machine.name.as_str(), fault))
+        })
     }
 
     pub(crate) fn silent_nodes(&self) -> &BTreeSet<String> {
@@ -224,17 +225,13 @@ impl MachineCache {
 
     /// Returns whether the cache changed.
     pub(crate) fn set_report(&mut self, name: &str, report: Option<MachineReport>) -> bool {
-        let Some(mut report) = report else {
+        let Some(report) = report else {
             self.machines.remove(name);
-            self.object_faults.remove(name);
             return self.silent_nodes.insert(name.to_owned());
         };
         self.silent_nodes.remove(name);
-        let faults = std::mem::take(&mut report.object_faults);
-        let faults: Vec<_> = faults.iter().take(MAX_OBJECT_FAULTS).map(sanitize_object_fault).collect();
-        let have_faults_changed = self.object_faults.insert(name.to_owned(), faults.clone()) != Some(faults);
         let machine = MachineSummary::new(name, report);
-        self.machines.insert(name.to_owned(), machine.clone()) != Some(machine) || have_faults_changed
+        self.machines.insert(name.to_owned(), machine.clone()) != Some(machine)
     }
 }
 
@@ -269,7 +266,6 @@ pub(crate) async fn collect_reports(
             let old_count = cache.machines.len();
             cache.machines.retain(|name, _| names.contains(name));
             cache.usage_reports.retain(|name, _| names.contains(name));
-            cache.object_faults.retain(|name, _| names.contains(name));
             cache.silent_nodes.retain(|name| names.contains(name));
             cache.machines.len() != old_count
         });

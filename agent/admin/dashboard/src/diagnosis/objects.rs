@@ -58,13 +58,16 @@ pub(crate) fn diagnose_service_without_ready_endpoints(has_endpoints: bool) -> D
 
 pub(crate) fn diagnose_missing_backend_service(service: &str) -> Diagnosis {
     let next_step = "Create the Service in the namespace of the Ingress, or correct its name in `backend`.";
-    Diagnosis::new(format!("The Ingress uses the Service {service}, which does not exist."), next_step)
+    Diagnosis::new(
+        format!("A backend of the Ingress does not exist. There is no Service {service}."),
+        next_step,
+    )
 }
 
 pub(crate) fn diagnose_missing_backend_port(service: &str, port: &str) -> Diagnosis {
     let next_step = "In `backend`, use the `port` or `name` of a port of the Service, not its `targetPort`.";
     Diagnosis::new(
-        format!("The Ingress uses the port {port}, which the Service {service} does not have."),
+        format!("A backend of the Ingress does not exist. The Service {service} has no port {port}."),
         next_step,
     )
 }

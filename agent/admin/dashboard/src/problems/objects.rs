@@ -8,12 +8,13 @@ use super::FAILING_PODS_REASON;
 use super::collector::{ObjectKey, ProblemCause, ProblemCollector};
 use super::jobs::FinishedJobs;
 use crate::data::cluster_cache::ClusterCache;
+use crate::diagnosis::Diagnosis;
 use crate::diagnosis::objects::{
     diagnose_claim_event, diagnose_failed_creation, diagnose_failed_job, diagnose_lost_claim,
     diagnose_missing_backend_port, diagnose_missing_backend_service,
     diagnose_service_without_ready_endpoints,
 };
-use crate::rows::{EventRow, JobState, PodRow, ReplicatedWorkload, ServiceRow};
+use crate::rows::{EventRow, IngressRow, JobState, PodRow, ReplicatedWorkload, ServiceRow};
 
 /// The status of these workloads does not say why pods are missing. They retry the creation of a pod, so its event
 /// stays while it fails.
@@ -137,19 +138,9 @@ fn find_service_cause(
 
 /// Lists Ingresses without their backend, and adds sites to the problems of their Services.
 pub(super) fn add_site_problems(problems: &mut ProblemCollector<'_>, cache: &ClusterCache) {
-    if !cache.services.was_listed() {
-        return;
-    }
     for ingress in cache.ingresses.rows() {
         let key = ObjectKey::new("Ingress", &ingress.namespace, &ingress.name);
-        let diagnosis = ingress.backends.iter().find_map(|backend| {
-            match cache.services.get(&ingress.namespace, &backend.service_name) {
-                None => Some(diagnose_missing_backend_service(&backend.service_name)),
-                Some(service) if service.accepts_port(&backend.port) => None,
-                Some(service) => Some(diagnose_missing_backend_port(&service.name, &backend.port)),
-            }
-        });
-        if let Some(diagnosis) = diagnosis {
+        if let Some(diagnosis) = diagnose_ingress(cache, ingress) {
             problems.add_problem(key.problem_id("BackendNotFound"), key.clone(), diagnosis);
         }
         for backend in &ingress.backends {
@@ -162,6 +153,19 @@ pub(super) fn add_site_problems(problems: &mut ProblemCollector<'_>, cache: &Clu
             add_site_of_service(problems, &key, namespace, name);
         }
     }
+}
+
+pub(super) fn diagnose_ingress(cache: &ClusterCache, ingress: &IngressRow) -> Option<Diagnosis> {
+    if !cache.services.was_listed() {
+        return None;
+    }
+    ingress.backends.iter().find_map(|backend| {
+        match cache.services.get(&ingress.namespace, &backend.service_name) {
+            None => Some(diagnose_missing_backend_service(&backend.service_name)),
+            Some(service) if service.accepts_port(&backend.port) => None,
+            Some(service) => Some(diagnose_missing_backend_port(&service.name, &backend.port)),
+        }
+    })
 }
 
 fn add_site_of_service(

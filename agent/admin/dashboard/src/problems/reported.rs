@@ -4,12 +4,25 @@ use machine_monitor::ObjectFault;
 
 use super::ProblemSources;
 use super::collector::{ObjectKey, ProblemCause, ProblemCollector};
+use super::objects::diagnose_ingress;
 use crate::data::cluster_cache::ClusterCache;
 use crate::diagnosis::Diagnosis;
 
+/// Whether a fault keeps sites from reaching the pods of a Service. Sites do not need the address of a load balancer.
+pub(super) fn is_backend_fault(fault: &ObjectFault) -> bool {
+    fault.kind == "Service" && fault.reason != "NoAddress"
+}
+
 /// A fault that several nodes report is listed once.
-pub(super) fn add_reported_problems(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
-    for (node_name, fault) in sources.machines.object_faults() {
+pub(super) fn add_reported_problems(
+    problems: &mut ProblemCollector<'_>,
+    sources: &ProblemSources<'_>,
+    is_selected: fn(&ObjectFault) -> bool,
+) {
+    let faults = sources.machines.object_faults();
+    for (node_name, fault) in
+        faults.filter(|(_, fault)| is_selected(fault) && !is_diagnosed(sources.cache, fault))
+    {
         let key = ObjectKey::new(&fault.kind, &fault.namespace, &fault.name);
         if let Some(cause) = find_node_cause(problems, sources.cache, fault) {
             problems.add_named_object(cause, key);
@@ -23,13 +36,20 @@ pub(super) fn add_reported_problems(problems: &mut ProblemCollector<'_>, sources
     }
 }
 
+/// Whether the objects of the API show the same fault.
+fn is_diagnosed(cache: &ClusterCache, fault: &ObjectFault) -> bool {
+    let ingress = cache.ingresses.get(&fault.namespace, &fault.name).filter(|_| fault.kind == "Ingress");
+    fault.reason == "InvalidBackend"
+        && ingress.is_some_and(|ingress| diagnose_ingress(cache, ingress).is_some())
+}
+
 /// A copy fails while the node of the volume or of the copy is down. The problem of that node is the cause.
 fn find_node_cause(
     problems: &ProblemCollector<'_>,
     cache: &ClusterCache,
     fault: &ObjectFault,
 ) -> Option<ProblemCause> {
-    if fault.kind != "PersistentVolumeClaim" {
+    if fault.kind != "PersistentVolumeClaim" || fault.reason == "InvalidCopySettings" {
         return None;
     }
     let volume = cache.volume_of_claim(&fault.namespace, &fault.name)?;

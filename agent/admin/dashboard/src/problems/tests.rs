@@ -337,8 +337,6 @@ fn reported_faults_are_sanitized_limited_and_listed_once() {
     let problem = &cluster.problems()[0];
     assert_eq!(Vec::from_iter(&problem.reporting_nodes), ["a", "b"]);
     assert!(!problem.diagnosis.explanation.contains('\n') && problem.diagnosis.detail == "MARKER");
-    let machines = serde_json::to_string(&Vec::from_iter(cluster.machines.machines())).unwrap();
-    assert!(!machines.contains("MARKER"), "{machines}");
 
     cluster.machines.set_report("a", None);
     cluster.report_object_faults(
@@ -346,4 +344,22 @@ fn reported_faults_are_sanitized_limited_and_listed_once() {
         (0..999).map(|index| object_fault("Ingress", &index.to_string(), "X")).collect(),
     );
     assert_eq!(cluster.ids().len(), 200);
+}
+
+#[test]
+fn only_a_fault_that_breaks_a_backend_affects_its_sites() {
+    let mut cluster = ClusterFixture::with_application();
+    cluster.put::<ServiceRow>("web", json!({ "spec": { "ports": [{ "port": 80 }] } }));
+    for (reason, affects_site) in [("TargetPortClosed", true), ("NoAddress", false)] {
+        cluster.report_object_faults("a", vec![object_fault("Service", "web", reason)]);
+        assert_eq!(cluster.problems()[0].affects("Ingress", "default", "site"), affects_site, "{reason}");
+    }
+}
+
+#[test]
+fn missing_backend_is_listed_once() {
+    let mut cluster = ClusterFixture::with_application();
+    cluster.put::<ServiceRow>("web", json!({ "spec": { "ports": [{ "port": 81 }] } }));
+    cluster.report_object_faults("a", vec![object_fault("Ingress", "site", "InvalidBackend")]);
+    assert_eq!(cluster.ids(), ["Ingress/default/site/BackendNotFound"]);
 }

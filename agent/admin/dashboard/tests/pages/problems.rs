@@ -110,8 +110,8 @@ async fn ingress_needs_attention_if_its_service_or_port_is_missing() {
     assert_eq!(
         list_problems(&dashboard).await,
         [
-            "no-port: The Ingress uses the port 81, which the Service web does not have.",
-            "no-service: The Ingress uses the Service other, which does not exist."
+            "no-port: A backend of the Ingress does not exist. The Service web has no port 81.",
+            "no-service: A backend of the Ingress does not exist. There is no Service other."
         ]
     );
 }
