@@ -13,9 +13,14 @@ fn results_and_errors_are_json_documents() {
     let cluster = TestCluster::shared("json-output", "");
     let info = run_json(&cluster, 1, "kube-config info --json");
     assert!(info["role"] == "master" && info["node"] == "node1", "{info}");
-    cluster.run(1, "kubectl create service clusterip lonely --tcp=80");
-    cluster.wait_for_success(2, "kube-config info --json | grep Service/json-output/lonely/NoEndpoints");
-    cluster.wait_for_success(2, "kube-config info | grep 'Affects json-output/lonely'");
+    // The pod joins the problem of its claim only if nodes may read the names of its claims.
+    let claim = r#"{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": {
+        "storageClassName": "missing", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}}"#;
+    cluster.run(1, &format!("echo '{claim}' | kubectl apply -f -"));
+    let volumes = r#"{"spec": {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]}}"#;
+    cluster.run(1, &format!("kubectl run waiting --image=busybox --overrides='{volumes}'"));
+    cluster.wait_for_success(2, "kube-config info --json | grep json-output/data/Unbound");
+    cluster.wait_for_success(2, "kube-config info | grep 'Affects json-output/data, json-output/waiting'");
     cluster.run(2, "kube-config healthy");
     // Only the leader creates tokens.
     let token = run_json(&cluster, cluster.wait_for_leader(1), "kube-config --json token");

@@ -28,6 +28,8 @@ const LARGE_VOLUME_DIVISOR: u64 = 10;
 const FULL_DISK_DIVISOR: u64 = 5;
 /// A silent node and a removed node have the same id, because the removal does not bring back the node's volumes.
 const LOST_NODE_REASON: &str = "Lost";
+/// These checks fail on several nodes for the same cause, so they are one problem.
+const CLUSTER_WIDE_CHECKS: [&str; 2] = ["time-server", "store-quota"];
 
 /// Needs no object of the API, which is unavailable without a leader.
 pub(super) fn add_leader_problem(problems: &mut ProblemCollector<'_>, sources: &ProblemSources<'_>) {
@@ -103,7 +105,11 @@ pub(super) fn add_machine_problems(problems: &mut ProblemCollector<'_>, sources:
                 diagnosis = blame_largest_volume(diagnosis, &machine.name, sources);
             }
             let key = ObjectKey::node(&machine.name);
-            let cause = problems.add_problem(key.problem_id(&condition.check), key, diagnosis);
+            let id = match CLUSTER_WIDE_CHECKS.contains(&condition.check.as_str()) {
+                true => ObjectKey::default().problem_id(&condition.check),
+                false => key.problem_id(&condition.check),
+            };
+            let cause = problems.add_problem(id, key, diagnosis);
             problems.add_reporting_node(cause, &machine.name);
         }
     }

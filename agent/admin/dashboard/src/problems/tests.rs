@@ -363,3 +363,14 @@ fn missing_backend_is_listed_once() {
     cluster.report_object_faults("a", vec![object_fault("Ingress", "site", "InvalidBackend")]);
     assert_eq!(cluster.ids(), ["Ingress/default/site/BackendNotFound"]);
 }
+
+#[test]
+fn nodes_without_a_time_server_are_one_problem() {
+    let mut cluster = ClusterFixture::new();
+    let report = MachineReport { is_clock_synchronized: Some(false), ..MachineReport::default() };
+    for node_name in ["a", "b"] {
+        cluster.machines.set_report(node_name, Some(report.clone()));
+    }
+    assert_eq!(cluster.ids(), ["Cluster/time-server"]);
+    assert_eq!(object_names(&cluster.problems()[0]), ["a", "b"]);
+}
