@@ -50,9 +50,12 @@ function replaceSection(id, html) {
     if (details.dataset.key === focusedKey) details.querySelector('summary').focus({preventScroll: true});
   }
   updateAges();
+  const problemCount = document.getElementById('problem-count')?.textContent;
+  document.title = (problemCount ? `(${problemCount}) ` : '') + document.title.replace(/^\(\d+\) /, '');
 }
 
-// All viewers get the same events. A page with a filter takes them as a signal to request its own content again.
+// All viewers get the same events, without the messages that need a sign-in. A page with a filter or a session takes them
+// as a signal to request its own content again.
 let isReloadScheduled = false;
 function scheduleReload() {
   if (isReloadScheduled) return;
@@ -62,6 +65,7 @@ function scheduleReload() {
     const response = await fetch(location.href).catch(() => null);
     if (!response?.ok) return;
     const page = new DOMParser().parseFromString(await response.text(), 'text/html');
+    document.body.toggleAttribute('data-signed-in', 'signedIn' in page.body.dataset);
     for (const section of page.querySelectorAll('main > section')) replaceSection(section.id, section.innerHTML);
   }, 2000);
 }
@@ -77,9 +81,10 @@ function openEventStream() {
       showConnectionState('off', 'no connection to this node');
     }
   };
-  for (const {id} of document.querySelectorAll('#headline, main > section')) {
-    const isFiltered = 'filtered' in document.body.dataset && id !== 'headline';
-    source.addEventListener(id, (event) => isFiltered ? scheduleReload() : replaceSection(id, event.data));
+  const hasOwnContent = 'filtered' in document.body.dataset || 'signedIn' in document.body.dataset;
+  for (const {id, tagName} of document.querySelectorAll('#alerts, #headline, main > section')) {
+    const mustReload = hasOwnContent && tagName === 'SECTION';
+    source.addEventListener(id, (event) => mustReload ? scheduleReload() : replaceSection(id, event.data));
   }
 }
 

@@ -1,5 +1,6 @@
-//! Serves the status pages with sample data on 127.0.0.1: `cargo run -p dashboard --example sample [port]`.
-//! With `away` as the second argument, the API becomes unavailable after the first page was requested.
+//! Serves the status pages with sample data on 127.0.0.1: `cargo run -p dashboard --example sample [port] [scenario]`.
+//! The scenario is `broken` (the default), `healthy`, or `away`, in which the API becomes unavailable after the first page
+//! was requested. The token `reader-token` signs in.
 
 #[allow(missing_docs, dead_code)]
 #[path = "../tests/pages/fake.rs"]
@@ -7,91 +8,144 @@ mod fake;
 
 use fake::{FakeApi, WATCH_COUNT, event_object, node_object, pod_object, test_config, test_raft_status};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
+use machine_monitor::ObjectFault;
+use serde_json::{Value, json};
 use std::time::Duration;
+
+/// A Deployment with one pod, and a Service.
+struct SampleApplication {
+    namespace: &'static str,
+    name: &'static str,
+    node: &'static str,
+    /// The host of its Ingress.
+    host: Option<&'static str>,
+}
+
+const APPLICATIONS: [SampleApplication; 5] = [
+    SampleApplication { namespace: "default", name: "blog", node: "pi-102", host: Some("blog.example.org") },
+    SampleApplication {
+        namespace: "home",
+        name: "home-assistant",
+        node: "pi-101",
+        host: Some("home.example.org"),
+    },
+    SampleApplication { namespace: "home", name: "mosquitto", node: "pi-100", host: None },
+    SampleApplication {
+        namespace: "media",
+        name: "jellyfin",
+        node: "pi-100",
+        host: Some("films.example.org"),
+    },
+    SampleApplication {
+        namespace: "media",
+        name: "photos",
+        node: "pi-102",
+        host: Some("photos.example.org"),
+    },
+];
 
 fn timestamp_seconds_ago(seconds: i64) -> String {
     let time = Timestamp::now() - SignedDuration::from_secs(seconds);
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-fn add_sample_objects(api: &FakeApi) {
-    api.put_object(
-        "nodes",
-        node_object("pi-100", "192.168.1.100", "True", &[], &timestamp_seconds_ago(7_900)),
+fn add_application(api: &FakeApi, application: &SampleApplication, is_broken: bool) {
+    let SampleApplication { namespace, name, node, host } = *application;
+    let created = timestamp_seconds_ago(90_000);
+    let put = |plural: &str, mut object: Value| {
+        object["metadata"] = json!({"namespace": namespace, "name": name, "creationTimestamp": created,
+            "labels": {"kubernetes.io/service-name": name}});
+        api.put_object(plural, object);
+    };
+    let is_crashing = is_broken && name == "jellyfin";
+    let is_ready = !(is_crashing || (is_broken && node == "pi-101"));
+    let state = match is_crashing {
+        true => json!({"waiting": {"reason": "CrashLoopBackOff"}}),
+        false => json!({"running": {}}),
+    };
+    let mut pod = pod_object(&format!("{name}-5d4f9-rq0hv"), node, "Running", state, !is_crashing, &created);
+    pod["metadata"]["namespace"] = json!(namespace);
+    pod["metadata"]["labels"] = json!({"pod-template-hash": "5d4f9", "app": name});
+    pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet",
+        "name": format!("{name}-5d4f9"), "uid": name, "controller": true}]);
+    pod["spec"]["containers"][0]["resources"] = json!({"requests": {"memory": "256Mi"}});
+    pod["status"]["conditions"] =
+        json!([{"type": "Ready", "status": if is_ready { "True" } else { "False" }}]);
+    api.put_object("pods", pod);
+    put("deployments", json!({"status": {"readyReplicas": u8::from(is_ready)}}));
+    let cluster_ip = format!("10.0.0.{}", name.len() + 30);
+    put(
+        "services",
+        json!({"spec": {"clusterIP": cluster_ip, "selector": {"app": name}, "ports": [{"port": 80}]}}),
     );
-    api.put_object(
-        "nodes",
-        node_object("pi-101", "192.168.1.101", "Unknown", &[], &timestamp_seconds_ago(8_000)),
-    );
-    api.put_object(
-        "nodes",
-        node_object("pi-102", "192.168.1.102", "True", &["master"], &timestamp_seconds_ago(8_100)),
-    );
-    let running = json!({ "running": {} });
-    for (name, node) in [("rq0hv", "pi-100"), ("t7x2k", "pi-102"), ("w9d4m", "pi-100")] {
-        api.put_object(
-            "pods",
-            pod_object(
-                &format!("my-nginx-6f8c7b5d9-{name}"),
-                node,
-                "Running",
-                running.clone(),
-                true,
-                &timestamp_seconds_ago(3_000),
-            ),
+    let endpoint = json!({"addresses": ["10.1.2.7"], "nodeName": node, "conditions": {"ready": is_ready}});
+    put("endpointslices", json!({"addressType": "IPv4", "endpoints": [endpoint]}));
+    if let Some(host) = host {
+        let backend = json!({"service": {"name": name, "port": {"number": 80}}});
+        put(
+            "ingresses",
+            json!({"spec": {"defaultBackend": backend, "rules": [{"host": host}], "tls": [{}]}}),
         );
     }
-    for (name, phase, state) in [
-        ("hello-kube-5d4f9-8kzlp", "Running", json!({ "waiting": { "reason": "CrashLoopBackOff" } })),
-        ("hello-kube-5d4f9-c2v6n", "Pending", json!({ "waiting": { "reason": "ContainerCreating" } })),
-        (
-            "backup-29384-lq7wd",
-            "Succeeded",
-            json!({ "terminated": { "exitCode": 0, "reason": "Completed" } }),
-        ),
-    ] {
-        api.put_object("pods", pod_object(name, "pi-102", phase, state, false, &timestamp_seconds_ago(400)));
+}
+
+fn add_copied_volume(api: &FakeApi, application: &SampleApplication, copy_node: &str, used_bytes: u64) {
+    let SampleApplication { namespace, name, node, .. } = *application;
+    let hostname = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [node]});
+    let annotations = json!({"pv.kubernetes.io/provisioned-by": "bramble.io/local-path",
+        "bramble.io/copy-interval": "10m", "bramble.io/copy-node": copy_node});
+    let status = json!({"phase": "Bound", "capacity": {"storage": "8Gi"}});
+    let metadata = json!({"namespace": namespace, "name": name});
+    let spec = json!({"claimRef": metadata, "local": {"path": "/v"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [hostname]}]}}});
+    let volume =
+        json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec, "status": status});
+    api.put_object("persistentvolumes", volume);
+    let claim = json!({"metadata": metadata, "spec": {"volumeName": name}, "status": status});
+    api.put_object("persistentvolumeclaims", claim);
+    let kinds = [json!({"Directory": {"epoch": 1}}), json!({"Copy": {"epoch": 1, "age_seconds": 240}})];
+    for (node, kind) in [node, copy_node].into_iter().zip(kinds) {
+        let stored = json!({"volume": name, "path": "/v", "kind": kind, "usedBytes": used_bytes});
+        api.machines.send_modify(|state| {
+            let report = state.usage_reports.entry(node.to_owned()).or_default();
+            report.stored_volumes.extend(serde_json::from_value(stored).ok());
+        });
     }
-    for (name, kind, ip, external, port) in [
-        ("kubernetes", "ClusterIP", "10.0.0.1", json!([]), json!({ "port": 443 })),
-        ("my-nginx", "ClusterIP", "10.0.0.37", json!([]), json!({ "port": 80 })),
-        (
-            "hello-kube",
-            "LoadBalancer",
-            "10.0.0.55",
-            json!(["192.168.1.102"]),
-            json!({ "port": 8300, "nodePort": 30123 }),
-        ),
-    ] {
-        api.put_object(
-            "services",
-            json!({ "metadata": { "namespace": "default", "name": name, "creationTimestamp": timestamp_seconds_ago(5_000) },
-            "spec": { "type": kind, "clusterIP": ip, "externalIPs": external, "ports": [port] } }),
-        );
+}
+
+fn add_sample_objects(api: &FakeApi, is_broken: bool) {
+    for (number, roles) in [(100, &[][..]), (101, &[]), (102, &["master"])] {
+        let ready = if is_broken && number == 101 { "Unknown" } else { "True" };
+        let (name, address) = (format!("pi-{number}"), format!("192.168.1.{number}"));
+        let mut node = node_object(&name, &address, ready, roles, &timestamp_seconds_ago(900_000));
+        node["status"]["allocatable"] = json!({"memory": "3584Mi"});
+        api.put_object("nodes", node);
     }
-    api.put_object(
-        "events",
-        event_object(
-            "a",
-            "Normal",
-            "Pulled",
-            "Container image \"luxas/nginx-test\" already present on machine",
-            &timestamp_seconds_ago(75),
-        ),
-    );
-    api.put_object("events", event_object("b", "Warning", "BackOff",
-        "Back-off restarting failed container hello-kube in pod hello-kube-5d4f9-8kzlp_default(4f0c2c3e-6a51-4f0e-9d2b-1b0b1c1d1e1f)", &timestamp_seconds_ago(12)));
-    api.put_object(
-        "events",
-        event_object(
-            "c",
-            "Normal",
-            "NodeNotReady",
-            "Node pi-101 status is now: NodeNotReady",
-            &timestamp_seconds_ago(240),
-        ),
-    );
+    APPLICATIONS.iter().for_each(|application| add_application(api, application, is_broken));
+    add_copied_volume(api, &APPLICATIONS[1], "pi-102", 412 << 20);
+    add_copied_volume(api, &APPLICATIONS[4], "pi-100", 3 << 30);
+    let put_event = |kind: &str, reason: &str, message: &str, age: i64| {
+        let mut event = event_object(reason, kind, reason, message, &timestamp_seconds_ago(age));
+        event["involvedObject"]["name"] = json!("blog-5d4f9-rq0hv");
+        api.put_object("events", event);
+    };
+    put_event("Normal", "Pulled", "Container image \"nginx\" already present on machine", 75);
+    if !is_broken {
+        return api.machines.send_modify(|state| state.are_machines_healthy = true);
+    }
+    put_event("Warning", "Unhealthy", "Readiness probe failed: cannot connect to the database", 12);
+    api.machines.send_modify(|state| {
+        state.usage_reports.remove("pi-101");
+        state.object_faults.push(ObjectFault {
+            kind: "Ingress".into(),
+            namespace: "default".into(),
+            name: "blog".into(),
+            reason: "CertificateExpired".into(),
+            explanation: "The certificate of blog.example.org has expired.".into(),
+            next_step: "Renew the certificate in its Secret.".into(),
+            detail: String::new(),
+        });
+    });
 }
 
 #[tokio::main]
@@ -99,10 +153,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let port: u16 = arguments.next().map_or(Ok(8080), |port| port.parse())?;
     let api = FakeApi::default();
-    add_sample_objects(&api);
+    let scenario = arguments.next().unwrap_or_default();
+    add_sample_objects(&api, scenario != "healthy");
     let (status, receiver) = tokio::sync::watch::channel(test_raft_status());
     let router = dashboard::StatusPages::new(test_config(), api.sources(receiver)).router;
-    let becomes_unavailable = arguments.next().as_deref() == Some("away");
+    let becomes_unavailable = scenario == "away";
     tokio::spawn(async move {
         if becomes_unavailable {
             api.wait_for_open_watches(WATCH_COUNT).await;

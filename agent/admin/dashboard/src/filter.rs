@@ -3,8 +3,9 @@
 use askama::filters::urlencode_strict;
 
 use crate::pages::text::sanitize_name;
+use crate::web::text_access::TextAccess;
 
-/// The query of the status page. The default selects everything.
+/// The query of the status page. The default selects all rows, without the text that needs a sign-in.
 #[derive(Clone, Debug, Default, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct RowFilter {
@@ -15,6 +16,8 @@ pub(crate) struct RowFilter {
     /// Selects the pods of one node, for its page.
     #[serde(skip)]
     pub(crate) node_name: Option<String>,
+    #[serde(skip)]
+    pub(crate) text_access: TextAccess,
 }
 
 impl RowFilter {
@@ -22,8 +25,13 @@ impl RowFilter {
         Self {
             namespace: sanitize_name(&self.namespace),
             text: sanitize_name(self.text.trim()),
-            node_name: None,
+            ..Self::default()
         }
+    }
+
+    /// The path of the status page with this filter.
+    pub(crate) fn page_path(&self) -> String {
+        if self.is_active() { filtered_page_path(&self.namespace, &self.text) } else { "/".to_owned() }
     }
 
     pub(crate) fn is_active(&self) -> bool {

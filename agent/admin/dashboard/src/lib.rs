@@ -12,7 +12,8 @@
 //! Each object is reduced to a table row when it arrives, and all other fields are dropped, so the pages
 //! cannot leak them.
 //!
-//! Logs may contain secrets. Users see them after they have signed in with a token, and the API decides which ones.
+//! Logs and the messages of containers and objects may contain secrets. Users see them after they have signed in with a
+//! token, and the API decides which ones.
 //! Signing in can also be required for all pages.
 //!
 //! While the API is unavailable, the pages show the last known state and its age.
@@ -77,6 +78,11 @@ pub struct EncryptedConnection;
 /// The address from which a request arrives. The server adds it to the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisitorAddress(pub IpAddr);
+
+/// Returns the names that the user has given to the nodes, such as `*.example.org`. The server adds it to the extensions
+/// of each request.
+#[derive(Clone)]
+pub struct ConfiguredHostNames(pub Arc<dyn Fn() -> Vec<String> + Send + Sync>);
 
 /// The status pages, and their list of problems for the other parts of the agent.
 pub struct StatusPages {

@@ -2,9 +2,14 @@
 
 mod claims;
 mod devices;
+mod node_cards;
+pub(crate) mod private_text;
+mod ready_nodes;
+mod site_state;
 mod sites;
 mod workloads;
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +23,11 @@ use crate::filter::RowFilter;
 use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
 use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
 use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
-use claims::{ClaimSummary, collect_claims};
+use crate::web::text_access::ListPermission;
+use claims::{ClaimSummary, CopiedData, collect_claims};
 use devices::{DeviceSummary, collect_devices};
+use private_text::TextRedactor;
+use ready_nodes::ReadyNodes;
 use sites::{SiteLink, collect_sites};
 pub(crate) use workloads::UNFOLDED_WORKLOADS;
 use workloads::{WorkloadSummary, collect_workloads};
@@ -35,7 +43,7 @@ const MAX_UNFOLDED_FILTERED_ROWS: usize = 20;
 pub(crate) const UNFOLDED_SITES: usize = 12;
 pub(crate) const UNFOLDED_PROBLEMS: usize = 5;
 
-/// The content of the status page and of `/api/status`.
+/// The content of the status page and of `/api/status`. It has only the messages that `RowFilter::text_access` allows.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DashboardStatus {
     pub(crate) headline: ClusterSummary,
@@ -59,6 +67,14 @@ pub(crate) struct DashboardStatus {
     /// The namespaces that the form of the filter offers.
     #[serde(skip)]
     pub(crate) namespaces: Vec<String>,
+    #[serde(skip)]
+    pub(crate) ready_nodes: ReadyNodes,
+    /// The permissions that would show further messages.
+    #[serde(skip)]
+    pub(crate) missing_permissions: BTreeSet<ListPermission>,
+    /// True if the detail of a problem was removed.
+    #[serde(skip)]
+    pub(crate) has_hidden_details: bool,
 }
 
 /// The summary at the top of the page.
@@ -71,6 +87,7 @@ pub(crate) struct ClusterSummary {
     /// Pods that have neither succeeded nor failed.
     pub(crate) pods: usize,
     pub(crate) leader: Option<String>,
+    pub(crate) copies: CopiedData,
     /// Set while the shown data may be outdated.
     pub(crate) away: Option<ApiOutage>,
     /// `/api/status` has this information in the rows of the nodes.
@@ -172,30 +189,37 @@ impl DashboardStatus {
                 requested_memory.get(node.name.as_str()).copied().unwrap_or_default();
         }
         let warnings = newest_warnings(&cache.events);
-        let mut pods = LimitedRows::cloned(cache.pods.rows().filter(|pod| pod.matches(filter)), MAX_ROWS);
+        let ready_nodes = ReadyNodes::new(cache);
+        let all_pods: Vec<Cow<'_, PodRow>> =
+            cache.pods.rows().map(|pod| ready_nodes.correct_pod(pod)).collect();
+        let all_pods: Vec<&PodRow> = all_pods.iter().map(|pod| &**pod).collect();
+        let mut pods =
+            LimitedRows::cloned(all_pods.iter().copied().filter(|pod| pod.matches(filter)), MAX_ROWS);
         for pod in &mut pods.rows {
             pod.problem = explain_pod(pod, &warnings);
             pod.usage = machines.pod_usage(pod);
         }
         let problems = collect_problems(cache, machines.machines(), &warnings, filter);
         let raft = sanitize_raft_status(raft);
-        Self {
+        let mut redactor = TextRedactor::new(&filter.text_access);
+        let mut status = Self {
             headline: ClusterSummary {
                 nodes_ready: cache.nodes.rows().filter(|node| node.ready).count(),
                 nodes: cache.nodes.len(),
-                pods_running: cache.pods.rows().filter(|pod| pod.is_running()).count(),
+                pods_running: all_pods.iter().filter(|pod| pod.is_running()).count(),
                 pods: active_pods_per_node.values().sum(),
                 leader: raft.leader.clone(),
+                copies: CopiedData::new(cache, machines),
                 disk_error: raft.disk_error.clone(),
                 away: cache.current_outage(),
                 updates: UpdateNotices::new(&nodes.rows),
             },
-            sites: LimitedRows::truncated(collect_sites(cache, filter), MAX_SITES),
+            sites: LimitedRows::truncated(collect_sites(cache, machines, filter), MAX_SITES),
             problems: LimitedRows::truncated(problems, MAX_PROBLEMS),
             machines: machines.machines().cloned().collect(),
             nodes,
             workloads: LimitedRows::truncated(
-                collect_workloads(cache, machines, &pods.rows, filter),
+                collect_workloads(cache, machines, &all_pods, &pods.rows, filter),
                 MAX_ROWS,
             ),
             pods,
@@ -203,11 +227,25 @@ impl DashboardStatus {
             devices: LimitedRows::truncated(collect_devices(cache, filter), MAX_ROWS),
             services: LimitedRows::cloned(cache.services.rows().filter(|row| row.matches(filter)), MAX_ROWS),
             raft,
-            events: newest_events(cache.events.rows().filter(|row| row.matches(filter)), MAX_EVENTS),
+            events: select_events(&cache.events, filter, &mut redactor),
             phases,
             filter: filter.clone(),
             namespaces: selectable_namespaces(cache, filter),
-        }
+            ready_nodes,
+            missing_permissions: BTreeSet::new(),
+            has_hidden_details: false,
+        };
+        redactor.redact_status(&mut status);
+        status.missing_permissions = redactor.missing_permissions;
+        status
+    }
+
+    pub(crate) fn has_hidden_event_messages(&self) -> bool {
+        let is_hidden = |event: &EventRow| {
+            event.message.is_empty()
+                && self.missing_permissions.contains(&ListPermission::new("Event", &event.namespace))
+        };
+        self.events.rows.iter().any(is_hidden)
     }
 
     /// Whether a table is short enough to be shown without a click.
@@ -260,6 +298,23 @@ pub(crate) fn pod_events(events: &RowCache<EventRow>, pod: &PodRow) -> LimitedRo
     newest_events(rows, MAX_POD_EVENTS)
 }
 
+/// The filter searches only messages that the viewer may read. Otherwise the matches would reveal the others.
+fn select_events(
+    events: &RowCache<EventRow>,
+    filter: &RowFilter,
+    redactor: &mut TextRedactor<'_>,
+) -> LimitedRows<EventRow> {
+    let mut rows: Vec<&EventRow> = events.rows().collect();
+    rows.sort_by_key(|row| Reverse(row.last_timestamp));
+    let mut selected = rows.into_iter().filter_map(|row| {
+        let mut row = row.clone();
+        redactor.redact_event(&mut row);
+        row.matches(filter).then_some(row)
+    });
+    let rows: Vec<EventRow> = selected.by_ref().take(MAX_EVENTS).collect();
+    LimitedRows { total: rows.len() + selected.count(), rows }
+}
+
 fn newest_events<'a>(rows: impl Iterator<Item = &'a EventRow>, limit: usize) -> LimitedRows<EventRow> {
     let mut rows: Vec<&EventRow> = rows.collect();
     // The sort is stable: events of the same second stay sorted by name.
@@ -288,7 +343,7 @@ mod tests {
 
     fn test_event(name: &str, second: u32) -> Event {
         serde_json::from_value(json!({ "metadata": { "name": name }, "involvedObject": {},
-            "lastTimestamp": format!("2026-01-01T00:00:{second:02}Z"), "message": name }))
+            "lastTimestamp": format!("2026-01-01T00:00:{second:02}Z"), "reason": name }))
         .unwrap()
     }
 
@@ -344,7 +399,7 @@ mod tests {
             &RowFilter::default(),
         );
         assert_eq!(status.events.rows.len(), MAX_EVENTS);
-        assert_eq!(status.events.rows[0].message, "e59");
-        assert_eq!(status.events.rows[MAX_EVENTS - 1].message, "e10");
+        assert_eq!(status.events.rows[0].reason, "e59");
+        assert_eq!(status.events.rows[MAX_EVENTS - 1].reason, "e10");
     }
 }

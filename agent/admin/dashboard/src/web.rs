@@ -2,8 +2,11 @@
 
 pub(crate) mod compression;
 pub(crate) mod event_stream;
+mod host_names;
 pub(crate) mod sessions;
 pub(crate) mod sign_in;
+mod status_json;
+pub(crate) mod text_access;
 
 use crate::data::cluster_watcher::ClusterWatcher;
 use crate::data::monitoring::MonitoringClient;
@@ -11,14 +14,14 @@ use crate::filter::RowFilter;
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, redirect};
 use crate::pages::render::{PageTemplate, RaftPageTemplate};
 use crate::pages::{login_page, node_page, pod_page, render};
-use crate::status::{DashboardStatus, sanitize_raft_status};
+use crate::status::sanitize_raft_status;
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::{RequiredPermission, TokenClient, TokenError};
 use crate::{AppendMetrics, DashboardConfig, metrics};
 use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::{IntoResponse, Json, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use http::{HeaderValue, Method, StatusCode, header};
 use jiff::Timestamp;
@@ -54,7 +57,8 @@ pub(crate) fn build_router(
         .route("/api/status", get(get_status))
         .route("/events", get(get_events))
         .route("/metrics", get(get_metrics))
-        .layer(from_fn_with_state(state.clone(), require_permission));
+        .layer(from_fn_with_state(state.clone(), require_permission))
+        .layer(from_fn_with_state(state.clone(), host_names::refuse_foreign_host));
     let public_pages = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/login", get(login_page::get_login_page).post(login_page::sign_in))
@@ -139,7 +143,7 @@ async fn get_page(
     Query(filter): Query<RowFilter>,
     UserToken(token): UserToken,
 ) -> Response {
-    let view = state.cluster_watcher.current_status(&filter.sanitized()).await;
+    let view = state.status_for_user(filter.sanitized(), token.as_deref()).await;
     html_response(&PageTemplate {
         config: &state.config,
         view: &view,
@@ -153,8 +157,15 @@ async fn get_raft_page(State(state): State<HandlerState>, UserToken(token): User
     html_response(&RaftPageTemplate { config: &state.config, raft, is_signed_in: token.is_some() })
 }
 
-async fn get_status(State(state): State<HandlerState>) -> Json<DashboardStatus> {
-    Json(state.cluster_watcher.current_status(&RowFilter::default()).await)
+async fn get_status(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
+    let status = state.status_for_user(RowFilter::default(), token.as_deref()).await;
+    match status_json::to_reviewed_json(&status) {
+        Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
+        Err(error) => {
+            tracing::error!(%error, "cannot serialize status");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
 }
 
 async fn get_events(State(state): State<HandlerState>, method: Method) -> Response {

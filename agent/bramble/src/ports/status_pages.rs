@@ -3,14 +3,18 @@
 use std::sync::Arc;
 
 use api_client::ApiClient;
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use bramble_control_plane::KUBERNETES_VERSION;
+use bramble_control_plane::keys::cluster_keys::ClusterKeys;
 use bramble_control_plane::keys::node_tls::NodeTls;
 use bramble_control_plane::peers::node_client::NodeClient;
 use cluster::raft_status::RaftStatus;
-use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, StatusPages, UsageSource};
+use dashboard::{
+    ConfiguredHostNames, DashboardConfig, DashboardSources, MachineReportSource, StatusPages, UsageSource,
+};
 use dns::DnsMetrics;
 use machine_monitor::MachineMonitor;
 use prometheus_text::MetricsText;
@@ -45,11 +49,14 @@ pub struct StatusPageParts<'a> {
     pub machine_reports: Arc<dyn MachineReportSource>,
     pub usage: Arc<dyn UsageSource>,
     pub raft_status: watch::Receiver<RaftStatus>,
+    pub cluster_keys: &'a ClusterKeys,
+    pub cluster_domain: &'a str,
     pub metrics: &'a NodeMetrics,
 }
 
 impl StatusPageParts<'_> {
     pub fn into_pages(self) -> StatusPages {
+        let host_names = self.configured_host_names();
         let anonymous_client = self.client.without_identity(self.tls.anonymous_api_client.subscribe());
         let (store, metrics) = (self.store.clone(), self.metrics.clone());
         let proxy_metrics = metrics.proxy.clone();
@@ -72,7 +79,23 @@ impl StatusPageParts<'_> {
         };
         let pages = StatusPages::new(config, sources);
         let router = pages.router.layer(middleware::from_fn_with_state(proxy_metrics, refresh_proxy_metrics));
-        StatusPages { router, ..pages }
+        StatusPages { router: router.layer(Extension(host_names)), ..pages }
+    }
+
+    /// The name of the cluster address can lead to any node, so the `tls_san` of all members count.
+    fn configured_host_names(&self) -> ConfiguredHostNames {
+        let mut own_names = self.config.tls_san.clone();
+        own_names.extend(self.config.dns.hosts.keys().cloned());
+        own_names.push(format!("*.svc.{}", self.cluster_domain));
+        let cluster_keys = self.cluster_keys.clone();
+        ConfiguredHostNames(Arc::new(move || {
+            let mut names = own_names.clone();
+            for keys in cluster_keys.members() {
+                names.push(keys.member.name);
+                names.extend(keys.report.into_iter().flat_map(|report| report.tls_san));
+            }
+            names
+        }))
     }
 }
 

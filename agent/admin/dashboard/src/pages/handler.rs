@@ -12,8 +12,11 @@ use tokio::sync::Semaphore;
 
 use crate::data::cluster_watcher::ClusterWatcher;
 use crate::data::monitoring::MonitoringClient;
+use crate::filter::RowFilter;
+use crate::status::DashboardStatus;
 use crate::web::sessions::SessionStore;
 use crate::web::sign_in::TokenClient;
+use crate::web::text_access::TextAccess;
 use crate::{AppendMetrics, DashboardConfig, VisitorAddress};
 
 #[derive(Clone)]
@@ -25,6 +28,20 @@ pub(crate) struct HandlerState {
     pub(crate) sessions: Arc<SessionStore>,
     pub(crate) stream_permits: Arc<Semaphore>,
     pub(crate) append_component_metrics: AppendMetrics,
+}
+
+impl HandlerState {
+    /// Returns the status with the messages that the API would show to the user of the token.
+    pub(crate) async fn status_for_user(&self, filter: RowFilter, token: Option<&str>) -> DashboardStatus {
+        let public_status = self.cluster_watcher.current_status(&filter).await;
+        let text_access =
+            TextAccess::review(&self.token_client, token, &public_status.missing_permissions).await;
+        if text_access.is_empty() {
+            return public_status;
+        }
+        drop(public_status);
+        self.cluster_watcher.current_status(&RowFilter { text_access, ..filter }).await
+    }
 }
 
 /// The token of the user who sends a request, if there is one.

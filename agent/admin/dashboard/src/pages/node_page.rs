@@ -11,6 +11,7 @@ use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};
 use crate::pages::render::NodePageTemplate;
+use crate::web::text_access::ListPermission;
 
 #[derive(serde::Deserialize)]
 pub(crate) struct NodePageQuery {
@@ -25,7 +26,7 @@ pub(crate) async fn get_node_page(
     UserToken(token): UserToken,
 ) -> Response {
     let filter = RowFilter { node_name: Some(name.clone()), ..RowFilter::default() };
-    let view = state.cluster_watcher.current_status(&filter).await;
+    let view = state.status_for_user(filter, token.as_deref()).await;
     let node = view.nodes.rows.iter().find(|node| node.name == name);
     let machine = view.machines.iter().find(|machine| machine.name == name);
     if node.is_none() && machine.is_none() {
@@ -55,6 +56,7 @@ pub(crate) async fn get_node_page(
         config: &state.config,
         name: &name,
         page_path: format!("/nodes/{encoded_name}"),
+        hides_text: view.missing_permissions.contains(&ListPermission::new("Node", "")),
         node,
         machine,
         view: &view,

@@ -7,12 +7,15 @@ use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES};
 
 use crate::data::cluster_watcher::PodLookupError;
 use crate::data::monitoring::pod_queries;
+use crate::filter::RowFilter;
 use crate::pages::chart::draw_pod_charts;
 use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};
 use crate::pages::render::PodPageTemplate;
-use crate::rows::PodRow;
+use crate::rows::{EventRow, PodRow};
+use crate::status::private_text::TextRedactor;
+use crate::web::text_access::{ListPermission, TextAccess};
 
 /// The page shows so many of the last lines.
 const MAX_LOG_LINES: usize = 200;
@@ -35,13 +38,17 @@ pub(crate) async fn get_pod_page(
     Query(query): Query<PodPageQuery>,
     UserToken(token): UserToken,
 ) -> Response {
-    let (pod, events) = match state.cluster_watcher.find_pod(&namespace, &name).await {
+    let (pod, mut events) = match state.cluster_watcher.find_pod(&namespace, &name).await {
         Ok(pod_and_events) => pod_and_events,
         Err(PodLookupError::NotFound) => return not_found("this pod no longer exists\n"),
         Err(PodLookupError::NotSynced) => {
             return unavailable("the state of this pod is not available yet: try again\n");
         }
     };
+    let filter = RowFilter { namespace, text: name, ..RowFilter::default() };
+    let ready_nodes = state.cluster_watcher.current_status(&filter).await.ready_nodes;
+    let mut pod = ready_nodes.correct_pod(&pod).into_owned();
+    let hides_text = redact_messages(&state, token.as_deref(), &mut pod, &mut events.rows).await;
     let requested_container = pod.containers.iter().find(|row| Some(&row.name) == query.container.as_ref());
     let container = requested_container.or(pod.containers.first()).map_or("", |row| row.name.as_str());
     let log_path = log_path(&pod, container, query.previous);
@@ -54,12 +61,28 @@ pub(crate) async fn get_pod_page(
         pod: &pod,
         page_path: pod.page_path(),
         events,
+        hides_text,
         container,
         panel,
         is_signed_in: log != LogContent::SignInRequired,
         log,
         now: Timestamp::now(),
     })
+}
+
+/// Removes the messages that the API would not show to the user of the token. Returns whether there were any.
+async fn redact_messages(
+    state: &HandlerState,
+    token: Option<&str>,
+    pod: &mut PodRow,
+    events: &mut [EventRow],
+) -> bool {
+    let wanted = ["Pod", "Event"].map(|kind| ListPermission::new(kind, &pod.namespace)).into();
+    let access = TextAccess::review(&state.token_client, token, &wanted).await;
+    let mut redactor = TextRedactor::new(&access);
+    redactor.redact_pod(pod);
+    events.iter_mut().for_each(|event| redactor.redact_event(event));
+    !redactor.missing_permissions.is_empty()
 }
 
 async fn draw_panel(state: &HandlerState, pod: &PodRow, period: ChartPeriod) -> ChartPanel {

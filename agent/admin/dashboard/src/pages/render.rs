@@ -33,6 +33,7 @@ pub(crate) struct NodePageTemplate<'a> {
     pub(crate) node: Option<&'a NodeRow>,
     pub(crate) machine: Option<&'a MachineSummary>,
     pub(crate) page_path: String,
+    pub(crate) hides_text: bool,
     /// Has only the pods of this node.
     pub(crate) view: &'a DashboardStatus,
     pub(crate) panel: ChartPanel,
@@ -50,6 +51,7 @@ pub(crate) struct PodPageTemplate<'a> {
     pub(crate) container: &'a str,
     pub(crate) page_path: String,
     pub(crate) events: LimitedRows<EventRow>,
+    pub(crate) hides_text: bool,
     pub(crate) panel: ChartPanel,
     pub(crate) log: LogContent,
     pub(crate) now: Timestamp,
@@ -86,12 +88,12 @@ pub(crate) struct LoginTemplate<'a> {
 /// event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageSection {
+    Alerts,
+    Problems,
     Headline,
     Sites,
-    Problems,
     Pods,
     Nodes,
-    Machines,
     Claims,
     Devices,
     Services,
@@ -111,7 +113,7 @@ macro_rules! sections {
     };
 }
 
-sections!(Headline "sections/headline.html", Nodes "sections/nodes.html", Pods "sections/pods.html", Services "sections/services.html", Events "sections/events.html");
+sections!(Alerts "sections/alerts.html", Nodes "sections/nodes.html", Pods "sections/pods.html", Services "sections/services.html", Events "sections/events.html");
 
 #[derive(Template)]
 #[template(path = "sections/claims.html")]
@@ -138,20 +140,20 @@ struct ProblemsTemplate<'a> {
 }
 
 #[derive(Template)]
-#[template(path = "sections/machines.html")]
-struct MachinesTemplate<'a> {
+#[template(path = "sections/headline.html")]
+struct HeadlineTemplate<'a> {
     view: &'a DashboardStatus,
 }
 
 impl PageSection {
     /// All sections, in page order.
     pub(crate) const ALL: [Self; 10] = [
+        Self::Alerts,
+        Self::Problems,
         Self::Headline,
         Self::Sites,
-        Self::Problems,
         Self::Pods,
         Self::Nodes,
-        Self::Machines,
         Self::Claims,
         Self::Devices,
         Self::Services,
@@ -160,11 +162,11 @@ impl PageSection {
 
     pub(crate) fn id(self) -> &'static str {
         match self {
+            Self::Alerts => "alerts",
             Self::Headline => "headline",
             Self::Sites => "sites",
             Self::Problems => "problems",
             Self::Nodes => "nodes",
-            Self::Machines => "machines",
             Self::Pods => "pods",
             Self::Services => "services",
             Self::Claims => "claims",
@@ -176,11 +178,15 @@ impl PageSection {
     /// Whether the section has the same content in both statuses, apart from ages.
     pub(crate) fn is_unchanged(self, old: &DashboardStatus, new: &DashboardStatus) -> bool {
         match self {
+            Self::Alerts => {
+                old.headline.away == new.headline.away && old.headline.disk_error == new.headline.disk_error
+            }
             Self::Headline => old.headline == new.headline,
             Self::Sites => old.sites == new.sites,
-            Self::Problems => old.problems == new.problems,
-            Self::Nodes => old.nodes == new.nodes,
-            Self::Machines => old.machines == new.machines,
+            Self::Problems => {
+                old.problems == new.problems && old.has_hidden_details == new.has_hidden_details
+            }
+            Self::Nodes => old.node_cards() == new.node_cards(),
             Self::Pods => old.pods == new.pods && old.workloads == new.workloads,
             Self::Services => old.services == new.services,
             Self::Claims => old.claims == new.claims,
@@ -191,11 +197,11 @@ impl PageSection {
 
     pub(crate) fn render(self, view: &DashboardStatus, now: Timestamp) -> Result<String, askama::Error> {
         match self {
-            Self::Headline => Headline { view, now }.render(),
+            Self::Alerts => Alerts { view, now }.render(),
+            Self::Headline => HeadlineTemplate { view }.render(),
             Self::Sites => SitesTemplate { view }.render(),
             Self::Problems => ProblemsTemplate { view }.render(),
             Self::Nodes => Nodes { view, now }.render(),
-            Self::Machines => MachinesTemplate { view }.render(),
             Self::Pods => Pods { view, now }.render(),
             Self::Services => Services { view, now }.render(),
             Self::Claims => ClaimsTemplate { view }.render(),

@@ -21,6 +21,75 @@ pub(crate) struct ClaimSummary {
     used_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) copy: Option<CopySummary>,
+    #[serde(skip)]
+    copy_state: CopyState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CopyState {
+    Copied,
+    /// The claim asks for no copy, or there is no other node.
+    NotRequested,
+    /// The first copy was not made yet, or the last one has failed.
+    Missing,
+    /// A node has sent no report, or a driver stores the volume.
+    Unknown,
+}
+
+/// How many of the bound claims of the cluster have a copy that works.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct CopiedData {
+    pub(crate) volumes: usize,
+    pub(crate) copied_volumes: usize,
+    unknown_volumes: usize,
+    #[serde(skip)]
+    has_missing_copy: bool,
+    /// False until the API has listed the volumes.
+    #[serde(skip)]
+    pub(crate) is_known: bool,
+    /// The sizes that the tile shows, if the usage of all volumes is known.
+    #[serde(skip)]
+    sizes_text: Option<String>,
+}
+
+impl CopiedData {
+    pub(super) fn new(cache: &ClusterCache, machines: &MachineCache) -> Self {
+        let mut claims = collect_claims(cache, machines, &RowFilter::default());
+        claims.retain(|claim| claim.row.phase == "Bound");
+        let in_state = |state: CopyState| claims.iter().filter(move |claim| claim.copy_state == state);
+        let used: Option<u64> = claims.iter().try_fold(0, add_used_bytes);
+        let sizes = in_state(CopyState::Copied).try_fold(0, add_used_bytes).zip(used);
+        Self {
+            volumes: claims.len(),
+            copied_volumes: in_state(CopyState::Copied).count(),
+            unknown_volumes: in_state(CopyState::Unknown).count(),
+            has_missing_copy: in_state(CopyState::Missing).next().is_some(),
+            is_known: cache.volumes.was_listed(),
+            sizes_text: sizes
+                .map(|(copied, used)| format!("{} of {}", format_bytes(copied), format_bytes(used))),
+        }
+    }
+
+    pub(crate) fn status_style(&self) -> StatusStyle {
+        match self.volumes {
+            _ if self.has_missing_copy => StatusStyle::Problem,
+            0 => StatusStyle::Inactive,
+            volumes if volumes == self.copied_volumes => StatusStyle::Healthy,
+            _ => StatusStyle::InProgress,
+        }
+    }
+
+    pub(crate) fn note(&self) -> String {
+        match self.unknown_volumes {
+            0 => self.sizes_text.clone().unwrap_or_default(),
+            count => format!("{count} unknown"),
+        }
+    }
+}
+
+fn add_used_bytes(sum: u64, claim: &ClaimSummary) -> Option<u64> {
+    Some(sum.saturating_add(claim.used_bytes?))
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -114,15 +183,26 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
         .flat_map(|(_, stored)| &stored.details);
     let damage = details.any(|details| details.damaged_files > 0).then_some("the copy has damaged files");
     let problem = directory.and_then(|stored| stored.problem.as_deref()).or(damage);
+    let has_report = |node: &str| machines.usage_reports().any(|(name, _)| name == node);
+    let copy_state = match (local_node, copy_node) {
+        (None, _) => CopyState::Unknown,
+        // An earlier copy is not updated any more.
+        (_, None) => CopyState::NotRequested,
+        _ if problem.is_some() => CopyState::Missing,
+        (Some(node), Some(copy_node)) if !has_report(node) || !has_report(copy_node) => CopyState::Unknown,
+        _ if newest_copy.is_some() => CopyState::Copied,
+        _ => CopyState::Missing,
+    };
     ClaimSummary {
         row: row.clone(),
+        copy_state,
         node_name: sanitize_name(local_node.or(mount.map(|(node, _)| node)).unwrap_or_default()),
         used_bytes: directory.and_then(|stored| stored.used_bytes).or(mount.map(|(_, bytes)| bytes)),
         copy: newest_copy.map(|(node, _)| node).or(copy_node).map(|node| CopySummary {
             node_name: sanitize_name(node),
             age_seconds: newest_copy.map(|(_, age)| age),
             problem: problem.map(|text| sanitize_text(text, MAX_MESSAGE_CHARS)),
-            has_report: machines.usage_reports().any(|(name, _)| name == node),
+            has_report: has_report(node),
         }),
     }
 }

@@ -1,11 +1,14 @@
 //! Lists the addresses at which Ingresses, Gateways and load balancers serve users.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME};
 use serde::Serialize;
 
+use super::site_state::{SiteBackend, SiteObject, SiteState, judge_site};
 use crate::data::cluster_cache::ClusterCache;
+use crate::data::machines::MachineCache;
 use crate::filter::RowFilter;
 use crate::rows::{HttpListener, HttpRouteRow, IngressRow, SiteAddress, SiteHost, SiteScheme};
 
@@ -21,28 +24,59 @@ pub(crate) struct SiteLink {
     /// `None` if the port is not known to serve HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) url: Option<String>,
+    pub(crate) state: SiteState,
 }
 
-/// Returns each address once, with the first object that has it.
-pub(super) fn collect_sites(cache: &ClusterCache, filter: &RowFilter) -> Vec<SiteLink> {
-    let (mut sites, mut known_addresses) = (Vec::new(), BTreeSet::new());
-    let mut add_sites = |kind: &'static str, namespace: &str, name: &String, addresses: &[SiteAddress]| {
+/// Returns each address once, with the first object that has it and the state of all of them.
+pub(super) fn collect_sites(
+    cache: &ClusterCache,
+    machines: &MachineCache,
+    filter: &RowFilter,
+) -> Vec<SiteLink> {
+    let (mut sites, mut indexes) = (Vec::<SiteLink>::new(), BTreeMap::<String, usize>::new());
+    let mut add_sites = |object: SiteObject<'_>, addresses: &[SiteAddress]| {
         for site in addresses {
             let address = site.to_string();
-            if filter.matches(namespace, [name, &address]) && known_addresses.insert(address.clone()) {
-                let (namespace, name) = (namespace.to_owned(), name.clone());
-                sites.push(SiteLink { kind, namespace, name, address, url: site.url() });
+            if !filter.matches(object.namespace, [object.name, &address]) {
+                continue;
+            }
+            let state = judge_site(&object, cache, machines);
+            match indexes.entry(address.clone()) {
+                Entry::Occupied(index) => {
+                    sites[*index.get()].state = sites[*index.get()].state.combine(state)
+                }
+                Entry::Vacant(entry) => {
+                    entry.insert(sites.len());
+                    let (namespace, name) = (object.namespace.to_owned(), object.name.clone());
+                    sites.push(SiteLink {
+                        kind: object.kind,
+                        namespace,
+                        name,
+                        address,
+                        url: site.url(),
+                        state,
+                    });
+                }
             }
         }
     };
-    for ingress in cache.ingresses.rows() {
-        add_sites("Ingress", &ingress.namespace, &ingress.name, &ingress_addresses(ingress, cache));
+    for ingress @ IngressRow { namespace, name, .. } in cache.ingresses.rows() {
+        let backends = ingress.backends.iter().map(|backend| SiteBackend {
+            namespace,
+            service_name: &backend.service_name,
+            port: Some(&backend.port),
+        });
+        let object = SiteObject { kind: "Ingress", namespace, name, backends: backends.collect() };
+        add_sites(object, &ingress_addresses(ingress, cache));
     }
-    for route in cache.http_routes.rows() {
-        add_sites("HTTPRoute", &route.namespace, &route.name, &route_addresses(route, cache));
+    for route @ HttpRouteRow { namespace, name, .. } in cache.http_routes.rows() {
+        let object = SiteObject { kind: "HTTPRoute", namespace, name, backends: Vec::new() };
+        add_sites(object, &route_addresses(route, cache));
     }
     for service in cache.services.rows() {
-        add_sites("Service", &service.namespace, &service.name, &service.sites);
+        let (namespace, name) = (service.namespace.as_str(), &service.name);
+        let backends = vec![SiteBackend { namespace, service_name: name, port: None }];
+        add_sites(SiteObject { kind: "Service", namespace, name, backends }, &service.sites);
     }
     sites
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::ready_nodes::is_lost_pod;
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
 use crate::filter::{RowFilter, filtered_page_path};
@@ -43,6 +44,14 @@ pub(crate) struct WorkloadSummary {
     pub(crate) pod_indexes: Vec<usize>,
     #[serde(skip)]
     has_problem: bool,
+    /// True if one of its pods is on a node that is not ready or gone.
+    #[serde(skip)]
+    has_lost_pod: bool,
+    #[serde(skip)]
+    ready_pods: usize,
+    /// True for the first workload of a namespace, above the fold and in it.
+    #[serde(skip)]
+    pub(crate) starts_group: bool,
     /// The creation time of the newest pod that has succeeded, and of the newest other pod.
     #[serde(skip)]
     newest_succeeded_pod: Option<ObjectTime>,
@@ -89,7 +98,9 @@ impl WorkloadSummary {
 
     pub(crate) fn status_style(&self) -> StatusStyle {
         match self.job.map(|job| job.state) {
-            Some(JobState::Running) if !self.has_problem => return StatusStyle::InProgress,
+            Some(JobState::Running) if !self.has_problem && !self.has_lost_pod => {
+                return StatusStyle::InProgress;
+            }
             Some(JobState::Running | JobState::Failed) => return StatusStyle::Problem,
             Some(JobState::Suspended | JobState::Complete) => return StatusStyle::Inactive,
             None => {}
@@ -99,6 +110,7 @@ impl WorkloadSummary {
             0 if self.desired_replicas.is_none() && !self.has_completed() => StatusStyle::Problem,
             0 => StatusStyle::Inactive,
             replicas if self.ready_replicas >= replicas => StatusStyle::Healthy,
+            _ if self.has_lost_pod => StatusStyle::Problem,
             _ => StatusStyle::InProgress,
         }
     }
@@ -111,6 +123,7 @@ type WorkloadKey<'a> = (&'a str, &'a str, &'a str);
 pub(super) fn collect_workloads<'a>(
     cache: &'a ClusterCache,
     machines: &MachineCache,
+    all_pods: &[&'a PodRow],
     shown_pods: &'a [PodRow],
     filter: &RowFilter,
 ) -> Vec<WorkloadSummary> {
@@ -127,7 +140,7 @@ pub(super) fn collect_workloads<'a>(
         workload.job = Some(row.progress);
         workload.is_selected = filter.matches(&row.namespace, [&row.name]);
     }
-    for pod in cache.pods.rows() {
+    for pod in all_pods {
         let workload = workloads.entry(workload_key(pod, cache)).or_default();
         workload.is_selected |= pod.matches(filter);
         workload.all_pods += 1;
@@ -146,7 +159,8 @@ pub(super) fn collect_workloads<'a>(
         workload.has_problem |= pod.problem.is_some() && (pod.is_active() || pod.owner.is_none());
         if pod.is_active() {
             workload.active_pods += 1;
-            workload.ready_replicas += usize::from(workload.desired_replicas.is_none() && pod.is_ready);
+            workload.ready_pods += usize::from(pod.is_ready);
+            workload.has_lost_pod |= is_lost_pod(pod);
         }
     }
     for (index, pod) in shown_pods.iter().enumerate() {
@@ -157,17 +171,31 @@ pub(super) fn collect_workloads<'a>(
         kind: kind.to_owned(),
         namespace: namespace.to_owned(),
         name: name.to_owned(),
+        ready_replicas: match workload.desired_replicas {
+            None => workload.ready_pods,
+            Some(_) if workload.has_lost_pod => workload.ready_replicas.min(workload.ready_pods),
+            Some(_) => workload.ready_replicas,
+        },
         ..workload
     });
     let mut summaries: Vec<WorkloadSummary> = summaries.collect();
-    if summaries.len() > UNFOLDED_WORKLOADS {
-        // A workload with a problem must not be folded away.
-        summaries.sort_by_key(|workload| workload.status_style() != StatusStyle::Problem);
-    }
+    group_by_namespace(&mut summaries);
     if !filter.is_active() {
         limit_inline_pods(&mut summaries);
     }
     summaries
+}
+
+/// A workload with a problem must not be folded away, so the visible and the folded workloads are grouped separately.
+fn group_by_namespace(workloads: &mut [WorkloadSummary]) {
+    workloads.sort_by_key(|workload| workload.status_style() != StatusStyle::Problem);
+    let (visible, folded) = workloads.split_at_mut(workloads.len().min(UNFOLDED_WORKLOADS));
+    for part in [visible, folded] {
+        part.sort_by(|a, b| (&a.namespace, &a.name, &a.kind).cmp(&(&b.namespace, &b.name, &b.kind)));
+        for group in part.chunk_by_mut(|a, b| a.namespace == b.namespace) {
+            group[0].starts_group = true;
+        }
+    }
 }
 
 /// A workload has rows for all of its pods, or for none.

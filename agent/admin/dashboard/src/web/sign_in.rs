@@ -9,6 +9,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
+use crate::web::text_access::ListPermission;
+
 /// Tokens of the API are shorter.
 const MAX_TOKEN_BYTES: usize = 4000;
 /// How long the API may take to check a token.
@@ -17,23 +19,27 @@ const REVIEW_TIMEOUT: Duration = Duration::from_secs(3);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// While the API is unavailable, a token that it has accepted is valid for this time. Users need the pages most then.
 const OUTAGE_GRACE: Duration = Duration::from_secs(3600);
-/// The number of accepted tokens that are remembered.
-const MAX_ACCEPTED_TOKENS: usize = 64;
+/// The number of tokens whose reviews are remembered.
+const MAX_REVIEWED_TOKENS: usize = 64;
 
 /// What a token has to allow, in the form of a SelfSubjectAccessReview.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RequiredPermission {
     /// The pages show all pods.
     ListAllPods,
     /// As for the metrics of Kubernetes' components.
     ReadMetrics,
+    /// Shows the messages of these objects.
+    List(ListPermission),
 }
 
 impl RequiredPermission {
-    fn review(self) -> Value {
+    fn review(&self) -> Value {
         let spec = match self {
             Self::ListAllPods => json!({ "resourceAttributes": { "verb": "list", "resource": "pods" } }),
             Self::ReadMetrics => json!({ "nonResourceAttributes": { "verb": "get", "path": "/metrics" } }),
+            Self::List(ListPermission { namespace, group, resource }) => json!({ "resourceAttributes":
+                { "verb": "list", "namespace": namespace, "group": group, "resource": resource } }),
         };
         json!({ "apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": spec })
     }
@@ -56,13 +62,19 @@ pub(crate) enum TokenError {
 pub(crate) struct TokenClient {
     /// A client without an identity of its own.
     api: ApiClient,
-    /// When the API last accepted a token for a permission.
-    accepted_tokens: Mutex<HashMap<(String, RequiredPermission), Instant>>,
+    /// The last answers of the API, by token.
+    reviews: Mutex<HashMap<String, HashMap<RequiredPermission, AccessReview>>>,
+}
+
+#[derive(Clone, Copy)]
+struct AccessReview {
+    is_allowed: bool,
+    time: Instant,
 }
 
 impl TokenClient {
     pub(crate) fn new(api: ApiClient) -> Self {
-        Self { api, accepted_tokens: Mutex::default() }
+        Self { api, reviews: Mutex::default() }
     }
 
     /// Returns whether the API gives this token a permission. The result is remembered for a short time.
@@ -71,34 +83,50 @@ impl TokenClient {
         token: &str,
         permission: RequiredPermission,
     ) -> Result<bool, TokenError> {
-        let key = (token.to_owned(), permission);
-        let accepted_for = self.accepted_tokens.lock().get(&key).map(Instant::elapsed);
-        if accepted_for.is_some_and(|age| age < RECHECK_INTERVAL) {
-            return Ok(true);
+        let last_review =
+            self.reviews.lock().get(token).and_then(|reviews| reviews.get(&permission).copied());
+        // A user who was refused at the sign-in adds a role and tries again at once.
+        let keeps_refusal = matches!(permission, RequiredPermission::List(_));
+        if let Some(review) = last_review
+            && review.time.elapsed() < RECHECK_INTERVAL
+            && (review.is_allowed || keeps_refusal)
+        {
+            return Ok(review.is_allowed);
         }
+        let was_allowed =
+            last_review.is_some_and(|last| last.is_allowed && last.time.elapsed() < OUTAGE_GRACE);
         let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
         match self.create_review(token, path, &permission.review()).await {
-            Ok(review) if review["status"]["allowed"] == true => {
-                self.remember_token(key);
-                Ok(true)
+            Ok(review) => {
+                let is_allowed = review["status"]["allowed"] == true;
+                self.remember_review(token, permission, is_allowed);
+                Ok(is_allowed)
             }
-            Err(TokenError::ApiUnavailable) if accepted_for.is_some_and(|age| age < OUTAGE_GRACE) => Ok(true),
-            result => {
-                self.accepted_tokens.lock().remove(&key);
-                result.map(|_| false)
+            Err(TokenError::ApiUnavailable) if was_allowed => Ok(true),
+            Err(TokenError::ApiUnavailable) => Err(TokenError::ApiUnavailable),
+            Err(error) => {
+                self.reviews.lock().remove(token);
+                Err(error)
             }
         }
     }
 
-    fn remember_token(&self, key: (String, RequiredPermission)) {
-        let mut tokens = self.accepted_tokens.lock();
-        tokens.retain(|_, accepted_at| accepted_at.elapsed() < OUTAGE_GRACE);
-        if tokens.len() >= MAX_ACCEPTED_TOKENS
-            && let Some(oldest) = tokens.iter().min_by_key(|(_, time)| **time).map(|(key, _)| key.clone())
+    fn remember_review(&self, token: &str, permission: RequiredPermission, is_allowed: bool) {
+        let mut tokens = self.reviews.lock();
+        // Tokens without any permission are forgotten first, so that they cannot displace the tokens of viewers.
+        let last_allowed = |reviews: &HashMap<_, AccessReview>| {
+            reviews.values().filter(|r| r.is_allowed).map(|r| r.time).max()
+        };
+        if tokens.len() >= MAX_REVIEWED_TOKENS
+            && !tokens.contains_key(token)
+            && let Some(oldest) =
+                tokens.iter().min_by_key(|(_, reviews)| last_allowed(reviews)).map(|(token, _)| token.clone())
         {
             tokens.remove(&oldest);
         }
-        tokens.insert(key, Instant::now());
+        let reviews = tokens.entry(token.to_owned()).or_default();
+        reviews.retain(|_, review| review.time.elapsed() < OUTAGE_GRACE);
+        reviews.insert(permission, AccessReview { is_allowed, time: Instant::now() });
     }
 
     /// Checks that the API knows a token.

@@ -30,7 +30,7 @@ async fn only_the_changed_section_is_pushed() {
     );
     assert_contains(&dashboard.get_text("/raft").await, &["99999", "term 4"]);
     dashboard.raft.send_modify(|raft| raft.disk_error = Some("no space left".into()));
-    stream.wait_for_section("headline", "no space left").await;
+    stream.wait_for_section("alerts", "no space left").await;
 }
 
 #[tokio::test(start_paused = true)]

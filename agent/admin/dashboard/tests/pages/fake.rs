@@ -10,7 +10,8 @@ use axum::routing::{get, post};
 use cluster::raft_status::RaftStatus;
 use dashboard::{DashboardConfig, DashboardSources, MachineReportSource, NodeUsageReport, UsageSource};
 use machine_monitor::{
-    DiskWrites, MachineReport, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts, UsageSample,
+    DiskWrites, MachineReport, ObjectFault, PodUsageHistory, PodUsageSample, PowerAlarm, ResourceAmounts,
+    UsageSample,
 };
 use prometheus_text::{MetricDescriptor, MetricsText};
 use serde_json::{Value, json};
@@ -33,6 +34,10 @@ pub struct FakeMachineState {
     pub requested_machines: BTreeSet<String>,
     /// While set, no machine answers.
     pub are_machines_silent: bool,
+    /// The machine `pi-102` reports them.
+    pub object_faults: Vec<ObjectFault>,
+    /// While set, `pi-100` has enough power and `pi-101` answers.
+    pub are_machines_healthy: bool,
     /// By node name.
     pub usage_reports: BTreeMap<String, NodeUsageReport>,
     /// The address and the path of each query to the monitoring add-on.
@@ -55,8 +60,8 @@ impl Default for FakeApi {
 }
 
 impl FakeApi {
-    /// A client without an identity. The server knows two tokens: that of `reader` may list pods and read logs, that
-    /// of `guest` nothing.
+    /// A client without an identity. The server knows the tokens of three users: `reader` may read everything,
+    /// `tenant` may list the built-in kinds in the namespace `default`, and `guest` may do nothing.
     pub fn anonymous_client(&self) -> ApiClient {
         let router = Router::new()
             .route("/apis/authentication.k8s.io/v1/selfsubjectreviews", post(handle_token_review))
@@ -127,6 +132,7 @@ fn authenticate(api: &FakeApi, headers: &HeaderMap) -> Result<&'static str, Resp
     }
     match headers.get(header::AUTHORIZATION).map(|value| value.as_bytes()) {
         Some(b"Bearer reader-token") => Ok("reader"),
+        Some(b"Bearer tenant-token") => Ok("tenant"),
         Some(b"Bearer guest-token") => Ok("guest"),
         _ => Err(failure(StatusCode::UNAUTHORIZED, "Unauthorized")),
     }
@@ -139,9 +145,18 @@ async fn handle_token_review(State(api): State<FakeApi>, headers: HeaderMap) -> 
     }
 }
 
-async fn handle_access_review(State(api): State<FakeApi>, headers: HeaderMap) -> Response {
+async fn handle_access_review(
+    State(api): State<FakeApi>,
+    headers: HeaderMap,
+    Json(review): Json<Value>,
+) -> Response {
+    let attributes = &review["spec"]["resourceAttributes"];
+    let is_for_tenant = attributes["namespace"] == "default" && attributes["resource"] != "*";
     match authenticate(&api, &headers) {
-        Ok(user) => Json(json!({ "status": { "allowed": user == "reader" } })).into_response(),
+        Ok(user) => {
+            Json(json!({ "status": { "allowed": user == "reader" || (user == "tenant" && is_for_tenant) } }))
+                .into_response()
+        }
         Err(response) => response,
     }
 }
@@ -197,7 +212,9 @@ impl MachineReportSource for FakeMachines {
         if is_silent {
             std::future::pending::<()>().await;
         }
-        let is_weak = node_name == "pi-100";
+        let is_healthy = self.0.machines.borrow().are_machines_healthy;
+        let is_weak = node_name == "pi-100" && !is_healthy;
+        let object_faults = self.0.machines.borrow().object_faults.clone();
         let sample = |index: u32| UsageSample {
             cpu: Some((20 + index * 7 % 30) as u8),
             memory: Some((40 + index / 12) as u8),
@@ -207,12 +224,13 @@ impl MachineReportSource for FakeMachines {
             written: Some(1024),
         };
         // The other node is off.
-        (node_name != "pi-101").then(|| MachineReport {
+        (node_name != "pi-101" || is_healthy).then(|| MachineReport {
             board: Some("Raspberry Pi 4 Model B Rev 1.4".into()),
             temperature_celsius: Some(if is_weak { 61.3 } else { 48.7 }),
             under_voltage: Some(PowerAlarm { is_active: is_weak, has_occurred: is_weak }),
             is_clock_synchronized: Some(true),
             uptime_seconds: Some(176_400),
+            object_faults: if node_name == "pi-102" { object_faults } else { Vec::new() },
             boot_slot: Some('b'),
             disk_writes: Some(DiskWrites { disk: "mmcblk0".into(), bytes: 3 << 30 }),
             amounts: ResourceAmounts {

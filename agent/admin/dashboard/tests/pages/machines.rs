@@ -1,7 +1,7 @@
 //! Tests of the reports of machines: their load, temperature and problems.
 
 use crate::fake::node_object;
-use crate::{CREATION_TIMESTAMP, test_dashboard};
+use crate::{CREATION_TIMESTAMP, assert_contains, test_dashboard};
 use axum::http::{Method, StatusCode};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -25,6 +25,11 @@ async fn machines_are_shown_with_their_load_and_problems() {
     sleep(Duration::from_secs(1)).await;
     let node_page = dashboard.get_text("/nodes/pi-101").await;
     assert!(node_page.contains("no longer reports its state"), "{node_page}");
+    let page = dashboard.get_text("/").await;
+    let cards: Vec<&str> = page.split("<article>").skip(1).collect();
+    assert_eq!(cards.len(), 3, "{page}");
+    assert_contains(cards[1], &["pi-101", "NotReady", "192.168.1.101", "has not reported"]);
+    assert_contains(cards[2], &["pi-102", ">Ready<", "49 °C"]);
 }
 
 #[tokio::test(start_paused = true)]

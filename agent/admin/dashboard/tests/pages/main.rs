@@ -10,6 +10,7 @@ mod fake;
 mod machines;
 mod objects;
 mod outages;
+mod private_text;
 mod problems;
 mod routes;
 mod sites;
@@ -32,7 +33,7 @@ use tower::ServiceExt;
 const CREATION_TIMESTAMP: &str = "2026-01-01T00:00:00Z";
 /// The sections of the page that change while a user views it.
 const SECTIONS: [&str; 10] =
-    ["headline", "sites", "problems", "pods", "nodes", "machines", "claims", "devices", "services", "events"];
+    ["alerts", "problems", "headline", "sites", "pods", "nodes", "claims", "devices", "services", "events"];
 
 struct TestDashboard {
     api: FakeApi,
@@ -77,6 +78,14 @@ impl TestDashboard {
 
     async fn get_text(&self, path: &str) -> String {
         let response = self.send_request(Method::GET, path).await;
+        assert_eq!(response.status(), StatusCode::OK, "{path}");
+        read_text(response).await
+    }
+
+    async fn get_text_as(&self, token: &str, path: &str) -> String {
+        let authorization = format!("Bearer {token}");
+        let response =
+            self.send_request_with(Method::GET, path, &[("authorization", &authorization)], "").await;
         assert_eq!(response.status(), StatusCode::OK, "{path}");
         read_text(response).await
     }

@@ -16,7 +16,7 @@ async fn last_known_state_is_shown_while_the_api_is_unavailable() {
     let mut stream = dashboard.open_event_stream().await;
     stream.wait_for_section("pods", "web-1").await;
     dashboard.api.set_down(true);
-    let banner = stream.wait_for_section("headline", "class=\"banner\"").await;
+    let banner = stream.wait_for_section("alerts", "class=\"banner\"").await;
     assert!(banner.contains("The API has been unavailable since"), "{banner}");
     assert!(banner.contains("The API answers 503 Refused."), "{banner}");
     let page = dashboard.get_text("/").await;
@@ -44,6 +44,7 @@ async fn page_reports_an_unavailable_api_within_seconds() {
     let page = dashboard.get_text("/").await;
     assert!(start.elapsed() <= Duration::from_secs(2));
     assert!(page.contains("has no data about the cluster yet"), "{page}");
+    assert!(page.contains("/nodes/pi-101"), "the voter that is off is missing:\n{page}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,9 +69,10 @@ async fn page_reports_a_lost_leader() {
     let mut stream = dashboard.open_event_stream().await;
     stream.wait_for_section("headline", "pi-102").await;
     dashboard.raft.send_modify(|raft| raft.leader = None);
-    let banner = stream.wait_for_section("headline", "There is no Raft leader").await;
+    let banner = stream.wait_for_section("alerts", "There is no Raft leader").await;
     assert!(banner.contains("The API has been unavailable since"), "{banner}");
     dashboard.raft.send_modify(|raft| raft.leader = Some("pi-101".into()));
-    let headline = stream.wait_for_section("headline", "pi-101").await;
-    assert!(!headline.contains("banner"), "{headline}");
+    let alerts = stream.wait_for_section("alerts", "").await;
+    assert!(!alerts.contains("banner"), "{alerts}");
+    stream.wait_for_section("headline", "pi-101").await;
 }

@@ -201,3 +201,17 @@ async fn page_of_a_large_cluster_is_small() {
     let small_size = test_dashboard().get_text("/").await.len();
     assert!(small_size < 25_000, "{small_size} bytes without compression");
 }
+
+#[tokio::test(start_paused = true)]
+async fn problems_come_first_and_are_counted_in_the_title() {
+    let dashboard = test_dashboard();
+    let page = dashboard.get_text("/").await;
+    let count = dashboard.status_items("problems").await.len();
+    assert!(page.contains(&format!("<title>({count}) Bramble")), "{page}");
+    assert!(
+        page.contains(&format!("id=\"problem-count\">{count}<")),
+        "the script reads the number here:\n{page}"
+    );
+    assert!(page.find("Needs attention") < page.find("Nodes ready"), "{page}");
+    assert!(dashboard.get_text("/?namespace=empty").await.contains("<title>Bramble"));
+}

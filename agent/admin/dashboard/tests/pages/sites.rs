@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use machine_monitor::ObjectFault;
 use serde_json::{Value, json};
 
+use crate::objects::deployment_object;
 use crate::{TestDashboard, test_dashboard};
 
 /// Returns the URL of each site, or its address if it has no link.
@@ -101,4 +103,56 @@ async fn accepted_routes_are_links_after_the_gateway_api_is_installed() {
             "http://b.secure.test:8000/"
         ]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_site_has_a_state() {
+    let dashboard = test_dashboard();
+    for (name, is_ready) in [("up", true), ("wrong-port", true), ("unready", false), ("stopped", false)] {
+        dashboard.put(
+            "services",
+            name,
+            json!({"spec": {"selector": {"app": name}, "ports": [{"port": 80}]}}),
+        );
+        let endpoint =
+            json!({"addresses": ["10.1.0.2"], "nodeName": "pi-102", "conditions": {"ready": is_ready}});
+        let labels = json!({"kubernetes.io/service-name": name});
+        dashboard.put(
+            "endpointslices",
+            name,
+            json!({"metadata": {"labels": labels}, "addressType": "IPv4", "endpoints": [endpoint]}),
+        );
+    }
+    dashboard.put("deployments", "stopped", deployment_object("stopped", 0, json!({})));
+    let sites = [
+        ("a", &["up"][..], "Ready"),
+        ("b", &["unready"], "Down"),
+        ("c", &["missing"], "Down"),
+        ("d", &["up", "unready"], "Degraded"),
+        ("e", &["wrong-port"], "Degraded"),
+        ("expired", &["up"], "Degraded"),
+        ("f", &["stopped"], "Stopped"),
+        ("g", &[], "Unknown"),
+    ];
+    for (name, services, _) in sites {
+        let path = |name| json!({"pathType": "Prefix", "backend": {"service": {"name": name, "port": {"number": 80}}}});
+        let rule = json!({"host": format!("{name}.test"), "http": {"paths": services.iter().map(path).collect::<Vec<_>>()}});
+        dashboard.put("ingresses", name, json!({"spec": {"rules": [rule]}}));
+    }
+    let faults =
+        [("Ingress", "default", "expired"), ("Service", "default", "wrong-port"), ("Ingress", "other", "a")];
+    let faults = faults.map(|(kind, namespace, name)| ObjectFault {
+        kind: kind.into(),
+        namespace: namespace.into(),
+        name: name.into(),
+        ..ObjectFault::default()
+    });
+    dashboard.api.machines.send_modify(|state| state.object_faults = faults.to_vec());
+    let list_states = async || {
+        dashboard.status_items("sites").await.iter().map(|site| site["state"].clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(list_states().await, sites.map(|(_, _, state)| state));
+    dashboard.api.set_down(true);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(list_states().await, ["Unknown"; 8]);
 }

@@ -8,7 +8,7 @@ use crate::fake::{node_object, pod_object};
 use crate::{CREATION_TIMESTAMP, TestDashboard, assert_contains, read_text, test_dashboard};
 
 impl TestDashboard {
-    fn put_usage_report(&self, node: &str, report: Value) {
+    pub fn put_usage_report(&self, node: &str, report: Value) {
         let report: NodeUsageReport = serde_json::from_value(report).unwrap();
         self.api.machines.send_modify(|state| drop(state.usage_reports.insert(node.to_owned(), report)));
     }
@@ -22,7 +22,7 @@ impl TestDashboard {
         self.api.put_object("pods", pod);
     }
 
-    fn put_local_volume(&self, claim: &str, copy_node: &str) {
+    pub fn put_local_volume(&self, claim: &str, copy_node: &str) {
         let hostname = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["pi-102"]});
         let annotations = json!({"pv.kubernetes.io/provisioned-by": "bramble.io/local-path",
             "bramble.io/copy-interval": "10m", "bramble.io/copy-node": copy_node});
@@ -103,6 +103,10 @@ async fn claims_have_their_node_usage_and_copy() {
         let page = dashboard.get_text("/").await;
         assert_contains(&page, &[">412 MiB<", ">2 KiB<", ">unknown<", ">2.0 GiB<", "pi-100, 4m old"]);
         assert_contains(&page, &["pi-100, none yet", "pi-101, age unknown"]);
+        assert_contains(
+            &page,
+            &["bad\">\n<dt>Volumes with a copy</dt><dd>1<span> / 3</span> <small>1 unknown"],
+        );
         assert_eq!(page.contains("waiting"), !is_leader_old);
         assert_eq!(dashboard.status_items("claims").await[0]["nodeName"], "pi-102");
     }
@@ -114,7 +118,7 @@ async fn pod_page_has_containers_charts_and_own_events() {
     dashboard.put_pod_with_resources("app", "Running", json!({"memory": "64Mi"}));
     dashboard.put_event("Pod", "app", "Pulled", "own event");
     dashboard.put_event("Pod", "web-1", "Pulled", "other event");
-    let page = dashboard.get_text("/pods/default/app").await;
+    let page = dashboard.get_text_as("reader-token", "/pods/default/app").await;
     assert_contains(&page, &["example.org/app:1.2", "memory 64Mi", "own event", "CPU: 59m, at most 59m"]);
     assert!(!page.contains("other event") && !page.contains("hunter2"), "{page}");
     assert_contains(
@@ -166,4 +170,20 @@ async fn two_weeks_come_only_from_the_service_of_the_addon() {
     assert_contains(&request, &["10.0.0.9:8428/api/v1/query_range?", "pod%3D%22web-1%22"]);
     dashboard.api.machines.send_modify(|state| state.are_machines_silent = true);
     assert_contains(&dashboard.get_text(pod_path).await, &["add-on does not answer"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tile_is_green_only_while_all_copies_are_known_to_work() {
+    let dashboard = test_dashboard();
+    dashboard.put_local_volume("db", "pi-100");
+    let report = |kind: Value, problem: Option<&str>| json!({"storedVolumes": [{"volume": "pvc-db", "path": "/v", "kind": kind, "usedBytes": 2048, "problem": problem}]});
+    let directory = json!({"Directory": {"epoch": 1}});
+    let tile = |style: &str, copied: u8| format!("{style}\">\n<dt>Volumes with a copy</dt><dd>{copied}<");
+    let mut stream = dashboard.open_event_stream().await;
+    dashboard.put_usage_report("pi-100", report(json!({"Copy": {"epoch": 1, "age_seconds": 5}}), None));
+    stream.wait_for_section("headline", &tile("busy", 0)).await;
+    dashboard.put_usage_report("pi-102", report(directory.clone(), None));
+    assert_contains(&stream.wait_for_section("headline", &tile("good", 1)).await, &["2 KiB of 2 KiB"]);
+    dashboard.put_usage_report("pi-102", report(directory, Some("no space left")));
+    stream.wait_for_section("headline", &tile("bad", 0)).await;
 }

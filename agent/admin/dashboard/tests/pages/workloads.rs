@@ -2,8 +2,9 @@
 
 use serde_json::json;
 
+use crate::fake::{node_object, pod_object};
 use crate::objects::deployment_object;
-use crate::{TestDashboard, test_dashboard};
+use crate::{CREATION_TIMESTAMP, TestDashboard, assert_contains, test_dashboard};
 
 /// Returns the HTML of a workload, from the attributes after its key to its end.
 fn workload_html<'a>(page: &'a str, key: &str) -> Option<&'a str> {
@@ -42,6 +43,11 @@ async fn pods_are_folded_below_their_workloads() {
         assert!(pods.iter().all(|pod| html.contains(pod)), "{html}");
     }
     assert!(!page.contains("hunter2"), "{page}");
+    let (default, home) = page.split_once("<h3>home</h3>").unwrap();
+    assert_eq!(default.matches("<h3>default</h3>").count(), 1, "{page}");
+    assert!(
+        workload_html(home, "home/Deployment/stopped").is_some() && !home.contains("data-key=\"default/")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,5 +144,26 @@ async fn filter_and_names_of_workloads_are_escaped() {
     for path in ["/", "/?namespace=%22%3E%3Cscript%3E&q=%22%3E%3Cscript%3E"] {
         let page = dashboard.get_text(path).await;
         assert!(page.contains("&#34;&#62;&#60;script&#62;") && !page.contains("<script>"), "{page}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_of_a_node_that_is_not_ready_or_gone_do_not_run() {
+    let dashboard = test_dashboard();
+    dashboard
+        .api
+        .put_object("nodes", node_object("pi-102", "192.168.1.102", "Unknown", &[], CREATION_TIMESTAMP));
+    dashboard.put("statefulsets", "db", deployment_object("db", 1, json!({"readyReplicas": 1})));
+    dashboard.put_owned_pod("db-0", "Running", "StatefulSet", "db");
+    dashboard.put_owned_pod("backup-a", "Succeeded", "Job", "backup");
+    let orphan = pod_object("orphan", "deleted", "Running", json!({"running": {}}), true, CREATION_TIMESTAMP);
+    dashboard.api.put_object("pods", orphan);
+    let page = dashboard.get_text("/").await;
+    assert_contains(&page, &["Pods running</dt><dd>0<span> / 3<"]);
+    assert_contains(workload_html(&page, "default/StatefulSet/db").unwrap(), &["bad\">0/1 ready", ">0/1<"]);
+    assert_contains(workload_html(&page, "default/Job/backup").unwrap(), &["quiet\">Completed"]);
+    for path in ["/", "/?q=nodenotready", "/nodes/pi-102", "/pods/default/db-0", "/pods/default/orphan"] {
+        let page = dashboard.get_text(path).await;
+        assert!(page.contains("bad\">NodeNotReady") && !page.contains(">Running<"), "{path}: {page}");
     }
 }

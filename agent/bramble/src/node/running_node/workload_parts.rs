@@ -317,6 +317,8 @@ impl NodeStarter<'_> {
             machine_reports: health_check.machine_reports.clone(),
             usage: Arc::new(usage),
             raft_status: health_check.raft_status.clone(),
+            cluster_keys: &self.plane.cluster_keys,
+            cluster_domain: &self.state.settings.domain,
             metrics,
         };
         let dashboard::StatusPages { router, problems } = parts.into_pages();

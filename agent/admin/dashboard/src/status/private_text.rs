@@ -1,0 +1,118 @@
+//! Removes the text that comes from containers and objects, unless the API would show it to the viewer. Such text can
+//! contain secrets: the output of a probe, or the path of a webhook.
+
+use std::collections::BTreeSet;
+
+use axum::extract::Query;
+use http::Uri;
+
+use super::DashboardStatus;
+use crate::diagnosis::Diagnosis;
+use crate::filter::RowFilter;
+use crate::problems::{AffectedObject, ClusterProblem};
+use crate::rows::{EventRow, PodRow};
+use crate::web::text_access::{ListPermission, TextAccess};
+
+/// A problem does not say which object its detail comes from, so a viewer has to be allowed to list all these kinds.
+const KINDS_WITH_PROBLEMS: [&str; 9] = [
+    "Event",
+    "Pod",
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "Job",
+    "PersistentVolumeClaim",
+    "Service",
+    "Ingress",
+];
+
+/// Removes text, and records which permissions would show it.
+pub(crate) struct TextRedactor<'a> {
+    access: &'a TextAccess,
+    pub(crate) missing_permissions: BTreeSet<ListPermission>,
+}
+
+impl<'a> TextRedactor<'a> {
+    pub(crate) fn new(access: &'a TextAccess) -> Self {
+        Self { access, missing_permissions: BTreeSet::new() }
+    }
+
+    /// Returns whether the text was removed.
+    fn redact(&mut self, text: &mut String, sources: impl IntoIterator<Item = ListPermission>) -> bool {
+        if text.is_empty() {
+            return false;
+        }
+        let missing: Vec<_> = sources.into_iter().filter(|source| !self.access.allows(source)).collect();
+        if missing.is_empty() {
+            return false;
+        }
+        self.missing_permissions.extend(missing);
+        text.clear();
+        true
+    }
+
+    fn redact_diagnosis(&mut self, diagnosis: Option<&mut Diagnosis>, kinds: &[&str], namespace: &str) {
+        let Some(diagnosis) = diagnosis else { return };
+        self.redact(&mut diagnosis.detail, kinds.iter().map(|kind| ListPermission::new(kind, namespace)));
+    }
+
+    pub(crate) fn redact_event(&mut self, event: &mut EventRow) {
+        self.redact(&mut event.message, [ListPermission::new("Event", &event.namespace)]);
+    }
+
+    pub(crate) fn redact_pod(&mut self, pod: &mut PodRow) {
+        self.redact_diagnosis(pod.problem.as_mut(), &["Pod", "Event"], &pod.namespace);
+    }
+
+    /// Covers all tables except the events, which lose their text before the filter can search it.
+    pub(super) fn redact_status(&mut self, status: &mut DashboardStatus) {
+        let faults = status.machines.iter().flat_map(|machine| &machine.report.object_faults);
+        let faults: Vec<_> = faults.filter(|fault| !fault.detail.is_empty()).collect();
+        for ClusterProblem { objects, diagnosis, .. } in &mut status.problems.rows {
+            let mut sources: Vec<_> = objects.iter().flat_map(object_sources).collect();
+            if objects.is_empty() {
+                sources.push(ListPermission::new("", ""));
+            }
+            let own_faults = faults.iter().filter(|fault| {
+                fault.explanation == diagnosis.explanation || fault.detail == diagnosis.detail
+            });
+            sources.extend(own_faults.map(|fault| ListPermission::new(&fault.kind, &fault.namespace)));
+            status.has_hidden_details |= self.redact(&mut diagnosis.detail, sources);
+        }
+        for fault in status.machines.iter_mut().flat_map(|machine| &mut machine.report.object_faults) {
+            self.redact(&mut fault.detail, [ListPermission::new(&fault.kind, &fault.namespace)]);
+        }
+        for node in &mut status.nodes.rows {
+            self.redact_diagnosis(node.problem.as_mut(), &["Node"], "");
+        }
+        for pod in &mut status.pods.rows {
+            self.redact_pod(pod);
+        }
+        for claim in &mut status.claims.rows {
+            let Some(problem) = claim.copy.as_mut().and_then(|copy| copy.problem.as_mut()) else { continue };
+            // The error can name files of the volume.
+            let sources = ["PersistentVolumeClaim", "Event"]
+                .map(|kind| ListPermission::new(kind, &claim.row.namespace));
+            if self.redact(problem, sources) {
+                problem.push_str("the copy has a problem");
+            }
+        }
+    }
+}
+
+/// Only the path of an object's page tells its namespace. An unknown path needs the permission to list everything.
+fn object_sources(object: &AffectedObject) -> Vec<ListPermission> {
+    let filter_namespace = || {
+        let Query(filter) = Query::<RowFilter>::try_from_uri(&object.page.parse::<Uri>().ok()?).ok()?;
+        Some(filter.namespace)
+    };
+    let namespace = match object.page.split('/').collect::<Vec<_>>()[..] {
+        ["", "nodes", _] => return vec![ListPermission::new("Node", "")],
+        ["", "pods", namespace, _] => Some(namespace.to_owned()),
+        _ => filter_namespace(),
+    };
+    match namespace.filter(|namespace| !namespace.is_empty()) {
+        Some(namespace) => KINDS_WITH_PROBLEMS.map(|kind| ListPermission::new(kind, &namespace)).to_vec(),
+        None => vec![ListPermission::new("", "")],
+    }
+}

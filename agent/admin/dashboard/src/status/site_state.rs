@@ -1,0 +1,103 @@
+//! Judges whether a site works, from the endpoints of its Services and the faults that the nodes report.
+
+use api_client::selector::contains_labels;
+use serde::Serialize;
+
+use crate::data::cluster_cache::ClusterCache;
+use crate::data::machines::MachineCache;
+use crate::rows::StatusStyle;
+
+/// Sorted from the best state to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) enum SiteState {
+    Ready,
+    /// Its workload is scaled to zero.
+    Stopped,
+    Unknown,
+    /// A node reports a fault, or only some backends have a ready pod.
+    Degraded,
+    Down,
+}
+
+impl SiteState {
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Stopped => "stopped",
+            Self::Unknown => "unknown",
+            Self::Degraded => "has a problem",
+            Self::Down => "down",
+        }
+    }
+
+    pub(crate) fn status_style(self) -> StatusStyle {
+        match self {
+            Self::Ready => StatusStyle::Healthy,
+            Self::Stopped | Self::Unknown => StatusStyle::Inactive,
+            Self::Degraded | Self::Down => StatusStyle::Problem,
+        }
+    }
+
+    /// The state of an address whose paths have these two states.
+    pub(super) fn combine(self, other: Self) -> Self {
+        match (self.min(other), self.max(other)) {
+            (Self::Ready | Self::Degraded, Self::Down) | (Self::Ready, Self::Stopped) => Self::Degraded,
+            (_, worst) => worst,
+        }
+    }
+}
+
+/// An Ingress, HTTPRoute or Service.
+pub(super) struct SiteObject<'a> {
+    pub(super) kind: &'static str,
+    pub(super) namespace: &'a str,
+    pub(super) name: &'a String,
+    pub(super) backends: Vec<SiteBackend<'a>>,
+}
+
+pub(super) struct SiteBackend<'a> {
+    pub(super) namespace: &'a str,
+    pub(super) service_name: &'a str,
+    /// `None` if the Service itself is the site.
+    pub(super) port: Option<&'a str>,
+}
+
+pub(super) fn judge_site(site: &SiteObject<'_>, cache: &ClusterCache, machines: &MachineCache) -> SiteState {
+    if cache.current_outage().is_some() {
+        return SiteState::Unknown;
+    }
+    let has_fault = |kind: &str, namespace: &str, name: &str| {
+        let mut faults = machines.machines().flat_map(|machine| &machine.report.object_faults);
+        faults.any(|fault| fault.kind == kind && fault.namespace == namespace && fault.name == name)
+    };
+    let is_faulty = has_fault(site.kind, site.namespace, site.name)
+        || site.backends.iter().any(|backend| has_fault("Service", backend.namespace, backend.service_name));
+    let states = site.backends.iter().map(|backend| judge_backend(backend, cache));
+    match states.reduce(SiteState::combine).unwrap_or(SiteState::Unknown) {
+        state if is_faulty => state.max(SiteState::Degraded),
+        // Without a report, a fault can be missing.
+        SiteState::Ready if machines.machines().next().is_none() => SiteState::Unknown,
+        state => state,
+    }
+}
+
+fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache) -> SiteState {
+    let service = cache.services.get(backend.namespace, backend.service_name);
+    let Some(service) = service.filter(|service| backend.port.is_none_or(|port| service.accepts_port(port)))
+    else {
+        return SiteState::Down;
+    };
+    // When a node is not ready, its controller marks its pods as not ready, and their endpoints follow.
+    let mut slices = cache.endpoint_slices.rows().filter(|slice| slice.has_ready_endpoints);
+    let mut workloads = cache.replicated_workloads().filter(|row| row.namespace == service.namespace);
+    if slices.any(|slice| slice.namespace == service.namespace && slice.service_name == service.name) {
+        SiteState::Ready
+    } else if service.selector.is_none() {
+        SiteState::Unknown
+    } else if workloads.any(|row| contains_labels(service.selector.as_ref(), row.stopped_pod_labels.as_ref()))
+    {
+        SiteState::Stopped
+    } else {
+        SiteState::Down
+    }
+}

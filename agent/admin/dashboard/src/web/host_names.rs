@@ -1,0 +1,88 @@
+//! Refuses foreign host names. Otherwise a web site could let its own name resolve to a node (DNS rebinding), and read the
+//! pages through the browser of any user in the network.
+
+use std::net::IpAddr;
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use http::uri::Authority;
+use http::{StatusCode, header};
+
+use crate::ConfiguredHostNames;
+use crate::filter::RowFilter;
+use crate::pages::handler::HandlerState;
+
+/// No web site can register a name below these domains. Routers and cluster DNS use them.
+const LOCAL_DOMAINS: [&str; 10] = [
+    "localhost",
+    "local",
+    "localdomain",
+    "lan",
+    "home",
+    "home.arpa",
+    "internal",
+    "fritz.box",
+    "speedport.ip",
+    "svc",
+];
+
+pub(crate) async fn refuse_foreign_host(
+    State(state): State<HandlerState>,
+    request: Request,
+    next: Next,
+) -> Response {
+    // A browser sends no session to a foreign name, so pages that need a token are safe. Prometheus may know a node
+    // by any name, and the metrics have no text of objects.
+    if !state.config.allows_anonymous || request.uri().path() == "/metrics" {
+        return next.run(request).await;
+    }
+    let authority = match request.headers().get(header::HOST) {
+        Some(value) => Authority::try_from(value.as_bytes()).map(Some),
+        None => Ok(request.uri().authority().cloned()),
+    };
+    let host = match authority {
+        Ok(Some(authority)) => authority.host().trim_end_matches('.').to_ascii_lowercase(),
+        // Browsers always send a host.
+        Ok(None) => return next.run(request).await,
+        Err(_) => return (StatusCode::BAD_REQUEST, "the header Host is not valid\n").into_response(),
+    };
+    let configured_names = request.extensions().get::<ConfiguredHostNames>().cloned();
+    if is_local_host(&host)
+        || configured_names.is_some_and(|names| names.0().iter().any(|name| matches_name(&host, name)))
+        || is_published_host(&state, &host).await
+    {
+        return next.run(request).await;
+    }
+    let message = format!(
+        "The status page refuses the name {host}, because another web site could use it to read the page (DNS rebinding).\n\
+         Open the page with the address of a node. If the name is yours, add it to tls_san in /etc/bramble/config.toml, \
+         as in tls_san = [\"{host}\"], and run: systemctl restart bramble\n"
+    );
+    (StatusCode::FORBIDDEN, message).into_response()
+}
+
+/// Whether the host is an address, or a name that only the local network can resolve.
+fn is_local_host(host: &str) -> bool {
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || !host.contains('.')
+        || LOCAL_DOMAINS.iter().any(|domain| is_below(host, domain))
+}
+
+fn is_below(host: &str, domain: &str) -> bool {
+    host.strip_suffix(domain).is_some_and(|labels| labels.ends_with('.'))
+}
+
+fn matches_name(host: &str, name: &str) -> bool {
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    name.strip_prefix("*.").map_or(host == name, |domain| is_below(host, domain))
+}
+
+/// Whether the host is that of a site, or `SERVICE.NAMESPACE` of a Service that can lead to the nodes.
+async fn is_published_host(state: &HandlerState, host: &str) -> bool {
+    let filter = RowFilter { text: host.replace('.', " "), ..RowFilter::default() };
+    let status = state.cluster_watcher.current_status(&filter).await;
+    let mut services = status.services.rows.iter().filter(|service| service.selector.is_none());
+    status.sites.rows.iter().any(|site| site.address.split(':').next() == Some(host))
+        || services.any(|service| host.split_once('.') == Some((&service.name, &service.namespace)))
+}

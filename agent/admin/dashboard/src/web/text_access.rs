@@ -1,0 +1,96 @@
+//! Asks the API which objects a user may list. She sees the text of only these objects on the pages.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+
+use crate::web::sign_in::{RequiredPermission, TokenClient};
+
+/// A page causes at most so many reviews for single namespaces. The text of further namespaces stays hidden.
+const MAX_NAMESPACE_REVIEWS: usize = 128;
+/// So many reviews are sent at the same time.
+const CONCURRENT_REVIEWS: usize = 16;
+
+/// The permission to list a resource in a namespace, or in all namespaces if `namespace` is empty.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ListPermission {
+    pub(crate) namespace: String,
+    pub(crate) group: &'static str,
+    pub(crate) resource: &'static str,
+}
+
+impl ListPermission {
+    /// A kind that is not known here needs the permission to list all resources.
+    pub(crate) fn new(kind: &str, namespace: &str) -> Self {
+        let (group, resource) = match kind {
+            "Event" => ("", "events"),
+            "Node" => ("", "nodes"),
+            "PersistentVolume" => ("", "persistentvolumes"),
+            "PersistentVolumeClaim" => ("", "persistentvolumeclaims"),
+            "Pod" => ("", "pods"),
+            "Service" => ("", "services"),
+            "DaemonSet" => ("apps", "daemonsets"),
+            "Deployment" => ("apps", "deployments"),
+            "StatefulSet" => ("apps", "statefulsets"),
+            "Job" => ("batch", "jobs"),
+            "Ingress" => ("networking.k8s.io", "ingresses"),
+            "Gateway" => ("gateway.networking.k8s.io", "gateways"),
+            "HTTPRoute" => ("gateway.networking.k8s.io", "httproutes"),
+            _ => ("*", "*"),
+        };
+        Self { namespace: namespace.to_owned(), group, resource }
+    }
+
+    fn in_all_namespaces(&self) -> Self {
+        Self { namespace: String::new(), ..*self }
+    }
+}
+
+/// The permissions that the API has confirmed for a viewer. The default has none.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TextAccess(BTreeSet<ListPermission>);
+
+impl TextAccess {
+    /// Returns the wanted permissions that a token has. A permission that the API cannot confirm is left out.
+    pub(crate) async fn review(
+        client: &TokenClient,
+        token: Option<&str>,
+        wanted: &BTreeSet<ListPermission>,
+    ) -> Self {
+        let mut access = Self::default();
+        let Some(token) = token else { return access };
+        // Most users have a role for the whole cluster, which needs only one review for each resource.
+        let cluster_wide: BTreeSet<_> = wanted.iter().map(ListPermission::in_all_namespaces).collect();
+        if access.add_allowed(client, token, cluster_wide.iter().collect()).await {
+            let remaining = wanted.iter().filter(|permission| !access.allows(permission));
+            let remaining = remaining.take(MAX_NAMESPACE_REVIEWS).collect();
+            access.add_allowed(client, token, remaining).await;
+        }
+        access
+    }
+
+    /// Returns false if the token is invalid or the API does not answer, so that further reviews are useless.
+    async fn add_allowed(&mut self, client: &TokenClient, token: &str, wanted: Vec<&ListPermission>) -> bool {
+        for permissions in wanted.chunks(CONCURRENT_REVIEWS) {
+            let mut reviews = Vec::new();
+            for permission in permissions {
+                reviews.push(client.has_permission(token, RequiredPermission::List((*permission).clone())));
+            }
+            let results = join_all(reviews).await;
+            let allowed = permissions.iter().zip(&results).filter(|(_, result)| **result == Ok(true));
+            self.0.extend(allowed.map(|(permission, _)| (*permission).clone()));
+            if results.iter().all(Result::is_err) {
+                return false;
+            }
+        }
+        true
+    }
+
+    pub(crate) fn allows(&self, permission: &ListPermission) -> bool {
+        self.0.contains(permission) || self.0.contains(&permission.in_all_namespaces())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
