@@ -99,6 +99,10 @@ fn status_page_shows_the_cluster() {
         let line = format!("curl -s -o /dev/null -w '%{{http_code}}' -X {method} http://127.0.0.1:8080/");
         assert_eq!(cluster.run(1, &line), "405", "{method}");
     }
+    for (host, code) in [("node2.local", "200"), ("node2.foreign.test", "403")] {
+        let line = format!("{READ_PAGE}/raft -o /dev/null -w '%{{http_code}}' -H 'Host: {host}'");
+        assert_eq!(cluster.run(1, &line), code, "{host}");
+    }
 
     check_page_in_browser(&cluster);
 }
@@ -141,11 +145,18 @@ fn status_page_explains_problems_and_shows_machines() {
         "A backend of the Ingress does not exist.",
         "href=\"http://no-backend.test/\"",
     ];
-    wait_for_page(&cluster, 2, &format!("{READ_PAGE}/?namespace=problems"), &texts);
+    let html = wait_for_page(&cluster, 2, &format!("{READ_PAGE}/?namespace=problems"), &texts);
+    assert!(!html.contains("no-such-class"), "a message is visible without a token: {html}");
     // After signing in, the page of the crashing pod also has the last 200 lines of its log.
     let token = cluster.run(1, "kubectl create token viewer");
     let sign_in = format!("{READ_PAGE}/login --cookie-jar cookies --data-urlencode 'token={}'", token.trim());
     cluster.run(2, &sign_in);
+    let read_problems = format!("{READ_PAGE}/?namespace=problems --cookie cookies");
+    let html = wait_for_page(&cluster, 2, &read_problems, &["no-such-class"]);
+    assert!(
+        !html.contains("messages are hidden"),
+        "the role view shows all messages of its namespace: {html}"
+    );
     let read_page = format!("{READ_PAGE}/pods/problems/crashing --cookie cookies");
     let html = wait_for_page(&cluster, 2, &read_page, &["exit code 3.", "line 299\nline 300\n"]);
     assert!(html.contains("line 101\n") && !html.contains("line 100\n"), "{html}");

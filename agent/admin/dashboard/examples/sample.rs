@@ -96,7 +96,7 @@ fn add_copied_volume(api: &FakeApi, application: &SampleApplication, copy_node: 
         "bramble.io/copy-interval": "10m", "bramble.io/copy-node": copy_node});
     let status = json!({"phase": "Bound", "capacity": {"storage": "8Gi"}});
     let metadata = json!({"namespace": namespace, "name": name});
-    let spec = json!({"claimRef": metadata, "local": {"path": "/v"},
+    let spec = json!({"claimRef": metadata, "capacity": status["capacity"], "local": {"path": "/v"},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [hostname]}]}}});
     let volume =
         json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec, "status": status});
