@@ -91,21 +91,21 @@ fn add_application(api: &FakeApi, application: &SampleApplication, is_broken: bo
 
 fn add_copied_volume(api: &FakeApi, application: &SampleApplication, copy_node: &str, used_bytes: u64) {
     let SampleApplication { namespace, name, node, .. } = *application;
+    let volume_name = format!("pvc-{name}");
     let hostname = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [node]});
     let annotations = json!({"pv.kubernetes.io/provisioned-by": "bramble.io/local-path",
         "bramble.io/copy-interval": "10m", "bramble.io/copy-node": copy_node});
     let status = json!({"phase": "Bound", "capacity": {"storage": "8Gi"}});
     let metadata = json!({"namespace": namespace, "name": name});
-    let spec = json!({"claimRef": metadata, "capacity": status["capacity"], "local": {"path": "/v"},
+    let spec = json!({"claimRef": metadata, "local": {"path": "/v"},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [hostname]}]}}});
-    let volume =
-        json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec, "status": status});
+    let volume = json!({"metadata": {"name": volume_name, "annotations": annotations}, "spec": spec, "status": status});
     api.put_object("persistentvolumes", volume);
-    let claim = json!({"metadata": metadata, "spec": {"volumeName": name}, "status": status});
+    let claim = json!({"metadata": metadata, "spec": {"volumeName": volume_name}, "status": status});
     api.put_object("persistentvolumeclaims", claim);
     let kinds = [json!({"Directory": {"epoch": 1}}), json!({"Copy": {"epoch": 1, "age_seconds": 240}})];
     for (node, kind) in [node, copy_node].into_iter().zip(kinds) {
-        let stored = json!({"volume": name, "path": "/v", "kind": kind, "usedBytes": used_bytes});
+        let stored = json!({"volume": volume_name, "path": "/v", "kind": kind, "usedBytes": used_bytes});
         api.machines.send_modify(|state| {
             let report = state.usage_reports.entry(node.to_owned()).or_default();
             report.stored_volumes.extend(serde_json::from_value(stored).ok());

@@ -23,7 +23,7 @@ use crate::filter::RowFilter;
 use crate::pages::text::{MAX_MESSAGE_CHARS, sanitize_name, sanitize_text};
 use crate::problems::{ClusterProblem, MAX_PROBLEMS, collect_problems, explain_pod, newest_warnings};
 use crate::rows::{EventRow, NodeRow, PodRow, ServiceRow};
-use crate::web::text_access::ListPermission;
+use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};
 use devices::{DeviceSummary, collect_devices};
 use private_text::TextRedactor;

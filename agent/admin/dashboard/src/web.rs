@@ -3,6 +3,7 @@
 pub(crate) mod compression;
 pub(crate) mod event_stream;
 mod host_names;
+pub(crate) mod list_permission;
 pub(crate) mod sessions;
 pub(crate) mod sign_in;
 mod status_json;

@@ -11,7 +11,7 @@ use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
 use crate::pages::log::{LogContent, read_log};
 use crate::pages::render::NodePageTemplate;
-use crate::web::text_access::ListPermission;
+use crate::web::list_permission::ListPermission;
 
 #[derive(serde::Deserialize)]
 pub(crate) struct NodePageQuery {

@@ -15,7 +15,8 @@ use crate::pages::log::{LogContent, read_log};
 use crate::pages::render::PodPageTemplate;
 use crate::rows::{EventRow, PodRow};
 use crate::status::private_text::TextRedactor;
-use crate::web::text_access::{ListPermission, TextAccess};
+use crate::web::list_permission::ListPermission;
+use crate::web::text_access::TextAccess;
 
 /// The page shows so many of the last lines.
 const MAX_LOG_LINES: usize = 200;

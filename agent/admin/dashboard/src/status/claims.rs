@@ -186,7 +186,7 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     let has_report = |node: &str| machines.usage_reports().any(|(name, _)| name == node);
     let copy_state = match (local_node, copy_node) {
         (None, _) => CopyState::Unknown,
-        // An earlier copy is not updated any more.
+        // An earlier copy is no longer updated.
         (_, None) => CopyState::NotRequested,
         _ if problem.is_some() => CopyState::Missing,
         (Some(node), Some(copy_node)) if !has_report(node) || !has_report(copy_node) => CopyState::Unknown,

@@ -11,7 +11,8 @@ use crate::diagnosis::Diagnosis;
 use crate::filter::RowFilter;
 use crate::problems::{AffectedObject, ClusterProblem};
 use crate::rows::{EventRow, PodRow};
-use crate::web::text_access::{ListPermission, TextAccess};
+use crate::web::list_permission::ListPermission;
+use crate::web::text_access::TextAccess;
 
 /// A problem does not say which object its detail comes from, so a viewer has to be allowed to list all these kinds.
 const KINDS_WITH_PROBLEMS: [&str; 9] = [

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-use crate::web::text_access::ListPermission;
+use crate::web::list_permission::ListPermission;
 
 /// Tokens of the API are shorter.
 const MAX_TOKEN_BYTES: usize = 4000;

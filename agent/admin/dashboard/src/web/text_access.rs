@@ -4,47 +4,13 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 
+use crate::web::list_permission::ListPermission;
 use crate::web::sign_in::{RequiredPermission, TokenClient};
 
 /// A page causes at most so many reviews for single namespaces. The text of further namespaces stays hidden.
 const MAX_NAMESPACE_REVIEWS: usize = 128;
 /// So many reviews are sent at the same time.
 const CONCURRENT_REVIEWS: usize = 16;
-
-/// The permission to list a resource in a namespace, or in all namespaces if `namespace` is empty.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ListPermission {
-    pub(crate) namespace: String,
-    pub(crate) group: &'static str,
-    pub(crate) resource: &'static str,
-}
-
-impl ListPermission {
-    /// A kind that is not known here needs the permission to list all resources.
-    pub(crate) fn new(kind: &str, namespace: &str) -> Self {
-        let (group, resource) = match kind {
-            "Event" => ("", "events"),
-            "Node" => ("", "nodes"),
-            "PersistentVolume" => ("", "persistentvolumes"),
-            "PersistentVolumeClaim" => ("", "persistentvolumeclaims"),
-            "Pod" => ("", "pods"),
-            "Service" => ("", "services"),
-            "DaemonSet" => ("apps", "daemonsets"),
-            "Deployment" => ("apps", "deployments"),
-            "StatefulSet" => ("apps", "statefulsets"),
-            "Job" => ("batch", "jobs"),
-            "Ingress" => ("networking.k8s.io", "ingresses"),
-            "Gateway" => ("gateway.networking.k8s.io", "gateways"),
-            "HTTPRoute" => ("gateway.networking.k8s.io", "httproutes"),
-            _ => ("*", "*"),
-        };
-        Self { namespace: namespace.to_owned(), group, resource }
-    }
-
-    fn in_all_namespaces(&self) -> Self {
-        Self { namespace: String::new(), ..*self }
-    }
-}
 
 /// The permissions that the API has confirmed for a viewer. The default has none.
 #[derive(Clone, Debug, Default)]
