@@ -10,6 +10,7 @@ mod disable_node;
 mod image_commands;
 mod node_info;
 mod node_shutdown;
+mod notify_commands;
 pub(crate) mod runner;
 mod service_commands;
 mod volume_commands;

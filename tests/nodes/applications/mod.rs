@@ -3,4 +3,5 @@
 mod addons;
 mod helm_charts;
 mod manifests;
+mod notifications;
 mod status_page;

@@ -13,6 +13,7 @@ mod faults;
 mod image_messages;
 mod manifest_report;
 mod messages;
+mod notify_messages;
 mod pod_path_messages;
 mod problem_messages;
 mod service_messages;
@@ -35,6 +36,7 @@ pub use messages::{
     AgentInfo, AgentResponseLine, DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest,
     KubeconfigRequest, LoadImagesRequest, ProgressReporter,
 };
+pub use notify_messages::{NotificationFormat, NotifyRequest, NotifyStatus};
 pub use pod_path_messages::{PodPath, PodPathProbe, PodPathResult, PodTransport};
 pub use problem_messages::{ListedProblem, ProblemList};
 pub use service_messages::{ServiceEndpoint, ServiceListener};

@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::agent_request::{AgentCommandError, post_to_agent};
 use crate::commands::{
     addons, addresses, backup, check, completion, data_disk, first_boot, hardware, healthy, image, info,
-    install, services, support_bundle, uninstall, upgrade, volume,
+    install, notify, services, support_bundle, uninstall, upgrade, volume,
 };
 use crate::node_host::NodeHost;
 use crate::output::json::{self, CollectedOutput, print_json};
@@ -143,6 +143,8 @@ enum KubeConfigCommand {
     /// List the cluster's local volumes, move one to another node, or recover or export its copy.
     #[command(subcommand)]
     Volume(volume::VolumeSubcommand),
+    /// Show or set where the cluster reports its problems: to ntfy or a webhook.
+    Notify(notify::NotifyArgs),
     /// Save the cluster's state to a file.
     Backup(backup::BackupArgs),
     /// Make this node the first of a cluster that was saved with backup.
@@ -342,6 +344,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::Addons => addons::list(json, socket).await?,
         KubeConfigCommand::Services => services::list_services(socket, json).await?,
         KubeConfigCommand::Volume(command) => volume::run(command, socket, json).await?,
+        KubeConfigCommand::Notify(args) => notify::run(args, socket, json).await?,
         KubeConfigCommand::Backup(args) => {
             backup::run_backup(args, socket, json, functions.verify_backup).await?
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use agent_socket::{
     AddonRequest, AgentResponseLine, BackupRequest, CatchUpRequest, DisableNodeRequest, EnableMasterRequest,
     EnableWorkerRequest, FloatingAddressRequest, ImageCommand, KubeconfigRequest, LoadImagesRequest,
-    ProgressReporter, RestoreRequest, VolumeRequest,
+    NotifyRequest, ProgressReporter, RestoreRequest, VolumeRequest,
 };
 use anyhow::{Context, Result};
 use axum::body::Body;
@@ -50,6 +50,7 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .route("/load", post(load_images))
         .route("/image-command", post(image_command))
         .route("/floating-addresses", post(floating_address_command))
+        .route("/notify", post(notify_command))
         .route("/token", post(create_join_token))
         .route("/kubeconfig", post(kubeconfig))
         .route("/backup", post(create_backup))
@@ -106,6 +107,13 @@ async fn floating_address_command(
     Json(command): Json<FloatingAddressRequest>,
 ) -> Response<Body> {
     run_command(move |_| async move { agent.run_floating_address_command(command).await })
+}
+
+async fn notify_command(
+    State(agent): State<Arc<NodeAgent>>,
+    Json(command): Json<NotifyRequest>,
+) -> Response<Body> {
+    run_command(move |_| async move { agent.run_notify_command(command).await })
 }
 
 async fn create_join_token(State(agent): State<Arc<NodeAgent>>) -> Response<Body> {

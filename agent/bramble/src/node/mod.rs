@@ -7,6 +7,7 @@ pub(crate) mod drain;
 pub(crate) mod events;
 pub(crate) mod health_check;
 pub(crate) mod manifest_directory;
+pub(crate) mod notifier;
 pub(crate) mod running_node;
 pub(crate) mod update_check;
 pub(crate) mod upgrader;

@@ -36,6 +36,7 @@ use crate::networking::start_gate;
 use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
+use crate::node::notifier::OwnOutageReport;
 use crate::ports::listeners::NodeListeners;
 use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
 
@@ -138,6 +139,8 @@ impl RunningNode {
             starter.create_health_check(&pod_network, &metrics, &raft_status);
         let pod_path_prober = PodPathProber::new(pod_network.clone(), plane.members.clone());
         let node_routes = machine_report.into_router().merge(pod_path_prober.clone().router());
+        let outage_report = OwnOutageReport::default();
+        let node_routes = node_routes.merge(outage_report.clone().into_router());
         let usage =
             UsageReportCollector { own_report: OwnUsageReport::default(), nodes: plane.members.clone() };
         let kubelet = starter.start_kubelet(
@@ -150,6 +153,7 @@ impl RunningNode {
         starter.start_upgrader();
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
+        starter.start_notifier(problems.clone(), outage_report, &raft_status);
 
         stop_on_error.disarm();
         Ok(Self {

@@ -12,6 +12,7 @@ pub(crate) mod healthy;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod install;
+pub(crate) mod notify;
 pub(crate) mod services;
 pub(crate) mod support_bundle;
 pub(crate) mod uninstall;

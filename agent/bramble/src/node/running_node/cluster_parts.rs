@@ -20,6 +20,7 @@ use crate::node::cluster_images::ClusterImages;
 use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
 };
+use crate::node::notifier::{NotifierClock, NotifierTask, OwnOutageReport};
 
 impl NodeStarter<'_> {
     /// Saves the members, and whether this node is the only voter, for the next start.
@@ -177,6 +178,26 @@ impl NodeStarter<'_> {
             upgrade::wait_until_trial_ends().await;
             update_reporter.keep_record_updated(MemberUpdate::LogFormat(store::LOG_FORMAT_VERSION)).await;
         });
+    }
+
+    pub(super) fn start_notifier(
+        &self,
+        problems: dashboard::ProblemFinder,
+        own_report: OwnOutageReport,
+        raft_status: &watch::Receiver<RaftStatus>,
+    ) {
+        let task = NotifierTask {
+            kv: Arc::new(self.plane.cluster_keys.kv.clone()),
+            store_status: self.plane.store.status(),
+            raft_status: raft_status.clone(),
+            problems,
+            members: self.plane.members.clone(),
+            faults: self.spawner.faults.objects.clone(),
+            own_report,
+            outage_file: self.config.data_dir.join("reported-outage.json"),
+            clock: NotifierClock::start(),
+        };
+        self.spawner.spawn_until_shutdown(task.run());
     }
 
     pub(super) fn start_cluster_images(&self, image_sharing: Arc<runtime::ImageSharing>) {

@@ -1,0 +1,21 @@
+//! Tells the owner of a cluster about its problems, through ntfy or a webhook.
+//!
+//! Two state machines decide what is sent and when. They do no I/O, and their time is that of a monotonic clock with any
+//! origin. The leader runs [`ProblemNotifier`] on the list of the status pages. Each node that stores the cluster's state
+//! runs [`OutageNotifier`], which reports that there is no leader.
+//!
+//! The agent saves what was sent after it was sent. A power loss between these steps repeats a message, and loses none.
+
+mod delivery;
+mod message;
+mod outage_notifier;
+mod problem_notifier;
+mod secret_url;
+#[cfg(test)]
+mod simulation;
+
+pub use delivery::{DeliveryError, send_heartbeat, send_notification};
+pub use message::Notification;
+pub use outage_notifier::{OutageNotifier, OutageReport};
+pub use problem_notifier::{NotificationRecord, ProblemNotifier};
+pub use secret_url::{InvalidUrlError, SecretUrl};

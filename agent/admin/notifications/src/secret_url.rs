@@ -1,0 +1,82 @@
+//! URLs that contain a token, a password or a secret topic.
+
+use std::fmt;
+
+use agent_socket::NotificationFormat;
+use reqwest::Url;
+use serde::{Deserialize, Serialize};
+
+/// An HTTP or HTTPS URL that cannot be printed by mistake: it has no `Display`, and `Debug` hides it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct SecretUrl(pub(crate) Url);
+
+#[derive(Debug, thiserror::Error)]
+#[error("the URL is invalid: it has to look like https://ntfy.sh/TOPIC or http://HOST:PORT/PATH")]
+pub struct InvalidUrlError;
+
+impl SecretUrl {
+    /// The scheme, host and port, for the administrator.
+    pub fn server(&self) -> String {
+        self.0.origin().ascii_serialization()
+    }
+
+    /// The path of an ntfy topic has one segment. The webhooks of Home Assistant, Slack and Mattermost have several.
+    pub fn guess_format(&self) -> NotificationFormat {
+        let path = self.0.path().trim_start_matches('/');
+        let is_topic = !path.is_empty() && !path.contains('/') && !self.is_gotify();
+        if is_topic { NotificationFormat::Ntfy } else { NotificationFormat::Json }
+    }
+
+    pub(crate) fn is_gotify(&self) -> bool {
+        self.0.path().ends_with("/message")
+    }
+}
+
+impl TryFrom<String> for SecretUrl {
+    type Error = InvalidUrlError;
+
+    fn try_from(text: String) -> Result<Self, InvalidUrlError> {
+        let url = Url::parse(&text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        url.map(Self).ok_or(InvalidUrlError)
+    }
+}
+
+impl From<SecretUrl> for String {
+    fn from(url: SecretUrl) -> Self {
+        url.0.into()
+    }
+}
+
+impl fmt::Debug for SecretUrl {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("SecretUrl")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_follows_from_the_path() {
+        for (url, format) in [
+            ("https://ntfy.sh/topic", NotificationFormat::Ntfy),
+            ("http://:tk_1@nas.example:2586/topic?auth=x", NotificationFormat::Ntfy),
+            ("https://gotify.example/message?token=x", NotificationFormat::Json),
+            ("http://home.example:8123/api/webhook/x", NotificationFormat::Json),
+            ("https://hooks.slack.com/services/T/B/x", NotificationFormat::Json),
+        ] {
+            assert_eq!(SecretUrl::try_from(url.to_owned()).unwrap().guess_format(), format, "{url}");
+        }
+    }
+
+    #[test]
+    fn only_http_is_accepted_and_only_the_server_is_shown() {
+        for text in ["", "ntfy.sh/topic", "ftp://nas.example/topic"] {
+            assert!(SecretUrl::try_from(text.to_owned()).is_err(), "{text}");
+        }
+        let url = SecretUrl::try_from("https://me:pw@nas.example:8443/topic?a=b".to_owned()).unwrap();
+        assert_eq!(format!("{url:?} {}", url.server()), "SecretUrl https://nas.example:8443");
+    }
+}

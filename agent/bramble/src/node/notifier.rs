@@ -1,0 +1,326 @@
+//! Connects the state machines of the crate `notifications` to this node's replica, the list of problems and the other
+//! nodes. While notifications are off, it only waits for a change of one key in the replica.
+
+pub(crate) mod settings;
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use agent_socket::ListedProblem;
+use axum::routing::get;
+use axum::{Json, Router};
+use bramble_control_plane::peers::member_client::MemberClient;
+use cluster::raft_status::RaftStatus;
+use dashboard::ProblemFinder;
+use futures::future::join_all;
+use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use notifications::{
+    DeliveryError, Notification, NotificationRecord, OutageNotifier, OutageReport, ProblemNotifier,
+    SecretUrl, send_heartbeat, send_notification,
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use self::settings::{NotificationDestination, NotificationSettings, SETTINGS_STORE_KEY};
+
+const RECORD_STORE_KEY: &str = "/bramble/notifications";
+/// The path on the kubelet's port.
+const OUTAGE_REPORT_PATH: &str = "/machine/outage";
+/// Each list of problems costs a TLS handshake with each node.
+const PROBLEM_POLL_INTERVAL: Duration = Duration::from_secs(30);
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// For the report of another node, and for a write to the store.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The store ends a watch when it replaces its state, and when it closes.
+const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
+
+/// A fault that this part reports.
+struct NotifierFault {
+    reason: &'static str,
+    summary: &'static str,
+    next_step: &'static str,
+}
+
+const DELIVERY_FAULT: NotifierFault = NotifierFault {
+    reason: "NotificationsFailing",
+    summary: "Notifications cannot be sent",
+    next_step: "Check the internet connection and the server, or set another URL with `kube-config notify -`.",
+};
+const HEARTBEAT_FAULT: NotifierFault = NotifierFault {
+    reason: "HeartbeatFailing",
+    summary: "The heartbeat cannot be sent",
+    next_step: "Check the internet connection and the server, or set another URL with `kube-config notify --heartbeat -`.",
+};
+const SETTINGS_FAULT: NotifierFault = NotifierFault {
+    reason: "NotificationSettingsInvalid",
+    summary: "The Secret kube-system/bramble-notifications is invalid, so notifications are off",
+    next_step: "Set the URL again with `kube-config notify -`.",
+};
+
+impl NotifierFault {
+    fn is_cause_of(&self, problem: &ListedProblem) -> bool {
+        problem.explanation.contains(self.summary)
+    }
+}
+
+/// Whether the problem says that messages or heartbeats are not sent.
+pub fn is_notifier_problem(problem: &ListedProblem) -> bool {
+    [DELIVERY_FAULT, HEARTBEAT_FAULT, SETTINGS_FAULT].iter().any(|fault| fault.is_cause_of(problem))
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredNotificationRecord {
+    destination: u32,
+    record: NotificationRecord,
+}
+
+/// What this node answers when another node finds no leader. Clones share it.
+#[derive(Clone, Default)]
+pub struct OwnOutageReport(Arc<Mutex<OutageReport>>);
+
+impl OwnOutageReport {
+    pub fn into_router(self) -> Router {
+        Router::new().route(OUTAGE_REPORT_PATH, get(move || std::future::ready(Json(*self.0.lock()))))
+    }
+}
+
+/// The time of the state machines. Tests with nodes make it run faster.
+#[derive(Clone, Copy)]
+pub struct NotifierClock {
+    origin: Instant,
+    speed: u32,
+}
+
+impl NotifierClock {
+    pub fn start() -> Self {
+        let speed = std::env::var("BRAMBLE_NOTIFY_SPEED").ok().and_then(|text| text.parse().ok());
+        Self { origin: Instant::now(), speed: speed.unwrap_or(1).max(1) }
+    }
+
+    fn now(self) -> Duration {
+        self.origin.elapsed() * self.speed
+    }
+
+    async fn sleep(self, duration: Duration) {
+        sleep(duration / self.speed).await;
+    }
+}
+
+pub struct NotifierTask {
+    /// The replica with readable Secrets.
+    pub kv: Arc<dyn Kv>,
+    pub store_status: watch::Receiver<StoreStatus>,
+    pub raft_status: watch::Receiver<RaftStatus>,
+    pub problems: ProblemFinder,
+    pub members: MemberClient,
+    pub faults: ObjectFaultRegistry,
+    pub own_report: OwnOutageReport,
+    /// While this node has reported an outage but not its end, the file has the id of the destination.
+    pub outage_file: PathBuf,
+    pub clock: NotifierClock,
+}
+
+impl NotifierTask {
+    pub async fn run(self) {
+        loop {
+            let revision = self.kv.revision();
+            let stored = self.kv.get(SETTINGS_STORE_KEY);
+            let wait_for_change = async {
+                let Ok(mut changes) = self.kv.watch(SETTINGS_STORE_KEY, revision) else { return };
+                changes.next().await;
+            };
+            let run_with_settings = async {
+                if let Some(stored) = stored {
+                    let secret = serde_json::from_slice(&stored.value).ok();
+                    let settings = secret.as_ref().and_then(NotificationSettings::from_secret);
+                    let destination = settings.as_ref().and_then(|settings| settings.destination.as_ref());
+                    tokio::join!(self.run_while_leading(settings.as_ref()), self.report_outages(destination));
+                } else if self.kv.get(RECORD_STORE_KEY).is_some() {
+                    // This succeeds only on the leader.
+                    self.write_record(None).await;
+                }
+                pending().await
+            };
+            tokio::select! {
+                () = wait_for_change => {}
+                () = run_with_settings => {}
+            }
+            *self.own_report.0.lock() = OutageReport::default();
+            self.clear_faults();
+            sleep(WATCH_RESTART_DELAY).await;
+        }
+    }
+
+    /// `settings` is `None` if the Secret is invalid.
+    async fn run_while_leading(&self, settings: Option<&NotificationSettings>) {
+        let mut status = self.store_status.clone();
+        while let Ok(term) = status.wait_for(|status| status.leading).await.map(|status| status.term) {
+            let lead = async {
+                match settings {
+                    Some(NotificationSettings { destination, heartbeat }) => {
+                        let problems = self.report_problems(destination.as_ref());
+                        tokio::join!(problems, self.send_heartbeats(heartbeat.as_ref()));
+                    }
+                    None => self.set_fault(&SETTINGS_FAULT, Some(String::new())),
+                }
+                pending().await
+            };
+            let leadership_ends =
+                async { status.wait_for(|status| !status.leading || status.term != term).await.is_ok() };
+            let is_store_open = tokio::select! {
+                is_open = leadership_ends => is_open,
+                is_open = lead => is_open,
+            };
+            self.clear_faults();
+            if !is_store_open {
+                return;
+            }
+        }
+    }
+
+    async fn report_problems(&self, destination: Option<&NotificationDestination>) {
+        let Some(destination) = destination else { return };
+        let stored = self.kv.get(RECORD_STORE_KEY);
+        let stored =
+            stored.and_then(|stored| serde_json::from_slice::<StoredNotificationRecord>(&stored.value).ok());
+        let record = stored.filter(|stored| stored.destination == destination.id).map(|stored| stored.record);
+        if record.is_none() {
+            self.write_record(Some((destination, &NotificationRecord::default()))).await;
+        }
+        let mut notifier = ProblemNotifier::new(record.unwrap_or_default(), self.clock.now());
+        loop {
+            let mut list = self.problems.list().await;
+            // A message about this problem could only arrive after its end.
+            list.problems.retain(|problem| !DELIVERY_FAULT.is_cause_of(problem));
+            if let Some(notification) = notifier.observe(&list, self.clock.now()) {
+                let result = deliver(destination, &notification).await;
+                notifier.record_delivery(result.is_ok(), self.clock.now());
+                self.set_fault(&DELIVERY_FAULT, result.err().map(|error| describe_cause(&error)));
+            } else if !notifier.has_waiting_changes() {
+                self.set_fault(&DELIVERY_FAULT, None);
+            }
+            if let Some(record) = notifier.unsaved_record()
+                && self.write_record(Some((destination, record))).await
+            {
+                notifier.mark_saved();
+            }
+            self.clock.sleep(PROBLEM_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stores or deletes the record, and returns whether that succeeded. Such a write also follows each change of the
+    /// destination: a node that restarts without a leader applies only the writes that are followed by another.
+    async fn write_record(&self, record: Option<(&NotificationDestination, &NotificationRecord)>) -> bool {
+        let write = async {
+            let stored = record.map(|(destination, record)| StoredNotificationRecord {
+                destination: destination.id,
+                record: record.clone(),
+            });
+            let value = stored.as_ref().map(serde_json::to_vec).transpose()?.map(Into::into);
+            let write = KvWrite { key: RECORD_STORE_KEY.to_owned(), precondition: Precondition::Any, value };
+            anyhow::Ok(timeout(PEER_TIMEOUT, self.kv.commit(Txn { writes: vec![write] })).await??)
+        };
+        write
+            .await
+            .inspect_err(|error| tracing::debug!(%error, "cannot write record of notifications"))
+            .is_ok()
+    }
+
+    async fn send_heartbeats(&self, url: Option<&SecretUrl>) {
+        let Some(url) = url else { return };
+        loop {
+            let (result, ()) = tokio::join!(send_heartbeat(url), self.clock.sleep(HEARTBEAT_INTERVAL));
+            self.set_fault(&HEARTBEAT_FAULT, result.err().map(|error| describe_cause(&error)));
+        }
+    }
+
+    async fn report_outages(&self, destination: Option<&NotificationDestination>) {
+        let Some(destination) = destination else { return };
+        let file = self.outage_file.clone();
+        let saved_id = sys::run_blocking(move || state_file::load_json::<Option<u32>>(&file)).await;
+        let mut is_saved_as_announced = saved_id.ok().flatten().flatten() == Some(destination.id);
+        let mut notifier =
+            OutageNotifier::new(self.members.own_name.clone(), is_saved_as_announced, self.clock.now());
+        loop {
+            let RaftStatus { leader, voters, .. } = self.raft_status.borrow().clone();
+            let mut notification = notifier.observe(leader.is_some(), self.clock.now());
+            let can_send = self.is_in_raft_group();
+            if can_send && notifier.needs_reports() {
+                notification = notifier.decide(&self.fetch_outage_reports().await, &voters);
+            }
+            if let Some(notification) = notification {
+                let result = deliver(destination, &notification).await;
+                notifier.record_delivery(result.is_ok(), self.clock.now());
+            }
+            let report = OutageReport { can_send, ..notifier.report() };
+            *self.own_report.0.lock() = report;
+            if report.has_announced != is_saved_as_announced {
+                is_saved_as_announced = report.has_announced;
+                let (file, id) = (self.outage_file.clone(), report.has_announced.then_some(destination.id));
+                if let Err(error) = sys::run_blocking(move || state_file::save_json(&file, &id, 0o600)).await
+                {
+                    tracing::warn!(%error, "cannot save that outage was reported");
+                }
+            }
+            self.clock.sleep(OUTAGE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// The replica of a former voter is no longer updated, so its URL may have been removed since.
+    fn is_in_raft_group(&self) -> bool {
+        let status = self.store_status.borrow();
+        status.voters.contains(&status.id) || status.learners.contains(&status.id)
+    }
+
+    async fn fetch_outage_reports(&self) -> BTreeMap<String, OutageReport> {
+        let fetch = |node: String| async move {
+            let report = timeout(PEER_TIMEOUT, self.members.get_report(&node, OUTAGE_REPORT_PATH)).await;
+            Some((node, report.ok()?.ok()?))
+        };
+        join_all(self.members.other_nodes().into_iter().map(fetch)).await.into_iter().flatten().collect()
+    }
+
+    /// `cause` continues the fault's summary. `None` clears the fault.
+    fn set_fault(&self, fault: &NotifierFault, cause: Option<String>) {
+        let faults = cause.map(|cause| ObjectFault {
+            reason: fault.reason.to_owned(),
+            explanation: format!("{}{cause}.", fault.summary),
+            next_step: fault.next_step.to_owned(),
+            ..ObjectFault::default()
+        });
+        self.faults.replace(fault.reason, faults.into_iter().collect());
+    }
+
+    fn clear_faults(&self) {
+        [DELIVERY_FAULT, HEARTBEAT_FAULT, SETTINGS_FAULT]
+            .iter()
+            .for_each(|fault| self.set_fault(fault, None));
+    }
+}
+
+/// Leaves out the texts of libraries, which can quote a server's certificate. Users see faults without signing in.
+fn describe_cause(error: &DeliveryError) -> String {
+    match error {
+        DeliveryError::Connection(_) => ": the connection to the server has failed".to_owned(),
+        error => format!(": {error}"),
+    }
+}
+
+async fn deliver(
+    destination: &NotificationDestination,
+    notification: &Notification,
+) -> Result<(), DeliveryError> {
+    let result = send_notification(&destination.url, destination.format, notification).await;
+    match &result {
+        Ok(()) => tracing::info!("sent notification"),
+        Err(error) => tracing::warn!(%error, "cannot send notification"),
+    }
+    result
+}

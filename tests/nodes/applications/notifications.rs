@@ -1,0 +1,124 @@
+//! A real ntfy server receives the problems of a cluster whose nodes fail.
+
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
+use tests::{TestCluster, repository_root};
+
+const TOPIC: &str = "secret-topic";
+const BROKEN_POD: &str = "unplaceable";
+
+/// ntfy in the network of the nodes.
+struct NtfyServer {
+    process: Child,
+    address: String,
+}
+
+impl NtfyServer {
+    fn start(cluster: &TestCluster) -> Self {
+        let program = repository_root().join("out/tools/ntfy");
+        assert!(program.exists(), "ntfy is missing: run hack/setup --test");
+        let address = format!("{}.1:2586", cluster.cluster_setting("SUBNET"));
+        let process = Command::new("nsenter")
+            .arg(format!("--net=/run/netns/{}-lan", cluster.cluster_name()))
+            .arg(program)
+            .args(["serve", "--listen-http", &address, "--visitor-request-limit-burst", "100000"])
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("nsenter starts");
+        let server = Self { process, address };
+        cluster.wait_for_success("lan", &format!("curl -fsS http://{}/v1/health", server.address));
+        server
+    }
+
+    /// The messages that contain a text, oldest first.
+    fn messages(&self, cluster: &TestCluster, text: &str) -> Vec<Value> {
+        let lines = cluster.run("lan", &format!("curl -fsS 'http://{}/{TOPIC}/json?poll=1'", self.address));
+        lines
+            .lines()
+            .filter(|line| line.contains(text))
+            .map(|line| serde_json::from_str(line).expect("JSON"))
+            .collect()
+    }
+
+    fn wait_for_message(&self, cluster: &TestCluster, text: &str) -> Value {
+        cluster.wait_until_ok(&format!("a message with {text:?}"), |cluster| {
+            self.messages(cluster, text).pop().ok_or_else(|| format!("{:#?}", self.messages(cluster, "")))
+        })
+    }
+}
+
+impl Drop for NtfyServer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn problems_and_outages_are_sent_once() {
+    let cluster = TestCluster::start_with_environment("notify", "--nodes 3", "BRAMBLE_NOTIFY_SPEED=20");
+    let ntfy = NtfyServer::start(&cluster);
+    cluster.wait_for_three_voters(1);
+    let leader = cluster.wait_for_leader(1);
+    let (survivor, other) = cluster.two_followers();
+    if survivor != 1 {
+        cluster.copy_kubeconfig_to(survivor);
+    }
+
+    let error =
+        cluster.expect_failure(1, &format!("kube-config notify http://{}/no/{TOPIC}/x", ntfy.address));
+    assert!(error.contains("404") && !error.contains(TOPIC), "{error}");
+    assert_eq!(cluster.run(1, "kube-config notify").trim(), "Notifications are off");
+    cluster.run(other, &format!("echo http://{}/{TOPIC} | kube-config notify -", ntfy.address));
+    assert_eq!(ntfy.messages(&cluster, "")[0]["title"], "Bramble: test message");
+    let status =
+        cluster.run(1, &format!("kube-config notify --heartbeat http://{}/beat/trigger", ntfy.address));
+    assert!(
+        status.contains("to ntfy") && status.contains("heartbeat") && !status.contains(TOPIC),
+        "{status}"
+    );
+
+    let overrides = r#"{"spec": {"nodeSelector": {"no": "node"}}}"#;
+    cluster.run(1, &format!("kubectl run {BROKEN_POD} --image busybox --overrides '{overrides}'"));
+    let problem = ntfy.wait_for_message(&cluster, BROKEN_POD);
+    assert!(problem["message"].as_str().unwrap().contains("`kubectl "), "{problem}");
+    assert_eq!(problem["priority"], 4);
+
+    // The leader has saved what it sent before it sends the next message.
+    cluster.run(1, "kubectl run imageless --image absent --image-pull-policy Never");
+    ntfy.wait_for_message(&cluster, "imageless");
+
+    // The message about the dead leader shows that the new leader has had the time to repeat the first problem.
+    let count_mentions = |cluster: &TestCluster| ntfy.messages(cluster, &format!("node{leader}")).len();
+    let earlier_mentions = count_mentions(&cluster);
+    cluster.run_node_actions(leader, "--kill");
+    cluster.wait_until("a message names the dead leader", |cluster| {
+        (count_mentions(cluster) > earlier_mentions).then_some(())
+    });
+    assert_eq!(ntfy.messages(&cluster, BROKEN_POD).len(), 1);
+
+    cluster.run_node_actions(other, "--kill");
+    cluster.run_node_actions(survivor, "--kill --start");
+    ntfy.wait_for_message(&cluster, &format!("node{survivor} finds no leader"));
+    cluster.run_node_actions(other, "--start");
+    ntfy.wait_for_message(&cluster, "has a leader again");
+    cluster.wait_for_success(survivor, &format!("kubectl delete pod {BROKEN_POD} --ignore-not-found"));
+    cluster.wait_until("the problem is resolved", |cluster| {
+        let messages = ntfy.messages(cluster, BROKEN_POD);
+        let mut lines = messages.get(1)?["message"].as_str()?.lines();
+        lines.any(|line| line.starts_with("Resolved: ") && line.contains(BROKEN_POD)).then_some(())
+    });
+    assert_eq!(ntfy.messages(&cluster, "has no leader").len(), 1);
+
+    let heartbeats = cluster.run("lan", &format!("curl -fsS 'http://{}/beat/json?poll=1'", ntfy.address));
+    assert!(heartbeats.lines().count() > 2, "{heartbeats}");
+    // An unencrypted Secret would contain the topic in base64, at one of three alignments.
+    let spellings = format!("-e {TOPIC} -e Y3JldC10b3Bp -e ZWNyZXQtdG9w -e c2VjcmV0LXRv");
+    assert_eq!(cluster.try_run(survivor, &format!("grep -rl {spellings} /var/lib/bramble/raft")).code, 1);
+    for node in 1..=3 {
+        let log = std::fs::read(cluster.host_directory().join(format!("n{node}.log"))).unwrap();
+        assert!(!String::from_utf8_lossy(&log).contains(TOPIC));
+    }
+    assert_eq!(cluster.run(survivor, "kube-config notify --remove").trim(), "Notifications are off");
+}
