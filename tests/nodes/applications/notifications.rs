@@ -6,6 +6,7 @@ use serde_json::Value;
 use tests::{TestCluster, repository_root};
 
 const TOPIC: &str = "secret-topic";
+const FAST_CLOCK: &str = "BRAMBLE_NOTIFY_SPEED=20";
 const BROKEN_POD: &str = "unplaceable";
 
 /// ntfy in the network of the nodes.
@@ -18,7 +19,7 @@ impl NtfyServer {
     fn start(cluster: &TestCluster) -> Self {
         let program = repository_root().join("out/tools/ntfy");
         assert!(program.exists(), "ntfy is missing: run hack/setup --test");
-        let address = format!("{}.1:2586", cluster.cluster_setting("SUBNET"));
+        let address = cluster.cluster_setting("SUBNET").replace(".0/24", ".1:2586");
         let process = Command::new("nsenter")
             .arg(format!("--net=/run/netns/{}-lan", cluster.cluster_name()))
             .arg(program)
@@ -55,9 +56,15 @@ impl Drop for NtfyServer {
     }
 }
 
+fn start_node(cluster: &TestCluster, node: usize) {
+    let output = cluster
+        .run_on_host(&format!("{FAST_CLOCK} hack/node --name {} {node} --start", cluster.cluster_name()));
+    assert_eq!(output.code, 0, "{}", output.stderr);
+}
+
 #[test]
 fn problems_and_outages_are_sent_once() {
-    let cluster = TestCluster::start_with_environment("notify", "--nodes 3", "BRAMBLE_NOTIFY_SPEED=20");
+    let cluster = TestCluster::start_with_environment("notify", "--nodes 3", FAST_CLOCK);
     let ntfy = NtfyServer::start(&cluster);
     cluster.wait_for_three_voters(1);
     let leader = cluster.wait_for_leader(1);
@@ -99,9 +106,10 @@ fn problems_and_outages_are_sent_once() {
     assert_eq!(ntfy.messages(&cluster, BROKEN_POD).len(), 1);
 
     cluster.run_node_actions(other, "--kill");
-    cluster.run_node_actions(survivor, "--kill --start");
+    cluster.run_node_actions(survivor, "--kill");
+    start_node(&cluster, survivor);
     ntfy.wait_for_message(&cluster, &format!("node{survivor} finds no leader"));
-    cluster.run_node_actions(other, "--start");
+    start_node(&cluster, other);
     ntfy.wait_for_message(&cluster, "has a leader again");
     cluster.wait_for_success(survivor, &format!("kubectl delete pod {BROKEN_POD} --ignore-not-found"));
     cluster.wait_until("the problem is resolved", |cluster| {
