@@ -214,7 +214,7 @@ impl DashboardStatus {
                 away: cache.current_outage(),
                 updates: UpdateNotices::new(&nodes.rows),
             },
-            sites: LimitedRows::truncated(collect_sites(cache, machines, filter), MAX_SITES),
+            sites: LimitedRows::truncated(collect_sites(cache, machines, &ready_nodes, filter), MAX_SITES),
             problems: LimitedRows::truncated(problems, MAX_PROBLEMS),
             machines: machines.machines().cloned().collect(),
             nodes,
@@ -235,7 +235,7 @@ impl DashboardStatus {
             missing_permissions: BTreeSet::new(),
             has_hidden_details: false,
         };
-        redactor.redact_status(&mut status);
+        redactor.redact_status(&mut status, machines);
         status.missing_permissions = redactor.missing_permissions;
         status
     }

@@ -3,13 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use axum::extract::Query;
-use http::Uri;
-
 use super::DashboardStatus;
+use crate::data::machines::MachineCache;
 use crate::diagnosis::Diagnosis;
-use crate::filter::RowFilter;
-use crate::problems::{AffectedObject, ClusterProblem};
+use crate::problems::ClusterProblem;
 use crate::rows::{EventRow, PodRow};
 use crate::web::list_permission::ListPermission;
 use crate::web::text_access::TextAccess;
@@ -66,19 +63,10 @@ impl<'a> TextRedactor<'a> {
     }
 
     /// Covers all tables except the events, which lose their text before the filter can search it.
-    pub(super) fn redact_status(&mut self, status: &mut DashboardStatus) {
-        let faults = status.machines.iter().flat_map(|machine| &machine.report.object_faults);
-        let faults: Vec<_> = faults.filter(|fault| !fault.detail.is_empty()).collect();
-        for ClusterProblem { objects, diagnosis, .. } in &mut status.problems.rows {
-            let mut sources: Vec<_> = objects.iter().flat_map(object_sources).collect();
-            if objects.is_empty() {
-                sources.push(ListPermission::new("", ""));
-            }
-            let own_faults = faults.iter().filter(|fault| {
-                fault.explanation == diagnosis.explanation || fault.detail == diagnosis.detail
-            });
-            sources.extend(own_faults.map(|fault| ListPermission::new(&fault.kind, &fault.namespace)));
-            status.has_hidden_details |= self.redact(&mut diagnosis.detail, sources);
+    pub(super) fn redact_status(&mut self, status: &mut DashboardStatus, machines: &MachineCache) {
+        for problem in &mut status.problems.rows {
+            let sources = problem_sources(problem, machines);
+            status.has_hidden_details |= self.redact(&mut problem.diagnosis.detail, sources);
         }
         for fault in status.machines.iter_mut().flat_map(|machine| &mut machine.report.object_faults) {
             self.redact(&mut fault.detail, [ListPermission::new(&fault.kind, &fault.namespace)]);
@@ -101,19 +89,19 @@ impl<'a> TextRedactor<'a> {
     }
 }
 
-/// Only the path of an object's page tells its namespace. An unknown path needs the permission to list everything.
-fn object_sources(object: &AffectedObject) -> Vec<ListPermission> {
-    let filter_namespace = || {
-        let Query(filter) = Query::<RowFilter>::try_from_uri(&object.page.parse::<Uri>().ok()?).ok()?;
-        Some(filter.namespace)
-    };
-    let namespace = match object.page.split('/').collect::<Vec<_>>()[..] {
-        ["", "nodes", _] => return vec![ListPermission::new("Node", "")],
-        ["", "pods", namespace, _] => Some(namespace.to_owned()),
-        _ => filter_namespace(),
-    };
-    match namespace.filter(|namespace| !namespace.is_empty()) {
-        Some(namespace) => KINDS_WITH_PROBLEMS.map(|kind| ListPermission::new(kind, &namespace)).to_vec(),
-        None => vec![ListPermission::new("", "")],
+/// The first object is the cause. A problem of the whole cluster needs the permission to list everything.
+fn problem_sources(problem: &ClusterProblem, machines: &MachineCache) -> Vec<ListPermission> {
+    let Some(cause) = problem.objects.first() else { return vec![ListPermission::new("", "")] };
+    let mut sources = Vec::new();
+    if cause.namespace.is_empty() {
+        sources.push(ListPermission::new(&cause.kind, ""));
+    } else {
+        sources.extend(KINDS_WITH_PROBLEMS.map(|kind| ListPermission::new(kind, &cause.namespace)));
     }
+    let faults = machines.object_faults().filter(|(_, fault)| {
+        !fault.detail.is_empty() && problem.affects(&fault.kind, &fault.namespace, &fault.name)
+    });
+    let faults = faults.filter(|(_, fault)| fault.kind == cause.kind);
+    sources.extend(faults.map(|(_, fault)| ListPermission::new(&fault.kind, &fault.namespace)));
+    sources
 }

@@ -3,6 +3,7 @@
 use api_client::selector::contains_labels;
 use serde::Serialize;
 
+use super::ready_nodes::ReadyNodes;
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
 use crate::rows::StatusStyle;
@@ -58,21 +59,26 @@ pub(super) struct SiteObject<'a> {
 pub(super) struct SiteBackend<'a> {
     pub(super) namespace: &'a str,
     pub(super) service_name: &'a str,
-    /// `None` if the Service itself is the site.
+    /// Only the ports of an Ingress are checked.
     pub(super) port: Option<&'a str>,
 }
 
-pub(super) fn judge_site(site: &SiteObject<'_>, cache: &ClusterCache, machines: &MachineCache) -> SiteState {
+pub(super) fn judge_site(
+    site: &SiteObject<'_>,
+    cache: &ClusterCache,
+    machines: &MachineCache,
+    ready_nodes: &ReadyNodes,
+) -> SiteState {
     if cache.current_outage().is_some() {
         return SiteState::Unknown;
     }
     let has_fault = |kind: &str, namespace: &str, name: &str| {
-        let mut faults = machines.machines().flat_map(|machine| &machine.report.object_faults);
+        let mut faults = machines.object_faults().map(|(_, fault)| fault);
         faults.any(|fault| fault.kind == kind && fault.namespace == namespace && fault.name == name)
     };
     let is_faulty = has_fault(site.kind, site.namespace, site.name)
         || site.backends.iter().any(|backend| has_fault("Service", backend.namespace, backend.service_name));
-    let states = site.backends.iter().map(|backend| judge_backend(backend, cache));
+    let states = site.backends.iter().map(|backend| judge_backend(backend, cache, ready_nodes));
     match states.reduce(SiteState::combine).unwrap_or(SiteState::Unknown) {
         state if is_faulty => state.max(SiteState::Degraded),
         // Without a report, a fault can be missing.
@@ -81,21 +87,30 @@ pub(super) fn judge_site(site: &SiteObject<'_>, cache: &ClusterCache, machines: 
     }
 }
 
-fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache) -> SiteState {
+fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache, ready_nodes: &ReadyNodes) -> SiteState {
     let service = cache.services.get(backend.namespace, backend.service_name);
     let Some(service) = service.filter(|service| backend.port.is_none_or(|port| service.accepts_port(port)))
     else {
         return SiteState::Down;
     };
-    // When a node is not ready, its controller marks its pods as not ready, and their endpoints follow.
+    // Endpoints can stay ready although the node of their pods is not ready or gone.
+    let pods = cache.pods.rows().filter(|pod| pod.namespace == service.namespace && pod.is_active());
+    let pods = pods.filter(|pod| {
+        service.selector.is_some() && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
+    });
+    let (lost_pods, other_pods): (Vec<_>, Vec<_>) = pods.partition(|pod| ready_nodes.is_lost(&pod.node_name));
+    if !lost_pods.is_empty() && !other_pods.iter().any(|pod| pod.is_ready) {
+        return SiteState::Down;
+    }
     let mut slices = cache.endpoint_slices.rows().filter(|slice| slice.has_ready_endpoints);
-    let mut workloads = cache.replicated_workloads().filter(|row| row.namespace == service.namespace);
+    let mut workloads = cache
+        .replicated_workloads()
+        .filter(|row| row.namespace == service.namespace && row.desired_replicas == 0);
     if slices.any(|slice| slice.namespace == service.namespace && slice.service_name == service.name) {
         SiteState::Ready
     } else if service.selector.is_none() {
         SiteState::Unknown
-    } else if workloads.any(|row| contains_labels(service.selector.as_ref(), row.stopped_pod_labels.as_ref()))
-    {
+    } else if workloads.any(|row| contains_labels(service.selector.as_ref(), row.pod_labels.as_ref())) {
         SiteState::Stopped
     } else {
         SiteState::Down

@@ -6,6 +6,7 @@ use std::collections::btree_map::Entry;
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME};
 use serde::Serialize;
 
+use super::ready_nodes::ReadyNodes;
 use super::site_state::{SiteBackend, SiteObject, SiteState, judge_site};
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
@@ -31,6 +32,7 @@ pub(crate) struct SiteLink {
 pub(super) fn collect_sites(
     cache: &ClusterCache,
     machines: &MachineCache,
+    ready_nodes: &ReadyNodes,
     filter: &RowFilter,
 ) -> Vec<SiteLink> {
     let (mut sites, mut indexes) = (Vec::<SiteLink>::new(), BTreeMap::<String, usize>::new());
@@ -40,7 +42,7 @@ pub(super) fn collect_sites(
             if !filter.matches(object.namespace, [object.name, &address]) {
                 continue;
             }
-            let state = judge_site(&object, cache, machines);
+            let state = judge_site(&object, cache, machines, ready_nodes);
             match indexes.entry(address.clone()) {
                 Entry::Occupied(index) => {
                     sites[*index.get()].state = sites[*index.get()].state.combine(state)
@@ -70,7 +72,10 @@ pub(super) fn collect_sites(
         add_sites(object, &ingress_addresses(ingress, cache));
     }
     for route @ HttpRouteRow { namespace, name, .. } in cache.http_routes.rows() {
-        let object = SiteObject { kind: "HTTPRoute", namespace, name, backends: Vec::new() };
+        let services = route.backend_services.iter();
+        let backends =
+            services.map(|(namespace, service_name)| SiteBackend { namespace, service_name, port: None });
+        let object = SiteObject { kind: "HTTPRoute", namespace, name, backends: backends.collect() };
         add_sites(object, &route_addresses(route, cache));
     }
     for service in cache.services.rows() {

@@ -12,8 +12,8 @@ const REVIEWED_FIELDS: &str = "
 headline: leader
 headline.away: since reason
 sites.items: kind namespace name address url state
-problems.items: explanation nextStep detail
-problems.items.objects: name page
+problems.items: id reportingNodes explanation nextStep detail
+problems.items.objects: kind namespace name page
 machines: name board bootSlot
 machines.diskWrites: disk
 machines.faults: name impact message remedy

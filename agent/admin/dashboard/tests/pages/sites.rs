@@ -5,8 +5,9 @@ use std::time::Duration;
 use machine_monitor::ObjectFault;
 use serde_json::{Value, json};
 
+use crate::fake::pod_object;
 use crate::objects::deployment_object;
-use crate::{TestDashboard, test_dashboard};
+use crate::{CREATION_TIMESTAMP, TestDashboard, test_dashboard};
 
 /// Returns the URL of each site, or its address if it has no link.
 async fn list_sites(dashboard: &TestDashboard) -> Vec<String> {
@@ -86,7 +87,7 @@ async fn accepted_routes_are_links_after_the_gateway_api_is_installed() {
         dashboard.put(
             "httproutes",
             name,
-            json!({"spec": {"hostnames": hostnames}, "status": {"parents": [parent]}}),
+            json!({"spec": {"hostnames": hostnames, "rules": [{"backendRefs": [{"name": "missing"}]}]}, "status": {"parents": [parent]}}),
         );
     };
     put_route("all", json!(["a.secure.test", "a.test"]), None, "True");
@@ -103,12 +104,15 @@ async fn accepted_routes_are_links_after_the_gateway_api_is_installed() {
             "http://b.secure.test:8000/"
         ]
     );
+    assert_eq!(dashboard.status_items("sites").await[0]["state"], "Down");
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_site_has_a_state() {
     let dashboard = test_dashboard();
-    for (name, is_ready) in [("up", true), ("wrong-port", true), ("unready", false), ("stopped", false)] {
+    for (name, is_ready) in
+        [("up", true), ("lost", true), ("wrong-port", true), ("unready", false), ("stopped", false)]
+    {
         dashboard.put(
             "services",
             name,
@@ -133,7 +137,11 @@ async fn each_site_has_a_state() {
         ("expired", &["up"], "Degraded"),
         ("f", &["stopped"], "Stopped"),
         ("g", &[], "Unknown"),
+        ("h", &["lost"], "Down"),
     ];
+    let mut pod = pod_object("lost", "deleted", "Running", json!({"running": {}}), true, CREATION_TIMESTAMP);
+    pod["metadata"]["labels"] = json!({"app": "lost"});
+    dashboard.api.put_object("pods", pod);
     for (name, services, _) in sites {
         let path = |name| json!({"pathType": "Prefix", "backend": {"service": {"name": name, "port": {"number": 80}}}});
         let rule = json!({"host": format!("{name}.test"), "http": {"paths": services.iter().map(path).collect::<Vec<_>>()}});
@@ -154,5 +162,5 @@ async fn each_site_has_a_state() {
     assert_eq!(list_states().await, sites.map(|(_, _, state)| state));
     dashboard.api.set_down(true);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(list_states().await, ["Unknown"; 8]);
+    assert_eq!(list_states().await, ["Unknown"; 9]);
 }
