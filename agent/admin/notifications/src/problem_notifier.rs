@@ -16,6 +16,11 @@ const SIGHTING_MEMORY: Duration = Duration::from_secs(600);
 /// A problem is resolved when it has been absent this long. The delay is four times as long after each return.
 const FIRST_RESOLUTION_DELAY: Duration = Duration::from_secs(120);
 const MAX_RESOLUTION_DELAY: Duration = Duration::from_secs(6 * 3600);
+/// After a restart of the agent or of a pod, a part reports the fault of an object only when it has lasted up to ten
+/// minutes again. A shorter absence does not show that the fault has ended.
+const OBJECT_FAULT_RESOLUTION_DELAY: Duration = Duration::from_secs(15 * 60);
+/// The id of such a fault begins with this text.
+const OBJECT_FAULT_ID_PREFIX: &str = "reported/";
 /// A resolved problem that stays absent this long counts as new again.
 const RECURRENCE_MEMORY: Duration = Duration::from_secs(24 * 3600);
 /// The parts of a new leader need a while until they report their faults again.
@@ -157,12 +162,17 @@ impl ProblemNotifier {
             }
             return;
         };
-        if !list.is_complete || announced.reporting_nodes.iter().any(|node| list.silent_nodes.contains(node))
+        if !list.is_complete
+            || announced.reporting_nodes.iter().any(|node| list.silent_nodes.contains(node))
+            || list.problems.iter().any(|problem| may_hide(problem, id))
         {
             timers.absent_for = Duration::ZERO;
         }
-        let delay =
+        let mut delay =
             doubled_delay(FIRST_RESOLUTION_DELAY, resolutions.saturating_mul(2), MAX_RESOLUTION_DELAY);
+        if id.starts_with(OBJECT_FAULT_ID_PREFIX) {
+            delay = delay.max(OBJECT_FAULT_RESOLUTION_DELAY);
+        }
         if timers.absent_for > delay && self.observed_at >= self.leads_since + LEADER_WARM_UP {
             timers.listed_for = Duration::ZERO;
             self.queue_change(id, ProblemTransition::Ended, announced.text.clone());
@@ -193,4 +203,18 @@ impl ProblemNotifier {
             waiting.remove(oldest);
         }
     }
+}
+
+/// Whether a listed problem can have taken the place of the problem with the id `KIND/NAMESPACE/NAME/REASON`. For example,
+/// a crashing workload joins the problem of its node when the node fails, and a certificate that expires soon becomes an
+/// expired certificate. The problems of one node are independent of each other.
+fn may_hide(listed: &ListedProblem, absent_id: &str) -> bool {
+    fn without_reason(id: &str) -> &str {
+        id.rsplit_once('/').map_or("", |(object, _)| object)
+    }
+    let object = without_reason(absent_id);
+    let name = object.trim_start_matches(OBJECT_FAULT_ID_PREFIX).split_once('/').map_or("", |(_, name)| name);
+    let is_affected_by_node =
+        listed.id.starts_with("Node/") && listed.objects.iter().any(|other| other == name);
+    name.contains('/') && (is_affected_by_node || without_reason(&listed.id) == object)
 }

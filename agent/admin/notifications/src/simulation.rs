@@ -136,6 +136,49 @@ fn problem_is_not_resolved_while_it_cannot_be_seen() {
     assert_eq!(cluster.run(3), ["Bramble: resolved: app1"]);
 }
 
+fn listed_problem(id: &str, objects: &[&str]) -> ListedProblem {
+    let objects = objects.iter().map(|name| (*name).to_owned()).collect();
+    ListedProblem { id: id.to_owned(), objects, ..ListedProblem::default() }
+}
+
+#[test]
+fn fault_that_a_restarted_agent_reports_late_is_sent_once() {
+    let mut cluster = SimulatedCluster::new();
+    let fault = listed_problem("reported/Service/d/web/TargetPortClosed", &["d/web"]);
+    for _ in 0..2 {
+        cluster.list.problems = vec![fault.clone()];
+        cluster.run(5);
+        cluster.list.problems.clear();
+        cluster.run(12);
+    }
+    assert_eq!(cluster.received.len(), 1);
+    assert_eq!(cluster.run(5), ["Bramble: resolved: d/web"]);
+}
+
+#[test]
+fn problem_is_not_resolved_by_a_worse_problem() {
+    for (first, second, is_resolved) in [
+        ("Deployment/d/web/PodsFail", "Node/n/Lost", false),
+        ("reported/PersistentVolumeClaim/d/web/CopyFailed", "Node/n/Lost", false),
+        ("reported/Ingress/d/web/CertificateExpiresSoon", "reported/Ingress/d/web/CertificateExpired", false),
+        ("Deployment/d/other/PodsFail", "Node/n/Lost", true),
+        ("Deployment/d/web/PodsFail", "reported/Ingress/d/web/Refused", true),
+        ("Node/n/Lost", "Node/n/voltage", true),
+    ] {
+        let mut cluster = SimulatedCluster::new();
+        cluster.list.problems = vec![listed_problem(first, &["first"])];
+        cluster.run(5);
+        cluster.list.problems = vec![listed_problem(second, &["n", "d/web"])];
+        let count_resolutions = |cluster: &mut SimulatedCluster| {
+            cluster.run(60);
+            cluster.received.iter().filter(|message| message.body.contains("Resolved: first")).count()
+        };
+        assert_eq!(count_resolutions(&mut cluster), usize::from(is_resolved), "{first} {second}");
+        cluster.list.problems.clear();
+        assert_eq!(count_resolutions(&mut cluster), 1, "{first} {second}");
+    }
+}
+
 #[test]
 fn power_cut_gives_no_message_and_its_lasting_problems_give_one() {
     let mut cluster = SimulatedCluster::new();

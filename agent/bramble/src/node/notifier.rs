@@ -40,6 +40,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The store ends a watch when it replaces its state, and when it closes.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
+/// In the list of problems, the reason of a fault without an object follows this text.
+const CLUSTER_FAULT_ID_PREFIX: &str = "reported/Cluster/";
 
 /// A fault that this part reports.
 struct NotifierFault {
@@ -66,7 +68,25 @@ const SETTINGS_FAULT: NotifierFault = NotifierFault {
 
 impl NotifierFault {
     fn is_cause_of(&self, problem: &ListedProblem) -> bool {
-        problem.explanation.contains(self.summary)
+        problem.id.strip_prefix(CLUSTER_FAULT_ID_PREFIX) == Some(self.reason)
+    }
+
+    /// `cause` continues the summary.
+    fn describe(&self, cause: &str) -> ObjectFault {
+        ObjectFault {
+            reason: self.reason.to_owned(),
+            explanation: format!("{}{cause}.", self.summary),
+            next_step: self.next_step.to_owned(),
+            ..ObjectFault::default()
+        }
+    }
+
+    /// Leaves out the texts of libraries, which can quote a server's certificate. Users see faults without signing in.
+    fn describe_failure(&self, error: &DeliveryError) -> ObjectFault {
+        match error {
+            DeliveryError::Connection(_) => self.describe(": the connection to the server has failed"),
+            error => self.describe(&format!(": {error}")),
+        }
     }
 }
 
@@ -153,7 +173,6 @@ impl NotifierTask {
                 () = run_with_settings => {}
             }
             *self.own_report.0.lock() = OutageReport::default();
-            self.clear_faults();
             sleep(WATCH_RESTART_DELAY).await;
         }
     }
@@ -163,12 +182,13 @@ impl NotifierTask {
         let mut status = self.store_status.clone();
         while let Ok(term) = status.wait_for(|status| status.leading).await.map(|status| status.term) {
             let lead = async {
+                let reporter = self.faults.add_reporter(Duration::ZERO);
                 match settings {
                     Some(NotificationSettings { destination, heartbeat }) => {
                         let problems = self.report_problems(destination.as_ref());
                         tokio::join!(problems, self.send_heartbeats(heartbeat.as_ref()));
                     }
-                    None => self.set_fault(&SETTINGS_FAULT, Some(String::new())),
+                    None => reporter.set([SETTINGS_FAULT.describe("")]),
                 }
                 pending().await
             };
@@ -178,7 +198,6 @@ impl NotifierTask {
                 is_open = leadership_ends => is_open,
                 is_open = lead => is_open,
             };
-            self.clear_faults();
             if !is_store_open {
                 return;
             }
@@ -195,6 +214,7 @@ impl NotifierTask {
             self.write_record(Some((destination, &NotificationRecord::default()))).await;
         }
         let mut notifier = ProblemNotifier::new(record.unwrap_or_default(), self.clock.now());
+        let reporter = self.faults.add_reporter(Duration::ZERO);
         loop {
             let mut list = self.problems.list().await;
             // A message about this problem could only arrive after its end.
@@ -202,9 +222,9 @@ impl NotifierTask {
             if let Some(notification) = notifier.observe(&list, self.clock.now()) {
                 let result = deliver(destination, &notification).await;
                 notifier.record_delivery(result.is_ok(), self.clock.now());
-                self.set_fault(&DELIVERY_FAULT, result.err().map(|error| describe_cause(&error)));
+                reporter.set(result.err().map(|error| DELIVERY_FAULT.describe_failure(&error)));
             } else if !notifier.has_waiting_changes() {
-                self.set_fault(&DELIVERY_FAULT, None);
+                reporter.set([]);
             }
             if let Some(record) = notifier.unsaved_record()
                 && self.write_record(Some((destination, record))).await
@@ -235,9 +255,10 @@ impl NotifierTask {
 
     async fn send_heartbeats(&self, url: Option<&SecretUrl>) {
         let Some(url) = url else { return };
+        let reporter = self.faults.add_reporter(Duration::ZERO);
         loop {
             let (result, ()) = tokio::join!(send_heartbeat(url), self.clock.sleep(HEARTBEAT_INTERVAL));
-            self.set_fault(&HEARTBEAT_FAULT, result.err().map(|error| describe_cause(&error)));
+            reporter.set(result.err().map(|error| HEARTBEAT_FAULT.describe_failure(&error)));
         }
     }
 
@@ -285,31 +306,6 @@ impl NotifierTask {
             Some((node, report.ok()?.ok()?))
         };
         join_all(self.members.other_nodes().into_iter().map(fetch)).await.into_iter().flatten().collect()
-    }
-
-    /// `cause` continues the fault's summary. `None` clears the fault.
-    fn set_fault(&self, fault: &NotifierFault, cause: Option<String>) {
-        let faults = cause.map(|cause| ObjectFault {
-            reason: fault.reason.to_owned(),
-            explanation: format!("{}{cause}.", fault.summary),
-            next_step: fault.next_step.to_owned(),
-            ..ObjectFault::default()
-        });
-        self.faults.replace(fault.reason, faults.into_iter().collect());
-    }
-
-    fn clear_faults(&self) {
-        [DELIVERY_FAULT, HEARTBEAT_FAULT, SETTINGS_FAULT]
-            .iter()
-            .for_each(|fault| self.set_fault(fault, None));
-    }
-}
-
-/// Leaves out the texts of libraries, which can quote a server's certificate. Users see faults without signing in.
-fn describe_cause(error: &DeliveryError) -> String {
-    match error {
-        DeliveryError::Connection(_) => ": the connection to the server has failed".to_owned(),
-        error => format!(": {error}"),
     }
 }
 
