@@ -7,7 +7,7 @@
 //!
 //! Connections to all other services are forwarded.
 
-pub(crate) mod endpoint_checks;
+mod endpoint_checks;
 
 use crate::ProxyConfig;
 use crate::frontends::forwarding_table::{Backends, ForwardingTable, Frontend, Protocol};

@@ -138,7 +138,7 @@ impl EndpointChecks {
 
 /// Opens a connection, and resets it before it is complete, so that the program at the endpoint does not notice. If
 /// this process stalls for longer than the kernel delays an ACK, the program accepts a connection that is reset.
-pub(crate) async fn check_endpoint(endpoint: SocketAddr) -> io::Result<()> {
+async fn check_endpoint(endpoint: SocketAddr) -> io::Result<()> {
     let socket = if endpoint.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // The kernel then delays the last packet of the handshake, and the reset takes its place.
     sockopt::set_tcp_quickack(&socket, false)?;

@@ -1,26 +1,40 @@
-//! Reports Services whose ready pods on this node refuse the target port. Each port of a pod is checked until it has
-//! accepted one connection, so a wrong port is known before the first client comes.
+//! Reports Services whose ready pods on this node refuse the target port. Each port of a pod is checked until it is
+//! open once, so a wrong port is known before the first client comes.
 
 use std::collections::HashSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use socket2::{SockFilter, SockRef};
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::connect_redirect::endpoint_checks::check_endpoint;
 use crate::frontends::local_targets::{LocalTarget, TargetPort};
 
 /// A pod without a readiness probe is ready before its program listens.
 const WRONG_PORT_DELAY: Duration = Duration::from_secs(45);
 /// If the pod declares the port, the Service is probably right, and a large application needs minutes to start on a Pi.
 const CLOSED_PORT_DELAY: Duration = Duration::from_secs(600);
+/// The check of an open port takes this long.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_CHECKS: usize = 32;
 /// The pause between checks while a Service has a fault.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const WRONG_PORT_REASON: &str = "WrongTargetPort";
+/// A classic BPF program that drops the segments with the flag SYN.
+const DROP_SYN_FILTER: [SockFilter; 4] = [
+    SockFilter::new(0x30, 0, 0, 13),       // ldb [13]: the flags in the TCP header
+    SockFilter::new(0x45, 0, 1, 0x02),     // jset SYN
+    SockFilter::new(0x06, 0, 0, 0),        // ret 0: drop
+    SockFilter::new(0x06, 0, 0, u32::MAX), // ret -1: pass
+];
+
+/// It has the pod's name, because a new pod can have the address of an earlier pod.
+type PodPort = (Box<str>, SocketAddr);
 
 /// Runs until the sender of `targets` is dropped.
 pub(crate) async fn report_target_ports(
@@ -29,22 +43,15 @@ pub(crate) async fn report_target_ports(
 ) {
     let (wrong_ports, closed_ports) =
         (registry.add_reporter(WRONG_PORT_DELAY), registry.add_reporter(CLOSED_PORT_DELAY));
-    // A new pod can have the address of an earlier pod.
-    let mut open_ports: HashSet<(Box<str>, SocketAddr)> = HashSet::new();
+    let mut open_ports = HashSet::new();
     loop {
         let current_targets = targets.borrow_and_update().clone();
-        let (known_open_ports, mut faults) = (std::mem::take(&mut open_ports), Vec::new());
+        update_open_ports(&mut open_ports, &current_targets).await;
+        let mut faults = Vec::new();
         for target in &current_targets {
-            let mut refused_ports = Vec::new();
-            for port in &target.ports {
-                let key = port.number.map(|number| (target.pod.clone(), SocketAddr::new(target.ip, number)));
-                match key {
-                    Some(key) if known_open_ports.contains(&key) || !is_refused(key.1).await => {
-                        open_ports.insert(key);
-                    }
-                    _ => refused_ports.push(port),
-                }
-            }
+            let is_open = |port| to_pod_port(target, port).is_some_and(|port| open_ports.contains(&port));
+            let refused_ports: Vec<&TargetPort> =
+                target.ports.iter().filter(|port| !is_open(*port)).collect();
             faults.extend(find_fault(target, &refused_ports));
         }
         let has_faults = !faults.is_empty();
@@ -59,10 +66,36 @@ pub(crate) async fn report_target_ports(
     }
 }
 
-/// Other errors and timeouts say nothing about the port.
-async fn is_refused(endpoint: SocketAddr) -> bool {
-    let result = timeout(CHECK_TIMEOUT, check_endpoint(endpoint)).await;
-    matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+fn to_pod_port(target: &LocalTarget, port: &TargetPort) -> Option<PodPort> {
+    Some((target.pod.clone(), SocketAddr::new(target.ip, port.number?)))
+}
+
+/// Forgets the ports that are no longer targets, and checks the ports that are not known to be open.
+async fn update_open_ports(open_ports: &mut HashSet<PodPort>, targets: &[LocalTarget]) {
+    let mut ports = HashSet::new();
+    for target in targets {
+        ports.extend(target.ports.iter().filter_map(|port| to_pod_port(target, port)));
+    }
+    open_ports.retain(|port| ports.remove(port));
+    let mut checks = stream::iter(ports).map(check_port).buffer_unordered(MAX_CONCURRENT_CHECKS);
+    while let Some(open_port) = checks.next().await {
+        open_ports.extend(open_port);
+    }
+}
+
+/// Returns the port unless it refuses connections.
+async fn check_port(port: PodPort) -> Option<PodPort> {
+    let result = timeout(CHECK_TIMEOUT, wait_for_refusal(port.1)).await;
+    let is_refused = matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);
+    (!is_refused).then_some(port)
+}
+
+/// Sends a SYN, and receives only a reset. The handshake with an open port never completes, so the pod's program gets no
+/// connection. A connection would end a program that accepts only one, and MySQL blocks a host after 100 aborted ones.
+async fn wait_for_refusal(endpoint: SocketAddr) -> io::Result<()> {
+    let socket = if endpoint.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    SockRef::from(&socket).attach_filter(&DROP_SYN_FILTER)?;
+    socket.connect(endpoint).await.map(drop)
 }
 
 /// Charts often list ports of features that are turned off. So if another port works, a refused port counts only if the
@@ -165,9 +198,21 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn program_gets_no_connection_although_the_agent_stalls() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let mut check = Box::pin(check_port(("web".into(), listener.local_addr().unwrap())));
+        assert!(futures::poll!(&mut check).is_pending());
+        // The kernel delays the last packet of a handshake by at most 200 ms.
+        std::thread::sleep(Duration::from_millis(300));
+        assert!(check.await.is_some());
+        assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn fault_ends_when_the_program_listens() {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let targets = list_targets(&[Some(socket.local_addr().unwrap().port())], &[], &endpoint("n1", true));
         let (registry, (_sender, receiver)) = (ObjectFaultRegistry::default(), watch::channel(targets));
