@@ -140,7 +140,61 @@ impl VolumeCopyService {
 
 #[cfg(test)]
 mod tests {
+    use api_client::EventRecorder;
+    use api_client::testing::FakeApiServer;
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+    use machine_monitor::ObjectFaultRegistry;
+
     use super::*;
+    use crate::service::{PeerStream, VolumePeers};
+    use crate::volumes::LocalVolumes;
+
+    struct SilentPeers;
+
+    #[async_trait::async_trait]
+    impl VolumePeers for SilentPeers {
+        async fn connect(&self, _: &str) -> std::io::Result<Box<dyn PeerStream>> {
+            std::future::pending().await
+        }
+    }
+
+    /// Maintains a volume whose copy never gets its turn. Returns the reasons of its faults after `duration`.
+    async fn list_reasons_after(
+        state_dir: &Path,
+        copy_node: Option<&str>,
+        duration: Duration,
+    ) -> Vec<String> {
+        let (api, faults) = (FakeApiServer::new(), ObjectFaultRegistry::default());
+        let (volumes, peers) = (LocalVolumes::new(state_dir), Box::new(SilentPeers));
+        let service = VolumeCopyService::new(volumes, api.client(), peers, Vec::new(), faults.clone());
+        service.copy_permits.forget_permits(usize::MAX);
+        let volume = LocalVolume {
+            claim: "home/db".to_owned(),
+            path: state_dir.join("data"),
+            copy_node: copy_node.map(str::to_owned),
+            copy_interval: Some(Duration::from_secs(60)),
+            ..LocalVolume::from_name("pvc-1")
+        };
+        let recorder = EventRecorder::new(api.client()).0;
+        let task = tokio::spawn(service.maintain_volume(volume, PersistentVolumeClaim::default(), recorder));
+        tokio::time::sleep(duration).await;
+        let reasons = faults.list().into_iter().map(|fault| fault.reason).collect();
+        task.abort();
+        reasons
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_node_slow_copy_and_unreadable_record_are_faults() {
+        let (directory, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        for (state_dir, copy_node, delay, reason) in [
+            (directory.path(), None, MIN_FAULT_DELAY, "CopyHasNoNode"),
+            (directory.path(), Some("b"), MIN_OVERDUE_DELAY, "CopyOverdue"),
+            (file.path(), Some("b"), MIN_FAULT_DELAY, "DataNotConfirmed"),
+        ] {
+            assert!(list_reasons_after(state_dir, copy_node, delay / 2).await.is_empty(), "{reason}");
+            assert_eq!(list_reasons_after(state_dir, copy_node, delay * 2).await, [reason]);
+        }
+    }
 
     #[test]
     fn errors_are_only_in_the_detail_and_a_restart_of_a_node_is_no_fault() {
