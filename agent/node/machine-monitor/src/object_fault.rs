@@ -58,7 +58,6 @@ type FindFaults = dyn Fn() -> Vec<ObjectFault> + Send + Sync;
 #[derive(Clone, Debug, Default)]
 pub struct ObjectFaultRegistry {
     finders: Arc<Mutex<Vec<Weak<FindFaults>>>>,
-    faults_by_part: Arc<Mutex<BTreeMap<&'static str, Vec<ObjectFault>>>>,
 }
 
 /// The registry calls a function for as long as this guard exists.
@@ -77,11 +76,6 @@ pub struct ObjectFaultReporter {
 }
 
 impl ObjectFaultRegistry {
-    /// Replaces all faults that this part has reported. This suits a part that runs as long as the node.
-    pub fn replace(&self, part: &'static str, faults: Vec<ObjectFault>) {
-        self.faults_by_part.lock().insert(part, faults);
-    }
-
     /// Calls `find` for each list. This suits faults that begin without an event, such as the expiry of a certificate.
     pub fn add_finder(
         &self,
@@ -110,7 +104,6 @@ impl ObjectFaultRegistry {
     pub fn list(&self) -> Vec<ObjectFault> {
         let finders: Vec<Arc<FindFaults>> = self.finders.lock().iter().filter_map(Weak::upgrade).collect();
         let mut faults: Vec<ObjectFault> = finders.iter().flat_map(|find| find()).collect();
-        faults.extend(self.faults_by_part.lock().values().flatten().cloned());
         faults.sort();
         faults.dedup_by_key(|fault| fault.identity());
         if faults.len() > MAX_LISTED_FAULTS {
@@ -154,15 +147,6 @@ mod tests {
 
     fn fault(name: &str, detail: &str) -> ObjectFault {
         ObjectFault { detail: detail.to_owned(), ..ObjectFault::new("Ingress", "default", name, "Refused") }
-    }
-
-    #[test]
-    fn each_part_replaces_only_its_own_faults() {
-        let registry = ObjectFaultRegistry::default();
-        registry.replace("ingress", vec![fault("shop", "")]);
-        registry.replace("volumes", vec![fault("data", "")]);
-        registry.replace("ingress", Vec::new());
-        assert_eq!(registry.list(), [fault("data", "")]);
     }
 
     #[test]
