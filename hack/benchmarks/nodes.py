@@ -5,7 +5,6 @@ import fcntl
 import http.client
 import itertools
 import os
-import re
 import signal
 import sys
 import time
@@ -95,11 +94,11 @@ def cpu_seconds(pid: int) -> float:
 
 
 def find_nodes_with_role(role: str) -> list[int]:
-    """The numbers of the nodes in the line `leader` or `voters` of `kube-config info`."""
+    """Waits for the numbers of the `leader` or the `voters`."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
-        if line := re.search(rf"^{role}: node.*", lab.run_on_node(1, "kube-config", "info", check=False), re.M):
-            return [int(number) for number in re.findall(r"node(\d+)", line[0])]
+        if numbers := lab.find_raft_nodes(1, role):
+            return numbers
         time.sleep(1)
     sys.exit(f"the cluster has no {role}")
 

@@ -45,9 +45,8 @@ HOLDER_TIMEOUT = 20
 
 def find_leader() -> int:
     for number in (1, 2, 3):
-        leader = re.search(r"^leader: node(\d)", run_on_node(number, "kube-config", "info", check=False), re.M)
-        if leader:
-            return int(leader[1])
+        if leaders := lab.find_raft_nodes(number, "leader"):
+            return leaders[0]
     sys.exit("the cluster has no leader")
 
 
@@ -55,8 +54,7 @@ def wait_until_ready() -> None:
     deadline = time.monotonic() + 120
     while time.monotonic() < deadline:
         nodes = run_on_node(1, "kubectl", "get", "nodes", "--no-headers", check=False)
-        voters = re.search(r"^voters: (.*)", run_on_node(1, "kube-config", "info", check=False), re.M)
-        if len(re.findall(r"\sReady\s", nodes)) == 3 and voters and len(voters[1].split()) == 3:
+        if len(re.findall(r"\sReady\s", nodes)) == 3 and len(lab.find_raft_nodes(1, "voters")) == 3:
             return
         time.sleep(0.5)
     sys.exit("the cluster was not Ready after two minutes")

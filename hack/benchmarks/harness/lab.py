@@ -92,6 +92,14 @@ def run_on_node(number: int, *command: str, check: bool = True) -> str:
     return run_command("hack/node", "--name", CLUSTER.name, number, *command, check=check)
 
 
+def find_raft_nodes(number: int, role: str) -> list[int]:
+    """The numbers of the `leader` or the `voters` that a node knows. `kube-config info` would also list the cluster's problems,
+    which changes the memory and the CPU time that benchmarks measure."""
+    output = run_on_node(number, "curl", "-s", "--unix-socket", "/run/bramble/agent.sock", "http://agent/info", check=False)
+    names = json.loads(output or "{}").get("done", {}).get(role)
+    return [int(digits) for digits in re.findall(r"node(\d+)", str(names))]
+
+
 def start_on_node(number: int, *command: object) -> subprocess.Popen[bytes]:
     """Starts a program that runs until its node stops. It writes to the log of the node, which BRAMBLE_KEEP_LAB=1 keeps."""
     arguments = [str(part) for part in ("hack/node", "--name", CLUSTER.name, number, *command)]
