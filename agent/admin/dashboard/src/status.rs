@@ -4,7 +4,6 @@ mod claims;
 mod devices;
 mod node_cards;
 pub(crate) mod private_text;
-mod ready_nodes;
 mod site_state;
 mod sites;
 mod workloads;
@@ -27,7 +26,6 @@ use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};
 use devices::{DeviceSummary, collect_devices};
 use private_text::TextRedactor;
-use ready_nodes::ReadyNodes;
 use sites::{SiteLink, collect_sites};
 pub(crate) use workloads::UNFOLDED_WORKLOADS;
 use workloads::{WorkloadSummary, collect_workloads};
@@ -67,8 +65,6 @@ pub(crate) struct DashboardStatus {
     /// The namespaces that the form of the filter offers.
     #[serde(skip)]
     pub(crate) namespaces: Vec<String>,
-    #[serde(skip)]
-    pub(crate) ready_nodes: ReadyNodes,
     /// The permissions that would show further messages.
     #[serde(skip)]
     pub(crate) missing_permissions: BTreeSet<ListPermission>,
@@ -189,9 +185,8 @@ impl DashboardStatus {
                 requested_memory.get(node.name.as_str()).copied().unwrap_or_default();
         }
         let warnings = newest_warnings(&cache.events);
-        let ready_nodes = ReadyNodes::new(cache);
         let all_pods: Vec<Cow<'_, PodRow>> =
-            cache.pods.rows().map(|pod| ready_nodes.correct_pod(pod)).collect();
+            cache.pods.rows().map(|pod| cache.correct_pod_status(pod)).collect();
         let all_pods: Vec<&PodRow> = all_pods.iter().map(|pod| &**pod).collect();
         let mut pods =
             LimitedRows::cloned(all_pods.iter().copied().filter(|pod| pod.matches(filter)), MAX_ROWS);
@@ -214,7 +209,7 @@ impl DashboardStatus {
                 away: cache.current_outage(),
                 updates: UpdateNotices::new(&nodes.rows),
             },
-            sites: LimitedRows::truncated(collect_sites(cache, machines, &ready_nodes, filter), MAX_SITES),
+            sites: LimitedRows::truncated(collect_sites(cache, machines, filter), MAX_SITES),
             problems: LimitedRows::truncated(problems, MAX_PROBLEMS),
             machines: machines.machines().cloned().collect(),
             nodes,
@@ -231,7 +226,6 @@ impl DashboardStatus {
             phases,
             filter: filter.clone(),
             namespaces: selectable_namespaces(cache, filter),
-            ready_nodes,
             missing_permissions: BTreeSet::new(),
             has_hidden_details: false,
         };

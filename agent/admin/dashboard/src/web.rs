@@ -159,6 +159,7 @@ async fn get_raft_page(State(state): State<HandlerState>, UserToken(token): User
 }
 
 async fn get_status(State(state): State<HandlerState>, UserToken(token): UserToken) -> Response {
+    state.cluster_watcher.wait_for_slow_reports().await;
     let status = state.status_for_user(RowFilter::default(), token.as_deref()).await;
     match status_json::to_reviewed_json(&status) {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),

@@ -1,6 +1,7 @@
 //! Caches the table rows of all watched objects, and tracks whether they are current. Times are parameters,
 //! so tests need no clock.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use api_client::watch::{ObjectEvent, namespaced_name};
@@ -222,10 +223,14 @@ impl ClusterCache {
         self.nodes.get("", name).is_some_and(|node| !node.ready) || self.is_node_removed(name)
     }
 
-    /// See [`PodRow::is_down`]. Before the first list of nodes, no node counts as gone.
+    /// Whether the pod is active on a node that is not ready or was removed.
     pub(crate) fn is_pod_down(&self, pod: &PodRow) -> bool {
-        let node = self.nodes.get("", &pod.node_name);
-        (node.is_some() || self.nodes.was_listed()) && pod.is_down(node)
+        pod.is_active() && self.is_node_down(&pod.node_name)
+    }
+
+    /// Only its node updates the status of a pod, so the API still has `Running` for a pod that is down.
+    pub(crate) fn correct_pod_status<'a>(&self, pod: &'a PodRow) -> Cow<'a, PodRow> {
+        if self.is_pod_down(pod) { Cow::Owned(pod.with_node_down()) } else { Cow::Borrowed(pod) }
     }
 
     pub(crate) fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<&VolumeRow> {

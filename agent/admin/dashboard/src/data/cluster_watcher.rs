@@ -99,7 +99,7 @@ impl ClusterWatcher {
     }
 
     /// Registers a viewer who needs no machines, and starts the watches if they are not running.
-    fn register_cluster_viewer(&self) -> ViewerGuard {
+    pub(super) fn register_cluster_viewer(&self) -> ViewerGuard {
         let (viewer, must_start) = self.0.cluster_audience.register();
         if must_start {
             self.0.cluster_cache.send_modify(ClusterCache::start_sync);
@@ -111,8 +111,14 @@ impl ClusterWatcher {
     /// Returns the current status. Waits for the first response of the API, but at most `FIRST_SYNC_TIMEOUT`.
     pub(crate) async fn current_status(&self, filter: &RowFilter) -> DashboardStatus {
         let _viewers = self.register_viewer();
-        tokio::join!(self.wait_for_lists(), self.wait_for_reports());
+        tokio::join!(self.wait_for_lists(), self.wait_for_reports(FIRST_REPORTS_TIMEOUT));
         self.build_status(&self.0.machine_cache.borrow(), filter)
+    }
+
+    /// Waits longer for the first reports than a page does. A program gets no later push, so it would miss their faults.
+    pub(crate) async fn wait_for_slow_reports(&self) {
+        let _viewers = self.register_viewer();
+        self.wait_for_reports(QUICK_REPORT_TIMEOUT).await;
     }
 
     /// Returns the status for a scrape, with only this node's machine. Only the leader asks the other nodes for their
@@ -133,9 +139,8 @@ impl ClusterWatcher {
         status
     }
 
-    /// Starts the watches, waits for their lists, and returns new reports of all nodes for [`Self::find_problems`].
-    pub(crate) async fn fetch_problem_sources(&self, report_timeout: Duration) -> MachineCache {
-        let _viewer = self.register_cluster_viewer();
+    /// Waits for the lists, and returns new reports of all nodes for [`Self::find_problems`]. The caller has to be a viewer.
+    pub(super) async fn fetch_problem_sources(&self, report_timeout: Duration) -> MachineCache {
         let wait_for_lists = async {
             if self.raft_status().leader.is_some() {
                 self.wait_for_lists().await;
@@ -166,8 +171,9 @@ impl ClusterWatcher {
         namespace: &str,
         name: &str,
     ) -> Result<(PodRow, LimitedRows<EventRow>), PodLookupError> {
-        let _viewer = self.register_cluster_viewer();
-        self.wait_for_lists().await;
+        // The advice for a dead node needs the reports, which have the copies of its volumes.
+        let _viewers = self.register_viewer();
+        tokio::join!(self.wait_for_lists(), self.wait_for_reports(FIRST_REPORTS_TIMEOUT));
         let problems = self.find_problems(&self.0.machine_cache.borrow());
         let node_problem = problems.into_iter().find(|problem| {
             problem.affects("Pod", namespace, name)
@@ -176,7 +182,8 @@ impl ClusterWatcher {
         let cache = self.0.cluster_cache.borrow();
         let error = if cache.pods.is_synced() { PodLookupError::NotFound } else { PodLookupError::NotSynced };
         let mut pods = cache.pods.rows();
-        let mut pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?.clone();
+        let pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?;
+        let mut pod = cache.correct_pod_status(pod).into_owned();
         pod.problem = node_problem
             .map(|problem| problem.diagnosis)
             .or_else(|| explain_pod(&pod, &newest_warnings(&cache.events)));
@@ -205,9 +212,9 @@ impl ClusterWatcher {
         let _ = timeout(FIRST_SYNC_TIMEOUT, cache.wait_for(ClusterCache::is_sync_finished)).await;
     }
 
-    async fn wait_for_reports(&self) {
+    async fn wait_for_reports(&self, limit: Duration) {
         let mut machines = self.0.machine_cache.subscribe();
-        let _ = timeout(FIRST_REPORTS_TIMEOUT, machines.wait_for(|machines| machines.is_complete)).await;
+        let _ = timeout(limit, machines.wait_for(|machines| machines.is_complete)).await;
     }
 
     /// Subscribes to the rendered sections of the page.

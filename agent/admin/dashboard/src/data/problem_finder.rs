@@ -16,12 +16,19 @@ impl ProblemFinder {
     /// Returns the current problems. Each call requests one report from each node, and waits some seconds for a node that
     /// is off. The watches continue for 75 s, so a caller that asks more often causes no new lists.
     pub async fn list(&self) -> ProblemList {
+        let _viewer = self.0.register_cluster_viewer();
         self.list_with_timeout(REPORT_TIMEOUT).await
     }
 
-    /// The same for a user who waits. A node counts as silent sooner.
+    /// The same for a user who waits. A node counts as silent sooner, and the watches stop sooner.
     pub async fn list_quickly(&self) -> ProblemList {
-        self.list_with_timeout(QUICK_REPORT_TIMEOUT).await
+        let viewer = self.0.register_cluster_viewer();
+        let list = self.list_with_timeout(QUICK_REPORT_TIMEOUT).await;
+        // If the lists take longer than one call waits, the next call needs the same watches.
+        if list.is_complete {
+            viewer.leave_without_returning();
+        }
+        list
     }
 
     async fn list_with_timeout(&self, report_timeout: Duration) -> ProblemList {

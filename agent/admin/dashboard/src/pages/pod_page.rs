@@ -7,7 +7,6 @@ use machine_monitor::{DAY_SAMPLES, HOUR_SAMPLES};
 
 use crate::data::cluster_watcher::PodLookupError;
 use crate::data::monitoring::pod_queries;
-use crate::filter::RowFilter;
 use crate::pages::chart::draw_pod_charts;
 use crate::pages::chart_panel::{ChartPanel, ChartPeriod};
 use crate::pages::handler::{HandlerState, UserToken, html_response, not_found, unavailable};
@@ -39,16 +38,13 @@ pub(crate) async fn get_pod_page(
     Query(query): Query<PodPageQuery>,
     UserToken(token): UserToken,
 ) -> Response {
-    let (pod, mut events) = match state.cluster_watcher.find_pod(&namespace, &name).await {
+    let (mut pod, mut events) = match state.cluster_watcher.find_pod(&namespace, &name).await {
         Ok(pod_and_events) => pod_and_events,
         Err(PodLookupError::NotFound) => return not_found("this pod no longer exists\n"),
         Err(PodLookupError::NotSynced) => {
             return unavailable("the state of this pod is not available yet: try again\n");
         }
     };
-    let filter = RowFilter { namespace, text: name, ..RowFilter::default() };
-    let ready_nodes = state.cluster_watcher.current_status(&filter).await.ready_nodes;
-    let mut pod = ready_nodes.correct_pod(&pod).into_owned();
     let hides_text = redact_messages(&state, token.as_deref(), &mut pod, &mut events.rows).await;
     let requested_container = pod.containers.iter().find(|row| Some(&row.name) == query.container.as_ref());
     let container = requested_container.or(pod.containers.first()).map_or("", |row| row.name.as_str());

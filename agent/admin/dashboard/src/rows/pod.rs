@@ -121,10 +121,10 @@ impl PodRow {
             && matches!(self.status_style(), StatusStyle::Healthy | StatusStyle::InProgress)
     }
 
-    /// Whether the pod is active on a node that is not ready or is gone. Its status then has what the node reported last.
-    /// `node` is the row of the pod's node.
-    pub(crate) fn is_down(&self, node: Option<&NodeRow>) -> bool {
-        self.is_active() && !self.node_name.is_empty() && node.is_none_or(|node| !node.ready)
+    /// Returns the row with the status of a pod whose node is down.
+    pub(crate) fn with_node_down(&self) -> Self {
+        let ready = format!("0/{}", self.ready.rsplit('/').next().unwrap_or_default());
+        Self { status: "NodeNotReady".to_owned(), ready, is_ready: false, ..self.clone() }
     }
 
     pub(crate) fn is_terminating(&self) -> bool {

@@ -3,7 +3,6 @@
 use api_client::selector::contains_labels;
 use serde::Serialize;
 
-use super::ready_nodes::ReadyNodes;
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
 use crate::rows::StatusStyle;
@@ -63,12 +62,7 @@ pub(super) struct SiteBackend<'a> {
     pub(super) port: Option<&'a str>,
 }
 
-pub(super) fn judge_site(
-    site: &SiteObject<'_>,
-    cache: &ClusterCache,
-    machines: &MachineCache,
-    ready_nodes: &ReadyNodes,
-) -> SiteState {
+pub(super) fn judge_site(site: &SiteObject<'_>, cache: &ClusterCache, machines: &MachineCache) -> SiteState {
     if cache.current_outage().is_some() {
         return SiteState::Unknown;
     }
@@ -78,7 +72,7 @@ pub(super) fn judge_site(
     };
     let is_faulty = has_fault(site.kind, site.namespace, site.name)
         || site.backends.iter().any(|backend| has_fault("Service", backend.namespace, backend.service_name));
-    let states = site.backends.iter().map(|backend| judge_backend(backend, cache, ready_nodes));
+    let states = site.backends.iter().map(|backend| judge_backend(backend, cache));
     match states.reduce(SiteState::combine).unwrap_or(SiteState::Unknown) {
         state if is_faulty => state.max(SiteState::Degraded),
         // Without a report, a fault can be missing.
@@ -87,7 +81,7 @@ pub(super) fn judge_site(
     }
 }
 
-fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache, ready_nodes: &ReadyNodes) -> SiteState {
+fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache) -> SiteState {
     let service = cache.services.get(backend.namespace, backend.service_name);
     let Some(service) = service.filter(|service| backend.port.is_none_or(|port| service.accepts_port(port)))
     else {
@@ -98,7 +92,7 @@ fn judge_backend(backend: &SiteBackend<'_>, cache: &ClusterCache, ready_nodes: &
     let pods = pods.filter(|pod| {
         service.selector.is_some() && contains_labels(service.selector.as_ref(), pod.labels.as_ref())
     });
-    let (lost_pods, other_pods): (Vec<_>, Vec<_>) = pods.partition(|pod| ready_nodes.is_lost(&pod.node_name));
+    let (lost_pods, other_pods): (Vec<_>, Vec<_>) = pods.partition(|pod| cache.is_pod_down(pod));
     if !lost_pods.is_empty() && !other_pods.iter().any(|pod| pod.is_ready) {
         return SiteState::Down;
     }

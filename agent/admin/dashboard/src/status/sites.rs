@@ -6,7 +6,6 @@ use std::collections::btree_map::Entry;
 use resources::rules::ingress_service::{INGRESS_NAMESPACE, INGRESS_SERVICE_NAME};
 use serde::Serialize;
 
-use super::ready_nodes::ReadyNodes;
 use super::site_state::{SiteBackend, SiteObject, SiteState, judge_site};
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
@@ -32,7 +31,6 @@ pub(crate) struct SiteLink {
 pub(super) fn collect_sites(
     cache: &ClusterCache,
     machines: &MachineCache,
-    ready_nodes: &ReadyNodes,
     filter: &RowFilter,
 ) -> Vec<SiteLink> {
     let (mut sites, mut indexes) = (Vec::<SiteLink>::new(), BTreeMap::<String, usize>::new());
@@ -42,7 +40,7 @@ pub(super) fn collect_sites(
             if !filter.matches(object.namespace, [object.name, &address]) {
                 continue;
             }
-            let state = judge_site(&object, cache, machines, ready_nodes);
+            let state = judge_site(&object, cache, machines);
             match indexes.entry(address.clone()) {
                 Entry::Occupied(index) => {
                     sites[*index.get()].state = sites[*index.get()].state.combine(state)

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::ready_nodes::is_lost_pod;
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
 use crate::filter::{RowFilter, filtered_page_path};
@@ -160,7 +159,7 @@ pub(super) fn collect_workloads<'a>(
         if pod.is_active() {
             workload.active_pods += 1;
             workload.ready_pods += usize::from(pod.is_ready);
-            workload.has_lost_pod |= is_lost_pod(pod);
+            workload.has_lost_pod |= cache.is_pod_down(pod);
         }
     }
     for (index, pod) in shown_pods.iter().enumerate() {

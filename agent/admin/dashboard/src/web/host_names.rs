@@ -11,7 +11,8 @@ use http::{StatusCode, header};
 
 use crate::ConfiguredHostNames;
 use crate::filter::RowFilter;
-use crate::pages::handler::HandlerState;
+use crate::pages::handler::{HandlerState, UserToken};
+use crate::web::sign_in::RequiredPermission;
 
 /// No web site can register a name below these domains. Routers and cluster DNS use them.
 const LOCAL_DOMAINS: [&str; 10] = [
@@ -29,6 +30,7 @@ const LOCAL_DOMAINS: [&str; 10] = [
 
 pub(crate) async fn refuse_foreign_host(
     State(state): State<HandlerState>,
+    UserToken(token): UserToken,
     request: Request,
     next: Next,
 ) -> Response {
@@ -50,16 +52,23 @@ pub(crate) async fn refuse_foreign_host(
     let configured_names = request.extensions().get::<ConfiguredHostNames>().cloned();
     if is_local_host(&host)
         || configured_names.is_some_and(|names| names.0().iter().any(|name| matches_name(&host, name)))
+        || is_signed_in(&state, token.as_deref()).await
         || is_published_host(&state, &host).await
     {
         return next.run(request).await;
     }
     let message = format!(
         "The status page refuses the name {host}, because another web site could use it to read the page (DNS rebinding).\n\
-         Open the page with the address of a node. If the name is yours, add it to tls_san in /etc/bramble/config.toml, \
+         Open the page with the address of a node, or sign in at /login. If the name is yours, add it to tls_san in /etc/bramble/config.toml, \
          as in tls_san = [\"{host}\"], and run: systemctl restart bramble\n"
     );
     (StatusCode::FORBIDDEN, message).into_response()
+}
+
+/// A browser sends a session only to the name at which its user has signed in, so another web site has no token.
+async fn is_signed_in(state: &HandlerState, token: Option<&str>) -> bool {
+    let Some(token) = token else { return false };
+    state.token_client.has_permission(token, RequiredPermission::ListAllPods).await == Ok(true)
 }
 
 /// Whether the host is an address, or a name that only the local network can resolve.

@@ -34,6 +34,7 @@ pub struct FakeMachineState {
     pub requested_machines: BTreeSet<String>,
     /// While set, no machine answers.
     pub are_machines_silent: bool,
+    pub report_delay: std::time::Duration,
     /// The machine `pi-102` reports them.
     pub object_faults: Vec<ObjectFault>,
     /// While set, `pi-100` has enough power and `pi-101` answers.
@@ -211,6 +212,10 @@ impl MachineReportSource for FakeMachines {
         let is_silent = self.0.machines.borrow().are_machines_silent;
         if is_silent {
             std::future::pending::<()>().await;
+        }
+        let delay = self.0.machines.borrow().report_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
         let is_healthy = self.0.machines.borrow().are_machines_healthy;
         let is_weak = node_name == "pi-100" && !is_healthy;

@@ -61,3 +61,21 @@ async fn page_hardly_waits_for_machines_that_are_off() {
     assert!(dashboard.get_text("/").await.contains("web-1"));
     assert!(start.elapsed() <= Duration::from_millis(250), "{:?}", start.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn first_json_has_the_faults_of_slow_machines() {
+    let dashboard = test_dashboard();
+    dashboard.api.machines.send_modify(|state| state.report_delay = Duration::from_millis(600));
+    assert_contains(&dashboard.get_text("/api/status").await, &["Node/pi-100/voltage"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_of_two_nodes_is_shown_as_the_only_voter() {
+    let dashboard = test_dashboard();
+    dashboard
+        .api
+        .put_object("nodes", node_object("pi-100", "192.168.1.100", "True", &[], CREATION_TIMESTAMP));
+    assert!(!dashboard.get_text("/").await.contains("the only voter"));
+    dashboard.raft.send_modify(|raft| raft.voters.truncate(1));
+    assert_contains(&dashboard.get_text("/").await, &["the only voter"]);
+}

@@ -132,7 +132,16 @@ async fn foreign_host_names_are_refused() {
         }
     }
     assert_contains(&read_text(get("/", "foreign.test:8080").await).await, &["tls_san = [\"foreign.test\"]"]);
-    for path in ["/metrics", "/healthz"] {
+    for (token, status) in [("reader-token", 200), ("guest-token", 403), ("expired-token", 403)] {
+        let authorization = format!("Bearer {token}");
+        let headers = [("host", "foreign.test"), ("authorization", &authorization)];
+        assert_eq!(
+            dashboard.send_request_with(Method::GET, "/", &headers, "").await.status(),
+            status,
+            "{token}"
+        );
+    }
+    for path in ["/metrics", "/healthz", "/login"] {
         assert_eq!(get(path, "foreign.test").await.status(), StatusCode::OK, "{path}");
     }
 }

@@ -157,7 +157,7 @@ fn format_problems(list: Option<&ProblemList>) -> String {
         lines.push(format!("  {}", problem.next_step));
     }
     if !list.is_complete {
-        lines.push("The list may be incomplete, because the API has not answered.".to_owned());
+        lines.push("The list may be incomplete or outdated, because the API has not answered.".to_owned());
     }
     if !list.silent_nodes.is_empty() {
         lines.push(format!("These nodes have not reported their faults: {}.", list.silent_nodes.join(", ")));
