@@ -9,12 +9,12 @@ use super::collector::{ObjectKey, ProblemCause, ProblemCollector};
 use super::{ProblemSources, add_pod_with_workload};
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::{MachineCache, MachineSummary};
-use crate::diagnosis::Diagnosis;
 use crate::diagnosis::cluster::{diagnose_lost_leader, diagnose_voters};
 use crate::diagnosis::node::{
     CopyState, DISK_FULL_CHECK, LargestVolume, NodeTrouble, StrandedClaim, diagnose_cordoned_node,
     diagnose_full_volume, diagnose_lost_node, diagnose_removed_node,
 };
+use crate::diagnosis::{Diagnosis, diagnose_fault};
 use crate::pages::text::ObjectTime;
 use crate::rows::{ClaimRow, NodeRow, PodRow, VolumeRow};
 
@@ -152,10 +152,23 @@ fn diagnose_node_with_volumes<'a>(
             let machine = sources.machines.machine(&node.name);
             machine.and_then(MachineSummary::fault_that_stops_pods).unwrap_or(("NotReady", diagnosis))
         }
-        NodeTrouble::DiskPressure => (DISK_FULL_CHECK, blame_largest_volume(diagnosis, &node.name, sources)),
+        NodeTrouble::DiskPressure => {
+            let diagnosis = add_refused_writes(diagnosis, &node.name, sources.machines);
+            (DISK_FULL_CHECK, blame_largest_volume(diagnosis, &node.name, sources))
+        }
         NodeTrouble::MemoryPressure => ("MemoryPressure", diagnosis),
         NodeTrouble::PidPressure => ("PIDPressure", diagnosis),
     })
+}
+
+/// The fault of a full disk has the id of disk pressure and is not listed again, but only the fault says that writes fail.
+fn add_refused_writes(pressure: Diagnosis, node_name: &str, machines: &MachineCache) -> Diagnosis {
+    let mut faults = machines.machine(node_name).into_iter().flat_map(|machine| &machine.report.faults);
+    let Some(fault) = faults.find(|fault| fault.name == DISK_FULL_CHECK && !fault.is_warning()) else {
+        return pressure;
+    };
+    let explanation = format!("{} {}", pressure.explanation, diagnose_fault(fault).explanation);
+    Diagnosis::new(explanation, pressure.next_step)
 }
 
 /// Attributes the pods that wait for a node to its problem. While the node is down, its claims and copies belong there too.

@@ -245,6 +245,7 @@ fn full_card_names_the_volume_that_has_filled_it() {
     cluster.machines.set_report("b", Some(MachineReport { amounts, faults, ..MachineReport::default() }));
     cluster.report_stored_volume("b", StoredVolumeKind::Directory { epoch: None });
     assert_eq!(cluster.ids(), ["Node/b/disk-full"]);
+    cluster.assert_first_says("evicts pods. The disk is full.");
     cluster.assert_first_says("The volume of the claim default/data uses 900 MiB");
     cluster.assert_first_says("`kube-config volume move default/data NODE`");
 }
