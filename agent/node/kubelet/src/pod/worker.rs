@@ -66,6 +66,8 @@ struct PodWorker {
     volume_update_receiver: Option<watch::Receiver<Arc<Pod>>>,
     /// Mounts the volumes for backup programs, until that succeeds or the pod ends.
     exposure_task: Option<AbortHandle>,
+    /// True if `exposure_task` has to create the pod's directory for backup programs, because the first attempt has failed.
+    is_exposed_dir_missing: bool,
     granted_resources: ResizableResources,
     pending_resize: Option<PendingResize>,
     uid: String,
@@ -144,10 +146,11 @@ impl PodWorker {
             || recovered_pod.containers.iter().any(|container| container.running.is_some());
         let is_new = !was_admitted && pod.status.as_ref().is_none_or(|status| status.start_time.is_none());
         recovered_pod.rejection = node.admit_pod(&pod, was_admitted).await.err();
+        let mut is_exposed_dir_missing = false;
         if let Some(failure) = &recovered_pod.rejection {
             node.record_pod_failure(&pod, failure.clone());
         } else if !is_pod_finished(&pod) {
-            exposed_mounts::create_exposed_pod_dir(&node, &pod).await;
+            is_exposed_dir_missing = exposed_mounts::create_exposed_pod_dir(&node, &pod).await.is_err();
         }
         let now = ClockReading { monotonic: Duration::ZERO, wall_clock: Timestamp::now() };
         let granted_resources = resize::allocated_resources(&pod);
@@ -191,6 +194,7 @@ impl PodWorker {
             last_problems: HashMap::new(),
             volume_updates,
             exposure_task: None,
+            is_exposed_dir_missing,
             volume_update_receiver: Some(volume_update_receiver),
             pod,
             api_pod,
@@ -530,6 +534,7 @@ impl PodWorker {
     fn start_teardown(&mut self) {
         self.probe_tasks.drain().for_each(|(_, probe_task)| probe_task.abort());
         self.exposure_task.take().inspect(AbortHandle::abort);
+        self.is_exposed_dir_missing = false;
         self.node.set_pod_netns(&self.uid, None);
         let (node, dir, uid) = (self.node.clone(), self.pod_dir.clone(), self.uid.clone());
         let cgroup = resource_limits::pod_cgroup_path(self.pod.spec.as_ref(), &uid);

@@ -146,12 +146,9 @@ pub fn remove_exposed_mounts(kubelet_dir: &Path) {
 }
 
 /// Creates the directory of a pod. Velero does not start if a running pod has none, even a pod without volumes.
-pub async fn create_exposed_pod_dir(node: &LocalNode, pod: &Pod) {
-    if let Some(directory) = ExposedPodDir::of_pod(node, &pod.uid().unwrap_or_default())
-        && let Err(error) = directory.create().await
-    {
-        report_failure(node, pod, &error);
-    }
+pub async fn create_exposed_pod_dir(node: &LocalNode, pod: &Pod) -> Result<(), VolumeError> {
+    let Some(directory) = ExposedPodDir::of_pod(node, &pod.uid().unwrap_or_default()) else { return Ok(()) };
+    directory.create().await.inspect_err(|error| report_failure(node, pod, error))
 }
 
 /// Mounts the volumes that are set up in `dir`. If one volume fails, the others are still mounted.
@@ -168,8 +165,17 @@ pub async fn expose_volumes(node: &LocalNode, pod: &Pod, dir: &PodDir) -> Result
 }
 
 /// Repeats [`expose_volumes`] until it succeeds. The pod runs meanwhile, because only its backups need the mounts.
-pub async fn expose_volumes_with_retries(node: Arc<LocalNode>, pod: Arc<Pod>, dir: PodDir) {
+/// `is_dir_missing` is true if [`create_exposed_pod_dir`] has failed, which is then repeated first.
+pub async fn expose_volumes_with_retries(
+    node: Arc<LocalNode>,
+    pod: Arc<Pod>,
+    dir: PodDir,
+    is_dir_missing: bool,
+) {
     let mut backoff = RETRY_BACKOFF;
+    while is_dir_missing && create_exposed_pod_dir(&node, &pod).await.is_err() {
+        backoff.wait().await;
+    }
     while let Err(error) = expose_volumes(&node, &pod, &dir).await {
         report_failure(&node, &pod, &error);
         backoff.wait().await;

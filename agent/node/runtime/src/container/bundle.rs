@@ -15,10 +15,14 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use rustix::mount::UnmountFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{ContainerExit, ContainerSpec, ProcessUser};
+
+/// A writable layer can have any number of files, and their removal would delay the report of the exit.
+const MAX_ENTRIES_REMOVED_AT_EXIT: usize = 64;
 
 /// What a shim needs to create its container. Stored as `job.json`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -48,6 +52,10 @@ impl ShimJob {
     /// The directory on tmpfs for files that are not needed after the container has ended.
     pub(crate) fn volatile_dir(&self) -> PathBuf {
         self.socket.with_extension("d")
+    }
+
+    pub(crate) fn log_buffer_path(&self) -> PathBuf {
+        self.volatile_dir().join("log-buffer")
     }
 
     /// Errors are ignored, because the files may not exist, and a reboot removes them anyway.
@@ -119,6 +127,23 @@ impl ContainerBundle {
         self.0.join("rootfs")
     }
 
+    /// Removes what only the mounted root file system of the container needed. ext4 never writes a directory that is removed
+    /// before the journal's next commit, which saves 8 KiB for each directory of a container that crashes at its start.
+    /// Errors are ignored, because the removal of the container deletes the rest.
+    pub(crate) fn remove_overlay_directories(&self) {
+        if rustix::mount::unmount(self.rootfs_dir(), UnmountFlags::DETACH).is_err() {
+            return;
+        }
+        let _ = fs::remove_dir(self.rootfs_dir());
+        for name in ["library", "config.json"] {
+            let _ = fs::remove_file(self.join(name));
+        }
+        let mut remaining_entries = MAX_ENTRIES_REMOVED_AT_EXIT;
+        for name in ["work", "upper"] {
+            let _ = remove_empty_tree(&self.join(name), &mut remaining_entries);
+        }
+    }
+
     pub(crate) fn read_shim_job(&self) -> io::Result<ShimJob> {
         read_json(&self.0.join("job.json"))
     }
@@ -144,12 +169,34 @@ impl ContainerBundle {
     /// finds it until the next reboot.
     pub(crate) fn write_exit(&self, job: &ShimJob, exit: &ContainerExit) -> io::Result<()> {
         let (path, text) = (self.0.join("exit.json"), serde_json::to_vec(exit)?);
+        // ext4 allocates the blocks of a file when it writes them. If that happened after the sync, the journal would
+        // need a second commit.
+        for path in [&self.join("job.json"), &self.join("state.json"), &job.spec.log_path] {
+            let _ = fs::File::open(path).and_then(|file| sys::write_dirty_pages(&file));
+        }
         // One sync after the rename is enough: there is no old content to protect, an incomplete file counts as
         // missing, and the journal commits the name together with the file.
         sys::write_atomic_unsynced(&path, &text)
             .and_then(|()| fs::File::open(&path)?.sync_all())
             .or_else(|_| sys::write_atomic_unsynced(&job.fallback_exit_path(), &text))
     }
+}
+
+/// Removes directories and empty files, such as mount points. Does not follow links.
+fn remove_empty_tree(directory: &Path, remaining_entries: &mut usize) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let Some(remaining) = remaining_entries.checked_sub(1) else { break };
+        *remaining_entries = remaining;
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            // A directory stays if one of its files has content.
+            let _ = remove_empty_tree(&entry.path(), remaining_entries);
+        } else if metadata.len() == 0 {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    fs::remove_dir(directory)
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {

@@ -124,7 +124,7 @@ impl SupervisedContainer {
             .map_err(failed_step(format!("create {}", job.volatile_dir().display())))?;
         fs::write(bundle.join("config.json"), json).map_err(failed_step("write config.json"))?;
         std::env::set_current_dir(bundle.path())?;
-        let log = ContainerLog::open(&job.spec.log_path)
+        let log = ContainerLog::open(&job.spec.log_path, job.log_buffer_path())
             .map_err(failed_step(format!("open log {}", job.spec.log_path.display())))?;
         let attach_listener = listen_for_attach(&job.socket)
             .map_err(failed_step(format!("listen at {}", job.socket.display())))?;
@@ -185,6 +185,7 @@ impl SupervisedContainer {
         let oom_killed = hierarchy.count_oom_kills(&job.cgroup) > 0;
         self.stream_relay.drain_output();
         let exit = ContainerExit { code, signal, oom_killed, finished_at: sys::now_rfc3339(), error: None };
+        bundle.remove_overlay_directories();
         bundle.write_exit(job, &exit)?;
         // The deletion comes last, because it removes the cgroup, whose OOM counter was read above.
         if let Err(e) = self.container.delete(true) {

@@ -21,6 +21,15 @@ async fn exit_codes_and_output_are_recorded() {
 }
 
 #[tokio::test]
+async fn only_files_with_content_stay_after_the_exit() {
+    let node = TestNode::new().await;
+    node.run_container(node.container_spec("a", "mkdir -p /empty/b; touch /empty/b/c; echo x > /file")).await;
+    let exists = |path| node.dir.path().join("lib/containers/a").join(path).exists();
+    assert_eq!(["rootfs", "work", "upper/empty", "upper/file"].map(exists), [false, false, false, true]);
+    node.clean_up().await;
+}
+
+#[tokio::test]
 async fn ended_container_can_lose_its_files_and_keep_its_exit() {
     let node = TestNode::new().await;
     node.runtime.start_container(node.container_spec("a", "echo x > /file; exec sleep 1000")).await.unwrap();

@@ -8,4 +8,5 @@ mod containers;
 mod host;
 mod images;
 mod lifecycle;
+mod logs;
 mod registries;

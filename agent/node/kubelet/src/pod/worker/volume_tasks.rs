@@ -26,14 +26,17 @@ impl PodWorker {
 
     pub(super) fn mount_volumes(&mut self) {
         let (node, pod, dir) = (self.node.clone(), self.pod.clone(), self.pod_dir.clone());
-        let task_results = self.task_results.clone();
+        let (task_results, is_dir_missing) = (self.task_results.clone(), self.is_exposed_dir_missing);
         self.spawn_task(async move {
             let (host_ip, started_at) = (node.host_ip(), Instant::now());
             let result = volume_mounter(&node, &pod, &dir, &host_ip).mount_all().await;
             node.counters.observe_volume_mount(result.is_ok(), started_at);
             node.counters.observe_pod_operation(PodOperation::Create, started_at);
             // Velero restores files as soon as the pod's first init container runs.
-            if result.is_ok() && exposed_mounts::expose_volumes(&node, &pod, &dir).boxed().await.is_err() {
+            if result.is_ok()
+                && (is_dir_missing
+                    || exposed_mounts::expose_volumes(&node, &pod, &dir).boxed().await.is_err())
+            {
                 // Sending fails only if the worker has ended.
                 let _ = task_results.send(TaskResult::VolumesNotExposed);
             }
@@ -43,6 +46,7 @@ impl PodWorker {
 
     pub(super) fn expose_volumes_in_background(&mut self) {
         let (node, pod, dir) = (self.node.clone(), self.pod.clone(), self.pod_dir.clone());
-        self.exposure_task = Some(self.spawn(exposed_mounts::expose_volumes_with_retries(node, pod, dir)));
+        let task = exposed_mounts::expose_volumes_with_retries(node, pod, dir, self.is_exposed_dir_missing);
+        self.exposure_task = Some(self.spawn(task));
     }
 }
