@@ -369,6 +369,7 @@ impl Kubelet {
             node::pod_cgroups::release_cpu_shares(&self.node, shutdown.clone()),
             eviction::ephemeral_storage::enforce_storage_limits(&self.node, shutdown.clone()),
             shutdown.run_until_cancelled(node::plugins::run_plugins(&self.node)),
+            pod::logs::flush_logs_at_shutdown(&*self.node.runtime, &shutdown),
             pod::watch::run_pods(self.node.clone(), shutdown.clone()),
         );
         Ok(())

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
-use runtime::RuntimeContainer;
+use runtime::{ContainerRuntime, RuntimeContainer};
 use sys::{ignore_missing, list_directory};
+use tokio_util::sync::CancellationToken;
 
 use crate::container::spec::label;
 
@@ -163,6 +164,17 @@ impl LogDirectories {
         }
         Ok(())
     }
+}
+
+/// Makes the shims write the lines that they have in memory when the agent stops. Without systemd, the shims may be killed next.
+pub async fn flush_logs_at_shutdown(runtime: &dyn ContainerRuntime, shutdown: &CancellationToken) {
+    shutdown.cancelled().await;
+    let flush_log = async |container: RuntimeContainer| {
+        let path = container.log_path.clone();
+        // A shim flushes its buffer before `open` returns. A log that cannot be opened must not delay the agent's stop.
+        let _ = sys::run_file_operation(&container.log_path, move || fs::File::open(path)).await;
+    };
+    futures::future::join_all(runtime.list_containers().await.into_iter().map(flush_log)).await;
 }
 
 /// Removes all characters that could lead to a different directory. The API should already have rejected
