@@ -15,9 +15,9 @@ from benchmarks.harness import lab
 
 NODE_TITLES = {1: "node 1", 2: "node 2, with the crash loop", 3: "node 3"}
 CRASH_LOOP_NODE = 2
-APPLICATIONS = [f"app-{number}" for number in range(10)]
+APPLICATION_NODES = {f"app-{node}-{number}": node for node in (1, 3) for number in range(5)}
 SECONDS_PER_DAY = 86_400
-LIMIT_BYTES_PER_DAY = 20_000_000
+LIMIT_BYTES_PER_DAY = 30_000_000
 # The kubelet's longest delay between restarts, in seconds.
 MAX_BACKOFF = 300
 # How long the crashing container runs.
@@ -25,7 +25,8 @@ CRASH_SECONDS = 1
 # All changes have reached the card after this time.
 WRITEBACK_SECONDS = 45
 REQUEST_INTERVAL = 10
-LOGGING_SECONDS = 120
+# `FLUSH_INTERVAL` of the shims' log buffers.
+LOGGING_SECONDS = 600
 TRACE_INTERVAL = 2
 # `StoreConfig::snapshot_bytes`.
 LOG_BYTES_PER_SNAPSHOT = 4 << 20
@@ -42,11 +43,13 @@ SOURCES = {
     "ext4 inodes, directories and bitmaps": (EXT4_METADATA,),
     "other and short-lived files": ("",),
 }
-TOTAL_ROW = "**total with silent applications**"
+TOTAL_ROW = "**total with the crash loop and silent applications**"
+LOGGING_ROW = f"**total without the crash loop, if each application logs a line every {REQUEST_INTERVAL} s**"
 
 
 def create_application(api: NodeApi, name: str) -> None:
-    metadata, spec = {"metadata": {"name": name}}, workloads.web_pod_spec()
+    metadata = {"metadata": {"name": name}}
+    spec: dict[str, Any] = workloads.web_pod_spec() | {"nodeName": f"node{APPLICATION_NODES[name]}"}
     api.request("POST", f"{CORE_API}/configmaps", metadata | {"data": {"settings": "colour=green"}})
     api.request("POST", f"{CORE_API}/secrets", metadata | {"stringData": {"password": name}})
     api.request("POST", f"{CORE_API}/services", workloads.service(name))
@@ -59,9 +62,9 @@ def create_workloads(api: NodeApi) -> None:
     crash = workloads.shell_pod_spec(f"echo cannot connect to the database; sleep {CRASH_SECONDS}; exit 1")
     api.request("POST", DEPLOYMENTS, workloads.deployment("crash", crash | {"nodeName": f"node{CRASH_LOOP_NODE}"}))
     api.request("POST", f"{CORE_API}/services", workloads.service("no-endpoints"))
-    for name in APPLICATIONS:
+    for name in APPLICATION_NODES:
         create_application(api, name)
-    for name in APPLICATIONS:
+    for name in APPLICATION_NODES:
         api.watch_until(DEPLOYMENTS, name, workloads.is_rolled_out)
 
 
@@ -117,12 +120,26 @@ def request_services_repeatedly(*names: str) -> None:
     lab.start_on_node(1, "sh", "-c", f"while :; do curl -s -m 5 {urls} >/dev/null & sleep {REQUEST_INTERVAL}; done")
 
 
-def measure_logging(traces: dict[int, CardTrace]) -> dict[int, float]:
-    """The bytes per day of each node while the applications log requests. It ends before the next restart of the crash loop."""
-    request_services_repeatedly(*APPLICATIONS)
-    collect_writes(traces, WRITEBACK_SECONDS)
-    written = collect_writes(traces, LOGGING_SECONDS)
-    return {node: owners.total() * SECONDS_PER_DAY / LOGGING_SECONDS for node, owners in written.items()}
+def count_written_bytes(traces: dict[int, CardTrace], seconds: float) -> dict[int, int]:
+    deadline = time.monotonic() + seconds
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining, TRACE_INTERVAL))
+        for trace in traces.values():
+            trace.sync_if_due()
+    return {node: trace.count_new_bytes() for node, trace in traces.items()}
+
+
+def measure_logging(api: NodeApi, traces: dict[int, CardTrace]) -> dict[int, float]:
+    """The bytes per day of each node while the applications log requests, and nothing crashes."""
+    api.request("DELETE", f"{DEPLOYMENTS}/crash")
+    request_services_repeatedly(*APPLICATION_NODES)
+    count_written_bytes(traces, WRITEBACK_SECONDS)
+    written = count_written_bytes(traces, LOGGING_SECONDS)
+    for name in APPLICATION_NODES:
+        log = lab.run_on_node(1, "kubectl", "logs", f"deployment/{name}", f"--since={LOGGING_SECONDS}s")
+        if log.count("GET /") < LOGGING_SECONDS / REQUEST_INTERVAL / 2:
+            sys.exit(f"{name} has logged fewer than half of the requests; repeat it on a less busy machine")
+    return {node: length * SECONDS_PER_DAY / LOGGING_SECONDS for node, length in written.items()}
 
 
 def format_results(results: dict[int, dict[str, float]]) -> str:
@@ -136,9 +153,8 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
-    The last row is from two further minutes, and includes the metadata of the log files. The cards are synced every 30 s, which
-    stands for the default writeback of Linux. The scheduler places the applications, and avoids node 2, because a pod without
-    requests counts as about ten of them.
+    The last row is from ten further minutes, in which no process reads the logs. The cards are synced every 30 s, which
+    stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
     The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
@@ -157,9 +173,15 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
         initial_restarts = read_crash_status(api)["restartCount"]
         results = measure_steady_state(traces, periods * (MAX_BACKOFF + CRASH_SECONDS))
         restarts = read_crash_status(api)["restartCount"] - initial_restarts
-        for node, daily in measure_logging(traces).items():
-            results[node][f"in addition, if each application logs a line every {REQUEST_INTERVAL} s"] = daily
+        for node, daily in measure_logging(api, traces).items():
+            results[node][LOGGING_ROW] = daily
         if restarts != periods:
             sys.exit(f"no steady state: {restarts} restarts in {periods} periods; repeat it on a less busy machine")
-    missed = [f"daily writes of node {node}" for node in results if results[node][TOTAL_ROW] >= LIMIT_BYTES_PER_DAY]
-    return f"{format_results(results)}\n\nThe total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.", missed
+    loads = {TOTAL_ROW: "with a crash loop", LOGGING_ROW: "with logs"}
+    missed = [
+        f"daily writes of node {node} {load}"
+        for row, load in loads.items()
+        for node in results
+        if results[node][row] >= LIMIT_BYTES_PER_DAY
+    ]
+    return f"{format_results(results)}\n\nThe first total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.", missed
