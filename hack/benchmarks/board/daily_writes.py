@@ -154,7 +154,8 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
     The last row is from ten further minutes, in which no process reads the logs. The cards are synced every 30 s, which
-    stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
+    stands for the default writeback of Linux. Nodes 1 and 3 run five applications each. Node 2 runs none, so its figure in the
+    last row is not caused by logs.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
     The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
