@@ -8,6 +8,7 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::ResourceExt;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::container::spec::label;
 
 const MAX_FILE_NAME_LENGTH: usize = 255;
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The directories of the container logs on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,9 +172,8 @@ impl LogDirectories {
 pub async fn flush_logs_at_shutdown(runtime: &dyn ContainerRuntime, shutdown: &CancellationToken) {
     shutdown.cancelled().await;
     let flush_log = async |container: RuntimeContainer| {
-        let path = container.log_path.clone();
-        // A shim flushes its buffer before `open` returns. A log that cannot be opened must not delay the agent's stop.
-        let _ = sys::run_file_operation(&container.log_path, move || fs::File::open(path)).await;
+        // A log that cannot be opened must not prevent the agent's stop.
+        let _ = runtime::open_flushed_log(&container.log_path, SHUTDOWN_FLUSH_TIMEOUT).await;
     };
     futures::future::join_all(runtime.list_containers().await.into_iter().map(flush_log)).await;
 }

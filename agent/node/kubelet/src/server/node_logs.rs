@@ -89,7 +89,9 @@ fn open_log_entry(root: &Path, path: &str) -> io::Result<LogEntry> {
     )?);
     let (metadata, handle_path) = (handle.metadata()?, format!("/proc/self/fd/{}", handle.as_raw_fd()));
     if metadata.is_file() {
-        return Ok(LogEntry::File { file: File::open(handle_path)?, length: metadata.len() });
+        // A container's log grows when it is opened, because its shim then appends the buffered lines.
+        let file = File::open(handle_path)?;
+        return Ok(LogEntry::File { length: file.metadata()?.len(), file });
     }
     if !metadata.is_dir() {
         return Err(not_found());

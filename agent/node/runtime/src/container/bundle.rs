@@ -10,11 +10,15 @@
 //! `config.json` and libcontainer's state are links to tmpfs, because only a running container needs them.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, openat, statat, unlinkat};
 use rustix::mount::UnmountFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -140,7 +144,7 @@ impl ContainerBundle {
         }
         let mut remaining_entries = MAX_ENTRIES_REMOVED_AT_EXIT;
         for name in ["work", "upper"] {
-            let _ = remove_empty_tree(&self.join(name), &mut remaining_entries);
+            let _ = remove_empty_tree(CWD, &self.join(name), &mut remaining_entries);
         }
     }
 
@@ -182,23 +186,49 @@ impl ContainerBundle {
     }
 }
 
-/// Removes directories and empty files, such as mount points. Does not follow links.
-fn remove_empty_tree(directory: &Path, remaining_entries: &mut usize) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
+/// Removes directories and empty files, such as mount points. Follows no links, even if another container of the pod still
+/// has a directory of the overlay open and changes the tree meanwhile.
+fn remove_empty_tree(
+    parent: BorrowedFd<'_>,
+    name: &Path,
+    remaining_entries: &mut usize,
+) -> rustix::io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let directory = openat(parent, name, flags, Mode::empty())?;
+    for entry in Dir::read_from(&directory)? {
+        let entry = entry?;
+        if [c".", c".."].contains(&entry.file_name()) {
+            continue;
+        }
         let Some(remaining) = remaining_entries.checked_sub(1) else { break };
         *remaining_entries = remaining;
-        let entry = entry?;
-        let metadata = entry.metadata()?;
-        if metadata.is_dir() {
+        let entry_name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
+        let status = statat(&directory, entry_name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if FileType::from_raw_mode(status.st_mode) == FileType::Directory {
             // A directory stays if one of its files has content.
-            let _ = remove_empty_tree(&entry.path(), remaining_entries);
-        } else if metadata.len() == 0 {
-            fs::remove_file(entry.path())?;
+            let _ = remove_empty_tree(directory.as_fd(), entry_name, remaining_entries);
+        } else if status.st_size == 0 {
+            unlinkat(&directory, entry_name, AtFlags::empty())?;
         }
     }
-    fs::remove_dir(directory)
+    unlinkat(parent, name, AtFlags::REMOVEDIR)
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     serde_json::from_slice(&fs::read(path)?).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_that_has_become_a_link_is_not_emptied() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("empty"), dir.path().join("link"));
+        fs::write(&file, "").unwrap();
+        symlink(dir.path(), &link).unwrap();
+        assert!(remove_empty_tree(CWD, &link, &mut 9).is_err());
+        assert!(file.exists());
+    }
 }

@@ -28,6 +28,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(600);
 const UNBUFFERED_TIME_AFTER_OPEN: Duration = Duration::from_secs(60);
 /// Limits the memory that the log of one container takes.
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const HEADER_BYTES: usize = size_of::<u64>();
 /// Announces that a process waits to open the log. Unlike the default, `SIGIO`, this signal cannot end the shim.
 pub(crate) const LEASE_BREAK_SIGNAL: Signal = Signal::SIGURG;
@@ -115,6 +116,30 @@ impl LogBuffer {
         self.flush(log);
         self.unbuffered_until = now + UNBUFFERED_TIME_AFTER_OPEN;
     }
+}
+
+/// Opens a container's log after its shim has flushed the buffer. Nothing is buffered while the file stays open.
+///
+/// If the shim is stopped, a plain `open` blocks its thread for `fs.lease-break-time`, which is 45 s by default.
+pub async fn open_flushed_log(path: &Path, timeout: Duration) -> io::Result<File> {
+    let open_with_retries = async {
+        loop {
+            let path = path.to_owned();
+            let open = move || OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+            match sys::run_blocking(open).await {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    };
+    tokio::time::timeout(timeout, open_with_retries).await.unwrap_or_else(|_| {
+        let message = format!(
+            "the container's shim or the disk did not respond within {timeout:?}; try again in a minute"
+        );
+        Err(io::Error::new(io::ErrorKind::TimedOut, message))
+    })
 }
 
 /// Appends the records that a killed shim has left in its buffer. Skips the part that the shim or an earlier call has
@@ -210,6 +235,19 @@ mod tests {
         assert_eq!(log.write(b"a", NOW), 1);
         // This would fail if the lease were still held.
         OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(log.path()).unwrap();
+    }
+
+    #[tokio::test]
+    async fn reader_waits_for_the_flush_until_its_timeout() {
+        let mut log = BufferedLog::new();
+        assert_eq!(log.write(b"a", NOW), 0);
+        let path = log.path();
+        let error = open_flushed_log(&path, Duration::from_millis(50)).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        let (file, ()) = tokio::join!(open_flushed_log(&path, Duration::from_secs(30)), async {
+            log.buffer.flush(&log.file)
+        });
+        assert_eq!(io::read_to_string(file.unwrap()).unwrap(), "a");
     }
 
     #[test]
