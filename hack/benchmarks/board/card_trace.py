@@ -77,9 +77,8 @@ class CardTrace:
                 elif entry.is_file(follow_symlinks=False):
                     self.block_owners |= dict.fromkeys(list_file_blocks(entry.path), entry.path.removeprefix(self.root))
 
-    def count_new_bytes(self) -> int:
-        """The bytes since the last call. Opens no files, because a shim flushes its buffer when the log file is opened."""
-        return sum(int(line.split()[1]) for line in self.trace.readlines())
+    def skip_new_writes(self) -> None:
+        self.trace.readlines()
 
     def read_new_writes(self) -> Counter[str]:
         """The bytes for each owner since the last call. Files that existed only between two calls are unknown."""

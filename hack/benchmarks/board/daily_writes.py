@@ -24,6 +24,8 @@ MAX_BACKOFF = 300
 CRASH_SECONDS = 1
 # All changes have reached the card after this time.
 WRITEBACK_SECONDS = 45
+# A deleted pod's files are removed and written back after this time.
+SETTLE_SECONDS = 2 * WRITEBACK_SECONDS
 REQUEST_INTERVAL = 10
 # `FLUSH_INTERVAL` of the shims' log buffers.
 LOGGING_SECONDS = 600
@@ -68,8 +70,12 @@ def create_workloads(api: NodeApi) -> None:
         api.watch_until(DEPLOYMENTS, name, workloads.is_rolled_out)
 
 
+def list_crash_pods(api: NodeApi) -> Any:
+    return api.request("GET", f"{PODS}?labelSelector=app=crash")["items"]
+
+
 def read_crash_status(api: NodeApi) -> Any:
-    return api.request("GET", f"{PODS}?labelSelector=app=crash")["items"][0]["status"]["containerStatuses"][0]
+    return list_crash_pods(api)[0]["status"]["containerStatuses"][0]
 
 
 def has_max_backoff(api: NodeApi) -> bool:
@@ -95,14 +101,19 @@ def raft_log_bytes(node: int) -> int:
     return lab.node_file(node, RAFT_LOG).stat().st_size
 
 
+def subtract_raft_log_growth(node: int, written: Counter[str], initial_size: int) -> None:
+    """A new log file grows in large steps of zeros. That ends when the store reuses its old files."""
+    growth = max(0, raft_log_bytes(node) - initial_size)
+    print(f"node{node} wrote these bytes, {growth} of them zeros: {dict(written.most_common())}", file=sys.stderr, flush=True)
+    written[RAFT_LOG] -= growth
+
+
 def measure_steady_state(traces: dict[int, CardTrace], seconds: int) -> dict[int, dict[str, float]]:
     """The bytes per day of each node and source."""
     agent_logs, raft_logs = ({node: size(node) for node in traces} for size in (agent_log_bytes, raft_log_bytes))
     results: dict[int, dict[str, float]] = {}
     for node, written in collect_writes(traces, seconds).items():
-        print(f"node{node} wrote these bytes: {dict(written.most_common())}", file=sys.stderr, flush=True)
-        # A new log file grows in large steps of zeros. That ends when the store reuses its old files.
-        written[RAFT_LOG] -= max(0, raft_log_bytes(node) - raft_logs[node])
+        subtract_raft_log_growth(node, written, raft_logs[node])
         daily = results[node] = dict.fromkeys(SOURCES, 0.0)
         for owner, length in written.items():
             source = next(source for source, prefixes in SOURCES.items() if owner.startswith(prefixes))
@@ -120,26 +131,33 @@ def request_services_repeatedly(*names: str) -> None:
     lab.start_on_node(1, "sh", "-c", f"while :; do curl -s -m 5 {urls} >/dev/null & sleep {REQUEST_INTERVAL}; done")
 
 
-def count_written_bytes(traces: dict[int, CardTrace], seconds: float) -> dict[int, int]:
+def sync_cards_for(traces: dict[int, CardTrace], seconds: float) -> None:
+    """Opens no files, because a shim flushes its buffer when the log file is opened."""
     deadline = time.monotonic() + seconds
     while (remaining := deadline - time.monotonic()) > 0:
         time.sleep(min(remaining, TRACE_INTERVAL))
         for trace in traces.values():
             trace.sync_if_due()
-    return {node: trace.count_new_bytes() for node, trace in traces.items()}
 
 
 def measure_logging(api: NodeApi, traces: dict[int, CardTrace]) -> dict[int, float]:
     """The bytes per day of each node while the applications log requests, and nothing crashes."""
     api.request("DELETE", f"{DEPLOYMENTS}/crash")
+    retry_until_true("the end of the crash loop", lambda: not list_crash_pods(api), TRACE_INTERVAL, MAX_BACKOFF)
     request_services_repeatedly(*APPLICATION_NODES)
-    count_written_bytes(traces, WRITEBACK_SECONDS)
-    written = count_written_bytes(traces, LOGGING_SECONDS)
+    sync_cards_for(traces, SETTLE_SECONDS)
+    for trace in traces.values():
+        trace.skip_new_writes()
+    raft_logs = {node: raft_log_bytes(node) for node in traces}
+    sync_cards_for(traces, LOGGING_SECONDS)
+    written = {node: trace.read_new_writes() for node, trace in traces.items()}
+    for node in traces:
+        subtract_raft_log_growth(node, written[node], raft_logs[node])
     for name in APPLICATION_NODES:
         log = lab.run_on_node(1, "kubectl", "logs", f"deployment/{name}", f"--since={LOGGING_SECONDS}s")
         if log.count("GET /") < LOGGING_SECONDS / REQUEST_INTERVAL / 2:
             sys.exit(f"{name} has logged fewer than half of the requests; repeat it on a less busy machine")
-    return {node: length * SECONDS_PER_DAY / LOGGING_SECONDS for node, length in written.items()}
+    return {node: written[node].total() * SECONDS_PER_DAY / LOGGING_SECONDS for node in traces}
 
 
 def format_results(results: dict[int, dict[str, float]]) -> str:
@@ -154,8 +172,11 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
     The last row is from ten further minutes, in which no process reads the logs. The cards are synced every 30 s, which
-    stands for the default writeback of Linux. Nodes 1 and 3 run five applications each. Node 2 runs none, so its figure in the
-    last row is not caused by logs.
+    stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
+
+    The goal is less than 30 MB a day, and the benchmark fails above it. **A node with a crash loop misses this goal.** Each
+    restart creates a container's files, syncs its exit code, and stores statuses and events on every master. ext4's journal and
+    metadata multiply the size of these writes. The last row also has writes that logs do not cause, as node 2 shows.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
     The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
