@@ -77,6 +77,9 @@ class CardTrace:
                 elif entry.is_file(follow_symlinks=False):
                     self.block_owners |= dict.fromkeys(list_file_blocks(entry.path), entry.path.removeprefix(self.root))
 
+    def skip_new_writes(self) -> None:
+        self.trace.readlines()
+
     def read_new_writes(self) -> Counter[str]:
         """The bytes for each owner since the last call. Files that existed only between two calls are unknown."""
         lines, written = self.trace.readlines(), Counter[str]()

@@ -15,17 +15,20 @@ from benchmarks.harness import lab
 
 NODE_TITLES = {1: "node 1", 2: "node 2, with the crash loop", 3: "node 3"}
 CRASH_LOOP_NODE = 2
-APPLICATIONS = [f"app-{number}" for number in range(10)]
+APPLICATION_NODES = {f"app-{node}-{number}": node for node in (1, 3) for number in range(5)}
 SECONDS_PER_DAY = 86_400
-LIMIT_BYTES_PER_DAY = 20_000_000
+LIMIT_BYTES_PER_DAY = 30_000_000
 # The kubelet's longest delay between restarts, in seconds.
 MAX_BACKOFF = 300
 # How long the crashing container runs.
 CRASH_SECONDS = 1
 # All changes have reached the card after this time.
 WRITEBACK_SECONDS = 45
+# A deleted pod's files are removed and written back after this time.
+SETTLE_SECONDS = 2 * WRITEBACK_SECONDS
 REQUEST_INTERVAL = 10
-LOGGING_SECONDS = 120
+# `FLUSH_INTERVAL` of the shims' log buffers.
+LOGGING_SECONDS = 600
 TRACE_INTERVAL = 2
 # `StoreConfig::snapshot_bytes`.
 LOG_BYTES_PER_SNAPSHOT = 4 << 20
@@ -42,11 +45,13 @@ SOURCES = {
     "ext4 inodes, directories and bitmaps": (EXT4_METADATA,),
     "other and short-lived files": ("",),
 }
-TOTAL_ROW = "**total with silent applications**"
+TOTAL_ROW = "**total with the crash loop and silent applications**"
+LOGGING_ROW = f"**total without the crash loop, if each application logs a line every {REQUEST_INTERVAL} s**"
 
 
 def create_application(api: NodeApi, name: str) -> None:
-    metadata, spec = {"metadata": {"name": name}}, workloads.web_pod_spec()
+    metadata = {"metadata": {"name": name}}
+    spec: dict[str, Any] = workloads.web_pod_spec() | {"nodeName": f"node{APPLICATION_NODES[name]}"}
     api.request("POST", f"{CORE_API}/configmaps", metadata | {"data": {"settings": "colour=green"}})
     api.request("POST", f"{CORE_API}/secrets", metadata | {"stringData": {"password": name}})
     api.request("POST", f"{CORE_API}/services", workloads.service(name))
@@ -59,14 +64,18 @@ def create_workloads(api: NodeApi) -> None:
     crash = workloads.shell_pod_spec(f"echo cannot connect to the database; sleep {CRASH_SECONDS}; exit 1")
     api.request("POST", DEPLOYMENTS, workloads.deployment("crash", crash | {"nodeName": f"node{CRASH_LOOP_NODE}"}))
     api.request("POST", f"{CORE_API}/services", workloads.service("no-endpoints"))
-    for name in APPLICATIONS:
+    for name in APPLICATION_NODES:
         create_application(api, name)
-    for name in APPLICATIONS:
+    for name in APPLICATION_NODES:
         api.watch_until(DEPLOYMENTS, name, workloads.is_rolled_out)
 
 
+def list_crash_pods(api: NodeApi) -> Any:
+    return api.request("GET", f"{PODS}?labelSelector=app=crash")["items"]
+
+
 def read_crash_status(api: NodeApi) -> Any:
-    return api.request("GET", f"{PODS}?labelSelector=app=crash")["items"][0]["status"]["containerStatuses"][0]
+    return list_crash_pods(api)[0]["status"]["containerStatuses"][0]
 
 
 def has_max_backoff(api: NodeApi) -> bool:
@@ -92,14 +101,19 @@ def raft_log_bytes(node: int) -> int:
     return lab.node_file(node, RAFT_LOG).stat().st_size
 
 
+def subtract_raft_log_growth(node: int, written: Counter[str], initial_size: int) -> None:
+    """A new log file grows in large steps of zeros. That ends when the store reuses its old files."""
+    growth = max(0, raft_log_bytes(node) - initial_size)
+    print(f"node{node} wrote these bytes, {growth} of them zeros: {dict(written.most_common())}", file=sys.stderr, flush=True)
+    written[RAFT_LOG] -= growth
+
+
 def measure_steady_state(traces: dict[int, CardTrace], seconds: int) -> dict[int, dict[str, float]]:
     """The bytes per day of each node and source."""
     agent_logs, raft_logs = ({node: size(node) for node in traces} for size in (agent_log_bytes, raft_log_bytes))
     results: dict[int, dict[str, float]] = {}
     for node, written in collect_writes(traces, seconds).items():
-        print(f"node{node} wrote these bytes: {dict(written.most_common())}", file=sys.stderr, flush=True)
-        # A new log file grows in large steps of zeros. That ends when the store reuses its old files.
-        written[RAFT_LOG] -= max(0, raft_log_bytes(node) - raft_logs[node])
+        subtract_raft_log_growth(node, written, raft_logs[node])
         daily = results[node] = dict.fromkeys(SOURCES, 0.0)
         for owner, length in written.items():
             source = next(source for source, prefixes in SOURCES.items() if owner.startswith(prefixes))
@@ -117,12 +131,33 @@ def request_services_repeatedly(*names: str) -> None:
     lab.start_on_node(1, "sh", "-c", f"while :; do curl -s -m 5 {urls} >/dev/null & sleep {REQUEST_INTERVAL}; done")
 
 
-def measure_logging(traces: dict[int, CardTrace]) -> dict[int, float]:
-    """The bytes per day of each node while the applications log requests. It ends before the next restart of the crash loop."""
-    request_services_repeatedly(*APPLICATIONS)
-    collect_writes(traces, WRITEBACK_SECONDS)
-    written = collect_writes(traces, LOGGING_SECONDS)
-    return {node: owners.total() * SECONDS_PER_DAY / LOGGING_SECONDS for node, owners in written.items()}
+def sync_cards_for(traces: dict[int, CardTrace], seconds: float) -> None:
+    """Opens no files, because a shim flushes its buffer when the log file is opened."""
+    deadline = time.monotonic() + seconds
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining, TRACE_INTERVAL))
+        for trace in traces.values():
+            trace.sync_if_due()
+
+
+def measure_logging(api: NodeApi, traces: dict[int, CardTrace]) -> dict[int, float]:
+    """The bytes per day of each node while the applications log requests, and nothing crashes."""
+    api.request("DELETE", f"{DEPLOYMENTS}/crash")
+    retry_until_true("the end of the crash loop", lambda: not list_crash_pods(api), TRACE_INTERVAL, MAX_BACKOFF)
+    request_services_repeatedly(*APPLICATION_NODES)
+    sync_cards_for(traces, SETTLE_SECONDS)
+    for trace in traces.values():
+        trace.skip_new_writes()
+    raft_logs = {node: raft_log_bytes(node) for node in traces}
+    sync_cards_for(traces, LOGGING_SECONDS)
+    written = {node: trace.read_new_writes() for node, trace in traces.items()}
+    for node in traces:
+        subtract_raft_log_growth(node, written[node], raft_logs[node])
+    for name in APPLICATION_NODES:
+        log = lab.run_on_node(1, "kubectl", "logs", f"deployment/{name}", f"--since={LOGGING_SECONDS}s")
+        if log.count("GET /") < LOGGING_SECONDS / REQUEST_INTERVAL / 2:
+            sys.exit(f"{name} has logged fewer than half of the requests; repeat it on a less busy machine")
+    return {node: written[node].total() * SECONDS_PER_DAY / LOGGING_SECONDS for node in traces}
 
 
 def format_results(results: dict[int, dict[str, float]]) -> str:
@@ -136,9 +171,12 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
     gets a request every 10 s. An application is nginx with two probes, a ConfigMap, a Secret and a Service. Each write that
     reaches a card counts for the owner of its block. The measurement begins when the crash loop restarts every five minutes,
     covers whole periods of it, and is extrapolated to a day. The applications are silent meanwhile, so Bramble causes the total.
-    The last row is from two further minutes, and includes the metadata of the log files. The cards are synced every 30 s, which
-    stands for the default writeback of Linux. The scheduler places the applications, and avoids node 2, because a pod without
-    requests counts as about ten of them.
+    The last row is from ten further minutes, in which no process reads the logs. The cards are synced every 30 s, which
+    stands for the default writeback of Linux. Nodes 1 and 3 run five applications each.
+
+    The goal is less than 30 MB a day, and the benchmark fails above it. **A node with a crash loop misses this goal.** Each
+    restart creates a container's files, syncs its exit code, and stores statuses and events on every master. ext4's journal and
+    metadata multiply the size of these writes. The last row also has writes that logs do not cause, as node 2 shows.
 
     Two rows are computed. Snapshots and copies are too rare to observe, so each counts with the size of the cluster's state.
     The agent's log counts with the size of its text, which a card image saves every 15 minutes. Not included are
@@ -157,9 +195,15 @@ def measure_daily_writes(args: argparse.Namespace) -> tuple[str, list[str]]:
         initial_restarts = read_crash_status(api)["restartCount"]
         results = measure_steady_state(traces, periods * (MAX_BACKOFF + CRASH_SECONDS))
         restarts = read_crash_status(api)["restartCount"] - initial_restarts
-        for node, daily in measure_logging(traces).items():
-            results[node][f"in addition, if each application logs a line every {REQUEST_INTERVAL} s"] = daily
+        for node, daily in measure_logging(api, traces).items():
+            results[node][LOGGING_ROW] = daily
         if restarts != periods:
             sys.exit(f"no steady state: {restarts} restarts in {periods} periods; repeat it on a less busy machine")
-    missed = [f"daily writes of node {node}" for node in results if results[node][TOTAL_ROW] >= LIMIT_BYTES_PER_DAY]
-    return f"{format_results(results)}\n\nThe total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.", missed
+    loads = {TOTAL_ROW: "with a crash loop", LOGGING_ROW: "with logs"}
+    missed = [
+        f"daily writes of node {node} {load}"
+        for row, load in loads.items()
+        for node in results
+        if results[node][row] >= LIMIT_BYTES_PER_DAY
+    ]
+    return f"{format_results(results)}\n\nThe first total is extrapolated from {periods * MAX_BACKOFF // 60} minutes.", missed

@@ -10,15 +10,23 @@
 //! `config.json` and libcontainer's state are links to tmpfs, because only a running container needs them.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, openat, statat, unlinkat};
+use rustix::mount::UnmountFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{ContainerExit, ContainerSpec, ProcessUser};
+
+/// A writable layer can have any number of files, and their removal would delay the report of the exit.
+const MAX_ENTRIES_REMOVED_AT_EXIT: usize = 64;
 
 /// What a shim needs to create its container. Stored as `job.json`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -48,6 +56,10 @@ impl ShimJob {
     /// The directory on tmpfs for files that are not needed after the container has ended.
     pub(crate) fn volatile_dir(&self) -> PathBuf {
         self.socket.with_extension("d")
+    }
+
+    pub(crate) fn log_buffer_path(&self) -> PathBuf {
+        self.volatile_dir().join("log-buffer")
     }
 
     /// Errors are ignored, because the files may not exist, and a reboot removes them anyway.
@@ -119,6 +131,23 @@ impl ContainerBundle {
         self.0.join("rootfs")
     }
 
+    /// Removes what only the mounted root file system of the container needed. ext4 never writes a directory that is removed
+    /// before the journal's next commit, which saves 8 KiB for each directory of a container that crashes at its start.
+    /// Errors are ignored, because the removal of the container deletes the rest.
+    pub(crate) fn remove_overlay_directories(&self) {
+        if rustix::mount::unmount(self.rootfs_dir(), UnmountFlags::DETACH).is_err() {
+            return;
+        }
+        let _ = fs::remove_dir(self.rootfs_dir());
+        for name in ["library", "config.json"] {
+            let _ = fs::remove_file(self.join(name));
+        }
+        let mut remaining_entries = MAX_ENTRIES_REMOVED_AT_EXIT;
+        for name in ["work", "upper"] {
+            let _ = remove_empty_tree(CWD, &self.join(name), &mut remaining_entries);
+        }
+    }
+
     pub(crate) fn read_shim_job(&self) -> io::Result<ShimJob> {
         read_json(&self.0.join("job.json"))
     }
@@ -144,6 +173,11 @@ impl ContainerBundle {
     /// finds it until the next reboot.
     pub(crate) fn write_exit(&self, job: &ShimJob, exit: &ContainerExit) -> io::Result<()> {
         let (path, text) = (self.0.join("exit.json"), serde_json::to_vec(exit)?);
+        // ext4 allocates the blocks of a file when it writes them. If that happened after the sync, the journal would
+        // need a second commit.
+        for path in [&self.join("job.json"), &self.join("state.json"), &job.spec.log_path] {
+            let _ = fs::File::open(path).and_then(|file| sys::write_dirty_pages(&file));
+        }
         // One sync after the rename is enough: there is no old content to protect, an incomplete file counts as
         // missing, and the journal commits the name together with the file.
         sys::write_atomic_unsynced(&path, &text)
@@ -152,6 +186,49 @@ impl ContainerBundle {
     }
 }
 
+/// Removes directories and empty files, such as mount points. Follows no links, even if another container of the pod still
+/// has a directory of the overlay open and changes the tree meanwhile.
+fn remove_empty_tree(
+    parent: BorrowedFd<'_>,
+    name: &Path,
+    remaining_entries: &mut usize,
+) -> rustix::io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let directory = openat(parent, name, flags, Mode::empty())?;
+    for entry in Dir::read_from(&directory)? {
+        let entry = entry?;
+        if [c".", c".."].contains(&entry.file_name()) {
+            continue;
+        }
+        let Some(remaining) = remaining_entries.checked_sub(1) else { break };
+        *remaining_entries = remaining;
+        let entry_name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
+        let status = statat(&directory, entry_name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if FileType::from_raw_mode(status.st_mode) == FileType::Directory {
+            // A directory stays if one of its files has content.
+            let _ = remove_empty_tree(directory.as_fd(), entry_name, remaining_entries);
+        } else if status.st_size == 0 {
+            unlinkat(&directory, entry_name, AtFlags::empty())?;
+        }
+    }
+    unlinkat(parent, name, AtFlags::REMOVEDIR)
+}
+
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     serde_json::from_slice(&fs::read(path)?).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_that_has_become_a_link_is_not_emptied() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("empty"), dir.path().join("link"));
+        fs::write(&file, "").unwrap();
+        symlink(dir.path(), &link).unwrap();
+        assert!(remove_empty_tree(CWD, &link, &mut 9).is_err());
+        assert!(file.exists());
+    }
 }
