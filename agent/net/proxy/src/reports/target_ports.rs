@@ -198,29 +198,35 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn program_gets_no_connection_although_the_agent_stalls() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let mut check = Box::pin(check_port(("web".into(), listener.local_addr().unwrap())));
-        assert!(futures::poll!(&mut check).is_pending());
-        // The kernel delays the last packet of a handshake by at most 200 ms.
-        std::thread::sleep(Duration::from_millis(300));
-        assert!(check.await.is_some());
-        assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
-    }
+    /// Recent kernels attach a filter to a TCP socket only for a privileged process.
+    mod as_root {
+        use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn fault_ends_when_the_program_listens() {
-        let socket = TcpSocket::new_v4().unwrap();
-        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let targets = list_targets(&[Some(socket.local_addr().unwrap().port())], &[], &endpoint("n1", true));
-        let (registry, (_sender, receiver)) = (ObjectFaultRegistry::default(), watch::channel(targets));
-        tokio::spawn(report_target_ports(receiver, registry.clone()));
-        sleep(WRONG_PORT_DELAY + RETRY_INTERVAL).await;
-        assert_eq!(registry.list().len(), 1);
-        let _listener = socket.listen(1).unwrap();
-        sleep(2 * RETRY_INTERVAL).await;
-        assert_eq!(registry.list(), []);
+        #[tokio::test]
+        async fn program_gets_no_connection_although_the_agent_stalls() {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            listener.set_nonblocking(true).unwrap();
+            let mut check = Box::pin(check_port(("web".into(), listener.local_addr().unwrap())));
+            assert!(futures::poll!(&mut check).is_pending());
+            // The kernel delays the last packet of a handshake by at most 200 ms.
+            std::thread::sleep(Duration::from_millis(300));
+            assert!(check.await.is_some());
+            assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+        }
+
+        #[tokio::test(start_paused = true)]
+        async fn fault_ends_when_the_program_listens() {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+            let targets =
+                list_targets(&[Some(socket.local_addr().unwrap().port())], &[], &endpoint("n1", true));
+            let (registry, (_sender, receiver)) = (ObjectFaultRegistry::default(), watch::channel(targets));
+            tokio::spawn(report_target_ports(receiver, registry.clone()));
+            sleep(WRONG_PORT_DELAY + RETRY_INTERVAL).await;
+            assert_eq!(registry.list().len(), 1);
+            let _listener = socket.listen(1).unwrap();
+            sleep(2 * RETRY_INTERVAL).await;
+            assert_eq!(registry.list(), []);
+        }
     }
 }
