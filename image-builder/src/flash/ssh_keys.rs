@@ -57,7 +57,7 @@ pub(super) fn find_own_keys(home: &Path) -> (Vec<String>, Vec<String>) {
 /// Returns the warning for a card without an SSH key.
 pub(super) fn describe_missing_access(settings: &NodeSettings) -> Option<String> {
     let consequence = if settings.console == Some(false) {
-        "and has console = false, so nobody can log in"
+        "and has console = false, so no login is possible"
     } else {
         "so you can log in only with a screen and a keyboard, or on the serial line"
     };
@@ -102,7 +102,7 @@ mod tests {
         let describe =
             |text: &str| describe_missing_access(&card_settings::parse_settings(text, &|_| true).settings);
         assert!(describe("").unwrap().contains("only with a screen"));
-        assert!(describe("console = false").unwrap().contains("nobody can log in"));
+        assert!(describe("console = false").unwrap().contains("no login is possible"));
         assert_eq!(describe(&format!("console = false\nssh.keys = ['{SSH_KEY}']")), None);
     }
 }
