@@ -157,7 +157,13 @@ fn fail_when_disconnected(body: Body, connected: watch::Receiver<bool>) -> Body 
 }
 
 fn find_free_port() -> u16 {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    // The DNS server listens with both protocols, and a free UDP port can be in use for TCP.
+    loop {
+        let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        if std::net::TcpListener::bind(address).is_ok() {
+            return address.port();
+        }
+    }
 }
 
 /// Queries a DNS server for the cluster IP of a service.
