@@ -57,7 +57,7 @@ pub enum LocalVolumeError {
         "the copy in {0} is on another disk than the volume: give the new claim the class of the former claim"
     )]
     CopyOnOtherDisk(PathBuf),
-    #[error("the directory {0} for volumes does not exist")]
+    #[error("the directory {0} for volumes does not exist: mount its disk, or create the directory")]
     ParentMissing(PathBuf),
     #[error("the volume does not have this node or task in the API")]
     NotAssigned,

@@ -23,7 +23,7 @@ pub use directories::{VolumeDirectories, replace_file};
 pub use error::LocalVolumeError;
 pub use inventory::{describe_copy, measure_used_bytes};
 pub use quota::has_project_quotas;
-pub use service::{PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
+pub use service::{BackedUpVolume, PeerConnection, PeerStream, VolumeCopyService, VolumePeers};
 pub use usage::{DirectoryUsage, UsageAmounts};
 pub use volume_rules::VolumePriorUse;
 pub use volumes::{LocalVolumes, NodeIdentity};

@@ -1,5 +1,6 @@
 //! Follows the PersistentVolumes: copies those of this node at their intervals, and changes their size limits.
 
+mod backups;
 mod connections;
 mod copy_faults;
 mod reports;
@@ -26,6 +27,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 use volume_rules::{CLAIM_DELETED_REASON, LocalVolume};
 
+pub use self::backups::BackedUpVolume;
 use self::connections::CopyPurpose;
 pub use self::connections::{PeerConnection, PeerStream, VolumePeers};
 use self::copy_faults::CopyFault;

@@ -65,7 +65,7 @@ pub(crate) fn summarize_names(names: &[impl AsRef<str>]) -> String {
     }
 }
 
-fn rename_durably(source: &Path, target: &Path) -> Result<(), LocalVolumeError> {
+pub(crate) fn rename_durably(source: &Path, target: &Path) -> Result<(), LocalVolumeError> {
     let rename = || {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(target.parent().unwrap_or(target))?;
         fs::rename(source, target)?;

@@ -9,7 +9,7 @@
 //!
 //! Everything in a copy has a `checksum`. Damage that a verification, a transfer or a restore finds is recorded, and
 //! the next transfer repairs it. After a move, a `comparison` checks the new directory against the old directory.
-//! An `export` writes a copy as a tar archive.
+//! An `export` writes a copy as a tar archive, and a `snapshot` shows one instant of a directory to a backup.
 //!
 //! While the writers of a move are stopped, the work depends only on the changes: the kernel reports them to the sender,
 //! and the receiver applies them to a [`PrebuiltDirectory`].
@@ -24,6 +24,7 @@ mod protocol;
 mod receiver;
 mod restore;
 mod sender;
+mod snapshot;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -38,5 +39,6 @@ pub use restore::{RestoreCheck, restore_copy};
 pub use sender::{
     CopyStatistics, VolumeWriters, WatchedCopy, send_copy, send_last_changes, send_watched_copy,
 };
+pub use snapshot::{DirectorySnapshot, convert_to_copy};
 pub use store::{CopyHealth, CopyInfo, CopyLock, CopyStore, CopyVerifier, now_seconds};
 pub use tree::{SourceTree, TreeEntry};

@@ -13,7 +13,8 @@ mod pass;
 mod versions;
 mod write_tracker;
 
-use std::path::Path;
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub use self::handover::{WatchedCopy, send_last_changes, send_watched_copy};
@@ -21,7 +22,7 @@ use self::known_inodes::KnownInodes;
 #[cfg(test)]
 pub(crate) use self::pass::CLOCK_TICK;
 use self::pass::{PassKind, PassResult, TreeSender};
-pub(crate) use self::versions::SentVersions;
+pub(crate) use self::versions::{SentVersions, version_of};
 use crate::error::{CopyError, Result};
 use crate::protocol::{CopyChannel, CopyOrigin, SenderRequest};
 
@@ -64,6 +65,21 @@ pub fn send_copy(
 ) -> Result<CopyStatistics> {
     channel.queue_begin(origin, verifies_first, None);
     let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
+    sender.read_versions()?;
+    send_whole_tree(&mut sender, writers)
+}
+
+/// Like [`send_copy`], without the files and directories at these paths, which begin with `./`.
+pub(crate) fn send_copy_without(
+    directory: &Path,
+    origin: CopyOrigin,
+    left_out: HashSet<PathBuf>,
+    mut channel: CopyChannel,
+    writers: &dyn VolumeWriters,
+) -> Result<CopyStatistics> {
+    channel.queue_begin(origin, false, None);
+    let mut sender = TreeSender::open(directory, channel, KnownInodes::default())?;
+    sender.left_out = left_out;
     sender.read_versions()?;
     send_whole_tree(&mut sender, writers)
 }

@@ -2,6 +2,7 @@ mod comparison;
 mod damage;
 mod export;
 mod handover;
+mod snapshot;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -105,7 +105,7 @@ impl SourceTree {
 }
 
 impl TreeEntry {
-    fn handle_path(&self) -> String {
+    pub(crate) fn handle_path(&self) -> String {
         format!("/proc/self/fd/{}", self.handle.as_raw_fd())
     }
 

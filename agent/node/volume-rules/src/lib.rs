@@ -40,6 +40,7 @@ pub use transfer::{
     VolumeTransfer,
 };
 pub use volume::{
-    CLAIM_DELETED_REASON, HOSTNAME_LABEL, INITIAL_REVISION_ANNOTATION, LocalVolume, TRANSFER_ANNOTATION,
-    initial_revision, is_ephemeral_claim,
+    BACKUP_ANNOTATION, BACKUP_TIME_ANNOTATION, CLAIM_DELETED_REASON, HOSTNAME_LABEL,
+    INITIAL_REVISION_ANNOTATION, LocalVolume, MAX_BACKUP_AGE, TRANSFER_ANNOTATION, initial_revision,
+    is_ephemeral_claim, read_backup_time,
 };

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::jiff::Timestamp;
 use resources::rules::storage::{
     EPOCH_ANNOTATION, PROVISIONED_BY_ANNOTATION, is_local_provisioner, storage_bytes,
 };
@@ -21,6 +22,12 @@ pub const INITIAL_REVISION_ANNOTATION: &str = "bramble.io/initial-revision";
 pub(crate) const TRANSFER_ERROR_ANNOTATION: &str = "bramble.io/transfer-error";
 /// What the user has to know about the last transfer, although it has succeeded.
 pub(crate) const TRANSFER_WARNING_ANNOTATION: &str = "bramble.io/transfer-warning";
+/// With the value `off`, automatic backups leave out a claim.
+pub const BACKUP_ANNOTATION: &str = "bramble.io/backup";
+/// When the newest automatic backup of a volume began, in RFC 3339.
+pub const BACKUP_TIME_ANNOTATION: &str = "bramble.io/backup-time";
+/// A nightly backup is overdue at this age.
+pub const MAX_BACKUP_AGE: Duration = Duration::from_secs(36 * 3600);
 pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// The reason in the status of a Released volume if its claim was deleted in this cluster.
 pub const CLAIM_DELETED_REASON: &str = "ClaimDeleted";
@@ -31,6 +38,10 @@ pub fn initial_revision(volume: &PersistentVolume) -> u64 {
     let annotation = find_value(volume.metadata.annotations.as_ref(), INITIAL_REVISION_ANNOTATION);
     let text = annotation.map(|(_, value)| value).or(volume.metadata.resource_version.as_deref());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+pub fn read_backup_time(volume: &PersistentVolume) -> Option<Timestamp> {
+    find_value(volume.metadata.annotations.as_ref(), BACKUP_TIME_ANNOTATION)?.1.parse().ok()
 }
 
 /// The claim of a generic ephemeral volume is deleted with its pod.

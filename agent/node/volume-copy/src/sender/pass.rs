@@ -1,6 +1,6 @@
 //! One pass over the tree: finds the inodes that the receiver lacks or has in another version, and sends them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -52,6 +52,7 @@ pub(super) struct TreeSender {
     pub inodes: KnownInodes,
     /// The inodes in each directory that the receiver has.
     children: HashMap<u64, Box<[u64]>>,
+    pub left_out: HashSet<PathBuf>,
     is_first_pass: bool,
     pub visited_files: u64,
 }
@@ -68,7 +69,16 @@ impl TreeSender {
         let status = tree.root_status().map_err(file_error("read", directory))?;
         let (root, content, children) =
             (status.stx_ino, ContentSender::new(channel, &status), HashMap::new());
-        Ok(Self { tree, root, content, inodes, children, is_first_pass: true, visited_files: 0 })
+        Ok(Self {
+            tree,
+            root,
+            content,
+            inodes,
+            children,
+            left_out: HashSet::new(),
+            is_first_pass: true,
+            visited_files: 0,
+        })
     }
 
     /// Reads the replies to `Begin`, which list the receiver's inodes. Returns true if the receiver has the base instead,
@@ -136,6 +146,9 @@ impl TreeSender {
         let mut listing = Listing::default();
         for (name, listed_id) in directory.list_names().map_err(&read_error)?.iter() {
             self.content.check_pause_limits()?;
+            if !self.left_out.is_empty() && self.left_out.contains(&join_name(path, name.to_bytes())) {
+                continue;
+            }
             let child = if kind == PassKind::Active && self.inodes.is_at_rest(listed_id) {
                 self.inodes.add_parent(listed_id, id);
                 listed_id
