@@ -5,6 +5,7 @@ mod applications;
 mod hack_up;
 mod health;
 mod ingress;
+mod lan_server;
 mod membership;
 mod network;
 mod node_commands;

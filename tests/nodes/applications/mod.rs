@@ -3,5 +3,5 @@
 mod addons;
 mod helm_charts;
 mod manifests;
-mod notifications;
+pub mod notifications;
 mod status_page;

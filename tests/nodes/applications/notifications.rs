@@ -1,35 +1,29 @@
 //! A real ntfy server receives the problems of a cluster whose nodes fail.
 
-use std::process::{Child, Command, Stdio};
-
 use serde_json::Value;
-use tests::{TestCluster, repository_root};
+use tests::TestCluster;
+
+use crate::lan_server::{LanServer, lan_address};
 
 const TOPIC: &str = "secret-topic";
-const FAST_CLOCK: &str = "BRAMBLE_NOTIFY_SPEED=20";
+pub const FAST_CLOCK: &str = "BRAMBLE_NOTIFY_SPEED=20";
 const BROKEN_POD: &str = "unplaceable";
 
 /// ntfy in the network of the nodes.
-struct NtfyServer {
-    process: Child,
+pub struct NtfyServer {
+    _server: LanServer,
     address: String,
 }
 
 impl NtfyServer {
-    fn start(cluster: &TestCluster) -> Self {
-        let program = repository_root().join("out/tools/ntfy");
-        assert!(program.exists(), "ntfy is missing: run hack/setup --test");
-        let address = cluster.cluster_setting("SUBNET").replace(".0/24", ".1:2586");
-        let process = Command::new("nsenter")
-            .arg(format!("--net=/run/netns/{}-lan", cluster.cluster_name()))
-            .arg(program)
-            .args(["serve", "--listen-http", &address, "--visitor-request-limit-burst", "100000"])
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("nsenter starts");
-        let server = Self { process, address };
-        cluster.wait_for_success("lan", &format!("curl -fsS http://{}/v1/health", server.address));
-        server
+    pub fn start(cluster: &TestCluster) -> Self {
+        let address = format!("{}:2586", lan_address(cluster));
+        let command = format!("ntfy serve --listen-http {address} --visitor-request-limit-burst 100000");
+        Self { _server: LanServer::start(cluster, &command, &format!("{address}/v1/health")), address }
+    }
+
+    pub fn topic_url(&self) -> String {
+        format!("http://{}/{TOPIC}", self.address)
     }
 
     /// The messages that contain a text, oldest first.
@@ -42,17 +36,10 @@ impl NtfyServer {
             .collect()
     }
 
-    fn wait_for_message(&self, cluster: &TestCluster, text: &str) -> Value {
+    pub fn wait_for_message(&self, cluster: &TestCluster, text: &str) -> Value {
         cluster.wait_until_ok(&format!("a message with {text:?}"), |cluster| {
             self.messages(cluster, text).pop().ok_or_else(|| format!("{:#?}", self.messages(cluster, "")))
         })
-    }
-}
-
-impl Drop for NtfyServer {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -9,4 +9,4 @@ mod pressure;
 mod registry;
 mod security_context;
 mod static_pods;
-mod volume_copies;
+pub mod volume_copies;

@@ -16,10 +16,15 @@ use serde_json::{Value, json};
 use tests::pods::apply_manifest;
 use tests::{CommandOutput, TestCluster};
 
-/// Starts the Deployment `app` with the claim `data` on node2. Only node2 and node3 accept pods afterwards.
 fn start_application(name: &str, annotations: &Value, pod_spec: &Value) -> TestCluster {
     let cluster = TestCluster::start(name, "--nodes 3");
     cluster.wait_for_three_voters(1);
+    deploy_application(&cluster, annotations, pod_spec);
+    cluster
+}
+
+/// Starts the Deployment `app` with the claim `data` on node2. Only node2 and node3 accept pods afterwards.
+pub fn deploy_application(cluster: &TestCluster, annotations: &Value, pod_spec: &Value) {
     cluster.run(1, "kubectl cordon node1 node3");
     let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data", "annotations": annotations},
@@ -27,13 +32,12 @@ fn start_application(name: &str, annotations: &Value, pod_spec: &Value) -> TestC
         {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "app"}, "spec": {
             "selector": {"matchLabels": {"app": "app"}},
             "template": {"metadata": {"labels": {"app": "app"}}, "spec": pod_spec}}}]});
-    apply_manifest(&cluster, &objects.to_string());
-    wait_for_pod_on(&cluster, "node2");
+    apply_manifest(cluster, &objects.to_string());
+    wait_for_pod_on(cluster, "node2");
     cluster.run(1, "kubectl uncordon node3");
-    cluster
 }
 
-fn pod_spec(command: &Value, grace_seconds: u32) -> Value {
+pub fn pod_spec(command: &Value, grace_seconds: u32) -> Value {
     let container = json!({"name": "main", "image": "busybox", "command": command,
         "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
     json!({"terminationGracePeriodSeconds": grace_seconds, "containers": [container],
@@ -91,7 +95,7 @@ fn kill_node(cluster: &TestCluster, node: usize) {
 }
 
 /// Returns how many transactions PostgreSQL and SQLite had when the pod started.
-fn read_database_check(cluster: &TestCluster, node: &str) -> [u64; 2] {
+pub fn read_database_check(cluster: &TestCluster, node: &str) -> [u64; 2] {
     let pod = wait_for_pod_on(cluster, node);
     let log = cluster.wait_for_log_line(&pod, "both databases have new transactions");
     let counts = log.split_once("checked: t ok 0, transactions: ").and_then(|(_, rest)| rest.lines().next());
@@ -100,7 +104,7 @@ fn read_database_check(cluster: &TestCluster, node: &str) -> [u64; 2] {
     [transactions, accounts].map(|count| count.parse().expect("a number"))
 }
 
-fn start_databases(name: &str) -> TestCluster {
+pub fn database_pod_spec() -> Value {
     let script = tests::repository_root()
         .join("tests/plugins/databases.py")
         .canonicalize()
@@ -119,7 +123,11 @@ fn start_databases(name: &str) -> TestCluster {
         let mount = json!({"name": name, "mountPath": path, "readOnly": true});
         spec["containers"][0]["volumeMounts"].as_array_mut().expect("a list").push(mount);
     }
-    start_application(name, &json!({"bramble.io/copy-interval": "5s"}), &spec)
+    spec
+}
+
+fn start_databases(name: &str) -> TestCluster {
+    start_application(name, &json!({"bramble.io/copy-interval": "5s"}), &database_pod_spec())
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The cluster's state: backups, damage, space and keys.
 
+mod auto_backup;
 mod backup;
 pub mod certificates;
 mod damaged_state;

@@ -6,6 +6,7 @@
 mod addon_messages;
 mod address_messages;
 mod agent_defaults;
+mod auto_backup_messages;
 mod backup_messages;
 mod catch_up_messages;
 mod client;
@@ -25,6 +26,10 @@ pub use address_messages::{FloatingAddressInfo, FloatingAddressList, FloatingAdd
 pub use agent_defaults::{
     AGENT_CONFIG_FILE, AGENT_CONFIG_PATH, DEFAULT_API_PORT, DEFAULT_DATA_DIR, DEFAULT_KUBELET_PORT,
     DEFAULT_STATUS_PORT, NODE_STATE_FILE, node_name_or_hostname,
+};
+pub use auto_backup_messages::{
+    AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, AutoRestoreRequest, BackupRetention,
+    BackupSnapshot, ClaimBackupStatus,
 };
 pub use backup_messages::{BackupRequest, RestoreRequest, describe_age};
 pub use catch_up_messages::{CatchUpReport, CatchUpRequest, PartProgress};

@@ -50,6 +50,12 @@ pub enum VolumeRequest {
         #[serde(default)]
         force: bool,
     },
+    Restore {
+        claim: ClaimName,
+        /// A day, a day with a time, or the ID of a backup.
+        at: Option<String>,
+        node: Option<String>,
+    },
     /// Without a claim, this verifies all copies.
     Verify {
         claim: Option<ClaimName>,

@@ -140,11 +140,13 @@ enum KubeConfigCommand {
     Addons,
     /// List the addresses of services on this node, with their endpoints and connections.
     Services,
-    /// List the cluster's local volumes, move one to another node, or recover or export its copy.
+    /// List the cluster's local volumes, move one to another node, or bring it back from a copy or a backup.
     #[command(subcommand)]
     Volume(volume::VolumeSubcommand),
     /// Show or set where the cluster reports its problems: to ntfy or a webhook.
     Notify(notify::NotifyArgs),
+    /// Show or set up nightly, encrypted backups of the cluster and its volumes, or restore them.
+    AutoBackup(backup::automatic::AutoBackupArgs),
     /// Save the cluster's state to a file.
     Backup(backup::BackupArgs),
     /// Make this node the first of a cluster that was saved with backup.
@@ -345,6 +347,7 @@ async fn run_command(cli: &Cli, functions: ControlPlaneFunctions) -> Result<Exit
         KubeConfigCommand::Services => services::list_services(socket, json).await?,
         KubeConfigCommand::Volume(command) => volume::run(command, socket, json).await?,
         KubeConfigCommand::Notify(args) => notify::run(args, socket, json).await?,
+        KubeConfigCommand::AutoBackup(args) => backup::automatic::run(args, socket, json).await?,
         KubeConfigCommand::Backup(args) => {
             backup::run_backup(args, socket, json, functions.verify_backup).await?
         }

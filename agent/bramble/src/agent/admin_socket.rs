@@ -8,9 +8,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use agent_socket::{
-    AddonRequest, AgentResponseLine, BackupRequest, CatchUpRequest, DisableNodeRequest, EnableMasterRequest,
-    EnableWorkerRequest, FloatingAddressRequest, ImageCommand, KubeconfigRequest, LoadImagesRequest,
-    NotifyRequest, ProgressReporter, RestoreRequest, VolumeRequest,
+    AddonRequest, AgentResponseLine, AutoBackupRequest, AutoRestoreRequest, BackupRequest, CatchUpRequest,
+    DisableNodeRequest, EnableMasterRequest, EnableWorkerRequest, FloatingAddressRequest, ImageCommand,
+    KubeconfigRequest, LoadImagesRequest, NotifyRequest, ProgressReporter, RestoreRequest, VolumeRequest,
 };
 use anyhow::{Context, Result};
 use axum::body::Body;
@@ -55,6 +55,8 @@ pub async fn serve_admin_api(agent: Arc<NodeAgent>, listener: UnixListener) -> R
         .route("/kubeconfig", post(kubeconfig))
         .route("/backup", post(create_backup))
         .route("/restore", post(restore_backup).layer(DefaultBodyLimit::max(MAX_BACKUP_BYTES)))
+        .route("/auto-backup", post(auto_backup_command))
+        .route("/auto-backup/restore", post(restore_auto_backup))
         .route("/key-command", post(key_command))
         .route("/addons", post(addon_command))
         .route("/services", post(list_services))
@@ -140,6 +142,20 @@ async fn restore_backup(
     Json(command): Json<RestoreRequest>,
 ) -> Response<Body> {
     run_command(move |progress| async move { agent.restore_backup(command, &progress).await })
+}
+
+async fn auto_backup_command(
+    State(agent): State<Arc<NodeAgent>>,
+    Json(command): Json<AutoBackupRequest>,
+) -> Response<Body> {
+    run_command(move |progress| async move { agent.run_auto_backup_command(command, &progress).await })
+}
+
+async fn restore_auto_backup(
+    State(agent): State<Arc<NodeAgent>>,
+    Json(command): Json<AutoRestoreRequest>,
+) -> Response<Body> {
+    run_command(move |progress| async move { agent.restore_auto_backup(command, &progress).await })
 }
 
 async fn key_command(State(agent): State<Arc<NodeAgent>>, Json(command): Json<KeyCommand>) -> Response<Body> {

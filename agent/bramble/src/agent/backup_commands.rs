@@ -1,5 +1,6 @@
 //! The agent's part of `kube-config backup`, `restore` and `enable-master --from-copy`.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
 use agent_socket::{BackupRequest, ProgressReporter, RestoreRequest, describe_age};
@@ -30,6 +31,12 @@ use crate::ports::listeners::NodeListeners;
 const HAS_LEADER: &str =
     "the cluster still has a leader, which kube-config info names: there is nothing to take over";
 const HAS_FOREIGN_LEADER: &str = "another node answers as a leader, but this node does not follow it. If that node got a new card and created another cluster, run kube-config disable-node there, and then this command again";
+
+/// The lost nodes that a restore removes from the cluster. The restoring node gets their volumes.
+pub(super) enum ReplacedNodes {
+    Only(Option<String>),
+    All,
+}
 
 impl NodeAgent {
     /// Executes `kube-config backup`. If the cluster does not answer, the backup has the newest state that
@@ -179,21 +186,41 @@ impl NodeAgent {
         request: RestoreRequest,
         progress: &ProgressReporter,
     ) -> Result<Value> {
+        let RestoreRequest { archive, address, replaced_node, force } = request;
+        let archive = BASE64.decode(archive).context("the request is invalid")?;
+        self.restore_state(archive, address, ReplacedNodes::Only(replaced_node), force, progress).await
+    }
+
+    pub(super) async fn restore_state(
+        &self,
+        archive: Vec<u8>,
+        requested_address: Option<IpAddr>,
+        replaced_nodes: ReplacedNodes,
+        force: bool,
+        progress: &ProgressReporter,
+    ) -> Result<Value> {
         let _change = self.change_lock.lock().await;
         self.ensure_not_in_cluster()?;
         self.ensure_machine_is_suitable(progress).await?;
         let started_at = Instant::now();
-        let archive = BASE64.decode(request.archive).context("the request is invalid")?;
         let (backup, VerifiedState { members, .. }) = state_backup::decode_backup(archive.into()).await?;
         let name = self.config.node_name_or_hostname();
         validate_node_name(&name)?;
-        let configured_address = request.address.or(self.config.address);
+        let configured_address = requested_address.or(self.config.address);
         node_address::wait_for_network(node_address::ROUTE_PROBE_ADDRESS, configured_address, progress).await;
         let address = node_address::own_address(configured_address).await?;
+        let (replaced_nodes, advice) = match replaced_nodes {
+            ReplacedNodes::Only(name) => {
+                (Vec::from_iter(name), "To replace its state by that of the backup on all nodes, add --force")
+            }
+            ReplacedNodes::All => (
+                members.iter().map(|member| member.name.clone()).collect(),
+                "kube-config volume restore then brings back single volumes",
+            ),
+        };
         ensure!(
-            request.force || !is_cluster_running(members, backup.manifest.incarnation).await,
-            "the cluster of this backup still runs. To add this node to it, use kube-config enable-worker. To \
-             replace its state by that of the backup on all nodes, add --force"
+            force || !is_cluster_running(members, backup.manifest.incarnation).await,
+            "the cluster of this backup still runs. To add this node to it, use kube-config enable-worker. {advice}"
         );
         let ports = NodeListeners::bind_all(&self.config)?;
         self.files.delete_cluster_files()?;
@@ -201,10 +228,10 @@ impl NodeAgent {
             name,
             key: cluster::pki::generate_private_key()?,
             address,
-            fixed_address: request.address.map(|address| node_address::fix_address(&self.config, address)),
+            fixed_address: requested_address.map(|address| node_address::fix_address(&self.config, address)),
             api_port: self.config.api_port,
             pod_cidr: None,
-            replaced_node: request.replaced_node,
+            replaced_nodes,
         };
         let start = async {
             let state = cluster_restore::install_backup(&self.files, &backup, node)?;
@@ -253,7 +280,7 @@ impl NodeAgent {
             fixed_address: state.as_ref().and_then(|state| state.fixed_address),
             api_port: self.config.api_port,
             pod_cidr: state.and_then(|state| state.pod_cidr),
-            replaced_node: None,
+            replaced_nodes: Vec::new(),
         };
         let running_node = self.replace_status(super::AgentStatus::default()).running_node;
         if let Some(running_node) = &running_node {

@@ -1,5 +1,6 @@
 //! The agent's part of `kube-config volume`. It asks the leader for a transfer with an annotation, and follows it.
 
+mod backups;
 mod former_copies;
 mod inventory;
 mod recovery;
@@ -71,6 +72,12 @@ impl NodeAgent {
             }
             VolumeRequest::RecoverFormerCopy { claim, former, from, force } => {
                 command().await?.recover_former_copy(&claim, &former, from.as_deref(), force).await?
+            }
+            VolumeRequest::Restore { claim, at, node: target } => {
+                command()
+                    .await?
+                    .restore_volume(&node.backups, &claim, at.as_deref(), target.as_deref(), own_name)
+                    .await?
             }
             VolumeRequest::Verify { claim } => command().await?.verify_copies(claim.as_ref()).await?,
         }

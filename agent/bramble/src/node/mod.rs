@@ -1,5 +1,6 @@
 //! A node that is in a cluster: start and stop of its parts, health, drain and upgrade.
 
+pub(crate) mod backups;
 pub(crate) mod catch_up;
 pub(crate) mod cluster_images;
 pub(crate) mod deleted_node;

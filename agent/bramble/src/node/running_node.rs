@@ -33,6 +33,7 @@ use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::ServiceConnections;
 use crate::networking::start_gate;
+use crate::node::backups::{restic_host, start_backups};
 use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
@@ -59,6 +60,7 @@ pub struct RunningNode {
     pub problems: dashboard::ProblemFinder,
     pub progress: NodeProgress,
     pub state_fetcher: StateFetcher,
+    pub backups: Arc<auto_backup::BackupService>,
     pub kubelet: Arc<kubelet::Kubelet>,
     pub proxy_metrics: Arc<proxy::ProxyMetrics>,
     pub pod_network: NodePodNetwork,
@@ -143,13 +145,15 @@ impl RunningNode {
         let node_routes = node_routes.merge(outage_report.clone().into_router());
         let usage =
             UsageReportCollector { own_report: OwnUsageReport::default(), nodes: plane.members.clone() };
-        let kubelet = starter.start_kubelet(
+        let (kubelet, volume_copies) = starter.start_kubelet(
             runtime,
             ports.kubelet_listener,
             &pod_network,
             node_routes,
             usage.own_report.clone(),
         )?;
+        let backups =
+            start_backups(&plane, &state.cluster_id, &raft_status, restic_host(&config)?, volume_copies);
         starter.start_upgrader();
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
@@ -165,6 +169,7 @@ impl RunningNode {
             problems,
             progress,
             state_fetcher,
+            backups,
             kubelet,
             proxy_metrics: metrics.proxy,
             pod_network,

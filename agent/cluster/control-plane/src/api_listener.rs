@@ -142,7 +142,7 @@ impl ApiListener {
         let serve = async move {
             let stream = TcpStream::from_std(stream)?;
             match node_stream_kind {
-                Some(kind @ (NodeStreamKind::Images | NodeStreamKind::Volumes)) => {
+                Some(kind @ (NodeStreamKind::Images | NodeStreamKind::Volumes | NodeStreamKind::Backups)) => {
                     Box::pin(self.handle_member_stream(kind, stream, permit)).await
                 }
                 Some(kind) => {

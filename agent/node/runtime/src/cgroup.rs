@@ -1,6 +1,7 @@
 //! Reads, changes and removes cgroups of both versions. libcontainer's statistics are not used because they
 //! fail if a single file is missing.
 
+pub(crate) mod background;
 pub(crate) mod device_filter;
 pub(crate) mod freezer;
 pub(crate) mod node_resources;

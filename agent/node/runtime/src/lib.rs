@@ -41,6 +41,7 @@ use tokio::sync::mpsc;
 use tracing::Instrument;
 
 pub use api::*;
+pub use cgroup::background::BackgroundCgroup;
 pub use cgroup::freezer::CgroupFreezer;
 pub use cgroup::node_resources::{AvailableToPods, HugePages, NodeResources, ResourceAmount};
 pub use cgroup::run_preflight_checks;

@@ -28,6 +28,7 @@ pub(crate) struct StrandedClaim {
     /// `NAMESPACE/NAME`.
     pub(crate) name: String,
     pub(crate) copy: CopyState,
+    pub(crate) backup_age_seconds: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +133,7 @@ pub(crate) fn diagnose_removed_node(name: &str, claims: &[StrandedClaim]) -> Dia
 
 fn describe_recovery(claims: &[StrandedClaim]) -> String {
     let (mut commands, mut names_without_copy) = (Vec::new(), Vec::new());
-    for StrandedClaim { name, copy } in claims {
+    for StrandedClaim { name, copy, backup_age_seconds } in claims {
         let command = format!("`kube-config volume recover {name}`");
         match *copy {
             CopyState::Complete { age_seconds } => {
@@ -140,14 +141,21 @@ fn describe_recovery(claims: &[StrandedClaim]) -> String {
                 commands.push(format!("{command} (the copy is {age} old)"));
             }
             CopyState::Unknown => commands.push(format!("{command} (the node of the copy has not answered)")),
-            CopyState::Missing => names_without_copy.push(name.clone()),
+            CopyState::Missing => match backup_age_seconds.map(format_duration_without_years) {
+                Some(age) => {
+                    commands.push(format!("`kube-config volume restore {name}` (the backup is {age} old)"))
+                }
+                None => names_without_copy.push(name.clone()),
+            },
         }
     }
     let join_first = |items: &[String]| items[..items.len().min(MAX_NAMED_CLAIMS)].join(", ");
     let mut sentences = Vec::new();
     if !commands.is_empty() {
-        sentences
-            .push(format!("If the node does not return, continue with a copy: {}.", join_first(&commands)));
+        sentences.push(format!(
+            "If the node does not return, continue on another node: {}.",
+            join_first(&commands)
+        ));
     }
     if !names_without_copy.is_empty() {
         let names = join_first(&names_without_copy);

@@ -251,7 +251,11 @@ fn stranded_claims(node_name: &str, sources: &ProblemSources<'_>) -> Vec<Strande
             None if may_have_copy => CopyState::Unknown,
             None => CopyState::Missing,
         };
-        StrandedClaim { name: format!("{}/{}", claim.namespace, claim.name), copy }
+        StrandedClaim {
+            name: format!("{}/{}", claim.namespace, claim.name),
+            copy,
+            backup_age_seconds: volume.backup_age_seconds(sources.now),
+        }
     });
     claims.collect()
 }

@@ -1,8 +1,9 @@
 //! PersistentVolumes and their claims.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use resources::rules::storage::{bound_volume_name, requested_storage_bytes, storage_bytes};
-use volume_rules::LocalVolume;
+use volume_rules::{LocalVolume, read_backup_time};
 
 use super::{KindAvailability, TableRow};
 use crate::pages::text::sanitize_optional_name;
@@ -15,6 +16,13 @@ pub(crate) struct VolumeRow {
     pub(crate) node_name: String,
     /// Empty unless the volume is copied.
     pub(crate) copy_node_name: String,
+    backup_time: Option<Timestamp>,
+}
+
+impl VolumeRow {
+    pub(crate) fn backup_age_seconds(&self, now: Timestamp) -> Option<i64> {
+        self.backup_time.map(|time| now.duration_since(time).as_secs().max(0))
+    }
 }
 
 impl TableRow for VolumeRow {
@@ -36,6 +44,7 @@ impl TableRow for VolumeRow {
             }),
             node_name: sanitize_optional_name(local.as_ref().map(|local| local.placement.node.as_str())),
             copy_node_name: sanitize_optional_name(copied.and_then(|local| local.copy_node.as_deref())),
+            backup_time: read_backup_time(volume),
         }
     }
 }

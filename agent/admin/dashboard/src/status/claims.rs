@@ -1,8 +1,9 @@
 //! Joins claims with their volumes, and with what the nodes report about their data.
 
+use jiff::Timestamp;
 use resources::values::time::format_duration_without_years;
 use serde::Serialize;
-use volume_rules::{StoredVolume, StoredVolumeKind, find_newest_copy};
+use volume_rules::{MAX_BACKUP_AGE, StoredVolume, StoredVolumeKind, find_newest_copy};
 
 use crate::data::cluster_cache::ClusterCache;
 use crate::data::machines::MachineCache;
@@ -21,6 +22,8 @@ pub(crate) struct ClaimSummary {
     used_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) copy: Option<CopySummary>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_age_seconds: Option<i64>,
     #[serde(skip)]
     copy_state: CopyState,
 }
@@ -36,12 +39,13 @@ enum CopyState {
     Unknown,
 }
 
-/// How many of the bound claims of the cluster have a copy that works.
+/// How many of the bound claims of the cluster have a copy that works, and how many have a recent backup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CopiedData {
     pub(crate) volumes: usize,
     pub(crate) copied_volumes: usize,
+    pub(crate) backed_up_volumes: usize,
     unknown_volumes: usize,
     #[serde(skip)]
     has_missing_copy: bool,
@@ -63,6 +67,7 @@ impl CopiedData {
         Self {
             volumes: claims.len(),
             copied_volumes: in_state(CopyState::Copied).count(),
+            backed_up_volumes: claims.iter().filter(|claim| claim.has_recent_backup()).count(),
             unknown_volumes: in_state(CopyState::Unknown).count(),
             has_missing_copy: in_state(CopyState::Missing).next().is_some(),
             is_known: cache.volumes.was_listed(),
@@ -75,7 +80,7 @@ impl CopiedData {
         match self.volumes {
             _ if self.has_missing_copy => StatusStyle::Problem,
             0 => StatusStyle::Inactive,
-            volumes if volumes == self.copied_volumes => StatusStyle::Healthy,
+            volumes if volumes == self.copied_volumes.max(self.backed_up_volumes) => StatusStyle::Healthy,
             _ => StatusStyle::InProgress,
         }
     }
@@ -121,6 +126,15 @@ impl ClaimSummary {
             None if self.row.phase == "Bound" => "unknown".to_owned(),
             None => String::new(),
         }
+    }
+
+    fn has_recent_backup(&self) -> bool {
+        self.backup_age_seconds.is_some_and(|age| age.unsigned_abs() <= MAX_BACKUP_AGE.as_secs())
+    }
+
+    pub(crate) fn backup_text(&self) -> String {
+        self.backup_age_seconds
+            .map_or("none".to_owned(), |age| format!("{} old", format_duration_without_years(age)))
     }
 
     pub(crate) fn size_text(&self) -> String {
@@ -196,6 +210,7 @@ fn summarize_claim(row: &ClaimRow, cache: &ClusterCache, machines: &MachineCache
     ClaimSummary {
         row: row.clone(),
         copy_state,
+        backup_age_seconds: volume.and_then(|volume| volume.backup_age_seconds(Timestamp::now())),
         node_name: sanitize_name(local_node.or(mount.map(|(node, _)| node)).unwrap_or_default()),
         used_bytes: directory.and_then(|stored| stored.used_bytes).or(mount.map(|(_, bytes)| bytes)),
         copy: newest_copy.map(|(node, _)| node).or(copy_node).map(|node| CopySummary {

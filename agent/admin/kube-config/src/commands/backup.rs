@@ -1,6 +1,9 @@
 //! `kube-config backup` and `kube-config restore`. The agent handles the cluster's state. This program reads
 //! and writes the backup, and runs tar for the volumes.
 
+pub(crate) mod automatic;
+mod target;
+
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! `kube-config volume`: lists, verifies, moves, recovers and exports the volumes of the class `local-path`.
+//! `kube-config volume`: lists, verifies, moves, recovers, restores and exports the volumes of the class `local-path`.
 
 mod own_data;
 
@@ -53,6 +53,18 @@ pub(crate) enum VolumeSubcommand {
         #[arg(long, requires = "copy_of")]
         force: bool,
     },
+    /// Return a claim to an automatic backup. Its pods restart, and its present files are put aside.
+    Restore {
+        /// NAMESPACE/NAME, or the name of a claim in the namespace default.
+        #[arg(value_parser = parse_claim)]
+        claim: ClaimName,
+        /// Use the last backup up to this day or time, or the backup with this ID.
+        #[arg(long, value_name = "DAY")]
+        at: Option<String>,
+        /// The node that gets the volume. By default the volume's node, or this node if that one is lost.
+        #[arg(long)]
+        node: Option<String>,
+    },
     /// Write the files of a copy on this node as a tar archive. This needs neither a cluster nor the agent.
     Export {
         /// A claim, the name of its volume, or the path of a copy, which begins with / or a dot.
@@ -96,6 +108,9 @@ pub(crate) async fn run(command: &VolumeSubcommand, socket: &Path, as_json: bool
         }
         VolumeSubcommand::Recover { claim, from, copy_of: None, .. } => {
             VolumeRequest::Recover { claim: claim.clone(), from: from.clone() }
+        }
+        VolumeSubcommand::Restore { claim, at, node } => {
+            VolumeRequest::Restore { claim: claim.clone(), at: at.clone(), node: node.clone() }
         }
         VolumeSubcommand::Verify { claim } => VolumeRequest::Verify { claim: claim.clone() },
     };

@@ -37,7 +37,7 @@ impl ClaimedVolume {
         }
     }
 
-    fn is_claim_gone(&self) -> bool {
+    pub(super) fn is_claim_gone(&self) -> bool {
         let phase = self.object.status.as_ref().and_then(|status| status.phase.as_deref());
         phase == Some("Released") && self.volume.transfer.is_none()
     }

@@ -12,7 +12,7 @@ use super::inventory::{ClaimedVolume, SurveyQuery, survey_nodes};
 use super::{VolumeCommand, new_request_id};
 
 /// A new leader gives the nodes time to find it, and only then marks a silent node as not ready.
-const NOT_READY_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const NOT_READY_TIMEOUT: Duration = Duration::from_secs(120);
 const SURVEY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn kind_of(data: &NodeData) -> &'static str {
@@ -87,7 +87,10 @@ impl VolumeCommand<'_> {
     }
 
     /// Waits until the volume's node answers or is not ready. Returns the volume as it is then.
-    async fn survey_for_recovery(&self, claim: &ClaimName) -> Result<(ClaimedVolume, VolumeSurvey)> {
+    pub(super) async fn survey_for_recovery(
+        &self,
+        claim: &ClaimName,
+    ) -> Result<(ClaimedVolume, VolumeSurvey)> {
         let (deadline, mut is_reported) = (tokio::time::Instant::now() + NOT_READY_TIMEOUT, false);
         loop {
             let owner = self.find_volume(claim).await?;

@@ -160,7 +160,7 @@ impl NodeStarter<'_> {
         pod_network: &NodePodNetwork,
         node_routes: axum::Router,
         usage_report: OwnUsageReport,
-    ) -> Result<Arc<Kubelet>> {
+    ) -> Result<(Arc<Kubelet>, Arc<local_volumes::VolumeCopyService>)> {
         let secondary_address = pod_network.secondary_address.clone();
         let kubelet_server = Kubelet::new(
             kubelet::KubeletConfig { secondary_address, ..self.kubelet_config()? },
@@ -175,7 +175,8 @@ impl NodeStarter<'_> {
         };
         let volume_copies = self.start_volume_copies(&kubelet_server);
         let routes = kubelet_server.router().merge(volume_copies.router());
-        let statistics = KubeletStatistics { kubelet: kubelet_server.clone(), volume_copies };
+        let statistics =
+            KubeletStatistics { kubelet: kubelet_server.clone(), volume_copies: volume_copies.clone() };
         self.spawner.spawn_until_shutdown(usage_report.clone().run(statistics));
         self.spawner.tasks.spawn(kubelet_port::serve_kubelet_port(
             listener,
@@ -196,7 +197,7 @@ impl NodeStarter<'_> {
         ));
         let kubelet = kubelet_server.clone();
         self.spawner.spawn_with_restart("kubelet", move |shutdown| kubelet_server.clone().run(shutdown));
-        Ok(kubelet)
+        Ok((kubelet, volume_copies))
     }
 
     /// Returns the routes for the kubelet's port.

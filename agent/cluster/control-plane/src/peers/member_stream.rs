@@ -1,4 +1,4 @@
-//! Accepts the streams of other members for images and volumes, in which both nodes authenticate with TLS.
+//! Accepts the streams of other members for images, volumes and backups, in which both nodes authenticate with TLS.
 
 use std::collections::HashMap;
 use std::sync::Arc;

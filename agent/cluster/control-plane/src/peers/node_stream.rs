@@ -62,6 +62,8 @@ pub enum NodeStreamKind {
     Images,
     /// The copy of a local volume ([`crate::peers::member_stream`]).
     Volumes,
+    /// A task of automatic backups, or access to their repository.
+    Backups,
 }
 
 impl NodeStreamKind {
@@ -72,12 +74,13 @@ impl NodeStreamKind {
             Self::Raft => b'P',
             Self::Images => b'I',
             Self::Volumes => b'V',
+            Self::Backups => b'B',
         }
     }
 
     pub fn from_byte(byte: u8) -> Option<Self> {
         let byte = byte.to_ascii_uppercase();
-        [Self::ToLeader, Self::ViaRelay, Self::Raft, Self::Images, Self::Volumes]
+        [Self::ToLeader, Self::ViaRelay, Self::Raft, Self::Images, Self::Volumes, Self::Backups]
             .into_iter()
             .find(|kind| kind.to_byte() == byte)
     }

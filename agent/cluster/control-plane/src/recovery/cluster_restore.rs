@@ -39,8 +39,8 @@ pub struct RestoringNode {
     pub fixed_address: Option<FixedAddress>,
     pub api_port: u16,
     pub pod_cidr: Option<ipnet::Ipv4Net>,
-    /// The name of a lost node whose volumes are now on this one.
-    pub replaced_node: Option<String>,
+    /// The names of lost nodes whose volumes are now on this one.
+    pub replaced_nodes: Vec<String>,
 }
 
 /// Writes the files with which this node starts as the only voter of the restored cluster. `node.json` is
@@ -72,7 +72,7 @@ pub fn install_backup(
     let now = jiff::Timestamp::now().as_second();
     let incarnation = next_incarnation(known_incarnation, backup.manifest.created, now);
     let revision = first_revision(incarnation, snapshot.revision);
-    let restored_snapshot = restore_records(snapshot, &member, node.replaced_node.as_deref(), revision)?;
+    let restored_snapshot = restore_records(snapshot, &member, &node.replaced_nodes, revision)?;
     let members = decode_members(&restored_snapshot.records);
     files.delete_pending_stores()?;
     store::create_store_directory(&files.pending_raft_directory(member.id), member.id, restored_snapshot)?;
@@ -113,13 +113,11 @@ fn decode_members(records: &[KvRecord]) -> Vec<ClusterMember> {
 fn restore_records(
     snapshot: KeyspaceSnapshot,
     own_member: &ClusterMember,
-    replaced_node: Option<&str>,
+    replaced_nodes: &[String],
     revision: Revision,
 ) -> Result<KeyspaceSnapshot> {
     let own_key = format!("{MEMBER_KEY_PREFIX}{}", own_member.name);
-    let replaced_node = replaced_node.filter(|name| *name != own_member.name);
-    let replaced_keys = replaced_node
-        .map(|name| [MEMBER_KEY_PREFIX, NODE_KEY_PREFIX].map(|prefix| format!("{prefix}{name}")));
+    let is_replaced = |name: &str| name != own_member.name && replaced_nodes.iter().any(|node| node == name);
     let new_record = |key: &Arc<str>, create_revision, value: Vec<u8>| KvRecord {
         key: key.clone(),
         value: Bytes::from(value),
@@ -128,7 +126,9 @@ fn restore_records(
     };
     let mut records = vec![new_record(&own_key.as_str().into(), revision, serde_json::to_vec(own_member)?)];
     for record in snapshot.records {
-        if *record.key == *own_key || replaced_keys.iter().flatten().any(|key| **key == *record.key) {
+        let node_name =
+            record.key.strip_prefix(MEMBER_KEY_PREFIX).or(record.key.strip_prefix(NODE_KEY_PREFIX));
+        if *record.key == *own_key || node_name.is_some_and(is_replaced) {
             continue;
         }
         let changed_value = if record.key.starts_with(MEMBER_KEY_PREFIX) {
@@ -137,10 +137,8 @@ fn restore_records(
             Some(serde_json::to_vec(&ClusterMember { id: new_raft_id(), ..member })?)
         } else if let Some(node) = record.key.strip_prefix(NODE_KEY_PREFIX) {
             set_master_label(&record.value, node == own_member.name)
-        } else if let Some(replaced_node) = replaced_node
-            && record.key.starts_with(VOLUME_KEY_PREFIX)
-        {
-            move_volume(&record.value, replaced_node, &own_member.name)
+        } else if record.key.starts_with(VOLUME_KEY_PREFIX) {
+            move_volume(&record.value, is_replaced, &own_member.name)
         } else {
             None
         };
@@ -169,16 +167,19 @@ fn set_master_label(node: &[u8], is_master: bool) -> Option<Vec<u8>> {
     serde_json::to_vec(&node).ok()
 }
 
-/// Returns a PersistentVolume that is bound to the node `new_node` instead of `old_node`, or `None` if it is
-/// not bound to `old_node`.
-fn move_volume(volume: &[u8], old_node: &str, new_node: &str) -> Option<Vec<u8>> {
+/// Returns a PersistentVolume that is bound to the node `new_node` instead of a replaced node, or `None` if it is
+/// not bound to a replaced node.
+fn move_volume(volume: &[u8], is_replaced: impl Fn(&str) -> bool, new_node: &str) -> Option<Vec<u8>> {
     let mut volume: Value = serde_json::from_slice(volume).ok()?;
     let terms = volume.pointer_mut("/spec/nodeAffinity/required/nodeSelectorTerms")?.as_array_mut()?;
     let requirements = terms.iter_mut().filter_map(|term| term.get_mut("matchExpressions")?.as_array_mut());
     let mut is_moved = false;
     for requirement in requirements.flatten().filter(|requirement| requirement["key"] == HOSTNAME_LABEL) {
-        for host in
-            requirement["values"].as_array_mut().into_iter().flatten().filter(|host| **host == *old_node)
+        for host in requirement["values"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .filter(|host| host.as_str().is_some_and(&is_replaced))
         {
             *host = new_node.into();
             is_moved = true;
@@ -273,7 +274,7 @@ mod tests {
             address: "192.168.1.9".parse().unwrap(),
             api_port: 6443,
             pod_cidr: None,
-            replaced_node: replaced_node.map(str::to_owned),
+            replaced_nodes: Vec::from_iter(replaced_node.map(str::to_owned)),
         }
     }
 
@@ -341,17 +342,17 @@ mod tests {
     #[test]
     fn volumes_and_records_of_a_replaced_node_are_taken_over() {
         let backup = backup_of_two_nodes(&CertificateAuthority::create("cafe").unwrap());
-        let restore = |replaced_node| {
+        let restore = |replaced_nodes: &[String]| {
             let snapshot = KeyspaceSnapshot::decode(&backup.state).unwrap();
-            restore_records(snapshot, &member("new", 7), replaced_node, 10).unwrap().into_kv()
+            restore_records(snapshot, &member("new", 7), replaced_nodes, 10).unwrap().into_kv()
         };
         let volume = |kv: &store::InMemoryKv, name: &str| -> Value {
             serde_json::from_slice(&kv.get(&format!("{VOLUME_KEY_PREFIX}{name}")).unwrap().value).unwrap()
         };
-        let kv = restore(None);
+        let kv = restore(&[]);
         assert_eq!((volume(&kv, "pvc-a"), volume(&kv, "pvc-b")), (volume_on("a"), volume_on("b")));
         assert!(kv.get(&format!("{NODE_KEY_PREFIX}a")).is_some());
-        let kv = restore(Some("a"));
+        let kv = restore(&["a".to_owned()]);
         assert_eq!((volume(&kv, "pvc-a"), volume(&kv, "pvc-b")), (volume_on("new"), volume_on("b")));
         for key in [format!("{NODE_KEY_PREFIX}a"), format!("{MEMBER_KEY_PREFIX}a")] {
             assert_eq!(kv.get(&key), None, "{key}");
@@ -362,7 +363,7 @@ mod tests {
     fn label_of_the_master_moves_to_the_restored_node() {
         let backup = backup_of_two_nodes(&CertificateAuthority::create("cafe").unwrap());
         let snapshot = KeyspaceSnapshot::decode(&backup.state).unwrap();
-        let kv = restore_records(snapshot, &member("b", 7), None, 10).unwrap().into_kv();
+        let kv = restore_records(snapshot, &member("b", 7), &[], 10).unwrap().into_kv();
         let labels = |node: &str| -> Value {
             let record = kv.get(&format!("{NODE_KEY_PREFIX}{node}")).unwrap();
             serde_json::from_slice::<Value>(&record.value).unwrap()["metadata"]["labels"].take()

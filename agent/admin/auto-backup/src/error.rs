@@ -1,0 +1,85 @@
+//! Why a backup or a restore has failed.
+
+use std::io;
+
+use local_volumes::LocalVolumeError;
+use volume_copy::CopyError;
+
+use crate::rules::failure::{BackupFailure, FailureCause};
+use crate::rules::recovery_key::RecoveryKeyError;
+
+/// The text is shown to the user.
+#[derive(Debug, thiserror::Error)]
+pub enum AutoBackupError {
+    #[error("automatic backups are off: `kube-config auto-backup enable TARGET` turns them on")]
+    Disabled,
+    #[error(
+        "the target has the backups of an earlier setup. To continue them, type `kube-config auto-backup enable --key \
+         FILE` with their recovery key. Otherwise choose an empty directory"
+    )]
+    UnknownRepository,
+    #[error(
+        "the target has the backups of another cluster: choose an empty directory, or bring back that cluster with \
+         `kube-config auto-backup restore`"
+    )]
+    OtherCluster,
+    #[error(
+        "{0} is on this node's own storage, and would be lost with it: mount a share there, or name a USB disk"
+    )]
+    OwnStorage(String),
+    #[error("{0:?} is not {1}")]
+    InvalidValue(String, &'static str),
+    #[error("the backup lacks {0}")]
+    Incomplete(String),
+    #[error("the cluster has no leader at the moment: try again")]
+    NoLeader,
+    #[error("a change of the leader or of the settings has interrupted the work: try again")]
+    Interrupted,
+    #[error("the connection to {node} has failed. The node may be off or need an upgrade")]
+    Connection { node: String, source: io::Error },
+    #[error("cannot {action}")]
+    Io { action: &'static str, source: io::Error },
+    #[error("cannot use the API")]
+    Api(#[from] api_client::ApiError),
+    #[error("a message of restic or of another node is invalid")]
+    InvalidMessage(#[from] serde_json::Error),
+    #[error(transparent)]
+    Key(#[from] RecoveryKeyError),
+    #[error(transparent)]
+    Volume(#[from] LocalVolumeError),
+    #[error(transparent)]
+    Failed(#[from] BackupFailure),
+}
+
+pub(crate) type Result<T> = std::result::Result<T, AutoBackupError>;
+
+impl From<FailureCause> for AutoBackupError {
+    fn from(cause: FailureCause) -> Self {
+        cause.with_detail("").into()
+    }
+}
+
+impl AutoBackupError {
+    pub(crate) fn cause(&self) -> FailureCause {
+        match self {
+            Self::Failed(failure) => failure.cause,
+            Self::Connection { .. } => FailureCause::NodeSilent,
+            Self::Volume(LocalVolumeError::Copy(CopyError::DiskFull(_))) => FailureCause::NodeDiskFull,
+            Self::Volume(LocalVolumeError::Copy(CopyError::TooManyChanges | CopyError::Changed(_))) => {
+                FailureCause::TooManyChanges
+            }
+            _ => FailureCause::Other,
+        }
+    }
+
+    pub(crate) fn to_failure(&self) -> BackupFailure {
+        match self {
+            Self::Failed(failure) => failure.clone(),
+            error => error.cause().with_detail(sys::format_error_chain(error)),
+        }
+    }
+}
+
+pub(crate) fn io_error<E: Into<io::Error>>(action: &'static str) -> impl Fn(E) -> AutoBackupError {
+    move |source| AutoBackupError::Io { action, source: source.into() }
+}

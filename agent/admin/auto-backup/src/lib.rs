@@ -1,0 +1,20 @@
+//! Nightly backups of the cluster's state and its local volumes, with the program restic.
+//!
+//! `rules` decides without I/O what is saved and when. `repository` runs restic on this node. In `service`, the leader
+//! gives the nodes one task at a time. The settings are in a Secret, and the results in the store.
+//!
+//! restic writes a snapshot after its data, so a power cut leaves only unused data and a lock. The next backup removes
+//! the lock, and the weekly maintenance removes the data.
+
+mod error;
+mod repository;
+mod rules;
+mod service;
+
+pub use error::AutoBackupError;
+pub use repository::session::ResticHost;
+pub use rules::recovery_key::{
+    DISK_VARIABLE, REPOSITORY_VARIABLE, RecoveryKey, RecoveryKeyError, S3_VARIABLES, SSH_KEY_VARIABLE,
+};
+pub use rules::snapshots::{SnapshotSelector, format_local_time};
+pub use service::{BackupCluster, BackupService, SETTINGS_STORE_KEY};

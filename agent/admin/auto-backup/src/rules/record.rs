@@ -1,0 +1,200 @@
+//! The results of the last backups, from which any leader tells what is due and which problems exist.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use machine_monitor::ObjectFault;
+use serde::{Deserialize, Serialize};
+use volume_rules::{BACKUP_ANNOTATION, MAX_BACKUP_AGE};
+
+use super::failure::BackupFailure;
+
+/// The lock of a node that has lost its power has expired by then.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(31 * 60);
+/// Each attempt can copy a database on the card, so a lasting failure gets only a few attempts a day.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8 * 3600);
+/// Half a day less than a week, so that the check stays in the same night.
+const CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24 - 12);
+/// A time that is further in the future was written with a wrong clock, and must not postpone backups.
+const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_hours(24);
+
+/// The time since a backup was last due.
+#[derive(Clone, Copy)]
+pub(crate) struct BackupPeriod {
+    pub due_at: Timestamp,
+    pub now: Timestamp,
+}
+
+impl BackupPeriod {
+    pub(crate) fn contains(self, time: Option<Timestamp>) -> bool {
+        // The annotation of a volume has only whole seconds, like the due time.
+        time.is_some_and(|time| time >= self.due_at && time.duration_since(self.now) < MAX_CLOCK_ERROR)
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct BackupRecord {
+    /// When the last attempt began, or when it ended if it has failed.
+    attempted_at: Option<Timestamp>,
+    /// The attempts since the last complete backup or the last due time.
+    open_attempts: u32,
+    /// When an attempt last ran to its end, or when backups were turned on.
+    finished_at: Timestamp,
+    pub state_saved_at: Option<Timestamp>,
+    /// Why the last attempt could save nothing more.
+    pub failure: Option<BackupFailure>,
+    /// By `NAMESPACE/NAME`.
+    pub claim_failures: BTreeMap<String, BackupFailure>,
+    pub checked_at: Option<Timestamp>,
+    /// Selects the part of the data that the next check reads.
+    pub passed_checks: u32,
+    pub check_failure: Option<BackupFailure>,
+}
+
+impl BackupRecord {
+    pub(crate) fn new(now: Timestamp) -> Self {
+        Self { finished_at: now, ..Self::default() }
+    }
+
+    /// The next backup is at the next due time.
+    pub(crate) fn after_restore(now: Timestamp) -> Self {
+        Self { attempted_at: Some(now), ..Self::new(now) }
+    }
+
+    pub(crate) fn is_backup_due(&self, period: BackupPeriod) -> bool {
+        let Some(attempted_at) = self.attempted_at.filter(|time| period.contains(Some(*time))) else {
+            return true;
+        };
+        let delay =
+            sys::doubled_delay(FIRST_RETRY_DELAY, self.open_attempts.saturating_sub(1), MAX_RETRY_DELAY);
+        self.open_attempts > 0 && period.now.duration_since(attempted_at).unsigned_abs() >= delay
+    }
+
+    pub(crate) fn is_check_due(&self, period: BackupPeriod) -> bool {
+        let is_old =
+            self.checked_at.is_none_or(|time| period.now.duration_since(time).abs() > CHECK_INTERVAL);
+        is_old || (self.check_failure.is_some() && !period.contains(self.checked_at))
+    }
+
+    /// The record is stored before the attempt, so a backup that makes the leader lose its power is not repeated at once.
+    pub(crate) fn begin_attempt(&mut self, period: BackupPeriod) {
+        self.open_attempts = if period.contains(self.attempted_at) { self.open_attempts + 1 } else { 1 };
+        self.attempted_at = Some(period.now);
+    }
+
+    pub(crate) fn finish_attempt(&mut self, failure: Option<BackupFailure>, now: Timestamp) {
+        (self.failure, self.finished_at) = (failure, now);
+        if self.failure.is_none() && self.claim_failures.is_empty() {
+            self.open_attempts = 0;
+        } else {
+            self.attempted_at = Some(now);
+        }
+    }
+
+    pub(crate) fn list_faults(&self, now: Timestamp) -> Vec<ObjectFault> {
+        let cluster_fault = |reason, explanation: &str, next_step: &str| ObjectFault {
+            explanation: explanation.to_owned(),
+            next_step: next_step.to_owned(),
+            ..ObjectFault::new("", "", "", reason)
+        };
+        let (mut faults, retry) = (Vec::new(), "Then type `kube-config auto-backup run`.");
+        if let Some(failure) = &self.failure {
+            faults.push(failure.complete_fault(cluster_fault(
+                "BackupFailed",
+                "The backup has failed",
+                retry,
+            )));
+        } else if now.duration_since(self.finished_at).unsigned_abs() > MAX_BACKUP_AGE {
+            faults.push(cluster_fault(
+                "BackupOverdue",
+                &format!("No backup has ended within the last {} hours.", MAX_BACKUP_AGE.as_secs() / 3600),
+                "`kube-config auto-backup` shows whether a backup is running, and `kube-config auto-backup run` starts a backup.",
+            ));
+        }
+        if let Some(failure) = &self.check_failure {
+            faults.push(failure.complete_fault(cluster_fault(
+                "BackupCheckFailed",
+                "The backups could not be checked and thinned out",
+                "`kube-config auto-backup check` repeats the check.",
+            )));
+        }
+        for (claim, failure) in &self.claim_failures {
+            let (namespace, name) = claim.split_once('/').unwrap_or_default();
+            let mut fault = ObjectFault::new("PersistentVolumeClaim", namespace, name, "BackupFailed");
+            let annotate = fault.kubectl_command("annotate --overwrite", "pvc");
+            fault.explanation = format!("The claim {claim} was not backed up");
+            fault.next_step =
+                format!("If the claim needs no backup, type `{annotate} {BACKUP_ANNOTATION}=off`. {retry}");
+            faults.push(failure.complete_fault(fault));
+        }
+        faults
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::failure::FailureCause;
+
+    const DAY: i64 = 24 * 60;
+
+    /// Backups are due at each multiple of [`DAY`].
+    fn at_minute(minute: i64) -> BackupPeriod {
+        let time = |minute| Timestamp::from_second(minute * 60).unwrap();
+        BackupPeriod { due_at: time(minute / DAY * DAY), now: time(minute) }
+    }
+
+    /// Returns the minutes of the attempts until the second due time.
+    fn list_attempts(record: &mut BackupRecord, finish: impl Fn(&mut BackupRecord, Timestamp)) -> Vec<i64> {
+        let attempt = |minute: &i64| {
+            let period = at_minute(*minute);
+            let is_due = record.is_backup_due(period);
+            if is_due {
+                record.begin_attempt(period);
+                finish(record, period.now);
+            }
+            is_due
+        };
+        (0..=DAY).filter(attempt).collect()
+    }
+
+    fn reasons(record: &BackupRecord, minute: i64) -> Vec<String> {
+        record.list_faults(at_minute(minute).now).into_iter().map(|fault| fault.reason).collect()
+    }
+
+    #[test]
+    fn backup_runs_once_a_day_also_after_a_wrong_clock() {
+        let mut record = BackupRecord::after_restore(at_minute(900 * DAY).now);
+        assert_eq!(list_attempts(&mut record, |record, now| record.finish_attempt(None, now)), [0, DAY]);
+        assert!(reasons(&record, 2 * DAY).is_empty());
+        assert_eq!(reasons(&record, 3 * DAY), ["BackupOverdue"]);
+    }
+
+    #[test]
+    fn failed_and_interrupted_backups_are_repeated_with_growing_delays_and_are_problems() {
+        let expected = [0, 31, 93, 217, 465, 945, 1425, DAY];
+        let (mut failing, mut interrupted) = (BackupRecord::default(), BackupRecord::default());
+        let failure = FailureCause::TargetFull.with_detail("private name");
+        assert_eq!(
+            list_attempts(&mut failing, |record, now| record.finish_attempt(Some(failure.clone()), now)),
+            expected
+        );
+        let [fault] = &failing.list_faults(at_minute(9 * DAY).now)[..] else { panic!("not one fault") };
+        assert_eq!(fault.explanation, "The backup has failed: the target is full.");
+        assert_eq!(list_attempts(&mut interrupted, |_, _| {}), expected);
+        assert_eq!(reasons(&interrupted, 2 * DAY), ["BackupOverdue"]);
+    }
+
+    #[test]
+    fn check_runs_weekly_and_daily_while_it_fails() {
+        let mut record = BackupRecord { checked_at: Some(at_minute(90).now), ..Default::default() };
+        let first_day =
+            |record: &BackupRecord| (0..).find(|day| record.is_check_due(at_minute(day * DAY + 10)));
+        assert_eq!(first_day(&record), Some(7));
+        record.check_failure = Some(FailureCause::Damaged.with_detail(""));
+        assert_eq!(first_day(&record), Some(1));
+        assert_eq!(reasons(&record, 100), ["BackupCheckFailed"]);
+    }
+}

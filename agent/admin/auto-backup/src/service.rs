@@ -1,0 +1,110 @@
+//! The backups of a node in a cluster: its tasks, and on the leader also the schedule and the user's commands.
+
+mod commands;
+mod connections;
+mod runs;
+
+use std::io;
+use std::sync::Arc;
+
+use agent_socket::{AutoBackupRequest, BackupSnapshot};
+use api_client::ApiClient;
+use bytes::Bytes;
+use local_volumes::{PeerStream, VolumeCopyService};
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex, Notify};
+
+pub use self::commands::SETTINGS_STORE_KEY;
+use self::connections::{LeaderRequest, NodeRequest};
+use crate::error::{AutoBackupError, Result};
+use crate::repository::session::ResticHost;
+use crate::rules::recovery_key::RecoveryKey;
+
+/// Gets the lines for the user who waits for a command.
+type ProgressLines<'a> = &'a (dyn Fn(String) + Sync);
+
+/// What backups need from the control plane.
+#[async_trait::async_trait]
+pub trait BackupCluster: Send + Sync {
+    fn own_name(&self) -> &str;
+    fn cluster_id(&self) -> &str;
+    fn incarnation(&self) -> u64;
+    fn leader(&self) -> Option<String>;
+    /// The members that did not join with `--no-vote`. The backups contain the cluster's keys, so only these nodes take part.
+    fn trusted_nodes(&self) -> Vec<String>;
+    /// Returns at once if this node does not lead.
+    async fn wait_for_end_of_leadership(&self);
+    /// Reads from this node's replica.
+    fn read_store(&self, key: &str) -> Option<Bytes>;
+    async fn write_store(&self, key: &str, value: Bytes) -> io::Result<()>;
+    /// Returns the state in the format of `kube-config backup`.
+    async fn export_state(&self) -> io::Result<Bytes>;
+    async fn create_administrator_client(&self) -> io::Result<ApiClient>;
+    /// The other node passes the authenticated stream to [`BackupService::serve_node`].
+    async fn connect(&self, node: &str) -> io::Result<Box<dyn PeerStream>>;
+}
+
+pub struct BackupService {
+    cluster: Box<dyn BackupCluster>,
+    host: ResticHost,
+    volumes: Arc<VolumeCopyService>,
+    /// The leader holds it while any node uses the repository, so a restore never meets the pruning.
+    repository_lock: Mutex<()>,
+    /// Ends the work that holds or waits for `repository_lock`.
+    interruption: Notify,
+}
+
+impl BackupService {
+    pub fn new(
+        cluster: Box<dyn BackupCluster>,
+        host: ResticHost,
+        volumes: Arc<VolumeCopyService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster,
+            host,
+            volumes,
+            repository_lock: Mutex::default(),
+            interruption: Notify::new(),
+        })
+    }
+
+    /// Only the leader's answer is current.
+    pub fn is_enabled(&self) -> bool {
+        self.cluster.read_store(SETTINGS_STORE_KEY).is_some()
+    }
+
+    pub async fn run_command<T: DeserializeOwned>(
+        &self,
+        request: AutoBackupRequest,
+        progress: ProgressLines<'_>,
+    ) -> Result<T> {
+        self.ask_leader(LeaderRequest::Command(request), progress).await
+    }
+
+    /// Lets a restored cluster reach its backups as this node has reached them.
+    pub async fn continue_after_restore(&self, key: RecoveryKey, state: &BackupSnapshot) -> Result<()> {
+        self.ask_leader(LeaderRequest::ContinueAfterRestore { key, state_saved_at: state.time }, &drop).await
+    }
+
+    /// Stores a backup on `node`, next to where `volume` would be, as the copy of a former volume. Returns that volume's name.
+    pub async fn download_volume(
+        &self,
+        snapshot: &BackupSnapshot,
+        volume: &str,
+        node: &str,
+        progress: ProgressLines<'_>,
+    ) -> Result<String> {
+        let (snapshot, volume, node) = (snapshot.clone(), volume.to_owned(), node.to_owned());
+        self.ask_leader(LeaderRequest::Download { snapshot, volume, node }, progress).await
+    }
+
+    async fn ask_leader<T: DeserializeOwned>(
+        &self,
+        request: LeaderRequest,
+        progress: ProgressLines<'_>,
+    ) -> Result<T> {
+        let leader = self.cluster.leader().ok_or(AutoBackupError::NoLeader)?;
+        self.ask_node(&leader, NodeRequest::ForLeader(request), progress).await
+    }
+}

@@ -1,0 +1,192 @@
+//! The leader's part of `kube-config auto-backup`, and the storage of the settings.
+
+use agent_socket::{
+    AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, BackupSnapshot, ClaimBackupStatus,
+};
+use api_client::ResourceApi;
+use jiff::Timestamp;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
+use kube_core::ResourceExt;
+use kube_core::params::{DeleteParams, ListParams};
+use serde_json::{Value, json};
+
+use super::connections::{LeaderRequest, NodeRequest};
+use super::{BackupService, ProgressLines};
+use crate::error::{AutoBackupError, Result};
+use crate::rules::claims::{ClaimDecision, PlannedClaim};
+use crate::rules::failure::FailureCause;
+use crate::rules::record::BackupRecord;
+use crate::rules::recovery_key::{PASSWORD_VARIABLE, RecoveryKey, SSH_HOST_VARIABLE};
+use crate::rules::settings::{BackupSchedule, BackupSettings, BackupTarget};
+use crate::rules::snapshots::COMPLETE_TAG;
+
+const SECRET_NAME: &str = "bramble-backups";
+const SECRET_FIELD: &str = "settings.json";
+/// Where the store has the Secret with the settings.
+pub const SETTINGS_STORE_KEY: &str = "/registry/core/secrets/kube-system/bramble-backups";
+
+impl BackupService {
+    /// `sender` is the node on which the user has typed the command.
+    pub(super) async fn execute_as_leader(
+        &self,
+        sender: &str,
+        request: LeaderRequest,
+        progress: ProgressLines<'_>,
+    ) -> Result<Value> {
+        use AutoBackupRequest::{Check, Disable, Enable, Key, List, Run, Status};
+        use LeaderRequest::{Command, ContinueAfterRestore, Download};
+        match request {
+            Command(Status | Disable) if !self.is_enabled() => return Ok(Value::Null),
+            Command(Status) => return Ok(json!(self.describe_status().await?)),
+            Command(Key) => return Ok(json!(self.read_settings()?.target.key.to_text())),
+            Command(Enable(AutoBackupChanges { key: None, .. })) => {}
+            // A backup to a slow or wrong target can take days.
+            Command(Enable(_) | Disable) | ContinueAfterRestore { .. } => self.interruption.notify_waiters(),
+            _ => {}
+        }
+        let work = async {
+            Ok(match request {
+                Command(Enable(changes)) => json!(self.change_settings(sender, &changes).await?.to_text()),
+                Command(Disable) => json!(self.disable().await?),
+                Command(Run) => json!(self.back_up(None, progress).await?),
+                Command(Check) => json!(self.check_and_prune().await?),
+                Command(List) => {
+                    let target = self.read_settings()?.target;
+                    json!(self.run_restic(&target, |restic| restic.list_snapshots(COMPLETE_TAG)).await?)
+                }
+                Command(Status | Key) => Value::Null,
+                ContinueAfterRestore { key, state_saved_at } => {
+                    let mut record = BackupRecord::after_restore(Timestamp::now());
+                    record.state_saved_at = Timestamp::from_second(state_saved_at).ok();
+                    self.write_record(&record).await?;
+                    let target = BackupTarget { key, node: sender.to_owned() };
+                    json!(self.write_settings(&BackupSettings { target, ..self.read_settings()? }).await?)
+                }
+                Download { snapshot, volume, node } => {
+                    json!(self.download_on_node(snapshot, &volume, &node).await?)
+                }
+            })
+        };
+        self.run_exclusively(progress, Box::pin(work)).await
+    }
+
+    /// The error of the parser is left out, because it can quote the password.
+    pub(super) fn read_settings(&self) -> Result<BackupSettings> {
+        let stored = self.cluster.read_store(SETTINGS_STORE_KEY).ok_or(AutoBackupError::Disabled)?;
+        let parse = || {
+            let secret: Secret = serde_json::from_slice(&stored).ok()?;
+            serde_json::from_slice(&secret.data?.get(SECRET_FIELD)?.0).ok()
+        };
+        Ok(parse().ok_or(FailureCause::InvalidSettings)?)
+    }
+
+    async fn secrets(&self) -> Result<ResourceApi<Secret>> {
+        Ok(ResourceApi::namespaced(self.create_client().await?, "kube-system"))
+    }
+
+    async fn write_settings(&self, settings: &BackupSettings) -> Result<()> {
+        let api = self.secrets().await?;
+        let mut secret = api.get_opt(SECRET_NAME).await?.unwrap_or_default();
+        secret.data = Some([(SECRET_FIELD.to_owned(), ByteString(serde_json::to_vec(settings)?))].into());
+        match secret.metadata.name.replace(SECRET_NAME.to_owned()) {
+            Some(_) => api.replace(SECRET_NAME, &secret).await?,
+            None => api.create(&secret).await?,
+        };
+        Ok(())
+    }
+
+    /// A target is stored only after restic has opened it.
+    async fn change_settings(&self, sender: &str, changes: &AutoBackupChanges) -> Result<RecoveryKey> {
+        let present = self.read_settings();
+        let schedule =
+            BackupSchedule::change(present.as_ref().ok().map(|present| &present.schedule), changes)?;
+        let target = match &changes.key {
+            Some(text) => {
+                let target = BackupTarget { key: RecoveryKey::parse_target(text)?, node: sender.to_owned() };
+                self.open_target(target, present.ok().map(|present| present.target.key)).await?
+            }
+            None => present?.target,
+        };
+        let settings = BackupSettings { target, schedule };
+        self.write_settings(&settings).await?;
+        Ok(settings.target.key)
+    }
+
+    /// Completes the target's key with the password and the key of its SSH server.
+    async fn open_target(
+        &self,
+        mut target: BackupTarget,
+        present_key: Option<RecoveryKey>,
+    ) -> Result<BackupTarget> {
+        if target.key.get(PASSWORD_VARIABLE).is_none() {
+            let new_password = hex::encode(rand::random::<[u8; 16]>());
+            let password = present_key.as_ref().and_then(|key| key.get(PASSWORD_VARIABLE));
+            target.key.set(PASSWORD_VARIABLE, password.unwrap_or(&new_password));
+        }
+        let cluster_id = self.cluster.cluster_id().to_owned();
+        let open = self.run_restic(&target, move |restic| {
+            Ok((restic.ensure_repository(&cluster_id)?, restic.read_host_key()))
+        });
+        let (is_new, host_key) = open.await?;
+        if let Some(host_key) = host_key {
+            target.key.set_encoded(SSH_HOST_VARIABLE, &host_key);
+        }
+        if is_new || present_key.is_none_or(|key| key.describe_target() != target.key.describe_target()) {
+            self.forget_results().await?;
+        }
+        Ok(target)
+    }
+
+    async fn disable(&self) -> Result<Option<String>> {
+        let key = self.read_settings().ok().map(|settings| settings.target.key.to_text());
+        self.forget_results().await?;
+        self.secrets().await?.delete(SECRET_NAME, &DeleteParams::default()).await?;
+        Ok(key)
+    }
+
+    async fn forget_results(&self) -> Result<()> {
+        let api = ResourceApi::<PersistentVolume>::all(self.create_client().await?);
+        for volume in api.list(&ListParams::default()).await? {
+            self.change_backup_time(&volume.name_any(), |_| None).await?;
+        }
+        self.write_record(&BackupRecord::new(Timestamp::now())).await
+    }
+
+    async fn download_on_node(&self, snapshot: BackupSnapshot, volume: &str, node: &str) -> Result<String> {
+        let (target, time) = (self.read_settings()?.target, Timestamp::from_second(snapshot.time).ok());
+        let request = NodeRequest::DownloadVolume { target, volume: volume.to_owned(), snapshot };
+        let name = self.ask_node(node, request, &drop).await?;
+        // A restored state is older than the backups of its volumes.
+        self.change_backup_time(volume, |present| present.max(time)).await?;
+        Ok(name)
+    }
+
+    async fn describe_status(&self) -> Result<AutoBackupStatus> {
+        let (BackupSettings { target, schedule }, record) = (self.read_settings()?, self.read_record());
+        let describe_claim = |PlannedClaim { name, saved_at, decision }| ClaimBackupStatus {
+            claim: name,
+            saved_at: saved_at.map(Timestamp::as_second),
+            exclusion: match decision {
+                ClaimDecision::LeaveOut(reason) => Some(reason.to_owned()),
+                _ => None,
+            },
+        };
+        let faults = record.list_faults(Timestamp::now()).into_iter();
+        Ok(AutoBackupStatus {
+            target: target.describe(),
+            time: schedule.time.strftime("%H:%M").to_string(),
+            time_zone: schedule.time_zone,
+            retention: schedule.retention,
+            claims: self.plan_claims().await?.into_iter().map(describe_claim).collect(),
+            is_running: self.repository_lock.try_lock().is_err(),
+            state_saved_at: record.state_saved_at.map(Timestamp::as_second),
+            checked_at: record.checked_at.map(Timestamp::as_second),
+            problems: faults
+                .map(|fault| {
+                    format!("{} {}\n  {}", fault.explanation, fault.next_step, fault.detail).trim().to_owned()
+                })
+                .collect(),
+        })
+    }
+}

@@ -1,0 +1,230 @@
+//! The requests between nodes. A connection carries one request and its replies, as lines of JSON. The work ends when
+//! the connection closes, so no restic continues for a leader that is gone.
+
+use std::io;
+use std::sync::Arc;
+
+use agent_socket::{AutoBackupRequest, BackupSnapshot};
+use futures::future::BoxFuture;
+use local_volumes::PeerStream;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::mpsc;
+
+use super::{BackupService, ProgressLines};
+use crate::error::{AutoBackupError, Result};
+use crate::repository::directory::RepositoryDirectory;
+use crate::repository::process::ResticSession;
+use crate::repository::rest_server::serve_repository;
+use crate::repository::session::{RepositoryNode, wait_until_restic_has_ended};
+use crate::rules::failure::{BackupFailure, FailureCause};
+use crate::rules::recovery_key::{RecoveryKey, RepositoryPath};
+use crate::rules::settings::BackupTarget;
+
+/// A list of 50,000 snapshots.
+const MAX_MESSAGE_BYTES: u64 = 16 << 20;
+
+type NodeConnection = BufReader<Box<dyn PeerStream>>;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum LeaderRequest {
+    Command(AutoBackupRequest),
+    ContinueAfterRestore { key: RecoveryKey, state_saved_at: i64 },
+    Download { snapshot: BackupSnapshot, volume: String, node: String },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum NodeRequest {
+    ForLeader(LeaderRequest),
+    SaveVolume {
+        target: BackupTarget,
+        volume: String,
+    },
+    DownloadVolume {
+        target: BackupTarget,
+        volume: String,
+        snapshot: BackupSnapshot,
+    },
+    /// The reply proves that the node's locks are stale.
+    WaitForRestic,
+}
+
+#[derive(Serialize, Deserialize)]
+enum FirstMessage {
+    Request(Box<NodeRequest>),
+    /// After the reply, the connection carries restic's REST protocol.
+    OpenRepository(RepositoryPath),
+}
+
+#[derive(Serialize, Deserialize)]
+enum NodeReply {
+    Progress(String),
+    Done(Value),
+    Failed(BackupFailure),
+}
+
+async fn write_message(connection: &mut NodeConnection, message: Value) -> io::Result<()> {
+    connection.write_all(format!("{message}\n").as_bytes()).await?;
+    connection.flush().await
+}
+
+async fn read_message<T: DeserializeOwned>(connection: &mut NodeConnection) -> io::Result<T> {
+    let mut line = Vec::new();
+    match connection.take(MAX_MESSAGE_BYTES).read_until(b'\n', &mut line).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(serde_json::from_slice(&line)?),
+    }
+}
+
+struct NodeOfTarget<'a>(&'a BackupService, &'a str);
+
+#[async_trait::async_trait]
+impl RepositoryNode for NodeOfTarget<'_> {
+    async fn connect(&self, location: &RepositoryPath) -> Result<Box<dyn PeerStream>> {
+        let Self(service, node) = *self;
+        if node == service.cluster.own_name() {
+            return service.host.connect(location).await;
+        }
+        Ok(Box::new(service.exchange(node, FirstMessage::OpenRepository(location.clone()), &drop).await?.1))
+    }
+}
+
+impl BackupService {
+    /// Serves a connection of an authenticated member.
+    pub async fn serve_node(&self, node: &str, stream: Box<dyn PeerStream>) -> io::Result<()> {
+        let mut connection = BufReader::new(stream);
+        let result = match read_message(&mut connection).await? {
+            _ if !self.is_trusted(node) => Err(FailureCause::NodeWithoutVote.into()),
+            FirstMessage::Request(request) => {
+                self.execute_while_connected(node, *request, &mut connection).await?
+            }
+            FirstMessage::OpenRepository(location) => {
+                match RepositoryDirectory::open(location, &self.host.data_dir).await {
+                    Ok(directory) => {
+                        write_message(&mut connection, json!(NodeReply::Done(Value::Null))).await?;
+                        serve_repository(Box::new(connection), Arc::new(directory)).await;
+                        return Ok(());
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+        };
+        let reply = result.map_or_else(|error| NodeReply::Failed(error.to_failure()), NodeReply::Done);
+        write_message(&mut connection, json!(reply)).await?;
+        connection.shutdown().await
+    }
+
+    async fn execute_while_connected(
+        &self,
+        node: &str,
+        request: NodeRequest,
+        connection: &mut NodeConnection,
+    ) -> io::Result<Result<Value>> {
+        let (sender, mut lines) = mpsc::unbounded_channel();
+        let progress = move |line| drop(sender.send(json!(NodeReply::Progress(line))));
+        let mut work = self.execute(node, request, &progress);
+        let result = loop {
+            tokio::select! {
+                result = &mut work => break result,
+                Some(line) = lines.recv() => write_message(connection, line).await?,
+                _ = connection.read_u8() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            }
+        };
+        while let Ok(line) = lines.try_recv() {
+            write_message(connection, line).await?;
+        }
+        Ok(result)
+    }
+
+    /// The future is boxed, because a request to the leader leads to further requests.
+    fn execute<'a>(
+        &'a self,
+        sender: &'a str,
+        request: NodeRequest,
+        progress: ProgressLines<'a>,
+    ) -> BoxFuture<'a, Result<Value>> {
+        Box::pin(async move {
+            Ok(match request {
+                NodeRequest::ForLeader(request) => tokio::select! {
+                    biased;
+                    () = self.cluster.wait_for_end_of_leadership() => return Err(AutoBackupError::Interrupted),
+                    result = self.execute_as_leader(sender, request, progress) => result?,
+                },
+                NodeRequest::SaveVolume { target, volume } => {
+                    let (volume, cluster_id) =
+                        (self.volumes.open_for_backup(&volume).await?, self.cluster.cluster_id().to_owned());
+                    self.run_restic(&target, move |restic| restic.save_volume(&cluster_id, &volume)).await?;
+                    Value::Null
+                }
+                NodeRequest::DownloadVolume { target, volume, snapshot } => {
+                    let volume = self.volumes.open_for_backup(&volume).await?;
+                    json!(
+                        self.run_restic(&target, move |restic| restic.download_volume(&snapshot, &volume))
+                            .await?
+                    )
+                }
+                NodeRequest::WaitForRestic => {
+                    wait_until_restic_has_ended().await;
+                    Value::Null
+                }
+            })
+        })
+    }
+
+    pub(super) async fn run_restic<T: Send + 'static>(
+        &self,
+        target: &BackupTarget,
+        work: impl FnOnce(&ResticSession) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let owner = self.lock_owner(self.cluster.own_name());
+        Box::pin(self.host.run_session(&target.key, &owner, &NodeOfTarget(self, &target.node), work)).await
+    }
+
+    /// Returns the beginning of the host name in a node's locks. A restored cluster has other names, because the original
+    /// cluster may still run.
+    pub(super) fn lock_owner(&self, node: &str) -> String {
+        let identity = format!("{}/{}/{node}", self.cluster.cluster_id(), self.cluster.incarnation());
+        let digest = ring::digest::digest(&ring::digest::SHA256, identity.as_bytes());
+        format!("{node:.30}-{}", hex::encode(&digest.as_ref()[..6]))
+    }
+
+    fn is_trusted(&self, node: &str) -> bool {
+        self.cluster.trusted_nodes().iter().any(|name| name == node)
+    }
+
+    pub(super) async fn ask_node<T: DeserializeOwned>(
+        &self,
+        node: &str,
+        request: NodeRequest,
+        progress: ProgressLines<'_>,
+    ) -> Result<T> {
+        let result = match node == self.cluster.own_name() {
+            true => self.execute(node, request, progress).await?,
+            false => self.exchange(node, FirstMessage::Request(Box::new(request)), progress).await?.0,
+        };
+        Ok(serde_json::from_value(result)?)
+    }
+
+    async fn exchange(
+        &self,
+        node: &str,
+        message: FirstMessage,
+        progress: ProgressLines<'_>,
+    ) -> Result<(Value, NodeConnection)> {
+        let connection_error = |source| AutoBackupError::Connection { node: node.to_owned(), source };
+        let mut connection = BufReader::new(self.cluster.connect(node).await.map_err(connection_error)?);
+        if !self.is_trusted(node) {
+            return Err(FailureCause::NodeWithoutVote.into());
+        }
+        write_message(&mut connection, json!(message)).await.map_err(connection_error)?;
+        loop {
+            match read_message(&mut connection).await.map_err(connection_error)? {
+                NodeReply::Progress(line) => progress(line),
+                NodeReply::Done(result) => return Ok((result, connection)),
+                NodeReply::Failed(failure) => return Err(failure.into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! The leader makes the backups and the checks that are due, and records their results.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api_client::{ApiClient, ResourceApi};
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use kube_core::params::{ListParams, Patch};
+use machine_monitor::{ObjectFault, ObjectFaultRegistry};
+use serde_json::json;
+use volume_rules::{BACKUP_TIME_ANNOTATION, INITIAL_REVISION_ANNOTATION, initial_revision, read_backup_time};
+
+use super::connections::NodeRequest;
+use super::{BackupService, ProgressLines};
+use crate::error::{AutoBackupError, Result, io_error};
+use crate::repository::process::ResticSession;
+use crate::rules::claims::{ClaimDecision, PlannedClaim, plan_claims};
+use crate::rules::failure::FailureCause;
+use crate::rules::record::{BackupPeriod, BackupRecord};
+use crate::rules::settings::{BackupSettings, BackupTarget};
+
+const RECORD_STORE_KEY: &str = "/bramble/backups";
+/// A timer for the due time would miss a correction of the clock. Each look only reads memory.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// After a power cut, a missed backup waits until the other nodes, the applications and the NAS have started.
+const START_DELAY: Duration = Duration::from_secs(600);
+
+impl BackupService {
+    /// The leader runs this future while backups are enabled.
+    pub async fn follow_schedule(self: &Arc<Self>, faults: &ObjectFaultRegistry) {
+        let (service, started_at) = (self.clone(), Instant::now());
+        let _finder = faults.add_finder(move || service.list_faults());
+        loop {
+            tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
+            let Some(period) = self.find_due_period() else { continue };
+            let lateness = period.now.duration_since(period.due_at).unsigned_abs();
+            if started_at.elapsed() >= lateness.min(START_DELAY)
+                && let Err(error) = self.run_exclusively(&drop, Box::pin(self.run_due_work())).await
+            {
+                tracing::warn!(error = sys::format_error_chain(&error), "cannot complete backup");
+            }
+        }
+    }
+
+    fn list_faults(&self) -> Vec<ObjectFault> {
+        let mut record = self.read_record();
+        record.failure = self.read_settings().err().map(|error| error.to_failure()).or(record.failure);
+        record.list_faults(Timestamp::now())
+    }
+
+    fn current_period(&self) -> Result<BackupPeriod> {
+        let now = Timestamp::now();
+        Ok(BackupPeriod { due_at: self.read_settings()?.schedule.last_due_time(now), now })
+    }
+
+    fn find_due_period(&self) -> Option<BackupPeriod> {
+        self.current_period().ok().filter(|period| self.read_record().is_backup_due(*period))
+    }
+
+    async fn run_due_work(&self) -> Result<()> {
+        // A user's backup can have ended while this one has waited.
+        let Some(period) = self.find_due_period() else { return Ok(()) };
+        let result = self.back_up(Some(period), &drop).await;
+        let record = self.read_record();
+        let needs_check = match &record.failure {
+            Some(failure) => failure.cause == FailureCause::TargetFull && !period.contains(record.checked_at),
+            None => record.is_check_due(period),
+        };
+        if needs_check { result.and(self.check_and_prune().await) } else { result }
+    }
+
+    pub(super) async fn run_exclusively<T>(
+        &self,
+        progress: ProgressLines<'_>,
+        work: BoxFuture<'_, Result<T>>,
+    ) -> Result<T> {
+        if self.repository_lock.try_lock().is_err() {
+            progress("Waiting for the backup or the restore that is running".to_owned());
+        }
+        let run = async {
+            let _lock = self.repository_lock.lock().await;
+            work.await
+        };
+        tokio::select! {
+            () = self.interruption.notified() => Err(AutoBackupError::Interrupted),
+            result = run => result,
+        }
+    }
+
+    /// Leaves out the volumes that were saved within `finished_period`. Fails unless the backup is complete.
+    pub(super) async fn back_up(
+        &self,
+        finished_period: Option<BackupPeriod>,
+        progress: ProgressLines<'_>,
+    ) -> Result<()> {
+        let (target, mut record, started_at) =
+            (self.read_settings()?.target, self.read_record(), Instant::now());
+        record.begin_attempt(self.current_period()?);
+        self.write_record(&record).await?;
+        let result = self.save_everything(&target, &mut record, finished_period, progress).await;
+        record.finish_attempt(result.as_ref().err().map(AutoBackupError::to_failure), Timestamp::now());
+        self.write_record(&record).await?;
+        result?;
+        if !record.claim_failures.is_empty() {
+            return Err(AutoBackupError::Incomplete(
+                Vec::from_iter(record.claim_failures.into_keys()).join(", "),
+            ));
+        }
+        tracing::info!(took = format_args!("{:.1?}", started_at.elapsed()), "completed backup");
+        Ok(())
+    }
+
+    /// Fails only for a cause that affects all claims.
+    async fn save_everything(
+        &self,
+        target: &BackupTarget,
+        record: &mut BackupRecord,
+        finished_period: Option<BackupPeriod>,
+        progress: ProgressLines<'_>,
+    ) -> Result<()> {
+        progress("Saving the cluster's state".to_owned());
+        self.remove_stale_locks(target).await?;
+        let state = self.cluster.export_state().await.map_err(io_error("export the cluster's state"))?;
+        let (cluster_id, mut claims) = (self.cluster.cluster_id().to_owned(), self.plan_claims().await?);
+        self.run_restic(target, move |restic| restic.save_state(&cluster_id, state)).await?;
+        record.state_saved_at = Some(Timestamp::now());
+        record.claim_failures.retain(|name, _| claims.iter().any(|claim| claim.name == *name));
+        // A claim that fills the target or takes days must not keep the other claims from their backups.
+        claims.sort_by_key(|claim| {
+            std::cmp::Reverse(claim.saved_at.map(|time| time.as_second() / (24 * 3600)))
+        });
+        for PlannedClaim { name, saved_at, decision } in claims {
+            let has_failed = record.claim_failures.remove(&name).is_some();
+            let result = match decision {
+                ClaimDecision::LeaveOut(reason) => {
+                    progress(format!("Leaving out {name}: {reason}"));
+                    Ok(())
+                }
+                ClaimDecision::Report(cause) => Err(cause.into()),
+                _ if !has_failed && finished_period.is_some_and(|period| period.contains(saved_at)) => Ok(()),
+                ClaimDecision::Save { volume, node } => {
+                    progress(format!("Saving {name} on {node}"));
+                    match self.save_volume(target, &volume, &node).await {
+                        Err(error) if error.cause() == FailureCause::TargetFull => return Err(error),
+                        // A restic that was killed has left a lock, which would fail the other claims.
+                        Err(error) => self.remove_stale_locks(target).await.map(|()| Err(error))?,
+                        Ok(()) => Ok(()),
+                    }
+                }
+            };
+            if let Err(failure) = result.map_err(|error| error.to_failure()) {
+                progress(format!("error: cannot save {name}: {failure}"));
+                record.claim_failures.insert(name, failure);
+            }
+        }
+        Ok(())
+    }
+
+    async fn save_volume(&self, target: &BackupTarget, volume: &str, node: &str) -> Result<()> {
+        let started_at = Timestamp::now();
+        let request = NodeRequest::SaveVolume { target: target.clone(), volume: volume.to_owned() };
+        self.ask_node::<()>(node, request, &drop).await?;
+        self.change_backup_time(volume, |_| Some(started_at)).await
+    }
+
+    pub(super) async fn check_and_prune(&self) -> Result<()> {
+        let (BackupSettings { target, schedule }, mut record) = (self.read_settings()?, self.read_record());
+        self.remove_stale_locks(&target).await?;
+        let passed_checks = record.passed_checks;
+        let result = self
+            .run_restic(&target, move |restic| restic.check_and_prune(passed_checks, schedule.retention))
+            .await;
+        record.checked_at = Some(Timestamp::now());
+        record.check_failure = result.as_ref().err().map(AutoBackupError::to_failure);
+        record.passed_checks += u32::from(result.is_ok());
+        self.write_record(&record).await?;
+        result
+    }
+
+    /// A lock is stale if its node says that restic has ended. The locks of other machines have to expire.
+    async fn remove_stale_locks(&self, target: &BackupTarget) -> Result<()> {
+        let owners = self.run_restic(target, ResticSession::list_lock_owners).await?;
+        if owners.is_empty() {
+            return Ok(());
+        }
+        let (nodes, mut are_all_stale) = (self.cluster.trusted_nodes(), true);
+        for owner in owners {
+            are_all_stale &= match nodes.iter().find(|node| owner.starts_with(&self.lock_owner(node))) {
+                Some(node) => self.ask_node::<()>(node, NodeRequest::WaitForRestic, &drop).await.is_ok(),
+                None => false,
+            };
+        }
+        self.run_restic(target, move |restic| restic.remove_locks(are_all_stale)).await
+    }
+
+    pub(super) async fn create_client(&self) -> Result<ApiClient> {
+        self.cluster.create_administrator_client().await.map_err(io_error("create a client of the API"))
+    }
+
+    pub(super) async fn plan_claims(&self) -> Result<Vec<PlannedClaim>> {
+        let (client, all) = (self.create_client().await?, ListParams::default());
+        let claims = ResourceApi::<PersistentVolumeClaim>::all(client.clone()).list(&all).await?;
+        Ok(plan_claims(&claims.items, &ResourceApi::<PersistentVolume>::all(client).list(&all).await?.items))
+    }
+
+    pub(super) async fn change_backup_time(
+        &self,
+        name: &str,
+        change: impl Fn(Option<Timestamp>) -> Option<Timestamp>,
+    ) -> Result<()> {
+        let api = ResourceApi::<PersistentVolume>::all(self.create_client().await?);
+        let Some(volume) = api.get_opt(name).await? else { return Ok(()) };
+        let present_time = read_backup_time(&volume);
+        let time = change(present_time);
+        if time != present_time {
+            let annotations = json!({BACKUP_TIME_ANNOTATION: time.map(|time| format!("{time:.0}")),
+                INITIAL_REVISION_ANNOTATION: initial_revision(&volume).to_string()});
+            api.patch(name, &Patch::Merge(json!({"metadata": {"annotations": annotations}}))).await?;
+        }
+        Ok(())
+    }
+
+    /// Without a readable record, a backup is due and overdue.
+    pub(super) fn read_record(&self) -> BackupRecord {
+        let stored = self.cluster.read_store(RECORD_STORE_KEY);
+        stored.and_then(|stored| serde_json::from_slice(&stored).ok()).unwrap_or_default()
+    }
+
+    pub(super) async fn write_record(&self, record: &BackupRecord) -> Result<()> {
+        let write = self.cluster.write_store(RECORD_STORE_KEY, serde_json::to_vec(record)?.into());
+        write.await.map_err(io_error("store the result of the backup"))
+    }
+}

@@ -1,0 +1,216 @@
+//! `kube-config auto-backup`.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use agent_socket::{
+    AutoBackupChanges, AutoBackupRequest, AutoBackupStatus, AutoRestoreRequest, BackupRetention,
+    BackupSnapshot, call_agent, format_size,
+};
+use anyhow::{Context, Result};
+use auto_backup::format_local_time;
+use clap::{Args, Subcommand};
+use jiff::tz::TimeZone;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::target::{SSH_KEY_PATH, describe_target, read_recovery_key};
+use crate::agent_request::{AgentCommandError, post_to_agent};
+use crate::commands::install;
+use crate::output::json::print_json;
+use crate::output::table::align_columns;
+
+#[derive(Debug, Args)]
+pub(crate) struct AutoBackupArgs {
+    #[command(subcommand)]
+    command: Option<AutoBackupSubcommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum AutoBackupSubcommand {
+    /// Turn on nightly backups, print their recovery key and make the first backup. Without a target, change the settings.
+    Enable(EnableArgs),
+    /// Turn off nightly backups. Existing backups stay.
+    Disable,
+    /// Make a backup now.
+    Run,
+    /// Check the repository and a part of its data now, and delete the backups that are no longer kept.
+    Check,
+    /// List the backups.
+    #[command(alias = "list")]
+    Ls,
+    /// Print the recovery key.
+    Key,
+    /// Bring back a lost cluster with all its volumes on this node.
+    Restore {
+        /// The file with the recovery key, or - for the standard input.
+        key: PathBuf,
+        /// Use the last backup up to this day or time, or the backup with this ID.
+        #[arg(long, value_name = "DAY")]
+        at: Option<String>,
+        /// This node's address, if it has several.
+        #[arg(long)]
+        address: Option<IpAddr>,
+    },
+}
+
+#[derive(Debug, Args)]
+struct EnableArgs {
+    /// A partition or a mounted directory of this node, sftp:USER@HOST:DIRECTORY, s3:https://HOST/BUCKET or rest:https://HOST/.
+    target: Option<String>,
+    /// Continue the backups of this recovery key. - reads it from the standard input.
+    #[arg(long, value_name = "FILE", conflicts_with = "target")]
+    key: Option<PathBuf>,
+    /// The time of the backups, in this node's time zone (02:00).
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// Keep a backup of this many days (7).
+    #[arg(long, value_name = "COUNT")]
+    keep_daily: Option<u16>,
+    /// Keep a backup of this many weeks (4).
+    #[arg(long, value_name = "COUNT")]
+    keep_weekly: Option<u16>,
+    /// Keep a backup of this many months (6).
+    #[arg(long, value_name = "COUNT")]
+    keep_monthly: Option<u16>,
+}
+
+/// Progress goes to the standard error, because users redirect the recovery key to a file.
+async fn request<T: DeserializeOwned>(socket: &Path, request: AutoBackupRequest) -> Result<T> {
+    let result = call_agent(socket, "/auto-backup", &request, |line| eprintln!("{line}")).await;
+    Ok(serde_json::from_value(result.map_err(AgentCommandError::from)?)?)
+}
+
+pub(crate) async fn run(args: &AutoBackupArgs, socket: &Path, as_json: bool) -> Result<()> {
+    match &args.command {
+        None => match request::<Option<AutoBackupStatus>>(socket, AutoBackupRequest::Status).await? {
+            status if as_json => print_json(&json!({"backups": status}))?,
+            Some(status) => println!("{}", format_status(&status).join("\n")),
+            None => {
+                println!("Automatic backups are off. `kube-config auto-backup enable TARGET` turns them on")
+            }
+        },
+        Some(AutoBackupSubcommand::Enable(args)) => enable(args, socket, as_json).await?,
+        Some(AutoBackupSubcommand::Disable) => {
+            match request::<Option<String>>(socket, AutoBackupRequest::Disable).await? {
+                Some(key) => {
+                    eprintln!(
+                        "Automatic backups are off. The existing backups stay, and only this key opens them:\n"
+                    );
+                    print_key(&key, as_json)?;
+                }
+                None => println!("Automatic backups are off"),
+            }
+        }
+        Some(AutoBackupSubcommand::Run) => {
+            request::<()>(socket, AutoBackupRequest::Run).await?;
+            println!("The backup is complete");
+        }
+        Some(AutoBackupSubcommand::Check) => {
+            request::<()>(socket, AutoBackupRequest::Check).await?;
+            println!("The check has found no damage, and the backups are thinned out");
+        }
+        Some(AutoBackupSubcommand::Ls) => {
+            match request::<Vec<BackupSnapshot>>(socket, AutoBackupRequest::List).await? {
+                snapshots if as_json => print_json(&json!({"snapshots": snapshots}))?,
+                snapshots => println!("{}", format_snapshots(snapshots).join("\n")),
+            }
+        }
+        Some(AutoBackupSubcommand::Key) => {
+            print_key(&request::<String>(socket, AutoBackupRequest::Key).await?, as_json)?
+        }
+        Some(AutoBackupSubcommand::Restore { key, at, address }) => {
+            install::require_memory_controller()?;
+            let request =
+                AutoRestoreRequest { key: read_recovery_key(key)?, at: at.clone(), address: *address };
+            post_to_agent(socket, "/auto-backup/restore", &request).await?;
+        }
+    }
+    Ok(())
+}
+
+fn print_key(key: &str, as_json: bool) -> Result<()> {
+    if as_json {
+        print_json(&json!({"recoveryKey": key}))?;
+    } else {
+        println!("{key}");
+    }
+    Ok(())
+}
+
+async fn enable(args: &EnableArgs, socket: &Path, as_json: bool) -> Result<()> {
+    let key = match &args.target {
+        Some(target) => Some(describe_target(target).await?.to_text()),
+        None => args.key.as_deref().map(read_recovery_key).transpose()?,
+    };
+    let (has_target, &EnableArgs { keep_daily, keep_weekly, keep_monthly, .. }) = (key.is_some(), args);
+    let time_zone = TimeZone::system().iana_name().unwrap_or("UTC").to_owned();
+    let changes =
+        AutoBackupChanges { key, time: args.at.clone(), time_zone, keep_daily, keep_weekly, keep_monthly };
+    let key: String = request(socket, AutoBackupRequest::Enable(changes)).await.map_err(|error| {
+        match args.target.is_some() && error.to_string().contains("Permission denied (") {
+            true => anyhow::anyhow!(
+                "the server does not accept this node's key. Type `ssh-copy-id -i {SSH_KEY_PATH} USER@HOST`, or enter \
+                 {SSH_KEY_PATH}.pub in the settings of your NAS. Then repeat this command"
+            ),
+            false => error.context("nothing was changed"),
+        }
+    })?;
+    if has_target {
+        eprintln!(
+            "Store these lines outside of the cluster, for example in your password manager. They are all that a restore \
+             needs, and nothing can be restored without them:\n"
+        );
+        print_key(&key, as_json)?;
+    }
+    eprintln!("{}", describe_settings(&request(socket, AutoBackupRequest::Status).await?));
+    if has_target {
+        eprintln!("The first backup begins now, and continues if you press Ctrl+C");
+        request::<()>(socket, AutoBackupRequest::Run)
+            .await
+            .context("backups are on, but the first one has failed")?;
+        eprintln!("The backup is complete");
+    }
+    Ok(())
+}
+
+fn describe_settings(status: &AutoBackupStatus) -> String {
+    let AutoBackupStatus {
+        target,
+        time,
+        time_zone,
+        retention: BackupRetention { daily, weekly, monthly },
+        ..
+    } = status;
+    format!(
+        "Backups go to {target}, every day at {time} ({time_zone})\n\
+         {daily} daily, {weekly} weekly and {monthly} monthly backups are kept"
+    )
+}
+
+const STATE_NAME: &str = "(cluster state)";
+
+fn format_status(status: &AutoBackupStatus) -> Vec<String> {
+    let format_time = |time: Option<i64>| time.map_or_else(|| "none yet".to_owned(), format_local_time);
+    let mut lines =
+        vec![describe_settings(status), format!("Last check: {}", format_time(status.checked_at))];
+    lines.extend(status.is_running.then(|| "A backup, a check or a restore is running".to_owned()));
+    let claims = status.claims.iter().map(|claim| match &claim.exclusion {
+        Some(reason) => [claim.claim.clone(), format!("left out: {reason}")],
+        None => [claim.claim.clone(), format_time(claim.saved_at)],
+    });
+    let first_rows = [["", ""], ["DATA", "LAST BACKUP"], [STATE_NAME, &format_time(status.state_saved_at)]]
+        .map(|row| row.map(str::to_owned));
+    lines.extend(align_columns(first_rows.into_iter().chain(claims)));
+    lines.extend(status.problems.iter().map(|problem| format!("\nproblem: {problem}")));
+    lines
+}
+
+fn format_snapshots(mut snapshots: Vec<BackupSnapshot>) -> Vec<String> {
+    snapshots.sort_by(|a, b| a.claim.cmp(&b.claim));
+    let rows = snapshots.into_iter().map(|BackupSnapshot { id, time, claim, bytes, .. }| {
+        let data = if claim.is_empty() { STATE_NAME.to_owned() } else { claim };
+        [data, format_local_time(time), bytes.map(format_size).unwrap_or_default(), id]
+    });
+    align_columns([["DATA", "TIME", "SIZE", "ID"].map(str::to_owned)].into_iter().chain(rows))
+}

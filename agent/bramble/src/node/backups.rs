@@ -1,0 +1,173 @@
+//! Connects automatic backups to the control plane. While they are off, a node only waits for a change of one key.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use api_client::ApiClient;
+use auto_backup::{BackupCluster, BackupService, ResticHost, SETTINGS_STORE_KEY};
+use bramble_control_plane::ControlPlane;
+use bramble_control_plane::keys::administrator_access::AdministratorAccess;
+use bramble_control_plane::peers::member_client::MemberClient;
+use bramble_control_plane::peers::member_stream::MemberStream;
+use bramble_control_plane::peers::node_stream::NodeStreamKind;
+use bramble_control_plane::recovery::state_backup::StateExporter;
+use bytes::Bytes;
+use cluster::raft_status::RaftStatus;
+use kubelet::EvictionSignal;
+use local_volumes::{PeerStream, VolumeCopyService};
+use machine_monitor::ObjectFaultRegistry;
+use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
+use tokio::sync::watch;
+
+use crate::config::AgentConfig;
+
+/// The store ends a watch when it replaces its state, and when it closes.
+const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
+
+pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
+    let mut thresholds = config.eviction_config()?.thresholds;
+    thresholds.retain(|threshold| threshold.signal == EvictionSignal::MemoryAvailable);
+    Ok(ResticHost {
+        run_dir: config.run_dir.clone(),
+        data_dir: config.data_dir.clone(),
+        cgroup_root: config.cgroup_root.clone(),
+        memory_threshold: Arc::new(move |capacity| {
+            thresholds
+                .iter()
+                .map(|threshold| threshold.minimum_available.of_capacity(capacity))
+                .max()
+                .unwrap_or(0)
+        }),
+    })
+}
+
+pub fn start_backups(
+    plane: &ControlPlane,
+    cluster_id: &str,
+    raft_status: &watch::Receiver<RaftStatus>,
+    host: ResticHost,
+    volumes: Arc<VolumeCopyService>,
+) -> Arc<BackupService> {
+    let cluster = ControlPlaneAccess {
+        cluster_id: cluster_id.to_owned(),
+        members: plane.members.clone(),
+        administrator: plane.administrator_access(),
+        exporter: plane.state_exporter.clone(),
+        store_status: plane.store.status(),
+        raft_status: raft_status.clone(),
+    };
+    let service = BackupService::new(Box::new(cluster.clone()), host, volumes);
+    let server = service.clone();
+    plane.stream_handlers.set(NodeStreamKind::Backups, move |MemberStream { node, stream }| {
+        let server = server.clone();
+        Box::pin(async move { Ok(server.serve_node(&node, Box::new(stream)).await?) })
+    });
+    plane
+        .task_spawner()
+        .spawn_until_shutdown(cluster.schedule_while_leading(service.clone(), plane.faults.objects.clone()));
+    service
+}
+
+#[derive(Clone)]
+struct ControlPlaneAccess {
+    cluster_id: String,
+    members: MemberClient,
+    administrator: AdministratorAccess,
+    exporter: StateExporter,
+    store_status: watch::Receiver<StoreStatus>,
+    raft_status: watch::Receiver<RaftStatus>,
+}
+
+impl ControlPlaneAccess {
+    fn kv(&self) -> &dyn Kv {
+        &self.administrator.cluster_keys.kv
+    }
+
+    async fn schedule_while_leading(self, service: Arc<BackupService>, faults: ObjectFaultRegistry) {
+        while self.store_status.clone().wait_for(|status| status.leading).await.is_ok() {
+            let schedule = async {
+                self.wait_for_settings(true).await;
+                tokio::select! {
+                    () = service.follow_schedule(&faults) => {}
+                    () = self.wait_for_settings(false) => {}
+                }
+            };
+            tokio::select! {
+                () = schedule => {}
+                () = self.wait_for_end_of_leadership() => tokio::time::sleep(WATCH_RESTART_DELAY).await,
+            }
+        }
+    }
+
+    async fn wait_for_settings(&self, should_exist: bool) {
+        loop {
+            let changes = self.kv().watch(SETTINGS_STORE_KEY, self.kv().revision());
+            if self.kv().get(SETTINGS_STORE_KEY).is_some() == should_exist {
+                return;
+            }
+            if let Ok(mut changes) = changes {
+                changes.next().await;
+            }
+            tokio::time::sleep(WATCH_RESTART_DELAY).await;
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl BackupCluster for ControlPlaneAccess {
+    fn own_name(&self) -> &str {
+        &self.members.own_name
+    }
+
+    fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.members.roster.incarnation()
+    }
+
+    fn leader(&self) -> Option<String> {
+        let is_leading = self.store_status.borrow().leading;
+        if is_leading { Some(self.own_name().to_owned()) } else { self.raft_status.borrow().leader.clone() }
+    }
+
+    fn trusted_nodes(&self) -> Vec<String> {
+        self.members
+            .roster
+            .get()
+            .iter()
+            .filter(|member| member.vote)
+            .map(|member| member.name.clone())
+            .collect()
+    }
+
+    async fn wait_for_end_of_leadership(&self) {
+        let term = self.store_status.borrow().term;
+        // This fails when the store closes.
+        let _ = self.store_status.clone().wait_for(|status| !status.leading || status.term != term).await;
+    }
+
+    fn read_store(&self, key: &str) -> Option<Bytes> {
+        self.kv().get(key).map(|record| record.value)
+    }
+
+    async fn write_store(&self, key: &str, value: Bytes) -> io::Result<()> {
+        let write = KvWrite { key: key.to_owned(), precondition: Precondition::Any, value: Some(value) };
+        self.kv().commit(Txn { writes: vec![write] }).await.map(drop).map_err(io::Error::other)
+    }
+
+    async fn export_state(&self) -> io::Result<Bytes> {
+        self.exporter.export_if_changed(None).await.map(Option::unwrap_or_default).map_err(io::Error::other)
+    }
+
+    async fn create_administrator_client(&self) -> io::Result<ApiClient> {
+        self.administrator.create_client().await.map_err(io::Error::other)
+    }
+
+    async fn connect(&self, node: &str) -> io::Result<Box<dyn PeerStream>> {
+        Ok(Box::new(self.members.open_stream(node, NodeStreamKind::Backups).await.map_err(io::Error::other)?))
+    }
+}

@@ -1,0 +1,144 @@
+//! Backups of a volume on node2 to a disk on node1, while the power, the disk and the memory fail.
+
+use std::process::Command;
+
+use k8s_openapi::api::core::v1::Pod;
+use tests::TestCluster;
+use tests::pods::assert_container_kept_running;
+
+use super::{SITE_FILES, deploy_site, list_backups, start_new_card, wait_for_page};
+
+const RUN: &str = "kube-config auto-backup run";
+const CHECK: &str = "kube-config auto-backup check";
+
+/// A loop device, which all nodes see.
+struct UsbDisk(String);
+
+impl UsbDisk {
+    fn connect(cluster: &TestCluster) -> Self {
+        let script = "test -e usb.img || mkfs.ext4 -q -m0 usb.img 80M >&2; losetup --find --show usb.img";
+        let output = cluster.run_on_host(&format!("cd {}; {script}", cluster.host_directory().display()));
+        assert_eq!(output.code, 0, "{output:?}");
+        Self(output.stdout.trim().to_owned())
+    }
+
+    /// Returns a script for a node that runs `script` in the root of the disk, with the variables of the recovery key.
+    fn in_root(&self, script: &str) -> String {
+        format!(
+            "unshare -m sh -e <<'END'\nmount {} /tmp; cd /tmp; eval \"$(kube-config auto-backup key)\"\n{script}\nEND",
+            self.0
+        )
+    }
+}
+
+impl Drop for UsbDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("losetup").args(["--detach", &self.0]).status();
+    }
+}
+
+fn start_site(name: &str) -> (TestCluster, UsbDisk, String) {
+    let cluster = TestCluster::start(name, "--nodes 2 --memory 1G");
+    let disk = UsbDisk::connect(&cluster);
+    cluster.run(1, "kubectl cordon node1");
+    deploy_site(&cluster);
+    cluster.run(2, &format!("cd {SITE_FILES} && echo first >index.html"));
+    assert!(cluster.expect_failure(1, "kube-config auto-backup enable /var/backups").contains("own storage"));
+    let key =
+        cluster.run(1, &format!("kube-config auto-backup enable {} --at $(date -d -1hour +%R)", disk.0));
+    (cluster, disk, key)
+}
+
+/// Runs a command until the node's restic is caught with a lock in `subcommand`, and cuts the node's power then.
+fn cut_power_during(cluster: &TestCluster, disk: &UsbDisk, node: usize, command: &str, subcommand: &str) {
+    let (has_lock, restic) =
+        ("test -n \"$(ls bramble-backups/locks)\"", format!("-f '^restic .* {subcommand} '"));
+    let script = format!(
+        "{command} >/dev/null 2>&1 &\nwhile kill -0 $!; do sleep 0.02; if {has_lock} && pkill -STOP {restic}; then \
+         if {has_lock}; then exit; fi; pkill -CONT {restic}; fi; done; exit 1"
+    );
+    cluster.wait_for_success(node, &disk.in_root(&script));
+    cluster.run_node_actions(node, "--kill");
+}
+
+fn expect_problem(cluster: &TestCluster, command: &str, text: &str) {
+    let error = cluster.expect_failure(1, command);
+    assert!(error.contains(text), "{error}");
+    cluster.wait_for_success(2, &format!("kube-config info | grep '{text}'"));
+}
+
+#[test]
+fn backups_continue_after_power_cuts() {
+    let (cluster, disk, key) = &start_site("backup-power");
+    cluster.run(2, &format!("cd {SITE_FILES} && echo second >index.html && head -c 20M /dev/urandom >video"));
+    for (node, command, subcommand) in [(2, RUN, "backup"), (1, CHECK, "prune")] {
+        cut_power_during(cluster, disk, node, command, subcommand);
+        cluster.run_node_actions(node, "--start");
+        [1, 2].into_iter().for_each(|node| cluster.wait_for_healthy_agent(node));
+    }
+    cluster.run(1, RUN);
+    cluster.run(1, &disk.in_root("restic --no-cache check --read-data"));
+
+    // The last node leaves an exclusive lock.
+    cluster.run_node_actions(2, "--kill");
+    cut_power_during(cluster, disk, 1, CHECK, "check");
+    start_new_card(cluster, "node2", key);
+    cluster.run(1, "mkdir /var/ssd && kube-config auto-backup restore key.txt");
+    wait_for_page(cluster, "second\n");
+    assert!(cluster.run(1, "kube-config auto-backup").contains(" on node2, every day"));
+    // The restored cluster cannot know that the owner of the lock is gone.
+    assert!(cluster.expect_failure(1, RUN).contains("expires after 30 minutes"));
+}
+
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn failures_are_problems_until_a_backup_succeeds() {
+    let (cluster, disk, _) = start_site("backup-faults");
+    let cluster = &cluster;
+    let device = disk.0.clone();
+    drop(disk);
+    cluster.wait_for_success(1, &format!("! losetup {device} | grep usb.img"));
+    expect_problem(cluster, RUN, "the target is absent");
+    let disk = UsbDisk::connect(cluster);
+
+    cluster.run(2, &format!("cd {SITE_FILES} && head -c 90M /dev/urandom >video"));
+    expect_problem(cluster, RUN, "the target is full");
+    cluster.run(2, &format!("rm {SITE_FILES}/video && {CHECK}"));
+
+    // The node has little more memory than its threshold for evictions.
+    let pod = cluster.api::<Pod>().with_labels("app=site").list().remove(0);
+    let fill_memory = format!(
+        "available=$(kubectl get --raw /api/v1/nodes/node2/proxy/stats/summary | python3 -c '{}'); \
+         fallocate -l $((available - 180 * 1048576)) /tmp/filler",
+        r#"import json, sys; print(json.load(sys.stdin)["node"]["memory"]["availableBytes"])"#
+    );
+    cluster.run(2, &format!("kube-config kubeconfig; {fill_memory}"));
+    expect_problem(cluster, RUN, "too little free memory");
+    assert_container_kept_running(cluster, 1, &pod);
+    cluster.run(2, &format!("kubectl annotate pvc site bramble.io/backup=off && {RUN} && rm /tmp/filler"));
+    assert_eq!(list_backups(cluster, "default/site").len(), 1);
+
+    // The schedule makes the next backup.
+    cluster.run(1, "kubectl annotate pvc site bramble.io/backup- && kube-config auto-backup enable --at $(date -d 65sec +%R)");
+    cluster.wait_until("the site has a second backup", |_| {
+        (list_backups(cluster, "default/site").len() == 2).then_some(())
+    });
+    assert!(!cluster.run(1, "kube-config auto-backup").contains("problem"));
+
+    // Retention deletes an old backup of the cluster, and no snapshot of the user.
+    let add_snapshots = "host=$(restic --no-cache snapshots --json | grep -o '\"hostname\":\"[^\"]*' | head -n1 | cut -c13-)\n\
+        for tags in bramble,state own; do restic --no-cache backup --host $host --tag $tags --time '2020-01-01 00:00:00' /etc/passwd; done";
+    cluster.run(1, &disk.in_root(add_snapshots));
+    cluster.run(
+        1,
+        &format!("kube-config auto-backup enable --keep-daily 1 --keep-weekly 0 --keep-monthly 0 && {CHECK}"),
+    );
+    let old_snapshots = cluster.run(1, &disk.in_root("restic --no-cache snapshots | grep 2020-01-01"));
+    assert!(old_snapshots.contains(" own ") && old_snapshots.lines().count() == 1, "{old_snapshots}");
+    assert_eq!(list_backups(cluster, "default/site").len(), 2);
+
+    cluster.run(1, &disk.in_root("truncate -s -1 $(find bramble-backups/data -type f | head -n1)"));
+    expect_problem(cluster, CHECK, "the repository is damaged");
+    cluster.run(1, "kube-config auto-backup disable");
+    cluster.wait_for_success(1, "! kube-config info | grep -i backup");
+}
