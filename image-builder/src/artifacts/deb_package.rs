@@ -237,7 +237,7 @@ fn build_control_file(args: &DebArgs, libc: &str, kib: u64) -> String {
          Maintainer: {MAINTAINER}\n\
          Installed-Size: {kib}\n\
          Depends: {libc}, libgcc-s1, systemd, ca-certificates\n\
-         Recommends: kubectl | kubernetes-client, e2fsprogs, iw\n\
+         Recommends: kubectl | kubernetes-client, e2fsprogs, iw, openssh-client, restic (>= 0.17)\n\
          Section: admin\n\
          Priority: optional\n\
          Description: Raspberry Pis as one Kubernetes cluster\n \

@@ -28,6 +28,7 @@ fn x86_master_uses_usb_devices_and_network_storage() -> Result<()> {
     guest.run_successfully("lsusb | grep 'ID 0403:6001 QEMU'", MINUTE)?;
     guest.run_successfully("test -c /dev/ttyUSB0 && echo ping >/dev/ttyUSB0", MINUTE)?;
     assert_eq!(BufReader::new(stream).lines().next().transpose()?.as_deref(), Some("ping"));
+    check_backup_programs(&mut guest)?;
     check_smb(&mut guest)?;
     check_iscsi(&mut guest)?;
     guest.wait_for_output("kubectl get nodes", " Ready ", 8 * MINUTE)?;
@@ -39,6 +40,19 @@ fn run_commands(guest: &mut Guest, commands: &[&str]) -> Result<()> {
     let result =
         commands.iter().try_for_each(|command| guest.run_successfully(command, 2 * MINUTE).map(drop));
     with_output_on_error(result, guest, "dmesg | tail")
+}
+
+fn check_backup_programs(guest: &mut Guest) -> Result<()> {
+    run_commands(
+        guest,
+        &[
+            "restic version && ssh -G nas >/dev/null && ssh-keygen -q -t ed25519 -N '' -f /run/key",
+            "mkfs.vfat -I /dev/sda && mount /dev/sda /media && umount /media",
+            "mkfs.ext4 -q -F /dev/sda && mount /dev/sda /media && umount /media",
+            // A card cannot format a disk with exFAT.
+            "modprobe fs-exfat",
+        ],
+    )
 }
 
 fn start_smb_server(guest: &mut Guest) -> Result<()> {
