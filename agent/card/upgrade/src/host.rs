@@ -150,6 +150,7 @@ fn remove_fsck_files(boot: &Path) {
 pub(crate) struct WritableCard {
     pub(crate) card: MountedCard,
     boot_mount: BootMount,
+    _boot_lock: Option<File>,
 }
 
 /// The writable mount of the boot partition.
@@ -172,10 +173,15 @@ impl WritableCard {
         // The lock comes first. While another update holds it, the mount belongs to that update.
         let locked_card = LockedCard::new(disk, CARD_LOCK_TIMEOUT)
             .map_err(card_io_error(format!("use the card {}", disk.display())))?;
+        let boot_lock = lock_boot_mount(boot_partition).map_err(card_io_error("lock the boot partition"))?;
         let boot_mount = mount_boot_writable(boot_partition)
             .map_err(card_io_error(format!("mount {} for writing", boot_partition.display())))?;
         remove_fsck_files(&boot_mount.path);
-        Ok(Self { card: locked_card.with_boot_mount(boot_mount.path.clone()), boot_mount })
+        Ok(Self {
+            card: locked_card.with_boot_mount(boot_mount.path.clone()),
+            boot_mount,
+            _boot_lock: boot_lock,
+        })
     }
 
     /// Restores the mount, then unlocks the card.
@@ -213,6 +219,15 @@ fn find_mount_in_table(mountinfo: &str, device: &str) -> Option<(PathBuf, bool)>
     let mount = sys::parse_mountinfo(mountinfo).find(|mount| mount.device_number == device)?;
     let is_read_only = mount.is_read_only();
     Some((mount.mount_point, is_read_only))
+}
+
+/// Takes the lock that other commands hold while they write to the mounted boot partition. Without the lock, one program
+/// could make the partition read-only while the other program writes.
+fn lock_boot_mount(device: &Path) -> io::Result<Option<File>> {
+    let Some((path, _)) = find_mount_of_device(device)? else { return Ok(None) };
+    let directory = File::open(path)?;
+    directory.lock()?;
+    Ok(Some(directory))
 }
 
 fn mount_boot_writable(device: &Path) -> io::Result<BootMount> {

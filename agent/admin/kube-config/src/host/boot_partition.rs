@@ -32,7 +32,7 @@ pub(crate) fn write_report(boot: &Path, name: &str, text: Option<&str>) -> Resul
 /// Runs `work` with a writable boot partition. If the partition was read-only, it is read-only again
 /// afterwards. Calls must not be nested.
 pub(crate) fn with_writable_boot(boot: &Path, work: impl FnOnce() -> io::Result<()>) -> Result<()> {
-    // `bramble-boot-report.service` also remounts the partition, and takes the same lock.
+    // Upgrades and `bramble-boot-report.service` also remount the partition, and take the same lock.
     let _lock = File::open(boot)
         .and_then(|directory| directory.lock().map(|()| directory))
         .with_context(|| format!("locking {}", boot.display()))?;
