@@ -27,3 +27,23 @@ pub struct ListedProblem {
     /// The nodes whose reports contain the problem. It is empty if the problem follows from the objects of the API.
     pub reporting_nodes: Vec<String>,
 }
+
+impl ListedProblem {
+    /// Begins the id of a fault that a part of an agent has reported. With the prefix, a node cannot use the id of a problem
+    /// that follows from the API.
+    pub const REPORTED_ID_PREFIX: &str = "reported/";
+
+    /// The kind of the object that causes the problem, or `Cluster`.
+    pub fn kind(&self) -> &str {
+        self.id.trim_start_matches(Self::REPORTED_ID_PREFIX).split('/').next().unwrap_or_default()
+    }
+
+    /// Distinguishes the problems of one object, such as `CertificateExpired`.
+    pub fn reason(&self) -> &str {
+        self.id.rsplit('/').next().unwrap_or_default()
+    }
+
+    pub fn is_reported(&self) -> bool {
+        self.id.starts_with(Self::REPORTED_ID_PREFIX)
+    }
+}

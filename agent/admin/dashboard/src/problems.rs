@@ -64,6 +64,22 @@ pub(crate) fn explain_pod(pod: &PodRow, warnings: &NewestWarnings<'_>) -> Option
     diagnose_event(&event.reason, &event.message).filter(|_| is_current && is_about_probe == is_running)
 }
 
+/// Returns the diagnosis of the node that keeps a pod from running.
+pub(crate) fn explain_pod_by_node(
+    pod: &PodRow,
+    cache: &ClusterCache,
+    raft: &RaftStatus,
+    machines: &MachineCache,
+) -> Option<Diagnosis> {
+    let filter = RowFilter::default();
+    let mut problems = ProblemCollector::new(&filter);
+    nodes::add_node_problems(&mut problems, &ProblemSources { cache, raft, machines, now: Timestamp::now() });
+    let mut problems = problems.into_problems().into_iter();
+    problems
+        .find(|problem| problem.affects("Pod", &pod.namespace, &pod.name))
+        .map(|problem| problem.diagnosis)
+}
+
 /// Returns the problems that affect an object that matches the filter. Those that can cause others come first.
 pub(crate) fn collect_problems(
     cache: &ClusterCache,

@@ -21,7 +21,7 @@ pub(crate) use node::NodeRow;
 pub(crate) use pod::PodRow;
 pub(crate) use service::ServiceRow;
 use site_address::valid_port;
-pub(crate) use site_address::{SiteAddress, SiteHost, SiteScheme};
+pub(crate) use site_address::{SiteAddress, SiteHost, SiteScheme, matches_host_pattern};
 pub(crate) use volume::{ClaimRow, VolumeRow};
 pub(crate) use workload::{
     DaemonSetRow, DeploymentRow, JobProgress, JobRow, JobState, ReplicatedWorkload, StatefulSetRow,

@@ -26,6 +26,7 @@ use crate::web::list_permission::ListPermission;
 use claims::{ClaimSummary, CopiedData, collect_claims};
 use devices::{DeviceSummary, collect_devices};
 use private_text::TextRedactor;
+pub(crate) use sites::has_site_with_host;
 use sites::{SiteLink, collect_sites};
 pub(crate) use workloads::UNFOLDED_WORKLOADS;
 use workloads::{WorkloadSummary, collect_workloads};

@@ -133,9 +133,8 @@ impl Notification {
 
 /// Returns one line of at most about `max_bytes`.
 fn shorten(text: &str, max_bytes: usize) -> String {
-    let kept = text.char_indices().take_while(|(index, _)| *index < max_bytes);
-    let line: String = kept.map(|(_, letter)| if letter.is_control() { ' ' } else { letter }).collect();
-    if text.char_indices().any(|(index, _)| index >= max_bytes) { line + "…" } else { line }
+    let line = resources::truncate_str(text, max_bytes).replace(char::is_control, " ");
+    if text.len() > max_bytes { line + "…" } else { line }
 }
 
 #[cfg(test)]

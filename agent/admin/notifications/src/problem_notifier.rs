@@ -19,8 +19,6 @@ const MAX_RESOLUTION_DELAY: Duration = Duration::from_secs(6 * 3600);
 /// After a restart of the agent or of a pod, a part reports the fault of an object only when it has lasted up to ten
 /// minutes again. A shorter absence does not show that the fault has ended.
 const OBJECT_FAULT_RESOLUTION_DELAY: Duration = Duration::from_secs(15 * 60);
-/// The id of such a fault begins with this text.
-const OBJECT_FAULT_ID_PREFIX: &str = "reported/";
 /// A resolved problem that stays absent this long counts as new again.
 const RECURRENCE_MEMORY: Duration = Duration::from_secs(24 * 3600);
 /// The parts of a new leader need a while until they report their faults again.
@@ -170,7 +168,7 @@ impl ProblemNotifier {
         }
         let mut delay =
             doubled_delay(FIRST_RESOLUTION_DELAY, resolutions.saturating_mul(2), MAX_RESOLUTION_DELAY);
-        if id.starts_with(OBJECT_FAULT_ID_PREFIX) {
+        if id.starts_with(ListedProblem::REPORTED_ID_PREFIX) {
             delay = delay.max(OBJECT_FAULT_RESOLUTION_DELAY);
         }
         if timers.absent_for > delay && self.observed_at >= self.leads_since + LEADER_WARM_UP {
@@ -213,7 +211,10 @@ fn may_hide(listed: &ListedProblem, absent_id: &str) -> bool {
         id.rsplit_once('/').map_or("", |(object, _)| object)
     }
     let object = without_reason(absent_id);
-    let name = object.trim_start_matches(OBJECT_FAULT_ID_PREFIX).split_once('/').map_or("", |(_, name)| name);
+    let name = object
+        .trim_start_matches(ListedProblem::REPORTED_ID_PREFIX)
+        .split_once('/')
+        .map_or("", |(_, name)| name);
     let is_affected_by_node =
         listed.id.starts_with("Node/") && listed.objects.iter().any(|other| other == name);
     name.contains('/') && (is_affected_by_node || without_reason(&listed.id) == object)

@@ -40,8 +40,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The store ends a watch when it replaces its state, and when it closes.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
-/// In the list of problems, the reason of a fault without an object follows this text.
-const CLUSTER_FAULT_ID_PREFIX: &str = "reported/Cluster/";
 
 /// A fault that this part reports.
 struct NotifierFault {
@@ -68,7 +66,7 @@ const SETTINGS_FAULT: NotifierFault = NotifierFault {
 
 impl NotifierFault {
     fn is_cause_of(&self, problem: &ListedProblem) -> bool {
-        problem.id.strip_prefix(CLUSTER_FAULT_ID_PREFIX) == Some(self.reason)
+        problem.reason() == self.reason
     }
 
     /// `cause` continues the summary.

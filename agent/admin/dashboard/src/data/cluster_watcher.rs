@@ -25,12 +25,14 @@ use crate::data::usage::UsageSource;
 use crate::filter::RowFilter;
 use crate::pages::rendered_sections::RenderedSections;
 use crate::pages::text::sanitize_text;
-use crate::problems::{ClusterProblem, collect_problems, explain_pod, needs_stored_volumes, newest_warnings};
+use crate::problems::{
+    ClusterProblem, collect_problems, explain_pod, explain_pod_by_node, needs_stored_volumes, newest_warnings,
+};
 use crate::rows::{
     ClaimRow, DaemonSetRow, DeploymentRow, EndpointSliceRow, EventRow, GatewayRow, HttpRouteRow, IngressRow,
     JobRow, KindAvailability, NodeRow, PodRow, ServiceRow, StatefulSetRow, VolumeRow,
 };
-use crate::status::{DashboardStatus, LimitedRows, pod_events};
+use crate::status::{DashboardStatus, LimitedRows, has_site_with_host, pod_events};
 
 /// Maximum time that a request waits for the first lists.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -165,6 +167,15 @@ impl ClusterWatcher {
         self.raft_status().leader.is_some() && self.0.cluster_cache.borrow().current_outage().is_none()
     }
 
+    /// Whether the host belongs to a site, or is `SERVICE.NAMESPACE` of a Service that can lead to the nodes.
+    pub(crate) async fn is_published_host(&self, host: &str) -> bool {
+        let _viewer = self.register_cluster_viewer();
+        self.wait_for_lists().await;
+        let cache = self.0.cluster_cache.borrow();
+        let service = host.split_once('.').and_then(|(name, namespace)| cache.services.get(namespace, name));
+        service.is_some_and(|service| service.selector.is_none()) || has_site_with_host(&cache, host)
+    }
+
     /// Returns a pod with the reason why it does not run, and its events.
     pub(crate) async fn find_pod(
         &self,
@@ -174,18 +185,13 @@ impl ClusterWatcher {
         // The advice for a dead node needs the reports, which have the copies of its volumes.
         let _viewers = self.register_viewer();
         tokio::join!(self.wait_for_lists(), self.wait_for_reports(FIRST_REPORTS_TIMEOUT));
-        let problems = self.find_problems(&self.0.machine_cache.borrow());
-        let node_problem = problems.into_iter().find(|problem| {
-            problem.affects("Pod", namespace, name)
-                && problem.objects.first().is_some_and(|object| object.kind == "Node")
-        });
+        let (raft, machines) = (self.raft_status(), self.0.machine_cache.borrow());
         let cache = self.0.cluster_cache.borrow();
         let error = if cache.pods.is_synced() { PodLookupError::NotFound } else { PodLookupError::NotSynced };
         let mut pods = cache.pods.rows();
         let pod = pods.find(|pod| pod.namespace == namespace && pod.name == name).ok_or(error)?;
         let mut pod = cache.correct_pod_status(pod).into_owned();
-        pod.problem = node_problem
-            .map(|problem| problem.diagnosis)
+        pod.problem = explain_pod_by_node(&pod, &cache, &raft, &machines)
             .or_else(|| explain_pod(&pod, &newest_warnings(&cache.events)));
         let events = pod_events(&cache.events, &pod);
         Ok((pod, events))

@@ -1,5 +1,6 @@
 //! Lists the faults of objects that the nodes have reported.
 
+use agent_socket::ListedProblem;
 use machine_monitor::ObjectFault;
 
 use super::ProblemSources;
@@ -28,8 +29,7 @@ pub(super) fn add_reported_problems(
             problems.add_named_object(cause, key);
             continue;
         }
-        // With the prefix, a node cannot use the id of a problem that follows from the API.
-        let id = format!("reported/{}", key.problem_id(&fault.reason));
+        let id = format!("{}{}", ListedProblem::REPORTED_ID_PREFIX, key.problem_id(&fault.reason));
         let diagnosis = Diagnosis::new(&fault.explanation, &fault.next_step).with_detail(&fault.detail);
         let cause = problems.add_problem(id, key, diagnosis);
         problems.add_reporting_node(cause, node_name);

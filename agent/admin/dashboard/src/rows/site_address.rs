@@ -24,10 +24,15 @@ impl SiteHost {
         addresses.into_iter().filter_map(Self::parse).min_by_key(|host| host.0.starts_with('['))
     }
 
-    /// Whether the host is this name, or is below a name with a wildcard such as `*.example.org`.
     pub(crate) fn matches(&self, pattern: &str) -> bool {
-        pattern.strip_prefix('*').map_or(self.0 == pattern, |suffix| self.0.ends_with(suffix))
+        matches_host_pattern(&self.0, pattern)
     }
+}
+
+/// Whether the host is this name, or is below a name with a wildcard such as `*.example.org`.
+pub(crate) fn matches_host_pattern(host: &str, pattern: &str) -> bool {
+    let suffix = pattern.strip_prefix('*').filter(|suffix| suffix.starts_with('.'));
+    suffix.map_or(host == pattern, |suffix| host.ends_with(suffix))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

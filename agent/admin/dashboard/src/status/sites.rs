@@ -84,6 +84,14 @@ pub(super) fn collect_sites(
     sites
 }
 
+pub(crate) fn has_site_with_host(cache: &ClusterCache, host: &str) -> bool {
+    let Some(host) = SiteHost::parse(host) else { return false };
+    let has_host = |addresses: &[SiteAddress]| addresses.iter().any(|address| address.host == host);
+    cache.ingresses.rows().any(|ingress| has_host(&ingress_addresses(ingress, cache)))
+        || cache.http_routes.rows().any(|route| has_host(&route_addresses(route, cache)))
+        || cache.services.rows().any(|service| has_host(&service.sites))
+}
+
 fn ingress_addresses(ingress: &IngressRow, cache: &ClusterCache) -> Vec<SiteAddress> {
     let is_built_in = ingress.class_name.as_deref().is_none_or(|name| name == BUILT_IN_INGRESS_CLASS);
     let slice = cache.endpoint_slices.get(INGRESS_NAMESPACE, INGRESS_SERVICE_NAME).filter(|_| is_built_in);

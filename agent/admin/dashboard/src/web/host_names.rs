@@ -10,22 +10,22 @@ use http::uri::Authority;
 use http::{StatusCode, header};
 
 use crate::ConfiguredHostNames;
-use crate::filter::RowFilter;
 use crate::pages::handler::{HandlerState, UserToken};
+use crate::rows::matches_host_pattern;
 use crate::web::sign_in::RequiredPermission;
 
 /// No web site can register a name below these domains. Routers and cluster DNS use them.
 const LOCAL_DOMAINS: [&str; 10] = [
-    "localhost",
-    "local",
-    "localdomain",
-    "lan",
-    "home",
-    "home.arpa",
-    "internal",
-    "fritz.box",
-    "speedport.ip",
-    "svc",
+    "*.localhost",
+    "*.local",
+    "*.localdomain",
+    "*.lan",
+    "*.home",
+    "*.home.arpa",
+    "*.internal",
+    "*.fritz.box",
+    "*.speedport.ip",
+    "*.svc",
 ];
 
 pub(crate) async fn refuse_foreign_host(
@@ -53,7 +53,7 @@ pub(crate) async fn refuse_foreign_host(
     if is_local_host(&host)
         || configured_names.is_some_and(|names| names.0().iter().any(|name| matches_name(&host, name)))
         || is_signed_in(&state, token.as_deref()).await
-        || is_published_host(&state, &host).await
+        || state.cluster_watcher.is_published_host(&host).await
     {
         return next.run(request).await;
     }
@@ -75,23 +75,9 @@ async fn is_signed_in(state: &HandlerState, token: Option<&str>) -> bool {
 fn is_local_host(host: &str) -> bool {
     host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         || !host.contains('.')
-        || LOCAL_DOMAINS.iter().any(|domain| is_below(host, domain))
-}
-
-fn is_below(host: &str, domain: &str) -> bool {
-    host.strip_suffix(domain).is_some_and(|labels| labels.ends_with('.'))
+        || LOCAL_DOMAINS.iter().any(|domain| matches_host_pattern(host, domain))
 }
 
 fn matches_name(host: &str, name: &str) -> bool {
-    let name = name.trim_end_matches('.').to_ascii_lowercase();
-    name.strip_prefix("*.").map_or(host == name, |domain| is_below(host, domain))
-}
-
-/// Whether the host is that of a site, or `SERVICE.NAMESPACE` of a Service that can lead to the nodes.
-async fn is_published_host(state: &HandlerState, host: &str) -> bool {
-    let filter = RowFilter { text: host.replace('.', " "), ..RowFilter::default() };
-    let status = state.cluster_watcher.current_status(&filter).await;
-    let mut services = status.services.rows.iter().filter(|service| service.selector.is_none());
-    status.sites.rows.iter().any(|site| site.address.split(':').next() == Some(host))
-        || services.any(|service| host.split_once('.') == Some((&service.name, &service.namespace)))
+    matches_host_pattern(host, &name.trim_end_matches('.').to_ascii_lowercase())
 }
