@@ -1,6 +1,9 @@
 //! Runs `kube-config upgrade` on booted images, with the update bundle of the newest image.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::sync::mpsc;
 
 use anyhow::{Context, Result};
 use boot_slots::{BootState, Slot, SpareSlot};
@@ -11,6 +14,7 @@ use qemu::{FileServer, Guest, GuestNetwork, HOST_ADDRESS, MachineType, SdCard, V
 use serde_json::json;
 
 const COUNT_READY_NODES: &str = "kubectl get nodes --no-headers | grep -cw Ready";
+const COUNT_OLDER_NODES: &str = "kubectl get nodes -o wide | grep -w Ready | grep -c 'Bramble 0.0.1-rc1 '";
 const MASTER_ROLE: &str = "role = \"master\"";
 const WORKER_ROLE: &str = "role = \"worker 10.9.0.1\"";
 
@@ -251,8 +255,7 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     let output = master.run_successfully(&command, MINUTE)?;
     assert!(output.contains(&format!("Version {version} is available: {bundle_url}")), "{output}");
 
-    let count_older_nodes = "kubectl get nodes -o wide | grep -w Ready | grep -c 'Bramble 0.0.1-rc1 '";
-    master.wait_for_count(count_older_nodes, 2, 3 * MINUTE)?;
+    master.wait_for_count(COUNT_OLDER_NODES, 2, 3 * MINUTE)?;
     master.run_successfully("(kube-config upgrade --cluster >/root/upgrade.log 2>&1 &)", MINUTE)?;
     master.wait_for_output("cat /root/upgrade.log", "node2: upgrading", 3 * MINUTE)?;
     // A closed SSH connection sends this signal.
@@ -271,6 +274,70 @@ fn x86_cluster_is_upgraded_from_an_index_on_the_master() -> Result<()> {
     assert!(output.contains("is up to date") && !output.contains("draining"), "{output}");
     master.wait_for_count(COUNT_READY_NODES, 2, 3 * MINUTE)?;
     master.wait_for_output(&format!("echo \"<$({READ_NOTICES})>\""), "<end>", 3 * MINUTE).map(drop)
+}
+
+/// Starts a webhook on the host. Returns its URL for the guests, and the requests.
+fn start_webhook() -> Result<(String, mpsc::Receiver<String>)> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let url = format!("http://{HOST_ADDRESS}:{}/hook", listener.local_addr()?.port());
+    let (sender, requests) = mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            // The body is one JSON object without further braces.
+            let bytes = std::io::BufReader::new(&stream).bytes().map_while(Result::ok);
+            let _ = sender.send(bytes.map(char::from).take_while(|letter| *letter != '}').collect());
+            let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n");
+        }
+    });
+    Ok((url, requests))
+}
+
+/// The only voter directs the update, and has to finish it after its own reboot.
+#[test]
+#[ignore = "slow: hack/test --full"]
+fn x86_cluster_is_upgraded_in_its_window() -> Result<()> {
+    const SHOW_WINDOW: &str = "kube-config upgrade --window";
+    let switch = VirtualSwitch::with_host()?;
+    let mut master =
+        create_node(&switch, X86_BOARD, 1, &format!("{MASTER_ROLE}\ntimezone = \"Asia/Tokyo\""))?;
+    let mut worker = create_node(&switch, X86_BOARD, 2, WORKER_ROLE)?;
+    master.power_on()?;
+    worker.power_on()?;
+    master.wait_for_shell()?;
+    worker.wait_for_shell()?;
+    master.wait_for_count(COUNT_READY_NODES, 2, 10 * MINUTE)?;
+    let version = master.run_successfully("(. /etc/os-release && echo $IMAGE_VERSION)", MINUTE)?;
+    let version = version.trim();
+    simulate_older_version(&mut worker, version)?;
+    simulate_older_version(&mut master, version)?;
+    master.wait_for_count(COUNT_OLDER_NODES, 2, 3 * MINUTE)?;
+    let (webhook, notifications) = start_webhook()?;
+    master.run_successfully(&format!("kube-config notify --format json {webhook}"), MINUTE)?;
+
+    let index = master.card.directory().join("update-index.json");
+    let bundle_url = FileServer::start(master.card.update_bundle()?)?.url(HOST_ADDRESS);
+    fs::write(&index, index_with_bundle(version, &bundle_url))?;
+    let index_url = FileServer::start(index)?.url(HOST_ADDRESS);
+    let open_window = format!("{SHOW_WINDOW} \"$(date '+%a %H:%M')\" --index {index_url}");
+    let output = master.run_successfully(&open_window, MINUTE)?;
+    assert!(output.contains("Asia/Tokyo") && output.contains("open now"), "{output}");
+    master.wait_for_output("kube-config info; true", "is held back. No time server", 3 * MINUTE)?;
+
+    // The guests reach no time server. systemd-timesyncd would create this file.
+    master.run_successfully("install -D /dev/null /run/systemd/timesync/synchronized", MINUTE)?;
+    master.run_successfully(&open_window, MINUTE)?;
+    master.wait_for_output(SHOW_WINDOW, "has reached node2", 7 * MINUTE)?;
+    with_output_on_error(worker.wait_for_reboot(10 * MINUTE), &mut master, SHOW_WINDOW)?;
+    let result = master.wait_for_output(SHOW_WINDOW, "has reached node1", 10 * MINUTE);
+    with_output_on_error(result, &mut master, "kube-config info")?;
+    master.wait_for_reboot(10 * MINUTE)?;
+    let message = format!("Version {version} was installed on node1, node2. The cluster's state was copied");
+    println!("{}", master.wait_for_output(SHOW_WINDOW, &message, 10 * MINUTE)?);
+    for guest in [&mut worker, &mut master] {
+        guest.wait_for_output("kube-config upgrade --status", "slot b (running): good", MINUTE)?;
+    }
+    while !notifications.recv_timeout(3 * MINUTE).context("the result was not sent")?.contains(&message) {}
+    master.wait_for_output("kube-config upgrade --window off", "window: off", MINUTE).map(drop)
 }
 
 /// The health check of the trial fails at once, because a drop-in leads it to a socket without an agent.

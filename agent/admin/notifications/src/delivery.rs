@@ -49,7 +49,7 @@ pub async fn send_notification(
         let (priority, tag) = match notification.kind {
             NotificationKind::Test => ("3", "bell"),
             NotificationKind::Problem => ("4", "warning"),
-            NotificationKind::Resolved => ("2", "white_check_mark"),
+            NotificationKind::Resolved | NotificationKind::Updated => ("2", "white_check_mark"),
         };
         // As an encoded word of RFC 2047, any text passes proxies and cannot end the header.
         let title = format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(&notification.title));
@@ -71,7 +71,8 @@ fn to_json(notification: &Notification, url: &SecretUrl) -> Value {
         json!({"status": kind, "title": title, "message": body, "text": text, "mrkdwn": false});
     // In Mattermost's webhooks, a field of this name is an object.
     if url.is_gotify() {
-        document["priority"] = json!(if *kind == NotificationKind::Resolved { 2 } else { 5 });
+        document["priority"] =
+            json!(if matches!(kind, NotificationKind::Resolved | NotificationKind::Updated) { 2 } else { 5 });
     }
     document
 }

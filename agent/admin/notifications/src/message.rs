@@ -23,6 +23,8 @@ pub(crate) enum NotificationKind {
     /// At least one problem is new.
     Problem,
     Resolved,
+    /// An automatic update has succeeded.
+    Updated,
 }
 
 /// What a notification says about a problem. Its size is limited, because it is stored in the cluster's state.
@@ -79,6 +81,14 @@ impl Notification {
             kind: NotificationKind::Test,
             title: "Bramble: test message".to_owned(),
             body: format!("The cluster of {node} will report its problems here."),
+        }
+    }
+
+    pub(crate) fn update_installed(message: &str) -> Self {
+        Self {
+            kind: NotificationKind::Updated,
+            title: "Bramble: update installed".to_owned(),
+            body: shorten(message, MAX_BODY_BYTES),
         }
     }
 

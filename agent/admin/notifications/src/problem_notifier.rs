@@ -44,6 +44,10 @@ pub struct NotificationRecord {
     resolutions: BTreeMap<String, u32>,
     /// At most one change for each problem.
     waiting: Vec<ProblemChange>,
+    /// Identifies the last automatic update that was sent or waits to be sent.
+    announced_update: Option<i64>,
+    /// The message about that update. It is sent when no change of a problem waits.
+    waiting_update: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +96,7 @@ impl ProblemNotifier {
     pub fn observe(&mut self, list: &ProblemList, now: Duration) -> Option<Notification> {
         let elapsed = now.saturating_sub(self.observed_at).min(MAX_OBSERVATION_GAP);
         self.observed_at = now;
-        let was_idle = self.record.waiting.is_empty();
+        let was_idle = !self.has_waiting_changes();
         let is_listed = |id: &&String| list.problems.iter().any(|problem| problem.id == **id);
         let absent_ids: Vec<String> = self.timers.keys().filter(|id| !is_listed(id)).cloned().collect();
         absent_ids.iter().for_each(|id| self.observe_absent(id, list, elapsed));
@@ -101,12 +105,26 @@ impl ProblemNotifier {
             let allowed_at = self.burst_restored_at.saturating_sub(MESSAGE_INTERVAL * (MESSAGE_BURST - 1));
             self.next_attempt_at = allowed_at.max(now + GATHERING_TIME);
         }
-        let is_due = !self.record.waiting.is_empty() && now >= self.next_attempt_at;
-        is_due.then(|| Notification::of_changes(&self.record.waiting))
+        match &self.record.waiting[..] {
+            _ if now < self.next_attempt_at => None,
+            [] => self.record.waiting_update.as_deref().map(Notification::update_installed),
+            changes => Some(Notification::of_changes(changes)),
+        }
+    }
+
+    /// Takes the last successful automatic update. Its message is sent once for each `id`.
+    pub fn observe_update(&mut self, id: i64, message: &str) {
+        if self.record.announced_update.replace(id) != Some(id) {
+            self.record.waiting_update = Some(message.to_owned());
+            self.has_unsaved_changes = true;
+        }
     }
 
     pub fn record_delivery(&mut self, is_delivered: bool, now: Duration) {
         if is_delivered {
+            if self.record.waiting.is_empty() {
+                self.record.waiting_update = None;
+            }
             self.record.waiting.clear();
             self.has_unsaved_changes = true;
             self.retry.reset();
@@ -117,7 +135,7 @@ impl ProblemNotifier {
     }
 
     pub fn has_waiting_changes(&self) -> bool {
-        !self.record.waiting.is_empty()
+        !self.record.waiting.is_empty() || self.record.waiting_update.is_some()
     }
 
     /// Returns the record if it has to be written to the cluster's state. Messages do not wait for that write, because

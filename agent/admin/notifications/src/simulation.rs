@@ -142,6 +142,25 @@ fn listed_problem(id: &str, objects: &[&str]) -> ListedProblem {
 }
 
 #[test]
+fn update_is_sent_once_after_an_outage_of_the_internet_and_changes_of_the_leader() {
+    let list =
+        ProblemList { problems: vec![listed_problem("Node/n/Lost", &["n"])], ..ProblemList::default() };
+    let (mut record, mut titles) = (NotificationRecord::default(), Vec::new());
+    for is_online in [false, true, true] {
+        let mut notifier = ProblemNotifier::new(record.clone(), Duration::ZERO);
+        for now in (0..60).map(|tick| TICK * tick) {
+            notifier.observe_update(7, "Version 2 was installed.");
+            if let Some(notification) = notifier.observe(&list, now) {
+                notifier.record_delivery(is_online, now);
+                titles.extend(is_online.then_some(notification.title));
+            }
+        }
+        record = notifier.unsaved_record().cloned().unwrap_or(record);
+    }
+    assert_eq!(titles, ["Bramble: problem with n", "Bramble: update installed"]);
+}
+
+#[test]
 fn fault_that_a_restarted_agent_reports_late_is_sent_once() {
     let mut cluster = SimulatedCluster::new();
     let fault = listed_problem("reported/Service/d/web/TargetPortClosed", &["d/web"]);

@@ -10,5 +10,6 @@ pub(crate) mod manifest_directory;
 pub(crate) mod notifier;
 pub(crate) mod running_node;
 pub(crate) mod update_check;
+pub(crate) mod update_window;
 pub(crate) mod upgrader;
 pub mod volume_copies;

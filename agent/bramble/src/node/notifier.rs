@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::settings::{NotificationDestination, NotificationSettings, SETTINGS_STORE_KEY};
+use crate::node::update_window::read_installed_update;
 
 const RECORD_STORE_KEY: &str = "/bramble/notifications";
 /// The path on the kubelet's port.
@@ -217,6 +218,9 @@ impl NotifierTask {
             let mut list = self.problems.list().await;
             // A message about this problem could only arrive after its end.
             list.problems.retain(|problem| !DELIVERY_FAULT.is_cause_of(problem));
+            if let Some(update) = read_installed_update(&*self.kv) {
+                notifier.observe_update(update.time.as_second(), &update.message);
+            }
             if let Some(notification) = notifier.observe(&list, self.clock.now()) {
                 let result = deliver(destination, &notification).await;
                 notifier.record_delivery(result.is_ok(), self.clock.now());

@@ -37,6 +37,7 @@ use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
 use crate::node::notifier::OwnOutageReport;
+use crate::node::update_window::BackUpNow;
 use crate::ports::listeners::NodeListeners;
 use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
 
@@ -154,6 +155,8 @@ impl RunningNode {
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
         starter.start_notifier(problems.clone(), outage_report, &raft_status);
+        let back_up_now: BackUpNow = Box::new(|| Box::pin(async { Ok(false) }));
+        starter.start_update_window(problems.clone(), back_up_now, state_fetcher.clone(), &raft_status);
 
         stop_on_error.disarm();
         Ok(Self {

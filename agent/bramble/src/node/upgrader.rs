@@ -18,8 +18,8 @@ use kube_core::params::Patch;
 use serde_json::json;
 use tokio::process::Command;
 use upgrade::{
-    RollbackReport, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress,
-    UpgradeRequest, UpgradeStatus, parse_annotation,
+    ROLLBACK_REASON, RollbackReport, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction,
+    UpgradeProgress, UpgradeRequest, UpgradeStatus, parse_annotation,
 };
 
 /// Pause between two checks of an upgrade that has not finished.
@@ -119,7 +119,7 @@ impl NodeUpgrader {
             }
             UpgradeAction::ReportRollback => {
                 let report = sys::run_blocking(|| RollbackReport::read(Path::new("/"))).await;
-                let progress = UpgradeProgress::Failed(format!("the update was rolled back: {report}"));
+                let progress = UpgradeProgress::Failed(format!("{ROLLBACK_REASON}: {report}"));
                 self.report_status(&request, status_with(progress)).await.map(|()| false)
             }
             UpgradeAction::Install => {

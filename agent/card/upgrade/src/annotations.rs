@@ -19,6 +19,18 @@ pub const UPGRADE_STATUS_ANNOTATION: &str = "bramble.io/upgrade-result";
 /// it, and stays cordoned after the upgrade.
 pub const UPGRADE_CORDON_ANNOTATION: &str = "bramble.io/upgrade-cordoned";
 
+/// Begins the reason of [`UpgradeProgress::Failed`] after a failed trial.
+pub const ROLLBACK_REASON: &str = "the update was rolled back";
+/// Agents without a [`crate::RollbackReport`] begin the reason with this text.
+const OLD_ROLLBACK_REASON: &str = "the new system did not become healthy";
+/// The reason after `kube-config upgrade --fall-back`.
+const FALL_BACK_REASON: &str = "the node now runs another system";
+
+/// Whether the reason of [`UpgradeProgress::Failed`] says that the node has booted the update, and has left it again.
+pub(crate) fn is_rollback_reason(reason: &str) -> bool {
+    [ROLLBACK_REASON, OLD_ROLLBACK_REASON, FALL_BACK_REASON].iter().any(|text| reason.starts_with(text))
+}
+
 /// Returns the JSON value of an annotation. `None` if the annotation is missing or invalid.
 #[must_use]
 pub fn parse_annotation<T: DeserializeOwned>(node: &Node, name: &str) -> Option<T> {
@@ -120,8 +132,7 @@ pub fn decide_upgrade_action(
         UpgradeProgress::Running => {}
         // The new system reported `Done`, so the status names its slot.
         UpgradeProgress::Done if !is_same_slot => {
-            let message = "the node now runs another system";
-            return UpgradeAction::Report(UpgradeProgress::Failed(message.to_owned()));
+            return UpgradeAction::Report(UpgradeProgress::Failed(FALL_BACK_REASON.to_owned()));
         }
         _ => return UpgradeAction::Nothing,
     }

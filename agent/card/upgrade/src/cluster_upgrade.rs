@@ -13,9 +13,9 @@
 
 mod bundle_server;
 mod outcome;
-mod plan;
+pub(crate) mod plan;
 mod record;
-mod targets;
+pub(crate) mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -39,7 +39,7 @@ pub use self::outcome::{ClusterUpgradeOutcome, PendingUpgrade};
 use self::plan::UpgradeStep;
 pub use self::plan::UpgradeStopReason;
 pub use self::record::{ClusterUpgradeRecord, ClusterUpgradeRecorder};
-pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id};
+pub use self::targets::{BundleSelectionError, ClusterUpdateSource, bundle_id, card_version};
 use self::targets::{NodeTarget, select_targets};
 use crate::annotations::{
     UPGRADE_CORDON_ANNOTATION, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeProgress,
@@ -48,6 +48,7 @@ use crate::annotations::{
 use crate::drain::{DrainError, drain_node};
 use crate::host::print_warning;
 use crate::source::is_web_address;
+use crate::window::record::{UpdateWindowError, UpdateWindowRecord};
 
 /// The pause between two checks of the nodes. Their reboots take minutes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -57,7 +58,7 @@ const INSTALLATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// and two boots, because the good slot starts each attempt.
 const TRIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum duration of the upgrade of one node. It includes all attempts, so that the reason for a rollback is reported.
-const NODE_UPGRADE_TIMEOUT: Duration =
+pub(crate) const NODE_UPGRADE_TIMEOUT: Duration =
     INSTALLATION_TIMEOUT.saturating_add(TRIAL_ATTEMPT_TIMEOUT.saturating_mul(MAX_BOOT_TRIES as u32));
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
@@ -82,6 +83,12 @@ pub enum ClusterUpgradeError {
         "a cluster upgrade is already running on this node; `kube-config upgrade --status` shows its progress"
     )]
     AlreadyRunning,
+    #[error(
+        "an automatic update is running; `kube-config upgrade --window` shows its progress, and `--window off` stops it"
+    )]
+    AutomaticUpdateRunning,
+    #[error(transparent)]
+    ReadWindow(#[from] UpdateWindowError),
     #[error("cannot lock {}", path.display())]
     Lock {
         path: PathBuf,
@@ -165,6 +172,7 @@ struct UpgradeAttempt<'a> {
 
 impl UpgradeAttempt<'_> {
     async fn run(&self) -> Result<ClusterUpgradeOutcome, ClusterUpgradeError> {
+        let ClusterUpgrade { voters, local_node, allow_older, .. } = &self.upgrade;
         let mut in_progress: Option<(String, Instant)> = None;
         // Serves the bundle of the node in progress.
         let mut server = None;
@@ -182,13 +190,18 @@ impl UpgradeAttempt<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            let plan: Vec<plan::NodeUpgradeState> =
-                nodes.iter().map(|node| self.upgrade_state_of(node)).collect();
+            let plan: Vec<plan::NodeUpgradeState> = nodes
+                .iter()
+                .map(|node| {
+                    upgrade_state_of(node, self.request_ids.get(&node.name_any()), voters, local_node)
+                })
+                .collect();
             match plan::next_step(&plan) {
                 UpgradeStep::Done => return Ok(ClusterUpgradeOutcome::new(&nodes, &self.targets, None)),
                 UpgradeStep::Stop(reason) => return Err(ClusterUpgradeError::Stopped(reason)),
                 UpgradeStep::Upgrade(name) => {
                     drop(server.take());
+                    ensure_no_automatic_update(&self.client).await?;
                     let (Some(NodeTarget::Install { location, .. }), Some(id)) =
                         (self.targets.get(&name), self.request_ids.get(&name))
                     else {
@@ -204,7 +217,7 @@ impl UpgradeAttempt<'_> {
                                 source,
                             }
                         })?;
-                    self.upgrade_node(&name, id, from).await?;
+                    upgrade_node(&self.client, &name, id, from, *allow_older, self.report).await?;
                     if name == self.upgrade.local_node {
                         let pending = PendingUpgrade { node: name, request_id: id.clone() };
                         return Ok(ClusterUpgradeOutcome::new(&nodes, &self.targets, Some(pending)));
@@ -223,31 +236,6 @@ impl UpgradeAttempt<'_> {
                     sleep(POLL_INTERVAL).await;
                 }
             }
-        }
-    }
-
-    fn upgrade_state_of(&self, node: &Node) -> plan::NodeUpgradeState {
-        let name = node.name_any();
-        let request: Option<UpgradeRequest> = parse_annotation(node, UPGRADE_REQUEST_ANNOTATION);
-        let status: Option<UpgradeStatus> = parse_annotation(node, UPGRADE_STATUS_ANNOTATION);
-        let id = self.request_ids.get(&name);
-        let progress = match id {
-            None => Some(UpgradeProgress::Done),
-            Some(id) => status
-                .filter(|status| {
-                    status.id == *id
-                        || bundle_id_of_attempt(&status.id) == bundle_id_of_attempt(id)
-                            && status.progress == UpgradeProgress::Done
-                })
-                .map(|status| status.progress),
-        };
-        plan::NodeUpgradeState {
-            is_ready: is_node_ready(node),
-            is_voter: self.upgrade.voters.contains(&name),
-            is_local: name == self.upgrade.local_node,
-            is_requested: request.is_some_and(|request| Some(&request.id) == id),
-            progress,
-            name,
         }
     }
 
@@ -271,52 +259,94 @@ impl UpgradeAttempt<'_> {
         let address = address.ok_or_else(|| io::Error::other("this node reports no address"))?;
         Ok(server.insert(BundleServer::start(Path::new(location), address).await?).url().to_owned())
     }
+}
 
-    /// Cordons and drains a node, then requests its upgrade.
-    async fn upgrade_node(&self, name: &str, id: &str, from: String) -> Result<(), ClusterUpgradeError> {
-        let change_error =
-            |action| move |source| ClusterUpgradeError::ChangeNode { node: name.to_owned(), action, source };
-        let node = ResourceApi::<Node>::all(self.client.clone()).get(name).await;
-        let cordoned_by_user = is_cordoned_by_user(&node.map_err(change_error("reading its Node object"))?);
-        (self.report)(format!("{name}: draining"));
-        if !cordoned_by_user {
-            self.patch_node(name, cordon_patch(true)).await.map_err(change_error("cordoning"))?;
-        }
-        let report = |line| (self.report)(format!("{name}: {line}"));
-        if let Err(source) = drain_node(&self.client, name, DRAIN_TIMEOUT, report).await {
-            // The node keeps its old system, so pods may return.
-            if !cordoned_by_user && let Err(uncordon_error) = self.patch_node(name, cordon_patch(false)).await
-            {
-                print_warning(format_args!("{name} stays cordoned: {uncordon_error}"));
-            }
-            return Err(ClusterUpgradeError::Drain { node: name.to_owned(), source });
-        }
-        (self.report)(format!("{name}: upgrading"));
-        let request = UpgradeRequest {
-            id: id.to_owned(),
-            from,
-            uncordon: !cordoned_by_user,
-            allow_older: self.upgrade.allow_older,
-        };
-        let annotations = BTreeMap::from([(UPGRADE_REQUEST_ANNOTATION, serde_json::to_string(&request)?)]);
-        self.patch_node(name, json!({"metadata": {"annotations": annotations}}))
-            .await
-            .map_err(change_error("requesting the upgrade"))
-    }
-
-    async fn patch_node(&self, node: &str, patch: Value) -> Result<(), ApiError> {
-        let nodes = ResourceApi::<Node>::all(self.client.clone());
-        nodes.patch(node, &Patch::Merge(patch)).await.map(drop)
+/// `id` identifies the request that the node has to complete. A node with nothing to do has no ID.
+pub(crate) fn upgrade_state_of(
+    node: &Node,
+    id: Option<&String>,
+    voters: &[String],
+    local_node: &str,
+) -> plan::NodeUpgradeState {
+    let name = node.name_any();
+    let request: Option<UpgradeRequest> = parse_annotation(node, UPGRADE_REQUEST_ANNOTATION);
+    let status: Option<UpgradeStatus> = parse_annotation(node, UPGRADE_STATUS_ANNOTATION);
+    let progress = match id {
+        None => Some(UpgradeProgress::Done),
+        Some(id) => status
+            .filter(|status| {
+                status.id == *id
+                    || bundle_id_of_attempt(&status.id) == bundle_id_of_attempt(id)
+                        && status.progress == UpgradeProgress::Done
+            })
+            .map(|status| status.progress),
+    };
+    plan::NodeUpgradeState {
+        is_ready: is_node_ready(node),
+        is_voter: voters.contains(&name),
+        is_local: name == local_node,
+        is_requested: request.is_some_and(|request| Some(&request.id) == id),
+        progress,
+        name,
     }
 }
 
-async fn list_nodes(client: &ApiClient) -> Result<Vec<Node>, ClusterUpgradeError> {
+/// Cordons and drains a node, then requests its upgrade.
+pub(crate) async fn upgrade_node(
+    client: &ApiClient,
+    name: &str,
+    id: &str,
+    from: String,
+    allow_older: bool,
+    report: &(dyn Fn(String) + Sync),
+) -> Result<(), ClusterUpgradeError> {
+    let change_error =
+        |action| move |source| ClusterUpgradeError::ChangeNode { node: name.to_owned(), action, source };
+    let node = ResourceApi::<Node>::all(client.clone()).get(name).await;
+    let cordoned_by_user = is_cordoned_by_user(&node.map_err(change_error("reading its Node object"))?);
+    report(format!("{name}: draining"));
+    if !cordoned_by_user {
+        patch_node(client, name, cordon_patch(true)).await.map_err(change_error("cordoning"))?;
+    }
+    let report_drain = |line| report(format!("{name}: {line}"));
+    if let Err(source) = drain_node(client, name, DRAIN_TIMEOUT, report_drain).await {
+        // The node keeps its old system, so pods may return.
+        if !cordoned_by_user && let Err(uncordon_error) = patch_node(client, name, cordon_patch(false)).await
+        {
+            print_warning(format_args!("{name} stays cordoned: {uncordon_error}"));
+        }
+        return Err(ClusterUpgradeError::Drain { node: name.to_owned(), source });
+    }
+    report(format!("{name}: upgrading"));
+    let request = UpgradeRequest { id: id.to_owned(), from, uncordon: !cordoned_by_user, allow_older };
+    let annotations = BTreeMap::from([(UPGRADE_REQUEST_ANNOTATION, serde_json::to_string(&request)?)]);
+    patch_node(client, name, json!({"metadata": {"annotations": annotations}}))
+        .await
+        .map_err(change_error("requesting the upgrade"))
+}
+
+pub(crate) async fn patch_node(client: &ApiClient, node: &str, patch: Value) -> Result<(), ApiError> {
+    let nodes = ResourceApi::<Node>::all(client.clone());
+    nodes.patch(node, &Patch::Merge(patch)).await.map(drop)
+}
+
+/// The leader and this command could otherwise reboot two voters at the same time.
+async fn ensure_no_automatic_update(client: &ApiClient) -> Result<(), ClusterUpgradeError> {
+    match UpdateWindowRecord::read(client).await? {
+        record if record.is_updating(jiff::Timestamp::now()) => {
+            Err(ClusterUpgradeError::AutomaticUpdateRunning)
+        }
+        _ => Ok(()),
+    }
+}
+
+pub async fn list_nodes(client: &ApiClient) -> Result<Vec<Node>, ClusterUpgradeError> {
     let nodes = ResourceApi::<Node>::all(client.clone());
     Ok(nodes.list(&ListParams::default()).await.map_err(ClusterUpgradeError::ListNodes)?.items)
 }
 
 /// Returns the ID of a node's request if its agent has not reported a result.
-fn unfinished_request_id(node: &Node) -> Option<String> {
+pub(crate) fn unfinished_request_id(node: &Node) -> Option<String> {
     let request: UpgradeRequest = parse_annotation(node, UPGRADE_REQUEST_ANNOTATION)?;
     let is_finished = parse_annotation::<UpgradeStatus>(node, UPGRADE_STATUS_ANNOTATION)
         .is_some_and(|status| status.id == request.id && status.progress != UpgradeProgress::Running);
@@ -332,7 +362,7 @@ fn is_cordoned_by_user(node: &Node) -> bool {
 
 /// Returns the ID of the current attempt to install a bundle, or of a new attempt if the current one has
 /// failed.
-fn current_attempt_id(bundle_id: &str, statuses: &[UpgradeStatus]) -> String {
+pub(crate) fn current_attempt_id(bundle_id: &str, statuses: &[UpgradeStatus]) -> String {
     let bundle_statuses = statuses.iter().filter(|status| bundle_id_of_attempt(&status.id) == bundle_id);
     let number =
         |status: &UpgradeStatus| status.id.rsplit_once('#').and_then(|(_, n)| n.parse().ok()).unwrap_or(1);

@@ -12,7 +12,8 @@
 //! ([`decide_upgrade_action`]). Warnings that do not end an upgrade go to the standard error output of the
 //! command.
 //!
-//! [`NodeCard::find_update`] looks for the newest release in an update index.
+//! [`NodeCard::find_update`] looks for the newest release in an update index. [`window`] installs releases in a weekly
+//! window.
 //!
 //! [`drain`] moves the pods of a node to others, before its upgrade or before it leaves its cluster.
 
@@ -29,20 +30,23 @@ mod releases;
 mod rollback_report;
 mod source;
 #[cfg(test)]
-mod test_releases;
+mod testing;
 #[cfg(test)]
 mod tests;
+pub mod window;
 
 pub use admin_client::{KubeconfigError, client_from_kubeconfig};
 pub use annotations::{
-    BootStatus, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction, UpgradeProgress,
-    UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, is_node_upgrading, parse_annotation,
+    BootStatus, ROLLBACK_REASON, UPGRADE_REQUEST_ANNOTATION, UPGRADE_STATUS_ANNOTATION, UpgradeAction,
+    UpgradeProgress, UpgradeRequest, UpgradeStatus, cordon_patch, decide_upgrade_action, is_node_upgrading,
+    parse_annotation,
 };
 pub use card::CardError;
 pub use card_system::CardSystem;
 pub use cluster_upgrade::{
     BundleSelectionError, ClusterUpdateSource, ClusterUpgrade, ClusterUpgradeError, ClusterUpgradeOutcome,
-    ClusterUpgradeRecord, ClusterUpgradeRecorder, PendingUpgrade, UpgradeStopReason, bundle_id,
+    ClusterUpgradeRecord, ClusterUpgradeRecorder, PendingUpgrade, UpgradeStopReason, bundle_id, card_version,
+    list_nodes,
 };
 pub use host::{RebootError, reboot_machine};
 pub use install::{UpdateMismatch, UpgradeError};

@@ -188,7 +188,7 @@ mod tests {
     use update_bundle::SigningKey;
 
     use super::*;
-    use crate::test_releases::TestReleases;
+    use crate::testing::TestReleases;
 
     async fn find(
         releases: &TestReleases,

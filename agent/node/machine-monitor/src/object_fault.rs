@@ -115,8 +115,7 @@ impl ObjectFaultRegistry {
             faults = ranked.into_iter().take(MAX_LISTED_FAULTS).map(|(_, fault)| fault.clone()).collect();
         }
         for ObjectFault { detail, .. } in &mut faults {
-            let end = (0..=MAX_DETAIL_BYTES).rfind(|index| detail.is_char_boundary(*index));
-            detail.truncate(end.unwrap_or(0));
+            detail.truncate(resources::truncate_str(detail, MAX_DETAIL_BYTES).len());
         }
         faults
     }

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod cluster_status;
+mod window;
 
 use std::path::{Path, PathBuf};
 
@@ -38,6 +39,10 @@ pub(crate) struct UpgradeArgs {
     /// Upgrade all nodes of the cluster, one after the other, this one last; stop at the first that fails.
     #[arg(long, conflicts_with_all = ["no_reboot", "fall_back"])]
     cluster: bool,
+    /// Install new releases on all cards every week at this time, such as 'sun 03:00', or `off`. Without a value, show the
+    /// window and the last result.
+    #[arg(long, value_name = "WHEN", conflicts_with_all = ["bundle", "check", "cluster", "no_reboot", "allow_older", "status", "commit", "fall_back"])]
+    window: Option<Option<String>>,
     /// Install the new system, but do not reboot.
     #[arg(long)]
     no_reboot: bool,
@@ -83,6 +88,9 @@ impl UpgradeArgs {
 pub(crate) async fn run(args: &UpgradeArgs, socket: &Path, json: bool) -> Result<()> {
     if args.die_with_parent {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
+    }
+    if let Some(when) = &args.window {
+        return window::run(args, when.as_deref(), json).await;
     }
     if args.cluster {
         return upgrade_cluster(args, socket).await;
@@ -270,9 +278,15 @@ mod tests {
 
     #[test]
     fn flags_that_would_have_no_effect_are_refused() {
-        for flags in
-            ["--cluster --fall-back", "--allow-older", "--index a b", "--check a", "--check --cluster"]
-        {
+        for flags in [
+            "--cluster --fall-back",
+            "--allow-older",
+            "--index a b",
+            "--check a",
+            "--check --cluster",
+            "--window off --cluster",
+            "--window sun 03:00",
+        ] {
             assert!(parse_args(&format!("upgrade {flags}")).is_err(), "{flags}");
         }
     }

@@ -21,6 +21,7 @@ use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
 };
 use crate::node::notifier::{NotifierClock, NotifierTask, OwnOutageReport};
+use crate::node::update_window::{BackUpNow, UpdateWindowTask};
 
 impl NodeStarter<'_> {
     /// Saves the members, and whether this node is the only voter, for the next start.
@@ -178,6 +179,27 @@ impl NodeStarter<'_> {
             upgrade::wait_until_trial_ends().await;
             update_reporter.keep_record_updated(MemberUpdate::LogFormat(store::LOG_FORMAT_VERSION)).await;
         });
+    }
+
+    pub(super) fn start_update_window(
+        &self,
+        problems: dashboard::ProblemFinder,
+        back_up_now: BackUpNow,
+        state_fetcher: StateFetcher,
+        raft_status: &watch::Receiver<RaftStatus>,
+    ) {
+        let task = UpdateWindowTask {
+            config: self.config.clone(),
+            node_name: self.state.member.name.clone(),
+            access: self.plane.administrator_access(),
+            raft_status: raft_status.clone(),
+            problems,
+            faults: self.spawner.faults.objects.clone(),
+            back_up_now,
+            state_fetcher,
+            state_copies: StateCopies::new(self.files.state_copies_directory(), self.state),
+        };
+        self.spawner.spawn_until_shutdown(task.run());
     }
 
     pub(super) fn start_notifier(

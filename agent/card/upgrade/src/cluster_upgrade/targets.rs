@@ -38,7 +38,7 @@ pub enum BundleSelectionError {
 
 /// What the upgrade of a cluster does with one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum NodeTarget {
+pub(crate) enum NodeTarget {
     Install {
         /// A file of the local node, or an http(s) address.
         location: String,
@@ -55,6 +55,17 @@ pub(super) enum NodeTarget {
 pub fn bundle_id(update: &BundleManifest) -> String {
     let checksum = update.root_file().map_or("", |file| &file.sha256[..12]);
     format!("{}-{checksum}", update.version)
+}
+
+/// Returns the version in a [`bundle_id`], or in the ID of an attempt to install that bundle.
+pub(crate) fn version_in_id(id: &str) -> &str {
+    id.rsplit_once('-').map_or(id, |(version, _)| version)
+}
+
+/// Returns the version of a node's card, or `None` if the node has no card.
+#[must_use]
+pub fn card_version(node: &Node) -> Option<&str> {
+    ReportedSystem::of_node(node).map(|system| system.version)
 }
 
 /// The system that a node's card runs.
@@ -76,7 +87,7 @@ impl<'a> ReportedSystem<'a> {
 }
 
 /// Returns the target of each node by its name.
-pub(super) async fn select_targets(
+pub(crate) async fn select_targets(
     nodes: &[Node],
     source: &ClusterUpdateSource,
     keys: &TrustedKeys,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, Timespec};
 
 /// systemd-timesyncd creates this file once it has the time from a server.
-const TIMESYNC_FLAG_FILE: &str = "/run/systemd/timesync/synchronized";
+pub const TIMESYNC_FLAG_FILE: &str = "/run/systemd/timesync/synchronized";
 /// A difference of at most this many seconds is ignored. It does not matter, because certificates are valid
 /// from a date long past.
 const MAX_IGNORED_DIFFERENCE: i64 = 60;

@@ -1,0 +1,87 @@
+//! `kube-config upgrade --window`: sets or shows the weekly window for automatic updates.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use api_client::ApiClient;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use update_bundle::TrustedKeys;
+use upgrade::window::{UpdateWindowRecord, UpdateWindowSettings, WeeklyWindow, find_node_updates};
+
+use super::UpgradeArgs;
+use crate::host::agent_settings::AgentSettings;
+use crate::kubectl::NODE_KUBECONFIG;
+use crate::output::json::print_json;
+
+const TIME_FORMAT: &str = "%Y-%m-%d %H:%M %Z";
+
+pub(super) async fn run(args: &UpgradeArgs, when: Option<&str>, json: bool) -> Result<()> {
+    let parse = |text| WeeklyWindow::parse(text, TimeZone::system().iana_name());
+    let window = when.filter(|text| *text != "off").map(parse).transpose()?;
+    ensure!(
+        window.is_some() || args.index.is_none(),
+        "--index needs the time of a window, such as 'sun 03:00'"
+    );
+    let client = upgrade::client_from_kubeconfig(Path::new(NODE_KUBECONFIG))?;
+    let mut record = UpdateWindowRecord::read(&client).await?;
+    if let Some(window) = window {
+        let index = args.index.clone().or(AgentSettings::load(Path::new("/"))?.update_index);
+        record.change_settings(Some(UpdateWindowSettings { window, index }))?;
+        check_releases(args, &client).await.context("the window was not changed")?;
+        record.write(&client).await?;
+        println!(
+            "Each update begins with a backup. Without nightly backups, only the cluster's state is copied, and volumes are not \
+             backed up."
+        );
+    } else if when.is_some() && record.settings.is_some() {
+        record.change_settings(None)?;
+        record.write(&client).await?;
+    }
+    if json && when.is_none() {
+        return Ok(print_json(&record)?);
+    }
+    print_record(&record, Timestamp::now());
+    Ok(())
+}
+
+/// Does the lookup of the leader now, so that a wrong address or a missing key does not surprise the owner a week later.
+async fn check_releases(args: &UpgradeArgs, client: &ApiClient) -> Result<()> {
+    let nodes = upgrade::list_nodes(client).await?;
+    let other_nodes = nodes.iter().filter(|node| upgrade::card_version(node).is_none());
+    let other_nodes: Vec<&str> = other_nodes.filter_map(|node| node.metadata.name.as_deref()).collect();
+    ensure!(
+        other_nodes.len() < nodes.len(),
+        "no node has a Bramble card; upgrade the package of each node instead"
+    );
+    let keys =
+        TrustedKeys::load_directory(&args.keys).context("this node needs the public key of the updates")?;
+    find_node_updates(&nodes, args.index_location(Path::new("/"))?, &keys, &|line| println!("{line}"))
+        .await?;
+    if !other_nodes.is_empty() {
+        println!("These nodes have no Bramble card, and are not updated: {}", other_nodes.join(", "));
+    }
+    Ok(())
+}
+
+fn print_record(record: &UpdateWindowRecord, now: Timestamp) {
+    let window = record.settings.as_ref().map(|settings| &settings.window);
+    println!("window: {}", window.map_or_else(|| "off".to_owned(), ToString::to_string));
+    if let Some(update) = &record.state.running {
+        match &update.current_node {
+            Some(node) => println!("running: the update has reached {node}"),
+            None => println!("running: the backup is complete"),
+        }
+    } else if record.unused_window(now).is_some() {
+        println!("next: the window is open now");
+    } else if let Some(start) = window.and_then(|window| window.next_start(now)) {
+        println!("next: {}", start.strftime(TIME_FORMAT));
+    }
+    let Some(result) = &record.state.last_result else { return };
+    let time = window
+        .map_or_else(|| result.time.to_zoned(TimeZone::system()), |window| window.local_time(result.time));
+    println!("result of {}: {}", time.strftime(TIME_FORMAT), result.message);
+    if !result.detail.is_empty() {
+        println!("cause: {}", result.detail);
+    }
+}

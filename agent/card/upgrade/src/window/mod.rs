@@ -1,0 +1,20 @@
+//! Installs new releases in a weekly window: a backup first, and then one node after the other.
+//!
+//! The leader calls [`UpdateDirector::run_step`] repeatedly. A ConfigMap has the setting and the bundles of the running
+//! update, and the Nodes have their progress. So after a reboot or a power cut, any leader continues the same update.
+
+mod decisions;
+mod director;
+pub(crate) mod record;
+mod result;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+pub use director::{UpdateDirector, UpdateHost, find_node_updates};
+pub use record::{
+    NodeUpdate, RunningUpdate, UPDATE_WINDOW_STORE_KEY, UpdateWindowError, UpdateWindowRecord,
+    UpdateWindowSettings, UpdateWindowState,
+};
+pub use result::{UpdateBackup, UpdateOutcome, UpdateResult};
+pub use schedule::{InvalidWindowError, WeeklyWindow};

@@ -1,0 +1,164 @@
+//! The ConfigMap with the setting and the state of automatic updates. The next version of the agent finishes the update that
+//! this version begins, so fields are only added, with defaults.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api_client::{ApiClient, ApiError, ResourceApi};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube_core::ObjectMeta;
+use serde::{Deserialize, Serialize};
+
+use super::result::{UpdateBackup, UpdateResult};
+use super::schedule::WeeklyWindow;
+
+const NAMESPACE: &str = "kube-system";
+const NAME: &str = "bramble-update-window";
+const SETTINGS_FIELD: &str = "settings.json";
+const STATE_FIELD: &str = "state.json";
+/// Where the store has the ConfigMap.
+pub const UPDATE_WINDOW_STORE_KEY: &str = "/registry/core/configmaps/kube-system/bramble-update-window";
+
+#[derive(Debug, thiserror::Error)]
+pub enum UpdateWindowError {
+    #[error("cannot read or store the state of automatic updates")]
+    Api(#[from] ApiError),
+    #[error(
+        "the ConfigMap {NAME} is invalid; run `kubectl -n {NAMESPACE} delete configmap {NAME}`, and set the window again"
+    )]
+    Invalid(#[from] serde_json::Error),
+    #[error(
+        "any node can direct an automatic update, so the update index has to be an http(s) address instead of {0}"
+    )]
+    LocalIndex(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateWindowSettings {
+    pub window: WeeklyWindow,
+    /// Without an address, the leader uses the index of its card's publisher, which a release can replace.
+    pub index: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct UpdateWindowState {
+    /// The start of the last window in which no further update may begin.
+    pub used_window: Option<Timestamp>,
+    pub running: Option<RunningUpdate>,
+    pub last_result: Option<UpdateResult>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RunningUpdate {
+    /// The bundles are selected once, so that a new leader neither retries a failure nor takes a still newer release.
+    pub nodes: BTreeMap<String, NodeUpdate>,
+    pub backup: UpdateBackup,
+    /// The ids of the problems that existed before the update.
+    pub earlier_problems: BTreeSet<String>,
+    /// The node whose drain began last.
+    pub current_node: Option<String>,
+    /// No further node is drained after this time. Otherwise, nodes could reboot at noon after a long power cut.
+    pub deadline: Timestamp,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeUpdate {
+    pub old_version: String,
+    pub new_version: String,
+    pub location: String,
+    pub request_id: String,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct UpdateWindowRecord {
+    /// `None` while automatic updates are off.
+    pub settings: Option<UpdateWindowSettings>,
+    #[serde(flatten)]
+    pub state: UpdateWindowState,
+    /// `None` if the ConfigMap does not exist.
+    #[serde(skip)]
+    metadata: Option<ObjectMeta>,
+}
+
+impl UpdateWindowRecord {
+    pub async fn read(client: &ApiClient) -> Result<Self, UpdateWindowError> {
+        let object = ResourceApi::namespaced(client.clone(), NAMESPACE).get_opt(NAME).await?;
+        object.map_or_else(|| Ok(Self::default()), Self::from_config_map)
+    }
+
+    /// Parses the value of [`UPDATE_WINDOW_STORE_KEY`].
+    pub fn from_stored_value(value: &[u8]) -> Result<Self, UpdateWindowError> {
+        Self::from_config_map(serde_json::from_slice(value)?)
+    }
+
+    fn from_config_map(object: ConfigMap) -> Result<Self, UpdateWindowError> {
+        let data = object.data.unwrap_or_default();
+        Ok(Self {
+            settings: serde_json::from_str(data.get(SETTINGS_FIELD).map_or("null", String::as_str))?,
+            state: serde_json::from_str(data.get(STATE_FIELD).map_or("{}", String::as_str))?,
+            metadata: Some(object.metadata),
+        })
+    }
+
+    /// Fails if a command or another leader has changed the ConfigMap since it was read.
+    pub async fn write(&mut self, client: &ApiClient) -> Result<(), UpdateWindowError> {
+        let data = [
+            (SETTINGS_FIELD.to_owned(), serde_json::to_string(&self.settings)?),
+            (STATE_FIELD.to_owned(), serde_json::to_string(&self.state)?),
+        ];
+        let metadata =
+            ObjectMeta { name: Some(NAME.to_owned()), ..self.metadata.clone().unwrap_or_default() };
+        let object = ConfigMap { metadata, data: Some(data.into()), ..ConfigMap::default() };
+        let api = ResourceApi::namespaced(client.clone(), NAMESPACE);
+        let stored = if self.metadata.is_some() {
+            api.replace(NAME, &object).await
+        } else {
+            api.create(&object).await
+        };
+        self.metadata = Some(stored?.metadata);
+        Ok(())
+    }
+
+    /// Also dismisses the problem of the last update, and allows another attempt in a window that is open.
+    pub fn change_settings(
+        &mut self,
+        settings: Option<UpdateWindowSettings>,
+    ) -> Result<(), UpdateWindowError> {
+        let index = settings.as_ref().and_then(|settings| settings.index.clone());
+        if let Some(index) = index.filter(|index| !crate::source::is_web_address(index)) {
+            return Err(UpdateWindowError::LocalIndex(index));
+        }
+        (self.settings, self.state.used_window) = (settings, None);
+        self.dismiss_failure();
+        Ok(())
+    }
+
+    pub(super) fn dismiss_failure(&mut self) {
+        self.state.last_result.take_if(|result| result.to_fault().is_some());
+    }
+
+    /// Whether the leader has nothing to do until the ConfigMap changes.
+    pub fn is_off(&self) -> bool {
+        self.settings.is_none() && self.state.running.is_none()
+    }
+
+    /// Whether an update may begin or continue, or the problem of the last update may have ended.
+    pub fn needs_step(&self, now: Timestamp) -> bool {
+        let has_fault =
+            !self.is_off() && self.state.last_result.as_ref().and_then(UpdateResult::to_fault).is_some();
+        has_fault || self.state.running.is_some() || self.unused_window(now).is_some()
+    }
+
+    /// Whether the leader may still drain a node, so that a manual upgrade has to wait.
+    pub fn is_updating(&self, now: Timestamp) -> bool {
+        self.state.running.as_ref().is_some_and(|update| now <= update.deadline)
+    }
+
+    /// Returns the start of the window in which an update may begin now.
+    pub fn unused_window(&self, now: Timestamp) -> Option<Timestamp> {
+        self.settings.as_ref()?.window.open_since(now).filter(|start| Some(*start) != self.state.used_window)
+    }
+}

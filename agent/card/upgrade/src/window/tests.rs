@@ -1,0 +1,283 @@
+//! Runs automatic updates on a simulated cluster with a simulated clock.
+
+use std::time::Instant;
+
+use agent_socket::{ListedProblem, ProblemList};
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+use update_bundle::TrustedKeys;
+
+use super::decisions::find_risk;
+use super::*;
+use crate::cluster_upgrade::patch_node;
+use crate::testing::{SimulatedCluster, TestReleases};
+use crate::{ClusterUpdateSource, ROLLBACK_REASON, UpgradeProgress, cordon_patch};
+
+const FIRST_WINDOW: &str = "2027-01-03T03:00Z";
+const WEEK_MINUTES: i64 = 7 * 24 * 60;
+
+struct SimulatedLeader {
+    cluster: SimulatedCluster,
+    releases: TestReleases,
+    name: &'static str,
+    origin: Instant,
+    /// The time since the start of the first window.
+    minutes: Mutex<i64>,
+    is_clock_set: bool,
+    problems: ProblemList,
+    backup: Result<UpdateBackup, String>,
+    backup_count: Mutex<u32>,
+}
+
+impl UpdateHost for SimulatedLeader {
+    fn node_name(&self) -> &str {
+        self.name
+    }
+
+    fn voters(&self) -> Vec<String> {
+        ["n1", "n2", "n3"].map(str::to_owned).into()
+    }
+
+    fn now(&self) -> Timestamp {
+        FIRST_WINDOW.parse::<Timestamp>().unwrap() + SignedDuration::from_mins(*self.minutes.lock())
+    }
+
+    fn monotonic_now(&self) -> Instant {
+        self.origin + SignedDuration::from_mins(*self.minutes.lock()).unsigned_abs()
+    }
+
+    async fn is_clock_set(&self) -> bool {
+        self.is_clock_set
+    }
+
+    async fn load_index_and_keys(&self, _: Option<String>) -> Result<(String, TrustedKeys), String> {
+        Ok((self.releases.path("update-index.json"), self.releases.keys.clone()))
+    }
+
+    async fn list_problems(&self) -> ProblemList {
+        self.problems.clone()
+    }
+
+    async fn back_up(&self) -> Result<UpdateBackup, String> {
+        *self.backup_count.lock() += 1;
+        self.backup.clone()
+    }
+
+    fn report_progress(&self, _: &str) {}
+}
+
+impl SimulatedLeader {
+    async fn start() -> Self {
+        let mut releases = TestReleases::start().await;
+        releases.publish("rpi-3", "0.2.0");
+        let card = "Bramble 0.1.0 (rpi-3)";
+        let leader = Self {
+            cluster: SimulatedCluster::new(
+                &releases,
+                &[("n1", card), ("n2", card), ("n3", card), ("pc", "Debian")],
+            ),
+            releases,
+            name: "n1",
+            origin: Instant::now(),
+            minutes: Mutex::new(0),
+            is_clock_set: true,
+            problems: list_of(&[]),
+            backup: Ok(UpdateBackup::StateOnly),
+            backup_count: Mutex::new(0),
+        };
+        leader.set_window(Some("sun 03:00 UTC")).await;
+        leader
+    }
+
+    async fn set_window(&self, text: Option<&str>) {
+        let mut record = self.record().await;
+        let window = text.map(|text| WeeklyWindow::parse(text, None).unwrap());
+        record.change_settings(window.map(|window| UpdateWindowSettings { window, index: None })).unwrap();
+        record.write(&self.cluster.client()).await.unwrap();
+    }
+
+    async fn record(&self) -> UpdateWindowRecord {
+        UpdateWindowRecord::read(&self.cluster.client()).await.unwrap()
+    }
+
+    /// Leads for some minutes with a new director, and returns the nodes that got a request.
+    async fn lead(&self, minutes: u32) -> String {
+        let (mut director, client) = (UpdateDirector::new(self), self.cluster.client());
+        for _ in 0..minutes {
+            if self.record().await.needs_step(self.now()) {
+                director.run_step(&client).await.unwrap();
+            }
+            *self.minutes.lock() += 1;
+        }
+        self.cluster.take_requests().into_iter().map(|(node, _)| node).collect::<Vec<_>>().join(" ")
+    }
+
+    async fn lead_in_week(&self, week: i64) -> String {
+        *self.minutes.lock() = week * WEEK_MINUTES;
+        self.lead(10).await
+    }
+
+    async fn assert_result(&self, outcome: UpdateOutcome, text: &str) {
+        let result = self.record().await.state.last_result.unwrap();
+        assert!(result.outcome == outcome && result.message.contains(text), "{result:?}");
+    }
+
+    async fn upgrade_manually(&self) -> Result<String, String> {
+        self.cluster.upgrade(ClusterUpdateSource::Index(self.releases.path("update-index.json"))).await
+    }
+}
+
+fn list_of(ids: &[&str]) -> ProblemList {
+    let problem =
+        |id: &&str| ListedProblem { id: (*id).into(), explanation: (*id).into(), ..ListedProblem::default() };
+    ProblemList { problems: ids.iter().map(problem).collect(), is_complete: true, silent_nodes: Vec::new() }
+}
+
+#[tokio::test]
+async fn release_is_installed_in_the_window_after_one_backup() {
+    let leader = SimulatedLeader::start().await;
+    *leader.minutes.lock() = 120;
+    assert_eq!(leader.lead(10).await, "");
+    assert_eq!(leader.lead_in_week(1).await, "n2 n3 n1");
+    assert_eq!(leader.lead_in_week(2).await, "");
+    assert_eq!(*leader.backup_count.lock(), 1);
+    for text in ["0.2.0 was installed on n1, n2, n3.", "Volumes were not backed up", "without a card: pc"] {
+        leader.assert_result(UpdateOutcome::Installed, text).await;
+    }
+}
+
+#[tokio::test]
+async fn next_leader_finishes_the_same_release_after_any_step() {
+    for steps in 1..=6 {
+        let mut leader = SimulatedLeader::start().await;
+        let first_nodes = leader.lead(steps).await;
+        leader.name = "n3";
+        leader.releases.publish("rpi-3", "0.3.0");
+        assert_eq!(format!("{first_nodes} {}", leader.lead(10).await).split_whitespace().count(), 3);
+        assert_eq!(leader.cluster.os_image("n1"), "Bramble 0.2.0 (rpi-3)");
+        assert_eq!(*leader.backup_count.lock(), 1);
+        leader.assert_result(UpdateOutcome::Installed, "0.2.0").await;
+    }
+}
+
+#[tokio::test]
+async fn rollback_stops_updates_until_the_next_release() {
+    let mut leader = SimulatedLeader::start().await;
+    leader
+        .cluster
+        .answers
+        .lock()
+        .insert("n2".into(), UpgradeProgress::Failed(format!("{ROLLBACK_REASON}: x")));
+    assert_eq!(leader.lead(2).await, "n2");
+    leader.cluster.answers.lock().clear();
+    assert_eq!(leader.lead(10).await, "");
+    assert_eq!(leader.lead_in_week(1).await, "");
+    leader.assert_result(UpdateOutcome::RolledBack, "0.2.0 was rolled back on n2").await;
+    leader.releases.publish("rpi-3", "0.2.1");
+    assert_eq!(leader.lead_in_week(2).await, "n2 n3 n1");
+}
+
+#[tokio::test]
+async fn failed_download_is_repeated_in_the_next_window() {
+    let leader = SimulatedLeader::start().await;
+    leader.cluster.answers.lock().insert("n3".into(), UpgradeProgress::Failed("connection lost".into()));
+    assert_eq!(leader.lead(20).await, "n2 n3");
+    leader.assert_result(UpdateOutcome::Failed, "failed on n3").await;
+    leader.cluster.answers.lock().clear();
+    assert_eq!(leader.lead_in_week(1).await, "n3 n1");
+}
+
+#[tokio::test]
+async fn node_that_does_not_return_stops_this_update_and_the_next() {
+    let leader = SimulatedLeader::start().await;
+    leader.cluster.answers.lock().insert("n2".into(), UpgradeProgress::Running);
+    assert_eq!(leader.lead(70).await, "n2");
+    leader.assert_result(UpdateOutcome::Failed, "failed on n2").await;
+    assert_eq!(leader.lead_in_week(1).await, "");
+    leader.assert_result(UpdateOutcome::HeldBack, "Another upgrade of n2").await;
+}
+
+#[tokio::test]
+async fn failed_backup_is_a_problem_until_the_owner_upgrades() {
+    let mut leader = SimulatedLeader::start().await;
+    leader.backup = Err("the disk is full".into());
+    assert_eq!(leader.lead(10).await, "");
+    assert_eq!(*leader.backup_count.lock(), 1);
+    leader.assert_result(UpdateOutcome::HeldBack, "backup failed").await;
+    leader.upgrade_manually().await.unwrap();
+    leader.lead(1).await;
+    assert_eq!(leader.record().await.state.last_result, None);
+}
+
+#[tokio::test]
+async fn update_begins_when_its_obstacles_end_within_the_window() {
+    let mut leader = SimulatedLeader::start().await;
+    std::fs::remove_file(leader.releases.path("update-index.json")).unwrap();
+    assert_eq!(leader.lead(3).await, "");
+    leader.assert_result(UpdateOutcome::Failed, "could not look for").await;
+    leader.releases.publish("rpi-3", "0.2.1");
+    leader.is_clock_set = false;
+    assert_eq!(leader.lead(3).await, "");
+    leader.assert_result(UpdateOutcome::HeldBack, "No time server").await;
+    (leader.is_clock_set, leader.problems) = (true, list_of(&["Node/n3/voltage"]));
+    assert_eq!(leader.lead(3).await, "");
+    leader.assert_result(UpdateOutcome::HeldBack, "voltage").await;
+    leader.problems = list_of(&["Deployment/d/web/PodsFail"]);
+    assert_eq!(leader.lead(10).await, "n2 n3 n1");
+}
+
+#[tokio::test]
+async fn application_that_fails_after_the_first_node_stops_the_update() {
+    let mut leader = SimulatedLeader::start().await;
+    assert_eq!(leader.lead(3).await, "n2");
+    leader.problems = list_of(&["Deployment/d/web/PodsFail"]);
+    assert_eq!(leader.lead(125).await, "");
+    leader.assert_result(UpdateOutcome::HeldBack, "PodsFail").await;
+}
+
+#[tokio::test]
+async fn long_power_cut_during_a_drain_postpones_the_update_and_leaves_no_cordon() {
+    let leader = SimulatedLeader::start().await;
+    assert_eq!(leader.lead(2).await, "n2");
+    let (mut record, client) = (leader.record().await, leader.cluster.client());
+    record.state.running.as_mut().unwrap().current_node = Some("n3".into());
+    record.write(&client).await.unwrap();
+    patch_node(&client, "n3", cordon_patch(true)).await.unwrap();
+    *leader.minutes.lock() = 9 * 60;
+    assert_eq!(leader.lead(10).await, "");
+    assert!(leader.cluster.node("n3")["spec"]["unschedulable"].is_null());
+    leader.assert_result(UpdateOutcome::HeldBack, "interrupted").await;
+    assert_eq!(leader.lead_in_week(1).await, "n3 n1");
+}
+
+#[tokio::test]
+async fn manual_upgrade_is_refused_until_the_update_is_turned_off() {
+    let leader = SimulatedLeader::start().await;
+    // The command compares the deadline with the real clock.
+    *leader.minutes.lock() = 10_000 * WEEK_MINUTES;
+    assert_eq!(leader.lead(2).await, "n2");
+    assert!(leader.upgrade_manually().await.unwrap_err().contains("an automatic update is running"));
+    leader.set_window(None).await;
+    assert_eq!(leader.lead(10).await, "");
+    assert!(leader.record().await.is_off());
+    leader.upgrade_manually().await.unwrap();
+}
+
+#[test]
+fn problems_of_nodes_and_data_and_unknown_problems_are_risks() {
+    let is_risk = |list: ProblemList| find_risk(&[], &list, None, true).is_some();
+    for (id, expected) in [
+        ("Node/n1/disk-full", true),
+        ("Cluster/NoSpareVoter", true),
+        ("reported/Node/n1/CertificateNotRenewed", true),
+        ("reported/PersistentVolumeClaim/d/db/CopyFailed", true),
+        ("reported/Cluster/BackupOverdue", true),
+        ("reported/Cluster/UpdateHeldBack", false),
+        ("reported/Ingress/d/web/CertificateExpired", false),
+        ("Cluster/time-server", false),
+    ] {
+        assert_eq!(is_risk(list_of(&[id])), expected, "{id}");
+    }
+    assert!(is_risk(ProblemList { is_complete: false, ..list_of(&[]) }));
+    assert!(is_risk(ProblemList { silent_nodes: vec!["n2".into()], ..list_of(&[]) }));
+}
