@@ -23,6 +23,8 @@ pub(crate) enum NotificationKind {
     /// At least one problem is new.
     Problem,
     Resolved,
+    /// An automatic update has succeeded.
+    Updated,
 }
 
 /// What a notification says about a problem. Its size is limited, because it is stored in the cluster's state.
@@ -82,6 +84,14 @@ impl Notification {
         }
     }
 
+    pub(crate) fn update_installed(message: &str) -> Self {
+        Self {
+            kind: NotificationKind::Updated,
+            title: "Bramble: update installed".to_owned(),
+            body: shorten(message, MAX_BODY_BYTES),
+        }
+    }
+
     pub(crate) fn leader_lost(node: &str, voters: &[String]) -> Self {
         let fault = no_leader_fault(node, voters);
         Self {
@@ -133,9 +143,8 @@ impl Notification {
 
 /// Returns one line of at most about `max_bytes`.
 fn shorten(text: &str, max_bytes: usize) -> String {
-    let kept = text.char_indices().take_while(|(index, _)| *index < max_bytes);
-    let line: String = kept.map(|(_, letter)| if letter.is_control() { ' ' } else { letter }).collect();
-    if text.char_indices().any(|(index, _)| index >= max_bytes) { line + "…" } else { line }
+    let line = resources::truncate_str(text, max_bytes).replace(char::is_control, " ");
+    if text.len() > max_bytes { line + "…" } else { line }
 }
 
 #[cfg(test)]

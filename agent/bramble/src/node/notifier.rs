@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::settings::{NotificationDestination, NotificationSettings, SETTINGS_STORE_KEY};
+use crate::node::update_window::read_installed_update;
 
 const RECORD_STORE_KEY: &str = "/bramble/notifications";
 /// The path on the kubelet's port.
@@ -40,8 +41,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The store ends a watch when it replaces its state, and when it closes.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
-/// In the list of problems, the reason of a fault without an object follows this text.
-const CLUSTER_FAULT_ID_PREFIX: &str = "reported/Cluster/";
 
 /// A fault that this part reports.
 struct NotifierFault {
@@ -68,7 +67,7 @@ const SETTINGS_FAULT: NotifierFault = NotifierFault {
 
 impl NotifierFault {
     fn is_cause_of(&self, problem: &ListedProblem) -> bool {
-        problem.id.strip_prefix(CLUSTER_FAULT_ID_PREFIX) == Some(self.reason)
+        problem.reason() == self.reason
     }
 
     /// `cause` continues the summary.
@@ -219,6 +218,9 @@ impl NotifierTask {
             let mut list = self.problems.list().await;
             // A message about this problem could only arrive after its end.
             list.problems.retain(|problem| !DELIVERY_FAULT.is_cause_of(problem));
+            if let Some(update) = read_installed_update(&*self.kv) {
+                notifier.observe_update(update.time.as_second(), &update.message);
+            }
             if let Some(notification) = notifier.observe(&list, self.clock.now()) {
                 let result = deliver(destination, &notification).await;
                 notifier.record_delivery(result.is_ok(), self.clock.now());
