@@ -12,6 +12,7 @@ mod agent;
 mod config;
 #[cfg(test)]
 mod in_process_tests;
+mod maintenance;
 mod manifest_checker;
 mod names;
 mod networking;

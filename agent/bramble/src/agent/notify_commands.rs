@@ -6,8 +6,10 @@ use notifications::{Notification, SecretUrl, send_heartbeat, send_notification};
 use serde_json::{Value, json};
 
 use super::NodeAgent;
-use crate::node::notifier::is_notifier_problem;
-use crate::node::notifier::settings::{NotificationDestination, NotificationSecret, NotificationSettings};
+use crate::maintenance::notifier::is_notifier_problem;
+use crate::maintenance::notifier::settings::{
+    NotificationDestination, NotificationSecret, NotificationSettings,
+};
 
 impl NodeAgent {
     /// A URL is stored only after its server has accepted a request.

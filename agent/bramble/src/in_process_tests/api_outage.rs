@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use crate::node::upgrader::NodeUpgrader;
+use crate::maintenance::upgrader::NodeUpgrader;
 
 /// How many events the API remembers.
 const EVENT_HISTORY_LENGTH: usize = 256;

@@ -1,6 +1,5 @@
-//! A node that is in a cluster: start and stop of its parts, health, drain and upgrade.
+//! A node that is in a cluster: start and stop of its parts, health and drain.
 
-pub(crate) mod backups;
 pub(crate) mod catch_up;
 pub(crate) mod cluster_images;
 pub(crate) mod deleted_node;
@@ -8,9 +7,5 @@ pub(crate) mod drain;
 pub(crate) mod events;
 pub(crate) mod health_check;
 pub(crate) mod manifest_directory;
-pub(crate) mod notifier;
 pub(crate) mod running_node;
-pub(crate) mod update_check;
-pub(crate) mod update_window;
-pub(crate) mod upgrader;
 pub mod volume_copies;

@@ -27,18 +27,17 @@ use store::{Kv, Store};
 use tokio::sync::{Notify, watch};
 
 use crate::config::AgentConfig;
+use crate::maintenance::backups::{restic_host, start_backups};
+use crate::maintenance::notifier::OwnOutageReport;
 use crate::networking::floating_addresses::{FloatingAddresses, NodeDeparture};
 use crate::networking::ingress_supervisor::IngressSupervisor;
 use crate::networking::pod_network::NodePodNetwork;
 use crate::networking::pod_paths::PodPathProber;
 use crate::networking::service_connections::ServiceConnections;
 use crate::networking::start_gate;
-use crate::node::backups::{restic_host, start_backups};
 use crate::node::catch_up::NodeProgress;
 use crate::node::drain::NodeDrain;
 use crate::node::health_check::NodeHealthCheck;
-use crate::node::notifier::OwnOutageReport;
-use crate::node::update_window::BackUpNow;
 use crate::ports::listeners::NodeListeners;
 use crate::ports::usage_reports::{OwnUsageReport, UsageReportCollector};
 
@@ -159,8 +158,7 @@ impl RunningNode {
         starter.start_proxy_and_dns(&pod_network, &service_connections, client_address_networks, &metrics);
         let problems = starter.start_status_pages(ports.status_page_listener, &health_check, usage, &metrics);
         starter.start_notifier(problems.clone(), outage_report, &raft_status);
-        let back_up_now: BackUpNow = Box::new(|| Box::pin(async { Ok(false) }));
-        starter.start_update_window(problems.clone(), back_up_now, state_fetcher.clone(), &raft_status);
+        starter.start_update_window(problems.clone(), backups.clone(), state_fetcher.clone(), &raft_status);
 
         stop_on_error.disarm();
         Ok(Self {

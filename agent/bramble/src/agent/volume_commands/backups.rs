@@ -12,7 +12,7 @@ use super::recovery::NOT_READY_TIMEOUT;
 use super::{POLL_INTERVAL, VolumeCommand, is_owned_by_pod};
 use crate::agent::NodeAgent;
 use crate::agent::backup_commands::ReplacedNodes;
-use crate::node::backups::restic_host;
+use crate::maintenance::backups::restic_host;
 
 impl NodeAgent {
     pub async fn run_auto_backup_command(

@@ -15,13 +15,13 @@ use cluster::raft_status::RaftStatus;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
+use crate::maintenance::notifier::{NotifierClock, NotifierTask, OwnOutageReport};
+use crate::maintenance::update_window::UpdateWindowTask;
 use crate::networking::floating_addresses::FloatingAddressTask;
 use crate::node::cluster_images::ClusterImages;
 use crate::node::manifest_directory::{
     ManifestDirectory, ManifestDirectoryKind, warn_about_unused_directory,
 };
-use crate::node::notifier::{NotifierClock, NotifierTask, OwnOutageReport};
-use crate::node::update_window::{BackUpNow, UpdateWindowTask};
 
 impl NodeStarter<'_> {
     /// Saves the members, and whether this node is the only voter, for the next start.
@@ -184,7 +184,7 @@ impl NodeStarter<'_> {
     pub(super) fn start_update_window(
         &self,
         problems: dashboard::ProblemFinder,
-        back_up_now: BackUpNow,
+        backups: Arc<auto_backup::BackupService>,
         state_fetcher: StateFetcher,
         raft_status: &watch::Receiver<RaftStatus>,
     ) {
@@ -195,7 +195,7 @@ impl NodeStarter<'_> {
             raft_status: raft_status.clone(),
             problems,
             faults: self.spawner.faults.objects.clone(),
-            back_up_now,
+            backups,
             state_fetcher,
             state_copies: StateCopies::new(self.files.state_copies_directory(), self.state),
         };

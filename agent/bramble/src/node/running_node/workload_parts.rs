@@ -18,6 +18,8 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 
 use super::NodeStarter;
+use crate::maintenance::update_check::{index_to_check, run_update_checks};
+use crate::maintenance::upgrader::NodeUpgrader;
 use crate::names::cluster_dns::ClusterDns;
 use crate::networking::client_addresses;
 use crate::networking::forwarder_process;
@@ -28,8 +30,6 @@ use crate::networking::unreachable_nodes;
 use crate::node::deleted_node::{follow_node_deletion, request_restart_for_new_pod_range};
 use crate::node::drain;
 use crate::node::health_check::{NodeHealthCheck, OwnFaults};
-use crate::node::update_check::{index_to_check, run_update_checks};
-use crate::node::upgrader::NodeUpgrader;
 use crate::node::volume_copies::{MemberConnector, accept_volume_streams};
 use crate::ports::kubelet_port;
 use crate::ports::machine_reports::{MachineReportCollector, OwnMachineReport};

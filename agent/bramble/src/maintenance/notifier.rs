@@ -28,7 +28,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::settings::{NotificationDestination, NotificationSettings, SETTINGS_STORE_KEY};
-use crate::node::update_window::read_installed_update;
+use super::store_waits::{run_while_leading, wait_for_change};
+use crate::maintenance::update_window::read_installed_update;
 
 const RECORD_STORE_KEY: &str = "/bramble/notifications";
 /// The path on the kubelet's port.
@@ -39,8 +40,6 @@ const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// For the report of another node, and for a write to the store.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The store ends a watch when it replaces its state, and when it closes.
-const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
 
 /// A fault that this part reports.
 struct NotifierFault {
@@ -151,16 +150,15 @@ impl NotifierTask {
         loop {
             let revision = self.kv.revision();
             let stored = self.kv.get(SETTINGS_STORE_KEY);
-            let wait_for_change = async {
-                let Ok(mut changes) = self.kv.watch(SETTINGS_STORE_KEY, revision) else { return };
-                changes.next().await;
-            };
             let run_with_settings = async {
                 if let Some(stored) = stored {
                     let secret = serde_json::from_slice(&stored.value).ok();
                     let settings = secret.as_ref().and_then(NotificationSettings::from_secret);
                     let destination = settings.as_ref().and_then(|settings| settings.destination.as_ref());
-                    tokio::join!(self.run_while_leading(settings.as_ref()), self.report_outages(destination));
+                    let lead = run_while_leading(self.store_status.clone(), || {
+                        self.run_as_leader(settings.as_ref())
+                    });
+                    tokio::join!(lead, self.report_outages(destination));
                 } else if self.kv.get(RECORD_STORE_KEY).is_some() {
                     // This succeeds only on the leader.
                     self.write_record(None).await;
@@ -168,39 +166,24 @@ impl NotifierTask {
                 pending().await
             };
             tokio::select! {
-                () = wait_for_change => {}
+                () = wait_for_change(&*self.kv, SETTINGS_STORE_KEY, revision) => {}
                 () = run_with_settings => {}
             }
             *self.own_report.0.lock() = OutageReport::default();
-            sleep(WATCH_RESTART_DELAY).await;
         }
     }
 
     /// `settings` is `None` if the Secret is invalid.
-    async fn run_while_leading(&self, settings: Option<&NotificationSettings>) {
-        let mut status = self.store_status.clone();
-        while let Ok(term) = status.wait_for(|status| status.leading).await.map(|status| status.term) {
-            let lead = async {
-                let reporter = self.faults.add_reporter(Duration::ZERO);
-                match settings {
-                    Some(NotificationSettings { destination, heartbeat }) => {
-                        let problems = self.report_problems(destination.as_ref());
-                        tokio::join!(problems, self.send_heartbeats(heartbeat.as_ref()));
-                    }
-                    None => reporter.set([SETTINGS_FAULT.describe("")]),
-                }
-                pending().await
-            };
-            let leadership_ends =
-                async { status.wait_for(|status| !status.leading || status.term != term).await.is_ok() };
-            let is_store_open = tokio::select! {
-                is_open = leadership_ends => is_open,
-                is_open = lead => is_open,
-            };
-            if !is_store_open {
-                return;
+    async fn run_as_leader(&self, settings: Option<&NotificationSettings>) {
+        let reporter = self.faults.add_reporter(Duration::ZERO);
+        match settings {
+            Some(NotificationSettings { destination, heartbeat }) => {
+                let problems = self.report_problems(destination.as_ref());
+                tokio::join!(problems, self.send_heartbeats(heartbeat.as_ref()));
             }
+            None => reporter.set([SETTINGS_FAULT.describe("")]),
         }
+        pending().await
     }
 
     async fn report_problems(&self, destination: Option<&NotificationDestination>) {

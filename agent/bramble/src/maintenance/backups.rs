@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use api_client::ApiClient;
@@ -21,10 +20,8 @@ use machine_monitor::ObjectFaultRegistry;
 use store::{Kv, KvWrite, Precondition, StoreStatus, Txn};
 use tokio::sync::watch;
 
+use super::store_waits::{run_while_leading, wait_for_change, wait_for_end_of_leadership};
 use crate::config::AgentConfig;
-
-/// The store ends a watch when it replaces its state, and when it closes.
-const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
 
 pub fn restic_host(config: &AgentConfig) -> Result<ResticHost> {
     let mut thresholds = config.eviction_config()?.thresholds;
@@ -86,31 +83,25 @@ impl ControlPlaneAccess {
     }
 
     async fn schedule_while_leading(self, service: Arc<BackupService>, faults: ObjectFaultRegistry) {
-        while self.store_status.clone().wait_for(|status| status.leading).await.is_ok() {
-            let schedule = async {
+        let follow_schedule = || async {
+            loop {
                 self.wait_for_settings(true).await;
                 tokio::select! {
                     () = service.follow_schedule(&faults) => {}
                     () = self.wait_for_settings(false) => {}
                 }
-            };
-            tokio::select! {
-                () = schedule => {}
-                () = self.wait_for_end_of_leadership() => tokio::time::sleep(WATCH_RESTART_DELAY).await,
             }
-        }
+        };
+        run_while_leading(self.store_status.clone(), follow_schedule).await;
     }
 
     async fn wait_for_settings(&self, should_exist: bool) {
         loop {
-            let changes = self.kv().watch(SETTINGS_STORE_KEY, self.kv().revision());
+            let revision = self.kv().revision();
             if self.kv().get(SETTINGS_STORE_KEY).is_some() == should_exist {
                 return;
             }
-            if let Ok(mut changes) = changes {
-                changes.next().await;
-            }
-            tokio::time::sleep(WATCH_RESTART_DELAY).await;
+            wait_for_change(self.kv(), SETTINGS_STORE_KEY, revision).await;
         }
     }
 }
@@ -146,8 +137,7 @@ impl BackupCluster for ControlPlaneAccess {
 
     async fn wait_for_end_of_leadership(&self) {
         let term = self.store_status.borrow().term;
-        // This fails when the store closes.
-        let _ = self.store_status.clone().wait_for(|status| !status.leading || status.term != term).await;
+        wait_for_end_of_leadership(&mut self.store_status.clone(), term).await;
     }
 
     fn read_store(&self, key: &str) -> Option<Bytes> {

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use agent_socket::ProblemList;
+use agent_socket::{AutoBackupRequest, ProblemList};
 use anyhow::{Context, Result, ensure};
+use auto_backup::BackupService;
 use bramble_control_plane::keys::administrator_access::AdministratorAccess;
 use bramble_control_plane::recovery::state_backup::{StateFetcher, decode_backup};
 use bramble_control_plane::recovery::state_copies::StateCopies;
 use bramble_control_plane::state::system_clock::TIMESYNC_FLAG_FILE;
 use cluster::raft_status::RaftStatus;
 use dashboard::ProblemFinder;
-use futures::future::BoxFuture;
 use jiff::Timestamp;
 use machine_monitor::{MachineReport, ObjectFault, ObjectFaultRegistry};
 use store::Kv;
@@ -26,6 +26,7 @@ use upgrade::window::{
     UpdateWindowError, UpdateWindowRecord,
 };
 
+use super::store_waits::{run_while_leading, wait_for_change};
 use crate::config::AgentConfig;
 
 /// A timer until the window would miss that a time server sets the clock.
@@ -33,15 +34,10 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RUNNING_STEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Each attempt to begin an update requests the update index.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The store ends a watch when it replaces its state, and when it closes.
-const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
 /// On a slow board, the first lists of the API take longer than one call waits for them.
 const PROBLEM_LIST_ATTEMPTS: u32 = 10;
 /// A step can fail briefly after a change of the leader.
 const STEP_FAULT_DELAY: Duration = Duration::from_secs(10 * 60);
-
-/// Backs up the state and the volumes. Returns false if nightly backups are not set up.
-pub type BackUpNow = Box<dyn Fn() -> BoxFuture<'static, Result<bool>> + Send + Sync>;
 
 pub struct UpdateWindowTask {
     pub config: Arc<AgentConfig>,
@@ -50,7 +46,7 @@ pub struct UpdateWindowTask {
     pub raft_status: watch::Receiver<RaftStatus>,
     pub problems: ProblemFinder,
     pub faults: ObjectFaultRegistry,
-    pub back_up_now: BackUpNow,
+    pub backups: Arc<BackupService>,
     pub state_fetcher: StateFetcher,
     pub state_copies: StateCopies,
 }
@@ -81,15 +77,7 @@ fn describe_error(error: anyhow::Error) -> ObjectFault {
 
 impl UpdateWindowTask {
     pub async fn run(self) {
-        let mut status = self.state_fetcher.store.status();
-        while let Ok(term) = status.wait_for(|status| status.leading).await.map(|status| status.term) {
-            let leadership_ends =
-                async { status.wait_for(|status| !status.leading || status.term != term).await.is_ok() };
-            tokio::select! {
-                is_store_open = leadership_ends => if !is_store_open { return },
-                () = self.direct_updates() => {}
-            }
-        }
+        run_while_leading(self.state_fetcher.store.status(), || self.direct_updates()).await;
     }
 
     async fn direct_updates(&self) {
@@ -124,12 +112,8 @@ impl UpdateWindowTask {
                         .await;
                 }
             };
-            let wait_for_change = async {
-                let Ok(mut changes) = kv.watch(UPDATE_WINDOW_STORE_KEY, revision) else { return };
-                changes.next().await;
-            };
             tokio::select! {
-                () = wait_for_change => sleep(WATCH_RESTART_DELAY).await,
+                () = wait_for_change(kv, UPDATE_WINDOW_STORE_KEY, revision) => {}
                 () = wait_for_next_step => {}
             }
         }
@@ -198,10 +182,11 @@ impl UpdateHost for UpdateWindowTask {
     }
 
     async fn back_up(&self) -> Result<UpdateBackup, String> {
-        let result = match (self.back_up_now)().await {
-            Ok(true) => Ok(UpdateBackup::StateAndVolumes),
-            Ok(false) => self.copy_state().await.map(|()| UpdateBackup::StateOnly),
-            Err(error) => Err(error),
+        let result = if self.backups.is_enabled() {
+            let result = self.backups.run_command(AutoBackupRequest::Run, &drop).await;
+            result.map(|()| UpdateBackup::StateAndVolumes).map_err(Into::into)
+        } else {
+            self.copy_state().await.map(|()| UpdateBackup::StateOnly)
         };
         result.map_err(|error| format!("{error:#}"))
     }

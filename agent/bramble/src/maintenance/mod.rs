@@ -1,0 +1,8 @@
+//! What a cluster does for its owner: notifications, backups and updates.
+
+pub(crate) mod backups;
+pub(crate) mod notifier;
+mod store_waits;
+pub(crate) mod update_check;
+pub(crate) mod update_window;
+pub(crate) mod upgrader;
